@@ -141,7 +141,11 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     // Payloads are never copied, and ordered maps give equal messages equal encodings.
     let mut config = Config::new();
-    config.bytes(["."]).btree_map(["."]).enable_type_names().include_file("own.rs");
+    config
+        .bytes(["."])
+        .btree_map(["."])
+        .enable_type_names()
+        .include_file("own.rs");
     config.extern_path(".temporal.api", "crate::temporal::api");
     config.extern_path(".bristlecone.raft.v1", "crate::raft");
     config.skip_debug(SECRET);
@@ -154,12 +158,18 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 /// Returns a call of `impl_message!` for each message.
 fn list_messages(files: &[FileDescriptorProto]) -> String {
-    files.iter().map(|file| list_messages_in(&rust_module(file.package()), &file.message_type)).collect()
+    files
+        .iter()
+        .map(|file| list_messages_in(&rust_module(file.package()), &file.message_type))
+        .collect()
 }
 
 fn list_messages_in(module: &str, messages: &[DescriptorProto]) -> String {
     let list = |message: &DescriptorProto| {
-        let nested = list_messages_in(&format!("{module}::{}", message.name().to_snake_case()), &message.nested_type);
+        let nested = list_messages_in(
+            &format!("{module}::{}", message.name().to_snake_case()),
+            &message.nested_type,
+        );
         format!(
             "impl_message!({module}::{});
 {nested}",
@@ -167,7 +177,11 @@ fn list_messages_in(module: &str, messages: &[DescriptorProto]) -> String {
         )
     };
     let is_map_entry = |message: &DescriptorProto| message.options.as_ref().is_some_and(MessageOptions::map_entry);
-    messages.iter().filter(|message| !is_map_entry(message)).map(list).collect()
+    messages
+        .iter()
+        .filter(|message| !is_map_entry(message))
+        .map(list)
+        .collect()
 }
 
 /// Returns a call of `client!` for each of [`SERVICES`].
@@ -179,7 +193,10 @@ fn list_clients(files: &[FileDescriptorProto]) -> String {
             for method in &service.method {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
                 let (request, response) = (rust_path(method.input_type()), rust_path(method.output_type()));
-                text += &format!("    {} {path:?} {request} => {response};\n", method.name().to_snake_case());
+                text += &format!(
+                    "    {} {path:?} {request} => {response};\n",
+                    method.name().to_snake_case()
+                );
             }
             text += "});\n";
         }
@@ -195,7 +212,10 @@ fn rust_path(full_name: &str) -> String {
 
 /// Returns the module that `src/lib.rs` gives a package.
 fn rust_module(package: &str) -> String {
-    let module = package.strip_prefix("bristlecone.").and_then(|own| own.strip_suffix(".v1")).unwrap_or(package);
+    let module = package
+        .strip_prefix("bristlecone.")
+        .and_then(|own| own.strip_suffix(".v1"))
+        .unwrap_or(package);
     format!("crate::{}", module.replace('.', "::"))
 }
 
@@ -208,6 +228,9 @@ fn compile_own(api: &[u8]) -> Result<FileDescriptorSet, Box<dyn Error>> {
     resolver.add(DescriptorSetFileResolver::decode(api)?);
     resolver.add(GoogleFileResolver::new());
     let mut compiler = Compiler::with_file_resolver(resolver);
-    compiler.include_source_info(true).include_imports(true).open_files(OWN_FILES)?;
+    compiler
+        .include_source_info(true)
+        .include_imports(true)
+        .open_files(OWN_FILES)?;
     Ok(compiler.file_descriptor_set())
 }

@@ -7,7 +7,11 @@ fn main() {
     if env::var("CARGO_CFG_TARGET_OS").as_deref() != Ok("linux") {
         return;
     }
-    for object in cc::Build::new().file("src/seeded.c").opt_level(1).compile_intermediates() {
+    for object in cc::Build::new()
+        .file("src/seeded.c")
+        .opt_level(1)
+        .compile_intermediates()
+    {
         println!("cargo::rustc-link-arg-bin=sim={}", object.display());
     }
     println!("cargo::rustc-link-arg-bin=sim=-Wl,--export-dynamic-symbol=getrandom");

@@ -49,27 +49,44 @@ impl Api {
         };
         let nodes = addresses.iter().map(connect).collect();
         let namespace = NAMESPACE.to_string();
-        Self { nodes, namespace, attempt_timeout: Duration::from_secs(5), call_timeout: Duration::from_secs(60) }
+        Self {
+            nodes,
+            namespace,
+            attempt_timeout: Duration::from_secs(5),
+            call_timeout: Duration::from_secs(60),
+        }
     }
 
     /// Creates one client per node. Each tries its own node first.
     pub fn per_node(addresses: &[String]) -> Vec<Self> {
-        (0..addresses.len()).map(|first| Self::new(&[&addresses[first..], &addresses[..first]].concat())).collect()
+        (0..addresses.len())
+            .map(|first| Self::new(&[&addresses[first..], &addresses[..first]].concat()))
+            .collect()
     }
 
     /// Creates a client for a single node that never retries.
     pub fn once(address: &str) -> Self {
-        Self { call_timeout: Duration::ZERO, ..Self::new(&[address.to_string()]) }
+        Self {
+            call_timeout: Duration::ZERO,
+            ..Self::new(&[address.to_string()])
+        }
     }
 
     /// Sets the timeout of each attempt, and the time after which a call is no longer retried.
     pub fn with_timeouts(self, attempt_timeout: Duration, call_timeout: Duration) -> Self {
-        Self { attempt_timeout, call_timeout, ..self }
+        Self {
+            attempt_timeout,
+            call_timeout,
+            ..self
+        }
     }
 
     /// Sets the namespace of the requests that the client builds. Requests that are passed to it keep their own.
     pub fn in_namespace(self, namespace: &str) -> Self {
-        Self { namespace: namespace.to_string(), ..self }
+        Self {
+            namespace: namespace.to_string(),
+            ..self
+        }
     }
 
     /// Sends `request`, and resends it unchanged to the next node after each transient failure.
@@ -108,9 +125,13 @@ impl Api {
     /// # Errors
     /// See [`Api::call`].
     pub async fn namespace_id(&self) -> Result<String, Status> {
-        let request = DescribeNamespaceRequest { namespace: self.namespace.clone(), ..Default::default() };
-        let response =
-            self.call(request, |mut client, request| async move { client.describe_namespace(request).await });
+        let request = DescribeNamespaceRequest {
+            namespace: self.namespace.clone(),
+            ..Default::default()
+        };
+        let response = self.call(request, |mut client, request| async move {
+            client.describe_namespace(request).await
+        });
         Ok(response.await?.namespace_info.unwrap_or_default().id)
     }
 
@@ -127,7 +148,11 @@ impl Api {
         request_id: &str,
     ) -> Result<String, Status> {
         let request = start_request(workflow_id, workflow_type, queue, input, request_id);
-        self.start_with(StartWorkflowExecutionRequest { namespace: self.namespace.clone(), ..request }).await
+        self.start_with(StartWorkflowExecutionRequest {
+            namespace: self.namespace.clone(),
+            ..request
+        })
+        .await
     }
 
     /// Starts a workflow on an unpolled task queue with a run timeout of `time`, and returns its run id.
@@ -138,7 +163,12 @@ impl Api {
         let time = prost_types::Duration::try_from(time).expect("timeout fits a protobuf duration");
         let request = start_request(workflow_id, "W", "unpolled", &(), workflow_id);
         let namespace = self.namespace.clone();
-        self.start_with(StartWorkflowExecutionRequest { namespace, workflow_run_timeout: Some(time), ..request }).await
+        self.start_with(StartWorkflowExecutionRequest {
+            namespace,
+            workflow_run_timeout: Some(time),
+            ..request
+        })
+        .await
     }
 
     /// Sends a start request, and returns the run id.
@@ -190,7 +220,11 @@ impl Api {
         let describe = |mut client: WorkflowServiceClient<Channel>, request| async move {
             client.describe_workflow_execution(request).await
         };
-        Ok(self.call(request, describe).await?.workflow_execution_info.unwrap_or_default())
+        Ok(self
+            .call(request, describe)
+            .await?
+            .workflow_execution_info
+            .unwrap_or_default())
     }
 
     /// Returns all events of a run. An empty `run_id` selects the current run.
@@ -219,8 +253,12 @@ impl Api {
         let end = Instant::now() + self.call_timeout;
         let mut token = Bytes::new();
         loop {
-            let page =
-                self.call(history_request(&self.namespace, workflow_id, run_id, token, true), get_history).await?;
+            let page = self
+                .call(
+                    history_request(&self.namespace, workflow_id, run_id, token, true),
+                    get_history,
+                )
+                .await?;
             token = page.next_page_token;
             if let Some(event) = page.history.unwrap_or_default().events.pop() {
                 return Ok(event);
@@ -236,7 +274,10 @@ impl Api {
     /// # Errors
     /// See [`Api::call`].
     pub async fn count(&self, query: &str) -> Result<i64, Status> {
-        let request = CountWorkflowExecutionsRequest { namespace: self.namespace.clone(), query: query.to_string() };
+        let request = CountWorkflowExecutionsRequest {
+            namespace: self.namespace.clone(),
+            query: query.to_string(),
+        };
         let count = |mut client: WorkflowServiceClient<Channel>, request| async move {
             client.count_workflow_executions(request).await
         };
@@ -281,8 +322,13 @@ pub fn start_request(
     StartWorkflowExecutionRequest {
         namespace: NAMESPACE.to_string(),
         workflow_id: workflow_id.to_string(),
-        workflow_type: Some(WorkflowType { name: workflow_type.to_string() }),
-        task_queue: Some(TaskQueue { name: queue.to_string(), ..Default::default() }),
+        workflow_type: Some(WorkflowType {
+            name: workflow_type.to_string(),
+        }),
+        task_queue: Some(TaskQueue {
+            name: queue.to_string(),
+            ..Default::default()
+        }),
         input: Some(payloads(input)),
         request_id: request_id.to_string(),
         identity: "cluster-tests".to_string(),
@@ -298,7 +344,11 @@ pub fn result<T: DeserializeOwned>(closing: &HistoryEvent) -> anyhow::Result<T> 
     let Some(Attributes::WorkflowExecutionCompletedEventAttributes(completed)) = &closing.attributes else {
         anyhow::bail!("run closed with {:?}", closing.event_type());
     };
-    let payload = completed.result.as_ref().and_then(|result| result.payloads.first()).context("no result")?;
+    let payload = completed
+        .result
+        .as_ref()
+        .and_then(|result| result.payloads.first())
+        .context("no result")?;
     Ok(serde_json::from_slice(&payload.data)?)
 }
 
@@ -309,18 +359,38 @@ pub fn result<T: DeserializeOwned>(closing: &HistoryEvent) -> anyhow::Result<T> 
 /// Describes the first violation.
 pub fn check_history(events: &[HistoryEvent]) -> anyhow::Result<()> {
     for (event, expected) in events.iter().zip(1..) {
-        ensure!(event.event_id == expected, "found event {} at position {expected}", event.event_id);
+        ensure!(
+            event.event_id == expected,
+            "found event {} at position {expected}",
+            event.event_id
+        );
     }
-    let starts =
-        |event: &HistoryEvent| matches!(event.attributes, Some(Attributes::WorkflowExecutionStartedEventAttributes(_)));
-    ensure!(events.iter().filter(|event| starts(event)).count() == 1, "expected exactly one start event");
-    ensure!(events.first().is_some_and(starts), "the first event is not the start event");
+    let starts = |event: &HistoryEvent| {
+        matches!(
+            event.attributes,
+            Some(Attributes::WorkflowExecutionStartedEventAttributes(_))
+        )
+    };
+    ensure!(
+        events.iter().filter(|event| starts(event)).count() == 1,
+        "expected exactly one start event"
+    );
+    ensure!(
+        events.first().is_some_and(starts),
+        "the first event is not the start event"
+    );
     let closing = events.iter().filter(|event| closes(event)).count();
     ensure!(closing <= 1, "found {closing} close events");
-    ensure!(closing == 0 || events.last().is_some_and(closes), "found events after the close event");
+    ensure!(
+        closing == 0 || events.last().is_some_and(closes),
+        "found events after the close event"
+    );
     let mut done = BTreeSet::new();
     for scheduled in events.iter().filter_map(completed_task) {
-        ensure!(done.insert(scheduled), "the task scheduled by event {scheduled} completed twice");
+        ensure!(
+            done.insert(scheduled),
+            "the task scheduled by event {scheduled} completed twice"
+        );
     }
     Ok(())
 }
@@ -381,14 +451,23 @@ fn history_request(
 
 /// Builds a reference to a run. An empty `run_id` selects the current run.
 pub fn execution(workflow_id: &str, run_id: &str) -> WorkflowExecution {
-    WorkflowExecution { workflow_id: workflow_id.to_string(), run_id: run_id.to_string() }
+    WorkflowExecution {
+        workflow_id: workflow_id.to_string(),
+        run_id: run_id.to_string(),
+    }
 }
 
 /// Encodes `value` as a JSON payload, as the SDKs do.
 pub fn payloads(value: &impl Serialize) -> Payloads {
     let metadata = [("encoding".to_string(), Bytes::from_static(b"json/plain"))].into();
     let data = serde_json::to_vec(value).expect("value serializes to JSON").into();
-    Payloads { payloads: vec![Payload { metadata, data, ..Default::default() }] }
+    Payloads {
+        payloads: vec![Payload {
+            metadata,
+            data,
+            ..Default::default()
+        }],
+    }
 }
 
 /// Returns whether the request may still succeed later or on another node.

@@ -53,7 +53,10 @@ pub fn shared_directory(cluster: &mut Cluster) -> String {
 /// Panics if the cluster does not accept that within [`RECOVERY_TIMEOUT`].
 pub async fn enable(api: &Api, uri: &str, retention: Duration) {
     // A stall can make the check of the URI time out.
-    until("archival to be enabled", RECOVERY_TIMEOUT, || update(api, enabled(uri, retention))).await;
+    until("archival to be enabled", RECOVERY_TIMEOUT, || {
+        update(api, enabled(uri, retention))
+    })
+    .await;
 }
 
 /// Returns the settings that [`enable`] applies.
@@ -73,7 +76,10 @@ pub fn enabled(uri: &str, retention: Duration) -> NamespaceConfig {
 /// # Panics
 /// Panics if the cluster rejects it.
 pub async fn set_retention(api: &Api, retention: Duration) {
-    let config = NamespaceConfig { workflow_execution_retention_ttl: retention.try_into().ok(), ..Default::default() };
+    let config = NamespaceConfig {
+        workflow_execution_retention_ttl: retention.try_into().ok(),
+        ..Default::default()
+    };
     update(api, config).await.expect("set the retention");
 }
 
@@ -82,8 +88,16 @@ pub async fn set_retention(api: &Api, retention: Duration) {
 /// # Errors
 /// See [`Api::call`].
 pub async fn update(api: &Api, config: NamespaceConfig) -> Result<(), Status> {
-    let request = UpdateNamespaceRequest { namespace: NAMESPACE.into(), config: Some(config), ..Default::default() };
-    api.call(request, |mut client, request| async move { client.update_namespace(request).await }).await.map(drop)
+    let request = UpdateNamespaceRequest {
+        namespace: NAMESPACE.into(),
+        config: Some(config),
+        ..Default::default()
+    };
+    api.call(request, |mut client, request| async move {
+        client.update_namespace(request).await
+    })
+    .await
+    .map(drop)
 }
 
 /// Starts a workflow of type `W` with `input`, terminates it, and returns its run id. The workflow id must be new.
@@ -91,7 +105,10 @@ pub async fn update(api: &Api, config: NamespaceConfig) -> Result<(), Status> {
 /// # Panics
 /// Panics if the cluster rejects either call.
 pub async fn close_run(api: &Api, workflow_id: &str, input: &impl Serialize) -> String {
-    let run_id = api.start(workflow_id, "W", "unpolled", input, workflow_id).await.expect("start a workflow");
+    let run_id = api
+        .start(workflow_id, "W", "unpolled", input, workflow_id)
+        .await
+        .expect("start a workflow");
     terminate(api, workflow_id, &run_id).await;
     run_id
 }
@@ -106,8 +123,9 @@ pub async fn terminate(api: &Api, workflow_id: &str, run_id: &str) {
         workflow_execution: Some(execution(workflow_id, run_id)),
         ..Default::default()
     };
-    let outcome =
-        api.call(request, |mut client, request| async move { client.terminate_workflow_execution(request).await });
+    let outcome = api.call(request, |mut client, request| async move {
+        client.terminate_workflow_execution(request).await
+    });
     // A retry finds the run closed.
     if let Err(status) = outcome.await {
         assert_eq!(status.code(), Code::NotFound, "{status}");
@@ -120,9 +138,14 @@ pub async fn terminate(api: &Api, workflow_id: &str, run_id: &str) {
 /// Panics if the cluster does not say.
 pub async fn is_stored(api: &Api, workflow_id: &str, run_id: &str) -> bool {
     let execution = Some(execution(workflow_id, run_id));
-    let request = DescribeWorkflowExecutionRequest { namespace: NAMESPACE.into(), execution };
+    let request = DescribeWorkflowExecutionRequest {
+        namespace: NAMESPACE.into(),
+        execution,
+    };
     match api
-        .call(request, |mut client, request| async move { client.describe_workflow_execution(request).await })
+        .call(request, |mut client, request| async move {
+            client.describe_workflow_execution(request).await
+        })
         .await
     {
         Ok(_) => true,
@@ -137,7 +160,11 @@ pub async fn is_stored(api: &Api, workflow_id: &str, run_id: &str) -> bool {
 /// Panics if that takes longer than [`RECOVERY_TIMEOUT`].
 pub async fn wait_purged(api: &Api, workflow_id: &str, run_id: &str) {
     until("retention to purge a run", RECOVERY_TIMEOUT, || async {
-        if is_stored(api, workflow_id, run_id).await { Err(workflow_id) } else { Ok(()) }
+        if is_stored(api, workflow_id, run_id).await {
+            Err(workflow_id)
+        } else {
+            Ok(())
+        }
     })
     .await;
 }
@@ -152,7 +179,10 @@ pub async fn wait_status(cluster: &Cluster, number: usize, what: &str, holds: im
         let output = cluster.command(number, "archive", &["status", "--namespace", NAMESPACE, "-o", "json"]);
         let status: Value = serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
         let namespace = &status["namespaces"][0];
-        ensure!(status["missing_shards"].as_array().is_some_and(Vec::is_empty) && holds(namespace), "{status}");
+        ensure!(
+            status["missing_shards"].as_array().is_some_and(Vec::is_empty) && holds(namespace),
+            "{status}"
+        );
         Ok(namespace.clone())
     })
     .await
@@ -163,11 +193,18 @@ pub async fn wait_status(cluster: &Cluster, number: usize, what: &str, holds: im
 /// # Panics
 /// Panics if that takes longer than [`RECOVERY_TIMEOUT`].
 pub async fn wait_archived(cluster: &Cluster, number: usize) {
-    wait_status(cluster, number, "an empty archival backlog", |status| status["backlog"] == 0).await;
+    wait_status(cluster, number, "an empty archival backlog", |status| {
+        status["backlog"] == 0
+    })
+    .await;
 }
 
 /// Runs the `temporal` CLI against a node. `arguments` are separated by spaces.
 pub fn temporal(address: &str, arguments: &str) -> Output {
     let mut command = needs::program("temporal_cli", "temporal");
-    command.args(arguments.split_whitespace()).args(["--address", address]).output().expect("run the temporal CLI")
+    command
+        .args(arguments.split_whitespace())
+        .args(["--address", address])
+        .output()
+        .expect("run the temporal CLI")
 }

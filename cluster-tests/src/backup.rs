@@ -31,16 +31,30 @@ pub struct Backups {
 impl Backups {
     /// Returns a destination below the prefix `backups` of an object store.
     pub fn in_store(store: &ObjectStore) -> Self {
-        let environment = store.env().into_iter().map(|(name, value)| (name, value.into())).collect();
-        Self { uri: store.uri("backups"), key_file: None, environment }
+        let environment = store
+            .env()
+            .into_iter()
+            .map(|(name, value)| (name, value.into()))
+            .collect();
+        Self {
+            uri: store.uri("backups"),
+            key_file: None,
+            environment,
+        }
     }
 
     /// Generates a key in `key_file`, with which [`Backups::prepare`] makes the nodes encrypt.
     pub fn encrypted(self, key_file: PathBuf) -> Self {
-        let output = Command::new(server_binary()).args(["backup", "generate-key"]).arg(&key_file).output();
+        let output = Command::new(server_binary())
+            .args(["backup", "generate-key"])
+            .arg(&key_file)
+            .output();
         let output = output.expect("run the CLI");
         assert!(output.status.success(), "{output:?}");
-        Self { key_file: Some(key_file), ..self }
+        Self {
+            key_file: Some(key_file),
+            ..self
+        }
     }
 
     /// Gives all nodes [`FAST_FLAGS`], the key and the store's variables, from their next start on.
@@ -55,7 +69,8 @@ impl Backups {
     /// Gives a node the key and the store's variables, from its next start on.
     pub fn configure(&self, node: &mut Node) {
         node.environment.extend(self.environment.iter().cloned());
-        node.environment.extend(self.key_file.clone().map(|file| (KEY_FILE_VARIABLE.to_string(), file)));
+        node.environment
+            .extend(self.key_file.clone().map(|file| (KEY_FILE_VARIABLE.to_string(), file)));
     }
 
     /// Runs `backup run` with further `flags` until it succeeds. Returns its `id`, `time`, `base`, `full` and
@@ -72,7 +87,11 @@ impl Backups {
     /// Runs a `backup` command that needs no cluster, such as `list`, `verify` or `restore`, with `--from` and the key.
     pub fn offline(&self, arguments: &[&str]) -> Output {
         let mut command = Command::new(server_binary());
-        command.arg("backup").args(arguments).args(["--from", &self.uri]).envs(self.environment.iter().cloned());
+        command
+            .arg("backup")
+            .args(arguments)
+            .args(["--from", &self.uri])
+            .envs(self.environment.iter().cloned());
         command.envs(self.key_file.iter().map(|file| (KEY_FILE_VARIABLE, file)));
         command.output().expect("run the CLI")
     }
@@ -111,7 +130,9 @@ pub async fn wait_status(cluster: &Cluster, what: &str, condition: impl Fn(&Valu
 pub async fn wait_current(cluster: &Cluster) -> String {
     let now = prost_types::Timestamp::from(std::time::SystemTime::now());
     let is_current = |status: &Value| {
-        let time = status["current_as_of"].as_str().and_then(|time| time.parse::<prost_types::Timestamp>().ok());
+        let time = status["current_as_of"]
+            .as_str()
+            .and_then(|time| time.parse::<prost_types::Timestamp>().ok());
         time.is_some_and(|time| (time.seconds, time.nanos) > (now.seconds, now.nanos))
     };
     let status = wait_status(cluster, "a current restore point", is_current).await;

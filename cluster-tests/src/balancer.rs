@@ -27,7 +27,9 @@ impl Balancer {
     pub fn start(cluster: &mut Cluster) -> Self {
         let address = format!("127.0.0.1:{}", free_port());
         let tls = TlsClient::of(&cluster.address(1)).inspect(|client| client.register(&address));
-        let (settings, _) = EXAMPLE.split_once("    server node1").expect("the example ends with its servers");
+        let (settings, _) = EXAMPLE
+            .split_once("    server node1")
+            .expect("the example ends with its servers");
         let mut config = settings.replace("bind :7233", &format!("bind {address}"));
         assert!(!config.contains("bind :"), "the address was not replaced: {config}");
         let numbers = cluster.numbers();
@@ -42,8 +44,17 @@ impl Balancer {
         let path = cluster.node(1).dir.with_file_name("haproxy.cfg");
         std::fs::write(&path, config).expect("write to the temporary directory");
         let mut haproxy = Command::from(needs::program("haproxy", "haproxy"));
-        let process = haproxy.args(["-q", "-db", "-f"]).arg(path).kill_on_drop(true).spawn().expect("run haproxy");
-        Self { address, probes, _process: process }
+        let process = haproxy
+            .args(["-q", "-db", "-f"])
+            .arg(path)
+            .kill_on_drop(true)
+            .spawn()
+            .expect("run haproxy");
+        Self {
+            address,
+            probes,
+            _process: process,
+        }
     }
 
     /// Waits until a node passes the balancer's check.

@@ -40,7 +40,17 @@ pub fn declared() -> impl Iterator<Item = Declared> {
             panic!("invalid line: {line}");
         };
         let ports = [Port::Grpc, Port::Http, Port::Console, Port::Metrics];
-        let port = ports.into_iter().find(|known| format!("{known:?}") == port).expect("a known port");
-        Declared { name, requirement, may_wait: wait == "waits", port, verb, path }
+        let port = ports
+            .into_iter()
+            .find(|known| format!("{known:?}") == port)
+            .expect("a known port");
+        Declared {
+            name,
+            requirement,
+            may_wait: wait == "waits",
+            port,
+            verb,
+            path,
+        }
     })
 }

@@ -95,7 +95,13 @@ impl Cluster {
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let dir = std::env::temp_dir().join(format!("bristlecone-{name}-{}-{number}", std::process::id()));
         std::fs::create_dir_all(&dir).expect("write to the temporary directory");
-        Self { dir, nodes: Vec::new(), forgotten: Vec::new(), network: None, certs: None }
+        Self {
+            dir,
+            nodes: Vec::new(),
+            forgotten: Vec::new(),
+            network: None,
+            certs: None,
+        }
     }
 
     /// Creates `count` nodes without starting them. Each gets its own network namespace and file system. Needs root.
@@ -143,8 +149,10 @@ impl Cluster {
     }
 
     fn create_next(&mut self, disk_bytes: u64) -> anyhow::Result<usize> {
-        let location =
-            self.network.as_ref().map_or_else(Location::local, |network| network.location(self.nodes.len() + 1));
+        let location = self
+            .network
+            .as_ref()
+            .map_or_else(Location::local, |network| network.location(self.nodes.len() + 1));
         let number = self.create(location, self.next_start_mode());
         if self.network.is_some() {
             self.node(number).try_mount_disk(disk_bytes)?;
@@ -219,7 +227,11 @@ impl Cluster {
 
     fn next_start_mode(&self) -> StartMode {
         let seeds: Vec<String> = self.nodes.iter().map(|node| node.location.internal.clone()).collect();
-        if seeds.is_empty() { StartMode::Bootstrap } else { StartMode::Join { seeds } }
+        if seeds.is_empty() {
+            StartMode::Bootstrap
+        } else {
+            StartMode::Join { seeds }
+        }
     }
 
     /// Returns the resident memory of the largest node, in MiB.
@@ -229,17 +241,24 @@ impl Cluster {
 
     /// Returns the node with this number. Panics if there is none.
     pub fn node(&mut self, number: usize) -> &mut Node {
-        number.checked_sub(1).and_then(|index| self.nodes.get_mut(index)).expect("nodes are numbered from 1")
+        number
+            .checked_sub(1)
+            .and_then(|index| self.nodes.get_mut(index))
+            .expect("nodes are numbered from 1")
     }
 
     /// Returns the nodes whose process is running.
     pub fn running_nodes(&mut self) -> impl Iterator<Item = &mut Node> {
-        self.nodes.iter_mut().filter_map(|node| node.is_running().then_some(node))
+        self.nodes
+            .iter_mut()
+            .filter_map(|node| node.is_running().then_some(node))
     }
 
     /// Returns the numbers of all nodes except forgotten ones.
     pub fn numbers(&self) -> Vec<usize> {
-        (1..=self.nodes.len()).filter(|number| !self.forgotten.contains(number)).collect()
+        (1..=self.nodes.len())
+            .filter(|number| !self.forgotten.contains(number))
+            .collect()
     }
 
     /// Kills a node that has left the cluster, and excludes it from [`Cluster::numbers`] and [`Cluster::addresses`].
@@ -251,7 +270,9 @@ impl Cluster {
     /// Kills a node and deletes its data. On its next start it joins as a new member with the same addresses.
     pub fn replace(&mut self, number: usize) {
         let others = self.numbers().into_iter().filter(|other| *other != number);
-        let seeds = others.map(|other| self.nodes[other - 1].location.internal.clone()).collect();
+        let seeds = others
+            .map(|other| self.nodes[other - 1].location.internal.clone())
+            .collect();
         let node = self.node(number);
         node.kill();
         node.wipe();
@@ -318,24 +339,39 @@ impl Cluster {
     pub async fn wait_healthy(&mut self) {
         let running: Vec<String> = self.running_nodes().map(|node| node.location.api.clone()).collect();
         self.assert_no_node_exited();
-        until_costly("a healthy cluster", RECOVERY_TIMEOUT + STALL_COOLDOWN, || self.check_health(&running)).await;
+        until_costly("a healthy cluster", RECOVERY_TIMEOUT + STALL_COOLDOWN, || {
+            self.check_health(&running)
+        })
+        .await;
     }
 
     async fn check_health(&self, running: &[String]) -> anyhow::Result<()> {
         for address in running {
             let status = fetch_status(address).await?;
-            let present: Vec<_> = status.members.iter().filter(|member| member.state() == State::Active).collect();
+            let present: Vec<_> = status
+                .members
+                .iter()
+                .filter(|member| member.state() == State::Active)
+                .collect();
             for address in running {
                 let member = present.iter().find(|member| member.api_address == *address);
                 let member = member.ok_or_else(|| anyhow!("{address} is not a member yet"))?;
                 let reply = status.nodes.get(&member.node_id).and_then(|reply| reply.node.as_ref());
                 ensure!(reply.is_some_and(|node| node.ready), "{address} is not ready");
             }
-            let factor = status.cluster.as_ref().map_or(3, |cluster| cluster.replication_factor as usize);
+            let factor = status
+                .cluster
+                .as_ref()
+                .map_or(3, |cluster| cluster.replication_factor as usize);
             let wanted = factor.min(running.len());
             let placement = status.cluster.as_ref().and_then(|cluster| cluster.placement.as_ref());
-            let region = placement.map(|it| &it.preferred_region).filter(|region| !region.is_empty());
-            let mut leading: Vec<_> = present.iter().filter(|member| running.contains(&member.api_address)).collect();
+            let region = placement
+                .map(|it| &it.preferred_region)
+                .filter(|region| !region.is_empty());
+            let mut leading: Vec<_> = present
+                .iter()
+                .filter(|member| running.contains(&member.api_address))
+                .collect();
             if region.is_some() && leading.iter().any(|member| member.locality.get("region") == region) {
                 leading.retain(|member| member.locality.get("region") == region);
             }
@@ -343,11 +379,26 @@ impl Cluster {
             for shard in &status.shards {
                 let (leader, group) = leader_of(&status, shard.group_id)
                     .ok_or_else(|| anyhow!("shard {} has no leader", shard.group_id))?;
-                ensure!(shard.current_move.is_none() && group.voters == shard.replicas, "{shard:?} is moving");
+                ensure!(
+                    shard.current_move.is_none() && group.voters == shard.replicas,
+                    "{shard:?} is moving"
+                );
                 ensure!(shard.current_split.is_none(), "{shard:?} is being split");
-                let live = group.voters.iter().filter(|voter| status.nodes.contains_key(voter)).count();
-                ensure!(live >= wanted, "shard {} has {live} of {wanted} replicas", shard.group_id);
-                ensure!(group.voters.len() == live, "shard {} has an unreachable voter", shard.group_id);
+                let live = group
+                    .voters
+                    .iter()
+                    .filter(|voter| status.nodes.contains_key(voter))
+                    .count();
+                ensure!(
+                    live >= wanted,
+                    "shard {} has {live} of {wanted} replicas",
+                    shard.group_id
+                );
+                ensure!(
+                    group.voters.len() == live,
+                    "shard {} has an unreachable voter",
+                    shard.group_id
+                );
                 let width = shard.end_slot - shard.first_slot;
                 widest = width.max(widest);
                 if let Some(index) = leading.iter().position(|member| member.node_id == leader) {
@@ -358,15 +409,31 @@ impl Cluster {
             // Placement evens out slots, so the numbers of shards can differ by more if some have split.
             let range = |values: &[u32]| values.iter().max().unwrap_or(&0) - values.iter().min().unwrap_or(&0);
             let is_balanced = range(&leads) <= 1 || range(&slots) < widest * 3 / 2;
-            ensure!(is_balanced, "leaders are unbalanced: {leads:?} shards with {slots:?} slots");
+            ensure!(
+                is_balanced,
+                "leaders are unbalanced: {leads:?} shards with {slots:?} slots"
+            );
             let (_, meta) =
                 leader_of(&status, META_GROUP).ok_or_else(|| anyhow!("the metadata group has no leader"))?;
-            let live = meta.voters.iter().filter(|voter| status.nodes.contains_key(voter)).count();
-            ensure!(live >= if wanted == 4 { 3 } else { wanted }, "the metadata group has {live} of {wanted} voters");
+            let live = meta
+                .voters
+                .iter()
+                .filter(|voter| status.nodes.contains_key(voter))
+                .count();
+            ensure!(
+                live >= if wanted == 4 { 3 } else { wanted },
+                "the metadata group has {live} of {wanted} voters"
+            );
             let is_member = |voter: &u64| {
-                status.members.iter().any(|member| member.node_id == *voter && member.state() != State::Removed)
+                status
+                    .members
+                    .iter()
+                    .any(|member| member.node_id == *voter && member.state() != State::Removed)
             };
-            ensure!(meta.voters.iter().all(is_member), "the metadata group still has a removed voter");
+            ensure!(
+                meta.voters.iter().all(is_member),
+                "the metadata group still has a removed voter"
+            );
         }
         Ok(())
     }
@@ -378,7 +445,12 @@ impl Cluster {
     /// Fails if it has, or if the first node does not respond.
     pub async fn check_no_step_left(&self) -> anyhow::Result<()> {
         let mut steps = self.dry_run().await?.steps;
-        let sized_for = self.status().await?.cluster.map_or(0, |cluster| cluster.sized_for_nodes).max(3);
+        let sized_for = self
+            .status()
+            .await?
+            .cluster
+            .map_or(0, |cluster| cluster.sized_for_nodes)
+            .max(3);
         let has_spare_node = self.numbers().len() == sized_for as usize + 1;
         steps.retain(|step| step.is_in_progress || !has_spare_node);
         steps.retain(|step| !matches!(step.kind, Some(rebalance_step::Kind::TransferLeader(_))));
@@ -409,8 +481,15 @@ impl Cluster {
     /// Looks up a node's id in `status` by its API address.
     pub fn id_in_status(&self, status: &ClusterStatusResponse, number: usize) -> u64 {
         let address = self.address(number);
-        let mut members = status.members.iter().rev().filter(|member| member.state() != State::Removed);
-        members.find(|member| member.api_address == address).expect("node is a member").node_id
+        let mut members = status
+            .members
+            .iter()
+            .rev()
+            .filter(|member| member.state() != State::Removed);
+        members
+            .find(|member| member.api_address == address)
+            .expect("node is a member")
+            .node_id
     }
 
     /// Waits until a Raft group has a leader and returns the leader's node number.
@@ -423,7 +502,9 @@ impl Cluster {
                 .map(|member| member.api_address.clone())
                 .ok_or_else(|| anyhow!("the leader is not a known member"))?;
             let position = self.nodes.iter().position(|node| node.location.api == address);
-            position.map(|index| index + 1).ok_or_else(|| anyhow!("the leader is not a node of this test"))
+            position
+                .map(|index| index + 1)
+                .ok_or_else(|| anyhow!("the leader is not a node of this test"))
         })
         .await
     }
@@ -431,7 +512,12 @@ impl Cluster {
     /// Splits a shard once, and returns the parent and the child. It waits for a move or a backup that is in the way.
     pub async fn split(&self, group_id: u64) -> (Shard, Shard) {
         let shard = until("the shard", RECOVERY_TIMEOUT, || async {
-            let shard = self.status().await?.shards.into_iter().find(|shard| shard.group_id == group_id);
+            let shard = self
+                .status()
+                .await?
+                .shards
+                .into_iter()
+                .find(|shard| shard.group_id == group_id);
             shard.ok_or_else(|| anyhow!("there is no shard {group_id}"))
         })
         .await;
@@ -445,17 +531,25 @@ impl Cluster {
 
     /// Runs `bristlecone <name> …` against a node.
     pub fn command(&self, number: usize, name: &str, arguments: &[&str]) -> Output {
-        self.command_line(number, name, arguments).output().expect("run the CLI")
+        self.command_line(number, name, arguments)
+            .output()
+            .expect("run the CLI")
     }
 
     /// Spawns `bristlecone cluster …` against a node, discarding its standard output.
     pub fn spawn_cli(&self, number: usize, arguments: &[&str]) -> Child {
-        self.command_line(number, "cluster", arguments).stdout(Stdio::null()).spawn().expect("run the CLI")
+        self.command_line(number, "cluster", arguments)
+            .stdout(Stdio::null())
+            .spawn()
+            .expect("run the CLI")
     }
 
     pub(crate) fn command_line(&self, number: usize, name: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(server_binary());
-        command.arg(name).args(arguments).args(["--address", &self.address(number)]);
+        command
+            .arg(name)
+            .args(arguments)
+            .args(["--address", &self.address(number)]);
         if let Some(client) = TlsClient::of(&self.address(number)) {
             command.envs(client.environment());
         }
@@ -476,7 +570,10 @@ pub const META_GROUP: u64 = 1;
 /// Fails if the node is unreachable, times out or rejects the call.
 pub async fn fetch_status(address: &str) -> anyhow::Result<ClusterStatusResponse> {
     let mut admin = AdminServiceClient::new(connect(address).await?);
-    Ok(admin.cluster_status(ClusterStatusRequest::default()).await?.into_inner())
+    Ok(admin
+        .cluster_status(ClusterStatusRequest::default())
+        .await?
+        .into_inner())
 }
 
 /// Connects to a node's API port. Calls on the channel time out after 3 seconds.
@@ -485,19 +582,35 @@ pub async fn fetch_status(address: &str) -> anyhow::Result<ClusterStatusResponse
 /// Fails if the address is invalid or the connection is not established within a second.
 pub async fn connect(address: &str) -> anyhow::Result<Channel> {
     let endpoint = secure::endpoint(address)?;
-    Ok(endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT).connect().await?)
+    Ok(endpoint
+        .connect_timeout(CONNECT_TIMEOUT)
+        .timeout(CALL_TIMEOUT)
+        .connect()
+        .await?)
 }
 
 /// Splits this generation of `shard` through any of `addresses`, and returns the parent and the child. Panics if that
 /// takes longer than `time`.
 pub async fn split_through(addresses: &[String], shard: &Shard, time: Duration) -> (Shard, Shard) {
-    let request = SplitShardRequest { group_id: shard.group_id, generation: Some(shard.generation) };
+    let request = SplitShardRequest {
+        group_id: shard.group_id,
+        generation: Some(shard.generation),
+    };
     until("a split", time, || async {
         let mut failure = anyhow!("no node accepts connections");
         for address in addresses {
             let Ok(channel) = connect(address).await else { continue };
-            match AdminServiceClient::new(channel).split_shard(request).await.map(tonic::Response::into_inner) {
-                Ok(halves) => return halves.parent.zip(halves.child).ok_or_else(|| anyhow!("a half is missing")),
+            match AdminServiceClient::new(channel)
+                .split_shard(request)
+                .await
+                .map(tonic::Response::into_inner)
+            {
+                Ok(halves) => {
+                    return halves
+                        .parent
+                        .zip(halves.child)
+                        .ok_or_else(|| anyhow!("a half is missing"));
+                }
                 Err(status) => failure = status.into(),
             }
         }
@@ -511,7 +624,10 @@ pub fn leader_of(
     status: &ClusterStatusResponse,
     group_id: u64,
 ) -> Option<(u64, &bristlecone_proto::raft::GroupStatus)> {
-    let reports = status.nodes.iter().flat_map(|(node, reply)| reply.groups.iter().map(move |group| (*node, group)));
+    let reports = status
+        .nodes
+        .iter()
+        .flat_map(|(node, reply)| reply.groups.iter().map(move |group| (*node, group)));
     let leaders = reports.filter(|(node, group)| group.group_id == group_id && group.leader == *node);
     leaders.max_by_key(|(_, group)| group.term)
 }
@@ -519,7 +635,10 @@ pub fn leader_of(
 /// Returns the group id of the shard that owns a workflow id.
 pub fn shard_of(status: &ClusterStatusResponse, namespace_id: &str, workflow_id: &str) -> u64 {
     let slot = u32::from(slot_of(namespace_id, workflow_id));
-    let owner = status.shards.iter().find(|shard| (shard.first_slot..shard.end_slot).contains(&slot));
+    let owner = status
+        .shards
+        .iter()
+        .find(|shard| (shard.first_slot..shard.end_slot).contains(&slot));
     owner.expect("every slot belongs to a shard").group_id
 }
 
@@ -529,7 +648,13 @@ impl Drop for Cluster {
             for node in &self.nodes {
                 let log = node.log();
                 eprintln!("-- end of the log of {} ({})", node.name, node.log_path().display());
-                log.lines().rev().take(15).collect::<Vec<_>>().into_iter().rev().for_each(|line| eprintln!("{line}"));
+                log.lines()
+                    .rev()
+                    .take(15)
+                    .collect::<Vec<_>>()
+                    .into_iter()
+                    .rev()
+                    .for_each(|line| eprintln!("{line}"));
             }
             return;
         }

@@ -66,22 +66,40 @@ impl Disk {
 
     /// Remounts the file system, which replays its journal. No process may have it open.
     pub fn power_on(&self) {
-        run("umount", &[self.dir.as_ref()]).and_then(|()| self.mount()).expect("remount the disk");
+        run("umount", &[self.dir.as_ref()])
+            .and_then(|()| self.mount())
+            .expect("remount the disk");
     }
 
     /// Allocates all space that is free now.
     pub fn fill(&self) {
-        let file =
-            File::options().create(true).append(true).open(self.dir.join("filler")).expect("open the filler file");
+        let file = File::options()
+            .create(true)
+            .append(true)
+            .open(self.dir.join("filler"))
+            .expect("open the filler file");
         for step in [64 << 20, 1 << 20, 4 << 10] {
-            while fallocate(&file, FallocateFlags::empty(), file.metadata().expect("open").len(), step).is_ok() {}
+            while fallocate(
+                &file,
+                FallocateFlags::empty(),
+                file.metadata().expect("open").len(),
+                step,
+            )
+            .is_ok()
+            {}
         }
     }
 
     /// Allocates all free space but `bytes`.
     pub fn fill_but(&self, bytes: u64) {
         let kept = self.dir.join("kept-free");
-        fallocate(File::create(&kept).expect("create a file"), FallocateFlags::empty(), 0, bytes).expect("allocated");
+        fallocate(
+            File::create(&kept).expect("create a file"),
+            FallocateFlags::empty(),
+            0,
+            bytes,
+        )
+        .expect("allocated");
         self.fill();
         fs::remove_file(kept).expect("remove the file");
     }
@@ -98,7 +116,10 @@ impl Disk {
     }
 
     fn mount(&self) -> anyhow::Result<()> {
-        run("mount", &["-o".as_ref(), "loop".as_ref(), self.image.as_ref(), self.dir.as_ref()])
+        run(
+            "mount",
+            &["-o".as_ref(), "loop".as_ref(), self.image.as_ref(), self.dir.as_ref()],
+        )
     }
 }
 
@@ -110,7 +131,14 @@ impl Drop for Disk {
 }
 
 fn run(program: &str, arguments: &[&Path]) -> anyhow::Result<()> {
-    let output = Command::new(program).args(arguments).output().with_context(|| format!("{program} is missing"))?;
-    ensure!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr).trim());
+    let output = Command::new(program)
+        .args(arguments)
+        .output()
+        .with_context(|| format!("{program} is missing"))?;
+    ensure!(
+        output.status.success(),
+        "{program}: {}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
     Ok(())
 }

@@ -24,7 +24,11 @@ pub struct Flood {
 impl Flood {
     /// Starts the writers. Call this at most once per cluster, because the workflow ids are fixed.
     pub fn start(addresses: &[String]) -> Self {
-        let mut flood = Self { stop: Arc::default(), acknowledged: Arc::default(), writers: JoinSet::new() };
+        let mut flood = Self {
+            stop: Arc::default(),
+            acknowledged: Arc::default(),
+            writers: JoinSet::new(),
+        };
         for (writer, api) in (0..WRITERS).zip(Api::per_node(addresses).into_iter().cycle()) {
             let (stop, acknowledged) = (Arc::clone(&flood.stop), Arc::clone(&flood.acknowledged));
             flood.writers.spawn(async move {
@@ -47,7 +51,11 @@ impl Flood {
     pub async fn wait_for(&self, signals: usize) {
         until("flood progress", PROGRESS_TIMEOUT, || async {
             let acknowledged = self.acknowledged.load(Ordering::Relaxed);
-            if acknowledged as usize >= signals { Ok(()) } else { Err(acknowledged) }
+            if acknowledged as usize >= signals {
+                Ok(())
+            } else {
+                Err(acknowledged)
+            }
         })
         .await;
     }

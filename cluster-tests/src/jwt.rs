@@ -24,7 +24,10 @@ pub struct TokenIssuer {
 impl TokenIssuer {
     /// Generates a key, and writes `jwks.json` and `auth.toml` to `dir`, which is created if necessary.
     pub fn new(dir: &Path) -> Self {
-        let issuer = Self { dir: dir.to_path_buf(), key: SigningKey::generate("key-1", Algorithm::ES256) };
+        let issuer = Self {
+            dir: dir.to_path_buf(),
+            key: SigningKey::generate("key-1", Algorithm::ES256),
+        };
         std::fs::create_dir_all(dir).expect("create the directory");
         std::fs::write(dir.join("jwks.json"), key_set(&[&issuer.key])).expect("write the key set");
         std::fs::write(issuer.config_path(), issuer.config()).expect("write the configuration");
@@ -39,7 +42,10 @@ impl TokenIssuer {
     /// Returns the `[[jwt]]` entry of this issuer, which is the initial content of `auth.toml`.
     pub fn config(&self) -> String {
         let keys = self.dir.join("jwks.json");
-        format!("[[jwt]]\nissuer = '{ISSUER}'\naudience = '{AUDIENCE}'\njwks-uris = ['file://{}']\n", keys.display())
+        format!(
+            "[[jwt]]\nissuer = '{ISSUER}'\naudience = '{AUDIENCE}'\njwks-uris = ['file://{}']\n",
+            keys.display()
+        )
     }
 
     /// Returns the flags that make a node accept this issuer's tokens.
@@ -64,14 +70,22 @@ pub struct SigningKey {
 impl SigningKey {
     /// Generates a key for ES256, ES384 or EdDSA. Panics for any other algorithm.
     pub fn generate(id: &str, algorithm: Algorithm) -> Self {
-        let der = |kind| rcgen::KeyPair::generate_for(kind).expect("generate a key").serialize_der();
+        let der = |kind| {
+            rcgen::KeyPair::generate_for(kind)
+                .expect("generate a key")
+                .serialize_der()
+        };
         let key = match algorithm {
             Algorithm::ES256 => EncodingKey::from_ec_der(&der(&rcgen::PKCS_ECDSA_P256_SHA256)),
             Algorithm::ES384 => EncodingKey::from_ec_der(&der(&rcgen::PKCS_ECDSA_P384_SHA384)),
             Algorithm::EdDSA => EncodingKey::from_ed_der(&[ED25519_PKCS8_PREFIX, &rand::random::<[u8; 32]>()].concat()),
             other => panic!("cannot generate a key for {other:?}"),
         };
-        Self { id: id.to_string(), algorithm, key }
+        Self {
+            id: id.to_string(),
+            algorithm,
+            key,
+        }
     }
 
     /// Returns the public key as a JWK.
@@ -83,7 +97,10 @@ impl SigningKey {
 
     /// Returns the header that [`SigningKey::sign`] uses.
     pub fn header(&self) -> Header {
-        Header { kid: Some(self.id.clone()), ..Header::new(self.algorithm) }
+        Header {
+            kid: Some(self.id.clone()),
+            ..Header::new(self.algorithm)
+        }
     }
 
     /// Returns a token with these claims.

@@ -45,7 +45,10 @@ impl Limit {
         let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
         let limit = Self::new(DISK)?;
         limit.set("blkio.throttle.write_iops_device", &format!("{device} {per_second}"))?;
-        limit.set("blkio.throttle.write_bps_device", &format!("{device} {bytes_per_second}"))?;
+        limit.set(
+            "blkio.throttle.write_bps_device",
+            &format!("{device} {bytes_per_second}"),
+        )?;
         Ok(limit)
     }
 
@@ -84,7 +87,9 @@ impl Limit {
         let sum = |file: &str, word: &str| -> u64 {
             let text = fs::read_to_string(self.dir.join(file)).unwrap_or_default();
             let lines = text.lines().filter(|line| line.contains(word));
-            lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
+            lines
+                .filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok())
+                .sum()
         };
         match self.dir.starts_with(CPU) {
             true => format!("throttled {} times", sum("cpu.stat", "nr_throttled")),

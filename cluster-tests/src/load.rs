@@ -29,7 +29,11 @@ const WORKFLOW_TIME: Duration = Duration::from_millis(150);
 
 /// Returns the factor by which load is reduced (`BRISTLECONE_THIN`). The full load uses a whole core.
 pub(crate) fn load_divisor() -> u32 {
-    std::env::var("BRISTLECONE_THIN").ok().and_then(|times| times.parse().ok()).unwrap_or(1).max(1)
+    std::env::var("BRISTLECONE_THIN")
+        .ok()
+        .and_then(|times| times.parse().ok())
+        .unwrap_or(1)
+        .max(1)
 }
 
 /// A set of running writers.
@@ -75,19 +79,50 @@ impl Load {
         let apis: Vec<Api> = Api::per_node(addresses).into_iter().map(with_timeouts).collect();
         let writer = |(number, (queue, api)): (usize, (&str, &Api))| {
             let prefix = format!("load-{name}-{number}");
-            tokio::spawn(write(api.clone(), prefix, queue.to_string(), Arc::clone(&stop), Arc::clone(&done)))
+            tokio::spawn(write(
+                api.clone(),
+                prefix,
+                queue.to_string(),
+                Arc::clone(&stop),
+                Arc::clone(&done),
+            ))
         };
-        let writers = queues.iter().copied().zip(apis.iter().cycle()).enumerate().map(writer).collect();
-        Self { stop, done, writers, offers: Vec::new(), name: name.to_string(), queue: queues[0].to_string(), apis }
+        let writers = queues
+            .iter()
+            .copied()
+            .zip(apis.iter().cycle())
+            .enumerate()
+            .map(writer)
+            .collect();
+        Self {
+            stop,
+            done,
+            writers,
+            offers: Vec::new(),
+            name: name.to_string(),
+            queue: queues[0].to_string(),
+            apis,
+        }
     }
 
     /// Starts an additional `per_second` workflows per second until [`OfferedLoad::end`] is called.
     pub fn offer(&mut self, per_second: u32) -> OfferedLoad {
         let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
         let prefix = format!("load-{}-offer-{}", self.name, self.offers.len());
-        let task = run_at_rate(self.apis.clone(), prefix, self.queue.clone(), per_second, stop.clone(), done.clone());
+        let task = run_at_rate(
+            self.apis.clone(),
+            prefix,
+            self.queue.clone(),
+            per_second,
+            stop.clone(),
+            done.clone(),
+        );
         self.offers.push(tokio::spawn(task));
-        OfferedLoad { stop, done, begun: Instant::now() }
+        OfferedLoad {
+            stop,
+            done,
+            begun: Instant::now(),
+        }
     }
 
     /// Returns the number of workflows that the writers have completed so far.
@@ -98,9 +133,14 @@ impl Load {
     /// Waits until another `more` workflows have completed.
     pub async fn wait_for(&self, more: u32) {
         let goal = self.done() + more;
-        until("load progress", STUCK_AFTER, || async { if self.done() >= goal { Ok(()) } else { Err(self.done()) } })
-            .await;
-        assert!(self.writers.iter().all(|writer| !writer.is_finished()), "a writer has failed");
+        until("load progress", STUCK_AFTER, || async {
+            if self.done() >= goal { Ok(()) } else { Err(self.done()) }
+        })
+        .await;
+        assert!(
+            self.writers.iter().all(|writer| !writer.is_finished()),
+            "a writer has failed"
+        );
     }
 
     /// Stops the writers and verifies every run against the nodes at `addresses`. Returns the number of runs.
@@ -110,7 +150,10 @@ impl Load {
         for writer in self.writers.into_iter().chain(self.offers) {
             runs.extend(writer.await.expect("writer does not panic"));
         }
-        let nodes: Vec<Api> = addresses.iter().map(|address| Api::new(std::slice::from_ref(address))).collect();
+        let nodes: Vec<Api> = addresses
+            .iter()
+            .map(|address| Api::new(std::slice::from_ref(address)))
+            .collect();
         for (number, run) in runs.iter().enumerate() {
             // Check every tenth run on all nodes, and the others on one node each.
             let node_count = if number % 10 == 0 { nodes.len() } else { 1 };
@@ -155,8 +198,12 @@ async fn run_at_rate(
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        let (api, workflow_id, queue, done) =
-            (api.clone(), format!("{prefix}-{}", runs.len()), queue.clone(), done.clone());
+        let (api, workflow_id, queue, done) = (
+            api.clone(),
+            format!("{prefix}-{}", runs.len()),
+            queue.clone(),
+            done.clone(),
+        );
         runs.spawn(async move {
             let run = run_one(&api, workflow_id, &queue).await;
             done.fetch_add(1, Ordering::Relaxed);
@@ -168,10 +215,20 @@ async fn run_at_rate(
 
 /// Runs one workflow to completion and checks its result.
 async fn run_one(api: &Api, workflow_id: String, queue: &str) -> Run {
-    let run_id = api.start(&workflow_id, "Doubles", queue, &SIGNALS, &format!("{workflow_id}-start")).await;
+    let run_id = api
+        .start(
+            &workflow_id,
+            "Doubles",
+            queue,
+            &SIGNALS,
+            &format!("{workflow_id}-start"),
+        )
+        .await;
     let run_id = run_id.unwrap_or_else(|status| panic!("{workflow_id} was not started: {status}"));
     for number in 0..SIGNALS {
-        let sent = api.signal(&workflow_id, "add", &number, &format!("{workflow_id}-{number}")).await;
+        let sent = api
+            .signal(&workflow_id, "add", &number, &format!("{workflow_id}-{number}"))
+            .await;
         sent.unwrap_or_else(|status| panic!("{workflow_id} was not signalled: {status}"));
     }
     let closing = api.closed(&workflow_id, &run_id).await;
@@ -190,7 +247,10 @@ async fn check_run(node: &Api, run: &Run) -> Vec<u8> {
     let doubled: Vec<u32> =
         result(events.last().expect("history is not empty")).unwrap_or_else(|error| panic!("{workflow_id}: {error:#}"));
     assert_eq!(doubled, expected(), "{workflow_id}");
-    let runs = node.list(&format!("WorkflowId = '{workflow_id}'")).await.expect("list workflows");
+    let runs = node
+        .list(&format!("WorkflowId = '{workflow_id}'"))
+        .await
+        .expect("list workflows");
     assert_eq!(runs.len(), 1, "{workflow_id} ran more than once");
     events.iter().flat_map(Message::encode_to_vec).collect()
 }

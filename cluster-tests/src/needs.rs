@@ -20,9 +20,14 @@ pub fn assert_declared(need: &str) {
 #[track_caller]
 pub(crate) fn assert_name_has(segment: &str, remedy: &str) {
     let mut names = std::env::args().filter(|argument| argument.contains("::tier_"));
-    let (Some(name), None) = (names.next(), names.next()) else { return };
+    let (Some(name), None) = (names.next(), names.next()) else {
+        return;
+    };
     if std::env::args().any(|argument| argument == "--exact") {
-        assert!(name.split("::").any(|present| present == segment), "{remedy} the `#[tier]` of {name}");
+        assert!(
+            name.split("::").any(|present| present == segment),
+            "{remedy} the `#[tier]` of {name}"
+        );
     }
 }
 
@@ -32,7 +37,10 @@ pub fn program(need: &str, program: &str) -> Command {
     assert_declared(need);
     let path = std::env::var_os("PATH").unwrap_or_default();
     let is_installed = std::env::split_paths(&path).any(|dir| dir.join(program).exists());
-    assert!(is_installed, "{program} is not on the path: run the test with scripts/test");
+    assert!(
+        is_installed,
+        "{program} is not on the path: run the test with scripts/test"
+    );
     Command::new(program)
 }
 

@@ -102,7 +102,10 @@ impl Network {
         let call = format!("exec 3<>/dev/tcp/{}/9", self.address(2));
         let result = ip(&["netns", "exec", &self.namespace(1), "timeout", "5", "bash", "-c", &call]);
         let refused = result.is_err_and(|error| error.to_string().contains("refused"));
-        ensure!(refused, "network namespaces cannot reach each other: does a firewall filter bridged traffic?");
+        ensure!(
+            refused,
+            "network namespaces cannot reach each other: does a firewall filter bridged traffic?"
+        );
         Ok(())
     }
 
@@ -114,9 +117,19 @@ impl Network {
         for node in 1..=self.count {
             let (namespace, outer) = (self.namespace(node), format!("{}v{node}", self.tag));
             ip(&["netns", "add", &namespace])?;
-            ip(&["link", "add", &outer, "type", "veth", "peer", "name", "eth0", "netns", &namespace])?;
+            ip(&[
+                "link", "add", &outer, "type", "veth", "peer", "name", "eth0", "netns", &namespace,
+            ])?;
             ip(&["link", "set", &outer, "master", bridge, "up"])?;
-            ip(&["-n", &namespace, "addr", "add", &format!("{}/24", self.address(node)), "dev", "eth0"])?;
+            ip(&[
+                "-n",
+                &namespace,
+                "addr",
+                "add",
+                &format!("{}/24", self.address(node)),
+                "dev",
+                "eth0",
+            ])?;
             ip(&["-n", &namespace, "link", "set", "eth0", "up"])?;
             ip(&["-n", &namespace, "link", "set", "lo", "up"])?;
         }
@@ -188,7 +201,11 @@ impl Network {
             .args(["-c", LOSSY_FORWARDER])
             .args([drop_rate, duplicate_rate, delay_min, delay_max].map(|value| value.to_string()))
             .args(ends);
-        let mut helper = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("cannot run python3")?;
+        let mut helper = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .context("cannot run python3")?;
         let mut stdout = BufReader::new(helper.stdout.take().context("the helper has no stdout")?);
         let mut first = String::new();
         stdout.read_line(&mut first)?;
@@ -217,10 +234,16 @@ impl Network {
     pub fn limit_bandwidth(&self, node: usize, rate: &str) -> anyhow::Result<()> {
         let device = format!("{}v{node}", self.tag);
         let limits = ["tbf", "rate", rate, "burst", "64kb", "latency", "300ms"];
-        let output =
-            needs::program("tc", "tc").args(["qdisc", "replace", "dev", &device, "root"]).args(limits).output();
+        let output = needs::program("tc", "tc")
+            .args(["qdisc", "replace", "dev", &device, "root"])
+            .args(limits)
+            .output();
         let output = output.context("cannot run tc")?;
-        ensure!(output.status.success(), "tc: {}", String::from_utf8_lossy(&output.stderr).trim());
+        ensure!(
+            output.status.success(),
+            "tc: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
         Ok(())
     }
 
@@ -228,7 +251,11 @@ impl Network {
     pub fn restore_bandwidth(&self, node: usize) {
         let device = format!("{}v{node}", self.tag);
         // Fails harmlessly if no limit is set.
-        drop(Command::new("tc").args(["qdisc", "del", "dev", &device, "root"]).output());
+        drop(
+            Command::new("tc")
+                .args(["qdisc", "del", "dev", &device, "root"])
+                .output(),
+        );
     }
 
     fn blackhole_outbound(&self, node: usize, verb: &str) {
@@ -286,7 +313,9 @@ impl LossyGuard {
     pub fn end(mut self) -> String {
         drop(self.helper.stdin.take());
         let mut summary = String::new();
-        self.stdout.read_to_string(&mut summary).expect("read the helper's summary");
+        self.stdout
+            .read_to_string(&mut summary)
+            .expect("read the helper's summary");
         summary.trim().to_string()
     }
 }
@@ -300,7 +329,10 @@ impl Drop for LossyGuard {
 }
 
 fn ip(arguments: &[&str]) -> anyhow::Result<()> {
-    let output = Command::new("ip").args(arguments).output().context("ip (iproute2) is missing")?;
+    let output = Command::new("ip")
+        .args(arguments)
+        .output()
+        .context("ip (iproute2) is missing")?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "ip {}: {}", arguments.join(" "), stderr.trim());
     Ok(())

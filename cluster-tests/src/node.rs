@@ -115,11 +115,16 @@ impl Node {
     /// Mounts a dedicated file system and places the data directory on it for the next start. Needs root.
     pub fn mount_disk(&mut self, bytes: u64) {
         needs::assert_declared("root");
-        self.try_mount_disk(bytes).expect("mount a file system, which needs root");
+        self.try_mount_disk(bytes)
+            .expect("mount a file system, which needs root");
     }
 
     pub(crate) fn try_mount_disk(&mut self, bytes: u64) -> anyhow::Result<()> {
-        self.data_dir = self.disk.insert(Disk::new(self.dir.join("disk"), bytes)?).dir.join("data");
+        self.data_dir = self
+            .disk
+            .insert(Disk::new(self.dir.join("disk"), bytes)?)
+            .dir
+            .join("data");
         Ok(())
     }
 
@@ -151,7 +156,8 @@ impl Node {
     /// Selects the version for the next start, by its highest feature level.
     pub fn install(&mut self, level: u32) {
         self.flags.retain(|flag| flag != "--test-feature-level");
-        self.flags.extend((level == bristlecone_proto::FEATURE_LEVEL_TEST).then(|| "--test-feature-level".to_owned()));
+        self.flags
+            .extend((level == bristlecone_proto::FEATURE_LEVEL_TEST).then(|| "--test-feature-level".to_owned()));
     }
 
     /// Sets the start mode for the next start.
@@ -184,7 +190,10 @@ impl Node {
     pub fn dev_command(&self) -> Command {
         let mut command = Command::new(server_binary());
         let port = self.location.api.rsplit(':').next().unwrap_or_default();
-        command.args(["start-dev", "--headless", "--port", port, "-f"]).arg(self.data_dir()).args(&self.flags);
+        command
+            .args(["start-dev", "--headless", "--port", port, "-f"])
+            .arg(self.data_dir())
+            .args(&self.flags);
         command
     }
 
@@ -341,7 +350,9 @@ pub fn server_binary() -> PathBuf {
     }
     let test = std::env::current_exe().expect("locate the test binary");
     let built = test.parent().and_then(Path::parent).map(|dir| dir.join("bristlecone"));
-    built.filter(|path| path.exists()).expect("there is no server: run the test with scripts/test")
+    built
+        .filter(|path| path.exists())
+        .expect("there is no server: run the test with scripts/test")
 }
 
 /// Returns an unused port. Successive calls return different ports, and each process starts at a different offset.

@@ -85,7 +85,8 @@ impl ObjectStore {
 
     /// Adds [`ObjectStore::env`] to the environment of a node's next start.
     pub fn configure(&self, node: &mut Node) {
-        node.environment.extend(self.env().into_iter().map(|(name, value)| (name, value.into())));
+        node.environment
+            .extend(self.env().into_iter().map(|(name, value)| (name, value.into())));
     }
 
     /// Begins an outage in which requests fail at once, including those in flight. A directory becomes unreachable.
@@ -129,7 +130,11 @@ impl ObjectStore {
             // A node may delete a directory meanwhile. Names that start with '~' are not objects.
             let entries = fs::read_dir(dir).into_iter().flatten().flatten();
             for entry in entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with('~')) {
-                if entry.path().is_dir() { dirs.push(entry.path()) } else { files.push(entry.path()) }
+                if entry.path().is_dir() {
+                    dirs.push(entry.path())
+                } else {
+                    files.push(entry.path())
+                }
             }
         }
         files.sort();
@@ -139,13 +144,23 @@ impl ObjectStore {
     fn empty(name: &str) -> Self {
         let dir = std::env::temp_dir().join(format!("bristlecone-{name}-store-{:08x}", rand::random::<u32>()));
         fs::create_dir_all(&dir).expect("write to the temporary directory");
-        Self { dir, host: "127.0.0.1".into(), root: String::new(), variables: Vec::new(), server: None }
+        Self {
+            dir,
+            host: "127.0.0.1".into(),
+            root: String::new(),
+            variables: Vec::new(),
+            server: None,
+        }
     }
 
     /// Starts the server, and a gateway to its `port`. Returns the gateway's URL.
     fn serve(&mut self, mut command: Command, port: u16, ca_file: Option<&Path>) -> String {
         let log = File::create(self.dir.join("log")).expect("create the log");
-        command.current_dir(&self.dir).stdin(Stdio::null()).stdout(log.try_clone().expect("a handle")).stderr(log);
+        command
+            .current_dir(&self.dir)
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().expect("a handle"))
+            .stderr(log);
         let gateway = Gateway::start(&self.host, port, ca_file);
         let url = gateway.url.clone();
         self.server = Some((command.spawn().expect("start the object store"), gateway));
@@ -153,7 +168,10 @@ impl ObjectStore {
     }
 
     fn set_variables(&mut self, variables: &[(&str, &str)]) {
-        self.variables = variables.iter().map(|(name, value)| ((*name).to_string(), (*value).to_string())).collect();
+        self.variables = variables
+            .iter()
+            .map(|(name, value)| ((*name).to_string(), (*value).to_string()))
+            .collect();
     }
 
     fn gateway(&self) -> &Gateway {
@@ -187,8 +205,13 @@ impl Drop for ObjectStore {
 /// statuses.
 async fn send(port: u16, request: &str, body: &str, accepted: &[u16]) -> anyhow::Result<()> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
-    let headers = format!("host: 127.0.0.1:{port}\r\nconnection: close\r\ncontent-length: {}", body.len());
-    stream.write_all(format!("{request} HTTP/1.1\r\n{headers}\r\n\r\n{body}").as_bytes()).await?;
+    let headers = format!(
+        "host: 127.0.0.1:{port}\r\nconnection: close\r\ncontent-length: {}",
+        body.len()
+    );
+    stream
+        .write_all(format!("{request} HTTP/1.1\r\n{headers}\r\n\r\n{body}").as_bytes())
+        .await?;
     let mut response = String::new();
     tokio::time::timeout(ATTEMPT_TIMEOUT, BufReader::new(stream).read_line(&mut response)).await??;
     let status = response.split(' ').nth(1).context("no response")?.parse()?;

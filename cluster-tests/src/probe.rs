@@ -55,8 +55,13 @@ pub(crate) struct SignalTarget {
 
 impl SignalTarget {
     pub async fn start(api: &Api, workflow_id: String) -> Self {
-        api.start(&workflow_id, "Probe", "unpolled", &(), &workflow_id).await.expect("start the workflow");
-        Self { workflow_id, signals: 0 }
+        api.start(&workflow_id, "Probe", "unpolled", &(), &workflow_id)
+            .await
+            .expect("start the workflow");
+        Self {
+            workflow_id,
+            signals: 0,
+        }
     }
 
     pub fn is_full(&self) -> bool {
@@ -65,7 +70,9 @@ impl SignalTarget {
 
     pub async fn signal(&mut self, api: &Api) {
         let request_id = format!("{}-{}", self.workflow_id, self.signals);
-        api.signal(&self.workflow_id, "beat", &self.signals, &request_id).await.expect("signal the workflow");
+        api.signal(&self.workflow_id, "beat", &self.signals, &request_id)
+            .await
+            .expect("signal the workflow");
         self.signals += 1;
     }
 
@@ -160,24 +167,36 @@ impl Probes {
             let (name, status, namespace) = (name.to_string(), status.clone(), namespace.clone());
             let ids = (0u64..).map(move |n| format!("probe-{name}-{n}"));
             let ids = ids.filter(move |id| shard_of(&status, &namespace, id) == group);
-            probes.writers.spawn(probe(api.clone(), ids, monitor, Arc::clone(&stop)));
+            probes
+                .writers
+                .spawn(probe(api.clone(), ids, monitor, Arc::clone(&stop)));
         }
         for address in addresses {
             let node = Api::once(address).with_timeouts(ATTEMPT_TIMEOUT, Duration::ZERO);
-            probes.readers.spawn(read(node, probes.monitors.values().cloned().collect(), Arc::clone(&stop)));
+            probes.readers.spawn(read(
+                node,
+                probes.monitors.values().cloned().collect(),
+                Arc::clone(&stop),
+            ));
         }
         probes
     }
 
     /// Returns each shard's longest interval without a response since the previous call, keyed by group id.
     pub fn take(&self) -> BTreeMap<u64, Duration> {
-        self.monitors.iter().map(|(group, monitor)| (*group, monitor.take())).collect()
+        self.monitors
+            .iter()
+            .map(|(group, monitor)| (*group, monitor.take()))
+            .collect()
     }
 
     /// Returns the write latencies recorded since the previous call, in ascending order.
     pub fn take_latencies(&self) -> Vec<Duration> {
-        let mut latencies: Vec<Duration> =
-            self.monitors.values().flat_map(|monitor| monitor.take_latencies()).collect();
+        let mut latencies: Vec<Duration> = self
+            .monitors
+            .values()
+            .flat_map(|monitor| monitor.take_latencies())
+            .collect();
         latencies.sort();
         latencies
     }
@@ -243,7 +262,10 @@ async fn read(node: Api, monitors: Vec<Arc<ShardMonitor>>, stop: Arc<AtomicBool>
         let Some(target) = monitor.target() else { continue };
         match node.describe(&target.workflow_id).await {
             Ok(info) => {
-                assert!(info.history_length >= FIRST_EVENTS + i64::from(target.signals), "stale: {target:?}, {info:?}");
+                assert!(
+                    info.history_length >= FIRST_EVENTS + i64::from(target.signals),
+                    "stale: {target:?}, {info:?}"
+                );
                 responses += 1;
             }
             Err(status) => assert_ne!(status.code(), Code::NotFound, "stale: {target:?}, {status}"),
@@ -253,7 +275,9 @@ async fn read(node: Api, monitors: Vec<Arc<ShardMonitor>>, stop: Arc<AtomicBool>
 }
 
 fn signal_input(event: &bristlecone_proto::temporal::api::history::v1::HistoryEvent) -> Option<String> {
-    let Some(Attributes::WorkflowExecutionSignaledEventAttributes(signaled)) = &event.attributes else { return None };
+    let Some(Attributes::WorkflowExecutionSignaledEventAttributes(signaled)) = &event.attributes else {
+        return None;
+    };
     let payload = signaled.input.as_ref()?.payloads.first()?;
     Some(String::from_utf8_lossy(&payload.data).into_owned())
 }

@@ -47,17 +47,35 @@ impl Program {
 
     fn start(name: String, mut command: Command, address: &str, arguments: &[&str]) -> Self {
         let log = std::env::temp_dir().join(format!("bristlecone-program-{:08x}.log", rand::random::<u32>()));
-        command.arg(address).args(arguments).envs(TlsClient::of(address).iter().flat_map(TlsClient::environment));
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(File::create(&log).expect("create the log"));
+        command
+            .arg(address)
+            .args(arguments)
+            .envs(TlsClient::of(address).iter().flat_map(TlsClient::environment));
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(File::create(&log).expect("create the log"));
         let mut process = command.kill_on_drop(true).spawn().expect("start the program");
         let replies = BufReader::new(process.stdout.take().expect("piped")).lines();
-        Self { name, process, replies, log }
+        Self {
+            name,
+            process,
+            replies,
+            log,
+        }
     }
 
     /// Sends a command, and returns the reply. Panics if the program fails.
     pub async fn ask(&mut self, command: &str) -> String {
         // If the program has exited, the missing reply reports that.
-        drop(self.process.stdin.as_mut().expect("piped").write_all(format!("{command}\n").as_bytes()).await);
+        drop(
+            self.process
+                .stdin
+                .as_mut()
+                .expect("piped")
+                .write_all(format!("{command}\n").as_bytes())
+                .await,
+        );
         self.reply().await
     }
 
@@ -92,7 +110,9 @@ impl Drop for Program {
         if std::thread::panicking() {
             let log = fs::read_to_string(&self.log).unwrap_or_default();
             eprintln!("-- end of the log of {} ({})", self.name, self.log.display());
-            log.lines().skip(log.lines().count().saturating_sub(LOG_LINES)).for_each(|line| eprintln!("{line}"));
+            log.lines()
+                .skip(log.lines().count().saturating_sub(LOG_LINES))
+                .for_each(|line| eprintln!("{line}"));
         } else {
             drop(fs::remove_file(&self.log));
         }

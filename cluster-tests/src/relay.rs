@@ -60,13 +60,25 @@ impl Relay {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("listener is bound").to_string();
         let connect = |node: &String| {
-            Endpoint::from_shared(format!("http://{node}")).expect("address is host:port").connect_lazy()
+            Endpoint::from_shared(format!("http://{node}"))
+                .expect("address is host:port")
+                .connect_lazy()
         };
         let held = watch::Sender::new(false);
-        let state = Arc::new(State { duplicate, held, copies: AtomicU64::new(0), rejected: AtomicU64::new(0) });
-        let proxy = Proxy { nodes: nodes.iter().map(connect).collect(), state: Arc::clone(&state) };
+        let state = Arc::new(State {
+            duplicate,
+            held,
+            copies: AtomicU64::new(0),
+            rejected: AtomicU64::new(0),
+        });
+        let proxy = Proxy {
+            nodes: nodes.iter().map(connect).collect(),
+            state: Arc::clone(&state),
+        };
         let server = tokio::spawn(async move {
-            let served = Server::builder().add_service(proxy).serve_with_incoming(TcpIncoming::from(listener));
+            let served = Server::builder()
+                .add_service(proxy)
+                .serve_with_incoming(TcpIncoming::from(listener));
             served.await.expect("run the relay");
         });
         Self { address, state, server }
@@ -129,12 +141,19 @@ impl Proxy {
         let (parts, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
         let rpc = parts.uri.path().rsplit('/').next().unwrap_or_default().to_string();
-        let extra =
-            if self.state.duplicate && is_mutating(&rpc) { rand::rng().random_range(1..=COPIES_MAX) } else { 0 };
+        let extra = if self.state.duplicate && is_mutating(&rpc) {
+            rand::rng().random_range(1..=COPIES_MAX)
+        } else {
+            0
+        };
         let copies: FuturesUnordered<_> = (0..=extra)
             .zip(self.nodes.iter().cycle())
             .map(|(copy, node)| {
-                let late = if copy == 0 { 0 } else { rand::rng().random_range(0..=COPY_DELAY_MS_MAX) };
+                let late = if copy == 0 {
+                    0
+                } else {
+                    rand::rng().random_range(0..=COPY_DELAY_MS_MAX)
+                };
                 let sent = deliver(Arc::clone(&self.state), node.clone(), parts.clone(), body.clone(), late);
                 // Spawned, so that delivery continues if the caller goes away.
                 tokio::spawn(sent)
@@ -151,7 +170,9 @@ impl Proxy {
 
 /// Returns whether an RPC changes state and is not a poll.
 fn is_mutating(rpc: &str) -> bool {
-    !["Poll", "Get", "Describe", "List", "Count"].iter().any(|reads| rpc.starts_with(reads))
+    !["Poll", "Get", "Describe", "List", "Count"]
+        .iter()
+        .any(|reads| rpc.starts_with(reads))
 }
 
 /// A fully buffered response.
@@ -165,7 +186,10 @@ struct BufferedResponse {
 impl BufferedResponse {
     fn into_http(self) -> Response<Body> {
         let trailers = self.trailers.map(Ok);
-        Response::from_parts(self.parts, Body::new(Full::new(self.body).with_trailers(async move { trailers })))
+        Response::from_parts(
+            self.parts,
+            Body::new(Full::new(self.body).with_trailers(async move { trailers })),
+        )
     }
 }
 
@@ -181,7 +205,10 @@ async fn deliver(
     held.wait_for(|held| !*held).await.map_err(gone)?;
     sleep_for(Duration::from_millis(late_ms)).await;
     let request = Request::from_parts(parts, Body::new(Full::new(body)));
-    let response = node.oneshot(request).await.map_err(|error| Status::unavailable(error.to_string()))?;
+    let response = node
+        .oneshot(request)
+        .await
+        .map_err(|error| Status::unavailable(error.to_string()))?;
     let (parts, body) = response.into_parts();
     let body = body.collect().await?;
     let trailers = body.trailers().cloned();
@@ -189,7 +216,12 @@ async fn deliver(
     let status = status.or_else(|| parts.headers.get(GRPC_STATUS));
     let code = status.map_or(Code::Unknown, |status| Code::from_bytes(status.as_bytes()));
     held.wait_for(|held| !*held).await.map_err(gone)?;
-    Ok(BufferedResponse { code, parts, body: body.to_bytes(), trailers })
+    Ok(BufferedResponse {
+        code,
+        parts,
+        body: body.to_bytes(),
+        trailers,
+    })
 }
 
 async fn first_success(

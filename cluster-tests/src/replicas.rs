@@ -22,13 +22,18 @@ impl Cluster {
     /// Panics if the replicas differ or a node does not stop cleanly.
     pub async fn assert_equal_replicas(&mut self) {
         for attempt in 1.. {
-            let status =
-                until("replicas with equal entries", RECOVERY_TIMEOUT, || self.status_if_entries_equal()).await;
+            let status = until("replicas with equal entries", RECOVERY_TIMEOUT, || {
+                self.status_if_entries_equal()
+            })
+            .await;
             for exit in join_all(self.running_nodes().map(Node::stop)).await {
                 assert!(exit.success(), "a node stopped with {exit}");
             }
             let hashes = self.row_hashes(&status);
-            if hashes.values().all(|replicas| replicas.values().collect::<BTreeSet<_>>().len() == 1) {
+            if hashes
+                .values()
+                .all(|replicas| replicas.values().collect::<BTreeSet<_>>().len() == 1)
+            {
                 return;
             }
             assert!(attempt < ATTEMPTS, "rows differ; hashes by shard and node: {hashes:?}");
@@ -40,13 +45,25 @@ impl Cluster {
     async fn status_if_entries_equal(&self) -> anyhow::Result<ClusterStatusResponse> {
         let status = self.status().await?;
         for shard in &status.shards {
-            ensure!(shard.current_move.is_none() && shard.current_split.is_none(), "{shard:?} is changing");
+            ensure!(
+                shard.current_move.is_none() && shard.current_split.is_none(),
+                "{shard:?} is changing"
+            );
             let state_of = |node| {
-                let replica = status.nodes.get(node)?.groups.iter().find(|group| group.group_id == shard.group_id)?;
+                let replica = status
+                    .nodes
+                    .get(node)?
+                    .groups
+                    .iter()
+                    .find(|group| group.group_id == shard.group_id)?;
                 Some((replica.applied_index, replica.state_hash))
             };
             let states: BTreeSet<_> = shard.replicas.iter().map(state_of).collect();
-            ensure!(states.len() == 1 && !states.contains(&None), "shard {}: {states:?}", shard.group_id);
+            ensure!(
+                states.len() == 1 && !states.contains(&None),
+                "shard {}: {states:?}",
+                shard.group_id
+            );
         }
         Ok(status)
     }

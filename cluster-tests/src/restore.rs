@@ -10,7 +10,10 @@ use crate::wait::until;
 /// Returns the command `bristlecone backup restore` with `arguments`, which include `--from`.
 pub fn restore_command(data_dir: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(server_binary());
-    command.args(["backup", "restore", "--data-dir"]).arg(data_dir).args(arguments);
+    command
+        .args(["backup", "restore", "--data-dir"])
+        .arg(data_dir)
+        .args(arguments);
     command
 }
 
@@ -46,7 +49,10 @@ impl Cluster {
     pub fn restore(&mut self, number: usize, arguments: &[&str]) -> Output {
         let node = self.node(number);
         let mut command = restore_command(&node.data_dir(), arguments);
-        command.envs(node.environment.iter().map(|(key, value)| (key, value))).output().expect("run the CLI")
+        command
+            .envs(node.environment.iter().map(|(key, value)| (key, value)))
+            .output()
+            .expect("run the CLI")
     }
 
     /// Ends the hold of a restored cluster, without waiting for its source to be silent.

@@ -14,7 +14,9 @@ pub async fn get(port: u16, path: &str) -> anyhow::Result<String> {
 
 pub(crate) async fn get_at(host: &str, port: u16, path: &str) -> anyhow::Result<String> {
     let mut stream = TcpStream::connect((host, port)).await?;
-    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
+    stream
+        .write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())
+        .await?;
     let mut response = String::new();
     stream.read_to_string(&mut response).await?;
     let (head, body) = response.split_once("\r\n\r\n").context("no response")?;
@@ -24,5 +26,9 @@ pub(crate) async fn get_at(host: &str, port: u16, path: &str) -> anyhow::Result<
 
 /// Returns the value of the series `name`, which includes its labels, or `None` if it cannot be read.
 pub async fn metric(port: u16, name: &str) -> Option<f64> {
-    get(port, "/metrics").await.ok()?.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+    get(port, "/metrics")
+        .await
+        .ok()?
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
 }

@@ -53,13 +53,22 @@ impl Certs {
     /// Like [`Certs::init`], for nodes that are also reached at `hosts`.
     pub fn init_for(dir: PathBuf, hosts: &[&str]) -> Self {
         let certs = Self { dir };
-        certs.run(&Vec::from_iter(["init"].into_iter().chain(hosts.iter().flat_map(|host| ["--host", host]))));
+        certs.run(&Vec::from_iter(
+            ["init"]
+                .into_iter()
+                .chain(hosts.iter().flat_map(|host| ["--host", host])),
+        ));
         certs
     }
 
     /// Runs a `cert` command on the directory, and panics if it fails.
     pub fn run(&self, arguments: &[&str]) {
-        let output = Command::new(server_binary()).arg("cert").args(arguments).arg("--dir").arg(&self.dir).output();
+        let output = Command::new(server_binary())
+            .arg("cert")
+            .args(arguments)
+            .arg("--dir")
+            .arg(&self.dir)
+            .output();
         let output = output.expect("run the CLI");
         assert!(output.status.success(), "{output:?}");
     }
@@ -89,13 +98,19 @@ impl Certs {
 
     /// Returns a client without a certificate.
     pub fn anonymous(&self) -> TlsClient {
-        TlsClient { ca: self.dir.join("ca.crt"), identity: None }
+        TlsClient {
+            ca: self.dir.join("ca.crt"),
+            identity: None,
+        }
     }
 
     /// Returns the client with this common name: `admin`, or one that was issued with `cert issue-client`.
     pub fn client(&self, name: &str) -> TlsClient {
         let file = |extension| self.dir.join(format!("clients/{name}.{extension}"));
-        TlsClient { identity: Some((file("crt"), file("key"))), ..self.anonymous() }
+        TlsClient {
+            identity: Some((file("crt"), file("key"))),
+            ..self.anonymous()
+        }
     }
 }
 
@@ -133,7 +148,9 @@ impl TlsClient {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(CertificateDer::pem_file_iter(&self.ca)?.flatten());
         let builder = ClientConfig::builder_with_provider(tls_provider());
-        let builder = builder.with_safe_default_protocol_versions()?.with_root_certificates(roots);
+        let builder = builder
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots);
         let config = match &self.identity {
             Some((cert, key)) => {
                 let chain = CertificateDer::pem_file_iter(cert)?.collect::<Result<_, _>>()?;
@@ -150,7 +167,9 @@ impl TlsClient {
     /// Fails if the connection fails.
     pub async fn get(&self, port: u16, path: &str) -> anyhow::Result<(u16, String)> {
         let mut stream = handshake(&self.connector()?, &format!("127.0.0.1:{port}")).await?;
-        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
+        stream
+            .write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())
+            .await?;
         let mut response = String::new();
         stream.read_to_string(&mut response).await?;
         let (head, body) = response.split_once("\r\n\r\n").context("no response")?;
@@ -183,7 +202,9 @@ pub fn endpoint(address: &str) -> anyhow::Result<Endpoint> {
 /// # Errors
 /// Fails if the connection or the client's side of the handshake fails.
 pub async fn handshake(connector: &TlsConnector, address: &str) -> anyhow::Result<TlsStream<TcpStream>> {
-    Ok(connector.connect(ServerName::try_from(SERVER_NAME)?, TcpStream::connect(address).await?).await?)
+    Ok(connector
+        .connect(ServerName::try_from(SERVER_NAME)?, TcpStream::connect(address).await?)
+        .await?)
 }
 
 /// Returns the cryptography for the TLS clients and servers of tests.

@@ -39,7 +39,11 @@ impl SharedCluster {
                 (cluster.addresses(), Some(cluster))
             }
         };
-        let shared = Self { namespace: format!("{name}-{:08x}", rand::random::<u32>()), addresses, _own: own };
+        let shared = Self {
+            namespace: format!("{name}-{:08x}", rand::random::<u32>()),
+            addresses,
+            _own: own,
+        };
         shared.register().await;
         shared
     }
@@ -56,10 +60,17 @@ impl SharedCluster {
             ..Default::default()
         };
         let api = self.api();
-        let outcome = api.call(request, |mut client, request| async move { client.register_namespace(request).await });
+        let outcome = api.call(request, |mut client, request| async move {
+            client.register_namespace(request).await
+        });
         // A retry returns ALREADY_EXISTS if the first attempt succeeded.
         if let Err(status) = outcome.await {
-            assert_eq!(status.code(), Code::AlreadyExists, "cannot register {}: {status}", self.namespace);
+            assert_eq!(
+                status.code(),
+                Code::AlreadyExists,
+                "cannot register {}: {status}",
+                self.namespace
+            );
         }
     }
 }

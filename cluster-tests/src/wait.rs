@@ -45,7 +45,10 @@ where
             Ok(value) => return value,
             Err(error) => error,
         };
-        assert!(Instant::now() < end, "timed out after {time:?} waiting for {what}: {error:?}");
+        assert!(
+            Instant::now() < end,
+            "timed out after {time:?} waiting for {what}: {error:?}"
+        );
         tokio::time::sleep(interval).await;
     }
 }

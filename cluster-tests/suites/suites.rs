@@ -137,9 +137,19 @@ mod differential {
         run(&mut pytest("differential", "differential", "ci"));
     }
 
-    #[tier(long, in_memory, slow, no_rotation, needs(newer_temporal, python_packages, temporal_cli))]
+    #[tier(
+        long,
+        in_memory,
+        slow,
+        no_rotation,
+        needs(newer_temporal, python_packages, temporal_cli)
+    )]
     fn newer_temporal() {
-        run(with_newer_temporal(&mut pytest("differential", "differential", "ci,long")));
+        run(with_newer_temporal(&mut pytest(
+            "differential",
+            "differential",
+            "ci,long",
+        )));
     }
 }
 
@@ -158,7 +168,13 @@ mod migration {
         run(&mut pytest("migration", "migration/test_drill.py", "ci"));
     }
 
-    #[tier(long, in_memory, slow, no_rotation, needs(chromium, go_sdk, nginx, python_packages, temporal_cli))]
+    #[tier(
+        long,
+        in_memory,
+        slow,
+        no_rotation,
+        needs(chromium, go_sdk, nginx, python_packages, temporal_cli)
+    )]
     fn long() {
         run(pytest("migration", "migration", "long").args(["-m", "not older"]));
     }
@@ -171,10 +187,18 @@ mod migration {
         needs(chromium, go_sdk, newer_temporal, nginx, postgres, python_packages, temporal_cli)
     )]
     fn newer_temporal() {
-        run(with_newer_temporal(pytest("migration", "migration", "ci,long").args(["-m", "not older"])));
+        run(with_newer_temporal(
+            pytest("migration", "migration", "ci,long").args(["-m", "not older"]),
+        ));
     }
 
-    #[tier(long, in_memory, slow, no_rotation, needs(go_sdk, older_temporal, python_packages, temporal_cli))]
+    #[tier(
+        long,
+        in_memory,
+        slow,
+        no_rotation,
+        needs(go_sdk, older_temporal, python_packages, temporal_cli)
+    )]
     fn older_temporal() {
         run(pytest("migration", "migration", "long").args(["-m", "older"]));
     }
@@ -204,7 +228,13 @@ mod console {
         run(&mut pytest("console", "console", "ci"));
     }
 
-    #[tier(long, in_memory, slow, no_rotation, needs(chromium, oidc_provider, python_packages, web_ui))]
+    #[tier(
+        long,
+        in_memory,
+        slow,
+        no_rotation,
+        needs(chromium, oidc_provider, python_packages, web_ui)
+    )]
     fn long() {
         run(&mut pytest("console", "console", "long"));
     }
@@ -240,13 +270,25 @@ mod deploy {
         in_memory,
         slow,
         no_rotation,
-        needs(debian_root, kubelet, packaging_tools, python_packages, release_build, root, temporal_cli, web_ui)
+        needs(
+            debian_root,
+            kubelet,
+            packaging_tools,
+            python_packages,
+            release_build,
+            root,
+            temporal_cli,
+            web_ui
+        )
     )]
     fn long() {
         // In a process namespace, so that nothing outlives pytest.
         let pytest = pytest("deploy", "deploy", "long");
         let mut command = in_repository("unshare");
-        command.args(["--pid", "--kill-child", "--mount-proc"]).arg(pytest.get_program()).args(pytest.get_args());
+        command
+            .args(["--pid", "--kill-child", "--mount-proc"])
+            .arg(pytest.get_program())
+            .args(pytest.get_args());
         command.envs(pytest.get_envs().filter_map(|(name, value)| Some((name, value?))));
         run(command.env("BRISTLECONE_BIN", variable("BRISTLECONE_RELEASE_BIN")));
     }
@@ -280,11 +322,18 @@ mod check {
 /// Returns a command that runs the tests of `tiers` in `path`, which is relative to `cluster-tests`.
 fn pytest(part: &str, path: &str, tiers: &str) -> Command {
     let mut command = in_repository(&variable("BRISTLECONE_PYTHON"));
-    command.args(["-u", "-m", "harness", "-v", "--durations=10"]).arg(format!("cluster-tests/{path}"));
-    command.env("PYTHONPATH", "cluster-tests").env("BRISTLECONE_TIERS", tiers);
+    command
+        .args(["-u", "-m", "harness", "-v", "--durations=10"])
+        .arg(format!("cluster-tests/{path}"));
+    command
+        .env("PYTHONPATH", "cluster-tests")
+        .env("BRISTLECONE_TIERS", tiers);
     // The arguments of `scripts/test`, such as `python/test_search`.
     let parts = variable("BRISTLECONE_TEST_PARTS");
-    if let Some(filter) = parts.lines().find_map(|argument| argument.strip_prefix(part)?.strip_prefix('/')) {
+    if let Some(filter) = parts
+        .lines()
+        .find_map(|argument| argument.strip_prefix(part)?.strip_prefix('/'))
+    {
         command.args(["-k", filter]);
     }
     command
@@ -308,7 +357,10 @@ fn run(command: &mut Command) {
     {
         command.env_remove(name);
     }
-    let status = command.env("TMPDIR", scratch.path()).status().expect("start the command");
+    let status = command
+        .env("TMPDIR", scratch.path())
+        .status()
+        .expect("start the command");
     assert!(status.success(), "{:?} ended with {status}", command.get_args());
 }
 

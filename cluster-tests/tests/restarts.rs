@@ -48,7 +48,10 @@ async fn rolling_upgrade_behind_haproxy() {
     }
     until("the members' records", TIMEOUT, || async {
         let members = deployment.cluster.status().await?.members;
-        ensure!(members.iter().all(|member| member.feature_level_max == NEW), "{members:?}");
+        ensure!(
+            members.iter().all(|member| member.feature_level_max == NEW),
+            "{members:?}"
+        );
         Ok(())
     })
     .await;
@@ -82,7 +85,10 @@ impl Deployment {
         let mut cluster = Cluster::unstarted(name, 3);
         let balancer = Balancer::start(&mut cluster);
         for number in cluster.numbers() {
-            cluster.node(number).flags.push("--set=frontend.keepAliveMaxConnectionAge=4s".to_owned());
+            cluster
+                .node(number)
+                .flags
+                .push("--set=frontend.keepAliveMaxConnectionAge=4s".to_owned());
         }
         cluster.start_all();
         cluster.wait_healthy().await;
@@ -90,11 +96,23 @@ impl Deployment {
             balancer.wait_ready(number).await;
         }
         let address = &balancer.address;
-        Api::new(std::slice::from_ref(address)).namespace_id().await.expect("HAProxy forwards calls");
+        Api::new(std::slice::from_ref(address))
+            .namespace_id()
+            .await
+            .expect("HAProxy forwards calls");
 
-        let loads = [Program::go("restarts", address, &[]), Program::python("restarts_load", address, &[])];
+        let loads = [
+            Program::go("restarts", address, &[]),
+            Program::python("restarts_load", address, &[]),
+        ];
         let api = Api::new(&cluster.addresses());
-        let mut deployment = Self { cluster, balancer, api, loads, completed: [0; QUEUES.len()] };
+        let mut deployment = Self {
+            cluster,
+            balancer,
+            api,
+            loads,
+            completed: [0; QUEUES.len()],
+        };
         deployment.wait_progress().await;
         deployment
     }
@@ -131,13 +149,23 @@ impl Deployment {
         // existing connections reach the maximum connection age.
         until("polls on every node", TIMEOUT, || async {
             let status = self.cluster.status().await?;
-            let polls: Vec<u64> = status.nodes.values().filter_map(|reply| Some(reply.node.as_ref()?.polls)).collect();
-            ensure!(polls.len() == status.members.len() && !polls.contains(&0), "the nodes hold {polls:?} polls");
+            let polls: Vec<u64> = status
+                .nodes
+                .values()
+                .filter_map(|reply| Some(reply.node.as_ref()?.polls))
+                .collect();
+            ensure!(
+                polls.len() == status.members.len() && !polls.contains(&0),
+                "the nodes hold {polls:?} polls"
+            );
             Ok(())
         })
         .await;
         futures::future::join_all(self.loads.map(Program::finish)).await;
-        let unfinished = self.api.count("WorkflowType = 'Steps' AND ExecutionStatus != 'Completed'").await;
+        let unfinished = self
+            .api
+            .count("WorkflowType = 'Steps' AND ExecutionStatus != 'Completed'")
+            .await;
         assert_eq!(unfinished.expect("counted"), 0);
         self.cluster
     }
@@ -161,5 +189,8 @@ async fn assert_refused(cluster: &mut Cluster, number: usize, message: &str) {
     node.start().expect("spawn the server");
     let status = node.wait_for_exit(TIMEOUT).await;
     let log = node.log();
-    assert!(!status.success() && log.lines().last().is_some_and(|line| line.contains(message)), "{status}: {log}");
+    assert!(
+        !status.success() && log.lines().last().is_some_and(|line| line.contains(message)),
+        "{status}: {log}"
+    );
 }

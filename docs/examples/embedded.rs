@@ -20,9 +20,14 @@ struct Sessions(HashMap<String, Arc<Claims>>);
 impl ClaimMapper for Sessions {
     fn claims<'a>(&'a self, credentials: Credentials<'a>) -> BoxFuture<'a, Result<Option<Arc<Claims>>, AuthError>> {
         Box::pin(async move {
-            let Some(header) = credentials.authorization else { return Ok(None) };
+            let Some(header) = credentials.authorization else {
+                return Ok(None);
+            };
             let claims = header.strip_prefix("Bearer ").and_then(|token| self.0.get(token));
-            claims.cloned().map(Some).ok_or_else(|| AuthError::Invalid("unknown session".into()))
+            claims
+                .cloned()
+                .map(Some)
+                .ok_or_else(|| AuthError::Invalid("unknown session".into()))
         })
     }
 }
@@ -55,7 +60,12 @@ impl Authorizer for KeepRecords {
 async fn main() -> anyhow::Result<()> {
     let token = format!("{:032x}", rand::random::<u128>());
     let namespaces = [("orders".to_string(), Roles::WRITE)].into();
-    let alice = Claims { method: "session", subject: "alice".into(), namespaces, ..Claims::default() };
+    let alice = Claims {
+        method: "session",
+        subject: "alice".into(),
+        namespaces,
+        ..Claims::default()
+    };
 
     let server = Server::builder()
         .in_memory() // Or: .data_dir("data").bootstrap().replication_factor(1)
@@ -79,22 +89,43 @@ async fn main() -> anyhow::Result<()> {
 /// A real application would connect a Temporal SDK, with the token as its API key.
 async fn application(address: &str, token: &str) -> anyhow::Result<()> {
     let mut client = WorkflowServiceClient::connect(format!("http://{address}")).await?;
-    let count = |namespace: &str| CountWorkflowExecutionsRequest { namespace: namespace.into(), query: String::new() };
-    client.count_workflow_executions(signed(count("orders"), token)?).await?;
+    let count = |namespace: &str| CountWorkflowExecutionsRequest {
+        namespace: namespace.into(),
+        query: String::new(),
+    };
+    client
+        .count_workflow_executions(signed(count("orders"), token)?)
+        .await?;
 
-    let delete = DeleteWorkflowExecutionRequest { namespace: "orders".into(), ..Default::default() };
+    let delete = DeleteWorkflowExecutionRequest {
+        namespace: "orders".into(),
+        ..Default::default()
+    };
     for error in [
-        client.count_workflow_executions(signed(count("orders"), "a guess")?).await.err(),
-        client.count_workflow_executions(signed(count("default"), token)?).await.err(),
+        client
+            .count_workflow_executions(signed(count("orders"), "a guess")?)
+            .await
+            .err(),
+        client
+            .count_workflow_executions(signed(count("default"), token)?)
+            .await
+            .err(),
         client.delete_workflow_execution(signed(delete, token)?).await.err(),
     ] {
-        anyhow::ensure!(error.as_ref().is_some_and(|error| error.code() == Code::PermissionDenied), "{error:?}");
+        anyhow::ensure!(
+            error
+                .as_ref()
+                .is_some_and(|error| error.code() == Code::PermissionDenied),
+            "{error:?}"
+        );
     }
     Ok(())
 }
 
 fn signed<T>(message: T, token: &str) -> anyhow::Result<Request<T>> {
     let mut request = Request::new(message);
-    request.metadata_mut().insert("authorization", format!("Bearer {token}").parse()?);
+    request
+        .metadata_mut()
+        .insert("authorization", format!("Bearer {token}").parse()?);
     Ok(request)
 }

@@ -14,12 +14,23 @@ use prost_types::{FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet};
 
 /// Packages of the descriptor set that this project serves or sends; the rest (the SDKs' own
 /// packages, the cloud API) is left out of the generated code and of reflection.
-const PACKAGES: [&str; 5] = ["temporal.api.", "google.api", "google.rpc", "google.protobuf", "nexusannotations."];
+const PACKAGES: [&str; 5] = [
+    "temporal.api.",
+    "google.api",
+    "google.rpc",
+    "google.protobuf",
+    "nexusannotations.",
+];
 const LEFT_OUT: [&str; 1] = ["temporal.api.cloud."];
 /// Fields of the workflow service's messages that Temporal has released and the crate does not have yet: the message,
 /// and the field's name, JSON name, number and type.
-const NEWER_FIELDS: [(&str, &str, &str, i32, Type); 1] =
-    [("DescribeTaskQueueResponse", "fairness_enabled", "fairnessEnabled", 9, Type::Bool)];
+const NEWER_FIELDS: [(&str, &str, &str, i32, Type); 1] = [(
+    "DescribeTaskQueueResponse",
+    "fairness_enabled",
+    "fairnessEnabled",
+    9,
+    Type::Bool,
+)];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);
@@ -33,7 +44,11 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     // Payloads are never copied, and ordered maps give equal messages equal encodings.
     let mut config = Config::new();
-    config.bytes(["."]).btree_map(["."]).enable_type_names().include_file("api.rs");
+    config
+        .bytes(["."])
+        .btree_map(["."])
+        .enable_type_names()
+        .include_file("api.rs");
     let files = FileDescriptorSet::decode(raw.as_slice())?;
     config.compile_fds(files)?;
     Ok(())
@@ -72,14 +87,21 @@ fn with_newer_fields(mut file: FileDescriptorProto) -> Result<Option<Vec<u8>>, B
         return Ok(None);
     }
     for (message, name, json_name, number, kind) in NEWER_FIELDS {
-        let found = file.message_type.iter_mut().zip(0..).find(|(it, _)| it.name() == message);
+        let found = file
+            .message_type
+            .iter_mut()
+            .zip(0..)
+            .find(|(it, _)| it.name() == message);
         let (message, index) = found.ok_or("no such message")?;
         if message.field.iter().any(|field| field.number() == number) {
             return Err(format!("temporalio-protos has {name} now; remove it from NEWER_FIELDS").into());
         }
         // The generator looks up the comments of every field.
         let path = vec![MESSAGE_TYPE, index, FIELD, i32::try_from(message.field.len())?];
-        file.source_code_info.get_or_insert_default().location.push(Location { path, ..Location::default() });
+        file.source_code_info.get_or_insert_default().location.push(Location {
+            path,
+            ..Location::default()
+        });
         message.field.push(FieldDescriptorProto {
             name: Some(name.into()),
             json_name: Some(json_name.into()),

@@ -40,7 +40,10 @@ impl EntityKind {
     /// Splits an encoded id into its kind and business id.
     pub fn decode(encoded_id: &str) -> (Self, &str) {
         let split = |kind: Self| Some((kind, encoded_id.strip_prefix(kind.prefix())?));
-        Self::ALL.into_iter().find_map(split).unwrap_or((Self::Workflow, encoded_id))
+        Self::ALL
+            .into_iter()
+            .find_map(split)
+            .unwrap_or((Self::Workflow, encoded_id))
     }
 
     /// Returns the kind of an encoded id.

@@ -11,8 +11,10 @@ pub const FEATURE_LEVEL_MAX: u32 = 3;
 /// The level with which tests simulate the next version. A node supports it only with `--test-feature-level`.
 pub const FEATURE_LEVEL_TEST: u32 = FEATURE_LEVEL_MAX + 1;
 
-const _: () =
-    assert!(FEATURE_LEVEL_MAX % 2 == 1, "real levels are odd, so that none reuses the number of a test level");
+const _: () = assert!(
+    FEATURE_LEVEL_MAX % 2 == 1,
+    "real levels are odd, so that none reuses the number of a test level"
+);
 
 /// A format change that older binaries do not understand. It may be used only once the cluster has reached its level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,14 +43,24 @@ pub struct FeatureLevels {
 
 impl FeatureLevels {
     /// The levels that this binary supports, unless it is capped.
-    pub const SUPPORTED: Self = Self { min: FEATURE_LEVEL_MIN, max: FEATURE_LEVEL_MAX };
+    pub const SUPPORTED: Self = Self {
+        min: FEATURE_LEVEL_MIN,
+        max: FEATURE_LEVEL_MAX,
+    };
     /// The levels of a node that runs with `--test-feature-level`.
-    pub const WITH_TEST_LEVEL: Self = Self { min: FEATURE_LEVEL_MIN, max: FEATURE_LEVEL_TEST };
+    pub const WITH_TEST_LEVEL: Self = Self {
+        min: FEATURE_LEVEL_MIN,
+        max: FEATURE_LEVEL_TEST,
+    };
 
     /// Returns the range against which code without a node's settings checks stored data of `level`. Such code may read
     /// data of the test-only level, because it raises no level.
     pub const fn for_reading(level: u32) -> Self {
-        if level == FEATURE_LEVEL_TEST { Self::WITH_TEST_LEVEL } else { Self::SUPPORTED }
+        if level == FEATURE_LEVEL_TEST {
+            Self::WITH_TEST_LEVEL
+        } else {
+            Self::SUPPORTED
+        }
     }
 
     /// Returns whether `level` is in the range.
@@ -73,6 +85,10 @@ impl FeatureLevels {
 impl fmt::Display for FeatureLevels {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { min, max } = self;
-        if min == max { write!(f, "only feature level {max}") } else { write!(f, "feature levels {min} to {max}") }
+        if min == max {
+            write!(f, "only feature level {max}")
+        } else {
+            write!(f, "feature levels {min} to {max}")
+        }
     }
 }

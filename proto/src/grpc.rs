@@ -33,7 +33,9 @@ where
 {
     fn unary<'a>(grpc: &'a mut Grpc<Self>, path: &'static str, request: Request<Bytes>) -> Call<'a> {
         Box::pin(async move {
-            grpc.ready().await.map_err(|error| Status::unknown(format!("Service was not ready: {}", error.into())))?;
+            grpc.ready()
+                .await
+                .map_err(|error| Status::unknown(format!("Service was not ready: {}", error.into())))?;
             grpc.unary(request, PathAndQuery::from_static(path), RawCodec).await
         })
     }

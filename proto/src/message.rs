@@ -75,13 +75,19 @@ pub trait Source {
 
 impl Source for Bytes {
     fn reader(&self) -> Reader<'_> {
-        Reader { rest: self, shared: Some(self) }
+        Reader {
+            rest: self,
+            shared: Some(self),
+        }
     }
 }
 
 impl Source for &[u8] {
     fn reader(&self) -> Reader<'_> {
-        Reader { rest: self, shared: None }
+        Reader {
+            rest: self,
+            shared: None,
+        }
     }
 }
 
@@ -112,7 +118,8 @@ impl Buf for Reader<'_> {
     fn copy_to_bytes(&mut self, len: usize) -> Bytes {
         let (field, rest) = self.rest.split_at(len);
         self.rest = rest;
-        self.shared.map_or_else(|| Bytes::copy_from_slice(field), |shared| shared.slice_ref(field))
+        self.shared
+            .map_or_else(|| Bytes::copy_from_slice(field), |shared| shared.slice_ref(field))
     }
 }
 
@@ -150,7 +157,13 @@ pub fn encode_history(events: &[HistoryEvent]) -> Vec<u8> {
     encoded
 }
 
-impl_message!((), prost_types::Any, prost_types::Duration, prost_types::FileDescriptorSet, prost_types::Timestamp);
+impl_message!(
+    (),
+    prost_types::Any,
+    prost_types::Duration,
+    prost_types::FileDescriptorSet,
+    prost_types::Timestamp
+);
 include!(concat!(env!("OUT_DIR"), "/messages.rs"));
 
 impl<M: Message> Message for Box<M> {

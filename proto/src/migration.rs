@@ -31,7 +31,10 @@ impl Phase {
 
     /// Returns whether an export has begun, and has not been decided yet.
     pub const fn is_exporting(self) -> bool {
-        matches!(self, Self::ExportCopying | Self::ExportDraining | Self::ExportQuiescing | Self::ExportHeld)
+        matches!(
+            self,
+            Self::ExportCopying | Self::ExportDraining | Self::ExportQuiescing | Self::ExportHeld
+        )
     }
 
     /// Returns whether shards accept dirty markers from the migration proxy.
@@ -82,7 +85,10 @@ impl Phase {
 
     /// Returns the phase's name for operators, such as `export-copying`.
     pub fn label(self) -> String {
-        self.as_str_name().trim_start_matches("PHASE_").to_lowercase().replace('_', "-")
+        self.as_str_name()
+            .trim_start_matches("PHASE_")
+            .to_lowercase()
+            .replace('_', "-")
     }
 }
 
@@ -90,12 +96,17 @@ impl Migration {
     /// Removes all of the endpoint but its address.
     pub fn erase_credentials(&mut self) {
         let address = self.endpoint.take().unwrap_or_default().address;
-        self.endpoint = Some(TemporalEndpoint { address, ..TemporalEndpoint::default() });
+        self.endpoint = Some(TemporalEndpoint {
+            address,
+            ..TemporalEndpoint::default()
+        });
     }
 
     /// Returns whether the latest cutover serves the copy as it is, because Temporal is lost.
     pub fn is_without_temporal(&self) -> bool {
-        self.cutover.as_ref().is_some_and(|cutover| cutover.is_without_temporal && cutover.failure.is_empty())
+        self.cutover
+            .as_ref()
+            .is_some_and(|cutover| cutover.is_without_temporal && cutover.failure.is_empty())
     }
 
     /// Returns the address of Temporal.
@@ -107,12 +118,16 @@ impl Migration {
 impl crate::record::Namespace {
     /// Returns the phase of the namespace's latest migration, or `Unspecified` if it has had none.
     pub fn migration_phase(&self) -> Phase {
-        self.migration.as_ref().map_or(Phase::Unspecified, |migration| migration.phase())
+        self.migration
+            .as_ref()
+            .map_or(Phase::Unspecified, |migration| migration.phase())
     }
 
     /// Returns whether the namespace's calls go to Temporal.
     pub fn is_forwarded(&self) -> bool {
-        self.migration.as_ref().is_some_and(|it| it.phase().is_remote() && it.remote_namespace == self.name)
+        self.migration
+            .as_ref()
+            .is_some_and(|it| it.phase().is_remote() && it.remote_namespace == self.name)
     }
 }
 
@@ -127,7 +142,10 @@ impl crate::node::scan_runs::Cursor {
     /// Moves past the next run of the cursor's slot.
     pub fn advance(&mut self, time: i64, run_id: String) {
         if time > self.time {
-            *self = Self { time, run_ids: Vec::new() };
+            *self = Self {
+                time,
+                run_ids: Vec::new(),
+            };
         }
         self.run_ids.push(run_id);
     }

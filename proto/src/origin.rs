@@ -5,6 +5,8 @@ use crate::entity::{Input, Origin};
 impl Input {
     /// Returns the origin of an outbox message or of a batch job's operation, or `None` for any other input.
     pub fn internal_origin(&self) -> Option<&Origin> {
-        self.origin.as_ref().filter(|origin| origin.sender.is_some() || origin.batch_job != 0)
+        self.origin
+            .as_ref()
+            .filter(|origin| origin.sender.is_some() || origin.batch_job != 0)
     }
 }

@@ -2,7 +2,10 @@
 //!
 //! Prints the latency and CPU time per decision. Arguments: the number of decisions and the size of each in bytes.
 
-#![allow(clippy::indexing_slicing, reason = "a panic is an acceptable way for a benchmark to fail")]
+#![allow(
+    clippy::indexing_slicing,
+    reason = "a panic is an acceptable way for a benchmark to fail"
+)]
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -68,18 +71,26 @@ impl Entropy for Random {
 async fn start(me: NodeId, dir: &Path, nodes: &Nodes) -> Groups {
     let dir = dir.join(me.to_string());
     let (vfs, tasks) = (Arc::new(RealVfs), Tasks::threaded());
-    let log = Log::open(vfs.clone(), dir.join("log"), LogOptions::default(), &tasks, &Random).await.expect("log");
+    let log = Log::open(vfs.clone(), dir.join("log"), LogOptions::default(), &tasks, &Random)
+        .await
+        .expect("log");
     let state = RocksStore::open(&dir.join("state"), RocksOptions::small()).expect("store");
     let env = Env {
         node_id: me,
         log,
         state: Arc::new(state),
         vfs,
-        transport: Arc::new(Direct { me, nodes: nodes.clone() }),
+        transport: Arc::new(Direct {
+            me,
+            nodes: nodes.clone(),
+        }),
         tasks,
         entropy: Arc::new(Random),
         observer: Arc::new(NoopObserver),
-        config: RaftConfig { staging_dir: dir.join("snapshots"), ..RaftConfig::default() },
+        config: RaftConfig {
+            staging_dir: dir.join("snapshots"),
+            ..RaftConfig::default()
+        },
     };
     let groups = Groups::new(env).expect("settings");
     groups.open_existing().await.expect("groups");
@@ -103,14 +114,22 @@ async fn leader(nodes: &Nodes) -> Group {
 fn cpu_ticks() -> u64 {
     let stat = std::fs::read_to_string("/proc/self/stat").expect("proc");
     let after = stat.rsplit(')').next().expect("a name");
-    after.split_whitespace().skip(11).take(2).map(|field| field.parse::<u64>().expect("a number")).sum()
+    after
+        .split_whitespace()
+        .skip(11)
+        .take(2)
+        .map(|field| field.parse::<u64>().expect("a number"))
+        .sum()
 }
 
 fn main() {
     let mut numbers = std::env::args().filter_map(|argument| argument.parse::<u64>().ok());
     let (count, bytes) = (numbers.next().unwrap_or(5_000), numbers.next().unwrap_or(1_000));
     let dir = tempfile::tempdir_in(std::env::var("BENCH_DIR").unwrap_or(".".into())).expect("a directory");
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("runtime");
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .expect("runtime");
     runtime.block_on(async {
         let nodes: Nodes = Arc::new([const { OnceLock::new() }; 3]);
         for me in 1..=3 {
@@ -118,8 +137,15 @@ fn main() {
         }
         let voters: Members = (1..=3).map(|me| (me, format!("node-{me}"))).collect();
         for node in nodes.iter().filter_map(OnceLock::get) {
-            let extent = Extent { group_id: 1, generation: 1, first_slot: 0, end_slot: 1024 };
-            node.create(1, extent, voters.clone(), Members::new()).await.expect("created");
+            let extent = Extent {
+                group_id: 1,
+                generation: 1,
+                first_slot: 0,
+                end_slot: 1024,
+            };
+            node.create(1, extent, voters.clone(), Members::new())
+                .await
+                .expect("created");
         }
         let group = leader(&nodes).await;
         let epoch = group.begin().await.expect("an epoch");
@@ -130,7 +156,13 @@ fn main() {
             batch.put(&[0, 1, 1, (number % 251) as u8], &vec![number as u8; bytes as usize]);
             let mutations = batch.finish().expect("small");
             let time = epoch.time + number as i64;
-            let decision = Decision { number, time, meta_index: 0, feature_level: 1, mutations };
+            let decision = Decision {
+                number,
+                time,
+                meta_index: 0,
+                feature_level: 1,
+                mutations,
+            };
             let since = Instant::now();
             group.propose(&epoch, decision).await.expect("a decision");
             took.push(since.elapsed());

@@ -58,9 +58,15 @@ impl ColdStart {
         let has_history =
             log.state(group).last.is_some_and(|last| last.index > FIRST_INDEX) && !planted!(ColdStartInNextTerm);
         let awaits_first_group = first_group.is_some_and(|first| first != group) && !planted!(ColdGroupsElectApart);
-        let cold = has_history.then(|| Cold { awaits_first_group, ..Cold::default() });
+        let cold = has_history.then(|| Cold {
+            awaits_first_group,
+            ..Cold::default()
+        });
         // The candidate may have begun from a lower term than this replica.
-        Self { skipped_from: stored_term(log, group) + SKIPPED_TERMS / 2, cold: Mutex::new(cold) }
+        Self {
+            skipped_from: stored_term(log, group) + SKIPPED_TERMS / 2,
+            cold: Mutex::new(cold),
+        }
     }
 
     /// Records that the replica leads, or follows a leader.
@@ -87,7 +93,9 @@ impl ColdStart {
     /// Records that a cold `voter` has granted a pre-vote for `term`. Returns whether terms must be skipped now.
     pub fn must_skip(&self, term: u64, voter: NodeId, voters: usize) -> bool {
         let mut cold = self.cold.lock();
-        let Some(cold) = cold.as_mut().filter(|_| term < self.skipped_from) else { return false };
+        let Some(cold) = cold.as_mut().filter(|_| term < self.skipped_from) else {
+            return false;
+        };
         cold.granted.insert(voter);
         cold.granted.len() + 1 > voters / 2
     }
@@ -95,7 +103,11 @@ impl ColdStart {
 
 /// Ends rule 1 for all `open` groups, if this node has joined the `first` one or has no replica of it.
 pub(crate) fn release_after_first_group(open: &[Group], first: Option<GroupId>) {
-    if open.iter().find(|group| Some(group.id()) == first).is_none_or(has_joined) {
+    if open
+        .iter()
+        .find(|group| Some(group.id()) == first)
+        .is_none_or(has_joined)
+    {
         for group in open {
             if let Some(cold) = &mut *group.inner.link.cold_start.cold.lock() {
                 cold.awaits_first_group = false;
@@ -119,5 +131,8 @@ fn has_joined(group: &Group) -> bool {
 }
 
 fn stored_term(log: &Log, group: GroupId) -> u64 {
-    log.state(group).vote.and_then(|vote| decode_vote(vote).ok()).map_or(0, |vote| vote.leader_id.term)
+    log.state(group)
+        .vote
+        .and_then(|vote| decode_vote(vote).ok())
+        .map_or(0, |vote| vote.leader_id.term)
 }

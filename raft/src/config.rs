@@ -172,7 +172,10 @@ impl RaftConfig {
             allow_log_reversion: Some(false),
             ..Config::default()
         };
-        config.validate().map(Arc::new).map_err(|error| Error::Config(error.to_string()))
+        config
+            .validate()
+            .map(Arc::new)
+            .map_err(|error| Error::Config(error.to_string()))
     }
 }
 

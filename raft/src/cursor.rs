@@ -58,7 +58,10 @@ pub enum RejectReason {
 
 /// Returns the cursor's epoch.
 pub(crate) fn epoch_of(cursor: &record::Cursor) -> EpochId {
-    EpochId { term: cursor.term, restart: cursor.restart }
+    EpochId {
+        term: cursor.term,
+        restart: cursor.restart,
+    }
 }
 
 /// Returns the cursor after `entry`, or the reason for rejecting the entry. `raw` is the entry's encoded envelope.
@@ -75,7 +78,12 @@ pub(crate) fn advance(cursor: &record::Cursor, entry: &Envelope, raw: &[u8]) -> 
         Kind::Decision | Kind::Split(_) => {
             if planted!(LostMemoryApplied) {
                 let hash_chain = xxh3_64_with_seed(raw, cursor.hash_chain);
-                return Ok(record::Cursor { number: entry.number, time: entry.time, hash_chain, ..*cursor });
+                return Ok(record::Cursor {
+                    number: entry.number,
+                    time: entry.time,
+                    hash_chain,
+                    ..*cursor
+                });
             }
             if entry.epoch != current {
                 return Err(RejectReason::Epoch);
@@ -95,7 +103,10 @@ pub(crate) fn advance(cursor: &record::Cursor, entry: &Envelope, raw: &[u8]) -> 
     };
     Ok(record::Cursor {
         term: entry.epoch.term,
-        restart: entry.epoch.restart.saturating_add(u64::from(matches!(entry.kind, Kind::Split(_)))),
+        restart: entry
+            .epoch
+            .restart
+            .saturating_add(u64::from(matches!(entry.kind, Kind::Split(_)))),
         number,
         time,
         hash_chain: xxh3_64_with_seed(raw, cursor.hash_chain),
@@ -123,18 +134,31 @@ mod tests {
     }
 
     fn at(term: u64, restart: u64, number: u64, time: i64) -> record::Cursor {
-        record::Cursor { term, restart, number, time, hash_chain: 7, ..record::Cursor::default() }
+        record::Cursor {
+            term,
+            restart,
+            number,
+            time,
+            hash_chain: 7,
+            ..record::Cursor::default()
+        }
     }
 
     #[test]
     fn begin_needs_a_greater_epoch() {
         let cursor = at(3, 2, 9, 50);
         for (term, restart) in [(2, 9), (3, 1), (3, 2)] {
-            assert_eq!(advance(&cursor, &entry(Kind::Begin, term, restart, 0, 0), b""), Err(RejectReason::Epoch));
+            assert_eq!(
+                advance(&cursor, &entry(Kind::Begin, term, restart, 0, 0), b""),
+                Err(RejectReason::Epoch)
+            );
         }
         for (term, restart) in [(3, 3), (4, 1)] {
             let next = advance(&cursor, &entry(Kind::Begin, term, restart, 0, 0), b"").expect("greater");
-            assert_eq!((next.term, next.restart, next.number, next.time), (term, restart, 0, 50));
+            assert_eq!(
+                (next.term, next.restart, next.number, next.time),
+                (term, restart, 0, 50)
+            );
             assert_ne!(next.hash_chain, cursor.hash_chain);
         }
     }
@@ -142,16 +166,33 @@ mod tests {
     #[test]
     fn decision_must_follow_the_cursor() {
         let cursor = at(3, 2, 9, 50);
-        assert_eq!(advance(&cursor, &entry(Kind::Decision, 3, 1, 10, 60), b""), Err(RejectReason::Epoch));
-        assert_eq!(advance(&cursor, &entry(Kind::Decision, 4, 1, 10, 60), b""), Err(RejectReason::Epoch));
-        assert_eq!(advance(&cursor, &entry(Kind::Decision, 3, 2, 9, 60), b""), Err(RejectReason::Number));
-        assert_eq!(advance(&cursor, &entry(Kind::Decision, 3, 2, 11, 60), b""), Err(RejectReason::Number));
-        assert_eq!(advance(&cursor, &entry(Kind::Decision, 3, 2, 10, 49), b""), Err(RejectReason::Time));
+        assert_eq!(
+            advance(&cursor, &entry(Kind::Decision, 3, 1, 10, 60), b""),
+            Err(RejectReason::Epoch)
+        );
+        assert_eq!(
+            advance(&cursor, &entry(Kind::Decision, 4, 1, 10, 60), b""),
+            Err(RejectReason::Epoch)
+        );
+        assert_eq!(
+            advance(&cursor, &entry(Kind::Decision, 3, 2, 9, 60), b""),
+            Err(RejectReason::Number)
+        );
+        assert_eq!(
+            advance(&cursor, &entry(Kind::Decision, 3, 2, 11, 60), b""),
+            Err(RejectReason::Number)
+        );
+        assert_eq!(
+            advance(&cursor, &entry(Kind::Decision, 3, 2, 10, 49), b""),
+            Err(RejectReason::Time)
+        );
         let next = advance(&cursor, &entry(Kind::Decision, 3, 2, 10, 50), b"x").expect("the next one");
         assert_eq!((next.number, next.time), (10, 50));
         assert_ne!(
             next.hash_chain,
-            advance(&cursor, &entry(Kind::Decision, 3, 2, 10, 50), b"y").expect("ok").hash_chain
+            advance(&cursor, &entry(Kind::Decision, 3, 2, 10, 50), b"y")
+                .expect("ok")
+                .hash_chain
         );
     }
 }

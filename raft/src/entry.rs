@@ -133,7 +133,10 @@ impl Envelope {
             1 => Kind::Begin,
             2 => Kind::Decision,
             3 if body.len() < SPLIT_BYTES => return Err(EntryError::Malformed),
-            3 => Kind::Split(Split { child: body.get_u64_le(), cut: body.get_u32_le() }),
+            3 => Kind::Split(Split {
+                child: body.get_u64_le(),
+                cut: body.get_u32_le(),
+            }),
             _ => return Err(EntryError::Unknown),
         };
         let feature_level = rest.get_u16_le();
@@ -143,7 +146,10 @@ impl Envelope {
         Ok(Self {
             kind,
             feature_level,
-            epoch: EpochId { term: rest.get_u64_le(), restart: rest.get_u64_le() },
+            epoch: EpochId {
+                term: rest.get_u64_le(),
+                restart: rest.get_u64_le(),
+            },
             number: rest.get_u64_le(),
             time: rest.get_i64_le(),
             meta_index: rest.get_u64_le(),
@@ -199,7 +205,11 @@ impl Proposal {
         put_log_id(&log_id, &mut self.encoded);
         let encoded = self.encoded.freeze();
         let payload = Payload::Normal(encoded.slice(self.start..end));
-        Entry { log_id, payload, encoded }
+        Entry {
+            log_id,
+            payload,
+            encoded,
+        }
     }
 }
 
@@ -218,7 +228,11 @@ impl Entry {
                 Payload::Membership(types::membership_from(&m).ok_or(EntryError::Malformed)?)
             }
         };
-        Ok(Self { log_id, payload, encoded })
+        Ok(Self {
+            log_id,
+            payload,
+            encoded,
+        })
     }
 }
 
@@ -230,7 +244,10 @@ fn put_log_id(log_id: &LogId, to: &mut BytesMut) {
 }
 
 fn encode_without_log_id(payload: record::entry::Payload) -> BytesMut {
-    let record = record::Entry { log_id: None, payload: Some(payload) };
+    let record = record::Entry {
+        log_id: None,
+        payload: Some(payload),
+    };
     let mut encoded = BytesMut::with_capacity(record.encoded_len() + LOG_ID_RESERVE);
     record.encode_raw(&mut encoded);
     encoded
@@ -243,14 +260,24 @@ impl RaftEntry for Entry {
     fn new(log_id: LogId, payload: NewPayload) -> Self {
         let (payload, mut encoded) = match payload {
             NewPayload::Normal(proposal) => return proposal.into_entry(log_id),
-            NewPayload::Blank => (Payload::Blank, encode_without_log_id(record::entry::Payload::Blank(true))),
+            NewPayload::Blank => (
+                Payload::Blank,
+                encode_without_log_id(record::entry::Payload::Blank(true)),
+            ),
             NewPayload::Membership(m) => {
                 let record = types::membership_to(None, &m);
-                (Payload::Membership(m), encode_without_log_id(record::entry::Payload::Membership(record)))
+                (
+                    Payload::Membership(m),
+                    encode_without_log_id(record::entry::Payload::Membership(record)),
+                )
             }
         };
         put_log_id(&log_id, &mut encoded);
-        Self { log_id, payload, encoded: encoded.freeze() }
+        Self {
+            log_id,
+            payload,
+            encoded: encoded.freeze(),
+        }
     }
 
     fn log_id_parts(&self) -> (&CommittedLeaderId, u64) {

@@ -59,13 +59,19 @@ impl Error {
 
     /// Returns whether the cause is a full disk.
     pub fn is_disk_full(&self) -> bool {
-        matches!(self, Self::NoRoom | Self::Storage(FatalError { is_disk_full: true, .. }))
+        matches!(
+            self,
+            Self::NoRoom | Self::Storage(FatalError { is_disk_full: true, .. })
+        )
     }
 }
 
 impl From<Error> for FatalError {
     fn from(error: Error) -> Self {
-        Self { message: error.to_string(), is_disk_full: error.is_disk_full() }
+        Self {
+            message: error.to_string(),
+            is_disk_full: error.is_disk_full(),
+        }
     }
 }
 

@@ -57,9 +57,20 @@ impl Group {
         let mut outcome = Ok(());
         self.inner.gate.state.send_modify(|state| {
             outcome = self.settled_leader(state).map(|leader| {
-                let cut = if state.in_flight > 0 { Cut::Pending } else { Cut::at(&self.inner.shared) };
+                let cut = if state.in_flight > 0 {
+                    Cut::Pending
+                } else {
+                    Cut::at(&self.inner.shared)
+                };
                 let since = Instant::now();
-                state.pause = Some(Pause { id, leader, since, until: since + limit, is_reopened: false, cut });
+                state.pause = Some(Pause {
+                    id,
+                    leader,
+                    since,
+                    until: since + limit,
+                    is_reopened: false,
+                    cut,
+                });
             });
         });
         outcome
@@ -67,14 +78,21 @@ impl Group {
 
     /// Delays new proposals for `time`, whatever pauses come and go meanwhile.
     pub fn pause_proposals(&self, time: Duration) {
-        self.inner.gate.state.send_modify(|state| state.paused_until = Some(Instant::now() + time));
+        self.inner
+            .gate
+            .state
+            .send_modify(|state| state.paused_until = Some(Instant::now() + time));
     }
 
     /// Ends a pause, and returns how long it kept the gate closed. Returns `None` if the pause is unknown or has ended.
     pub fn open_gate(&self, id: u64) -> Option<Duration> {
         let mut closed_for = None;
         self.inner.gate.state.send_modify(|state| {
-            if let Some(pause) = state.pause.as_mut().filter(|pause| pause.id == id && !pause.is_reopened) {
+            if let Some(pause) = state
+                .pause
+                .as_mut()
+                .filter(|pause| pause.id == id && !pause.is_reopened)
+            {
                 pause.is_reopened = true;
                 closed_for = Some(Instant::now().min(pause.until) - pause.since);
             }
@@ -94,8 +112,15 @@ impl Group {
         let is_decided = |state: &State| of(state).is_none_or(|pause| pause.cut != Cut::Pending);
         let decided = timeout(self.inner.config.lease() * 2, gate.wait_for(is_decided)).await;
         let pause = decided.ok().and_then(Result::ok).and_then(|state| of(&state));
-        let Some(Pause { leader, cut: Cut::At(position), .. }) = pause else {
-            return Err(Error::Rejected("the pause expired, or a write has an unknown outcome".to_string()));
+        let Some(Pause {
+            leader,
+            cut: Cut::At(position),
+            ..
+        }) = pause
+        else {
+            return Err(Error::Rejected(
+                "the pause expired, or a write has an unknown outcome".to_string(),
+            ));
         };
         self.read_barrier().await.map_err(|error| match error {
             ReadError::NotLeader { hint } => Error::NotLeader { hint },
@@ -103,24 +128,35 @@ impl Group {
             ReadError::Stopped => Error::Stopped,
         })?;
         // After the barrier, the last applied entry is from the current term.
-        if self.has_applied_from(leader) { Ok(position) } else { Err(Error::NotLeader { hint: None }) }
+        if self.has_applied_from(leader) {
+            Ok(position)
+        } else {
+            Err(Error::NotLeader { hint: None })
+        }
     }
 
     /// Returns this node's leader id, if only proposals in flight can still change the group's rows.
     fn settled_leader(&self, state: &State) -> Result<CommittedLeaderId, Error> {
         let leader = self.local_leader_id().map_err(|_| Error::NotLeader { hint: None })?;
         if !self.has_applied_from(leader) {
-            return Err(Error::Busy("the entries of earlier leaders are not applied yet".to_string()));
+            return Err(Error::Busy(
+                "the entries of earlier leaders are not applied yet".to_string(),
+            ));
         }
         // A later epoch or term either follows such a proposal in the log, or turns it into a no-op.
-        if state.unknown.is_some_and(|epoch| epoch.term == leader.term && epoch >= self.inner.shared.epoch()) {
+        if state
+            .unknown
+            .is_some_and(|epoch| epoch.term == leader.term && epoch >= self.inner.shared.epoch())
+        {
             return Err(Error::Busy("a write has an unknown outcome".to_string()));
         }
         Ok(leader)
     }
 
     fn has_applied_from(&self, leader: CommittedLeaderId) -> bool {
-        self.inner.shared.with_applied(|applied| applied.log_id.is_some_and(|id| id.leader_id == leader))
+        self.inner
+            .shared
+            .with_applied(|applied| applied.log_id.is_some_and(|id| id.leader_id == leader))
     }
 }
 
@@ -173,7 +209,12 @@ impl Gate {
             let mut state = self.state.subscribe();
             drop(timeout_at(until, state.wait_for(|state| state.closed_until().is_none())).await);
         }
-        Pass { gate: self, shared, epoch, is_known: false }
+        Pass {
+            gate: self,
+            shared,
+            epoch,
+            is_known: false,
+        }
     }
 
     /// Counts a proposal as in flight, or returns when the pause that prevents this expires.
@@ -185,7 +226,10 @@ impl Gate {
                 return false;
             }
             state.in_flight += 1;
-            let overtaken = state.pause.as_mut().filter(|pause| !pause.is_reopened || pause.cut == Cut::Pending);
+            let overtaken = state
+                .pause
+                .as_mut()
+                .filter(|pause| !pause.is_reopened || pause.cut == Cut::Pending);
             overtaken.map(|pause| pause.cut = Cut::Broken).is_some()
         });
         closed_until
@@ -206,7 +250,9 @@ impl Drop for Pass<'_> {
             if !self.is_known {
                 state.unknown = state.unknown.max(Some(self.epoch));
             }
-            let Some(pause) = state.pause.as_mut().filter(|pause| pause.cut == Cut::Pending) else { return false };
+            let Some(pause) = state.pause.as_mut().filter(|pause| pause.cut == Cut::Pending) else {
+                return false;
+            };
             if !self.is_known {
                 pause.cut = Cut::Broken;
             } else if state.in_flight == 0 {
@@ -219,8 +265,14 @@ impl Drop for Pass<'_> {
 
 impl State {
     fn closed_until(&self) -> Option<Instant> {
-        let closed_until = self.pause.as_ref().filter(|pause| !pause.is_reopened).map(|pause| pause.until);
-        closed_until.max(self.paused_until).filter(|until| Instant::now() < *until)
+        let closed_until = self
+            .pause
+            .as_ref()
+            .filter(|pause| !pause.is_reopened)
+            .map(|pause| pause.until);
+        closed_until
+            .max(self.paused_until)
+            .filter(|until| Instant::now() < *until)
     }
 }
 
@@ -232,5 +284,10 @@ impl Cut {
 
 fn position(applied: &AppliedState) -> Option<Position> {
     let id = applied.log_id?;
-    Some(Position { term: id.leader_id.term, index: id.index, cursor: applied.cursor, extent: applied.extent? })
+    Some(Position {
+        term: id.leader_id.term,
+        index: id.index,
+        cursor: applied.cursor,
+        extent: applied.extent?,
+    })
 }

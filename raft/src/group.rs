@@ -197,7 +197,12 @@ impl Group {
                 match self.write(&envelope, leader).await {
                     Ok((Outcome::Applied, index)) => {
                         let time = self.cursor().time;
-                        return Ok(Epoch { id, leader, index, time });
+                        return Ok(Epoch {
+                            id,
+                            leader,
+                            index,
+                            time,
+                        });
                     }
                     Err(ProposeError::Unknown) if self.inner.leadership.has_changed().is_err() => {
                         return Err(ProposeError::Unknown);
@@ -248,7 +253,10 @@ impl Group {
             Outcome::Applied => Ok(Applied { index }),
             Outcome::Nothing | Outcome::Rejected(_) => Err(ProposeError::Rejected),
         });
-        self.inner.shared.meters.proposed(envelope.mutations.len(), began.elapsed(), &applied);
+        self.inner
+            .shared
+            .meters
+            .proposed(envelope.mutations.len(), began.elapsed(), &applied);
         applied
     }
 
@@ -266,14 +274,19 @@ impl Group {
             let wait = lease * 2 + self.if_starved(self.inner.config.starved_commit_delay);
             let barrier = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(wait);
             let confirmed = timeout(wait, self.wake_if_slow(self.inner.core.ensure_linearizable(barrier))).await;
-            self.inner.shared.meters.read_barrier_ended(began.elapsed(), matches!(confirmed, Ok(Ok(_))));
+            self.inner
+                .shared
+                .meters
+                .read_barrier_ended(began.elapsed(), matches!(confirmed, Ok(Ok(_))));
             match confirmed {
                 Err(_) => Err(ReadError::NoQuorum),
                 Ok(Ok(_)) => Ok(()),
                 Ok(Err(RaftError::Fatal(_))) => Err(ReadError::Stopped),
                 Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) => Err(ReadError::NoQuorum),
                 Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
-                    Err(ReadError::NotLeader { hint: self.hint(&forward) })
+                    Err(ReadError::NotLeader {
+                        hint: self.hint(&forward),
+                    })
                 }
             }
         })
@@ -290,7 +303,11 @@ impl Group {
             if !planted!(ReadWithoutBarrier) {
                 self.read_barrier().await?;
             }
-            if self.inner.shared.epoch() == epoch.id { Ok(()) } else { Err(ReadError::NotLeader { hint: None }) }
+            if self.inner.shared.epoch() == epoch.id {
+                Ok(())
+            } else {
+                Err(ReadError::NotLeader { hint: None })
+            }
         })
     }
 
@@ -325,7 +342,11 @@ impl Group {
         let mut suspended = self.inner.link.suspended();
         suspended.retain(|node| membership.get_node(node).is_some());
         let is_joint = membership.get_joint_config().len() > 1;
-        let joint_configs = if is_joint { types::membership_to(None, membership).configs } else { Vec::new() };
+        let joint_configs = if is_joint {
+            types::membership_to(None, membership).configs
+        } else {
+            Vec::new()
+        };
         let (term, last_index) = (metrics.current_term, metrics.last_log_index.unwrap_or(0));
         let stall_min = STALL_MIN + self.if_starved(self.inner.config.starved_commit_delay);
         record::GroupStatus {
@@ -396,14 +417,23 @@ impl Group {
         if metrics.state == ServerState::Leader && vote.committed && vote.leader_id.node_id == self.inner.me {
             return Ok(vote.leader_id);
         }
-        Err(ProposeError::NotLeader { hint: metrics.current_leader.filter(|node| *node != self.inner.me) })
+        Err(ProposeError::NotLeader {
+            hint: metrics.current_leader.filter(|node| *node != self.inner.me),
+        })
     }
 
     fn next_epoch(&self, term: u64) -> EpochId {
         let current = self.inner.shared.epoch();
         let mut last = self.inner.last_attempted_epoch.lock();
-        let restart = [current, *last].iter().filter(|epoch| epoch.term == term).map(|epoch| epoch.restart).max();
-        *last = EpochId { term, restart: restart.unwrap_or(0) + 1 };
+        let restart = [current, *last]
+            .iter()
+            .filter(|epoch| epoch.term == term)
+            .map(|epoch| epoch.restart)
+            .max();
+        *last = EpochId {
+            term,
+            restart: restart.unwrap_or(0) + 1,
+        };
         *last
     }
 
@@ -427,7 +457,13 @@ impl Group {
             self.inner.log.wait_for_capacity().await;
             loop {
                 let (responder, response) = OneshotResponder::new_pair();
-                self.inner.core.write(Proposal::new(envelope)).with_leader(leader).responder(responder).await.ok()?;
+                self.inner
+                    .core
+                    .write(Proposal::new(envelope))
+                    .with_leader(leader)
+                    .responder(responder)
+                    .await
+                    .ok()?;
                 match response.await.ok()? {
                     // Nothing was appended, and a round of heartbeats may renew the lease.
                     Err(ClientWriteError::ForwardToLeader(forward))
@@ -446,16 +482,20 @@ impl Group {
         }
         match outcome {
             Ok(Some(Ok(done))) => Ok((done.data, done.log_id.index)),
-            Ok(Some(Err(ClientWriteError::ForwardToLeader(forward)))) => {
-                Err(ProposeError::NotLeader { hint: self.hint(&forward) })
-            }
+            Ok(Some(Err(ClientWriteError::ForwardToLeader(forward)))) => Err(ProposeError::NotLeader {
+                hint: self.hint(&forward),
+            }),
             Ok(Some(Err(_)) | None) | Err(_) => Err(ProposeError::Unknown),
         }
     }
 
     /// Returns `delay` while the node is starved, and otherwise zero.
     pub(crate) fn if_starved(&self, delay: Duration) -> Duration {
-        if self.inner.is_starved.load(Ordering::Relaxed) { delay } else { Duration::ZERO }
+        if self.inner.is_starved.load(Ordering::Relaxed) {
+            delay
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// Returns the leader to which openraft redirects the caller, unless it is unknown or is this node.

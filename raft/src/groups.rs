@@ -104,10 +104,16 @@ pub(crate) struct Node {
 }
 
 /// The log id of an empty replica. It precedes the first entry of every group.
-const EMPTY_LOG_ID: LogId = LogId { leader_id: LeaderId { term: 0, node_id: 0 }, index: 0 };
+const EMPTY_LOG_ID: LogId = LogId {
+    leader_id: LeaderId { term: 0, node_id: 0 },
+    index: 0,
+};
 
 /// The log id of a new group's first state. No log has this entry, so an empty replica needs a snapshot.
-pub(crate) const FIRST_LOG_ID: LogId = LogId { leader_id: LeaderId { term: 1, node_id: 0 }, index: FIRST_INDEX };
+pub(crate) const FIRST_LOG_ID: LogId = LogId {
+    leader_id: LeaderId { term: 1, node_id: 0 },
+    index: FIRST_INDEX,
+};
 /// The index after which the log of a new group begins, such as that of a split's child.
 pub const FIRST_INDEX: u64 = 1;
 
@@ -122,7 +128,10 @@ impl Groups {
     pub fn new(env: Env) -> Result<Self, Error> {
         let settings = env.config.to_openraft("bristlecone")?;
         let snapshots = Snapshots::new(env.vfs.clone(), env.tasks.clone(), env.entropy.clone(), &env.config)?;
-        let context = NodeContext { tasks: env.tasks.clone(), entropy: env.entropy.clone() };
+        let context = NodeContext {
+            tasks: env.tasks.clone(),
+            entropy: env.entropy.clone(),
+        };
         let growth = LogGrowth::new(env.config.flush_log_bytes);
         let node = Node {
             env,
@@ -161,10 +170,15 @@ impl Groups {
                 }
             }
             let Env { tasks, config, .. } = &self.node.env;
-            let background_tasks =
-                [tasks.spawn(flush_and_purge(self.clone())), tasks.spawn(run_ticker(self.clone(), config.heartbeat))];
+            let background_tasks = [
+                tasks.spawn(flush_and_purge(self.clone())),
+                tasks.spawn(run_ticker(self.clone(), config.heartbeat)),
+            ];
             self.node.background_tasks.lock().extend(background_tasks);
-            self.node.background_tasks.lock().push(tasks.spawn(open_children(self.clone())));
+            self.node
+                .background_tasks
+                .lock()
+                .push(tasks.spawn(open_children(self.clone())));
             Ok(())
         })
     }
@@ -185,7 +199,10 @@ impl Groups {
         voters: Members,
         learners: Members,
     ) -> BoxFuture<'_, Result<Group, Error>> {
-        Box::pin(async move { self.create_at(id, extent, record::Cursor::default(), voters, learners).await })
+        Box::pin(async move {
+            self.create_at(id, extent, record::Cursor::default(), voters, learners)
+                .await
+        })
     }
 
     /// Like [`Groups::create`], for a group whose rows are already in the store and were written up to `cursor`. Every
@@ -203,13 +220,25 @@ impl Groups {
     ) -> BoxFuture<'_, Result<Group, Error>> {
         Box::pin(async move {
             let members = voters.iter().chain(&learners);
-            let members: BTreeMap<NodeId, Member> =
-                members.map(|(node, address)| (*node, Member { address: address.clone() })).collect();
+            let members: BTreeMap<NodeId, Member> = members
+                .map(|(node, address)| {
+                    (
+                        *node,
+                        Member {
+                            address: address.clone(),
+                        },
+                    )
+                })
+                .collect();
             let membership = Membership::new(vec![voters.into_keys().collect()], members)
                 .map_err(|error| Error::Rejected(error.to_string()))?;
             let membership = StoredMembership::new(Some(FIRST_LOG_ID), membership);
             let extent = record::Extent { group_id: id, ..extent };
-            self.create_replica(id, AppliedState::new(Some(FIRST_LOG_ID), membership, cursor, Some(extent))).await
+            self.create_replica(
+                id,
+                AppliedState::new(Some(FIRST_LOG_ID), membership, cursor, Some(extent)),
+            )
+            .await
         })
     }
 
@@ -220,7 +249,12 @@ impl Groups {
     /// unflushed rows, or [`Error::Storage`] if storage failed.
     pub fn create_empty(&self, id: GroupId) -> BoxFuture<'_, Result<Group, Error>> {
         Box::pin(async move {
-            let nothing = AppliedState::new(Some(EMPTY_LOG_ID), StoredMembership::default(), Default::default(), None);
+            let nothing = AppliedState::new(
+                Some(EMPTY_LOG_ID),
+                StoredMembership::default(),
+                Default::default(),
+                None,
+            );
             self.create_replica(id, nothing).await
         })
     }
@@ -347,7 +381,12 @@ impl Node {
     /// Fails unless the disk can take the unflushed rows. A flush that fails would stop the node, whereas the log has
     /// its space already.
     pub fn require_room_to_flush(&self) -> Result<(), Error> {
-        if self.env.state.usage().is_ok_and(|usage| usage.unflushed >= self.env.log.free_bytes()) {
+        if self
+            .env
+            .state
+            .usage()
+            .is_ok_and(|usage| usage.unflushed >= self.env.log.free_bytes())
+        {
             return Err(Error::NoRoom);
         }
         Ok(())
@@ -355,7 +394,11 @@ impl Node {
 
     async fn flush(&self) -> Result<(), Error> {
         let store = self.env.state.clone();
-        self.env.tasks.blocking(move || store.flush()).await.map_err(Error::storage)
+        self.env
+            .tasks
+            .blocking(move || store.flush())
+            .await
+            .map_err(Error::storage)
     }
 
     /// Fails if the log has entries of a group that has no rows. Such a replica would forget the entries that it has
@@ -366,7 +409,9 @@ impl Node {
         if lost.is_empty() {
             return Ok(());
         }
-        Err(Error::RowsLost(format!("the log has entries of groups {lost:?}, but their rows are missing")))
+        Err(Error::RowsLost(format!(
+            "the log has entries of groups {lost:?}, but their rows are missing"
+        )))
     }
 
     /// Opens a stored group. The caller holds `changing`.
@@ -388,23 +433,45 @@ impl Node {
             }
             self.align_log(id, &applied).await?;
             let (transport, snapshots) = (env.transport.clone(), self.snapshots.clone());
-            let link =
-                Link::new(env.node_id, shared.clone(), transport, snapshots, env.config.clone(), env.log.clone());
+            let link = Link::new(
+                env.node_id,
+                shared.clone(),
+                transport,
+                snapshots,
+                env.config.clone(),
+                env.log.clone(),
+            );
             let link = Arc::new(link);
-            let log_store =
-                LogStore::new(shared.clone(), env.log.clone(), self.growth.clone(), env.config.append_bytes_max);
+            let log_store = LogStore::new(
+                shared.clone(),
+                env.log.clone(),
+                self.growth.clone(),
+                env.config.append_bytes_max,
+            );
             let machine = StateMachine::new(shared.clone(), self.snapshots.clone(), env.tasks.clone(), &env.config);
             let machine_ended = machine.ended();
             let core = async {
-                let core =
-                    Raft::build(env.node_id, self.settings.clone(), Factory(link.clone()), log_store, machine).await?;
+                let core = Raft::build(
+                    env.node_id,
+                    self.settings.clone(),
+                    Factory(link.clone()),
+                    log_store,
+                    machine,
+                )
+                .await?;
                 core.run();
                 Ok::<_, openraft::errors::RaftError<types::TypeConfig, openraft::ConfigError>>(core)
             };
             let core = self.context.enter(core).await;
             let core = core.map_err(|error| Error::Storage(core_failure(&shared, &env.log, error.to_string())))?;
             let (leads, leadership) = watch::channel(Leadership::default());
-            env.tasks.spawn(publish_leadership(core.clone(), env.node_id, leads, Arc::clone(&shared), env.log.clone()));
+            env.tasks.spawn(publish_leadership(
+                core.clone(),
+                env.node_id,
+                leads,
+                Arc::clone(&shared),
+                env.log.clone(),
+            ));
             let inner = Inner {
                 me: env.node_id,
                 core,
@@ -453,7 +520,10 @@ impl Node {
             )));
         }
         if state.vote.is_none() && applied != EMPTY_LOG_ID {
-            let vote = Vote { leader_id: applied.leader_id, committed: false };
+            let vote = Vote {
+                leader_id: applied.leader_id,
+                committed: false,
+            };
             let bytes = Bytes::from(types::vote_to(&vote).encode_to_vec());
             wait_for(|done| log.save_vote(id, bytes, done)).await?;
         }
@@ -475,7 +545,10 @@ impl Node {
             return Ok(false);
         }
         let found = log.fetch(id, entry.index..entry.index + 1, usize::MAX).await;
-        Ok(found.map_err(Error::storage)?.first().is_some_and(|found| found.id == entry))
+        Ok(found
+            .map_err(Error::storage)?
+            .first()
+            .is_some_and(|found| found.id == entry))
     }
 
     /// Replaces the entries of a stopped replica with a tombstone.
@@ -486,7 +559,10 @@ impl Node {
         if let Some(vote) = state.vote.and_then(|bytes| decode_vote(bytes).ok()) {
             // Keep the vote, but mark it as uncommitted. Otherwise a future replica of this group would treat the node
             // that received the vote as its leader.
-            let vote = types::vote_to(&Vote { committed: false, ..vote });
+            let vote = types::vote_to(&Vote {
+                committed: false,
+                ..vote
+            });
             wait_for(|done| log.save_vote(id, Bytes::from(vote.encode_to_vec()), done)).await?;
         }
         let nothing = types::log_id_to(&EMPTY_LOG_ID);
@@ -497,12 +573,23 @@ impl Node {
 
 /// Appends the groups that exist in `store` to `ids`. Those that were found before an error remain there.
 pub(crate) fn list_stored_groups(store: &dyn StateStore, ids: &mut Vec<GroupId>) -> Result<(), state::Error> {
-    store.scan(&keys::one_slot(keys::GROUP_SLOT), Direction::Forward, &mut |key: &[u8], _: &[u8]| {
-        if let Ok((_, keys::Key::Group { group, row: keys::GroupRow::State })) = keys::Key::parse(key) {
-            ids.push(group);
-        }
-        ControlFlow::Continue(())
-    })
+    store.scan(
+        &keys::one_slot(keys::GROUP_SLOT),
+        Direction::Forward,
+        &mut |key: &[u8], _: &[u8]| {
+            if let Ok((
+                _,
+                keys::Key::Group {
+                    group,
+                    row: keys::GroupRow::State,
+                },
+            )) = keys::Key::parse(key)
+            {
+                ids.push(group);
+            }
+            ControlFlow::Continue(())
+        },
+    )
 }
 
 /// Returns the groups of which this node has acknowledged an entry or a snapshot.
@@ -537,7 +624,10 @@ async fn publish_leadership(core: Core, me: NodeId, leads: watch::Sender<Leaders
             }
         };
         // The first leader that this process hears of is not a change.
-        if now.leader.is_some_and(|leader| last_leader.replace(leader).is_some_and(|last| last != leader)) {
+        if now
+            .leader
+            .is_some_and(|leader| last_leader.replace(leader).is_some_and(|last| last != leader))
+        {
             shared.meters.leader_changes.increment(1);
         }
         leads.send_if_modified(|before| std::mem::replace(before, now) != now);
@@ -546,14 +636,23 @@ async fn publish_leadership(core: Core, me: NodeId, leads: watch::Sender<Leaders
         }
     }
     if let Some(reason) = fatal_reason(&core) {
-        shared.observer.fatal(Some(shared.group), &core_failure(&shared, &log, reason));
+        shared
+            .observer
+            .fatal(Some(shared.group), &core_failure(&shared, &log, reason));
     }
 }
 
 /// Returns why openraft has stopped a group. Its own `reason` is only text, so the kind comes from the storage.
 fn core_failure(shared: &Shared, log: &Log, reason: String) -> FatalError {
-    let failure = shared.failure.get().cloned().unwrap_or_else(|| FatalError::other(reason));
-    FatalError { is_disk_full: failure.is_disk_full || log.is_full(), ..failure }
+    let failure = shared
+        .failure
+        .get()
+        .cloned()
+        .unwrap_or_else(|| FatalError::other(reason));
+    FatalError {
+        is_disk_full: failure.is_disk_full || log.is_full(),
+        ..failure
+    }
 }
 
 /// Flushes the state store and purges the logs whenever a flush is due.

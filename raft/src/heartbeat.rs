@@ -71,8 +71,15 @@ impl Ticker {
 impl LeaderContact {
     /// Creates the state for a newly opened group, whose election timer is running.
     pub fn new() -> Self {
-        let never = || LastTime { since: Instant::now(), millis: AtomicU64::new(0) };
-        Self { append: never(), pulse: never(), timer_enabled: Mutex::new(true) }
+        let never = || LastTime {
+            since: Instant::now(),
+            millis: AtomicU64::new(0),
+        };
+        Self {
+            append: never(),
+            pulse: never(),
+            timer_enabled: Mutex::new(true),
+        }
     }
 
     #[cfg(test)]
@@ -103,7 +110,9 @@ impl LastTime {
 
     /// Returns the time since it happened, or else since the group was opened.
     fn elapsed(&self) -> Duration {
-        self.since.elapsed().saturating_sub(Duration::from_millis(self.millis.load(Ordering::Relaxed)))
+        self.since
+            .elapsed()
+            .saturating_sub(Duration::from_millis(self.millis.load(Ordering::Relaxed)))
     }
 }
 
@@ -123,7 +132,11 @@ pub(crate) async fn run_ticker(groups: Groups, heartbeat: Duration) {
         if overdue > 0 {
             release_after_first_group(&open, env.config.first_group);
         }
-        let mut next = if overdue > 0 { pulse_at.min(next_tick(heartbeat / 2)) } else { pulse_at };
+        let mut next = if overdue > 0 {
+            pulse_at.min(next_tick(heartbeat / 2))
+        } else {
+            pulse_at
+        };
         let awake: Vec<Group> = open.into_iter().filter(Group::needs_heartbeats).collect();
         if !awake.is_empty() {
             ticker.is_resting.store(false, Ordering::SeqCst);
@@ -155,13 +168,21 @@ impl Group {
             return leadership.leader.is_some() && self.inner.leader_contact.is_within(within);
         }
         let voters = self.status().voters;
-        voters.iter().filter(|node| self.has_contact_with(**node, within)).count() > voters.len() / 2
+        voters
+            .iter()
+            .filter(|node| self.has_contact_with(**node, within))
+            .count()
+            > voters.len() / 2
     }
 
     /// Returns whether `node` is this node, or has acknowledged it as the leader in the last `within`.
     pub fn has_contact_with(&self, node: NodeId, within: Duration) -> bool {
         let metrics = self.inner.core.data_metrics();
-        let at = metrics.borrow_watched().heartbeat.as_ref().and_then(|acks| acks.get(&node).copied().flatten());
+        let at = metrics
+            .borrow_watched()
+            .heartbeat
+            .as_ref()
+            .and_then(|acks| acks.get(&node).copied().flatten());
         node == self.inner.me
             || at.is_some_and(|at| at.elapsed() < within)
             || self.inner.sleep.is_confirmed_by(node, within)
@@ -170,7 +191,11 @@ impl Group {
     /// Returns the distance to the farthest voter.
     pub fn round_trip(&self) -> RoundTrip {
         let members = self.inner.shared.with_applied(|applied| applied.membership.clone());
-        let farthest = members.membership().voter_ids().map(|node| self.inner.link.transport.round_trip(node)).max();
+        let farthest = members
+            .membership()
+            .voter_ids()
+            .map(|node| self.inner.link.transport.round_trip(node))
+            .max();
         farthest.unwrap_or_default()
     }
 

@@ -66,7 +66,9 @@ async fn serve(node: &Arc<Node>, from: NodeId, request: Request) -> Result<Bytes
         Kind::SnapshotFetch => {
             let group = group?;
             let (link, log) = (&group.inner.link, &group.inner.log);
-            Ok(snapshot_response(snapshot_send::serve_fetch(link, log, from, decode(request.body)?).await))
+            Ok(snapshot_response(
+                snapshot_send::serve_fetch(link, log, from, decode(request.body)?).await,
+            ))
         }
         Kind::Pulse => Ok(frame::response(&sleep::serve_pulse(node, from, &decode(request.body)?))),
     }
@@ -82,8 +84,11 @@ async fn append(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Statu
     if group.is_suspended() {
         return Err(Status::Suspended);
     }
-    if is_forked(group, &vote, previous.into_iter().chain(entries.iter().map(|entry| entry.log_id)))
-        || (!entries.is_empty() && group.inner.refuses_entries.load(Ordering::Relaxed))
+    if is_forked(
+        group,
+        &vote,
+        previous.into_iter().chain(entries.iter().map(|entry| entry.log_id)),
+    ) || (!entries.is_empty() && group.inner.refuses_entries.load(Ordering::Relaxed))
     {
         return Err(Status::Stopped);
     }
@@ -93,7 +98,12 @@ async fn append(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Statu
         entries,
         leader_commit: head.committed.as_ref().map(types::log_id_from),
     };
-    let response = group.inner.core.append_entries(request).await.map_err(|_| Status::Stopped)?;
+    let response = group
+        .inner
+        .core
+        .append_entries(request)
+        .await
+        .map_err(|_| Status::Stopped)?;
     let (outcome, higher_vote) = match response {
         Ok(_) => (AppendResponse::ACCEPTED, None),
         Err(AppendError::Conflict { log_id: _, hint: _ }) => (AppendResponse::CONFLICT, None),
@@ -104,13 +114,18 @@ async fn append(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Statu
         group.inner.link.cold_start.end();
         group.inner.shared.set_needed_after(head.needed_after);
     }
-    Ok(frame::response(&AppendResponse { outcome, vote: higher_vote.as_ref().map(types::vote_to) }))
+    Ok(frame::response(&AppendResponse {
+        outcome,
+        vote: higher_vote.as_ref().map(types::vote_to),
+    }))
 }
 
 /// Returns whether this replica has applied entries that a leader's log, which has `ids`, cannot contain. openraft
 /// would acknowledge the leader's entries without replacing them.
 fn is_forked(group: &Group, vote: &Vote, mut ids: impl Iterator<Item = LogId>) -> bool {
-    let Some(applied) = group.inner.shared.with_applied(|applied| applied.log_id) else { return false };
+    let Some(applied) = group.inner.shared.with_applied(|applied| applied.log_id) else {
+        return false;
+    };
     // Within one log, ids grow with the index.
     let contradiction = ids.find(|id| id.cmp(&applied) != id.index.cmp(&applied.index));
     // A deposed leader may well have other entries.
@@ -123,7 +138,10 @@ fn is_forked(group: &Group, vote: &Vote, mut ids: impl Iterator<Item = LogId>) -
 /// Returns whether `entries` follow `previous` without gaps. openraft assumes this without checking.
 fn consecutive(previous: Option<LogId>, entries: &[crate::entry::Entry]) -> bool {
     let first = previous.map_or(0, |id| id.index + 1);
-    entries.iter().zip(first..).all(|(entry, index)| entry.log_id.index == index)
+    entries
+        .iter()
+        .zip(first..)
+        .all(|(entry, index)| entry.log_id.index == index)
 }
 
 async fn vote(node: &Node, group: &Group, body: Bytes, pre: bool) -> Result<Bytes, Status> {
@@ -137,12 +155,24 @@ async fn vote(node: &Node, group: &Group, body: Bytes, pre: bool) -> Result<Byte
     // As with openraft's lease, only the leader that this replica follows can waive it.
     let is_transfer = leadership_transfer_from.is_some() && leadership_transfer_from == vote;
     if is_unfit || cold_start::abstains(node, group) || (!is_transfer && group.has_sleeping_leader()) {
-        let response = frame::VoteResponse { vote: vote.as_ref().map(types::vote_to), last, ..Default::default() };
+        let response = frame::VoteResponse {
+            vote: vote.as_ref().map(types::vote_to),
+            last,
+            ..Default::default()
+        };
         return Ok(frame::response(&response));
     }
-    let request = VoteRequest { vote: candidate, last_log_id, leadership_transfer_from };
+    let request = VoteRequest {
+        vote: candidate,
+        last_log_id,
+        leadership_transfer_from,
+    };
     let core = &group.inner.core;
-    let response = if pre { core.pre_vote(request).await } else { core.vote(request).await };
+    let response = if pre {
+        core.pre_vote(request).await
+    } else {
+        core.vote(request).await
+    };
     let response = response.map_err(|_| Status::Stopped)?;
     Ok(frame::response(&frame::VoteResponse {
         vote: Some(types::vote_to(&response.vote)),
@@ -159,7 +189,12 @@ async fn transfer(group: &Group, body: Bytes) -> Result<Bytes, Status> {
         "suspended".to_string()
     } else {
         let request = TransferLeaderRequest::new(from, rpc.to, rpc.last.as_ref().map(types::log_id_from));
-        let response = group.inner.core.handle_transfer_leader(request).await.map_err(|_| Status::Stopped)?;
+        let response = group
+            .inner
+            .core
+            .handle_transfer_leader(request)
+            .await
+            .map_err(|_| Status::Stopped)?;
         response.err().map(|error| error.to_string()).unwrap_or_default()
     };
     Ok(frame::response(&TransferResponse { rejection }))
@@ -170,7 +205,11 @@ fn snapshot_open(node: &Node, group: &Group, body: Bytes) -> Result<Bytes, Statu
     if group.is_suspended() {
         return Err(Status::Suspended);
     }
-    let level = open.state.as_ref().and_then(|state| state.cursor).map_or(0, |cursor| cursor.feature_level);
+    let level = open
+        .state
+        .as_ref()
+        .and_then(|state| state.cursor)
+        .map_or(0, |cursor| cursor.feature_level);
     // Stop before the transfer, while the replica's rows and log are untouched.
     if let Err(error) = UnsupportedLevel::check(level, group.inner.config.feature_level_max) {
         let error = FatalError::other(format!("snapshot of group {}: {error}", group.id()));
@@ -183,9 +222,15 @@ fn snapshot_open(node: &Node, group: &Group, body: Bytes) -> Result<Bytes, Statu
 async fn snapshot_done(node: &Arc<Node>, group: &Group, body: Bytes) -> Result<Bytes, Status> {
     let SnapshotDone { transfer } = decode(body)?;
     let (host, replica) = (Arc::clone(node), group.clone());
-    let install =
-        async move { install_snapshot(&host, &replica, transfer).await.unwrap_or_else(frame::error_response) };
-    node.snapshots.install_once(group.id(), transfer, install).await.ok_or(Status::Stopped)
+    let install = async move {
+        install_snapshot(&host, &replica, transfer)
+            .await
+            .unwrap_or_else(frame::error_response)
+    };
+    node.snapshots
+        .install_once(group.id(), transfer, install)
+        .await
+        .ok_or(Status::Stopped)
 }
 
 /// Installs a complete transfer. Discards it if, once its turn has come, another group has some of its slots or there
@@ -201,12 +246,23 @@ async fn install_snapshot(node: &Node, group: &Group, transfer: u64) -> Result<B
         SnapshotData::Files(files) => node.snapshots.require_free(group.id(), &files.applied),
         SnapshotData::Rows(_) => Ok(()),
     };
-    if let Err(rejection) = node.require_room_to_flush().map_err(|error| error.to_string()).and(free) {
+    if let Err(rejection) = node
+        .require_room_to_flush()
+        .map_err(|error| error.to_string())
+        .and(free)
+    {
         return Ok(snapshot_response(Err(rejection)));
     }
-    let installed = group.inner.core.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
+    let installed = group
+        .inner
+        .core
+        .install_full_snapshot(vote, Snapshot { meta, snapshot })
+        .await;
     let response = installed.map_err(|_| Status::Stopped)?;
-    Ok(frame::response(&SnapshotResponse { vote: Some(types::vote_to(&response.vote)), ..Default::default() }))
+    Ok(frame::response(&SnapshotResponse {
+        vote: Some(types::vote_to(&response.vote)),
+        ..Default::default()
+    }))
 }
 
 fn suspend(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Status> {
@@ -216,13 +272,20 @@ fn suspend(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Status> {
     let (known, last) = local_vote(group);
     if vote.leader_id.node_id == from && vote.committed && known.is_none_or(|known| known.leader_id <= vote.leader_id) {
         if !group.is_suspended() {
-            tracing::error!(group = group.id(), leader = from, "this replica lost entries and is now suspended");
+            tracing::error!(
+                group = group.id(),
+                leader = from,
+                "this replica lost entries and is now suspended"
+            );
             // The suspension flag is lost on restart, so persist a tombstone for the lost entries.
             tombstone::raise(&group.inner.log, group.id(), notice.acknowledged, Box::new(drop));
         }
         group.suspend();
     }
-    Ok(frame::response(&Suspension { vote: known.as_ref().map(types::vote_to), acknowledged: last }))
+    Ok(frame::response(&Suspension {
+        vote: known.as_ref().map(types::vote_to),
+        acknowledged: last,
+    }))
 }
 
 fn local_vote(group: &Group) -> (Option<Vote>, Option<bristlecone_raft_proto::record::LogId>) {
@@ -231,7 +294,10 @@ fn local_vote(group: &Group) -> (Option<Vote>, Option<bristlecone_raft_proto::re
 }
 
 pub(crate) fn snapshot_response(result: Result<(), String>) -> Bytes {
-    frame::response(&SnapshotResponse { rejection: result.err().unwrap_or_default(), vote: None })
+    frame::response(&SnapshotResponse {
+        rejection: result.err().unwrap_or_default(),
+        vote: None,
+    })
 }
 
 pub(crate) fn decode<M: Message + Default>(body: Bytes) -> Result<M, Status> {

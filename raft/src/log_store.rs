@@ -40,7 +40,12 @@ pub(crate) struct LogStore {
 
 impl LogStore {
     pub fn new(shared: Arc<Shared>, log: Log, growth: Arc<LogGrowth>, read_bytes_max: usize) -> Self {
-        Self { shared, log, growth, read_bytes_max }
+        Self {
+            shared,
+            log,
+            growth,
+            read_bytes_max,
+        }
     }
 
     fn state(&self) -> GroupLog {
@@ -69,7 +74,11 @@ impl LogStore {
         if range.is_empty() {
             return Ok(Vec::new());
         }
-        let entries = self.log.fetch(self.shared.group, range, bytes_max).await.map_err(io_error)?;
+        let entries = self
+            .log
+            .fetch(self.shared.group, range, bytes_max)
+            .await
+            .map_err(io_error)?;
         entries.into_iter().map(decode).collect()
     }
 }
@@ -137,7 +146,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         let (done, saved) = oneshot::channel();
         let bytes = Bytes::from(types::vote_to(vote).encode_to_vec());
-        self.log.save_vote(self.shared.group, bytes, Box::new(move |result| drop(done.send(result))));
+        self.log.save_vote(
+            self.shared.group,
+            bytes,
+            Box::new(move |result| drop(done.send(result))),
+        );
         match saved.await {
             Ok(result) => result.map_err(io_error),
             Err(_) => Err(io_error(LogError::Closed)),
@@ -170,7 +183,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let entries: Vec<LogEntry> = entries
             .into_iter()
-            .map(|entry| LogEntry { id: types::log_id_to(&entry.log_id), bytes: entry.encoded })
+            .map(|entry| LogEntry {
+                id: types::log_id_to(&entry.log_id),
+                bytes: entry.encoded,
+            })
             .collect();
         let bytes = entries.iter().map(|entry| entry.bytes.len()).sum();
         self.shared.count_appended(bytes);
@@ -182,7 +198,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         // The result is not awaited. A failure poisons the log, so the next append or vote reports it.
-        self.log.truncate_after(self.shared.group, last.as_ref().map(types::log_id_to), Box::new(drop));
+        self.log
+            .truncate_after(self.shared.group, last.as_ref().map(types::log_id_to), Box::new(drop));
         Ok(())
     }
 
@@ -194,7 +211,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
 /// Decodes a vote that was stored in the log.
 pub(crate) fn decode_vote(bytes: Bytes) -> Result<Vote, io::Error> {
-    record::Vote::decode(bytes).map(|record| types::vote_from(&record)).map_err(|_| unreadable("vote"))
+    record::Vote::decode(bytes)
+        .map(|record| types::vote_from(&record))
+        .map_err(|_| unreadable("vote"))
 }
 
 fn decode(entry: LogEntry) -> Result<Entry, io::Error> {
@@ -206,7 +225,10 @@ fn decode(entry: LogEntry) -> Result<Entry, io::Error> {
 }
 
 fn unreadable(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the {what} in the log cannot be decoded"))
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("the {what} in the log cannot be decoded"),
+    )
 }
 
 fn io_error(error: LogError) -> io::Error {

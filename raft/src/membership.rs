@@ -26,12 +26,21 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 impl Group {
     /// Returns the addresses of the voters and learners in the latest membership, which may not be committed yet.
     pub fn members(&self) -> BTreeMap<NodeId, String> {
-        self.latest_membership().membership().nodes().map(|(node, member)| (*node, member.address.clone())).collect()
+        self.latest_membership()
+            .membership()
+            .nodes()
+            .map(|(node, member)| (*node, member.address.clone()))
+            .collect()
     }
 
     /// Returns the latest membership, which may not be committed yet.
     pub(crate) fn latest_membership(&self) -> Arc<StoredMembership> {
-        self.inner.core.server_metrics().borrow_watched().membership_config.clone()
+        self.inner
+            .core
+            .server_metrics()
+            .borrow_watched()
+            .membership_config
+            .clone()
     }
 
     /// Adds a learner, which receives all entries but does not vote. This is idempotent.
@@ -67,8 +76,10 @@ impl Group {
     pub fn wait_following(&self, node: NodeId) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             let last = self.status().last_index;
-            self.wait_matched(node, self.inner.config.lease(), |matched, _| matched.is_some_and(|id| id.index >= last))
-                .await
+            self.wait_matched(node, self.inner.config.lease(), |matched, _| {
+                matched.is_some_and(|id| id.index >= last)
+            })
+            .await
         })
     }
 
@@ -112,7 +123,8 @@ impl Group {
                 }
                 return self.change(ChangeMembers::ReplaceAllVoters(left), false).await;
             }
-            self.change(ChangeMembers::RemoveNodes(BTreeSet::from([node])), true).await
+            self.change(ChangeMembers::RemoveNodes(BTreeSet::from([node])), true)
+                .await
         })
     }
 
@@ -128,7 +140,9 @@ impl Group {
     pub fn transfer_leader(&self, to: NodeId) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             if to == self.inner.me {
-                return Err(Error::Rejected("a node cannot transfer leadership to itself".to_string()));
+                return Err(Error::Rejected(
+                    "a node cannot transfer leadership to itself".to_string(),
+                ));
             }
             let wait = self.inner.config.lease();
             let all = |matched: Option<LogId>, last: u64| matched.is_some_and(|id| id.index >= last);
@@ -137,9 +151,19 @@ impl Group {
                 return Err(Error::Rejected(format!("node {to} is not a voter")));
             }
             self.wake();
-            self.inner.core.trigger().transfer_leader(to).await.map_err(|_| Error::Stopped)?;
+            self.inner
+                .core
+                .trigger()
+                .transfer_leader(to)
+                .await
+                .map_err(|_| Error::Stopped)?;
             let mut leadership = self.leadership();
-            match timeout(wait * 3, leadership.wait_for(|now| !now.is_local && now.leader.is_some())).await {
+            match timeout(
+                wait * 3,
+                leadership.wait_for(|now| !now.is_local && now.leader.is_some()),
+            )
+            .await
+            {
                 Ok(Ok(now)) if now.leader == Some(to) => Ok(()),
                 Ok(Ok(now)) => Err(Error::NotLeader { hint: now.leader }),
                 Ok(Err(_)) => Err(Error::Stopped),
@@ -178,7 +202,9 @@ impl Group {
     fn change_error(&self, error: ClientWriteError<TypeConfig>) -> Error {
         match error {
             ClientWriteError::ForwardToLeader(forward) | ClientWriteError::LogEntryDiscarded(forward) => {
-                Error::NotLeader { hint: self.hint(&forward) }
+                Error::NotLeader {
+                    hint: self.hint(&forward),
+                }
             }
             ClientWriteError::ChangeMembershipError(error) => membership_error(&error),
             ClientWriteError::PreconditionFailed(error) => Error::Busy(error.to_string()),
@@ -212,7 +238,9 @@ impl Group {
                 metrics.changed().await.map_err(|_| Error::Stopped)?;
             }
         };
-        timeout(wait, reached).await.unwrap_or(Err(Error::Timeout("a replica to catch up")))
+        timeout(wait, reached)
+            .await
+            .unwrap_or(Err(Error::Timeout("a replica to catch up")))
     }
 }
 

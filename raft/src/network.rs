@@ -99,15 +99,30 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
     type Network = Client;
 
     async fn new_client(&mut self, to: NodeId, _: &Member) -> Client {
-        Client { link: self.0.clone(), to, role: Role::Main, peer: None }
+        Client {
+            link: self.0.clone(),
+            to,
+            role: Role::Main,
+            peer: None,
+        }
     }
 
     async fn new_heartbeat_client(&mut self, to: NodeId, _: &Member) -> Client {
-        Client { link: self.0.clone(), to, role: Role::Heartbeat, peer: None }
+        Client {
+            link: self.0.clone(),
+            to,
+            role: Role::Heartbeat,
+            peer: None,
+        }
     }
 
     async fn new_snapshot_client(&mut self, to: NodeId, _: &Member) -> Client {
-        Client { link: self.0.clone(), to, role: Role::Snapshot, peer: None }
+        Client {
+            link: self.0.clone(),
+            to,
+            role: Role::Snapshot,
+            peer: None,
+        }
     }
 }
 
@@ -137,7 +152,11 @@ impl Link {
     /// Returns the replicas that lost entries they had acknowledged to this node.
     pub fn suspended(&self) -> Vec<NodeId> {
         let peers = self.peers.lock();
-        peers.iter().filter(|(_, peer)| peer.is_suspended()).map(|(node, _)| *node).collect()
+        peers
+            .iter()
+            .filter(|(_, peer)| peer.is_suspended())
+            .map(|(node, _)| *node)
+            .collect()
     }
 
     /// Sends everything that is delayed for a replica now.
@@ -148,7 +167,8 @@ impl Link {
     }
 
     fn voters(&self) -> Vec<NodeId> {
-        self.shared.with_applied(|applied| applied.membership.membership().voter_ids().collect())
+        self.shared
+            .with_applied(|applied| applied.membership.membership().voter_ids().collect())
     }
 
     fn peer(&self, to: NodeId) -> Arc<Peer> {
@@ -173,9 +193,12 @@ impl Link {
     pub fn failed(&self, to: NodeId, error: TransportError, timeout: Duration) -> RPCError<TypeConfig> {
         match error {
             TransportError::Unreachable => RPCError::Unreachable(Unreachable::from_string(error)),
-            TransportError::Timeout => {
-                RPCError::Timeout(Timeout { action: RPCTypes::AppendEntries, id: self.me, target: to, timeout })
-            }
+            TransportError::Timeout => RPCError::Timeout(Timeout {
+                action: RPCTypes::AppendEntries,
+                id: self.me,
+                target: to,
+                timeout,
+            }),
         }
     }
 }
@@ -191,7 +214,8 @@ impl Peer {
     pub fn note_transfer(&self, took: Duration, timeout: Duration) {
         let doublings = self.doublings.load(Ordering::Relaxed);
         if took >= timeout {
-            self.doublings.store(DOUBLINGS_MAX.min(doublings + 1), Ordering::Relaxed);
+            self.doublings
+                .store(DOUBLINGS_MAX.min(doublings + 1), Ordering::Relaxed);
         } else if took < timeout / 8 && doublings > 0 {
             self.doublings.store(doublings - 1, Ordering::Relaxed);
         }
@@ -223,7 +247,10 @@ impl Client {
             acknowledged: peer.acknowledged().as_ref().map(types::log_id_to),
         };
         let request = frame::request(Kind::Suspension, self.link.shared.group, &notice);
-        let sent: Rpc<Suspension> = self.link.call(self.to, Lane::Control, request, self.link.config.heartbeat).await;
+        let sent: Rpc<Suspension> = self
+            .link
+            .call(self.to, Lane::Control, request, self.link.config.heartbeat)
+            .await;
         if let Err(error) = sent {
             tracing::debug!(group = self.link.shared.group, peer = self.to, %error, "failed to send suspension notice");
         }
@@ -238,7 +265,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Rpc<AppendResult<TypeConfig>> {
-        let lane = Lane::Append { group: self.link.shared.group };
+        let lane = Lane::Append {
+            group: self.link.shared.group,
+        };
         let bytes = encode_append(&self.link.shared, &request);
         let response = self.link.call(self.to, lane, bytes, option.hard_ttl()).await?;
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
@@ -327,7 +356,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
             last: rpc.last_log_id().map(types::log_id_to),
         };
         let request = frame::request(Kind::Transfer, self.link.shared.group, &message);
-        let response: TransferResponse = self.link.call(self.to, Lane::Control, request, option.hard_ttl()).await?;
+        let response: TransferResponse = self
+            .link
+            .call(self.to, Lane::Control, request, option.hard_ttl())
+            .await?;
         if response.rejection.is_empty() {
             return Ok(Ok(()));
         }
@@ -355,7 +387,10 @@ impl Client {
         let request = frame::request(kind, self.link.shared.group, &message);
         let wait = option.hard_ttl().max(self.link.config.lease());
         let response: frame::VoteResponse = self.link.call(self.to, Lane::Control, request.clone(), wait).await?;
-        let vote = response.vote.as_ref().ok_or_else(|| status_error(self.to, Status::Malformed))?;
+        let vote = response
+            .vote
+            .as_ref()
+            .ok_or_else(|| status_error(self.to, Status::Malformed))?;
         if planted!(TermResumed) && types::vote_from(vote).leader_id == rpc.vote.leader_id {
             return Ok(VoteResponse::new(rpc.vote, None, true));
         }
@@ -365,23 +400,45 @@ impl Client {
             && (cold_start.awaits_first_group()
                 || (cold_start.yields() && self.finds_longer_log(&request, rpc.last_log_id).await))
         {
-            return Err(RPCError::Unreachable(Unreachable::from_string("this replica delays its first election")));
+            return Err(RPCError::Unreachable(Unreachable::from_string(
+                "this replica delays its first election",
+            )));
         }
         if is_cold_grant && cold_start.must_skip(term, self.to, self.link.voters().len()) {
             // openraft adopts the vote in a rejection, and campaigns again.
-            let leader_id = LeaderId { term: term + SKIPPED_TERMS, node_id: self.to };
-            return Ok(VoteResponse::new(Vote { leader_id, committed: false }, None, false));
+            let leader_id = LeaderId {
+                term: term + SKIPPED_TERMS,
+                node_id: self.to,
+            };
+            return Ok(VoteResponse::new(
+                Vote {
+                    leader_id,
+                    committed: false,
+                },
+                None,
+                false,
+            ));
         }
-        Ok(VoteResponse::new(types::vote_from(vote), response.last.as_ref().map(types::log_id_from), response.granted))
+        Ok(VoteResponse::new(
+            types::vote_from(vote),
+            response.last.as_ref().map(types::log_id_from),
+            response.granted,
+        ))
     }
 
     /// Sends a `pre_vote` to the remaining voters. Returns whether a cold one has a log that ends after `last`.
     async fn finds_longer_log(&self, pre_vote: &Bytes, last: Option<LogId>) -> bool {
         let link = &self.link;
-        let others = link.voters().into_iter().filter(|node| ![link.me, self.to].contains(node));
+        let others = link
+            .voters()
+            .into_iter()
+            .filter(|node| ![link.me, self.to].contains(node));
         let ask = |node| link.call::<frame::VoteResponse>(node, Lane::Control, pre_vote.clone(), link.config.heartbeat);
         let responses = join_all(others.map(ask)).await;
-        responses.iter().flatten().any(|it| it.is_cold && it.last.as_ref().map(types::log_id_from) > last)
+        responses
+            .iter()
+            .flatten()
+            .any(|it| it.is_cold && it.last.as_ref().map(types::log_id_from) > last)
     }
 }
 
@@ -421,5 +478,7 @@ pub(crate) fn status_error(to: NodeId, status: Status) -> RPCError<TypeConfig> {
 
 /// Returns the error that makes openraft treat a suspended replica as unreachable.
 pub(crate) fn suspension_error() -> RPCError<TypeConfig> {
-    RPCError::Unreachable(Unreachable::from_string("the replica lost entries that it had acknowledged"))
+    RPCError::Unreachable(Unreachable::from_string(
+        "the replica lost entries that it had acknowledged",
+    ))
 }

@@ -105,7 +105,9 @@ impl LastStall {
 
     /// Returns whether `replica` must be ready to serve the commits, because another one has recently stalled.
     pub fn needs_cover_from(&self, replica: NodeId) -> bool {
-        self.0.lock().is_some_and(|(stalled, at)| stalled != replica && at.elapsed() < STALL_MEMORY)
+        self.0
+            .lock()
+            .is_some_and(|(stalled, at)| stalled != replica && at.elapsed() < STALL_MEMORY)
     }
 }
 
@@ -141,7 +143,10 @@ impl Pacer {
     pub fn poll(&mut self, cx: &mut Context<'_>) -> bool {
         self.pace.waker.register(cx.waker());
         let is_hurried = self.pace.hurried.swap(false, Ordering::AcqRel);
-        let is_over = self.deferral.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready());
+        let is_over = self
+            .deferral
+            .as_mut()
+            .is_some_and(|end| end.as_mut().poll(cx).is_ready());
         if is_hurried || is_over {
             self.end_deferral();
         }

@@ -71,7 +71,9 @@ where
     S: Stream<Item = Request> + Unpin,
 {
     pub fn replication(link: Arc<Link>, to: NodeId, peer: Arc<Peer>, input: S) -> Self {
-        let lane = Lane::Append { group: link.shared.group };
+        let lane = Lane::Append {
+            group: link.shared.group,
+        };
         let (window, timeout) = (link.config.append_window, link.config.append_timeout);
         let pacer = Pacer::replication(peer.pace.clone(), link.shared.group, &link.config);
         Self::new(link, to, peer, input, lane, window, timeout, pacer)
@@ -124,7 +126,10 @@ where
         if self.delayed.is_none() || self.in_flight.len() >= self.window {
             return;
         }
-        let due = self.delay_timer.as_mut().is_none_or(|timer| timer.as_mut().poll(cx).is_ready());
+        let due = self
+            .delay_timer
+            .as_mut()
+            .is_none_or(|timer| timer.as_mut().poll(cx).is_ready());
         // The end of a deferral is likely to bring entries, which make the delayed request unnecessary.
         if ((due && !self.pacer.is_deferred()) || is_hurried || self.input_ended)
             && let Some(request) = self.delayed.take()
@@ -164,7 +169,9 @@ where
     fn send(&mut self, mut request: Request) {
         let last_entry = request.entries.last().map(|entry| entry.log_id);
         let entry_bytes = request.entries.iter().map(|entry| entry.encoded.len()).sum();
-        request.leader_commit = self.pacer.commit_to_send(request.leader_commit, last_entry, entry_bytes);
+        request.leader_commit = self
+            .pacer
+            .commit_to_send(request.leader_commit, last_entry, entry_bytes);
         let frame = encode_append(&self.link.shared, &request);
         let bytes = frame.len();
         self.bytes_in_flight += bytes;
@@ -194,14 +201,24 @@ where
         let sent = self.in_flight.pop_front()?;
         self.bytes_in_flight -= sent.bytes;
         if sent.bytes >= LARGE_BYTES && !matches!(response, Err(TransportError::Unreachable)) {
-            self.peer.note_transfer(if response.is_ok() { sent.sent_at.elapsed() } else { sent.timeout }, sent.timeout);
+            self.peer.note_transfer(
+                if response.is_ok() {
+                    sent.sent_at.elapsed()
+                } else {
+                    sent.timeout
+                },
+                sent.timeout,
+            );
         }
         let outcome = self.handle_response(&sent, response);
         self.ended = !matches!(outcome, Ok(Ok(_)));
         if !self.ended && sent.last != sent.previous {
             let was_needed = sent.last.is_some_and(|last| last.index > self.link.shared.committed());
-            self.link.last_stall.note_response(self.to, sent.bytes, sent.sent_at, &*self.link.transport);
-            self.pacer.acknowledged(sent.bytes, was_needed || self.link.last_stall.needs_cover_from(self.to));
+            self.link
+                .last_stall
+                .note_response(self.to, sent.bytes, sent.sent_at, &*self.link.transport);
+            self.pacer
+                .acknowledged(sent.bytes, was_needed || self.link.last_stall.needs_cover_from(self.to));
         }
         Some(outcome)
     }
@@ -258,6 +275,10 @@ where
             this.take_response(cx)
         });
         let is_finished = this.input_ended && this.delayed.is_none() && this.in_flight.is_empty();
-        if outcome.is_some() || is_finished { Poll::Ready(outcome) } else { Poll::Pending }
+        if outcome.is_some() || is_finished {
+            Poll::Ready(outcome)
+        } else {
+            Poll::Pending
+        }
     }
 }

@@ -71,7 +71,11 @@ struct FlushWatermark {
 
 impl LogGrowth {
     pub fn new(limit: u64) -> Arc<Self> {
-        Arc::new(Self { bytes: AtomicU64::new(0), limit: AtomicU64::new(limit), reached: Notify::new() })
+        Arc::new(Self {
+            bytes: AtomicU64::new(0),
+            limit: AtomicU64::new(limit),
+            reached: Notify::new(),
+        })
     }
 
     pub fn set_limit(&self, limit: u64) {
@@ -100,7 +104,8 @@ impl LogGrowth {
 impl Purger {
     /// Drops the watermarks of all groups that are not in `groups`.
     pub fn retain(&mut self, groups: &[Group]) {
-        self.watermarks.retain(|id, _| groups.iter().any(|group| group.id() == *id));
+        self.watermarks
+            .retain(|id, _| groups.iter().any(|group| group.id() == *id));
     }
 
     /// Purges one group's log as far as is safe.
@@ -112,9 +117,19 @@ impl Purger {
         // The rows of an empty replica are ahead of it from its split until it is reopened.
         let durable = durable.min(group.applied());
         let watermarks = self.watermarks.entry(group.id()).or_default();
-        let now = FlushWatermark { index: durable, bytes: group.inner.shared.appended_bytes(), at: Instant::now() };
+        let now = FlushWatermark {
+            index: durable,
+            bytes: group.inner.shared.appended_bytes(),
+            at: Instant::now(),
+        };
         record_watermark(watermarks, now);
-        let purged = group.inner.core.metrics().borrow_watched().purged.map_or(0, |id| id.index);
+        let purged = group
+            .inner
+            .core
+            .metrics()
+            .borrow_watched()
+            .purged
+            .map_or(0, |id| id.index);
         let needed = needed_by_replicas(group, purged, config, room);
         let Some(upto) = target(group, watermarks, now, config).map(|upto| upto.min(needed)) else {
             return Ok(());
@@ -144,20 +159,32 @@ impl Room {
     /// Returns the room of each of the `open` groups, for a store of `stored` bytes on a disk with `free` bytes.
     pub fn of(open: &[Group], stored: u64, free: u64, config: &RaftConfig) -> Vec<Self> {
         let slots = |group: &Group| {
-            let extent = group.inner.shared.with_applied(|applied| applied.extent).unwrap_or_default();
+            let extent = group
+                .inner
+                .shared
+                .with_applied(|applied| applied.extent)
+                .unwrap_or_default();
             u64::from(extent.end_slot.saturating_sub(extent.first_slot))
         };
         let all_slots = open.iter().map(slots).sum::<u64>().max(1);
         let disk = (free / 4).max(2 << 20).min(config.keep_log_total_bytes) / open.len().max(1) as u64;
         let disk = if planted!(KeptLogIgnoresDisk) { u64::MAX } else { disk };
-        open.iter().map(|group| Self { stored: stored / all_slots * slots(group), disk }).collect()
+        open.iter()
+            .map(|group| Self {
+                stored: stored / all_slots * slots(group),
+                disk,
+            })
+            .collect()
     }
 }
 
 /// Records a watermark. If a counter went backwards, the replica was removed and added again, so older watermarks are
 /// dropped.
 fn record_watermark(watermarks: &mut VecDeque<FlushWatermark>, now: FlushWatermark) {
-    if watermarks.back().is_some_and(|last| last.bytes > now.bytes || last.index > now.index) {
+    if watermarks
+        .back()
+        .is_some_and(|last| last.bytes > now.bytes || last.index > now.index)
+    {
         watermarks.clear();
     }
     if watermarks.back().is_none_or(|last| last.index < now.index) {
@@ -199,12 +226,24 @@ fn needed_by_replicas(group: &Group, purged: u64, config: &RaftConfig, room: Roo
         if group.inner.leader_contact.pulse.is_within(2 * config.pulse_interval()) {
             shared.set_needed_after(group.applied());
         }
-        return Some(shared.needed_after().max(purged)).filter(|index| fits(*index, room.disk)).unwrap_or(u64::MAX);
+        return Some(shared.needed_after().max(purged))
+            .filter(|index| fits(*index, room.disk))
+            .unwrap_or(u64::MAX);
     };
-    let if_absent =
-        config.keep_log_bytes.max(room.stored.saturating_mul(config.keep_log_per_stored_byte).min(room.disk));
-    let if_live = if_absent.max(config.keep_log_for_slow_bytes).saturating_add(shared.catch_up_bytes());
-    let is_live = |node| acks.get(node).copied().flatten().is_some_and(|at| at.elapsed() < LIVENESS_TIMEOUT);
+    let if_absent = config.keep_log_bytes.max(
+        room.stored
+            .saturating_mul(config.keep_log_per_stored_byte)
+            .min(room.disk),
+    );
+    let if_live = if_absent
+        .max(config.keep_log_for_slow_bytes)
+        .saturating_add(shared.catch_up_bytes());
+    let is_live = |node| {
+        acks.get(node)
+            .copied()
+            .flatten()
+            .is_some_and(|at| at.elapsed() < LIVENESS_TIMEOUT)
+    };
     let needs = replicas.iter().filter_map(|(node, matched)| {
         let index = matched.map_or(earlier, |id| id.index);
         let if_absent = if planted!(AbsentReplicaForgotten) { 0 } else { if_absent };
@@ -220,8 +259,11 @@ async fn purge_up_to(group: &Group, upto: u64) -> Result<(), Error> {
     let core = &group.inner.core;
     core.trigger().snapshot().await.map_err(|_| Error::Stopped)?;
     let mut snapshot = core.watch_snapshot_progress();
-    let registered =
-        timeout(SNAPSHOT_BUILD_TIMEOUT, snapshot.wait_until(|id| id.is_some_and(|id| id.index >= upto))).await;
+    let registered = timeout(
+        SNAPSHOT_BUILD_TIMEOUT,
+        snapshot.wait_until(|id| id.is_some_and(|id| id.index >= upto)),
+    )
+    .await;
     if registered.is_err() {
         return Err(Error::Timeout("a snapshot to be registered"));
     }
@@ -234,15 +276,28 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn drops_old_watermarks_when_a_replica_is_added_again() {
-        let watermark = |index, bytes| FlushWatermark { index, bytes, at: Instant::now() };
+        let watermark = |index, bytes| FlushWatermark {
+            index,
+            bytes,
+            at: Instant::now(),
+        };
         let mut watermarks = VecDeque::new();
         for (index, bytes) in [(5, 100), (5, 120), (9, 400)] {
             record_watermark(&mut watermarks, watermark(index, bytes));
         }
-        assert_eq!(watermarks.iter().map(|watermark| watermark.index).collect::<Vec<_>>(), [5, 9]);
+        assert_eq!(
+            watermarks.iter().map(|watermark| watermark.index).collect::<Vec<_>>(),
+            [5, 9]
+        );
         record_watermark(&mut watermarks, watermark(12, 30));
-        assert_eq!(watermarks.iter().map(|watermark| watermark.index).collect::<Vec<_>>(), [12]);
+        assert_eq!(
+            watermarks.iter().map(|watermark| watermark.index).collect::<Vec<_>>(),
+            [12]
+        );
         record_watermark(&mut watermarks, watermark(3, 40));
-        assert_eq!(watermarks.iter().map(|watermark| watermark.index).collect::<Vec<_>>(), [3]);
+        assert_eq!(
+            watermarks.iter().map(|watermark| watermark.index).collect::<Vec<_>>(),
+            [3]
+        );
     }
 }

@@ -70,19 +70,39 @@ impl Rebuild {
     /// # Errors
     /// [`Error::Storage`] if the staging directory or the store is unusable.
     pub fn new(env: Env) -> Result<Self, Error> {
-        let snapshots = Arc::new(Snapshots::new(env.vfs.clone(), env.tasks.clone(), env.entropy.clone(), &env.config)?);
+        let snapshots = Arc::new(Snapshots::new(
+            env.vfs.clone(),
+            env.tasks.clone(),
+            env.entropy.clone(),
+            &env.config,
+        )?);
         let installed = Mutex::new(claim_installed(&*env.state, &snapshots)?);
         let (expected, previous) = (Mutex::default(), Mutex::default());
         let (received_requests, lost_split) = (AtomicU64::new(0), OnceLock::new());
         let needed = Mutex::new(groups_with_entries(&env.log).into_iter().collect());
-        let inner = Inner { env, snapshots, expected, received_requests, needed, installed, previous, lost_split };
+        let inner = Inner {
+            env,
+            snapshots,
+            expected,
+            received_requests,
+            needed,
+            installed,
+            previous,
+            lost_split,
+        };
         Ok(Self { inner: Arc::new(inner) })
     }
 
     /// Returns the groups that still need rows before the node can open them, ordered by id.
     pub fn missing(&self) -> Vec<GroupId> {
         let installed = self.inner.installed.lock();
-        self.inner.needed.lock().iter().copied().filter(|group| !installed.contains_key(group)).collect()
+        self.inner
+            .needed
+            .lock()
+            .iter()
+            .copied()
+            .filter(|group| !installed.contains_key(group))
+            .collect()
     }
 
     /// Returns a group that this node has split, but that a source has continued without that split. That happens if a
@@ -99,7 +119,9 @@ impl Rebuild {
             tracing::warn!(%error, "cannot list the groups of the old store");
         }
         for group in groups {
-            let Ok(Some(applied)) = AppliedState::read(group, previous) else { continue };
+            let Ok(Some(applied)) = AppliedState::read(group, previous) else {
+                continue;
+            };
             if applied.index() == FIRST_INDEX {
                 self.inner.needed.lock().insert(group);
             }
@@ -115,7 +137,12 @@ impl Rebuild {
     pub fn copy<'a>(&'a self, group: GroupId, previous: &'a Arc<dyn StateStore>) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
             let exported = self.inner.snapshots.export_from(previous.clone(), group).await;
-            self.install(group, exported.map_err(|error| Error::Rejected(error.to_string()))?, None).await
+            self.install(
+                group,
+                exported.map_err(|error| Error::Rejected(error.to_string()))?,
+                None,
+            )
+            .await
         })
     }
 
@@ -126,7 +153,9 @@ impl Rebuild {
     /// - [`Error::Storage`], [`Error::Unsupported`]: the node must stop.
     pub fn fetch(&self, group: GroupId, from: NodeId) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
-            let Inner { snapshots, expected, .. } = &*self.inner;
+            let Inner {
+                snapshots, expected, ..
+            } = &*self.inner;
             let transfer = snapshots.new_transfer_id();
             *expected.lock() = Some((group, transfer));
             let fetched = self.receive(group, from, transfer).await;
@@ -145,7 +174,13 @@ impl Rebuild {
 
     async fn serve(&self, from: NodeId, request: Bytes) -> Result<Bytes, Status> {
         let Request { kind, group, body } = frame::decode_request(request)?;
-        let Inner { env, snapshots, expected, received_requests, .. } = &*self.inner;
+        let Inner {
+            env,
+            snapshots,
+            expected,
+            received_requests,
+            ..
+        } = &*self.inner;
         match kind {
             Kind::SnapshotOpen => {
                 let open: SnapshotOpen = decode(body)?;
@@ -169,8 +204,17 @@ impl Rebuild {
                 let shared = Shared::load(group, env.state.clone(), env.observer.clone());
                 let shared = Arc::new(shared.map_err(|_| Status::Stopped)?.ok_or(Status::NoSuchGroup)?);
                 let (transport, config) = (env.transport.clone(), env.config.clone());
-                let link = Link::new(env.node_id, shared, transport, snapshots.clone(), config, env.log.clone());
-                Ok(snapshot_response(snapshot_send::serve_fetch(&link, &env.log, from, decode(body)?).await))
+                let link = Link::new(
+                    env.node_id,
+                    shared,
+                    transport,
+                    snapshots.clone(),
+                    config,
+                    env.log.clone(),
+                );
+                Ok(snapshot_response(
+                    snapshot_send::serve_fetch(&link, &env.log, from, decode(body)?).await,
+                ))
             }
             Kind::Append
             | Kind::Vote
@@ -185,7 +229,10 @@ impl Rebuild {
     /// Asks `from` to send a snapshot, and returns it with the sender's vote.
     async fn receive(&self, group: GroupId, from: NodeId, transfer: u64) -> Result<(Files, Vote), Error> {
         let Inner { env, snapshots, .. } = &*self.inner;
-        let fetch = SnapshotFetch { transfer, index_min: self.index_min(group) };
+        let fetch = SnapshotFetch {
+            transfer,
+            index_min: self.index_min(group),
+        };
         let request = frame::request(Kind::SnapshotFetch, group, &fetch);
         match env.transport.call(from, Lane::Snapshot, request, FETCH_TIMEOUT).await {
             Ok(raw) => match frame::decode_response::<SnapshotResponse>(raw) {
@@ -219,7 +266,9 @@ impl Rebuild {
         let Inner { env, snapshots, .. } = &*self.inner;
         let index_min = self.index_min(group);
         let Some(applied) = snapshot.applied.log_id.filter(|applied| applied.index >= index_min) else {
-            return Err(Error::Rejected(format!("the rows are older than entry {index_min}, where the log begins")));
+            return Err(Error::Rejected(format!(
+                "the rows are older than entry {index_min}, where the log begins"
+            )));
         };
         UnsupportedLevel::check(snapshot.applied.cursor.feature_level, env.config.feature_level_max)
             .map_err(|error| Error::Unsupported(group, error))?;
@@ -228,7 +277,14 @@ impl Rebuild {
         let claimed = snapshots.claim(group, extent);
         claimed.map_err(|other| Error::Rejected(format!("group {other} holds some of its slots")))?;
         let leader_id = source_vote.map_or(applied.leader_id, |vote| vote.leader_id.max(applied.leader_id));
-        self.raise_vote(group, Vote { leader_id, committed: false }).await?;
+        self.raise_vote(
+            group,
+            Vote {
+                leader_id,
+                committed: false,
+            },
+        )
+        .await?;
         if planted!(RepairDropsLogTail) {
             wait_for(|done| env.log.reset(group, types::log_id_to(&applied), done)).await?;
         }
@@ -254,9 +310,14 @@ impl Rebuild {
     /// Returns whether a snapshot is newer than the group's previous rows, and yet of a lower generation. That of a
     /// source that only lags is older.
     fn lacks_split(&self, group: GroupId, open: &SnapshotOpen) -> bool {
-        let offered = open.state.as_ref().and_then(|state| AppliedState::from_records(state, open.extent));
+        let offered = open
+            .state
+            .as_ref()
+            .and_then(|state| AppliedState::from_records(state, open.extent));
         let previous = self.inner.previous.lock();
-        let (Some(offered), Some(own)) = (offered, previous.get(&group)) else { return false };
+        let (Some(offered), Some(own)) = (offered, previous.get(&group)) else {
+            return false;
+        };
         let generations = offered.extent.zip(own.extent);
         offered.log_id > own.log_id && generations.is_some_and(|(offered, own)| offered.generation < own.generation)
     }
@@ -268,7 +329,9 @@ impl Rebuild {
         let discard = move || {
             let mut installed = inner.installed.lock();
             let is_ancestor = |held: &Extent| overlap(held, &extent) && held.generation < extent.generation;
-            let Some(ancestor) = installed.values().copied().find(is_ancestor) else { return Ok(()) };
+            let Some(ancestor) = installed.values().copied().find(is_ancestor) else {
+                return Ok(());
+            };
             let group = ancestor.group_id;
             tracing::info!(group, "discarding rows from before a split; they will be fetched again");
             let mut batch = BatchBuilder::new();
@@ -305,7 +368,9 @@ fn claim_installed(store: &dyn StateStore, snapshots: &Snapshots) -> Result<BTre
     let (mut groups, mut installed) = (Vec::new(), BTreeMap::new());
     list_stored_groups(store, &mut groups).map_err(Error::storage)?;
     for group in groups {
-        let Some(applied) = AppliedState::read(group, store)? else { continue };
+        let Some(applied) = AppliedState::read(group, store)? else {
+            continue;
+        };
         let claimed = snapshots.claim(group, applied.extent);
         claimed.map_err(|other| Error::Rejected(format!("groups {group} and {other} hold the same slots")))?;
         installed.insert(group, applied.extent.unwrap_or_default());

@@ -45,7 +45,13 @@ pub enum ReplayError {
 impl Replay {
     /// Starts after entry `index`, at which the group's cursor was `cursor`.
     pub fn new(extent: &record::Extent, index: u64, cursor: record::Cursor, feature_level_max: u32) -> Self {
-        Self { index, cursor, writable: Writable::new(*extent), child: None, feature_level_max }
+        Self {
+            index,
+            cursor,
+            writable: Writable::new(*extent),
+            child: None,
+            feature_level_max,
+        }
     }
 
     /// Applies the next entry, an encoded `raft.v1.Entry`, and returns its mutations. They are empty if the entry is
@@ -55,19 +61,32 @@ impl Replay {
     /// See [`ReplayError`].
     pub fn apply(&mut self, encoded: Bytes) -> Result<Batch, ReplayError> {
         let index = self.index.saturating_add(1);
-        let unreadable = |error: Unreadable| ReplayError::Unreadable { index, reason: error.to_string() };
+        let unreadable = |error: Unreadable| ReplayError::Unreadable {
+            index,
+            reason: error.to_string(),
+        };
         let entry = Entry::decode(encoded).map_err(|error| unreadable(error.into()))?;
         if entry.log_id.index != index {
-            return Err(ReplayError::OutOfOrder { expected: index, found: entry.log_id.index });
+            return Err(ReplayError::OutOfOrder {
+                expected: index,
+                found: entry.log_id.index,
+            });
         }
         let accepted = match &entry.payload {
             Payload::Blank | Payload::Membership(_) => None,
-            Payload::Normal(raw) => {
-                validate(&self.cursor, raw, Some(&self.writable), self.feature_level_max).map_err(unreadable)?.ok()
-            }
+            Payload::Normal(raw) => validate(&self.cursor, raw, Some(&self.writable), self.feature_level_max)
+                .map_err(unreadable)?
+                .ok(),
         };
-        let Accepted { cursor, mutations, halves } =
-            accepted.unwrap_or_else(|| Accepted { cursor: self.cursor, mutations: Batch::default(), halves: None });
+        let Accepted {
+            cursor,
+            mutations,
+            halves,
+        } = accepted.unwrap_or_else(|| Accepted {
+            cursor: self.cursor,
+            mutations: Batch::default(),
+            halves: None,
+        });
         (self.index, self.cursor, self.child) = (index, cursor, halves.map(|halves| halves.child));
         if let Some(halves) = halves {
             self.writable = Writable::new(halves.parent);
@@ -121,7 +140,10 @@ pub(crate) struct Writable {
 
 impl Writable {
     pub fn new(extent: record::Extent) -> Self {
-        Self { extent, keys: slots(&extent) }
+        Self {
+            extent,
+            keys: slots(&extent),
+        }
     }
 }
 
@@ -158,5 +180,13 @@ pub(crate) fn validate(
             halves => halves,
         },
     };
-    Ok(if within { Ok(Accepted { cursor: next, mutations, halves }) } else { Err(RejectReason::Extent) })
+    Ok(if within {
+        Ok(Accepted {
+            cursor: next,
+            mutations,
+            halves,
+        })
+    } else {
+        Err(RejectReason::Extent)
+    })
 }

@@ -60,7 +60,11 @@ pub struct RoundTripEstimator {
 impl RoundTrip {
     /// Applies the bounds to a measured time.
     pub fn new(measured: Duration) -> Self {
-        Self(if measured < LAN_MAX { Duration::ZERO } else { measured.min(ROUND_TRIP_MAX) })
+        Self(if measured < LAN_MAX {
+            Duration::ZERO
+        } else {
+            measured.min(ROUND_TRIP_MAX)
+        })
     }
 
     /// Returns how much longer than on a LAN a wait lasts.
@@ -104,7 +108,11 @@ impl RoundTripEstimator {
 
     /// Returns the estimate, which is that of a LAN unless there is a recent sample.
     pub fn estimate(&self) -> RoundTrip {
-        let recent = self.current.into_iter().chain(self.previous).filter(|(began, _)| began.elapsed() < PERIOD * 2);
+        let recent = self
+            .current
+            .into_iter()
+            .chain(self.previous)
+            .filter(|(began, _)| began.elapsed() < PERIOD * 2);
         RoundTrip::new(recent.map(|(_, fastest)| fastest).min().unwrap_or_default())
     }
 }
@@ -141,6 +149,9 @@ mod tests {
 
     #[test]
     fn the_snapshot_window_grows_with_the_distance_up_to_its_limit() {
-        assert_eq!([1, 30, 80, 5_000].map(|millis| RoundTrip::new(MILLI * millis).snapshot_window()), [1, 4, 8, 8]);
+        assert_eq!(
+            [1, 30, 80, 5_000].map(|millis| RoundTrip::new(MILLI * millis).snapshot_window()),
+            [1, 4, 8, 8]
+        );
     }
 }

@@ -81,8 +81,14 @@ impl Group {
         };
         let opened = shared.hashes.add(index, job.boxed())?;
         shared.hashes.open_views(self.applied());
-        let Ok(Ok(job)) = timeout(wait, opened).await else { return Ok(None) };
-        self.inner.link.snapshots.blocking(move || job.now_or_never().unwrap_or(Ok(None))).await
+        let Ok(Ok(job)) = timeout(wait, opened).await else {
+            return Ok(None);
+        };
+        self.inner
+            .link
+            .snapshots
+            .blocking(move || job.now_or_never().unwrap_or(Ok(None)))
+            .await
     }
 }
 
@@ -106,7 +112,9 @@ impl PendingHashes {
         let mut waiting = self.0.lock();
         waiting.retain(|pending| !pending.opened.is_closed());
         if waiting.len() >= WAITING_MAX {
-            return Err(Error::Busy("too many comparisons of replicas are in progress".to_string()));
+            return Err(Error::Busy(
+                "too many comparisons of replicas are in progress".to_string(),
+            ));
         }
         let (opened, receiver) = oneshot::channel();
         waiting.push(Pending { index, job, opened });
@@ -130,8 +138,13 @@ fn digest(
     let Some(applied) = AppliedState::read(group, view)?.filter(|applied| applied.index() == index) else {
         return Ok(None);
     };
-    let Some(slots) = applied.writable() else { return Ok(None) };
-    let mut digest = RowDigest { voters: applied.membership.membership().voter_ids().collect(), ..Default::default() };
+    let Some(slots) = applied.writable() else {
+        return Ok(None);
+    };
+    let mut digest = RowDigest {
+        voters: applied.membership.membership().voter_ids().collect(),
+        ..Default::default()
+    };
     let mut hash = Xxh3::with_seed(applied.cursor.hash_chain);
     let visit = &mut |key: &[u8], value: &[u8]| {
         if digest.rows > 0 && digest.bytes >= bytes_max {
@@ -143,6 +156,10 @@ fn digest(
         digest.rows += 1;
         ControlFlow::Continue(())
     };
-    view.scan_uncached(&range.within(&slots), visit).map_err(Error::storage)?;
-    Ok(Some(RowDigest { hash: hash.digest(), ..digest }))
+    view.scan_uncached(&range.within(&slots), visit)
+        .map_err(Error::storage)?;
+    Ok(Some(RowDigest {
+        hash: hash.digest(),
+        ..digest
+    }))
 }

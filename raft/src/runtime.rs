@@ -122,5 +122,11 @@ impl AsyncRuntime for NodeRuntime {
 /// Returns `Pending` once, without arranging to be woken.
 pub(crate) fn suspend_once() -> impl Future<Output = ()> {
     let mut is_resumed = false;
-    poll_fn(move |_| if std::mem::replace(&mut is_resumed, true) { Poll::Ready(()) } else { Poll::Pending })
+    poll_fn(move |_| {
+        if std::mem::replace(&mut is_resumed, true) {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
+    })
 }

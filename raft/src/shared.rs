@@ -136,7 +136,10 @@ impl Shared {
 
     /// Returns the applied log id and membership that would survive a crash now.
     pub fn persisted(&self) -> Result<SnapshotMeta, Error> {
-        let row = self.store.persisted(&keys::group_state(self.group)).map_err(Error::storage)?;
+        let row = self
+            .store
+            .persisted(&keys::group_state(self.group))
+            .map_err(Error::storage)?;
         let Some(row) = row else {
             return Ok(SnapshotMeta::default());
         };
@@ -152,12 +155,20 @@ impl Shared {
         let mut kept = self.kept.lock();
         let number = kept.last_key_value().map_or(0, |(last, _)| last + 1);
         kept.insert(number, index);
-        LogRetentionGuard { shared: self.clone(), number }
+        LogRetentionGuard {
+            shared: self.clone(),
+            number,
+        }
     }
 
     /// Returns the highest index that may be purged while the current snapshots are being sent.
     pub fn kept_after(&self) -> Option<u64> {
-        self.kept.lock().values().min().copied().filter(|_| !planted!(LogPurgedDuringSnapshot))
+        self.kept
+            .lock()
+            .values()
+            .min()
+            .copied()
+            .filter(|_| !planted!(LogPurgedDuringSnapshot))
     }
 
     pub fn needed_after(&self) -> u64 {
@@ -186,7 +197,10 @@ impl Shared {
 
     /// Returns the additional lag that [`Shared::allow_catch_up`] currently allows, in bytes.
     pub fn catch_up_bytes(&self) -> u64 {
-        self.catch_up.lock().filter(|(_, until)| Instant::now() < *until).map_or(0, |(bytes, _)| bytes)
+        self.catch_up
+            .lock()
+            .filter(|(_, until)| Instant::now() < *until)
+            .map_or(0, |(bytes, _)| bytes)
     }
 
     pub fn mark_removed(&self) {
@@ -199,7 +213,11 @@ impl Shared {
         if extent.is_some() && self.with_applied(|applied| applied.extent) != extent {
             return Err(Error::Busy("the group was split during the export".to_string()));
         }
-        if self.is_removed.load(Ordering::SeqCst) { Err(Error::NoSuchGroup(self.group)) } else { Ok(()) }
+        if self.is_removed.load(Ordering::SeqCst) {
+            Err(Error::NoSuchGroup(self.group))
+        } else {
+            Ok(())
+        }
     }
 
     pub fn count_appended(&self, bytes: usize) {
@@ -239,14 +257,22 @@ impl AppliedState {
         cursor: record::Cursor,
         extent: Option<record::Extent>,
     ) -> Self {
-        let mut state = Self { log_id, cursor, extent, ..Self::default() };
+        let mut state = Self {
+            log_id,
+            cursor,
+            extent,
+            ..Self::default()
+        };
         state.set_membership(membership);
         state
     }
 
     pub fn set_membership(&mut self, membership: StoredMembership) {
         let record = types::stored_membership_to(&membership);
-        let alone = record::GroupState { membership: Some(record), ..Default::default() };
+        let alone = record::GroupState {
+            membership: Some(record),
+            ..Default::default()
+        };
         self.membership_field = Bytes::from(alone.encode_to_vec());
         self.membership = Arc::new(membership);
     }
@@ -256,7 +282,10 @@ impl AppliedState {
     }
 
     pub fn meta(&self) -> SnapshotMeta {
-        SnapshotMeta { last_log_id: self.log_id, last_membership: (*self.membership).clone() }
+        SnapshotMeta {
+            last_log_id: self.log_id,
+            last_membership: (*self.membership).clone(),
+        }
     }
 
     /// Encodes the `State` row. It decodes to the same value as `to_record`, as protobuf allows any field order.
@@ -315,5 +344,7 @@ fn membership_of(state: &record::GroupState) -> Option<StoredMembership> {
 }
 
 fn corrupt(group: GroupId) -> Error {
-    Error::Storage(FatalError::other(format!("the rows of group {group} cannot be decoded")))
+    Error::Storage(FatalError::other(format!(
+        "the rows of group {group} cannot be decoded"
+    )))
 }

@@ -11,7 +11,9 @@ use crate::group::Group;
 impl Group {
     /// Prevents the purging of entries after `index`, or with `None` allows it again. The caller limits their size.
     pub fn keep_entries_after(&self, index: Option<u64>) {
-        self.inner.kept_for_backup.store(index.unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.inner
+            .kept_for_backup
+            .store(index.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     /// Keeps the whole log of a split's child if a backup follows `parent`, until the backup has noticed the child.

@@ -64,13 +64,25 @@ pub(crate) struct Pulses {
 
 impl Sleep {
     pub fn new(ticker: Arc<Ticker>) -> Self {
-        let state = State { is_asleep: false, active_at: Instant::now(), last_entry: None, confirmed: BTreeMap::new() };
-        Self { ticker, state: Mutex::new(state) }
+        let state = State {
+            is_asleep: false,
+            active_at: Instant::now(),
+            last_entry: None,
+            confirmed: BTreeMap::new(),
+        };
+        Self {
+            ticker,
+            state: Mutex::new(state),
+        }
     }
 
     /// Returns whether `node` has confirmed a pulse that was sent in the last `within`.
     pub fn is_confirmed_by(&self, node: NodeId, within: Duration) -> bool {
-        self.state.lock().confirmed.get(&node).is_some_and(|at| at.elapsed() < within)
+        self.state
+            .lock()
+            .confirmed
+            .get(&node)
+            .is_some_and(|at| at.elapsed() < within)
     }
 }
 
@@ -99,7 +111,8 @@ impl Pulses {
         }
         self.rounds += 1;
         by_peer.remove(&env.node_id);
-        self.in_flight.extend(by_peer.into_iter().map(|(to, groups)| send_pulse(env, to, groups)));
+        self.in_flight
+            .extend(by_peer.into_iter().map(|(to, groups)| send_pulse(env, to, groups)));
     }
 
     /// Handles the responses, and never returns. It is cancel-safe.
@@ -111,11 +124,26 @@ impl Pulses {
 
 /// Sends a pulse, and returns the future that wakes the groups which `to` does not confirm.
 fn send_pulse(env: &Env, to: NodeId, groups: Vec<(Group, LogId)>) -> BoxFuture<'static, ()> {
-    let named = groups.iter().map(|(group, last)| SleepingGroup { id: group.id(), last: Some(types::log_id_to(last)) });
-    let request = frame::request(Kind::Pulse, 0, &Pulse { groups: named.collect() });
-    let (sent_at, response) = (Instant::now(), env.transport.call(to, Lane::Control, request, env.config.lease()));
+    let named = groups.iter().map(|(group, last)| SleepingGroup {
+        id: group.id(),
+        last: Some(types::log_id_to(last)),
+    });
+    let request = frame::request(
+        Kind::Pulse,
+        0,
+        &Pulse {
+            groups: named.collect(),
+        },
+    );
+    let (sent_at, response) = (
+        Instant::now(),
+        env.transport.call(to, Lane::Control, request, env.config.lease()),
+    );
     async move {
-        let response = response.await.ok().and_then(|raw| frame::decode_response::<PulseResponse>(raw).ok());
+        let response = response
+            .await
+            .ok()
+            .and_then(|raw| frame::decode_response::<PulseResponse>(raw).ok());
         let mut confirmed = response.unwrap_or_default().confirmed.into_iter();
         for (group, _) in groups {
             if confirmed.next() == Some(true) {
@@ -131,10 +159,14 @@ fn send_pulse(env: &Env, to: NodeId, groups: Vec<(Group, LogId)>) -> BoxFuture<'
 /// Handles a pulse that `from` has sent.
 pub(crate) fn serve_pulse(node: &Node, from: NodeId, pulse: &Pulse) -> PulseResponse {
     let confirm = |sleeping: &SleepingGroup| {
-        let replica = node.group(sleeping.id).zip(sleeping.last.as_ref().map(types::log_id_from));
+        let replica = node
+            .group(sleeping.id)
+            .zip(sleeping.last.as_ref().map(types::log_id_from));
         replica.is_some_and(|(group, last)| group.confirm_pulse(from, last))
     };
-    PulseResponse { confirmed: pulse.groups.iter().map(confirm).collect() }
+    PulseResponse {
+        confirmed: pulse.groups.iter().map(confirm).collect(),
+    }
 }
 
 impl Group {
@@ -164,7 +196,12 @@ impl Group {
     pub(crate) async fn renew_lease(&self, until: Instant) {
         let wait = until.saturating_duration_since(Instant::now());
         // The caller's next request fails if this one does.
-        drop(self.inner.core.get_read_linearizer(LinearizerOption::new(None, true).with_wait_timeout(wait)).await);
+        drop(
+            self.inner
+                .core
+                .get_read_linearizer(LinearizerOption::new(None, true).with_wait_timeout(wait))
+                .await,
+        );
     }
 
     /// Returns whether recent pulses show that the group has a leader. They stand in for openraft's lease, and leave
@@ -200,17 +237,25 @@ impl Group {
 
     /// Returns whether this node leads as a voter, and every member has the entry `last` and responds.
     fn is_settled(&self, last: LogId) -> bool {
-        let is_voter = self.latest_membership().membership().voter_ids().any(|node| node == self.inner.me);
+        let is_voter = self
+            .latest_membership()
+            .membership()
+            .voter_ids()
+            .any(|node| node == self.inner.me);
         if self.local_leader_id().ok() != Some(last.leader_id) || !is_voter {
             return false;
         }
         let metrics = self.inner.core.data_metrics();
         let metrics = metrics.borrow_watched();
-        let (Some(matched), Some(acks)) = (&metrics.replication, &metrics.heartbeat) else { return false };
+        let (Some(matched), Some(acks)) = (&metrics.replication, &metrics.heartbeat) else {
+            return false;
+        };
         let lease = self.inner.config.lease();
         let responds = |node: &NodeId| acks.get(node).copied().flatten().is_some_and(|at| at.elapsed() < lease);
         metrics.last_applied == Some(last)
-            && matched.iter().all(|(node, id)| *node == self.inner.me || (*id == Some(last) && responds(node)))
+            && matched
+                .iter()
+                .all(|(node, id)| *node == self.inner.me || (*id == Some(last) && responds(node)))
     }
 
     /// Records contact with the leader `from`, and returns true, if a heartbeat would tell this replica nothing.

@@ -131,7 +131,11 @@ impl Staging {
 
     /// Returns the place for a file that will be received.
     fn file(&self, number: usize, head: &SnapshotFileHead) -> SnapshotFile {
-        SnapshotFile { path: self.path.join(format!("{number:06}.sst")), bytes: head.bytes, crc: head.crc }
+        SnapshotFile {
+            path: self.path.join(format!("{number:06}.sst")),
+            bytes: head.bytes,
+            crc: head.crc,
+        }
     }
 }
 
@@ -150,7 +154,9 @@ impl Snapshots {
     /// Creates the staging directory, and removes the snapshots that an earlier process left there.
     pub fn new(vfs: Arc<dyn Vfs>, tasks: Tasks, entropy: Arc<dyn Entropy>, config: &RaftConfig) -> Result<Self, Error> {
         let staging = config.staging_dir.clone();
-        let prepared = vfs.create_dir_all(&staging).and_then(|()| remove_leftovers(&*vfs, &staging));
+        let prepared = vfs
+            .create_dir_all(&staging)
+            .and_then(|()| remove_leftovers(&*vfs, &staging));
         prepared.map_err(staging_error)?;
         Ok(Self {
             vfs,
@@ -186,7 +192,9 @@ impl Snapshots {
 
     /// Passes the upper slots of a parent to its child.
     pub fn divide(&self, parent: record::Extent, child: record::Extent) {
-        self.extents.lock().extend([(parent.group_id, parent), (child.group_id, child)]);
+        self.extents
+            .lock()
+            .extend([(parent.group_id, parent), (child.group_id, child)]);
     }
 
     /// Fails if another group owns some of the slots of a snapshot.
@@ -214,8 +222,14 @@ impl Snapshots {
         let export = move || {
             let view = store.view();
             let applied = AppliedState::read(group, &*view)?.ok_or(Error::NoSuchGroup(group))?;
-            let files = view.export(&snapshot_ranges(group, &applied), &staging.path).map_err(Error::storage)?;
-            Ok::<_, Error>(Files { applied, files, _staging: staging })
+            let files = view
+                .export(&snapshot_ranges(group, &applied), &staging.path)
+                .map_err(Error::storage)?;
+            Ok::<_, Error>(Files {
+                applied,
+                files,
+                _staging: staging,
+            })
         };
         self.tasks.blocking(export).await
     }
@@ -229,7 +243,11 @@ impl Snapshots {
             false => EXPORT_FREE_BYTES_MIN.min(free_min(space) / 4),
         };
         if space.free < needed {
-            tracing::warn!(group, free_mib = space.free >> 20, "not enough disk space to export a snapshot");
+            tracing::warn!(
+                group,
+                free_mib = space.free >> 20,
+                "not enough disk space to export a snapshot"
+            );
             return Err(Error::Busy("not enough disk space to export a snapshot".to_string()));
         }
         Ok(space.free / 4)
@@ -272,7 +290,18 @@ impl Snapshots {
         let staging = self.new_staging("in", group).map_err(|error| error.to_string())?;
         let (transfer, files, has_more_files) = (open.transfer, Vec::new(), true);
         let (at, touched, writing) = ((0, 0), now, Arc::default());
-        let opened = Incoming { transfer, vote, applied, files, has_more_files, at, crc: 0, staging, touched, writing };
+        let opened = Incoming {
+            transfer,
+            vote,
+            applied,
+            files,
+            has_more_files,
+            at,
+            crc: 0,
+            staging,
+            touched,
+            writing,
+        };
         incoming.insert(group, opened);
         Ok(())
     }
@@ -286,7 +315,10 @@ impl Snapshots {
         let space = self.vfs.space(&self.staging).map_err(|error| error.to_string())?;
         match (estimated_bytes.saturating_add(free_min(space)) / 2).saturating_sub(space.free) {
             0 => Ok(()),
-            missing => Err(format!("the receiver needs {} MiB more free disk space", missing.div_ceil(1 << 20))),
+            missing => Err(format!(
+                "the receiver needs {} MiB more free disk space",
+                missing.div_ceil(1 << 20)
+            )),
         }
     }
 
@@ -302,7 +334,10 @@ impl Snapshots {
         let accepted = find(&mut self.incoming.lock(), group, chunk.transfer)?.accept(at, &chunk, &bytes)?;
         let Some((file, crc)) = accepted else { return Ok(()) };
         let (vfs, end) = (self.vfs.clone(), chunk.offset + bytes.len() as u64);
-        let written = self.tasks.blocking(move || write_chunk(&*vfs, &file, chunk.offset, &bytes)).await;
+        let written = self
+            .tasks
+            .blocking(move || write_chunk(&*vfs, &file, chunk.offset, &bytes))
+            .await;
         let mut incoming = self.incoming.lock();
         let transfer = find(&mut incoming, group, chunk.transfer)?;
         if let Err(error) = written {
@@ -329,7 +364,8 @@ impl Snapshots {
             if installs.get(&group).is_none_or(|last| last.transfer != transfer) {
                 let (respond, response) = watch::channel(None);
                 installs.insert(group, Install { transfer, response });
-                self.tasks.spawn(async move { drop(respond.send_replace(Some(install.await))) });
+                self.tasks
+                    .spawn(async move { drop(respond.send_replace(Some(install.await))) });
             }
             installs.get(&group)?.response.clone()
         };
@@ -350,9 +386,16 @@ impl Snapshots {
         };
         self.require_free(group, &taken.applied)?;
         let (vfs, path) = (self.vfs.clone(), taken.staging.path.clone());
-        self.tasks.blocking(move || vfs.sync_dir(&path)).await.map_err(|error| error.to_string())?;
+        self.tasks
+            .blocking(move || vfs.sync_dir(&path))
+            .await
+            .map_err(|error| error.to_string())?;
         let meta = taken.applied.meta();
-        let files = Files { applied: taken.applied, files: taken.files, _staging: taken.staging };
+        let files = Files {
+            applied: taken.applied,
+            files: taken.files,
+            _staging: taken.staging,
+        };
         Ok((taken.vote, meta, SnapshotData::Files(files)))
     }
 
@@ -363,13 +406,22 @@ impl Snapshots {
             SnapshotData::Rows(source) => self.export(&source).await?,
         };
         if snapshot.applied.log_id != meta.last_log_id {
-            return Err(Error::Rejected("the snapshot's log id differs from the announced one".to_string()));
+            return Err(Error::Rejected(
+                "the snapshot's log id differs from the announced one".to_string(),
+            ));
         }
         let extent = snapshot.applied.extent;
         let mut extra = BatchBuilder::new();
-        match self.claimed(shared.group).zip(extent).filter(|(old, new)| new.end_slot < old.end_slot) {
+        match self
+            .claimed(shared.group)
+            .zip(extent)
+            .filter(|(old, new)| new.end_slot < old.end_slot)
+        {
             // The group was split meanwhile. The slots that it lost stay claimed until their stale rows are gone.
-            Some((old, new)) => extra.delete_range(&slots(&record::Extent { first_slot: new.end_slot, ..old })),
+            Some((old, new)) => extra.delete_range(&slots(&record::Extent {
+                first_slot: new.end_slot,
+                ..old
+            })),
             None => self.claim(shared.group, extent).map_err(Error::ExtentTaken)?,
         }
         let extra = extra.finish().map_err(|error| Error::Rejected(error.to_string()))?;
@@ -417,7 +469,10 @@ impl Snapshots {
             // Skip names that are in use: a directory that is not ours must not be deleted with the snapshot.
             if self.vfs.file_type(&path).map_err(staging_error)?.is_none() {
                 self.vfs.create_dir_all(&path).map_err(staging_error)?;
-                return Ok(Staging { vfs: self.vfs.clone(), path });
+                return Ok(Staging {
+                    vfs: self.vfs.clone(),
+                    path,
+                });
             }
         }
     }
@@ -429,7 +484,10 @@ pub(crate) fn snapshot_ranges(group: GroupId, applied: &AppliedState) -> Vec<Key
         // The planted bug exports only half of the slots. Round up, so that the first slot is always included. Without
         // it, the cluster could not bootstrap.
         let half = (extent.first_slot + extent.end_slot).div_ceil(2);
-        let short = record::Extent { end_slot: half, ..extent };
+        let short = record::Extent {
+            end_slot: half,
+            ..extent
+        };
         slots(if planted!(SnapshotCutShort) { &short } else { &extent })
     });
     rows.into_iter().chain([keys::group_rows(group)]).collect()
@@ -445,7 +503,11 @@ fn write_chunk(vfs: &dyn Vfs, file: &SnapshotFile, offset: u64, bytes: &[u8]) ->
     let open = vfs.open(&file.path, Open::Create)?;
     open.write_at(bytes, offset)?;
     // Sync every chunk. Syncing a whole file at once would delay the syncs of the log on the same disk.
-    if offset + bytes.len() as u64 == file.bytes { open.sync_all() } else { open.sync_data() }
+    if offset + bytes.len() as u64 == file.bytes {
+        open.sync_all()
+    } else {
+        open.sync_data()
+    }
 }
 
 fn free_min(space: Space) -> u64 {
@@ -468,7 +530,10 @@ fn remove_leftovers(vfs: &dyn Vfs, staging: &Path) -> io::Result<()> {
 /// Returns whether [`Snapshots::new_staging`] could have generated this name.
 fn is_staging_name(name: &str) -> bool {
     let is_number = |text: &str| text.parse::<u64>().is_ok_and(|number| number.to_string() == text);
-    let numbers = name.strip_prefix("cut-").or_else(|| name.strip_prefix("in-")).and_then(|rest| rest.split_once('-'));
+    let numbers = name
+        .strip_prefix("cut-")
+        .or_else(|| name.strip_prefix("in-"))
+        .and_then(|rest| rest.split_once('-'));
     numbers.is_some_and(|(group, number)| is_number(group) && is_number(number))
 }
 
@@ -504,7 +569,10 @@ impl Incoming {
             self.has_more_files = !chunk.is_last_file;
         }
         let file = self.files.get(number).ok_or("no such file")?;
-        let (end, crc) = (chunk.offset + bytes.len() as u64, crc32c::crc32c_append(self.crc, bytes));
+        let (end, crc) = (
+            chunk.offset + bytes.len() as u64,
+            crc32c::crc32c_append(self.crc, bytes),
+        );
         if end > file.bytes {
             return Err("a file is longer than announced".to_string());
         }
@@ -529,10 +597,15 @@ fn require_no_overlap(
     group: GroupId,
     extent: &record::Extent,
 ) -> Result<(), GroupId> {
-    let taken = extents.iter().find(|(other, held)| **other != group && overlap(held, extent));
+    let taken = extents
+        .iter()
+        .find(|(other, held)| **other != group && overlap(held, extent));
     taken.map_or(Ok(()), |(other, _)| Err(*other))
 }
 
 fn find(incoming: &mut BTreeMap<GroupId, Incoming>, group: GroupId, transfer: u64) -> Result<&mut Incoming, String> {
-    incoming.get_mut(&group).filter(|found| found.transfer == transfer).ok_or_else(|| "no such transfer".to_string())
+    incoming
+        .get_mut(&group)
+        .filter(|found| found.transfer == transfer)
+        .ok_or_else(|| "no such transfer".to_string())
 }

@@ -54,9 +54,20 @@ impl Export {
     pub async fn open(link: &Link) -> Result<Self, Error> {
         let snapshots = link.snapshots.clone();
         let ((opened, mut applied), (exported, parts)) = (oneshot::channel(), mpsc::unbounded_channel());
-        let job = run(link.shared.clone(), snapshots.clone(), link.config.snapshot_file_bytes_min, opened, exported);
+        let job = run(
+            link.shared.clone(),
+            snapshots.clone(),
+            link.config.snapshot_file_bytes_min,
+            opened,
+            exported,
+        );
         let job = advance(&snapshots, job.boxed()).await?;
-        Ok(Self { applied: applied.try_recv().map_err(|_| Error::Stopped)?, snapshots, job: Some(job), parts })
+        Ok(Self {
+            applied: applied.try_recv().map_err(|_| Error::Stopped)?,
+            snapshots,
+            job: Some(job),
+            parts,
+        })
     }
 
     /// Deletes the previous file and writes the next one. Fails if it is called after the last file.
@@ -99,12 +110,21 @@ async fn run(
             }
             let bytes = (total / GROWTH_DIVISOR).max(bytes_min).min(FILE_BYTES_MAX);
             let bytes = bytes.min(snapshots.room_to_export(group)?);
-            let part = SnapshotPart { directory: &staging.path, number, bytes };
+            let part = SnapshotPart {
+                directory: &staging.path,
+                number,
+                bytes,
+            };
             let (file, rest) = view.export_part(&range, part).map_err(Error::storage)?;
             shared.require_holds(extent)?;
             (range, number, total) = (rest, number + 1, total + file.bytes);
             let is_last = range.is_empty() && ranges.peek().is_none();
-            exported.send(Part { file: file.clone(), is_last }).map_err(|_| Error::Stopped)?;
+            exported
+                .send(Part {
+                    file: file.clone(),
+                    is_last,
+                })
+                .map_err(|_| Error::Stopped)?;
             suspend_once().await;
             staging.remove(&file)?;
         }

@@ -69,7 +69,10 @@ pub(crate) async fn serve_fetch(link: &Link, log: &Log, to: NodeId, fetch: Snaps
     let shared = &link.shared;
     let applied = shared.applied().index();
     if applied < fetch.index_min {
-        return Err(format!("its replica is at entry {applied}, but entry {} is needed", fetch.index_min));
+        return Err(format!(
+            "its replica is at entry {applied}, but entry {} is needed",
+            fetch.index_min
+        ));
     }
     let _permit = link.snapshots.sends.acquire().await.map_err(|_| "it is stopping")?;
     // If this replica leads, the receiver can then catch up without a second snapshot.
@@ -77,8 +80,15 @@ pub(crate) async fn serve_fetch(link: &Link, log: &Log, to: NodeId, fetch: Snaps
     let mut transfer = Transfer::new(link, to, fetch.transfer);
     let export = Export::open(link).await.map_err(|error| error.to_string())?;
     // Read the vote after the rows, so that it is at least that of the leader that committed them.
-    let vote = log.state(shared.group).vote.and_then(|bytes| decode_vote(bytes).ok()).ok_or("it has no vote")?;
-    transfer.send_rows(&vote, export).await.map_err(|error| error.to_string())?;
+    let vote = log
+        .state(shared.group)
+        .vote
+        .and_then(|bytes| decode_vote(bytes).ok())
+        .ok_or("it has no vote")?;
+    transfer
+        .send_rows(&vote, export)
+        .await
+        .map_err(|error| error.to_string())?;
     transfer.throttle.finish();
     Ok(())
 }
@@ -92,7 +102,10 @@ async fn try_send(link: &Link, to: NodeId, vote: Vote) -> Result<Vote, Error> {
     // must not occupy the permit.
     let open = open_message(0, &vote, &link.shared.applied());
     let reservation = frame::request(Kind::SnapshotOpen, group, &open);
-    let sized = SnapshotOpen { estimated_bytes: link.snapshots.estimate_bytes(&link.shared)?, ..open };
+    let sized = SnapshotOpen {
+        estimated_bytes: link.snapshots.estimate_bytes(&link.shared)?,
+        ..open
+    };
     let sized = frame::request(Kind::SnapshotOpen, group, &sized);
     let reserved = call(link, to, sized, link.config.snapshot_chunk_timeout).await;
     accepted(to, reserved)?;
@@ -103,7 +116,10 @@ async fn try_send(link: &Link, to: NodeId, vote: Vote) -> Result<Vote, Error> {
     // The receiver verifies all files before it responds, so the timeout grows with their size.
     let wait = link.config.snapshot_install_timeout + Duration::from_secs(transfer.bytes / INSTALL_BYTES_PER_SECOND);
     let (response, _) = transfer.step(done, wait).await?;
-    let vote = response.vote.as_ref().ok_or_else(|| Error::Rejected("the response has no vote".to_string()))?;
+    let vote = response
+        .vote
+        .as_ref()
+        .ok_or_else(|| Error::Rejected("the response has no vote".to_string()))?;
     transfer.throttle.finish();
     Ok(types::vote_from(vote))
 }
@@ -122,13 +138,29 @@ struct Transfer<'l> {
 impl<'l> Transfer<'l> {
     fn new(link: &'l Link, to: NodeId, id: u64) -> Self {
         let estimated_bytes = link.snapshots.estimate_bytes(&link.shared).unwrap_or(0);
-        link.sending.lock().insert(to, SnapshotProgress { sent_bytes: 0, estimated_bytes });
-        Self { link, to, id, throttle: Throttle::new(link), files: 0, bytes: 0 }
+        link.sending.lock().insert(
+            to,
+            SnapshotProgress {
+                sent_bytes: 0,
+                estimated_bytes,
+            },
+        );
+        Self {
+            link,
+            to,
+            id,
+            throttle: Throttle::new(link),
+            files: 0,
+            bytes: 0,
+        }
     }
 
     async fn send_rows(&mut self, vote: &Vote, mut export: Export) -> Result<(), Error> {
-        let open =
-            frame::request(Kind::SnapshotOpen, self.link.shared.group, &open_message(self.id, vote, &export.applied));
+        let open = frame::request(
+            Kind::SnapshotOpen,
+            self.link.shared.group,
+            &open_message(self.id, vote, &export.applied),
+        );
         self.step(open.clone(), self.link.config.snapshot_chunk_timeout).await?;
         loop {
             let began = Instant::now();
@@ -151,8 +183,20 @@ impl<'l> Transfer<'l> {
                 let len = (file.bytes - offset).min(link.config.snapshot_chunk_bytes as u64);
                 let bytes = read(link, open.clone(), offset, len).await?;
                 let (crc, head) = (crc32c::crc32c(&bytes), Some(head(file)));
-                let chunk = SnapshotChunk { transfer: self.id, file: self.files, offset, crc, head, is_last_file };
-                requests.push(frame::request_with(Kind::SnapshotChunk, link.shared.group, &chunk, &bytes));
+                let chunk = SnapshotChunk {
+                    transfer: self.id,
+                    file: self.files,
+                    offset,
+                    crc,
+                    head,
+                    is_last_file,
+                };
+                requests.push(frame::request_with(
+                    Kind::SnapshotChunk,
+                    link.shared.group,
+                    &chunk,
+                    &bytes,
+                ));
                 offset += len;
             }
             let (took, len) = (self.send_chunks(requests).await?, offset - first);
@@ -179,16 +223,26 @@ impl<'l> Transfer<'l> {
         let (began, wait) = (Instant::now(), self.link.config.snapshot_chunk_timeout);
         let mut responses = Vec::new();
         for (request, place) in requests.iter().zip(1_u32..) {
-            responses.push(self.link.transport.call(self.to, Lane::Snapshot, request.clone(), wait * place));
+            responses.push(
+                self.link
+                    .transport
+                    .call(self.to, Lane::Snapshot, request.clone(), wait * place),
+            );
         }
         let mut acknowledged = 0;
         for response in responses {
-            let Ok(Ok(response)) = timeout(wait, response).await else { break };
+            let Ok(Ok(response)) = timeout(wait, response).await else {
+                break;
+            };
             accepted(self.to, Ok(response))?;
             acknowledged += 1;
         }
         // The wait for a lost response is no work that the throttle should make up for.
-        let mut took = if acknowledged == requests.len() { began.elapsed() } else { Duration::ZERO };
+        let mut took = if acknowledged == requests.len() {
+            began.elapsed()
+        } else {
+            Duration::ZERO
+        };
         for request in requests.into_iter().skip(acknowledged) {
             took += self.step(request, wait).await?.1;
         }
@@ -245,11 +299,20 @@ async fn read(link: &Link, file: Arc<dyn VfsFile>, offset: u64, len: u64) -> Res
 
 fn open_message(transfer: u64, vote: &Vote, applied: &AppliedState) -> SnapshotOpen {
     let (vote, state) = (Some(types::vote_to(vote)), Some(applied.to_record()));
-    SnapshotOpen { transfer, vote, state, extent: applied.extent, estimated_bytes: 0 }
+    SnapshotOpen {
+        transfer,
+        vote,
+        state,
+        extent: applied.extent,
+        estimated_bytes: 0,
+    }
 }
 
 fn head(file: &SnapshotFile) -> SnapshotFileHead {
-    SnapshotFileHead { bytes: file.bytes, crc: file.crc }
+    SnapshotFileHead {
+        bytes: file.bytes,
+        crc: file.crc,
+    }
 }
 
 async fn call(link: &Link, to: NodeId, request: Bytes, wait: Duration) -> Result<Bytes, TransportError> {
@@ -261,5 +324,9 @@ fn accepted(to: NodeId, outcome: Result<Bytes, TransportError>) -> Result<Snapsh
     let raw = outcome.map_err(|error| Error::Busy(error.to_string()))?;
     let response: SnapshotResponse =
         frame::decode_response(raw).map_err(|status| Error::Busy(format!("node {to} responded with {status:?}")))?;
-    if response.rejection.is_empty() { Ok(response) } else { Err(Error::Rejected(response.rejection)) }
+    if response.rejection.is_empty() {
+        Ok(response)
+    } else {
+        Err(Error::Rejected(response.rejection))
+    }
 }

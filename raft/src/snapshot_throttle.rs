@@ -34,17 +34,31 @@ pub(crate) struct Throttle<'l> {
 impl<'l> Throttle<'l> {
     pub fn new(link: &'l Link) -> Self {
         let appended = link.shared.appended_bytes();
-        Self { link, began: Instant::now(), appended_first: appended, appended_last: appended }
+        Self {
+            link,
+            began: Instant::now(),
+            appended_first: appended,
+            appended_last: appended,
+        }
     }
 
     /// Pauses, if needed, after a step that lasted for `took`.
     pub async fn pause(&mut self, took: Duration) {
-        let Link { shared, snapshots, config, .. } = self.link;
+        let Link {
+            shared,
+            snapshots,
+            config,
+            ..
+        } = self.link;
         let appended = shared.appended_bytes();
         let is_busy = std::mem::replace(&mut self.appended_last, appended) != appended;
         let is_urgent = appended - self.appended_first > config.keep_log_for_slow_bytes / URGENCY_DIVISOR;
         if is_busy && !is_urgent {
-            tokio::time::sleep(pause_after(took, config.snapshots_max - snapshots.sends.available_permits())).await;
+            tokio::time::sleep(pause_after(
+                took,
+                config.snapshots_max - snapshots.sends.available_permits(),
+            ))
+            .await;
         }
     }
 

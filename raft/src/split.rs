@@ -106,15 +106,36 @@ impl Split {
             return None;
         }
         let generation = extent.generation.saturating_add(1);
-        let end_slot = if planted!(ParentKeepsSlots) { extent.end_slot } else { self.cut };
+        let end_slot = if planted!(ParentKeepsSlots) {
+            extent.end_slot
+        } else {
+            self.cut
+        };
         let child = Position {
             term: FIRST_LOG_ID.leader_id.term,
             index: FIRST_LOG_ID.index,
             // The child's terms start over, so the parent's epoch would outrank its first ones.
-            cursor: record::Cursor { term: 0, restart: 0, number: 0, ..*cursor },
-            extent: record::Extent { group_id: self.child, generation, first_slot: self.cut, ..*extent },
+            cursor: record::Cursor {
+                term: 0,
+                restart: 0,
+                number: 0,
+                ..*cursor
+            },
+            extent: record::Extent {
+                group_id: self.child,
+                generation,
+                first_slot: self.cut,
+                ..*extent
+            },
         };
-        Some(Halves { parent: record::Extent { generation, end_slot, ..*extent }, child })
+        Some(Halves {
+            parent: record::Extent {
+                generation,
+                end_slot,
+                ..*extent
+            },
+            child,
+        })
     }
 }
 
@@ -147,7 +168,10 @@ pub(crate) async fn open_children(groups: Groups) {
     let unopened = &node.snapshots.splits.unopened;
     let mut changes = unopened.subscribe();
     loop {
-        let next = changes.borrow_and_update().first_key_value().map(|(child, parent)| (*child, *parent));
+        let next = changes
+            .borrow_and_update()
+            .first_key_value()
+            .map(|(child, parent)| (*child, *parent));
         let Some((child, parent)) = next else {
             // `node` owns the sender, so the channel stays open.
             drop(changes.changed().await);
@@ -196,7 +220,11 @@ async fn campaign(child: Group) {
     let until = Instant::now() + child.inner.config.lease();
     // The published term lags while the vote is being synced, and a pre-vote at that time would cause another election.
     while Instant::now() < until
-        && let Ok(term) = child.inner.core.with_raft_state(|state| state.vote_ref().leader_id.term).await
+        && let Ok(term) = child
+            .inner
+            .core
+            .with_raft_state(|state| state.vote_ref().leader_id.term)
+            .await
         && term <= FIRST_LOG_ID.leader_id.term
         && child.elect().await.is_ok()
     {

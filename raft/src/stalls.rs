@@ -36,12 +36,24 @@ impl Stalls {
     ) -> BTreeMap<NodeId, u64> {
         let (mut behind, now) = (self.behind.lock(), Instant::now());
         let continued = |(node, index): (&NodeId, &u64)| {
-            let known = behind.get(node).copied().filter(|(position, _)| *position == (term, *index));
+            let known = behind
+                .get(node)
+                .copied()
+                .filter(|(position, _)| *position == (term, *index));
             (*node, known.unwrap_or(((term, *index), now)))
         };
-        *behind = matched.iter().filter(|(_, index)| **index < last_index).map(continued).collect();
-        let stalls = behind.iter().map(|(node, (_, since))| (*node, now - *since)).filter(|(_, time)| *time >= min);
-        stalls.map(|(node, time)| (node, u64::try_from(time.as_millis()).unwrap_or(u64::MAX))).collect()
+        *behind = matched
+            .iter()
+            .filter(|(_, index)| **index < last_index)
+            .map(continued)
+            .collect();
+        let stalls = behind
+            .iter()
+            .map(|(node, (_, since))| (*node, now - *since))
+            .filter(|(_, time)| *time >= min);
+        stalls
+            .map(|(node, time)| (node, u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
+            .collect()
     }
 }
 

@@ -73,7 +73,17 @@ impl StateMachine {
         let (entries_max, bytes_max) = (config.apply_entries_max, config.apply_bytes_max);
         let running = watch::Sender::new(());
         let feature_level_max = config.feature_level_max;
-        Self { shared, snapshots, tasks, entries_max, bytes_max, feature_level_max, state_key, writable, running }
+        Self {
+            shared,
+            snapshots,
+            tasks,
+            entries_max,
+            bytes_max,
+            feature_level_max,
+            state_key,
+            writable,
+            running,
+        }
     }
 
     /// Returns a channel that closes once the state machine has stopped writing rows.
@@ -86,7 +96,10 @@ impl StateMachine {
     }
 
     fn unreadable(&self, log_id: &LogId, error: &Unreadable) -> io::Error {
-        io::Error::new(io::ErrorKind::InvalidData, format!("entry {log_id} of group {}: {error}", self.shared.group))
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("entry {log_id} of group {}: {error}", self.shared.group),
+        )
     }
 
     fn begin_write(&self) -> PendingWrite {
@@ -113,13 +126,24 @@ impl StateMachine {
         let outcome = match entry.payload {
             Payload::Blank => Outcome::Nothing,
             Payload::Membership(membership) => {
-                pending.next.set_membership(StoredMembership::new(Some(entry.log_id), membership));
+                pending
+                    .next
+                    .set_membership(StoredMembership::new(Some(entry.log_id), membership));
                 Outcome::Nothing
             }
             Payload::Normal(raw) => {
-                let verdict = validate(&pending.next.cursor, &raw, self.writable.as_ref(), self.feature_level_max);
+                let verdict = validate(
+                    &pending.next.cursor,
+                    &raw,
+                    self.writable.as_ref(),
+                    self.feature_level_max,
+                );
                 match verdict.map_err(|error| self.unreadable(&entry.log_id, &error))? {
-                    Ok(Accepted { cursor, mutations, halves }) => {
+                    Ok(Accepted {
+                        cursor,
+                        mutations,
+                        halves,
+                    }) => {
                         pending.next.cursor = cursor;
                         if let Some(halves) = halves {
                             (pending.next.extent, pending.halves) = (Some(halves.parent), Some(halves));
@@ -162,9 +186,18 @@ impl StateMachine {
             pending.batches.push(group_rows(halves.child.extent.group_id, &child));
         }
         let is_long = pending.batches.iter().map(Batch::len).sum::<usize>() > INLINE_ROWS_MAX;
-        if is_long || !self.shared.store.try_write(&pending.batches).map_err(|error| self.failed(error))? {
+        if is_long
+            || !self
+                .shared
+                .store
+                .try_write(&pending.batches)
+                .map_err(|error| self.failed(error))?
+        {
             let store = self.shared.store.clone();
-            self.tasks.blocking(move || store.write(&pending.batches)).await.map_err(|error| self.failed(error))?;
+            self.tasks
+                .blocking(move || store.write(&pending.batches))
+                .await
+                .map_err(|error| self.failed(error))?;
         }
         self.shared.meters.apply_latency.record(began.elapsed());
         // Notify the observer first, so that a task that waits for an index sees the observer's updates.
@@ -175,7 +208,9 @@ impl StateMachine {
         // Only now may a snapshot of the child be installed, which the write would otherwise have overwritten.
         if let Some(Halves { parent, child }) = pending.halves {
             self.snapshots.divide(parent, child.extent);
-            self.snapshots.splits.open_later(child.extent.group_id, self.shared.group);
+            self.snapshots
+                .splits
+                .open_later(child.extent.group_id, self.shared.group);
         }
         for (responder, outcome) in pending.responders {
             responder.send(outcome);
@@ -189,7 +224,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = MetadataSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        Ok(self.shared.with_applied(|applied| (applied.log_id, (*applied.membership).clone())))
+        Ok(self
+            .shared
+            .with_applied(|applied| (applied.log_id, (*applied.membership).clone())))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
@@ -200,7 +237,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while let Some(item) = entries.next().await {
             let (entry, responder) = item.map_err(|error| self.failed(error))?;
             let is_hashed = self.shared.hashes.waits_for(entry.log_id.index);
-            self.add_entry(&mut pending, entry, responder).map_err(|error| self.failed(error))?;
+            self.add_entry(&mut pending, entry, responder)
+                .map_err(|error| self.failed(error))?;
             let must_end = is_hashed || pending.halves.is_some();
             if must_end || pending.entries >= self.entries_max || pending.bytes >= self.bytes_max {
                 self.commit(pending).await?;
@@ -211,15 +249,26 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<MetadataSnapshotBuilder> {
-        Some(MetadataSnapshotBuilder { shared: self.shared.clone(), tasks: self.tasks.clone(), flush: force })
+        Some(MetadataSnapshotBuilder {
+            shared: self.shared.clone(),
+            tasks: self.tasks.clone(),
+            flush: force,
+        })
     }
 
     async fn get_snapshot_builder(&mut self) -> MetadataSnapshotBuilder {
-        MetadataSnapshotBuilder { shared: self.shared.clone(), tasks: self.tasks.clone(), flush: true }
+        MetadataSnapshotBuilder {
+            shared: self.shared.clone(),
+            tasks: self.tasks.clone(),
+            flush: true,
+        }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), io::Error> {
-        self.snapshots.install(&self.shared, meta, snapshot).await.map_err(|error| self.shared.fail(error.into()))?;
+        self.snapshots
+            .install(&self.shared, meta, snapshot)
+            .await
+            .map_err(|error| self.shared.fail(error.into()))?;
         self.writable = self.shared.with_applied(|applied| applied.extent.map(Writable::new));
         Ok(())
     }
@@ -229,7 +278,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if meta.last_log_id.is_none() {
             return Ok(None);
         }
-        Ok(Some(Snapshot { meta, snapshot: SnapshotData::Rows(self.shared.clone()) }))
+        Ok(Some(Snapshot {
+            meta,
+            snapshot: SnapshotData::Rows(self.shared.clone()),
+        }))
     }
 }
 
@@ -255,8 +307,14 @@ impl RaftSnapshotBuilder<TypeConfig> for MetadataSnapshotBuilder {
         }
         let meta = match planted!(PurgeAboveFlushed) {
             true => self.shared.with_applied(AppliedState::meta),
-            false => self.shared.persisted().map_err(|error| self.shared.fail(error.into()))?,
+            false => self
+                .shared
+                .persisted()
+                .map_err(|error| self.shared.fail(error.into()))?,
         };
-        Ok(Snapshot { meta, snapshot: SnapshotData::Rows(self.shared.clone()) })
+        Ok(Snapshot {
+            meta,
+            snapshot: SnapshotData::Rows(self.shared.clone()),
+        })
     }
 }

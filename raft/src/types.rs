@@ -82,19 +82,39 @@ impl fmt::Display for Member {
 }
 
 pub(crate) fn log_id_to(log_id: &LogId) -> record::LogId {
-    record::LogId { term: log_id.leader_id.term, node_id: log_id.leader_id.node_id, index: log_id.index }
+    record::LogId {
+        term: log_id.leader_id.term,
+        node_id: log_id.leader_id.node_id,
+        index: log_id.index,
+    }
 }
 
 pub(crate) fn log_id_from(record: &record::LogId) -> LogId {
-    LogId { leader_id: LeaderId { term: record.term, node_id: record.node_id }, index: record.index }
+    LogId {
+        leader_id: LeaderId {
+            term: record.term,
+            node_id: record.node_id,
+        },
+        index: record.index,
+    }
 }
 
 pub(crate) fn vote_to(vote: &Vote) -> record::Vote {
-    record::Vote { term: vote.leader_id.term, node_id: vote.leader_id.node_id, committed: vote.committed }
+    record::Vote {
+        term: vote.leader_id.term,
+        node_id: vote.leader_id.node_id,
+        committed: vote.committed,
+    }
 }
 
 pub(crate) fn vote_from(record: &record::Vote) -> Vote {
-    Vote { leader_id: LeaderId { term: record.term, node_id: record.node_id }, committed: record.committed }
+    Vote {
+        leader_id: LeaderId {
+            term: record.term,
+            node_id: record.node_id,
+        },
+        committed: record.committed,
+    }
 }
 
 /// Converts a membership to its record. `log_id` identifies the entry that introduced the membership.
@@ -104,11 +124,16 @@ pub(crate) fn membership_to(log_id: Option<&LogId>, membership: &Membership) -> 
         configs: membership
             .get_joint_config()
             .iter()
-            .map(|voters| record::membership::Config { voters: voters.iter().copied().collect() })
+            .map(|voters| record::membership::Config {
+                voters: voters.iter().copied().collect(),
+            })
             .collect(),
         members: membership
             .nodes()
-            .map(|(node_id, member)| record::GroupMember { node_id: *node_id, address: member.address.clone() })
+            .map(|(node_id, member)| record::GroupMember {
+                node_id: *node_id,
+                address: member.address.clone(),
+            })
             .collect(),
     }
 }
@@ -118,10 +143,23 @@ pub(crate) fn membership_from(record: &record::Membership) -> Option<Membership>
     if record.configs.is_empty() {
         return Some(Membership::default());
     }
-    let configs: Vec<BTreeSet<u64>> =
-        record.configs.iter().map(|config| config.voters.iter().copied().collect()).collect();
-    let members: BTreeMap<u64, Member> =
-        record.members.iter().map(|m| (m.node_id, Member { address: m.address.clone() })).collect();
+    let configs: Vec<BTreeSet<u64>> = record
+        .configs
+        .iter()
+        .map(|config| config.voters.iter().copied().collect())
+        .collect();
+    let members: BTreeMap<u64, Member> = record
+        .members
+        .iter()
+        .map(|m| {
+            (
+                m.node_id,
+                Member {
+                    address: m.address.clone(),
+                },
+            )
+        })
+        .collect();
     Membership::new(configs, members).ok()
 }
 
@@ -131,5 +169,8 @@ pub(crate) fn stored_membership_to(stored: &StoredMembership) -> record::Members
 
 /// Converts a membership record, including its log id. Returns `None` if a voter is not among the members.
 pub(crate) fn stored_membership_from(record: &record::Membership) -> Option<StoredMembership> {
-    Some(StoredMembership::new(record.log_id.as_ref().map(log_id_from), membership_from(record)?))
+    Some(StoredMembership::new(
+        record.log_id.as_ref().map(log_id_from),
+        membership_from(record)?,
+    ))
 }

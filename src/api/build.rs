@@ -16,7 +16,10 @@ fn main() -> io::Result<()> {
         format!("({name:?}, include_bytes!(concat!(env!(\"CARGO_MANIFEST_DIR\"), {path:?}))),\n")
     };
     let out = PathBuf::from(env::var_os("OUT_DIR").unwrap_or_default());
-    fs::write(out.join("console_assets.rs"), format!("[\n{}]\n", names.iter().map(entry).collect::<String>()))
+    fs::write(
+        out.join("console_assets.rs"),
+        format!("[\n{}]\n", names.iter().map(entry).collect::<String>()),
+    )
 }
 
 /// Adds the files below `dir` to `names`, each with `prefix`. Skips hidden files, such as those of editors.

@@ -62,21 +62,40 @@ impl<'a> Candidates<'a> {
     ) -> Result<Self> {
         let (mut days, mut windows) = (Vec::new(), Vec::new());
         if let Some(times) = &close_times {
-            let minutes: BTreeSet<i64> =
-                times.iter().filter(|time| wanted.contains(*time)).map(|time| time / MINUTE * MINUTE).collect();
-            windows.extend(minutes.into_iter().filter_map(|minute| Window::within(&wanted, minute, MINUTE)));
+            let minutes: BTreeSet<i64> = times
+                .iter()
+                .filter(|time| wanted.contains(*time))
+                .map(|time| time / MINUTE * MINUTE)
+                .collect();
+            windows.extend(
+                minutes
+                    .into_iter()
+                    .filter_map(|minute| Window::within(&wanted, minute, MINUTE)),
+            );
         } else {
-            let dirs = archive.store.list_dirs(&names::records_dir(&archive.namespace_id)).await?;
+            let dirs = archive
+                .store
+                .list_dirs(&names::records_dir(&archive.namespace_id))
+                .await?;
             days.extend(dirs.iter().filter_map(|name| names::parse_day(name)));
             days.retain(|day| Window::within(&wanted, *day, DAY).is_some());
         }
-        Ok(Self { archive, wanted, close_times, days, windows, listed: VecDeque::new() })
+        Ok(Self {
+            archive,
+            wanted,
+            close_times,
+            days,
+            windows,
+            listed: VecDeque::new(),
+        })
     }
 
     /// Returns a close time that no record in the remaining objects exceeds, or `None` if none remain.
     pub fn frontier(&self) -> Option<UnixNanos> {
         let listed = self.listed.front().map(|(name, _)| name.newest);
-        listed.or(self.windows.last().map(|window| window.newest)).or(self.days.last().map(|day| day + DAY - 1))
+        listed
+            .or(self.windows.last().map(|window| window.newest))
+            .or(self.days.last().map(|day| day + DAY - 1))
     }
 
     /// Returns whether enough objects are listed to fetch them concurrently, or all are.
@@ -108,19 +127,30 @@ impl<'a> Candidates<'a> {
             return self.list_window(window).await;
         }
         let Some(day) = self.days.pop() else { return Ok(()) };
-        let dirs = self.archive.store.list_dirs(&names::day_dir(&self.archive.namespace_id, day)).await?;
+        let dirs = self
+            .archive
+            .store
+            .list_dirs(&names::day_dir(&self.archive.namespace_id, day))
+            .await?;
         let hours = dirs.iter().filter_map(|name| names::parse_hour(day, name));
-        self.windows = hours.filter_map(|hour| Window::within(&self.wanted, hour, HOUR)).collect();
+        self.windows = hours
+            .filter_map(|hour| Window::within(&self.wanted, hour, HOUR))
+            .collect();
         Ok(())
     }
 
     async fn list_window(&mut self, mut window: Window) -> Result<()> {
         let namespace_id = &self.archive.namespace_id;
-        let after = window.after.take().unwrap_or_else(|| names::records_prefix(namespace_id, window.newest));
+        let after = window
+            .after
+            .take()
+            .unwrap_or_else(|| names::records_prefix(namespace_id, window.newest));
         let dir = names::hour_dir(namespace_id, window.newest);
         let objects = self.archive.store.list(&dir, Some(&after), LIST_OBJECTS).await?;
         for object in &objects {
-            let Some(name) = RecordsName::parse(&object.key) else { continue };
+            let Some(name) = RecordsName::parse(&object.key) else {
+                continue;
+            };
             if name.newest < window.oldest {
                 return Ok(());
             }
@@ -148,7 +178,11 @@ impl Window {
     fn within(wanted: &RangeInclusive<UnixNanos>, start: UnixNanos, length: i64) -> Option<Self> {
         let oldest = start.max(*wanted.start());
         let newest = (start + length - 1).min(wanted.end() / MINUTE * MINUTE + MINUTE - 1);
-        (oldest <= newest).then_some(Self { oldest, newest, after: None })
+        (oldest <= newest).then_some(Self {
+            oldest,
+            newest,
+            after: None,
+        })
     }
 }
 
@@ -158,15 +192,27 @@ async fn close_times_of_workflows(
     archive: &Archive,
     condition: Option<&Condition>,
 ) -> Result<Option<BTreeSet<UnixNanos>>> {
-    let Some(ids) = condition.and_then(scope::workflow_ids).filter(|ids| ids.len() <= WORKFLOWS_MAX) else {
+    let Some(ids) = condition
+        .and_then(scope::workflow_ids)
+        .filter(|ids| ids.len() <= WORKFLOWS_MAX)
+    else {
         return Ok(None);
     };
     let (mut times, mut room) = (BTreeSet::new(), RUNS_MAX);
     for id in ids {
-        let objects = archive.store.list(&names::workflow_dir(&archive.namespace_id, id), None, room + 1).await?;
-        let Some(left) = room.checked_sub(objects.len()) else { return Ok(None) };
+        let objects = archive
+            .store
+            .list(&names::workflow_dir(&archive.namespace_id, id), None, room + 1)
+            .await?;
+        let Some(left) = room.checked_sub(objects.len()) else {
+            return Ok(None);
+        };
         room = left;
-        times.extend(objects.iter().filter_map(|object| Some(names::parse_run_key(id, &object.key)?.0.close_time)));
+        times.extend(
+            objects
+                .iter()
+                .filter_map(|object| Some(names::parse_run_key(id, &object.key)?.0.close_time)),
+        );
     }
     Ok(Some(times))
 }

@@ -47,7 +47,11 @@ impl Archive {
         if run_id.is_some_and(|id| !names::is_safe(id)) {
             return Err(Error::Invalid("the run id is not a UUID".into()));
         }
-        let dir = format!("{}/{}", names::workflow_dir(&self.namespace_id, workflow_id), run_id.unwrap_or_default());
+        let dir = format!(
+            "{}/{}",
+            names::workflow_dir(&self.namespace_id, workflow_id),
+            run_id.unwrap_or_default()
+        );
         let objects = self.store.list(&dir, None, OBJECTS_MAX + 1).await?;
         if objects.len() > OBJECTS_MAX {
             return Err(Error::Invalid(format!(
@@ -67,7 +71,9 @@ impl Archive {
         let close_times = (!deletion.runs.is_empty()).then(|| deletion.close_times());
         let mut candidates = Candidates::covering(self, close_times, scope::close_times(None)).await?;
         while let Some(batch) = next_batch(&mut candidates).await? {
-            let mut reads = stream::iter(batch).map(|name| self.read_records(name)).buffered(REQUESTS_MAX);
+            let mut reads = stream::iter(batch)
+                .map(|name| self.read_records(name))
+                .buffered(REQUESTS_MAX);
             while let Some((_, records)) = reads.try_next().await? {
                 let is_wanted = |run: &Run| run.workflow_id == workflow_id && run_id.is_none_or(|id| id == run.run_id);
                 for run in records.into_iter().map(|(run, _)| run).filter(is_wanted) {
@@ -96,7 +102,10 @@ impl Archive {
         }
         // A replacement may have brought back a record that a concurrent deletion removed.
         while let Some(name) = replacements.pop() {
-            replacements.extend(self.remove_records(name, async |run: &Run| self.is_deleted(run).await).await?);
+            replacements.extend(
+                self.remove_records(name, async |run: &Run| self.is_deleted(run).await)
+                    .await?,
+            );
         }
         let deletes = stream::iter(&deletion.keys).map(|key| self.store.delete(key));
         Ok(deletes.buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?)
@@ -107,9 +116,15 @@ impl Archive {
     /// # Errors
     /// The store failed.
     pub async fn put_tombstones(&self, deletion: &Deletion) -> Result<()> {
-        let tombstone =
-            |run| Ok((names::run_key(&self.namespace_id, run, names::DELETED)?, Bytes::from_static(TOMBSTONE)));
-        self.put_all(deletion.runs.values().map(tombstone).collect::<Result<_>>()?).await.map(drop)
+        let tombstone = |run| {
+            Ok((
+                names::run_key(&self.namespace_id, run, names::DELETED)?,
+                Bytes::from_static(TOMBSTONE),
+            ))
+        };
+        self.put_all(deletion.runs.values().map(tombstone).collect::<Result<_>>()?)
+            .await
+            .map(drop)
     }
 
     /// Returns whether a run has a tombstone.
@@ -120,7 +135,12 @@ impl Archive {
         // Unlike a read, a listing also works for an object in cold storage.
         let key = names::run_key(&self.namespace_id, run, names::DELETED)?;
         let dir = key.rsplit_once('/').map_or("", |(dir, _)| dir);
-        Ok(self.store.list(dir, key.strip_suffix(names::DELETED), 1).await?.iter().any(|object| object.key == key))
+        Ok(self
+            .store
+            .list(dir, key.strip_suffix(names::DELETED), 1)
+            .await?
+            .iter()
+            .any(|object| object.key == key))
     }
 
     /// Replaces a records object if `is_removed` selects any of its runs. Returns the names of the new objects.
@@ -130,12 +150,19 @@ impl Archive {
         is_removed: impl AsyncFn(&Run) -> Result<bool>,
     ) -> Result<Vec<RecordsName>> {
         let (types, records) = self.read_records(name.clone()).await?;
-        let removed: Vec<bool> =
-            stream::iter(&records).map(|(run, _)| is_removed(run)).buffered(REQUESTS_MAX).try_collect().await?;
+        let removed: Vec<bool> = stream::iter(&records)
+            .map(|(run, _)| is_removed(run))
+            .buffered(REQUESTS_MAX)
+            .try_collect()
+            .await?;
         if !removed.contains(&true) {
             return Ok(Vec::new());
         }
-        let kept = records.into_iter().zip(removed).filter(|(_, removed)| !removed).map(|((_, record), _)| record);
+        let kept = records
+            .into_iter()
+            .zip(removed)
+            .filter(|(_, removed)| !removed)
+            .map(|((_, record), _)| record);
         let (objects, _) = encode_records(self, &types, kept.collect())?;
         let mut replacements = Vec::new();
         for (key, object) in objects {
@@ -151,7 +178,9 @@ impl Archive {
 
     /// Returns the search attribute types and the records of an object, or none if it is gone.
     async fn read_records(&self, name: RecordsName) -> Result<(BTreeMap<String, i32>, Vec<(Run, Record)>)> {
-        let Some(object) = unless_missing(self.store.get(&name.key).await)? else { return Ok(Default::default()) };
+        let Some(object) = unless_missing(self.store.get(&name.key).await)? else {
+            return Ok(Default::default());
+        };
         let (object, mut records) = (RecordsObject::parse(self, name, &object)?, Vec::new());
         object.for_each(|run, record| records.push((run, record)))?;
         Ok((object.search_attributes, records))
@@ -172,5 +201,7 @@ async fn next_batch(candidates: &mut Candidates<'_>) -> Result<Option<Vec<Record
     while !candidates.is_ready() {
         candidates.list_more().await?;
     }
-    Ok(candidates.has_listed().then(|| candidates.take().0.into_iter().map(|(name, _)| name).collect()))
+    Ok(candidates
+        .has_listed()
+        .then(|| candidates.take().0.into_iter().map(|(name, _)| name).collect()))
 }

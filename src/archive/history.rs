@@ -60,7 +60,9 @@ impl Archive {
             let message = format!("the workflow has more than {LATEST_OBJECTS_MAX} archived runs; give a run id");
             return Err(Error::Invalid(message));
         }
-        let runs = objects.iter().filter_map(|object| run_with_history(workflow_id, &object.key));
+        let runs = objects
+            .iter()
+            .filter_map(|object| run_with_history(workflow_id, &object.key));
         Ok(runs.max_by_key(|run| run.close_time))
     }
 
@@ -72,10 +74,14 @@ impl Archive {
         let dir = names::workflow_dir(&self.namespace_id, workflow_id);
         let objects = self.store.list(&dir, None, runs_max.saturating_add(1)).await?;
         if objects.len() > runs_max {
-            return Err(Error::Invalid(format!("the workflow has more than {runs_max} archived runs; use a query")));
+            return Err(Error::Invalid(format!(
+                "the workflow has more than {runs_max} archived runs; use a query"
+            )));
         }
         // Keys ascend by close time, so a run's later close replaces its earlier one.
-        let runs = objects.iter().filter_map(|object| run_with_history(workflow_id, &object.key));
+        let runs = objects
+            .iter()
+            .filter_map(|object| run_with_history(workflow_id, &object.key));
         let latest: BTreeMap<String, Run> = runs.map(|run| (run.run_id.clone(), run)).collect();
         Ok(latest.into_values().collect())
     }
@@ -87,14 +93,18 @@ impl Archive {
     pub fn open_history<'a>(&'a self, run: &'a Run) -> BoxFuture<'a, Result<Option<History>>> {
         Box::pin(async move {
             let key = names::run_key(&self.namespace_id, run, names::HISTORY)?;
-            let Some((layout, start)) = self.read_layout(&key).await? else { return Ok(None) };
+            let Some((layout, start)) = self.read_layout(&key).await? else {
+                return Ok(None);
+            };
             History::new(self, key, layout, start).map(Some)
         })
     }
 
     /// Reads an object's header, and returns it with the bytes that were fetched. `None` if there is no such object.
     pub(super) async fn read_layout(&self, key: &str) -> Result<Option<(Layout, Bytes)>> {
-        let Some(mut start) = unless_missing(self.store.get_range(key, 0..START_BYTES).await)? else { return Ok(None) };
+        let Some(mut start) = unless_missing(self.store.get_range(key, 0..START_BYTES).await)? else {
+            return Ok(None);
+        };
         let header_end = Layout::header_end(key, &start)?;
         if header_end > start.len() {
             start = self.store.get_range(key, 0..header_end as u64).await?;
@@ -120,7 +130,9 @@ impl History {
             None => None,
         };
         let object = part.as_ref().unwrap_or(self);
-        let blocks_up_to = object.blocks.partition_point(|(block, _)| block.first_event_id <= nearest);
+        let blocks_up_to = object
+            .blocks
+            .partition_point(|(block, _)| block.first_event_id <= nearest);
         let mut batches = object.own_block(blocks_up_to.saturating_sub(1)).await?;
         batches.retain(|batch| batch.ids.start < ids.end && ids.start < batch.ids.end);
         if reverse {
@@ -146,7 +158,9 @@ impl History {
     /// # Errors
     /// The store failed, the block is corrupt or does not exist, or the call has no memory for it.
     pub async fn block(&self, index: usize) -> Result<Vec<Batch>> {
-        let Some(ids) = self.parts.get(index) else { return self.own_block(index - self.parts.len()).await };
+        let Some(ids) = self.parts.get(index) else {
+            return self.own_block(index - self.parts.len()).await;
+        };
         let (part, mut batches) = (self.open_part(ids).await?, Vec::new());
         for index in 0..part.blocks.len() {
             batches.extend(part.own_block(index).await?);
@@ -184,7 +198,10 @@ impl History {
     async fn own_block(&self, index: usize) -> Result<Vec<Batch>> {
         let missing = || Error::Invalid(format!("{} has no block {index}", self.key));
         let (block, range) = self.blocks.get(index).cloned().ok_or_else(missing)?;
-        let end = self.blocks.get(index + 1).map_or(self.next_event_id, |(next, _)| next.first_event_id);
+        let end = self
+            .blocks
+            .get(index + 1)
+            .map_or(self.next_event_id, |(next, _)| next.first_event_id);
         let _stored = memory::scratch(block.stored_bytes as usize)?;
         memory::hold(block.raw_bytes as usize)?;
         let stored = match object::slice(&self.start, &range) {
@@ -192,12 +209,17 @@ impl History {
             None => self.archive.store.get_range(&self.key, range).await?,
         };
         let (key, archive) = (self.key.clone(), self.archive.clone());
-        self.archive.tasks.blocking(move || decode_batches(&key, &archive, &block, &stored, end)).await
+        self.archive
+            .tasks
+            .blocking(move || decode_batches(&key, &archive, &block, &stored, end))
+            .await
     }
 
     /// Checks that the object at `key` is the history that the key names.
     pub(super) fn new(archive: &Archive, key: String, layout: Layout, start: Bytes) -> Result<Self> {
-        let Kind::History(header) = layout.kind else { return Err(Error::corrupt(&key, "it is not a history")) };
+        let Kind::History(header) = layout.kind else {
+            return Err(Error::corrupt(&key, "it is not a history"));
+        };
         let run = header.run.unwrap_or_default();
         if !names::run_key(&archive.namespace_id, &run, names::HISTORY).is_ok_and(|named| named == key) {
             return Err(Error::corrupt(&key, "it is the history of another run"));
@@ -208,11 +230,18 @@ impl History {
         let is_ordered = !layout.blocks.is_empty()
             && firsts.first() == Some(&1)
             && firsts.is_sorted_by(|earlier, later| earlier < later)
-            && firsts.last().is_some_and(|last| (*last..next_event_id).contains(&last_batch_id));
+            && firsts
+                .last()
+                .is_some_and(|last| (*last..next_event_id).contains(&last_batch_id));
         if !is_ordered {
             return Err(Error::corrupt(&key, "the event ids in its header are out of order"));
         }
-        let parts = header.parts.iter().zip(firsts.iter().skip(1)).map(|(first, end)| *first..*end).collect();
+        let parts = header
+            .parts
+            .iter()
+            .zip(firsts.iter().skip(1))
+            .map(|(first, end)| *first..*end)
+            .collect();
         Ok(Self {
             run,
             next_event_id,
@@ -227,7 +256,9 @@ impl History {
 }
 
 fn run_with_history(workflow_id: &str, key: &str) -> Option<Run> {
-    names::parse_run_key(workflow_id, key).filter(|(_, extension)| *extension == names::HISTORY).map(|(run, _)| run)
+    names::parse_run_key(workflow_id, key)
+        .filter(|(_, extension)| *extension == names::HISTORY)
+        .map(|(run, _)| run)
 }
 
 /// Decodes a block whose events must have the ids from its first up to `end`.

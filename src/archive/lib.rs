@@ -98,7 +98,12 @@ pub type Result<T> = std::result::Result<T, Error>;
 impl Archive {
     /// Opens the archive of a namespace. `store` is the store at the namespace's archival URI.
     pub fn new(store: Store, tasks: Tasks, namespace_id: &str) -> Self {
-        Self { store, tasks, namespace_id: namespace_id.to_owned(), keys: None }
+        Self {
+            store,
+            tasks,
+            namespace_id: namespace_id.to_owned(),
+            keys: None,
+        }
     }
 
     /// Encrypts new objects with `keys`, and decrypts those that are encrypted. Other objects stay readable.
@@ -115,7 +120,10 @@ impl Archive {
 
 impl Error {
     fn corrupt(key: &str, reason: impl Into<String>) -> Self {
-        Self::Corrupt { key: key.to_owned(), reason: reason.into() }
+        Self::Corrupt {
+            key: key.to_owned(),
+            reason: reason.into(),
+        }
     }
 }
 

@@ -76,7 +76,15 @@ impl ArchiveLocations {
     ) -> Self {
         let default_uri = options.default_uri.clone().or_else(|| default_directory(data_dir));
         let data_dir = data_dir.map(Path::to_path_buf);
-        Self { options, default_uri, data_dir, stores, router, entropy, problem: Mutex::default() }
+        Self {
+            options,
+            default_uri,
+            data_dir,
+            stores,
+            router,
+            entropy,
+            problem: Mutex::default(),
+        }
     }
 
     /// Returns the keys that encrypt all archives.
@@ -124,7 +132,11 @@ impl ArchiveLocations {
     /// - `UNAVAILABLE`: no majority of the members responds.
     pub async fn prepare(&self, uri: &BlobUri, namespace_id: &str, deadline: Instant) -> Result<()> {
         self.options.check_allowed(uri, self.default_uri())?;
-        if self.data_dir.as_deref().is_some_and(|data_dir| is_in_directory(uri, data_dir)) {
+        if self
+            .data_dir
+            .as_deref()
+            .is_some_and(|data_dir| is_in_directory(uri, data_dir))
+        {
             return Err(reply::invalid_argument(format!(
                 "archival URI {uri} is inside the data directory, which is erased when a node is replaced; use another"
             )));
@@ -133,7 +145,10 @@ impl ArchiveLocations {
             let store = self.probe(uri).await.map_err(unusable)?;
             self.check_members(&store).await?;
             if uri.scheme() == Scheme::File {
-                store.put(&marker_key(namespace_id), Bytes::from_static(MARKER_TEXT)).await.map_err(unusable)?;
+                store
+                    .put(&marker_key(namespace_id), Bytes::from_static(MARKER_TEXT))
+                    .await
+                    .map_err(unusable)?;
             }
             Ok(())
         };
@@ -190,7 +205,10 @@ impl ArchiveLocations {
     /// Writes an object, and has the other members read it.
     async fn check_members(&self, store: &Store) -> Result<()> {
         let view = self.router.meta();
-        let others: Vec<u64> = view.present_nodes().filter(|node| *node != self.router.node_id()).collect();
+        let others: Vec<u64> = view
+            .present_nodes()
+            .filter(|node| *node != self.router.node_id())
+            .collect();
         if others.is_empty() {
             return Ok(());
         }
@@ -217,9 +235,22 @@ impl ArchiveLocations {
 
     /// Has a member read an object. Returns its verdict, or why it gave none.
     async fn check_member(&self, node: u64, uri: &BlobUri, key: &str) -> std::result::Result<Result<()>, String> {
-        let check = request::Kind::CheckArchive(CheckArchive { uri: uri.to_string(), key: key.to_owned() });
-        let name = self.router.meta().member(node).map(|member| member.name.clone()).unwrap_or_default();
-        match self.router.peers().ask(node, check, Instant::now() + MEMBER_TIMEOUT).await {
+        let check = request::Kind::CheckArchive(CheckArchive {
+            uri: uri.to_string(),
+            key: key.to_owned(),
+        });
+        let name = self
+            .router
+            .meta()
+            .member(node)
+            .map(|member| member.name.clone())
+            .unwrap_or_default();
+        match self
+            .router
+            .peers()
+            .ask(node, check, Instant::now() + MEMBER_TIMEOUT)
+            .await
+        {
             Ok(Some(response::Kind::Failed(rejection))) if rejection.code == reply::code::NOT_FOUND => {
                 Ok(Err(unusable(format!(
                     "node {node} ({name}) does not see what node {} writes to {uri}. A cluster of several nodes needs \
@@ -239,7 +270,9 @@ impl ArchiveLocations {
 impl ArchivalOptions {
     /// Returns whether the default URI is inside `data_dir`.
     pub fn is_default_in(&self, data_dir: &Path) -> bool {
-        self.default_uri.as_ref().is_some_and(|uri| is_in_directory(uri, data_dir))
+        self.default_uri
+            .as_ref()
+            .is_some_and(|uri| is_in_directory(uri, data_dir))
     }
 
     fn check_allowed(&self, uri: &BlobUri, default_uri: Option<&BlobUri>) -> Result<()> {
@@ -263,7 +296,10 @@ impl ArchivalOptions {
 /// Returns the number of names in a URI that could be the id of a namespace. An extension is ignored, because a
 /// directory with the name of a namespace's marker would keep that namespace from enabling archival.
 fn ids_in(uri: &BlobUri) -> usize {
-    uri.to_string().split(['/', '?', '.']).filter(|name| uuid::Uuid::try_parse(name).is_ok()).count()
+    uri.to_string()
+        .split(['/', '?', '.'])
+        .filter(|name| uuid::Uuid::try_parse(name).is_ok())
+        .count()
 }
 
 fn marker_key(namespace_id: &str) -> String {
@@ -284,7 +320,9 @@ fn default_directory(data_dir: Option<&Path>) -> Option<BlobUri> {
 }
 
 fn is_in_directory(uri: &BlobUri, directory: &Path) -> bool {
-    uri.directory().zip(absolute(directory)).is_some_and(|(path, directory)| path.starts_with(directory))
+    uri.directory()
+        .zip(absolute(directory))
+        .is_some_and(|(path, directory)| path.starts_with(directory))
 }
 
 /// Returns an absolute path without `..`. The path need not exist.
@@ -312,7 +350,10 @@ mod tests {
 
     #[test]
     fn a_namespace_stays_within_the_allowed_prefixes_and_outside_other_archives() {
-        let options = ArchivalOptions { allowed: vec![uri(&format!("s3://b/{ID}"))], ..ArchivalOptions::default() };
+        let options = ArchivalOptions {
+            allowed: vec![uri(&format!("s3://b/{ID}"))],
+            ..ArchivalOptions::default()
+        };
         let allows = |text: &str| options.check_allowed(&uri(text), Some(&uri("file:///archive"))).is_ok();
         assert!(allows("file:///archive") && allows("file:///archive/team") && allows(&format!("s3://b/{ID}/team")));
         assert!(!allows("file:///archive2") && !allows("file:///etc") && !allows("s3://b"));
@@ -323,7 +364,10 @@ mod tests {
     #[test]
     fn the_default_directory_is_next_to_the_data_directory() {
         for data_dir in ["/srv/data", "/srv/data/", "/srv/other/../data", "/srv/data/log/.."] {
-            assert_eq!(default_directory(Some(Path::new(data_dir))), Some(uri("file:///srv/bristlecone-archive")));
+            assert_eq!(
+                default_directory(Some(Path::new(data_dir))),
+                Some(uri("file:///srv/bristlecone-archive"))
+            );
         }
     }
 }

@@ -43,9 +43,15 @@ impl RecordsName {
         let mut parts = key.strip_suffix(".records")?.rsplit('/');
         let (name, hour, day) = (parts.next()?, parts.next()?, parts.next()?);
         let last = parse_hour(parse_day(day)?, hour)? + HOUR - 1;
-        let mut times = name.split('-').map(|part| Some(last - parse_number(part, 13).filter(|left| *left < HOUR)?));
+        let mut times = name
+            .split('-')
+            .map(|part| Some(last - parse_number(part, 13).filter(|left| *left < HOUR)?));
         let (newest, oldest) = (times.next()??, times.next()??);
-        Some(Self { key: key.to_owned(), oldest, newest })
+        Some(Self {
+            key: key.to_owned(),
+            oldest,
+            newest,
+        })
     }
 }
 
@@ -65,15 +71,27 @@ pub(super) fn namespace_key(namespace_id: &str, version: u64) -> String {
 /// A workflow id is hashed because it may be long, and may contain anything, such as `../`.
 pub(super) fn workflow_dir(namespace_id: &str, workflow_id: &str) -> String {
     let hash = Sha256::digest(workflow_id.as_bytes());
-    format!("{namespace_id}/workflows/{}/{}", hex(hash.iter().take(1)), hex(hash.iter()))
+    format!(
+        "{namespace_id}/workflows/{}/{}",
+        hex(hash.iter().take(1)),
+        hex(hash.iter())
+    )
 }
 
 /// Returns the key of a run's object. `extension` is [`HISTORY`], [`LISTED`] or [`DELETED`].
 pub(super) fn run_key(namespace_id: &str, run: &Run, extension: &str) -> Result<String> {
     if !is_safe(&run.run_id) || run.close_time < 0 {
-        return Err(Error::Invalid(format!("run {:?} has an invalid id or close time", run.run_id)));
+        return Err(Error::Invalid(format!(
+            "run {:?} has an invalid id or close time",
+            run.run_id
+        )));
     }
-    Ok(format!("{}/{}/{:019}.{extension}", workflow_dir(namespace_id, &run.workflow_id), run.run_id, run.close_time))
+    Ok(format!(
+        "{}/{}/{:019}.{extension}",
+        workflow_dir(namespace_id, &run.workflow_id),
+        run.run_id,
+        run.close_time
+    ))
 }
 
 /// Returns the key of the part of a run's history that has the events `ids`.
@@ -86,7 +104,14 @@ pub(super) fn parse_run_key<'a>(workflow_id: &str, key: &'a str) -> Option<(Run,
     let mut parts = key.rsplit('/');
     let (close_time, extension) = parts.next()?.split_once('.')?;
     let run_id = parts.next().filter(|id| is_safe(id))?.to_owned();
-    Some((Run { workflow_id: workflow_id.to_owned(), run_id, close_time: parse_number(close_time, 19)? }, extension))
+    Some((
+        Run {
+            workflow_id: workflow_id.to_owned(),
+            run_id,
+            close_time: parse_number(close_time, 19)?,
+        },
+        extension,
+    ))
 }
 
 pub(super) fn records_dir(namespace_id: &str) -> String {
@@ -124,7 +149,11 @@ pub(super) fn records_prefix(namespace_id: &str, time: UnixNanos) -> String {
 /// Returns the key of a records object. It depends on the contents, so writers never replace each other's records.
 pub(super) fn records_key(namespace_id: &str, oldest: UnixNanos, newest: UnixNanos, object: &[u8]) -> String {
     let hash = hex(Sha256::digest(object).iter().take(16));
-    format!("{}-{:013}-{hash}.records", records_prefix(namespace_id, newest), until_end_of_hour(oldest))
+    format!(
+        "{}-{:013}-{hash}.records",
+        records_prefix(namespace_id, newest),
+        until_end_of_hour(oldest)
+    )
 }
 
 fn until_end_of_hour(time: UnixNanos) -> i64 {
@@ -132,7 +161,9 @@ fn until_end_of_hour(time: UnixNanos) -> i64 {
 }
 
 fn parse_number(text: &str, digits: usize) -> Option<i64> {
-    text.parse().ok().filter(|_| text.len() == digits && text.bytes().all(|byte| byte.is_ascii_digit()))
+    text.parse()
+        .ok()
+        .filter(|_| text.len() == digits && text.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
 fn hex<'a>(bytes: impl Iterator<Item = &'a u8>) -> String {

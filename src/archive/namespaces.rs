@@ -33,7 +33,10 @@ impl Archive {
         let mut archives = Vec::new();
         for id in store.list_dirs("").await?.into_iter().filter(|id| names::is_safe(id)) {
             let dirs = store.list_dirs(&id).await?;
-            if dirs.iter().any(|dir| matches!(dir.as_str(), "namespace" | "workflows" | "records")) {
+            if dirs
+                .iter()
+                .any(|dir| matches!(dir.as_str(), "namespace" | "workflows" | "records"))
+            {
                 archives.push(Self::new(store.clone(), tasks.clone(), &id));
             }
         }
@@ -46,7 +49,10 @@ impl Archive {
     /// # Errors
     /// The store failed, or an object has a newer format.
     pub async fn describe(&self) -> Result<Description> {
-        let objects = self.store.list(&names::namespace_dir(&self.namespace_id), None, VERSIONS_LISTED_MAX).await?;
+        let objects = self
+            .store
+            .list(&names::namespace_dir(&self.namespace_id), None, VERSIONS_LISTED_MAX)
+            .await?;
         let latest = objects.iter().skip(objects.len().saturating_sub(VERSIONS_READ_MAX));
         let reads: Vec<_> = latest.map(|object| self.read_namespace(&object.key)).collect();
         let mut versions = stream::iter(reads).buffered(REQUESTS_MAX);
@@ -69,18 +75,28 @@ impl Archive {
     /// # Errors
     /// The store failed.
     pub async fn has_records(&self) -> Result<bool> {
-        Ok(!self.store.list_dirs(&names::records_dir(&self.namespace_id)).await?.is_empty())
+        Ok(!self
+            .store
+            .list_dirs(&names::records_dir(&self.namespace_id))
+            .await?
+            .is_empty())
     }
 
     /// Checks that the object at `key` is the version of the namespace that the key names.
     pub(super) fn namespace_header(&self, key: &str, layout: Layout) -> Result<NamespaceHeader> {
         match layout.kind {
             Kind::Namespace(header) if names::namespace_key(&self.namespace_id, header.version) == key => Ok(header),
-            _ => Err(Error::corrupt(key, "it does not describe this version of the namespace")),
+            _ => Err(Error::corrupt(
+                key,
+                "it does not describe this version of the namespace",
+            )),
         }
     }
 
     async fn read_namespace(&self, key: &str) -> Result<Option<NamespaceHeader>> {
-        self.read_layout(key).await?.map(|(layout, _)| self.namespace_header(key, layout)).transpose()
+        self.read_layout(key)
+            .await?
+            .map(|(layout, _)| self.namespace_header(key, layout))
+            .transpose()
     }
 }

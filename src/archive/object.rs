@@ -41,14 +41,21 @@ pub(super) struct Builder<'a> {
 
 impl<'a> Builder<'a> {
     pub fn new(archive: &'a Archive) -> Self {
-        Self { archive, blocks: Vec::new(), stored: Vec::new() }
+        Self {
+            archive,
+            blocks: Vec::new(),
+            stored: Vec::new(),
+        }
     }
 
     /// Compresses and appends a block.
     pub fn push(&mut self, contents: &impl Message, first_event_id: i64) -> Result<()> {
         let raw = contents.encode_to_vec();
         if raw.len() > BLOCK_BYTES_MAX {
-            return Err(Error::Invalid(format!("{} bytes are too many for one block of an archive", raw.len())));
+            return Err(Error::Invalid(format!(
+                "{} bytes are too many for one block of an archive",
+                raw.len()
+            )));
         }
         let label = self.archive.keys.as_ref().map_or(0, |_| rand::random::<u64>() | 1);
         let stored = match &self.archive.keys {
@@ -70,7 +77,11 @@ impl<'a> Builder<'a> {
 
     /// Returns the complete object.
     pub fn finish(self, kind: header::Kind) -> Result<Bytes> {
-        let header = Header { namespace_id: self.archive.namespace_id.clone(), blocks: self.blocks, kind: Some(kind) };
+        let header = Header {
+            namespace_id: self.archive.namespace_id.clone(),
+            blocks: self.blocks,
+            kind: Some(kind),
+        };
         let (version, header) = match &self.archive.keys {
             Some(keys) => (VERSION_ENCRYPTED, encrypt(HEADER_NAME, &header.encode_to_vec(), keys)?),
             None => (VERSION_PLAIN, header.encode_to_vec().into()),
@@ -103,7 +114,9 @@ pub(super) struct Layout {
 impl Layout {
     /// Returns how many bytes [`Layout::parse`] needs, given the start of an object.
     pub fn header_end(key: &str, start: &[u8]) -> Result<usize> {
-        let Some(mut prefix) = start.get(..PREFIX_BYTES).and_then(|prefix| prefix.strip_prefix(MAGIC.as_slice()))
+        let Some(mut prefix) = start
+            .get(..PREFIX_BYTES)
+            .and_then(|prefix| prefix.strip_prefix(MAGIC.as_slice()))
         else {
             return Err(Error::corrupt(key, "it does not start like an archived object"));
         };
@@ -118,7 +131,10 @@ impl Layout {
     pub fn parse(key: &str, archive: &Archive, start: &[u8]) -> Result<Self> {
         let corrupt = |reason: &str| Error::corrupt(key, reason);
         let end = Self::header_end(key, start)?;
-        let (prefix, header) = start.get(..end).ok_or_else(|| corrupt("its header is cut off"))?.split_at(PREFIX_BYTES);
+        let (prefix, header) = start
+            .get(..end)
+            .ok_or_else(|| corrupt("its header is cut off"))?
+            .split_at(PREFIX_BYTES);
         let (covered, mut checksum) = prefix.split_at(PREFIX_BYTES - 4);
         if crc32c::crc32c_append(crc32c::crc32c(covered), header) != checksum.get_u32() {
             return Err(corrupt("its header has a wrong checksum"));
@@ -127,7 +143,12 @@ impl Layout {
         let header = match fields.get_u32() {
             VERSION_PLAIN => Header::decode(header),
             VERSION_ENCRYPTED => Header::decode(decrypt(key, HEADER_NAME, header, archive)?),
-            version => return Err(Error::NewerFormat { key: key.to_owned(), version }),
+            version => {
+                return Err(Error::NewerFormat {
+                    key: key.to_owned(),
+                    version,
+                });
+            }
         };
         let header = header.map_err(|_| corrupt("its header does not decode"))?;
         if header.namespace_id != archive.namespace_id {
@@ -142,13 +163,20 @@ impl Layout {
             bytes = range.end;
             blocks.push((block, range));
         }
-        Ok(Self { kind: header.kind.ok_or_else(|| corrupt("its header has no kind"))?, blocks, bytes })
+        Ok(Self {
+            kind: header.kind.ok_or_else(|| corrupt("its header has no kind"))?,
+            blocks,
+            bytes,
+        })
     }
 
     /// Checks that the object has the size that its header implies.
     pub fn check_size(&self, key: &str, bytes: u64) -> Result<()> {
         if bytes != self.bytes {
-            return Err(Error::corrupt(key, format!("it has {bytes} bytes instead of {}", self.bytes)));
+            return Err(Error::corrupt(
+                key,
+                format!("it has {bytes} bytes instead of {}", self.bytes),
+            ));
         }
         Ok(())
     }
@@ -186,8 +214,14 @@ fn encrypt(name: &str, content: &[u8], keys: &Keys) -> Result<Bytes> {
 }
 
 fn decrypt(key: &str, name: &str, stored: &[u8], archive: &Archive) -> Result<Bytes> {
-    let locked = |reason: String| Error::Key { key: key.to_owned(), reason };
-    let keys = archive.keys.as_ref().ok_or_else(|| locked("it is encrypted, and there is no key file".into()))?;
+    let locked = |reason: String| Error::Key {
+        key: key.to_owned(),
+        reason,
+    };
+    let keys = archive
+        .keys
+        .as_ref()
+        .ok_or_else(|| locked("it is encrypted, and there is no key file".into()))?;
     frame::open(name, stored, Some(keys)).map_err(|error| match error {
         frame::Error::Key(reason) => locked(reason),
         other => Error::corrupt(key, other.to_string()),
@@ -216,6 +250,15 @@ struct EventId {
 
 /// Returns the id after the last event of an encoded `History`, or `None` unless its ids count up from `first`.
 pub(super) fn end_of_batch(batch: &[u8], first: i64) -> Option<i64> {
-    let events = BatchIds::decode(batch).ok().filter(|batch| !batch.events.is_empty())?.events;
-    events.iter().try_fold(first, |next, event| if event.event_id == next { next.checked_add(1) } else { None })
+    let events = BatchIds::decode(batch)
+        .ok()
+        .filter(|batch| !batch.events.is_empty())?
+        .events;
+    events.iter().try_fold(first, |next, event| {
+        if event.event_id == next {
+            next.checked_add(1)
+        } else {
+            None
+        }
+    })
 }

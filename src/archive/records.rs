@@ -16,7 +16,11 @@ use super::{Archive, Error, Record, Result, Run};
 pub fn run_of(record: &Record) -> Option<Run> {
     let visibility = record.visibility.as_ref()?;
     let close_time = time::nanos(visibility.close_time.as_ref()?);
-    Some(Run { workflow_id: visibility.workflow_id.clone(), run_id: visibility.run_id.clone(), close_time })
+    Some(Run {
+        workflow_id: visibility.workflow_id.clone(),
+        run_id: visibility.run_id.clone(),
+        close_time,
+    })
 }
 
 /// A records object whose header has been checked against its name.
@@ -52,7 +56,13 @@ impl RecordsObject {
             return Err(Error::corrupt(&name.key, "it holds records of another time"));
         }
         let stored = object::slice(object, range).unwrap_or_default();
-        Ok(Self { search_attributes: header.search_attributes, archive: archive.clone(), name, block: *block, stored })
+        Ok(Self {
+            search_attributes: header.search_attributes,
+            archive: archive.clone(),
+            name,
+            block: *block,
+            stored,
+        })
     }
 
     /// Returns the memory that [`RecordsObject::for_each`] needs.
@@ -68,7 +78,10 @@ impl RecordsObject {
             let record = Record::decode(&*encoded).map_err(|_| Error::corrupt(key, "a record does not decode"))?;
             let run = run_of(&record).filter(|run| (*oldest..=*newest).contains(&run.close_time));
             let run = run.filter(|run| names::is_safe(&run.run_id));
-            visit(run.ok_or_else(|| Error::corrupt(key, "a record has a wrong close time or run id"))?, record);
+            visit(
+                run.ok_or_else(|| Error::corrupt(key, "a record has a wrong close time or run id"))?,
+                record,
+            );
         }
         Ok(())
     }

@@ -38,8 +38,15 @@ pub(super) fn workflow_ids(condition: &Condition) -> Option<BTreeSet<&str>> {
 
 fn bounds(condition: &Condition) -> Bounds {
     match condition {
-        Condition::And(all) => all.iter().map(bounds).fold(UNBOUNDED, |a, b| (a.0.max(b.0), a.1.min(b.1))),
-        Condition::Or(any) => any.iter().map(bounds).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))).unwrap_or(UNBOUNDED),
+        Condition::And(all) => all
+            .iter()
+            .map(bounds)
+            .fold(UNBOUNDED, |a, b| (a.0.max(b.0), a.1.min(b.1))),
+        Condition::Or(any) => any
+            .iter()
+            .map(bounds)
+            .reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))
+            .unwrap_or(UNBOUNDED),
         Condition::Test(attribute, check) => match (attribute.name.as_str(), bounds_of_check(check)) {
             ("CloseTime", Some(close)) => close,
             // A run closes after it starts, but it may close any time later.
@@ -62,9 +69,17 @@ fn bounds_of_check(check: &Check) -> Option<Bounds> {
 }
 
 fn time(value: &Value) -> Option<i128> {
-    if let Value::Time(nanos) = value { Some(*nanos) } else { None }
+    if let Value::Time(nanos) = value {
+        Some(*nanos)
+    } else {
+        None
+    }
 }
 
 fn text(value: &Value) -> Option<&str> {
-    if let Value::Text(text) = value { Some(text) } else { None }
+    if let Value::Text(text) = value {
+        Some(text)
+    } else {
+        None
+    }
 }

@@ -83,12 +83,20 @@ impl Archive {
     /// groups or for another order.
     pub fn search(&self, search: Search) -> BoxFuture<'_, Result<Page>> {
         Box::pin(async move {
-            let Search { filter, after, rows_max, until } = search;
+            let Search {
+                filter,
+                after,
+                rows_max,
+                until,
+            } = search;
             check_filter(&filter)?;
             let (oldest, newest) = scope::close_times(filter.condition.as_ref()).into_inner();
             let ceiling = after.into_iter().fold(Position::above(newest), Position::min);
-            let newest =
-                if ceiling.run_id.is_empty() { ceiling.close_time.saturating_sub(1) } else { ceiling.close_time };
+            let newest = if ceiling.run_id.is_empty() {
+                ceiling.close_time.saturating_sub(1)
+            } else {
+                ceiling.close_time
+            };
             let mut matches = Matches {
                 filter: Arc::clone(&filter),
                 ceiling,
@@ -124,7 +132,10 @@ impl Archive {
     /// Fetches objects concurrently, and adds their matches.
     async fn read_into(&self, mut matches: Matches, names: Vec<(RecordsName, u64)>, bytes: u64) -> Result<Matches> {
         let _stored = memory::scratch(bytes as usize)?;
-        let fetches: Vec<_> = names.into_iter().map(|(name, bytes)| self.fetch_records(name, bytes)).collect();
+        let fetches: Vec<_> = names
+            .into_iter()
+            .map(|(name, bytes)| self.fetch_records(name, bytes))
+            .collect();
         let objects: Vec<RecordsObject> = try_join_all(fetches).await?.into_iter().flatten().collect();
         let _raw = memory::scratch(objects.iter().map(RecordsObject::raw_bytes).max().unwrap_or(0))?;
         let add_all = move || {
@@ -139,29 +150,46 @@ impl Archive {
 
     async fn fetch_records(&self, name: RecordsName, bytes: u64) -> Result<Option<RecordsObject>> {
         let object = unless_missing(self.store.get_at_most(&name.key, bytes).await)?;
-        object.map(|object| RecordsObject::parse(self, name, &object)).transpose()
+        object
+            .map(|object| RecordsObject::parse(self, name, &object))
+            .transpose()
     }
 }
 
 impl Position {
     /// Returns the least position above all runs that closed at `time`.
     fn above(time: UnixNanos) -> Self {
-        Self { close_time: time.saturating_add(1), run_id: String::new() }
+        Self {
+            close_time: time.saturating_add(1),
+            run_id: String::new(),
+        }
     }
 }
 
 impl Matches {
     fn add(&mut self, run: Run, record: Record, search_attributes: &Arc<BTreeMap<String, i32>>) {
-        let position = Position { close_time: run.close_time, run_id: run.run_id };
+        let position = Position {
+            close_time: run.close_time,
+            run_id: run.run_id,
+        };
         let is_wanted = position < self.ceiling
             && self.floor.as_ref().is_none_or(|floor| *floor < position)
             && !self.hits.contains_key(&position)
-            && record.visibility.as_ref().is_some_and(|visibility| self.filter.matches(visibility));
+            && record
+                .visibility
+                .as_ref()
+                .is_some_and(|visibility| self.filter.matches(visibility));
         if !is_wanted {
             return;
         }
         self.bytes += record.encoded_len();
-        self.hits.insert(position, Hit { record, search_attributes: Arc::clone(search_attributes) });
+        self.hits.insert(
+            position,
+            Hit {
+                record,
+                search_attributes: Arc::clone(search_attributes),
+            },
+        );
         while (self.hits.len() > self.rows_max || (self.bytes > PAGE_BYTES_MAX && self.hits.len() > 1))
             && let Some((position, hit)) = self.hits.pop_first()
         {
@@ -173,7 +201,10 @@ impl Matches {
     /// Returns whether the page is full of records that closed after `time`.
     fn is_full_above(&self, time: UnixNanos) -> bool {
         (self.floor.is_some() || self.hits.len() >= self.rows_max)
-            && self.hits.first_key_value().is_some_and(|(oldest, _)| oldest.close_time > time)
+            && self
+                .hits
+                .first_key_value()
+                .is_some_and(|(oldest, _)| oldest.close_time > time)
     }
 
     /// Ends the page when all records that closed after `time` have been read.
@@ -181,13 +212,19 @@ impl Matches {
         let end = Position::above(time);
         let oldest = self.hits.keys().next().filter(|_| self.is_full_above(time)).cloned();
         let hits = self.hits.split_off(&end).into_values().rev().collect();
-        Page { hits, next: Some(oldest.unwrap_or(end)) }
+        Page {
+            hits,
+            next: Some(oldest.unwrap_or(end)),
+        }
     }
 
     /// Ends the page when all records have been read.
     fn into_last_page(self) -> Page {
         let next = self.hits.keys().next().filter(|_| self.floor.is_some()).cloned();
-        Page { hits: self.hits.into_values().rev().collect(), next }
+        Page {
+            hits: self.hits.into_values().rev().collect(),
+            next,
+        }
     }
 }
 
@@ -199,5 +236,7 @@ fn check_filter(filter: &Filter) -> Result<()> {
         false if !filter.order_by.iter().all(is_natural) => "ORDER BY",
         false => return Ok(()),
     };
-    Err(Error::Invalid(format!("invalid query: archived workflows are listed newest first; remove '{clause}'")))
+    Err(Error::Invalid(format!(
+        "invalid query: archived workflows are listed newest first; remove '{clause}'"
+    )))
 }

@@ -34,12 +34,18 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let blobs = ModelBlobs::new();
-        let store = Stores::model(blobs.clone()).open(&uri()).expect("the model has every URI");
-        Self { blobs, archive: Archive::new(store, Tasks::single_threaded(), "ns") }
+        let store = Stores::model(blobs.clone())
+            .open(&uri())
+            .expect("the model has every URI");
+        Self {
+            blobs,
+            archive: Archive::new(store, Tasks::single_threaded(), "ns"),
+        }
     }
 
     fn insert(&self, key: &str, object: impl Into<Bytes>) {
-        self.blobs.insert(&format!("{}{key}", ModelBlobs::prefix_of(&uri())), object.into());
+        self.blobs
+            .insert(&format!("{}{key}", ModelBlobs::prefix_of(&uri())), object.into());
     }
 
     /// Counts the requests from now on.
@@ -59,7 +65,12 @@ impl Fixture {
         let (mut runs, mut after) = (Vec::new(), None);
         loop {
             let until = Instant::now() + time;
-            let search = Search { filter: Arc::clone(&filter), after: after.clone(), rows_max, until };
+            let search = Search {
+                filter: Arc::clone(&filter),
+                after: after.clone(),
+                rows_max,
+                until,
+            };
             let page = self.archive.search(search).await?;
             assert!(page.hits.len() <= rows_max);
             runs.extend(page.hits.iter().filter_map(|hit| run_of(&hit.record)));
@@ -75,7 +86,11 @@ fn uri() -> BlobUri {
 }
 
 fn run(workflow_id: &str, run_id: &str, close_time: i64) -> Run {
-    Run { workflow_id: workflow_id.into(), run_id: run_id.into(), close_time }
+    Run {
+        workflow_id: workflow_id.into(),
+        run_id: run_id.into(),
+        close_time,
+    }
 }
 
 fn record(run: &Run, history: HistoryLocation) -> Record {
@@ -85,7 +100,11 @@ fn record(run: &Run, history: HistoryLocation) -> Record {
         close_time: Some(time::timestamp(run.close_time)),
         ..Visibility::default()
     };
-    Record { visibility: Some(visibility), history: history.into(), timeline: 0 }
+    Record {
+        visibility: Some(visibility),
+        history: history.into(),
+        timeline: 0,
+    }
 }
 
 /// Encodes a batch whose events each have about `padding` bytes that do not compress.
@@ -93,19 +112,39 @@ fn batch(ids: Range<i64>, padding: usize) -> Bytes {
     let event = |event_id: i64| {
         let noise = |at: usize| xxhash_rust::xxh3::xxh3_64_with_seed(&at.to_le_bytes(), event_id.unsigned_abs());
         let identity = (0..padding / 16).map(|at| format!("{:016x}", noise(at))).collect();
-        let signaled = api::WorkflowExecutionSignaledEventAttributes { identity, ..Default::default() };
+        let signaled = api::WorkflowExecutionSignaledEventAttributes {
+            identity,
+            ..Default::default()
+        };
         let attributes = api::history_event::Attributes::WorkflowExecutionSignaledEventAttributes(signaled);
-        HistoryEvent { event_id, attributes: Some(attributes), ..HistoryEvent::default() }
+        HistoryEvent {
+            event_id,
+            attributes: Some(attributes),
+            ..HistoryEvent::default()
+        }
     };
-    api::History { events: ids.map(event).collect() }.encode_to_vec().into()
+    api::History {
+        events: ids.map(event).collect(),
+    }
+    .encode_to_vec()
+    .into()
 }
 
 #[tokio::test]
 async fn pages_of_a_large_history_each_fetch_one_block() {
     let (fixture, run) = (Fixture::new(), run("../../etc/passwd", "r", NEW_YEAR));
     let batches: Vec<Bytes> = (0..100).map(|at| batch(1 + 3 * at..4 + 3 * at, 4_096)).collect();
-    fixture.archive.write_history(run.clone(), batches.clone()).await.expect("written");
-    let history = fixture.archive.open_history(&run).await.expect("intact").expect("exists");
+    fixture
+        .archive
+        .write_history(run.clone(), batches.clone())
+        .await
+        .expect("written");
+    let history = fixture
+        .archive
+        .open_history(&run)
+        .await
+        .expect("intact")
+        .expect("exists");
     assert_eq!((history.next_event_id, history.last_batch_id), (301, 298));
     assert!(history.blocks() > 3);
     let requests = fixture.count_requests();
@@ -116,7 +155,11 @@ async fn pages_of_a_large_history_each_fetch_one_block() {
             assert!(page.len() <= 4);
             assert_eq!(requests.swap(0, Ordering::Relaxed), 1);
             let last = page.last().expect("events remain");
-            ids = if reverse { ids.start..last.ids.start } else { last.ids.end..ids.end };
+            ids = if reverse {
+                ids.start..last.ids.start
+            } else {
+                last.ids.end..ids.end
+            };
             read.extend(page.into_iter().map(|batch| batch.events));
         }
         if reverse {
@@ -129,7 +172,12 @@ async fn pages_of_a_large_history_each_fetch_one_block() {
 #[tokio::test]
 async fn a_history_with_a_gap_is_not_written() {
     let fixture = Fixture::new();
-    for batches in [vec![], vec![batch(2..4, 0)], vec![batch(1..3, 0), batch(4..5, 0)], vec![Bytes::from("junk")]] {
+    for batches in [
+        vec![],
+        vec![batch(2..4, 0)],
+        vec![batch(1..3, 0), batch(4..5, 0)],
+        vec![Bytes::from("junk")],
+    ] {
         let written = fixture.archive.write_history(run("w", "r", NEW_YEAR), batches).await;
         assert!(matches!(written, Err(Error::Invalid(_))), "{written:?}");
     }
@@ -141,13 +189,23 @@ async fn the_latest_close_wins_and_an_outage_is_not_a_miss() {
     let Fixture { blobs, archive } = Fixture::new();
     let runs = [run("w", "a", 30), run("w", "b", 9), run("w", "b", 20)];
     for run in &runs {
-        archive.write_history(run.clone(), vec![batch(1..2, 0)]).await.expect("written");
+        archive
+            .write_history(run.clone(), vec![batch(1..2, 0)])
+            .await
+            .expect("written");
     }
     let without_history = record(&run("w", "c", 40), HistoryLocation::None);
-    archive.write_records(&BTreeMap::new(), vec![without_history]).await.expect("written");
+    archive
+        .write_records(&BTreeMap::new(), vec![without_history])
+        .await
+        .expect("written");
     let [a, _, b] = runs;
     for (run_id, found) in [("", Some(&a)), ("b", Some(&b)), ("c", None), ("../b", None)] {
-        assert_eq!(archive.find_run("w", run_id).await.expect("listed").as_ref(), found, "{run_id}");
+        assert_eq!(
+            archive.find_run("w", run_id).await.expect("listed").as_ref(),
+            found,
+            "{run_id}"
+        );
     }
     assert_eq!(archive.find_runs("w", 10).await.expect("listed"), [a.clone(), b]);
     blobs.set_fault(Some(Fault::Fail));

@@ -17,18 +17,36 @@ const POINT_PRECISION_NANOS: i64 = 1_000_000;
 
 /// Adds a memo field to the record if `latest`, or a restore before it, went back to before the run's close.
 pub fn mark_if_discarded(record: &mut Record, latest: &Restore) {
-    let Some(visibility) = &mut record.visibility else { return };
-    let closed = visibility.close_time.as_ref().map_or(0, nanos).saturating_sub(visibility.close_time_offset);
+    let Some(visibility) = &mut record.visibility else {
+        return;
+    };
+    let closed = visibility
+        .close_time
+        .as_ref()
+        .map_or(0, nanos)
+        .saturating_sub(visibility.close_time_offset);
     let newest_first = std::iter::once(latest).chain(latest.earlier.iter().rev());
-    let discarding = newest_first.take_while(|restore| restore.timeline != record.timeline).find_map(|restore| {
-        // Records from below the baseline feature level have no timeline, so the time of the resume decides too.
-        let (point, resumed) = (restore.point_time?, restore.resumed.as_ref().map_or(i64::MAX, nanos));
-        (nanos(&point) + POINT_PRECISION_NANOS..resumed).contains(&closed).then_some(point)
-    });
+    let discarding = newest_first
+        .take_while(|restore| restore.timeline != record.timeline)
+        .find_map(|restore| {
+            // Records from below the baseline feature level have no timeline, so the time of the resume decides too.
+            let (point, resumed) = (restore.point_time?, restore.resumed.as_ref().map_or(i64::MAX, nanos));
+            (nanos(&point) + POINT_PRECISION_NANOS..resumed)
+                .contains(&closed)
+                .then_some(point)
+        });
     if let Some(point) = discarding {
         let metadata = [("encoding".into(), "json/plain".into())].into();
-        let time = Payload { metadata, data: json!(point.to_string()).to_string().into(), ..Payload::default() };
-        visibility.memo.get_or_insert_default().fields.insert(MEMO_FIELD.into(), time);
+        let time = Payload {
+            metadata,
+            data: json!(point.to_string()).to_string().into(),
+            ..Payload::default()
+        };
+        visibility
+            .memo
+            .get_or_insert_default()
+            .fields
+            .insert(MEMO_FIELD.into(), time);
     }
 }
 
@@ -48,14 +66,27 @@ mod tests {
             resumed: at(resumed),
             ..Restore::default()
         };
-        let latest = Restore { earlier: vec![restore(1, 10, 20)], ..restore(2, 30, 40) };
+        let latest = Restore {
+            earlier: vec![restore(1, 10, 20)],
+            ..restore(2, 30, 40)
+        };
         let is_marked = |(timeline, closed)| {
-            let visibility = Some(Visibility { close_time: at(closed), ..Visibility::default() });
-            let mut record = Record { visibility, timeline, ..Record::default() };
+            let visibility = Some(Visibility {
+                close_time: at(closed),
+                ..Visibility::default()
+            });
+            let mut record = Record {
+                visibility,
+                timeline,
+                ..Record::default()
+            };
             mark_if_discarded(&mut record, &latest);
             record.visibility.is_some_and(|visibility| visibility.memo.is_some())
         };
         assert_eq!([(0, 15), (1, 35), (9, 35)].map(is_marked), [true; 3]);
-        assert_eq!([(0, 10), (1, 15), (2, 15), (0, 25), (2, 35), (2, 45)].map(is_marked), [false; 6]);
+        assert_eq!(
+            [(0, 10), (1, 15), (2, 15), (0, 25), (2, 35), (2, 45)].map(is_marked),
+            [false; 6]
+        );
     }
 }

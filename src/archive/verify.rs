@@ -52,12 +52,20 @@ impl Archive {
         if !matches!(extension, names::HISTORY | names::LISTED | "namespace") {
             // A part is verified with its history.
             let is_foreign = extension != names::DELETED && !extension.starts_with(names::PART);
-            return Ok(Verified { is_foreign, ..Verified::default() });
+            return Ok(Verified {
+                is_foreign,
+                ..Verified::default()
+            });
         }
-        let Some((layout, start)) = self.read_layout(key).await? else { return Ok(Verified::default()) };
+        let Some((layout, start)) = self.read_layout(key).await? else {
+            return Ok(Verified::default());
+        };
         layout.check_size(key, object.bytes)?;
         match extension {
-            names::HISTORY => self.verify_history(key, History::new(self, key.to_owned(), layout, start)?).await,
+            names::HISTORY => {
+                self.verify_history(key, History::new(self, key.to_owned(), layout, start)?)
+                    .await
+            }
             names::LISTED => {
                 let is_named = |run: &Run| names::run_key(&self.namespace_id, run, extension).is_ok_and(|k| k == key);
                 match &layout.kind {
@@ -75,7 +83,9 @@ impl Archive {
     /// The store is unavailable.
     pub async fn has_history(&self, run: &Run) -> Result<bool> {
         let read = async {
-            let Some(history) = self.open_history(run).await? else { return Ok(false) };
+            let Some(history) = self.open_history(run).await? else {
+                return Ok(false);
+            };
             for index in 0..history.blocks() {
                 history.block(index).await?;
             }
@@ -89,7 +99,9 @@ impl Archive {
     /// # Errors
     /// The store is unavailable.
     pub async fn has_records_object(&self, key: &str) -> Result<bool> {
-        let Some(name) = RecordsName::parse(key) else { return Ok(false) };
+        let Some(name) = RecordsName::parse(key) else {
+            return Ok(false);
+        };
         let read = async {
             let (object, namespace_id) = (self.store.get(key).await?, self.namespace_id.clone());
             let is_intact = move || names::records_key(&namespace_id, name.oldest, name.newest, &object) == name.key;
@@ -102,29 +114,52 @@ impl Archive {
         let (end, last_batch_id) = (history.next_event_id, history.last_batch_id);
         for index in 0..history.blocks() {
             let batches = history.block(index).await?;
-            let check = move || batches.into_iter().try_for_each(|batch| check_batch(batch, end, last_batch_id));
-            self.tasks.blocking(check).await.map_err(|reason| Error::corrupt(key, reason))?;
+            let check = move || {
+                batches
+                    .into_iter()
+                    .try_for_each(|batch| check_batch(batch, end, last_batch_id))
+            };
+            self.tasks
+                .blocking(check)
+                .await
+                .map_err(|reason| Error::corrupt(key, reason))?;
         }
-        Ok(Verified { histories: 1, events: (end - 1).unsigned_abs(), ..Verified::default() })
+        Ok(Verified {
+            histories: 1,
+            events: (end - 1).unsigned_abs(),
+            ..Verified::default()
+        })
     }
 
     async fn verify_records(&self, name: RecordsName, elsewhere: Option<&Archive>) -> Result<Verified> {
-        let Some(object) = unless_missing(self.store.get(&name.key).await)? else { return Ok(Verified::default()) };
+        let Some(object) = unless_missing(self.store.get(&name.key).await)? else {
+            return Ok(Verified::default());
+        };
         let archive = self.clone();
         let decode = move || {
             let mut runs = Vec::new();
             let records = RecordsObject::parse(&archive, name.clone(), &object)?;
             records.for_each(|run, record| runs.push((run, record.history())))?;
             if names::records_key(&archive.namespace_id, name.oldest, name.newest, &object) != name.key {
-                return Err(Error::corrupt(&name.key, "its contents do not have the hash in its name"));
+                return Err(Error::corrupt(
+                    &name.key,
+                    "its contents do not have the hash in its name",
+                ));
             }
             Ok(runs)
         };
         let runs = self.tasks.blocking(decode).await?;
-        let mut verified = Verified { records: runs.len() as u64, ..Verified::default() };
+        let mut verified = Verified {
+            records: runs.len() as u64,
+            ..Verified::default()
+        };
         let mut lookups = Vec::new();
         for (run, location) in &runs {
-            let extension = if *location == HistoryLocation::Here { names::HISTORY } else { names::LISTED };
+            let extension = if *location == HistoryLocation::Here {
+                names::HISTORY
+            } else {
+                names::LISTED
+            };
             lookups.push(self.key_if_missing(run, extension));
             match (location, elsewhere) {
                 (HistoryLocation::Elsewhere, Some(other)) => lookups.push(other.key_if_missing(run, names::HISTORY)),
@@ -157,8 +192,12 @@ fn check_batch(batch: Batch, end: i64, last_batch_id: i64) -> std::result::Resul
     let first = batch.ids.start;
     let events =
         api::History::decode(batch.events).map_err(|_| format!("the batch at event {first} does not decode"))?;
-    let starts =
-        |event: &HistoryEvent| matches!(event.attributes, Some(Attributes::WorkflowExecutionStartedEventAttributes(_)));
+    let starts = |event: &HistoryEvent| {
+        matches!(
+            event.attributes,
+            Some(Attributes::WorkflowExecutionStartedEventAttributes(_))
+        )
+    };
     if first == 1 && !events.events.first().is_some_and(starts) {
         return Err("its first event does not start a run".into());
     }

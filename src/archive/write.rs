@@ -33,7 +33,11 @@ pub struct HistoryUpload {
 impl HistoryUpload {
     /// Begins at the run's first event.
     pub fn new(run: Run) -> Self {
-        Self { run, parts: Vec::new(), next_event_id: 1 }
+        Self {
+            run,
+            parts: Vec::new(),
+            next_event_id: 1,
+        }
     }
 
     /// Returns the id of the first event that has not been written.
@@ -49,12 +53,18 @@ impl Archive {
     /// The store failed.
     pub async fn write_namespace(&self, namespace: &Namespace) -> Result<()> {
         let header = NamespaceHeader {
-            name: namespace.former.as_ref().map_or(&namespace.name, |former| &former.name).clone(),
+            name: namespace
+                .former
+                .as_ref()
+                .map_or(&namespace.name, |former| &former.name)
+                .clone(),
             version: namespace.version,
             search_attributes: namespace.search_attributes.clone(),
         };
         let object = Builder::new(self).finish(Kind::Namespace(header))?;
-        self.store.put(&names::namespace_key(&self.namespace_id, namespace.version), object).await?;
+        self.store
+            .put(&names::namespace_key(&self.namespace_id, namespace.version), object)
+            .await?;
         Ok(())
     }
 
@@ -76,7 +86,10 @@ impl Archive {
     /// The same. The upload must then be started again.
     pub async fn write_part(&self, upload: &mut HistoryUpload, batches: Vec<Bytes>, is_last: bool) -> Result<u64> {
         let (archive, before) = (self.clone(), upload.clone());
-        let (object, end) = self.tasks.blocking(move || encode_history(&archive, before, batches, is_last)).await?;
+        let (object, end) = self
+            .tasks
+            .blocking(move || encode_history(&archive, before, batches, is_last))
+            .await?;
         let key = match is_last {
             true => names::run_key(&self.namespace_id, &upload.run, names::HISTORY)?,
             false => names::part_key(&self.namespace_id, &upload.run, &(upload.next_event_id..end))?,
@@ -101,8 +114,12 @@ impl Archive {
         records: Vec<Record>,
     ) -> Result<(u64, ObjectKeys)> {
         let (archive, types) = (self.clone(), search_attributes.clone());
-        let encode =
-            move || Ok::<_, Error>((encode_listed(&archive, &records)?, encode_records(&archive, &types, records)?));
+        let encode = move || {
+            Ok::<_, Error>((
+                encode_listed(&archive, &records)?,
+                encode_records(&archive, &types, records)?,
+            ))
+        };
         let (listed, (records, keys)) = self.tasks.blocking(encode).await?;
         // In this order, every record that exists can be found by its workflow id.
         Ok((self.put_all(listed).await? + self.put_all(records).await?, keys))
@@ -114,7 +131,11 @@ impl Archive {
             let store = self.store.clone();
             async move { store.put(&key, object).await }
         };
-        stream::iter(objects).map(put).buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?;
+        stream::iter(objects)
+            .map(put)
+            .buffer_unordered(REQUESTS_MAX)
+            .try_collect::<()>()
+            .await?;
         Ok(bytes)
     }
 }
@@ -126,8 +147,17 @@ fn encode_history(
     batches: Vec<Bytes>,
     is_last: bool,
 ) -> Result<(Bytes, i64)> {
-    let HistoryUpload { run, parts, next_event_id: first } = upload;
-    let gap = |id| Error::Invalid(format!("the history of run {} cannot be read at event {id}", run.run_id));
+    let HistoryUpload {
+        run,
+        parts,
+        next_event_id: first,
+    } = upload;
+    let gap = |id| {
+        Error::Invalid(format!(
+            "the history of run {} cannot be read at event {id}",
+            run.run_id
+        ))
+    };
     let mut builder = Builder::new(archive);
     let (mut block, mut block_bytes, mut block_id) = (Batches::default(), 0, first);
     let (mut last_batch_id, mut next_event_id) = (0, first);
@@ -145,13 +175,24 @@ fn encode_history(
     if last_batch_id == 0 {
         return Err(gap(first));
     }
-    let header = HistoryHeader { run: Some(run), next_event_id, last_batch_id, parts: Vec::new() };
-    let kind = if is_last { Kind::History(HistoryHeader { parts, ..header }) } else { Kind::Part(header) };
+    let header = HistoryHeader {
+        run: Some(run),
+        next_event_id,
+        last_batch_id,
+        parts: Vec::new(),
+    };
+    let kind = if is_last {
+        Kind::History(HistoryHeader { parts, ..header })
+    } else {
+        Kind::Part(header)
+    };
     Ok((builder.finish(kind)?, next_event_id))
 }
 
 fn encode_listed(archive: &Archive, records: &[Record]) -> Result<Vec<(String, Bytes)>> {
-    let without_history = records.iter().filter(|record| record.history() != HistoryLocation::Here);
+    let without_history = records
+        .iter()
+        .filter(|record| record.history() != HistoryLocation::Here);
     let encode = |run: Run| -> Result<(String, Bytes)> {
         let key = names::run_key(&archive.namespace_id, &run, names::LISTED)?;
         Ok((key, Builder::new(archive).finish(Kind::Listed(run))?))

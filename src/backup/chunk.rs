@@ -42,7 +42,9 @@ pub fn cut_chunk(view: &(impl Read + ?Sized), group: u64, from: &[u8], bytes: us
     let mut range = keys_of(&position);
     if !from.is_empty() {
         if !range.contains(from) {
-            return Err(Error::Invalid(format!("a chunk of group {group} starts outside the group's slots")));
+            return Err(Error::Invalid(format!(
+                "a chunk of group {group} starts outside the group's slots"
+            )));
         }
         range.start = Bytes::copy_from_slice(from);
     }
@@ -55,9 +57,16 @@ pub fn cut_chunk(view: &(impl Read + ?Sized), group: u64, from: &[u8], bytes: us
         rows.put(key, value);
         ControlFlow::Continue(())
     })?;
-    let rows = rows.finish().map_err(|error| Error::Invalid(format!("cannot back up group {group}: {error}")))?;
+    let rows = rows
+        .finish()
+        .map_err(|error| Error::Invalid(format!("cannot back up group {group}: {error}")))?;
     let is_last = next.is_none();
-    Ok(Cut { position, range: KeyRange::new(range.start, next.unwrap_or(range.end)), rows, is_last })
+    Ok(Cut {
+        position,
+        range: KeyRange::new(range.start, next.unwrap_or(range.end)),
+        rows,
+        is_last,
+    })
 }
 
 /// Returns a group's applied position. `view` must not change during the call, which blocks on the disk.
@@ -66,13 +75,21 @@ pub fn cut_chunk(view: &(impl Read + ?Sized), group: u64, from: &[u8], bytes: us
 /// - [`Error::State`]: the read failed.
 /// - [`Error::Invalid`]: the view has no rows of the group.
 pub fn position(view: &(impl Read + ?Sized), group: u64) -> Result<GroupPosition, Error> {
-    let state = view.get(&keys::group_state(group))?.and_then(|row| GroupState::decode(row).ok());
-    let extent = view.get(&keys::group_extent(group))?.and_then(|row| Extent::decode(row).ok());
+    let state = view
+        .get(&keys::group_state(group))?
+        .and_then(|row| GroupState::decode(row).ok());
+    let extent = view
+        .get(&keys::group_extent(group))?
+        .and_then(|row| Extent::decode(row).ok());
     let (state, extent) = state
         .zip(extent)
         .ok_or_else(|| Error::Invalid(format!("this node has no readable replica of group {group}")))?;
     let index = state.applied.map_or(0, |applied| applied.index);
-    Ok(GroupPosition { extent: Some(extent), index, cursor: Some(state.cursor.unwrap_or_default()) })
+    Ok(GroupPosition {
+        extent: Some(extent),
+        index,
+        cursor: Some(state.cursor.unwrap_or_default()),
+    })
 }
 
 /// Returns the id of the group that `position` describes.

@@ -63,7 +63,10 @@ impl Error {
     }
 
     pub(super) fn corrupt(object: &str, reason: impl ToString) -> Self {
-        Self::Corrupt { object: object.to_owned(), reason: reason.to_string() }
+        Self::Corrupt {
+            object: object.to_owned(),
+            reason: reason.to_string(),
+        }
     }
 }
 

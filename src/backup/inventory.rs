@@ -46,7 +46,11 @@ impl Repository {
         let (mut inventory, mut points, mut previous) = (Inventory::default(), self.points(), None);
         while let Some(point) = points.try_next().await?.filter(|point| point.time <= until) {
             if !point.is_inconsistent {
-                inventory.add(&point, previous.as_ref(), RANGE_GAP_MAX.max(point_interval.saturating_mul(3)));
+                inventory.add(
+                    &point,
+                    previous.as_ref(),
+                    RANGE_GAP_MAX.max(point_interval.saturating_mul(3)),
+                );
                 previous = Some(point);
             }
         }
@@ -66,7 +70,10 @@ impl Inventory {
                 self.interruptions.push_back((previous.time, point.time));
             }
         }
-        let new = || BasePoints { previous: previous.map(|previous| previous.time), ..BasePoints::default() };
+        let new = || BasePoints {
+            previous: previous.map(|previous| previous.time),
+            ..BasePoints::default()
+        };
         self.bases.entry(point.base_id.clone()).or_insert_with(new).add(point);
         if self.bases.len() > BASES_MAX {
             self.bases.pop_first();

@@ -56,7 +56,9 @@ impl Repository {
     pub(super) async fn oldest_leased(&self, options: PruneOptions) -> Result<Option<UnixNanos>, Error> {
         let (mut leases, mut oldest) = (self.objects(names::LEASES, None), None);
         while let Some(lease) = leases.try_next().await? {
-            let Some(time) = names::leased_time(&lease.key) else { continue };
+            let Some(time) = names::leased_time(&lease.key) else {
+                continue;
+            };
             if options.now.saturating_sub(lease.modified) < EXPIRES_AFTER {
                 oldest.get_or_insert(time);
             } else if !options.dry_run {

@@ -86,8 +86,14 @@ impl PointRef {
         let (state, kind) = rest.split_once('_')?;
         let state = u32::from_str_radix(state, 16).ok()?;
         let (ends_run, is_inconsistent) = (kind != "continuous", kind == "recovered");
-        let point =
-            Self { id: id.into(), time: time_of(id)?, base_id: base_id.into(), ends_run, is_inconsistent, state };
+        let point = Self {
+            id: id.into(),
+            time: time_of(id)?,
+            base_id: base_id.into(),
+            ends_run,
+            is_inconsistent,
+            state,
+        };
         (point.key() == key).then_some(point)
     }
 
@@ -102,7 +108,14 @@ impl PointRef {
 
     /// Returns the object's key, relative to the cluster's directory. Keys sort by time.
     pub fn key(&self) -> String {
-        format!("{}/{}_{}_{:08x}_{}.point", hour_dir(self.time), self.id, self.base_id, self.state, self.kind())
+        format!(
+            "{}/{}_{}_{:08x}_{}.point",
+            hour_dir(self.time),
+            self.id,
+            self.base_id,
+            self.state,
+            self.kind()
+        )
     }
 }
 
@@ -111,10 +124,22 @@ impl SegmentRef {
     pub(super) fn parse(object: &Object) -> Option<Self> {
         let mut parts = object.key.rsplit('/').next()?.strip_suffix(".log")?.split('-');
         let (last, first) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
-        let writer = parts.nth(1).map_or(Ok(0), |writer| u64::from_str_radix(writer, 16)).ok()?;
+        let writer = parts
+            .nth(1)
+            .map_or(Ok(0), |writer| u64::from_str_radix(writer, 16))
+            .ok()?;
         let bytes = object.bytes;
-        let has_wrong_size = parts.next().map_or(bytes <= FRAMING_BYTES as u64, |size| size.parse() != Ok(bytes));
-        (first <= last).then(|| Self { key: object.key.clone(), first, last, bytes, writer, has_wrong_size })
+        let has_wrong_size = parts
+            .next()
+            .map_or(bytes <= FRAMING_BYTES as u64, |size| size.parse() != Ok(bytes));
+        (first <= last).then(|| Self {
+            key: object.key.clone(),
+            first,
+            last,
+            bytes,
+            writer,
+            has_wrong_size,
+        })
     }
 }
 
@@ -153,7 +178,11 @@ pub(super) fn log_dir(group: u64) -> String {
 }
 
 pub(super) fn segment(log_dir: &str, first: u64, last: u64, random: u128, writer: u64, bytes: usize) -> String {
-    format!("{}-{first:020}-{}-{writer:x}-{bytes}.log", segments_from(log_dir, last), suffix(random))
+    format!(
+        "{}-{first:020}-{}-{writer:x}-{bytes}.log",
+        segments_from(log_dir, last),
+        suffix(random)
+    )
 }
 
 /// Returns a key that sorts directly before all segments that end at or after `index`.

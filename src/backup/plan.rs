@@ -79,15 +79,42 @@ impl Repository {
     /// As for [`Repository::open_point`].
     pub async fn open_point_after(&self, earlier: &Point, name: &PointRef) -> Result<RestorePlan, Error> {
         let point = self.read_point(name).await?;
-        let groups = earlier.groups.iter().map(|at| GroupBase { start: Some(*at), chunks: Vec::new() }).collect();
+        let groups = earlier
+            .groups
+            .iter()
+            .map(|at| GroupBase {
+                start: Some(*at),
+                chunks: Vec::new(),
+            })
+            .collect();
         // A new base forgets the writers before it.
-        let forgotten = earlier.writers.iter().take_while(|writer| !point.writers.contains(writer));
+        let forgotten = earlier
+            .writers
+            .iter()
+            .take_while(|writer| !point.writers.contains(writer));
         let writers = forgotten.chain(&point.writers).copied().collect();
-        let base = Base { id: earlier.base_id.clone(), groups, ..Base::default() };
-        let mut plan = self.plan(name, Point { writers, ..point.clone() }, &base).await?;
+        let base = Base {
+            id: earlier.base_id.clone(),
+            groups,
+            ..Base::default()
+        };
+        let mut plan = self
+            .plan(
+                name,
+                Point {
+                    writers,
+                    ..point.clone()
+                },
+                &base,
+            )
+            .await?;
         if planted!(StandbySkipsEntries) {
             for (group, of_base) in plan.groups.iter_mut().zip(self.open_point(name).await?.groups) {
-                group.chunks = if group.start.extent == of_base.start.extent { of_base.chunks } else { Vec::new() };
+                group.chunks = if group.start.extent == of_base.start.extent {
+                    of_base.chunks
+                } else {
+                    Vec::new()
+                };
             }
         }
         Ok(RestorePlan { point, ..plan })
@@ -102,7 +129,10 @@ impl Repository {
         }
         for (target, origin, lineage) in origins {
             let keys = keys_of(target);
-            let chunks = origin.chunks.iter().filter(|chunk| !range_of(chunk).within(&keys).is_empty());
+            let chunks = origin
+                .chunks
+                .iter()
+                .filter(|chunk| !range_of(chunk).within(&keys).is_empty());
             groups.push(GroupPlan {
                 target: *target,
                 start: origin.start.unwrap_or_default(),
@@ -110,7 +140,11 @@ impl Repository {
                 logs: lineage.iter().filter_map(|id| logs.get(id)).cloned().collect(),
             });
         }
-        Ok(RestorePlan { name: name.clone(), point, groups })
+        Ok(RestorePlan {
+            name: name.clone(),
+            point,
+            groups,
+        })
     }
 
     /// Makes the checks of [`Repository::open_point`] for a point that need not be stored yet, one group at a time.
@@ -137,7 +171,11 @@ impl Repository {
         for target in &point.groups {
             match earlier.groups.iter().find(|at| group_of(at) == group_of(target)) {
                 Some(at) => {
-                    self.plan_log(at.index, target, &point.writers).await?.route(at.index).1.map_or(Ok(()), Err)?;
+                    self.plan_log(at.index, target, &point.writers)
+                        .await?
+                        .route(at.index)
+                        .1
+                        .map_or(Ok(()), Err)?;
                 }
                 None => drop(self.check_group(&base, point, target).await?),
             }
@@ -194,7 +232,11 @@ impl Repository {
         target: &GroupPosition,
     ) -> Result<(&'a GroupBase, Vec<u64>, LogPlan), Error> {
         let (origin, lineage) = lineage(base, point, target).ok_or_else(|| self.base_mismatch(&base.id, target))?;
-        let after = if lineage.len() == 1 { origin.start.unwrap_or_default().index } else { FIRST_INDEX };
+        let after = if lineage.len() == 1 {
+            origin.start.unwrap_or_default().index
+        } else {
+            FIRST_INDEX
+        };
         let log = self.plan_log(after, target, &point.writers).await?;
         if let (_, Some(gap)) = log.route(after) {
             return Err(gap);
@@ -208,17 +250,30 @@ impl Repository {
         let dir = names::log_dir(group_id);
         let mut segments = self.segments(&dir, after, until, writers).await?;
         drop_superseded(&mut segments, writers);
-        Ok(LogPlan { group_id, after, until, segments, name: self.name(&dir) })
+        Ok(LogPlan {
+            group_id,
+            after,
+            until,
+            segments,
+            name: self.name(&dir),
+        })
     }
 
     pub(super) fn base_mismatch(&self, base_id: &str, target: &GroupPosition) -> Error {
-        let reason = format!("it does not lead to a point's entry {} of group {}", target.index, group_of(target));
+        let reason = format!(
+            "it does not lead to a point's entry {} of group {}",
+            target.index,
+            group_of(target)
+        );
         Error::corrupt(&self.name(&names::base_dir(base_id)), reason)
     }
 
     /// Returns the error for a log that leads to another cursor than that of `position`.
     pub(super) fn diverged(&self, position: &GroupPosition) -> Error {
-        let reason = format!("its entries up to {} are not the ones that the point was taken on", position.index);
+        let reason = format!(
+            "its entries up to {} are not the ones that the point was taken on",
+            position.index
+        );
         Error::corrupt(&self.name(&names::log_dir(group_of(position))), reason)
     }
 
@@ -254,15 +309,23 @@ impl Repository {
 
     async fn check_chunks_exist(&self, base: &Base) -> Result<(), Error> {
         let chunks = base.groups.iter().flat_map(|group| &group.chunks);
-        let mut unseen: BTreeMap<&str, u64> = chunks.map(|chunk| (chunk.object.as_str(), chunk.stored_bytes)).collect();
+        let mut unseen: BTreeMap<&str, u64> = chunks
+            .map(|chunk| (chunk.object.as_str(), chunk.stored_bytes))
+            .collect();
         let mut objects = self.objects(&names::base_dir(&base.id), None);
         while let Some(object) = objects.try_next().await? {
-            if let Some(expected) = unseen.remove(object.key.as_str()).filter(|bytes| *bytes != object.bytes) {
+            if let Some(expected) = unseen
+                .remove(object.key.as_str())
+                .filter(|bytes| *bytes != object.bytes)
+            {
                 let reason = format!("it has {} bytes instead of {expected}", object.bytes);
                 return Err(Error::corrupt(&self.name(&object.key), reason));
             }
         }
-        unseen.keys().next().map_or(Ok(()), |key| Err(Error::Missing(self.name(key))))
+        unseen
+            .keys()
+            .next()
+            .map_or(Ok(()), |key| Err(Error::Missing(self.name(key))))
     }
 }
 
@@ -285,7 +348,14 @@ impl GroupPlan {
     /// Returns the size of the segments that a replay which has reached `at` may still fetch.
     pub(super) fn log_bytes_after(&self, at: &GroupPosition) -> u64 {
         let logs = self.logs.iter().skip_while(|log| log.group_id != group_of(at));
-        let routes = logs.map(|log| log.route(if log.group_id == group_of(at) { at.index } else { log.after }).0);
+        let routes = logs.map(|log| {
+            log.route(if log.group_id == group_of(at) {
+                at.index
+            } else {
+                log.after
+            })
+            .0
+        });
         routes.flatten().map(|segment| segment.bytes).sum()
     }
 
@@ -306,12 +376,21 @@ impl LogPlan {
             }
         }
         let gap = (reached < self.until).then(|| {
-            if let Some(skipped) = self.segments.iter().find(|it| it.first <= reached + 1 && reached < it.last) {
+            if let Some(skipped) = self
+                .segments
+                .iter()
+                .find(|it| it.first <= reached + 1 && reached < it.last)
+            {
                 let file = skipped.key.rsplit('/').next().unwrap_or_default();
                 let reason = format!("it has {} bytes, which is not the size that was written", skipped.bytes);
                 return Error::corrupt(&format!("{}/{file}", self.name), reason);
             }
-            let resumes = self.segments.iter().map(|segment| segment.first).filter(|first| *first > reached).min();
+            let resumes = self
+                .segments
+                .iter()
+                .map(|segment| segment.first)
+                .filter(|first| *first > reached)
+                .min();
             let last = resumes.map_or(self.until, |first| first - 1);
             Error::Missing(format!("entries {} to {last} in {}", reached + 1, self.name))
         });
@@ -329,11 +408,19 @@ fn lineage<'a>(base: &'a Base, point: &Point, target: &GroupPosition) -> Option<
     loop {
         let (id, slot) = (group_of(&group), first_slot(&group));
         ids.insert(0, id);
-        if let Some(origin) = base.groups.iter().find(|origin| origin.start.as_ref().map(group_of) == Some(id)) {
+        if let Some(origin) = base
+            .groups
+            .iter()
+            .find(|origin| origin.start.as_ref().map(group_of) == Some(id))
+        {
             let is_origin = follows(origin, &group) && keys_of(&origin.start?).covers(&keys_of(target));
             return is_origin.then_some((origin, ids));
         }
-        let earlier = point.groups.iter().copied().filter(|other| group_of(other) < id && first_slot(other) < slot);
+        let earlier = point
+            .groups
+            .iter()
+            .copied()
+            .filter(|other| group_of(other) < id && first_slot(other) < slot);
         group = earlier.max_by_key(first_slot)?;
     }
 }
@@ -350,7 +437,12 @@ fn drop_superseded(segments: &mut Vec<SegmentRef>, writers: &[u64]) {
     let mut later = BTreeSet::new();
     for writer in writers.iter().rev() {
         later.insert(*writer);
-        if let Some(first) = segments.iter().filter(|it| it.writer == *writer).map(|it| it.first).min() {
+        if let Some(first) = segments
+            .iter()
+            .filter(|it| it.writer == *writer)
+            .map(|it| it.first)
+            .min()
+        {
             segments.retain(|segment| segment.last < first || later.contains(&segment.writer));
         }
     }
@@ -366,10 +458,16 @@ pub(super) fn check_base(base: &Base) -> Result<(), String> {
             (chunk.start_key == *next && chunk.start_key < chunk.end_key).then_some(&chunk.end_key)
         });
         if reached != Some(&keys.end) {
-            return Err(format!("the chunks of group {} do not partition its keys", group_of(&start)));
+            return Err(format!(
+                "the chunks of group {} do not partition its keys",
+                group_of(&start)
+            ));
         }
         if group.chunks.iter().any(|chunk| chunk.index < start.index) {
-            return Err(format!("a chunk of group {} is older than the start of its log", group_of(&start)));
+            return Err(format!(
+                "a chunk of group {} is older than the start of its log",
+                group_of(&start)
+            ));
         }
     }
     Ok(())
@@ -381,7 +479,9 @@ pub(super) fn check_slots<'a>(groups: impl Iterator<Item = &'a GroupPosition>) -
     let mut ranges: Vec<_> = extents.map(|extent| (extent.first_slot, extent.end_slot)).collect();
     ranges.sort_unstable();
     let has_meta = ranges.pop() == Some((META_SLOT.into(), u32::from(META_SLOT) + 1));
-    let reached = ranges.into_iter().try_fold(0, |next, (first, end)| (first == next && first < end).then_some(end));
+    let reached = ranges
+        .into_iter()
+        .try_fold(0, |next, (first, end)| (first == next && first < end).then_some(end));
     if has_meta && reached == Some(SLOTS.into()) {
         return Ok(());
     }

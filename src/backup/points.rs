@@ -38,7 +38,9 @@ impl Repository {
     /// Lists the points that are not older than `first`, oldest first.
     pub fn points_from(&self, first: &PointRef) -> BoxStream<'static, Result<PointRef, Error>> {
         let after = format!("{}/{}", names::hour_dir(first.time), first.id);
-        self.objects(POINTS, Some(after)).try_filter_map(|object| ready(Ok(PointRef::parse(&object.key)))).boxed()
+        self.objects(POINTS, Some(after))
+            .try_filter_map(|object| ready(Ok(PointRef::parse(&object.key))))
+            .boxed()
     }
 
     /// Collects [`Repository::points`].
@@ -49,7 +51,9 @@ impl Repository {
         let points: Vec<PointRef> = self.points().take(POINTS_MAX + 1).try_collect().await?;
         if points.len() > POINTS_MAX {
             let remedy = "delete old ones with `bristlecone backup prune`";
-            return Err(Error::Invalid(format!("there are more than {POINTS_MAX} restore points; {remedy}")));
+            return Err(Error::Invalid(format!(
+                "there are more than {POINTS_MAX} restore points; {remedy}"
+            )));
         }
         Ok(points)
     }
@@ -70,11 +74,18 @@ impl Repository {
         let missing = match (selector, self.points().try_next().await?) {
             (PointSelector::Id(id), Some(_)) => format!("with the id {id:?}; `bristlecone backup list` shows the ids"),
             (PointSelector::Time(time), Some(oldest)) => {
-                format!("at or before {}; the oldest is from {}", format_time(*time), format_time(oldest.time))
+                format!(
+                    "at or before {}; the oldest is from {}",
+                    format_time(*time),
+                    format_time(oldest.time)
+                )
             }
             (PointSelector::Latest, _) | (_, None) => "because no backup has finished".to_owned(),
         };
-        Err(Error::NoMatch(format!("cluster {} has no restore point {missing}", self.cluster_id())))
+        Err(Error::NoMatch(format!(
+            "cluster {} has no restore point {missing}",
+            self.cluster_id()
+        )))
     }
 
     /// Finds the point with the most recent writes. It has the latest time, unless a wrong clock has dated an older one
@@ -90,7 +101,11 @@ impl Repository {
             && let Ok((future, past)) = try_join(self.read_point(&latest), self.read_point(&present)).await
         {
             let entries = |point: &Point| point.groups.iter().map(|group| u128::from(group.index)).sum::<u128>();
-            return Ok(if entries(&past) > entries(&future) { present } else { latest });
+            return Ok(if entries(&past) > entries(&future) {
+                present
+            } else {
+                latest
+            });
         }
         Ok(latest)
     }
@@ -118,7 +133,9 @@ impl Repository {
     }
 
     fn points_in(&self, dir: &str) -> BoxStream<'static, Result<PointRef, Error>> {
-        self.objects(dir, None).try_filter_map(|object| ready(Ok(PointRef::parse(&object.key)))).boxed()
+        self.objects(dir, None)
+            .try_filter_map(|object| ready(Ok(PointRef::parse(&object.key))))
+            .boxed()
     }
 
     async fn point_with_id(&self, id: &str) -> Result<Option<PointRef>, Error> {
@@ -143,7 +160,12 @@ impl Repository {
     /// Returns the paths of the directories in `dir` that do not sort after `last`, newest first.
     async fn dirs_until(&self, dir: &str, last: &str) -> Result<Vec<String>, Error> {
         let names = self.store.list_dirs(dir).await?;
-        Ok(names.iter().rev().map(|name| format!("{dir}/{name}")).filter(|path| path.as_str() <= last).collect())
+        Ok(names
+            .iter()
+            .rev()
+            .map(|name| format!("{dir}/{name}"))
+            .filter(|path| path.as_str() <= last)
+            .collect())
     }
 
     async fn last_point_in(&self, dir: &str, wanted: impl Fn(&PointRef) -> bool) -> Result<Option<PointRef>, Error> {

@@ -101,7 +101,8 @@ struct Pruner<'a> {
 impl PruneOptions {
     /// Returns the start of the period that stays restorable.
     pub fn cutoff(&self) -> UnixNanos {
-        self.now.saturating_sub(UnixNanos::try_from(self.keep.as_nanos()).unwrap_or(UnixNanos::MAX))
+        self.now
+            .saturating_sub(UnixNanos::try_from(self.keep.as_nanos()).unwrap_or(UnixNanos::MAX))
     }
 }
 
@@ -159,14 +160,25 @@ impl Repository {
         Box::pin(async move {
             let replaced = self.replaced_before(options.cutoff(), options, positions).await?;
             // Leases come last, because reading back can take long.
-            let cutoff = self.oldest_leased(options).await?.map_or(replaced, |leased| leased.min(replaced));
+            let cutoff = self
+                .oldest_leased(options)
+                .await?
+                .map_or(replaced, |leased| leased.min(replaced));
             // List the bases first: one that is started and finished while the points are read must not look abandoned.
             let mut bases = self.store.list_dirs(names::BASES).await?;
             bases.retain(|id| names::time_of(id).is_some());
             let retained = self.retained_bases(cutoff).await?;
             let oldest_kept = retained.kept.values().min_by_key(|point| &point.id).cloned();
-            let pruned = Pruned { oldest_kept, ..Pruned::default() };
-            let mut pruner = Pruner { repository: self, options, progress, pruned };
+            let pruned = Pruned {
+                oldest_kept,
+                ..Pruned::default()
+            };
+            let mut pruner = Pruner {
+                repository: self,
+                options,
+                progress,
+                pruned,
+            };
             pruner.delete_points(cutoff).await?;
             pruner.delete_bases(&retained, &bases).await?;
             match self.log_starts(&retained).await {
@@ -185,8 +197,14 @@ impl Repository {
         options: PruneOptions,
         positions: &dyn ReadPositions,
     ) -> Result<UnixNanos, Error> {
-        let Bounds { oldest, at_cutoff, newest } = self.bounds(cutoff, options.now).await?;
-        let Some(newest) = newest else { return Ok(UnixNanos::MIN) };
+        let Bounds {
+            oldest,
+            at_cutoff,
+            newest,
+        } = self.bounds(cutoff, options.now).await?;
+        let Some(newest) = newest else {
+            return Ok(UnixNanos::MIN);
+        };
         self.check_stored_point(&newest).await?;
         let Some(at_cutoff) = at_cutoff.filter(|point| Some(point) != oldest.as_ref()) else {
             return Ok(UnixNanos::MIN);
@@ -201,7 +219,10 @@ impl Repository {
             return Err(fault);
         }
         for base in self.inventory(at_cutoff.time, 0).await?.bases.into_values().rev() {
-            let restorable = self.read_back(&base.samples, options.limits, positions).await?.restorable;
+            let restorable = self
+                .read_back(&base.samples, options.limits, positions)
+                .await?
+                .restorable;
             if let Some(time) = restorable.last().and_then(|id| names::time_of(id)) {
                 return Ok(time);
             }
@@ -264,10 +285,17 @@ impl Repository {
                 }
             }
             for base in manifests {
-                let own = base.groups.iter().filter_map(|group| group.start).map(|at| (group_of(&at), at.index));
+                let own = base
+                    .groups
+                    .iter()
+                    .filter_map(|group| group.start)
+                    .map(|at| (group_of(&at), at.index));
                 let mut own: BTreeMap<u64, u64> = own.collect();
                 if let Some(others) = &starts {
-                    own = own.into_iter().filter_map(|(id, index)| Some((id, index.min(*others.get(&id)?)))).collect();
+                    own = own
+                        .into_iter()
+                        .filter_map(|(id, index)| Some((id, index.min(*others.get(&id)?))))
+                        .collect();
                 }
                 starts = Some(own);
             }
@@ -310,7 +338,10 @@ impl Pruner<'_> {
 
     async fn is_recent(&self, base_id: &str) -> Result<bool, Error> {
         let since = self.options.now.saturating_sub(ABANDONED_AFTER);
-        self.repository.objects(&names::base_dir(base_id), None).try_any(|object| ready(object.modified > since)).await
+        self.repository
+            .objects(&names::base_dir(base_id), None)
+            .try_any(|object| ready(object.modified > since))
+            .await
     }
 
     async fn delete_log(&mut self, starts: BTreeMap<u64, u64>) -> Result<(), Error> {

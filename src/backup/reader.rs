@@ -111,14 +111,24 @@ impl GroupReader {
     /// Call this before [`GroupReader::next`].
     pub fn skip_chunks_through(&mut self, key: &[u8]) {
         let is_done = |part: &Part| matches!(part, Part::Chunk(chunk) if chunk.start_key.as_ref() <= key);
-        (self.progress)(self.waiting.iter().filter(|part| is_done(part)).map(Part::stored_bytes).sum());
+        (self.progress)(
+            self.waiting
+                .iter()
+                .filter(|part| is_done(part))
+                .map(Part::stored_bytes)
+                .sum(),
+        );
         self.waiting.retain(|part| !is_done(part));
     }
 
     /// Continues from the [`GroupReader::position`] of an earlier reader of the same base, which had returned all
     /// chunks. Call this before [`GroupReader::next`].
     pub fn skip_to(&mut self, position: &GroupPosition) {
-        (self.progress)(self.plan.stored_bytes().saturating_sub(self.plan.log_bytes_after(position)));
+        (self.progress)(
+            self.plan
+                .stored_bytes()
+                .saturating_sub(self.plan.log_bytes_after(position)),
+        );
         self.waiting = segments_after(&self.plan, position);
         self.replay = Some(replay_from(&self.plan, position));
     }
@@ -133,7 +143,10 @@ impl GroupReader {
     /// # Errors
     /// As for [`Repository::open_point`]. Discard the rows that were returned, and the reader.
     pub async fn next(&mut self) -> Result<Option<Rows>, Error> {
-        let replay = self.replay.take().ok_or_else(|| Error::Invalid("the backup reader has failed".into()))?;
+        let replay = self
+            .replay
+            .take()
+            .ok_or_else(|| Error::Invalid("the backup reader has failed".into()))?;
         loop {
             self.read_ahead();
             let Some(mut fetch) = self.fetching.pop_front() else {
@@ -172,7 +185,9 @@ impl GroupReader {
 
     /// Leaves an ancestor's log if its last entry gave the group's slots to a child. Returns the replay to continue.
     fn follow_split(&mut self, replay: ChunkReplay) -> ChunkReplay {
-        let Some(child) = heir(&replay, &self.plan.keys()) else { return replay };
+        let Some(child) = heir(&replay, &self.plan.keys()) else {
+            return replay;
+        };
         let unread = self.fetching.iter().map(|fetch| &fetch.part).chain(&self.waiting);
         (self.progress)(unread.map(Part::stored_bytes).sum());
         self.fetching.clear();
@@ -186,7 +201,10 @@ impl GroupReader {
             let Some(part) = self.waiting.pop_front() else { return };
             bytes += part.memory();
             let (repository, wanted) = (self.repository.clone(), part.clone());
-            let task = self.repository.tasks.spawn_joined(async move { repository.fetch_part(wanted).await });
+            let task = self
+                .repository
+                .tasks
+                .spawn_joined(async move { repository.fetch_part(wanted).await });
             self.fetching.push_back(Fetch { part, task });
         }
     }
@@ -196,7 +214,13 @@ impl GroupReader {
         if matches!(part, Part::Chunk(_)) || matches!(error, Error::Store(_) | Error::Invalid(_)) {
             return Err(error);
         }
-        let Some(log) = self.plan.logs.iter_mut().find(|log| log.group_id == group_of(at)).map(Arc::make_mut) else {
+        let Some(log) = self
+            .plan
+            .logs
+            .iter_mut()
+            .find(|log| log.group_id == group_of(at))
+            .map(Arc::make_mut)
+        else {
             return Err(error);
         };
         log.segments.retain(|segment| segment.key != part.key());
@@ -275,18 +299,27 @@ impl Drop for Fetch {
 /// Returns the entries of `segment` in `after + 1..=until`.
 pub(super) fn entries_between(segment: LogSegment, after: u64, until: u64) -> impl Iterator<Item = Bytes> {
     let indexed = segment.entries.into_iter().zip(segment.first_index..=u64::MAX);
-    indexed.filter(move |(_, index)| after < *index && *index <= until).map(|(entry, _)| entry)
+    indexed
+        .filter(move |(_, index)| after < *index && *index <= until)
+        .map(|(entry, _)| entry)
 }
 
 /// Returns the segments with which the log of a group or of its ancestor continues after `at`.
 fn segments_after(plan: &GroupPlan, at: &GroupPosition) -> VecDeque<Part> {
-    let route = plan.log(group_of(at)).map(|log| log.route(at.index).0).unwrap_or_default();
+    let route = plan
+        .log(group_of(at))
+        .map(|log| log.route(at.index).0)
+        .unwrap_or_default();
     route.into_iter().cloned().map(Part::Segment).collect()
 }
 
 fn replay_from(plan: &GroupPlan, at: &GroupPosition) -> ChunkReplay {
     // The chunks are older than every entry of a child.
-    let chunks: &[Chunk] = if group_of(at) == group_of(&plan.start) { &plan.chunks } else { &[] };
+    let chunks: &[Chunk] = if group_of(at) == group_of(&plan.start) {
+        &plan.chunks
+    } else {
+        &[]
+    };
     ChunkReplay::new(at, plan.keys(), chunks)
 }
 

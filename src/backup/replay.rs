@@ -31,11 +31,19 @@ impl ChunkReplay {
         let (extent, cursor) = (start.extent.unwrap_or_default(), start.cursor.unwrap_or_default());
         let ranges = match chunks {
             [] => vec![(wanted.clone(), 0)],
-            chunks => chunks.iter().map(|chunk| (range_of(chunk).within(&wanted), chunk.index)).collect(),
+            chunks => chunks
+                .iter()
+                .map(|chunk| (range_of(chunk).within(&wanted), chunk.index))
+                .collect(),
         };
         let newest = chunks.iter().map(|chunk| chunk.index).max().unwrap_or_default();
         // No entry is above the level of its point, which `read_point` has checked.
-        Self { replay: Replay::new(&extent, start.index, cursor, FEATURE_LEVEL_TEST), ranges, newest, wanted }
+        Self {
+            replay: Replay::new(&extent, start.index, cursor, FEATURE_LEVEL_TEST),
+            ranges,
+            newest,
+            wanted,
+        }
     }
 
     /// Returns the index of the last applied entry.
@@ -45,19 +53,33 @@ impl ChunkReplay {
 
     /// Returns the position after the last applied entry.
     pub(super) fn position(&self) -> GroupPosition {
-        GroupPosition { extent: Some(self.replay.extent()), index: self.index(), cursor: Some(self.replay.cursor()) }
+        GroupPosition {
+            extent: Some(self.replay.extent()),
+            index: self.index(),
+            cursor: Some(self.replay.cursor()),
+        }
     }
 
     /// If the last applied entry was a split, returns the position after which the child's log continues.
     pub(super) fn child(&self) -> Option<GroupPosition> {
-        let Position { extent, index, cursor, .. } = self.replay.child()?;
-        Some(GroupPosition { extent: Some(extent), index, cursor: Some(cursor) })
+        let Position {
+            extent, index, cursor, ..
+        } = self.replay.child()?;
+        Some(GroupPosition {
+            extent: Some(extent),
+            index,
+            cursor: Some(cursor),
+        })
     }
 
     /// Returns whether the replay is at `position`. The cursor contains a hash of all accepted entries, including those
     /// of the group's ancestors, so this proves that they were the same.
     pub(super) fn is_at(&self, position: &GroupPosition) -> bool {
-        self.position() == GroupPosition { cursor: Some(position.cursor.unwrap_or_default()), ..*position }
+        self.position()
+            == GroupPosition {
+                cursor: Some(position.cursor.unwrap_or_default()),
+                ..*position
+            }
     }
 
     /// Applies the next entry, and returns the mutations of wanted keys that the chunks lack.
@@ -74,7 +96,10 @@ impl ChunkReplay {
                 Op::SingleDelete { key } if self.lacks(key) => lacking.single_delete(key),
                 Op::Add { key, amount } if self.lacks(key) => lacking.add(key, amount),
                 Op::DeleteRange { start, end } => {
-                    self.delete_range(&KeyRange::new(mutations.share(start), mutations.share(end)), &mut lacking);
+                    self.delete_range(
+                        &KeyRange::new(mutations.share(start), mutations.share(end)),
+                        &mut lacking,
+                    );
                 }
                 Op::Put { .. } | Op::Delete { .. } | Op::SingleDelete { .. } | Op::Add { .. } => {}
             }
@@ -84,14 +109,18 @@ impl ChunkReplay {
 
     /// Deletes the wanted parts of `range` whose chunks are older than the current entry.
     fn delete_range(&self, range: &KeyRange, to: &mut BatchBuilder) {
-        let overlapping = self.ranges_from(&range.start).take_while(|(keys, _)| keys.start < range.end);
+        let overlapping = self
+            .ranges_from(&range.start)
+            .take_while(|(keys, _)| keys.start < range.end);
         for (keys, _) in overlapping.filter(|(_, index)| self.is_after(*index)) {
             to.delete_range(&range.within(keys));
         }
     }
 
     fn lacks(&self, key: &[u8]) -> bool {
-        self.ranges_from(key).next().is_some_and(|(keys, index)| keys.contains(key) && self.is_after(*index))
+        self.ranges_from(key)
+            .next()
+            .is_some_and(|(keys, index)| keys.contains(key) && self.is_after(*index))
     }
 
     fn is_after(&self, index: u64) -> bool {

@@ -55,12 +55,20 @@ impl Repository {
     /// [`Error::Store`], or [`Error::NoMatch`] if `root` is itself the directory of a cluster.
     pub async fn clusters(root: &Store) -> Result<Vec<String>, Error> {
         let (dirs, mut clusters) = (root.list_dirs("").await?, Vec::new());
-        if [names::BASES, names::POINTS].iter().all(|name| dirs.iter().any(|dir| dir == name)) {
+        if [names::BASES, names::POINTS]
+            .iter()
+            .all(|name| dirs.iter().any(|dir| dir == name))
+        {
             let remedy = "leave the cluster id out of the URI, and pass it as --cluster-id";
             return Err(Error::NoMatch(format!("it is the directory of one cluster; {remedy}")));
         }
         for name in dirs {
-            if root.list_dirs(&name).await?.iter().any(|dir| dir == names::BASES || dir == names::POINTS) {
+            if root
+                .list_dirs(&name)
+                .await?
+                .iter()
+                .any(|dir| dir == names::BASES || dir == names::POINTS)
+            {
                 clusters.push(name);
             }
         }
@@ -95,7 +103,9 @@ impl Repository {
     pub async fn put_chunk(&self, base_id: &str, cut: Cut) -> Result<Chunk, Error> {
         check_base_id(base_id)?;
         let key = names::chunk(base_id, group_of(&cut.position), self.entropy.next());
-        let Cut { position, range, rows, .. } = cut;
+        let Cut {
+            position, range, rows, ..
+        } = cut;
         let count = rows.len() as u64;
         let object = self.put(&key, move || rows.bytes().clone()).await?;
         Ok(Chunk {
@@ -119,7 +129,8 @@ impl Repository {
         plan::check_base(base).map_err(|reason| Error::Invalid(format!("base {} is invalid: {reason}", base.id)))?;
         let manifest_id = names::suffix(self.entropy.next());
         let content = base.encode_to_vec();
-        self.put(&names::manifest(&base.id, &manifest_id), move || content.into()).await?;
+        self.put(&names::manifest(&base.id, &manifest_id), move || content.into())
+            .await?;
         Ok(manifest_id)
     }
 
@@ -135,8 +146,14 @@ impl Repository {
         let (dir, random) = (names::log_dir(segment.group_id), self.entropy.next());
         let (full_dir, keys, salt) = (self.name(&dir), self.keys.clone(), self.entropy.next());
         let name_in = move |dir: &str, bytes| names::segment(dir, first, last, random, writer, bytes);
-        let seal =
-            move || frame::seal_sized(|bytes| name_in(&full_dir, bytes), &segment.encode_to_vec(), keys.as_ref(), salt);
+        let seal = move || {
+            frame::seal_sized(
+                |bytes| name_in(&full_dir, bytes),
+                &segment.encode_to_vec(),
+                keys.as_ref(),
+                salt,
+            )
+        };
         let object = self.tasks.blocking(seal).await?;
         let bytes = object.len();
         self.store.put(&name_in(&dir, bytes), object).await?;
@@ -158,7 +175,11 @@ impl Repository {
         let nanos = time::nanos(point.time.as_ref().ok_or_else(|| invalid("it has no time"))?);
         let nanos = nanos - nanos.rem_euclid(MILLISECOND);
         let name = PointRef::new(point, nanos, self.entropy.next());
-        let content = Point { time: Some(time::timestamp(nanos)), ..point.clone() }.encode_to_vec();
+        let content = Point {
+            time: Some(time::timestamp(nanos)),
+            ..point.clone()
+        }
+        .encode_to_vec();
         self.put(&name.key(), move || content.into()).await?;
         Ok(name)
     }
@@ -170,7 +191,10 @@ impl Repository {
         content: impl FnOnce() -> Bytes + Send + 'static,
     ) -> Result<Bytes, Error> {
         let (name, keys, salt) = (self.name(key), self.keys.clone(), self.entropy.next());
-        let object = self.tasks.blocking(move || frame::seal(&name, &content(), keys.as_ref(), salt)).await?;
+        let object = self
+            .tasks
+            .blocking(move || frame::seal(&name, &content(), keys.as_ref(), salt))
+            .await?;
         self.store.put(key, object.clone()).await?;
         Ok(object)
     }
@@ -197,22 +221,31 @@ impl Repository {
 
     pub(super) async fn get_message<M: Message + Default + 'static>(&self, key: &str) -> Result<M, Error> {
         let object = self.get(key).await?;
-        self.decode(key, object, |content, _| M::decode(content).map_err(|error| error.to_string())).await
+        self.decode(key, object, |content, _| {
+            M::decode(content).map_err(|error| error.to_string())
+        })
+        .await
     }
 
     /// Reads at most the first `bytes` of an object, without verifying them.
     pub(super) async fn get_prefix(&self, key: &str, bytes: usize) -> Result<Bytes, Error> {
-        self.store.get_range(key, 0..bytes as u64).await.map_err(|error| match error {
-            objects::Error::NotFound(_) => Error::Missing(self.name(key)),
-            objects::Error::Denied(_) => Error::Refused(error),
-            other => other.into(),
-        })
+        self.store
+            .get_range(key, 0..bytes as u64)
+            .await
+            .map_err(|error| match error {
+                objects::Error::NotFound(_) => Error::Missing(self.name(key)),
+                objects::Error::Denied(_) => Error::Refused(error),
+                other => other.into(),
+            })
     }
 
     /// Lists the objects below `dir` whose keys are above `after`, in order, one page at a time.
     pub(super) fn objects(&self, dir: &str, after: Option<String>) -> BoxStream<'static, Result<Object, Error>> {
         let first = Some((self.store.clone(), dir.to_owned(), after, PAGE_OBJECTS));
-        stream::try_unfold(first, next_page).map_ok(|page| stream::iter(page).map(Ok)).try_flatten().boxed()
+        stream::try_unfold(first, next_page)
+            .map_ok(|page| stream::iter(page).map(Ok))
+            .try_flatten()
+            .boxed()
     }
 
     /// Returns the name that an object is bound to and that errors show: its key relative to the store's URI.
@@ -229,10 +262,14 @@ async fn next_page(listing: Listing) -> Result<Option<(Vec<Object>, Listing)>, E
         return Ok(None);
     };
     let page = store.list(&dir, after.as_deref(), limit).await?;
-    let next = page.get(limit - 1).map(|last| (store, dir, Some(last.key.clone()), (2 * limit).min(PAGE_OBJECTS_MAX)));
+    let next = page
+        .get(limit - 1)
+        .map(|last| (store, dir, Some(last.key.clone()), (2 * limit).min(PAGE_OBJECTS_MAX)));
     Ok(Some((page, next)))
 }
 
 fn check_base_id(base_id: &str) -> Result<(), Error> {
-    names::time_of(base_id).map(drop).ok_or_else(|| Error::Invalid(format!("{base_id:?} is not the id of a base")))
+    names::time_of(base_id)
+        .map(drop)
+        .ok_or_else(|| Error::Invalid(format!("{base_id:?} is not the id of a base")))
 }

@@ -58,12 +58,20 @@ impl Repository {
     /// # Errors
     /// [`Error::Store`], or [`Error::Invalid`] if there are too many points.
     pub async fn summary(&self) -> Result<Summary, Error> {
-        let ids = self.store.list_dirs(names::BASES).await?.into_iter().filter(|id| names::time_of(id).is_some());
+        let ids = self
+            .store
+            .list_dirs(names::BASES)
+            .await?
+            .into_iter()
+            .filter(|id| names::time_of(id).is_some());
         let mut bases: BTreeMap<String, Vec<PointRef>> = ids.map(|id| (id, Vec::new())).collect();
         for point in self.all_points().await? {
             bases.entry(point.base_id.clone()).or_default().push(point);
         }
-        let mut summary = Summary { log_bytes: self.bytes_in(names::LOG).await?, ..Summary::default() };
+        let mut summary = Summary {
+            log_bytes: self.bytes_in(names::LOG).await?,
+            ..Summary::default()
+        };
         for (id, points) in bases {
             let bytes = self.bytes_in(&names::base_dir(&id)).await?;
             // Some stores keep listing the directory of a pruned base.
@@ -114,13 +122,18 @@ impl Repository {
     }
 
     async fn bytes_in(&self, dir: &str) -> Result<u64, Error> {
-        self.objects(dir, None).try_fold(0, |bytes, object| ready(Ok(bytes + object.bytes))).await
+        self.objects(dir, None)
+            .try_fold(0, |bytes, object| ready(Ok(bytes + object.bytes)))
+            .await
     }
 
     async fn key_of_base(&self, id: &str) -> Result<Option<KeyId>, Error> {
         let mut objects = self.objects(&names::base_dir(id), None);
         while let Some(object) = objects.try_next().await? {
-            match self.get_prefix(&object.key, HEADER_BYTES).await.and_then(|it| Ok(Header::decode(&object.key, &it)?))
+            match self
+                .get_prefix(&object.key, HEADER_BYTES)
+                .await
+                .and_then(|it| Ok(Header::decode(&object.key, &it)?))
             {
                 Ok(header) => return Ok(header.key),
                 Err(error @ Error::Store(_)) => return Err(error),
@@ -139,7 +152,13 @@ impl Summary {
         (consistent
             .chunk_by(|earlier, later| later.time - earlier.time <= RANGE_GAP_MAX || earlier.state == later.state))
         .filter(|points| points.iter().any(|point| !point.ends_run))
-        .filter_map(|it| Some(TimeRange { from: it.first()?.time, until: it.last()?.time, points: it.len() }))
+        .filter_map(|it| {
+            Some(TimeRange {
+                from: it.first()?.time,
+                until: it.last()?.time,
+                points: it.len(),
+            })
+        })
         .collect()
     }
 }

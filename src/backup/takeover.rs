@@ -31,9 +31,18 @@ impl Repository {
     pub async fn takeovers(&self) -> Result<Vec<TakeoverRef>, Error> {
         let parse = |key: &str| {
             let (id, successor_id) = key.rsplit('/').next()?.strip_suffix(SUFFIX)?.split_once('_')?;
-            Some(TakeoverRef { id: id.to_owned(), successor_id: successor_id.to_owned() })
+            Some(TakeoverRef {
+                id: id.to_owned(),
+                successor_id: successor_id.to_owned(),
+            })
         };
-        Ok(self.store.list(TAKEOVERS, None, TAKEOVERS_MAX).await?.iter().filter_map(|it| parse(&it.key)).collect())
+        Ok(self
+            .store
+            .list(TAKEOVERS, None, TAKEOVERS_MAX)
+            .await?
+            .iter()
+            .filter_map(|it| parse(&it.key))
+            .collect())
     }
 
     /// Passes each valid record to `found`, except the `known` ones.
@@ -76,7 +85,10 @@ impl Repository {
             sealing.keys = header.key.map(|id| with_key(id.to_string())).transpose()?;
         }
         let content = record.encode_to_vec();
-        sealing.put(&key(&record.id, &record.successor_id), move || content.into()).await.map(drop)
+        sealing
+            .put(&key(&record.id, &record.successor_id), move || content.into())
+            .await
+            .map(drop)
     }
 
     /// Deletes a record.

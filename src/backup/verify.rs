@@ -39,7 +39,11 @@ pub struct ReadLimits {
 
 impl Default for ReadLimits {
     fn default() -> Self {
-        Self { fetched_bytes: 3 * CHUNK_BYTES, decoded_objects: 3, bytes_per_second: 0 }
+        Self {
+            fetched_bytes: 3 * CHUNK_BYTES,
+            decoded_objects: 3,
+            bytes_per_second: 0,
+        }
     }
 }
 
@@ -120,7 +124,16 @@ impl Repository {
     ) -> BoxFuture<'a, Result<Verified, Error>> {
         Box::pin(async move {
             let (repository, limits, verified) = (self.clone(), ReadLimits::default(), Verified::default());
-            Verifier { repository, positions: &FromStart, limits, planned, progress, verified }.run(points).await
+            Verifier {
+                repository,
+                positions: &FromStart,
+                limits,
+                planned,
+                progress,
+                verified,
+            }
+            .run(points)
+            .await
         })
     }
 
@@ -136,10 +149,21 @@ impl Repository {
     ) -> Result<Verified, Error> {
         let progress: Progress = Arc::new(|_| ());
         let (repository, planned, verified) = (self.clone(), progress.clone(), Verified::default());
-        let verifier = Verifier { repository, positions, limits, planned, progress, verified };
+        let verifier = Verifier {
+            repository,
+            positions,
+            limits,
+            planned,
+            progress,
+            verified,
+        };
         verifier.run(points).await.or_else(|error| match error {
             Error::Store(_) => Err(error),
-            fault => Ok(Verified { faults: vec![fault], fault_count: 1, ..Verified::default() }),
+            fault => Ok(Verified {
+                faults: vec![fault],
+                fault_count: 1,
+                ..Verified::default()
+            }),
         })
     }
 }
@@ -148,7 +172,10 @@ impl Verifier<'_> {
     async fn run(mut self, points: &[PointRef]) -> Result<Verified, Error> {
         let mut bases: BTreeMap<(&str, bool), Vec<PointRef>> = BTreeMap::new();
         for point in points {
-            bases.entry((&point.base_id, point.is_inconsistent)).or_default().push(point.clone());
+            bases
+                .entry((&point.base_id, point.is_inconsistent))
+                .or_default()
+                .push(point.clone());
         }
         let mut is_any_readable = false;
         for names in bases.into_values() {
@@ -158,8 +185,11 @@ impl Verifier<'_> {
             }
         }
         let mut verified = self.verified;
-        let is_locked_out =
-            !is_any_readable && verified.faults.iter().all(|fault| matches!(fault, Error::Key(_) | Error::Refused(_)));
+        let is_locked_out = !is_any_readable
+            && verified
+                .faults
+                .iter()
+                .all(|fault| matches!(fault, Error::Key(_) | Error::Refused(_)));
         match verified.faults.pop_if(|_| is_locked_out) {
             Some(error) => Err(error),
             None => Ok(verified),
@@ -192,19 +222,31 @@ impl Verifier<'_> {
             return Ok(());
         };
         let (point_id, groups) = (newest_name.id.clone(), base.groups.len() as u32);
-        let unread = ReadBack { point_id, intact_groups: Vec::new(), groups };
+        let unread = ReadBack {
+            point_id,
+            intact_groups: Vec::new(),
+            groups,
+        };
         let mut position = self.positions.load(&newest_name.id).unwrap_or(unread);
         let mut intact_groups = vec![0; points.len()];
         for group in base.groups {
             let start = group.start.unwrap_or_default();
-            let descendants: Vec<usize> = points.iter().map(|(_, point)| count_descendants(point, &start)).collect();
+            let descendants: Vec<usize> = points
+                .iter()
+                .map(|(_, point)| count_descendants(point, &start))
+                .collect();
             let mut intact = descendants.clone();
             if !position.intact_groups.contains(&group_of(&start)) {
                 intact = self.check_with_children(&base.id, group, points).await?;
-                position.intact_groups.extend((intact == descendants).then(|| group_of(&start)));
+                position
+                    .intact_groups
+                    .extend((intact == descendants).then(|| group_of(&start)));
                 self.positions.save(position.clone());
             }
-            intact_groups.iter_mut().zip(intact).for_each(|(total, intact)| *total += intact);
+            intact_groups
+                .iter_mut()
+                .zip(intact)
+                .for_each(|(total, intact)| *total += intact);
         }
         for ((name, point), intact) in points.iter().zip(intact_groups) {
             if intact == point.groups.len() {
@@ -224,7 +266,10 @@ impl Verifier<'_> {
         group: GroupBase,
         points: &[(PointRef, Point)],
     ) -> Result<Vec<usize>, Error> {
-        let (mut pending, mut intact) = (VecDeque::from([(group, (0..points.len()).collect())]), vec![0; points.len()]);
+        let (mut pending, mut intact) = (
+            VecDeque::from([(group, (0..points.len()).collect())]),
+            vec![0; points.len()],
+        );
         while let Some(group) = pending.pop_front() {
             let confirmed = self.check_group(base_id, group, points, &mut pending).await?;
             intact
@@ -247,14 +292,27 @@ impl Verifier<'_> {
     ) -> Result<BTreeSet<usize>, Error> {
         let writers_of = |number: usize| points.get(number).map_or(&[][..], |(_, point)| &point.writers);
         let start = group.start.unwrap_or_default();
-        let mut open: Vec<_> = positions_in(points, group_of(&start)).filter(|it| numbers.contains(&it.1)).collect();
+        let mut open: Vec<_> = positions_in(points, group_of(&start))
+            .filter(|it| numbers.contains(&it.1))
+            .collect();
         let (mut confirmed, mut has_chunks) = (BTreeSet::new(), None);
         while let Some(&(newest, number)) = open.last().filter(|_| has_chunks != Some(false)) {
             let writers = writers_of(number);
-            let own: BTreeSet<usize> = open.iter().map(|it| it.1).filter(|it| writers_of(*it) == writers).collect();
+            let own: BTreeSet<usize> = open
+                .iter()
+                .map(|it| it.1)
+                .filter(|it| writers_of(*it) == writers)
+                .collect();
             // The clocks of different leaders may order two points differently than the log does.
-            let furthest = open.iter().filter(|it| own.contains(&it.1)).map(|it| it.0).max_by_key(|it| it.index);
-            let log = self.repository.plan_log(start.index, &furthest.unwrap_or(newest), writers).await;
+            let furthest = open
+                .iter()
+                .filter(|it| own.contains(&it.1))
+                .map(|it| it.0)
+                .max_by_key(|it| it.index);
+            let log = self
+                .repository
+                .plan_log(start.index, &furthest.unwrap_or(newest), writers)
+                .await;
             if let Some(log) = self.record(log)? {
                 if has_chunks.is_none() {
                     has_chunks = Some(self.check_chunks(&group.chunks).await?);
@@ -264,7 +322,15 @@ impl Verifier<'_> {
                 if let Some((position, _)) = walk.diverged.iter().find(|(_, number)| own.contains(number)) {
                     self.record_fault(self.repository.diverged(position))?;
                 }
-                let child = |start| (GroupBase { start: Some(start), chunks: Vec::new() }, walk.confirmed.clone());
+                let child = |start| {
+                    (
+                        GroupBase {
+                            start: Some(start),
+                            chunks: Vec::new(),
+                        },
+                        walk.confirmed.clone(),
+                    )
+                };
                 pending.extend(walk.children.iter().copied().map(child));
                 confirmed.extend(walk.confirmed.into_iter().filter(|_| has_chunks == Some(true)));
             }
@@ -303,7 +369,13 @@ impl Verifier<'_> {
         ahead.sort_by_key(|(position, _)| std::cmp::Reverse(position.index));
         let start = group.start.unwrap_or_default();
         let replay = ChunkReplay::new(&start, keys_of(&start), &group.chunks);
-        let mut walk = Walk { replay, ahead, confirmed: BTreeSet::new(), diverged: Vec::new(), children: Vec::new() };
+        let mut walk = Walk {
+            replay,
+            ahead,
+            confirmed: BTreeSet::new(),
+            diverged: Vec::new(),
+            children: Vec::new(),
+        };
         walk.pass_points();
         Ok(walk)
     }
@@ -332,14 +404,23 @@ impl Verifier<'_> {
         let bytes = parts.iter().map(Part::stored_bytes).sum();
         (self.planned)(bytes);
         self.verified.bytes += bytes;
-        let ReadLimits { fetched_bytes, decoded_objects, bytes_per_second } = self.limits;
+        let ReadLimits {
+            fetched_bytes,
+            decoded_objects,
+            bytes_per_second,
+        } = self.limits;
         let largest = parts.iter().map(Part::stored_bytes).fold(1, u64::max);
         let concurrency = ((fetched_bytes as u64 / largest) as usize).clamp(1, CONCURRENT_OBJECTS);
 
         let (mut repository, mut allowed) = (self.repository.clone(), Instant::now());
-        repository.store = repository.store.with_outage_retry(OutageRetry::new(OUTAGE_MAX, |_, _| ()));
+        repository.store = repository
+            .store
+            .with_outage_retry(OutageRetry::new(OUTAGE_MAX, |_, _| ()));
         let fetches = stream::iter(parts).map(move |part| {
-            let micros = part.stored_bytes().saturating_mul(1_000_000).checked_div(bytes_per_second);
+            let micros = part
+                .stored_bytes()
+                .saturating_mul(1_000_000)
+                .checked_div(bytes_per_second);
             allowed = allowed.max(Instant::now()) + Duration::from_micros(micros.unwrap_or(0));
             let repository = repository.clone();
             async move {
@@ -361,7 +442,9 @@ impl Verifier<'_> {
 
     /// Returns the value, or records the fault and returns `None`.
     fn record<T>(&mut self, result: Result<T, Error>) -> Result<Option<T>, Error> {
-        result.map(Some).or_else(|fault| self.record_fault(fault).map(|()| None))
+        result
+            .map(Some)
+            .or_else(|fault| self.record_fault(fault).map(|()| None))
     }
 
     /// Fails if `fault` is an outage of the store, which must not be reported as a faulty backup.
@@ -411,12 +494,19 @@ impl Walk {
 /// Returns each point's position in `group`, with the point's number.
 fn positions_in(points: &[(PointRef, Point)], group: u64) -> impl Iterator<Item = (GroupPosition, usize)> {
     points.iter().enumerate().filter_map(move |(number, (_, point))| {
-        Some((*point.groups.iter().find(|position| group_of(position) == group)?, number))
+        Some((
+            *point.groups.iter().find(|position| group_of(position) == group)?,
+            number,
+        ))
     })
 }
 
 /// Returns the number of a point's groups that have their slots from the group at `start`, including that group.
 fn count_descendants(point: &Point, start: &GroupPosition) -> usize {
     let keys = keys_of(start);
-    point.groups.iter().filter(|position| keys.contains(&keys_of(position).start)).count()
+    point
+        .groups
+        .iter()
+        .filter(|position| keys.contains(&keys_of(position).start))
+        .count()
 }

@@ -9,7 +9,10 @@ const HOUR: i64 = 60 * MINUTE;
 /// Parses a duration into nanoseconds. Accepts an integer number of nanoseconds, Go's syntax with the extra unit `d`
 /// (`1d2h30m`), or `hh:mm:ss`.
 pub fn parse_duration(text: &str) -> Option<i64> {
-    text.parse().ok().or_else(|| time::parse_duration(text, Units::GoAndDays)).or_else(|| parse_clock(text))
+    text.parse()
+        .ok()
+        .or_else(|| time::parse_duration(text, Units::GoAndDays))
+        .or_else(|| parse_clock(text))
 }
 
 /// Parses `hh:mm:ss` into nanoseconds.
@@ -20,7 +23,9 @@ fn parse_clock(text: &str) -> Option<i64> {
     if parts.next().is_some() || hours < 0 || !below_sixty(minutes) || !below_sixty(seconds) {
         return None;
     }
-    hours.checked_mul(HOUR)?.checked_add(minutes * MINUTE + seconds * SECOND)
+    hours
+        .checked_mul(HOUR)?
+        .checked_add(minutes * MINUTE + seconds * SECOND)
 }
 
 #[cfg(test)]
@@ -43,7 +48,19 @@ mod tests {
         for (text, nanos) in cases {
             assert_eq!(parse_duration(text), Some(nanos), "{text}");
         }
-        for bad in ["", "-", "h", "1x", "1", "1h-2m", "1:60:00", "1:2", "1:2:3:4", "-1:00:00", "99999999999d"] {
+        for bad in [
+            "",
+            "-",
+            "h",
+            "1x",
+            "1",
+            "1h-2m",
+            "1:60:00",
+            "1:2",
+            "1:2:3:4",
+            "-1:00:00",
+            "99999999999d",
+        ] {
             assert_eq!(parse_duration(bad), if bad == "1" { Some(1) } else { None }, "{bad}");
         }
     }

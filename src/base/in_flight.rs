@@ -34,7 +34,10 @@ impl InFlight {
         let number = operations.next;
         operations.next += 1;
         operations.running.insert(number);
-        Operation { of: self.clone(), number }
+        Operation {
+            of: self.clone(),
+            number,
+        }
     }
 
     /// Returns the number of operations in flight.

@@ -29,7 +29,10 @@ where
 }
 
 async fn collect<T, E>(nodes: Vec<u64>, calls: Vec<BoxFuture<'_, Result<T, E>>>) -> Responses<T, E> {
-    let mut responses = Responses { by_node: BTreeMap::new(), silent: BTreeMap::new() };
+    let mut responses = Responses {
+        by_node: BTreeMap::new(),
+        silent: BTreeMap::new(),
+    };
     for (response, node) in join_all(calls).await.into_iter().zip(nodes) {
         match response {
             Ok(response) => drop(responses.by_node.insert(node, response)),

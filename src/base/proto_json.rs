@@ -58,7 +58,11 @@ pub fn from_slice<M: Name + Default>(json: &[u8]) -> Result<M, String> {
 /// `data` is not a valid `M`, or would take too much memory.
 pub fn decode_nested<M: Name + Default>(data: &Bytes, is_json: bool) -> Result<M, String> {
     // The check of the binary form also limits the depth.
-    let binary = if is_json { from_slice::<M>(data)?.encode_to_vec().into() } else { data.clone() };
+    let binary = if is_json {
+        from_slice::<M>(data)?.encode_to_vec().into()
+    } else {
+        data.clone()
+    };
     crate::memory::shape::decode_nested(binary)
 }
 
@@ -80,7 +84,11 @@ pub fn check_values<'a>(documents: impl IntoIterator<Item = &'a [u8]>) -> Result
     for json in documents {
         drop(Counter(&count).deserialize(&mut serde_json::Deserializer::from_slice(json)));
     }
-    if count.get() > VALUES_MAX { Err(format!("the JSON has more than {VALUES_MAX} values")) } else { Ok(()) }
+    if count.get() > VALUES_MAX {
+        Err(format!("the JSON has more than {VALUES_MAX} values"))
+    } else {
+        Ok(())
+    }
 }
 
 /// Counts the values of a JSON document.
@@ -107,7 +115,14 @@ macro_rules! ignore {
 impl<'de> Visitor<'de> for Counter<'_> {
     type Value = ();
 
-    ignore!(visit_unit(), visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_f64(f64), visit_str(&str));
+    ignore!(
+        visit_unit(),
+        visit_bool(bool),
+        visit_i64(i64),
+        visit_u64(u64),
+        visit_f64(f64),
+        visit_str(&str)
+    );
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("JSON")
@@ -125,5 +140,6 @@ impl<'de> Visitor<'de> for Counter<'_> {
 }
 
 fn descriptor_of<M: Name>() -> MessageDescriptor {
-    POOL.get_message_by_name(&M::full_name()).expect("only called with messages of the API")
+    POOL.get_message_by_name(&M::full_name())
+        .expect("only called with messages of the API")
 }

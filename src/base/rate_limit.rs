@@ -24,7 +24,10 @@ impl Rate {
     /// Returns a rate of `per_second` tokens, with capacity for `burst_seconds` of them and for at least one token.
     pub fn new(per_second: f64, burst_seconds: f64) -> Self {
         let token_nanos = ((1e9 / per_second) as u64).min(Self::TOKEN_NANOS_MAX);
-        Self { token_nanos, capacity_nanos: ((burst_seconds * 1e9) as u64).max(token_nanos) }
+        Self {
+            token_nanos,
+            capacity_nanos: ((burst_seconds * 1e9) as u64).max(token_nanos),
+        }
     }
 }
 
@@ -41,9 +44,11 @@ pub struct TokenBucket {
 impl TokenBucket {
     /// Takes a token if one is available, and returns whether it did.
     pub fn try_take(&self, now: u64, rate: Rate) -> bool {
-        let taken = self.full_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| {
-            (Self::delay_nanos(full_at, now, rate) == 0).then(|| Self::after_take(full_at, now, rate))
-        });
+        let taken = self
+            .full_at
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| {
+                (Self::delay_nanos(full_at, now, rate) == 0).then(|| Self::after_take(full_at, now, rate))
+            });
         taken.is_ok()
     }
 
@@ -71,14 +76,17 @@ impl TokenBucket {
 
     /// Sets the number of available tokens, up to the capacity.
     fn set_tokens(&self, tokens: f64, now: u64, rate: Rate) {
-        let missing_nanos = rate.capacity_nanos.saturating_sub((tokens * rate.token_nanos as f64).round() as u64);
+        let missing_nanos = rate
+            .capacity_nanos
+            .saturating_sub((tokens * rate.token_nanos as f64).round() as u64);
         self.full_at.store(now.saturating_add(missing_nanos), Ordering::Relaxed);
     }
 
     /// Applies `change` to `full_at` atomically, and returns the previous value.
     fn update(&self, change: impl Fn(u64) -> u64) -> u64 {
         let (Ok(previous) | Err(previous)) =
-            self.full_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| Some(change(full_at)));
+            self.full_at
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| Some(change(full_at)));
         previous
     }
 
@@ -108,7 +116,11 @@ impl RateLimiter {
 
     /// Creates a limiter for `per_second` tokens per second. A rate of zero or less admits nothing.
     pub fn new(per_second: f64, now: Instant) -> Self {
-        Self { origin: now, rate: Self::rate(per_second), bucket: TokenBucket::default() }
+        Self {
+            origin: now,
+            rate: Self::rate(per_second),
+            bucket: TokenBucket::default(),
+        }
     }
 
     /// Sets the capacity to `tokens` (at least one), until the rate is changed.
@@ -124,7 +136,8 @@ impl RateLimiter {
         let (now, new) = (self.nanos(now), Self::rate(per_second));
         let old = std::mem::replace(&mut self.rate, new);
         if let Some(new) = new.filter(|_| new != old) {
-            self.bucket.set_tokens(old.map_or(0.0, |old| self.bucket.tokens(now, old)), now, new);
+            self.bucket
+                .set_tokens(old.map_or(0.0, |old| self.bucket.tokens(now, old)), now, new);
         }
     }
 
@@ -133,7 +146,10 @@ impl RateLimiter {
     /// # Errors
     /// If no token is available, returns how long to wait before trying again: between 1 ms and 10 s.
     pub fn take(&self, now: Instant) -> Result<(), Duration> {
-        if self.rate.is_some_and(|rate| self.bucket.try_take(self.nanos(now), rate)) {
+        if self
+            .rate
+            .is_some_and(|rate| self.bucket.try_take(self.nanos(now), rate))
+        {
             return Ok(());
         }
         Err(self.delay(now).unwrap_or(Self::DELAY_MIN))
@@ -141,7 +157,9 @@ impl RateLimiter {
 
     /// Returns the delay that [`Self::take`] would report, or `None` if a token is available. Takes no token.
     pub fn delay(&self, now: Instant) -> Option<Duration> {
-        let delay = self.rate.map_or(Self::DELAY_MAX, |rate| self.bucket.delay(self.nanos(now), rate));
+        let delay = self
+            .rate
+            .map_or(Self::DELAY_MAX, |rate| self.bucket.delay(self.nanos(now), rate));
         (!delay.is_zero()).then(|| delay.clamp(Self::DELAY_MIN, Self::DELAY_MAX))
     }
 
@@ -154,7 +172,9 @@ impl RateLimiter {
 
     /// Waits for a token and takes it. Callers are served in order of arrival. Never completes if the rate is zero.
     pub async fn acquire(&self) {
-        let Some(rate) = self.rate else { return std::future::pending().await };
+        let Some(rate) = self.rate else {
+            return std::future::pending().await;
+        };
         let delay = self.bucket.reserve(self.nanos(Instant::now()), rate);
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
@@ -188,13 +208,23 @@ mod tests {
         let later = start + Duration::from_secs(60);
         assert_eq!(drain(&limiter, later), 2, "the capacity is one second's worth");
         limiter.set_rate(0.0, later);
-        assert_eq!(limiter.take(later + Duration::from_secs(60)), Err(Duration::from_secs(10)), "zero admits nothing");
+        assert_eq!(
+            limiter.take(later + Duration::from_secs(60)),
+            Err(Duration::from_secs(10)),
+            "zero admits nothing"
+        );
     }
 
     #[test]
     fn rate_change_keeps_accumulated_tokens() {
         let now = Instant::now();
-        for (old, new, tokens) in [(3.0, 100.0, 3), (100.0, 3.0, 3), (0.1, 7.0, 1), (7.0, 0.1, 1), (0.0, 5.0, 0)] {
+        for (old, new, tokens) in [
+            (3.0, 100.0, 3),
+            (100.0, 3.0, 3),
+            (0.1, 7.0, 1),
+            (7.0, 0.1, 1),
+            (0.0, 5.0, 0),
+        ] {
             let mut limiter = RateLimiter::new(old, now);
             limiter.set_rate(new, now);
             assert_eq!(drain(&limiter, now), tokens, "{old} to {new}");
@@ -230,7 +260,10 @@ mod tests {
             limiter.acquire().await;
         }
         let elapsed = start.elapsed();
-        assert!((Duration::from_millis(1_990)..Duration::from_millis(2_010)).contains(&elapsed), "{elapsed:?}");
+        assert!(
+            (Duration::from_millis(1_990)..Duration::from_millis(2_010)).contains(&elapsed),
+            "{elapsed:?}"
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -35,7 +35,13 @@ pub struct Retries {
 impl RetryPolicy {
     /// Retries without a limit, with pauses that double. `operation` is the metric's label.
     pub const fn exponential(operation: &'static str, first_pause: Duration, pause_max: Duration) -> Self {
-        Self { operation, first_pause, pause_max, attempts_max: None, time_max: Duration::MAX }
+        Self {
+            operation,
+            first_pause,
+            pause_max,
+            attempts_max: None,
+            time_max: Duration::MAX,
+        }
     }
 
     /// Like [`RetryPolicy::exponential`], with pauses that do not grow.
@@ -45,7 +51,10 @@ impl RetryPolicy {
 
     /// Limits the number of attempts, including the first.
     pub const fn with_attempts(self, attempts: u32) -> Self {
-        Self { attempts_max: Some(attempts), ..self }
+        Self {
+            attempts_max: Some(attempts),
+            ..self
+        }
     }
 
     /// Limits the time from the start of the first attempt to that of the last. The last pause is shortened to fit.
@@ -55,26 +64,37 @@ impl RetryPolicy {
 
     /// Starts an operation. Call this before its first attempt.
     pub fn begin(self) -> Retries {
-        Retries { policy: self, began: Instant::now(), deadline: None, failures: 0 }
+        Retries {
+            policy: self,
+            began: Instant::now(),
+            deadline: None,
+            failures: 0,
+        }
     }
 
     /// Counts a retry, and returns the pause after this many consecutive failures. This is for callers that schedule
     /// their attempts themselves, and ignores the limits.
     pub fn pause_after(&self, failures: u32) -> Duration {
         metrics::counter!("internal_retries", "operation" => self.operation).increment(1);
-        self.longest_pause_after(failures).mul_f64(1.0 - JITTER * rand::random::<f64>())
+        self.longest_pause_after(failures)
+            .mul_f64(1.0 - JITTER * rand::random::<f64>())
     }
 
     /// Returns the pause after this many consecutive failures, without jitter.
     pub fn longest_pause_after(&self, failures: u32) -> Duration {
-        self.first_pause.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1))).min(self.pause_max)
+        self.first_pause
+            .saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1)))
+            .min(self.pause_max)
     }
 }
 
 impl Retries {
     /// Gives up as soon as the next attempt might not begin before `deadline`.
     pub fn until(self, deadline: Instant) -> Self {
-        Self { deadline: Some(deadline), ..self }
+        Self {
+            deadline: Some(deadline),
+            ..self
+        }
     }
 
     /// Repeats `attempt` while it fails with an error that `is_retryable`.
@@ -99,7 +119,9 @@ impl Retries {
         let failures = self.failures.saturating_add(1);
         self.policy.attempts_max.is_none_or(|max| failures < max)
             && !self.time_left().is_zero()
-            && self.deadline.is_none_or(|end| Instant::now() + self.policy.longest_pause_after(failures) < end)
+            && self
+                .deadline
+                .is_none_or(|end| Instant::now() + self.policy.longest_pause_after(failures) < end)
     }
 
     /// Records a failure, and waits until the next attempt is due.
@@ -155,7 +177,11 @@ mod tests {
         };
         let last = retries.run(attempt, |number| *number <= retryable).await.unwrap_err();
         assert_eq!(last, times.borrow().len());
-        assert_eq!(times.borrow().last(), Some(&began.elapsed()), "no pause follows the last attempt");
+        assert_eq!(
+            times.borrow().last(),
+            Some(&began.elapsed()),
+            "no pause follows the last attempt"
+        );
         times.into_inner()
     }
 
@@ -164,7 +190,10 @@ mod tests {
         for (failures, seconds) in [(1, 1), (2, 2), (3, 4), (4, 5), (u32::MAX, 5)] {
             let pauses: BTreeSet<_> = (0..100).map(|_| POLICY.pause_after(failures)).collect();
             let range = SECOND * seconds * 4 / 5..=SECOND * seconds;
-            assert!(pauses.len() > 50 && pauses.iter().all(|pause| range.contains(pause)), "{pauses:?}");
+            assert!(
+                pauses.len() > 50 && pauses.iter().all(|pause| range.contains(pause)),
+                "{pauses:?}"
+            );
         }
     }
 
@@ -173,16 +202,33 @@ mod tests {
         assert_eq!(attempts(POLICY.begin(), 0).await.len(), 1);
         assert_eq!(attempts(POLICY.begin(), 100).await.len(), 101);
         assert_eq!(attempts(POLICY.with_attempts(3).begin(), 100).await.len(), 3);
-        assert_eq!(attempts(POLICY.with_time_limit(Duration::ZERO).begin(), 100).await.len(), 1);
-        assert_eq!(attempts(POLICY.with_time_limit(5 * SECOND).begin(), 100).await[3..], [5 * SECOND]);
-        assert_eq!(attempts(POLICY.begin().until(Instant::now() + 5 * SECOND), 100).await.len(), 3);
+        assert_eq!(
+            attempts(POLICY.with_time_limit(Duration::ZERO).begin(), 100)
+                .await
+                .len(),
+            1
+        );
+        assert_eq!(
+            attempts(POLICY.with_time_limit(5 * SECOND).begin(), 100).await[3..],
+            [5 * SECOND]
+        );
+        assert_eq!(
+            attempts(POLICY.begin().until(Instant::now() + 5 * SECOND), 100)
+                .await
+                .len(),
+            3
+        );
     }
 
     #[test]
     fn a_broken_connection_and_a_rate_limit_are_transient_but_a_size_limit_is_not() {
         assert!(is_transient(&Status::from_error(std::io::Error::other("reset").into())));
-        assert!(is_transient(&Status::resource_exhausted("namespace rate limit exceeded")));
-        assert!(!is_transient(&Status::resource_exhausted("grpc: received message larger than max (5 vs. 4)")));
+        assert!(is_transient(&Status::resource_exhausted(
+            "namespace rate limit exceeded"
+        )));
+        assert!(!is_transient(&Status::resource_exhausted(
+            "grpc: received message larger than max (5 vs. 4)"
+        )));
         assert!(!is_transient(&Status::internal("a bug")));
     }
 }

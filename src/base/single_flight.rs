@@ -44,7 +44,14 @@ impl<T> Default for SingleFlight<T> {
 impl<T> SingleFlight<T> {
     /// Creates one whose rounds begin at least `pause` apart, so that more calls do not cause more rounds.
     pub fn paced(pause: Duration) -> Self {
-        Self { begun: AtomicU64::new(0), pause, state: Mutex::new(State { began: None, latest: None }) }
+        Self {
+            begun: AtomicU64::new(0),
+            pause,
+            state: Mutex::new(State {
+                began: None,
+                latest: None,
+            }),
+        }
     }
 
     /// Returns the result of a round that begins after this call. Runs `round` unless another call has run one.
@@ -56,7 +63,8 @@ impl<T> SingleFlight<T> {
     /// Returns the result of a round that ended less than `age_max` before this call, or runs `round`.
     pub async fn recent<F: Future<Output = T>>(&self, age_max: Duration, round: impl FnOnce() -> F) -> Arc<T> {
         let arrived = Instant::now();
-        self.reuse_or_run(|latest| arrived < latest.ended + age_max, round).await
+        self.reuse_or_run(|latest| arrived < latest.ended + age_max, round)
+            .await
     }
 
     async fn reuse_or_run<F: Future<Output = T>>(
@@ -68,13 +76,21 @@ impl<T> SingleFlight<T> {
         if let Some(latest) = state.latest.as_ref().filter(|latest| is_usable(latest)) {
             return Arc::clone(&latest.result);
         }
-        if let Some(due) = state.began.map(|began| began + self.pause).filter(|due| *due > Instant::now()) {
+        if let Some(due) = state
+            .began
+            .map(|began| began + self.pause)
+            .filter(|due| *due > Instant::now())
+        {
             sleep_until(due).await;
         }
         state.began = Some(Instant::now());
         let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
         let result = Arc::new(Box::pin(round()).await);
-        state.latest = Some(Round { number, ended: Instant::now(), result: Arc::clone(&result) });
+        state.latest = Some(Round {
+            number,
+            ended: Instant::now(),
+            result: Arc::clone(&result),
+        });
         result
     }
 }
@@ -102,7 +118,10 @@ mod tests {
             sleep(Duration::from_millis(arrival_ms)).await;
             *rounds.next(|| slow_round(origin)).await
         };
-        assert_eq!(join_all([0, 10, 500, 990, 1_500].map(call)).await, [0, 1_000, 1_000, 1_000, 2_000]);
+        assert_eq!(
+            join_all([0, 10, 500, 990, 1_500].map(call)).await,
+            [0, 1_000, 1_000, 1_000, 2_000]
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -123,7 +142,10 @@ mod tests {
             sleep(Duration::from_millis(arrival_ms)).await;
             *rounds.next(|| async { origin.elapsed().as_millis() }).await
         };
-        assert_eq!(join_all([0, 1, 2, 19, 21, 30, 100].map(call)).await, [0, 20, 20, 20, 40, 40, 100]);
+        assert_eq!(
+            join_all([0, 1, 2, 19, 21, 30, 100].map(call)).await,
+            [0, 20, 20, 20, 40, 40, 100]
+        );
     }
 
     #[test]

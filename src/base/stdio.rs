@@ -71,10 +71,16 @@ pub fn exit(code: i32) -> ! {
 /// Sets `log_lines_dropped`, including the lines that were dropped before the metrics recorder was installed.
 pub fn publish_metrics() {
     let Some(stream) = STDERR.get() else { return };
-    let Dropped { buffer_full, write_failed, rate_limited } = stream.shared.state.lock().dropped;
-    for (reason, lines) in
-        [("buffer_full", buffer_full), ("write_failed", write_failed), ("rate_limited", rate_limited)]
-    {
+    let Dropped {
+        buffer_full,
+        write_failed,
+        rate_limited,
+    } = stream.shared.state.lock().dropped;
+    for (reason, lines) in [
+        ("buffer_full", buffer_full),
+        ("write_failed", write_failed),
+        ("rate_limited", rate_limited),
+    ] {
         metrics::counter!("log_lines_dropped", "reason" => reason).absolute(lines);
     }
 }
@@ -123,10 +129,21 @@ struct Dropped {
 impl Stream {
     fn new(output: impl Write + Send + 'static) -> Self {
         let shared = Arc::new(Shared::default());
-        let sink = Sink { output, shared: Arc::clone(&shared), reported: Dropped::default(), is_torn: false };
-        let builder = NonBlockingBuilder::default().buffered_lines_limit(QUEUE_LINES_MAX).thread_name("stdio");
+        let sink = Sink {
+            output,
+            shared: Arc::clone(&shared),
+            reported: Dropped::default(),
+            is_torn: false,
+        };
+        let builder = NonBlockingBuilder::default()
+            .buffered_lines_limit(QUEUE_LINES_MAX)
+            .thread_name("stdio");
         let (queue, worker) = builder.finish(sink);
-        Self { queue, shared, _worker: worker }
+        Self {
+            queue,
+            shared,
+            _worker: worker,
+        }
     }
 
     /// Queues text that ends with a newline, or drops it if the queue is full.
@@ -156,7 +173,9 @@ impl Stream {
 
     /// Blocks until [`Stream::is_idle`] or the deadline.
     pub fn wait_until_idle(&self, deadline: Instant) {
-        self.shared.idle.wait_while_until(&mut self.shared.state.lock(), |state| state.lines > 0, deadline);
+        self.shared
+            .idle
+            .wait_while_until(&mut self.shared.state.lock(), |state| state.lines > 0, deadline);
     }
 }
 
@@ -254,7 +273,13 @@ mod tests {
             stream.push(&line, Urgency::Normal);
         }
         stream.push(b"fatal\n", Urgency::High);
-        assert_eq!(stream.shared.state.lock().dropped, Dropped { buffer_full: 7, ..Dropped::default() });
+        assert_eq!(
+            stream.shared.state.lock().dropped,
+            Dropped {
+                buffer_full: 7,
+                ..Dropped::default()
+            }
+        );
         let mut text = vec![0; 3 * line.len() + 6];
         reader.read_exact(&mut text).expect("written");
         assert!(text.ends_with(b"xfatal\n"));
@@ -265,12 +290,27 @@ mod tests {
     fn a_line_that_was_written_in_part_is_counted_and_ended() {
         let (mut small, mut large) = ([0; 3], [0; 6]);
         let shared = Arc::new(Shared::default());
-        *shared.state.lock() = State { lines: 2, bytes: 11, dropped: Dropped::default() };
-        let mut sink = Sink { output: small.as_mut_slice(), shared, reported: Dropped::default(), is_torn: false };
+        *shared.state.lock() = State {
+            lines: 2,
+            bytes: 11,
+            dropped: Dropped::default(),
+        };
+        let mut sink = Sink {
+            output: small.as_mut_slice(),
+            shared,
+            reported: Dropped::default(),
+            is_torn: false,
+        };
         sink.write_all(b"first\n").expect("never fails");
         sink.output = large.as_mut_slice();
         sink.write_all(b"next\n").expect("never fails");
-        assert_eq!(sink.reported, Dropped { write_failed: 1, ..Dropped::default() });
+        assert_eq!(
+            sink.reported,
+            Dropped {
+                write_failed: 1,
+                ..Dropped::default()
+            }
+        );
         assert_eq!((&small, &large), (b"fir", b"\nnext\n"));
     }
 }

@@ -43,12 +43,19 @@ impl TimeSlice {
     pub fn new() -> Arc<Self> {
         let threads = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
         let length = LENGTH_PER_THREAD * u32::try_from(threads).unwrap_or(1);
-        Arc::new(Self { length, used_nanos: AtomicU64::new(0), waiting: Mutex::new(()) })
+        Arc::new(Self {
+            length,
+            used_nanos: AtomicU64::new(0),
+            waiting: Mutex::new(()),
+        })
     }
 
     /// Creates a queue, for one connection.
     pub fn queue(self: &Arc<Self>) -> Queue {
-        Queue { slice: Arc::clone(self), waiting: Arc::default() }
+        Queue {
+            slice: Arc::clone(self),
+            waiting: Arc::default(),
+        }
     }
 
     fn is_used_up(&self) -> bool {
@@ -145,13 +152,20 @@ mod tests {
 
     #[tokio::test]
     async fn a_canceled_call_gives_up_its_turn() {
-        let (queue, barrier, done) = (TimeSlice::new().queue(), watch::Sender::new(false), Arc::new(AtomicU64::new(0)));
+        let (queue, barrier, done) = (
+            TimeSlice::new().queue(),
+            watch::Sender::new(false),
+            Arc::new(AtomicU64::new(0)),
+        );
         let mut calls = flood(&queue, CALLS, &barrier, &done);
         let last = calls.pop().unwrap();
         yield_now().await;
         barrier.send_replace(true);
         yield_now().await;
         calls.iter().for_each(JoinHandle::abort);
-        tokio::time::timeout(Duration::from_secs(60), last).await.unwrap().unwrap();
+        tokio::time::timeout(Duration::from_secs(60), last)
+            .await
+            .unwrap()
+            .unwrap();
     }
 }

@@ -148,12 +148,21 @@ struct Keys {
 impl Tokens {
     /// Creates a signer from the cluster's token key.
     pub fn new(key: &[u8]) -> Self {
-        Self { keys: Arc::new(RwLock::new(Keys { signing: keyed(key), others: Vec::new() })), timeline: 0 }
+        Self {
+            keys: Arc::new(RwLock::new(Keys {
+                signing: keyed(key),
+                others: Vec::new(),
+            })),
+            timeline: 0,
+        }
     }
 
     /// Signs with `signing` from now on, and accepts only the tokens of that key and of `others`.
     pub fn set_keys<'a>(&self, signing: &[u8], others: impl Iterator<Item = &'a [u8]>) {
-        *self.keys.write() = Keys { signing: keyed(signing), others: others.map(keyed).collect() };
+        *self.keys.write() = Keys {
+            signing: keyed(signing),
+            others: others.map(keyed).collect(),
+        };
     }
 
     /// Sets the cluster's timeline, which is 0 if it was not restored from a backup.
@@ -204,7 +213,11 @@ impl Tokens {
     /// Derives a key for another `purpose`. It differs for each signing key, timeline and purpose.
     pub fn derive_key(&self, purpose: &str) -> [u8; 32] {
         // No token has format 0, so a token's signature never reveals part of a key.
-        self.mac(0, 0, &self.timeline.to_be_bytes()).chain_update(purpose).finalize().into_bytes().into()
+        self.mac(0, 0, &self.timeline.to_be_bytes())
+            .chain_update(purpose)
+            .finalize()
+            .into_bytes()
+            .into()
     }
 
     /// Checks the kind and the signature, and returns the timeline and the encoded message.
@@ -220,13 +233,20 @@ impl Tokens {
             .find(|key| signed(key).verify_truncated_left(mac).is_ok())?;
         match *format {
             FORMAT => Some((0, body)),
-            FORMAT_WITH_TIMELINE => body.split_first_chunk().map(|(id, message)| (u64::from_be_bytes(*id), message)),
+            FORMAT_WITH_TIMELINE => body
+                .split_first_chunk()
+                .map(|(id, message)| (u64::from_be_bytes(*id), message)),
             _ => None,
         }
     }
 
     fn mac(&self, format: u8, kind: u8, body: &[u8]) -> Hmac<Sha256> {
-        self.keys.read().signing.clone().chain_update([format, kind]).chain_update(body)
+        self.keys
+            .read()
+            .signing
+            .clone()
+            .chain_update([format, kind])
+            .chain_update(body)
     }
 }
 
@@ -291,7 +311,11 @@ mod tests {
             assert_eq!(tokens.open::<ActivityTaskToken>(&forged), Err(BadToken), "bit {bit}");
         }
         for end in 0..sealed.len() {
-            assert_eq!(tokens.open::<ActivityTaskToken>(&sealed[..end]), Err(BadToken), "{end} bytes");
+            assert_eq!(
+                tokens.open::<ActivityTaskToken>(&sealed[..end]),
+                Err(BadToken),
+                "{end} bytes"
+            );
         }
     }
 }

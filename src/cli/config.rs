@@ -45,8 +45,17 @@ pub(super) struct Args {
 pub(super) fn run(Command::Validate(args): Command) -> anyhow::Result<Outcome> {
     let output = args.output;
     let report = check(*args);
-    ensure!(!report.checked.is_empty(), "nothing to check: name a file, or use --config, --dynamic-config or --set");
-    let count = |severity| report.problems.iter().filter(|found| found.problem.severity == severity).count();
+    ensure!(
+        !report.checked.is_empty(),
+        "nothing to check: name a file, or use --config, --dynamic-config or --set"
+    );
+    let count = |severity| {
+        report
+            .problems
+            .iter()
+            .filter(|found| found.problem.severity == severity)
+            .count()
+    };
     let (errors, warnings, notes) = (count(Severity::Error), count(Severity::Warning), count(Severity::Note));
     match output {
         Output::Table => {
@@ -70,9 +79,17 @@ pub(super) fn run(Command::Validate(args): Command) -> anyhow::Result<Outcome> {
 
 /// Returns the problems that `config validate` finds in the arguments of `start`.
 pub(super) fn problems(start: super::start::Args) -> Vec<(Severity, String)> {
-    let report =
-        check(Args { files: Vec::new(), config: start.config, output: Output::default(), settings: start.flags });
-    report.problems.iter().map(|found| (found.problem.severity, found.text())).collect()
+    let report = check(Args {
+        files: Vec::new(),
+        config: start.config,
+        output: Output::default(),
+        settings: start.flags,
+    });
+    report
+        .problems
+        .iter()
+        .map(|found| (found.problem.severity, found.text()))
+        .collect()
 }
 
 #[derive(Debug, Default)]
@@ -93,14 +110,24 @@ impl FileProblem {
     fn text(&self) -> String {
         let line = self.problem.line.map(|line| format!(":{line}")).unwrap_or_default();
         let severity = format!("{:?}", self.problem.severity).to_lowercase();
-        format!("{}{line}: {severity}: {}", self.file, Problem { line: None, ..self.problem.clone() })
+        format!(
+            "{}{line}: {severity}: {}",
+            self.file,
+            Problem {
+                line: None,
+                ..self.problem.clone()
+            }
+        )
     }
 }
 
 impl Report {
     fn add(&mut self, file: String, mut problems: Vec<Problem>) {
         problems.sort_by_key(|problem| problem.line);
-        self.problems.extend(problems.into_iter().map(|problem| FileProblem { file: file.clone(), problem }));
+        self.problems.extend(problems.into_iter().map(|problem| FileProblem {
+            file: file.clone(),
+            problem,
+        }));
         self.checked.push(file);
     }
 }
@@ -109,8 +136,10 @@ fn check(args: Args) -> Report {
     let mut report = Report::default();
     let mut flags = args.settings.with_set_split().with_otel_variables();
     let (set, dynamic_config) = flags.take_dynamic();
-    let (mut node_files, mut dynamic_files): (Vec<_>, Vec<_>) =
-        args.files.into_iter().partition(|path| path.extension().is_some_and(|extension| extension == "toml"));
+    let (mut node_files, mut dynamic_files): (Vec<_>, Vec<_>) = args
+        .files
+        .into_iter()
+        .partition(|path| path.extension().is_some_and(|extension| extension == "toml"));
     node_files.extend(args.config);
     let mut flag_problems = check_set(set.as_deref().unwrap_or_default(), None);
     if node_files.is_empty() {
@@ -121,7 +150,11 @@ fn check(args: Args) -> Report {
     if set.is_some() || has_token || !flag_problems.is_empty() {
         report.add(COMMAND_LINE.into(), flag_problems);
     }
-    let mut nodes = if node_files.is_empty() { vec![(flags.clone(), None)] } else { Vec::new() };
+    let mut nodes = if node_files.is_empty() {
+        vec![(flags.clone(), None)]
+    } else {
+        Vec::new()
+    };
     for path in node_files {
         let (problems, named) = check_node_file(&path, &flags);
         report.add(path.display().to_string(), problems);
@@ -130,7 +163,10 @@ fn check(args: Args) -> Report {
         nodes.push((merged, named.filter(|_| dynamic_config.is_none())));
     }
     dynamic_files.extend(dynamic_config);
-    let mut all_files: Vec<_> = dynamic_files.iter().chain(nodes.iter().flat_map(|(_, named)| named)).collect();
+    let mut all_files: Vec<_> = dynamic_files
+        .iter()
+        .chain(nodes.iter().flat_map(|(_, named)| named))
+        .collect();
     all_files.dedup();
     for path in all_files {
         report.add(path.display().to_string(), config::check_file(path));
@@ -139,8 +175,13 @@ fn check(args: Args) -> Report {
         let given = node.take_dynamic().0.into_iter().chain(set.clone()).flatten();
         let given: Vec<Setting> = given.filter_map(|text| text.parse().ok()).collect();
         let files: Vec<_> = dynamic_files.iter().cloned().chain(named).collect();
-        let problem = node.fixed_memory_limit().and_then(|limit| config::check_memory(&given, &files, limit));
-        report.problems.extend(problem.map(|problem| FileProblem { file: "memory-limit".into(), problem }));
+        let problem = node
+            .fixed_memory_limit()
+            .and_then(|limit| config::check_memory(&given, &files, limit));
+        report.problems.extend(problem.map(|problem| FileProblem {
+            file: "memory-limit".into(),
+            problem,
+        }));
     }
     report
 }
@@ -163,7 +204,10 @@ fn check_node_file(path: &Path, flags: &Settings) -> (Vec<Problem>, Option<PathB
         Ok(keys) => keys,
         Err(cause) => {
             let message = format!("invalid TOML: {}", cause.message());
-            return (vec![error(cause.span().map(|span| line_at(span.start)), "", &message)], None);
+            return (
+                vec![error(cause.span().map(|span| line_at(span.start)), "", &message)],
+                None,
+            );
         }
     };
     let start = Settings::augment_args(clap::Command::new("start"));
@@ -172,7 +216,9 @@ fn check_node_file(path: &Path, flags: &Settings) -> (Vec<Problem>, Option<PathB
     for (key, value) in keys {
         let line = line_at(key.span().start);
         let key = key.into_inner();
-        match Table::from_iter([(key.clone(), value.clone())]).try_into::<Settings>().map(|mut one| one.take_dynamic())
+        match Table::from_iter([(key.clone(), value.clone())])
+            .try_into::<Settings>()
+            .map(|mut one| one.take_dynamic())
         {
             Ok((Some(set), _)) => problems.extend(check_set(&set, Some(line))),
             Ok((_, Some(path))) => named = Some(path),
@@ -183,12 +229,21 @@ fn check_node_file(path: &Path, flags: &Settings) -> (Vec<Problem>, Option<PathB
             Err(cause) if names().any(|name| name == key) => problems.push(error(Some(line), &key, cause.message())),
             Err(_) => {
                 let nearest = config::nearest(&key, names()).unwrap_or_default();
-                problems.push(error(Some(line), &key, &format!("unknown key: the nearest known key is {nearest}")));
+                problems.push(error(
+                    Some(line),
+                    &key,
+                    &format!("unknown key: the nearest known key is {nearest}"),
+                ));
             }
         }
     }
     if !flags.has_data_dir() && !valid.contains_key("data-dir") {
-        problems.push(Problem::new(Severity::Note, None, "data-dir", "not set: the node needs --data-dir"));
+        problems.push(Problem::new(
+            Severity::Note,
+            None,
+            "data-dir",
+            "not set: the node needs --data-dir",
+        ));
     }
     problems.extend(check_values(flags, valid, &lines));
     (problems, named)
@@ -203,7 +258,10 @@ fn check_values(flags: &Settings, mut file: Table, lines: &BTreeMap<String, usiz
             rest.remove(key);
             first_error(flags, &rest)
         };
-        let suspects = file.keys().map(|key| (key, without(key))).filter(|(_, error)| error.as_ref() != Some(&message));
+        let suspects = file
+            .keys()
+            .map(|key| (key, without(key)))
+            .filter(|(_, error)| error.as_ref() != Some(&message));
         // Prefer a key that the message names, then one whose removal leaves no error.
         let culprit = suspects.max_by_key(|(key, error)| (message.contains(&format!("--{key} ")), error.is_none()));
         let key = culprit.map(|(key, _)| key.clone()).unwrap_or_default();
@@ -230,5 +288,9 @@ fn check_set(given: &[String], line: Option<usize>) -> Vec<Problem> {
         Ok(setting) => config::set_all(&mut config::Settings::default(), &[setting]),
         Err(message) => vec![Problem::new(Severity::Error, None, "set", message)],
     };
-    given.iter().flat_map(check).map(|problem| Problem { line, ..problem }).collect()
+    given
+        .iter()
+        .flat_map(check)
+        .map(|problem| Problem { line, ..problem })
+        .collect()
 }

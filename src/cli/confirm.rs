@@ -29,7 +29,10 @@ impl Confirmation {
         if self.yes {
             return Ok(());
         }
-        ensure!(io::stdin().is_terminal() && !output::is_json(), "nothing was changed; add --yes to confirm");
+        ensure!(
+            io::stdin().is_terminal() && !output::is_json(),
+            "nothing was changed; add --yes to confirm"
+        );
         output::note("Continue? [y/N]");
         let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next().transpose()).await??;
         ensure!(
@@ -58,12 +61,27 @@ pub(crate) fn runs_text<'a>(count: u64, is_lower_bound: bool, ids: impl IntoIter
 /// No node is reachable.
 pub(crate) async fn runs_of_namespace(target: &Target, namespace: &str) -> anyhow::Result<String> {
     let operation = BatchOperationType::DeleteWorkflow.into();
-    let request = PreviewBatchRequest { namespace: namespace.to_owned(), operation, ..Default::default() };
-    let preview = target.connect(REQUEST_TIMEOUT).await?.preview_batch(with_deadline(request, REQUEST_TIMEOUT)).await;
+    let request = PreviewBatchRequest {
+        namespace: namespace.to_owned(),
+        operation,
+        ..Default::default()
+    };
+    let preview = target
+        .connect(REQUEST_TIMEOUT)
+        .await?
+        .preview_batch(with_deadline(request, REQUEST_TIMEOUT))
+        .await;
     Ok(match preview.map(tonic::Response::into_inner) {
-        Ok(PreviewBatchResponse { count, is_lower_bound, sample, .. }) => {
-            runs_text(count.unsigned_abs(), is_lower_bound, sample.iter().map(|run| &run.business_id))
-        }
+        Ok(PreviewBatchResponse {
+            count,
+            is_lower_bound,
+            sample,
+            ..
+        }) => runs_text(
+            count.unsigned_abs(),
+            is_lower_bound,
+            sample.iter().map(|run| &run.business_id),
+        ),
         Err(status) => format!("an unknown number of runs ({})", rpc_error(status)),
     })
 }
@@ -75,7 +93,10 @@ mod tests {
     #[test]
     fn an_unfinished_count_is_not_shown_as_exact() {
         let sample = ["a".to_owned()];
-        assert_eq!(runs_text(1, true, &sample), r#"too many runs to count (at least 1), such as "a""#);
+        assert_eq!(
+            runs_text(1, true, &sample),
+            r#"too many runs to count (at least 1), such as "a""#
+        );
         assert_eq!(runs_text(7, false, &sample), r#"7 runs, such as "a""#);
         assert_eq!(runs_text(1, false, &sample), r#"1 run, "a""#);
         assert_eq!(runs_text(0, false, []), "no runs");

@@ -27,8 +27,21 @@ pub(super) const ALTERNATIVES: &[(&[&str], &[&str])] = &[
     (&["tls_cert_path"], &["tls_cert_data"]),
     (&["tls_key_path"], &["tls_key_data"]),
     (&["tls_disable_host_verification=true"], &["tls_ca_path", "tls_ca_data"]),
-    (&["tls=false"], &["tls_ca_path", "tls_ca_data", "tls_cert_path", "tls_cert_data", "tls_key_path", "tls_key_data"]),
-    (&["tls=false"], &["tls_server_name", "tls_disable_host_verification=true"]),
+    (
+        &["tls=false"],
+        &[
+            "tls_ca_path",
+            "tls_ca_data",
+            "tls_cert_path",
+            "tls_cert_data",
+            "tls_key_path",
+            "tls_key_data",
+        ],
+    ),
+    (
+        &["tls=false"],
+        &["tls_server_name", "tls_disable_host_verification=true"],
+    ),
 ];
 
 /// The credentials and TLS settings of a client command.
@@ -55,7 +68,12 @@ pub(super) struct ConnectionFlags {
     /// PEM file with the CAs that the server's certificate must chain to [default: the system's CAs].
     #[arg(long, env = "TEMPORAL_TLS_SERVER_CA_CERT_PATH", value_name = "FILE", help_heading = HEADING)]
     tls_ca_path: Option<PathBuf>,
-    #[arg(long, env = "TEMPORAL_TLS_SERVER_CA_CERT_DATA", allow_hyphen_values = true, hide = true)]
+    #[arg(
+        long,
+        env = "TEMPORAL_TLS_SERVER_CA_CERT_DATA",
+        allow_hyphen_values = true,
+        hide = true
+    )]
     tls_ca_data: Option<String>,
     /// PEM file with the client certificate.
     #[arg(long, env = "TEMPORAL_TLS_CLIENT_CERT_PATH", value_name = "FILE", help_heading = HEADING)]
@@ -65,7 +83,13 @@ pub(super) struct ConnectionFlags {
     /// PEM file with the client certificate's key. Each --tls-*-path flag has a --tls-*-data variant for PEM text.
     #[arg(long, env = "TEMPORAL_TLS_CLIENT_KEY_PATH", hide_env_values = true, value_name = "FILE", help_heading = HEADING)]
     tls_key_path: Option<PathBuf>,
-    #[arg(long, env = "TEMPORAL_TLS_CLIENT_KEY_DATA", hide_env_values = true, allow_hyphen_values = true, hide = true)]
+    #[arg(
+        long,
+        env = "TEMPORAL_TLS_CLIENT_KEY_DATA",
+        hide_env_values = true,
+        allow_hyphen_values = true,
+        hide = true
+    )]
     tls_key_data: Option<String>,
     /// Name that the server's certificate must have [default: the host of the address].
     #[arg(long, env = "TEMPORAL_TLS_SERVER_NAME", value_name = "NAME", help_heading = HEADING)]
@@ -144,21 +168,35 @@ impl ConnectionFlags {
     /// The profile is missing or invalid, or a certificate or key cannot be used.
     pub(super) fn resolve(&self, addresses: &[String]) -> anyhow::Result<Connection> {
         let profile = self.read_profile()?;
-        let mut addresses: Vec<String> = addresses.iter().filter(|address| !address.is_empty()).cloned().collect();
+        let mut addresses: Vec<String> = addresses
+            .iter()
+            .filter(|address| !address.is_empty())
+            .cloned()
+            .collect();
         if addresses.is_empty() {
             addresses.push(profile.address.unwrap_or_else(|| ADDRESS_DEFAULT.to_string()));
         }
         let api_key = self.given_api_key()?.or(profile.api_key).filter(|key| !key.is_empty());
         let connector = Connector {
             tls: self.client_tls(profile.tls, api_key.is_some())?,
-            api_key: api_key.as_deref().map(|key| ApiKey::new(key, Flags::Cluster)).transpose()?.unwrap_or_default(),
+            api_key: api_key
+                .as_deref()
+                .map(|key| ApiKey::new(key, Flags::Cluster))
+                .transpose()?
+                .unwrap_or_default(),
             flags: Flags::Cluster,
         };
-        Ok(Connection { addresses, namespace: profile.namespace, connector })
+        Ok(Connection {
+            addresses,
+            namespace: profile.namespace,
+            connector,
+        })
     }
 
     fn given_api_key(&self) -> anyhow::Result<Option<String>> {
-        let Some(path) = &self.api_key_file else { return Ok(self.api_key.clone()) };
+        let Some(path) = &self.api_key_file else {
+            return Ok(self.api_key.clone());
+        };
         if self.api_key.is_some() {
             bail!("--api-key (TEMPORAL_API_KEY) and --api-key-file (BRISTLECONE_API_KEY_FILE) cannot be used together");
         }
@@ -166,9 +204,14 @@ impl ConnectionFlags {
     }
 
     fn read_profile(&self) -> anyhow::Result<Profile> {
-        let path = self.config_file.clone().or_else(|| default_config_file().filter(|path| path.is_file()));
+        let path = self
+            .config_file
+            .clone()
+            .or_else(|| default_config_file().filter(|path| path.is_file()));
         let mut file = path.as_deref().map(read_config_file).transpose()?.unwrap_or_default();
-        let Some(name) = &self.profile else { return Ok(file.profile.remove("default").unwrap_or_default()) };
+        let Some(name) = &self.profile else {
+            return Ok(file.profile.remove("default").unwrap_or_default());
+        };
         file.profile.remove(name).with_context(|| match &path {
             Some(path) => format!("--profile {name} is not in {}", path.display()),
             None => format!("--profile {name} needs a configuration file; pass --config-file"),
@@ -178,19 +221,35 @@ impl ConnectionFlags {
     fn client_tls(&self, profile: Option<ProfileTls>, has_api_key: bool) -> anyhow::Result<Option<ClientTls>> {
         let is_enabled = self.tls.or(profile.as_ref().map(|tls| !tls.disabled));
         let profile = profile.unwrap_or_default();
-        let ca = PemSetting { name: "ca", path: self.tls_ca_path.clone(), data: self.tls_ca_data.clone() }
-            .or(profile.server_ca_cert_path, profile.server_ca_cert_data);
-        let cert = PemSetting { name: "cert", path: self.tls_cert_path.clone(), data: self.tls_cert_data.clone() }
-            .or(profile.client_cert_path, profile.client_cert_data);
-        let key = PemSetting { name: "key", path: self.tls_key_path.clone(), data: self.tls_key_data.clone() }
-            .or(profile.client_key_path, profile.client_key_data);
+        let ca = PemSetting {
+            name: "ca",
+            path: self.tls_ca_path.clone(),
+            data: self.tls_ca_data.clone(),
+        }
+        .or(profile.server_ca_cert_path, profile.server_ca_cert_data);
+        let cert = PemSetting {
+            name: "cert",
+            path: self.tls_cert_path.clone(),
+            data: self.tls_cert_data.clone(),
+        }
+        .or(profile.client_cert_path, profile.client_cert_data);
+        let key = PemSetting {
+            name: "key",
+            path: self.tls_key_path.clone(),
+            data: self.tls_key_data.clone(),
+        }
+        .or(profile.client_key_path, profile.client_key_data);
         let server_name = self.tls_server_name.clone().or(profile.server_name);
         let is_unverified = self.tls_disable_host_verification.or(profile.disable_host_verification) == Some(true);
         let has_setting = [&ca, &cert, &key].into_iter().any(PemSetting::is_set) || server_name.is_some();
         if !is_enabled.unwrap_or(has_api_key || has_setting || is_unverified) {
             return Ok(None);
         }
-        let files = Files::read([&ca, &cert, &key].into_iter().filter_map(|setting| setting.path.as_ref()))?;
+        let files = Files::read(
+            [&ca, &cert, &key]
+                .into_iter()
+                .filter_map(|setting| setting.path.as_ref()),
+        )?;
         let trust = match ca.pem(&files)? {
             _ if is_unverified => Trust::Unverified,
             Some(ca) => Trust::Only(ca.authorities(unix_now())?),
@@ -217,7 +276,11 @@ impl PemSetting {
     }
 
     fn or(self, path: Option<PathBuf>, data: Option<String>) -> Self {
-        if self.is_set() { self } else { Self { path, data, ..self } }
+        if self.is_set() {
+            self
+        } else {
+            Self { path, data, ..self }
+        }
     }
 
     fn pem<'a>(&'a self, files: &'a Files) -> anyhow::Result<Option<Pem<'a>>> {
@@ -225,7 +288,9 @@ impl PemSetting {
         match (&self.path, &self.data) {
             (Some(_), Some(_)) => bail!("--tls-{name}-path and --tls-{name}-data cannot be used together"),
             (Some(path), None) => Ok(Some(files.pem(path))),
-            (None, data) => Ok(data.as_ref().map(|data| Pem::new(format_args!("--tls-{name}-data"), data))),
+            (None, data) => Ok(data
+                .as_ref()
+                .map(|data| Pem::new(format_args!("--tls-{name}-data"), data))),
         }
     }
 }
@@ -236,8 +301,12 @@ impl PemSetting {
 /// The file cannot be read, or has no key.
 pub(super) fn read_api_key(path: &Path) -> anyhow::Result<String> {
     let text = bristlecone_base::config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
-    let key = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
-    key.map(str::to_string).with_context(|| format!("{} contains no key", path.display()))
+    let key = text
+        .lines()
+        .map(str::trim)
+        .find(|line| !line.is_empty() && !line.starts_with('#'));
+    key.map(str::to_string)
+        .with_context(|| format!("{} contains no key", path.display()))
 }
 
 fn read_config_file(path: &Path) -> anyhow::Result<ConfigFile> {
@@ -256,7 +325,9 @@ fn default_config_file() -> Option<PathBuf> {
         std::env::home_dir()?.join("Library/Application Support")
     } else {
         let given = std::env::var_os("XDG_CONFIG_HOME").filter(|directory| !directory.is_empty());
-        given.map(PathBuf::from).or_else(|| Some(std::env::home_dir()?.join(".config")))?
+        given
+            .map(PathBuf::from)
+            .or_else(|| Some(std::env::home_dir()?.join(".config")))?
     };
     Some(directory.join("temporalio/temporal.toml"))
 }
@@ -284,12 +355,18 @@ mod tests {
         };
         assert_eq!(resolved(None, None, &[]), ("a:1".into(), false));
         assert_eq!(resolved(Some("prod"), None, &[]), ("b:2".into(), true));
-        assert_eq!(resolved(Some("prod"), Some(false), &["c:3".into()]), ("c:3".into(), false));
+        assert_eq!(
+            resolved(Some("prod"), Some(false), &["c:3".into()]),
+            ("c:3".into(), false)
+        );
         assert_eq!(resolved(Some("plain"), None, &[]), (ADDRESS_DEFAULT.into(), false));
         assert!(flags(Some("missing"), None).resolve(&[]).is_err());
 
         std::fs::write(&file, "[profile.default]\napi_key = canary").expect("written");
         let error = format!("{:#}", flags(None, None).resolve(&[]).expect_err("not TOML"));
-        assert!(error.contains(":2 is not valid") && !error.contains("canary"), "{error}");
+        assert!(
+            error.contains(":2 is not valid") && !error.contains("canary"),
+            "{error}"
+        );
     }
 }

@@ -35,7 +35,11 @@ pub(super) fn run(command: &Command) -> anyhow::Result<Outcome> {
                 let (served, missing) = support_columns(status);
                 rows.add_row([
                     name,
-                    if missing.is_empty() { served.to_string() } else { format!("{served}: {missing}") },
+                    if missing.is_empty() {
+                        served.to_string()
+                    } else {
+                        format!("{served}: {missing}")
+                    },
                 ]);
             }
             print_line(&rows);

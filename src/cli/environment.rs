@@ -37,14 +37,19 @@ pub(super) fn parse<P: Parser>(argv: &[OsString]) -> Result<(P, Variables), (cla
     let applies = |name: &OsStr| value(name).is_some() && overridden.iter().all(|other| other != name);
     // A variable that is not set stays, so that the help shows it.
     let mut command = retain(P::command(), &|name| applies(name) || std::env::var_os(name).is_none());
-    let matches = command.try_get_matches_from_mut(argv).map_err(|error| (error, culprit::<P>(argv, &applies)))?;
+    let matches = command
+        .try_get_matches_from_mut(argv)
+        .map_err(|error| (error, culprit::<P>(argv, &applies)))?;
     let parsed = P::from_arg_matches(&matches).map_err(|error| (error, None))?;
     Ok((parsed, Variables::used(&command, &matches)))
 }
 
 /// Logs each variable of a command that is ignored because it holds a service link.
 pub(super) fn log_service_links<A: clap::Args>() {
-    for name in A::augment_args(Command::new("")).get_arguments().filter_map(Arg::get_env) {
+    for name in A::augment_args(Command::new(""))
+        .get_arguments()
+        .filter_map(Arg::get_env)
+    {
         if std::env::var_os(name).is_some_and(|value| is_service_link(name, &value)) {
             tracing::info!(variable = %name.display(), "ignoring a Kubernetes service link in the environment");
         }
@@ -60,7 +65,10 @@ pub(super) fn worker_threads() -> anyhow::Result<usize> {
     let Some(value) = value(NAME.as_ref()) else {
         return Ok(std::thread::available_parallelism().map_or(1, NonZero::get));
     };
-    let threads = value.to_str().and_then(|text| text.parse().ok()).map(NonZero::<usize>::get);
+    let threads = value
+        .to_str()
+        .and_then(|text| text.parse().ok())
+        .map(NonZero::<usize>::get);
     threads.with_context(|| format!("the environment variable {NAME} is not a positive number: {value:?}"))
 }
 
@@ -69,7 +77,9 @@ impl Variables {
         let (command, matches) = innermost(command, matches);
         let variable = |arg: &Arg| {
             let (name, id) = (arg.get_env()?, arg.get_id().as_str());
-            let values = matches.get_raw(id).filter(|_| matches.value_source(id) == Some(ValueSource::EnvVariable))?;
+            let values = matches
+                .get_raw(id)
+                .filter(|_| matches.value_source(id) == Some(ValueSource::EnvVariable))?;
             Some(Variable {
                 name: name.display().to_string(),
                 flag: format!("--{}", arg.get_long()?),
@@ -81,13 +91,19 @@ impl Variables {
 
     /// Appends a note to an error message for each variable whose flag or value the message mentions.
     pub(super) fn annotate(&self, message: String) -> String {
-        let words: Vec<&str> = message.split(|c: char| !c.is_ascii_alphanumeric() && c != '-').collect();
+        let words: Vec<&str> = message
+            .split(|c: char| !c.is_ascii_alphanumeric() && c != '-')
+            .collect();
         let is_quoted = |value: &String| value.len() >= DISTINCTIVE_BYTES_MIN && message.contains(value);
         let notes: Vec<String> = (self.0.iter())
             .filter(|variable| words.contains(&variable.flag.as_str()) || variable.values.iter().any(is_quoted))
             .map(|variable| format!("{} is set by {}", variable.flag, variable.name))
             .collect();
-        if notes.is_empty() { message } else { format!("{message} ({})", notes.join(", ")) }
+        if notes.is_empty() {
+            message
+        } else {
+            format!("{message} ({})", notes.join(", "))
+        }
     }
 }
 
@@ -104,20 +120,31 @@ fn is_service_link(name: &OsStr, value: &OsStr) -> bool {
 /// Makes a command and its subcommands read only the variables that `keep` accepts.
 fn retain(command: Command, keep: &dyn Fn(&OsStr) -> bool) -> Command {
     command
-        .mut_args(|arg| if arg.get_env().is_none_or(keep) { arg } else { arg.env(None) })
+        .mut_args(|arg| {
+            if arg.get_env().is_none_or(keep) {
+                arg
+            } else {
+                arg.env(None)
+            }
+        })
         .mut_subcommands(|command| retain(command, keep))
 }
 
 /// Finds the variable that makes parsing fail. clap's errors name at most the flag, so each variable is tried alone.
 fn culprit<P: Parser>(argv: &[OsString], applies: &dyn Fn(&OsStr) -> bool) -> Option<String> {
-    let parses_with =
-        |only: Option<&OsStr>| retain(P::command(), &|name| Some(name) == only).try_get_matches_from(argv).is_ok();
+    let parses_with = |only: Option<&OsStr>| {
+        retain(P::command(), &|name| Some(name) == only)
+            .try_get_matches_from(argv)
+            .is_ok()
+    };
     if !parses_with(None) {
         return None;
     }
     let mut names = Vec::new();
     collect_names(&P::command(), &mut names);
-    let name = names.into_iter().find(|name| applies(name) && !parses_with(Some(name)))?;
+    let name = names
+        .into_iter()
+        .find(|name| applies(name) && !parses_with(Some(name)))?;
     Some(name.display().to_string())
 }
 

@@ -36,7 +36,10 @@ pub(super) const VERBS: &[(&str, &str)] = &[
     ("delete", "Erase data permanently"),
     ("verify", "Read stored data, and report what is corrupt or differs"),
     ("export", "Copy data out of Bristlecone"),
-    ("restore", "Bring back the noun from a copy: a whole backup, or single workflows"),
+    (
+        "restore",
+        "Bring back the noun from a copy: a whole backup, or single workflows",
+    ),
 ];
 
 /// The verbs and reports that belong to one noun.
@@ -64,7 +67,10 @@ pub(super) fn commands() -> Vec<(String, Command)> {
 
 /// Like [`commands`], without `server`, which SDKs prescribe, and `debug`, which is not a stable interface.
 fn public_commands() -> Vec<(String, Command)> {
-    commands().into_iter().filter(|(path, _)| !path.starts_with("server") && !path.starts_with("debug")).collect()
+    commands()
+        .into_iter()
+        .filter(|(path, _)| !path.starts_with("server") && !path.starts_with("debug"))
+        .collect()
 }
 
 fn is_shared_verb(name: &str) -> bool {
@@ -81,19 +87,36 @@ fn commands_are_nouns_followed_by_a_verb() {
     let mut owners = BTreeMap::new();
     for (path, command) in &commands {
         let name = command.get_name();
-        assert!(hints::SYNONYMS.iter().all(|(synonym, _)| *synonym != name), "{path}: use our verb for this meaning");
+        assert!(
+            hints::SYNONYMS.iter().all(|(synonym, _)| *synonym != name),
+            "{path}: use our verb for this meaning"
+        );
         if command.has_subcommands() {
-            assert!(!is_shared_verb(name) && !is_own_verb(name), "{path}: a group of commands is named by a noun");
+            assert!(
+                !is_shared_verb(name) && !is_own_verb(name),
+                "{path}: a group of commands is named by a noun"
+            );
             let is_compound = commands.iter().any(|(noun, _)| path.starts_with(&format!("{noun}-")));
             assert!(!is_compound, "{path}: a second noun is a word of its own");
         } else if name == path {
             assert!(WITHOUT_NOUN.contains(&name), "{path} needs a noun");
         } else if !is_shared_verb(name) {
-            assert!(is_own_verb(name), "{path}: use a verb from VERBS, or add it to OWN_VERBS");
-            assert_eq!(owners.insert(name, path), None, "{path}: define the meaning of this verb in VERBS");
+            assert!(
+                is_own_verb(name),
+                "{path}: use a verb from VERBS, or add it to OWN_VERBS"
+            );
+            assert_eq!(
+                owners.insert(name, path),
+                None,
+                "{path}: define the meaning of this verb in VERBS"
+            );
         }
     }
-    assert_eq!(owners.len(), OWN_VERBS.split(' ').count(), "OWN_VERBS has a verb that no command uses");
+    assert_eq!(
+        owners.len(),
+        OWN_VERBS.split(' ').count(),
+        "OWN_VERBS has a verb that no command uses"
+    );
 }
 
 /// Returns the placeholder of a flag's value, or `None` for a switch, which may have an optional boolean value.
@@ -109,12 +132,20 @@ fn a_flag_has_one_form() {
         for arg in command.get_arguments() {
             let Some(long) = arg.get_long() else { continue };
             if let Some(short) = arg.get_short() {
-                assert_eq!(by_short.entry(short).or_insert_with(|| long.to_owned()), long, "{path}: -{short}");
+                assert_eq!(
+                    by_short.entry(short).or_insert_with(|| long.to_owned()),
+                    long,
+                    "{path}: -{short}"
+                );
             }
             // Sources and destinations are of several kinds. `set` assigns to the names that other verbs select.
             let is_free = ["from", "to", "max", "per-key", "key"].contains(&long);
             let form = (arg.get_short(), placeholder(arg).filter(|_| !is_free));
-            assert_eq!(*by_long.entry(long.to_owned()).or_insert_with(|| form.clone()), form, "{path}: --{long}");
+            assert_eq!(
+                *by_long.entry(long.to_owned()).or_insert_with(|| form.clone()),
+                form,
+                "{path}: --{long}"
+            );
         }
     }
     let temporal = [
@@ -136,11 +167,25 @@ fn a_value_has_one_flag() {
     for (path, command) in public_commands() {
         for arg in command.get_arguments() {
             let (id, value) = (arg.get_id().as_str(), placeholder(arg).unwrap_or_default());
-            assert!(!arg.is_positional() || !["namespace", "workflow_id"].contains(&id), "{path}: {id} needs a flag");
-            assert!(!["SECONDS", "MS", "DAYS"].contains(&value.as_str()), "{path}: {id} must take a DURATION");
-            assert_eq!(value == "TIME", arg.get_long() == Some("at"), "{path}: a point in time is --at");
+            assert!(
+                !arg.is_positional() || !["namespace", "workflow_id"].contains(&id),
+                "{path}: {id} needs a flag"
+            );
+            assert!(
+                !["SECONDS", "MS", "DAYS"].contains(&value.as_str()),
+                "{path}: {id} must take a DURATION"
+            );
+            assert_eq!(
+                value == "TIME",
+                arg.get_long() == Some("at"),
+                "{path}: a point in time is --at"
+            );
             let is_address = arg.get_env().is_some_and(|name| name == "TEMPORAL_ADDRESS");
-            assert_eq!(is_address, arg.get_long() == Some("address"), "{path}: a node's address is --address");
+            assert_eq!(
+                is_address,
+                arg.get_long() == Some("address"),
+                "{path}: a node's address is --address"
+            );
         }
     }
 }

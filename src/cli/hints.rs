@@ -15,7 +15,11 @@ const TEMPORAL: &[(&str, &str, &str)] = &[
     ("namespace", "create delete describe list update", "operator "),
     ("nexus", "endpoint", "operator "),
     ("nexus", "operation", ""),
-    ("task-queue", "config describe get-build-id-reachability get-build-ids update-build-ids versioning", ""),
+    (
+        "task-queue",
+        "config describe get-build-id-reachability get-build-ids update-build-ids versioning",
+        "",
+    ),
     (
         "workflow",
         "cancel count delete describe execute execute-update-with-start fix-history-json list metadata pause query \
@@ -56,8 +60,12 @@ const GUESSES: &[(&str, &str)] = &[
 /// or if there is nothing to suggest.
 pub(super) fn unknown_command(root: &Command, arguments: &[&str]) -> Option<String> {
     // Only plain words are repeated in the message, because other arguments may be secrets.
-    let words: Vec<&str> =
-        arguments.iter().copied().skip_while(|word| *word == "help").take_while(|word| is_word(word)).collect();
+    let words: Vec<&str> = arguments
+        .iter()
+        .copied()
+        .skip_while(|word| *word == "help")
+        .take_while(|word| is_word(word))
+        .collect();
     let (parent, depth) = resolve(root, &words);
     let (known, rest) = words.split_at_checked(depth)?;
     let unknown = rest.first().filter(|_| parent.has_subcommands())?;
@@ -68,8 +76,10 @@ pub(super) fn unknown_command(root: &Command, arguments: &[&str]) -> Option<Stri
              that CLI, see {INSTALL}"
         ));
     }
-    let similar: Vec<String> =
-        similar_commands(root, known, unknown).iter().map(|path| format!("`bristlecone {path}`")).collect();
+    let similar: Vec<String> = similar_commands(root, known, unknown)
+        .iter()
+        .map(|path| format!("`bristlecone {path}`"))
+        .collect();
     (!similar.is_empty()).then(|| format!("there is no command `{typed}`; did you mean {}?", similar.join(" or ")))
 }
 
@@ -90,15 +100,25 @@ pub(super) fn resolve<'a>(root: &'a Command, words: &[&str]) -> (&'a Command, us
 /// Returns the command of the `temporal` CLI that `words` stand for.
 pub(super) fn temporal_command(words: &[&str]) -> Option<String> {
     TEMPORAL.iter().find_map(|(first, following, prefix)| {
-        let rest = if first.is_empty() { words } else { words.strip_prefix(&[*first])? };
+        let rest = if first.is_empty() {
+            words
+        } else {
+            words.strip_prefix(&[*first])?
+        };
         let next = rest.first()?;
-        following.split(' ').any(|word| word == *next).then(|| format!("temporal {prefix}{}", words.join(" ")))
+        following
+            .split(' ')
+            .any(|word| word == *next)
+            .then(|| format!("temporal {prefix}{}", words.join(" ")))
     })
 }
 
 /// Returns the commands below `known` that have the word `unknown`, or else the only such command anywhere.
 fn similar_commands(root: &Command, known: &[&str], unknown: &str) -> Vec<String> {
-    let wanted = SYNONYMS.iter().find(|(other, _)| *other == unknown).map_or(unknown, |(_, ours)| ours);
+    let wanted = SYNONYMS
+        .iter()
+        .find(|(other, _)| *other == unknown)
+        .map_or(unknown, |(_, ours)| ours);
     let meant = [known, &[wanted]].concat().join(" ");
     if let Some((_, command)) = GUESSES.iter().find(|(guess, _)| *guess == meant) {
         return vec![(*command).to_owned()];
@@ -148,7 +168,10 @@ mod tests {
             ("batch", "`temporal batch`"),
         ] {
             let hint = hint(line).expect(line);
-            assert!(hint.contains(expected) && hint.contains(INSTALL) && !hint.contains("secret"), "{hint}");
+            assert!(
+                hint.contains(expected) && hint.contains(INSTALL) && !hint.contains("secret"),
+                "{hint}"
+            );
         }
     }
 
@@ -171,13 +194,22 @@ mod tests {
         ] {
             let commands: Vec<String> = expected.iter().map(|path| format!("`bristlecone {path}`")).collect();
             let hint = hint(line).expect(line);
-            assert!(hint.ends_with(&format!("did you mean {}?", commands.join(" or "))), "{hint}");
+            assert!(
+                hint.ends_with(&format!("did you mean {}?", commands.join(" or "))),
+                "{hint}"
+            );
         }
     }
 
     #[test]
     fn known_commands_and_typos_are_left_to_the_parser() {
-        for line in ["cluster status --nonsense", "cluster drain list", "workflow", "workflow limt", "shard delete"] {
+        for line in [
+            "cluster status --nonsense",
+            "cluster drain list",
+            "workflow",
+            "workflow limt",
+            "shard delete",
+        ] {
             assert_eq!(hint(line), None, "{line}");
         }
     }

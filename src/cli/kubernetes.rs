@@ -22,7 +22,11 @@ pub(super) struct Args {
     /// Name of the Kubernetes node.
     node: String,
     /// Directory with a service account's `token`, and the API server's `ca.crt`.
-    #[arg(long, default_value = "/var/run/secrets/kubernetes.io/serviceaccount", value_name = "DIR")]
+    #[arg(
+        long,
+        default_value = "/var/run/secrets/kubernetes.io/serviceaccount",
+        value_name = "DIR"
+    )]
     credentials: PathBuf,
     /// Name or IP address of the API server.
     #[arg(long, env = "KUBERNETES_SERVICE_HOST", value_name = "HOST")]
@@ -45,7 +49,9 @@ struct Metadata {
 
 pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
     super::serve::block_on(async {
-        let node = fetch(args).await.with_context(|| format!("cannot read the Kubernetes node {}", args.node))?;
+        let node = fetch(args)
+            .await
+            .with_context(|| format!("cannot read the Kubernetes node {}", args.node))?;
         print_line(locality(&node));
         Ok(Outcome::Done)
     })
@@ -57,7 +63,12 @@ async fn fetch(args: &Args) -> anyhow::Result<Node> {
     let token = read_file(&token).with_context(|| format!("cannot read {}", token.display()))?;
     let client = http_client(trusting(roots)?).no_proxy().timeout(TIMEOUT).build()?;
     let url = node_url(args).ok_or_else(|| anyhow!("{:?} is not a host", args.host))?;
-    let response = client.get(url).bearer_auth(token.trim()).send().await?.error_for_status()?;
+    let response = client
+        .get(url)
+        .bearer_auth(token.trim())
+        .send()
+        .await?
+        .error_for_status()?;
     Ok(serde_json::from_slice(&response.bytes().await?)?)
 }
 
@@ -77,7 +88,11 @@ fn locality(node: &Node) -> String {
         let value = node.metadata.labels.get(&format!("topology.kubernetes.io/{key}"))?;
         (!value.is_empty()).then(|| format!("{key}={value}"))
     };
-    ["region", "zone"].into_iter().filter_map(label).collect::<Vec<_>>().join(",")
+    ["region", "zone"]
+        .into_iter()
+        .filter_map(label)
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 #[cfg(test)]
@@ -88,15 +103,26 @@ mod tests {
     fn takes_only_the_topology_labels_that_have_a_value() {
         let of = |text: &str| locality(&serde_json::from_str(text).expect("a node"));
         let labels = r#"{"a": "b", "topology.kubernetes.io/zone": "west-1", "topology.kubernetes.io/region": "west"}"#;
-        assert_eq!(of(&format!(r#"{{"metadata": {{"labels": {labels}}}}}"#)), "region=west,zone=west-1");
-        assert_eq!(of(r#"{"metadata": {"labels": {"topology.kubernetes.io/zone": ""}}}"#), "");
+        assert_eq!(
+            of(&format!(r#"{{"metadata": {{"labels": {labels}}}}}"#)),
+            "region=west,zone=west-1"
+        );
+        assert_eq!(
+            of(r#"{"metadata": {"labels": {"topology.kubernetes.io/zone": ""}}}"#),
+            ""
+        );
         assert_eq!(of(r#"{"metadata": {}}"#), "");
     }
 
     #[test]
     fn the_api_server_may_have_a_name_or_an_ipv6_address() {
         let url = |host: &str| {
-            let args = Args { node: "n1".into(), credentials: PathBuf::new(), host: host.into(), port: 6443 };
+            let args = Args {
+                node: "n1".into(),
+                credentials: PathBuf::new(),
+                host: host.into(),
+                port: 6443,
+            };
             node_url(&args).expect("a host").to_string()
         };
         assert_eq!(url("fd00::1"), "https://[fd00::1]:6443/api/v1/nodes/n1");

@@ -180,19 +180,29 @@ enum Server {
 pub fn run() -> ExitCode {
     let _flush = FlushOnDrop;
     let argv = start_dev::drop_unknown(start_dev::as_test_server(as_plugin(std::env::args_os().collect())));
-    let arguments: Vec<&str> = argv.iter().skip(1).map(|word| word.to_str().unwrap_or_default()).collect();
+    let arguments: Vec<&str> = argv
+        .iter()
+        .skip(1)
+        .map(|word| word.to_str().unwrap_or_default())
+        .collect();
     output::select_format(&arguments);
     let (cli, variables) = match environment::parse::<Cli>(&argv) {
         Ok(parsed) => parsed,
         Err((error, variable)) => return report_usage(error, variable, &arguments),
     };
-    let runs_node = matches!(cli.command, Command::Start(_) | Command::StartDev(_) | Command::Server(_));
+    let runs_node = matches!(
+        cli.command,
+        Command::Start(_) | Command::StartDev(_) | Command::Server(_)
+    );
     if runs_node {
         // Start the background writer, so that not even a fatal error blocks on standard error.
         stdio::stderr();
     }
     if runs_node
-        || matches!(cli.command, Command::Backup(_) | Command::Cluster(_) | Command::Archive(_) | Command::Workflow(_))
+        || matches!(
+            cli.command,
+            Command::Backup(_) | Command::Cluster(_) | Command::Archive(_) | Command::Workflow(_)
+        )
     {
         // These write payloads and keys, also through RocksDB, which takes no file mode.
         umask(umask(Mode::empty()) | Mode::RWXG | Mode::RWXO);
@@ -228,7 +238,13 @@ fn report_usage(error: clap::Error, variable: Option<String>, arguments: &[&str]
         let text = error.to_string();
         let paragraphs = text.trim_start_matches("error: ").split("\n\n");
         let paragraphs = paragraphs.take_while(|it| !it.starts_with("Usage:") && !it.starts_with("For more"));
-        output::error(paragraphs.map(str::trim).chain(cause.as_deref()).collect::<Vec<_>>().join("; "));
+        output::error(
+            paragraphs
+                .map(str::trim)
+                .chain(cause.as_deref())
+                .collect::<Vec<_>>()
+                .join("; "),
+        );
     } else {
         drop(error.print());
         cause.into_iter().for_each(output::error);
@@ -296,13 +312,19 @@ mod tests {
     #[test]
     fn temporal_cli_plugin_runs_the_cluster_command() {
         let argv = as_plugin(vec!["/usr/bin/temporal-cluster".into(), "status".into()]);
-        assert!(matches!(Cli::try_parse_from(argv).expect("known").command, Command::Cluster(_)));
+        assert!(matches!(
+            Cli::try_parse_from(argv).expect("known").command,
+            Command::Cluster(_)
+        ));
         assert_eq!(as_plugin(vec!["bristlecone".into()]), ["bristlecone"]);
     }
 
     #[test]
     fn server_start_dev_is_an_alias() {
         let argv = ["bristlecone", "server", "start-dev", "--port", "7233"];
-        assert!(matches!(Cli::try_parse_from(argv).expect("known").command, Command::Server(Server::StartDev(_))));
+        assert!(matches!(
+            Cli::try_parse_from(argv).expect("known").command,
+            Command::Server(Server::StartDev(_))
+        ));
     }
 }

@@ -46,7 +46,10 @@ pub(super) fn init(level: &str, format: LogFormat) -> anyhow::Result<()> {
     let filter = filter(level)?;
     // Use colors only on a terminal, to keep escape codes out of log files.
     let ansi = std::io::stderr().is_terminal();
-    let base = tracing_subscriber::fmt().with_env_filter(filter).with_writer(Lines::new(format)).with_ansi(ansi);
+    let base = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(Lines::new(format))
+        .with_ansi(ansi);
     match format {
         LogFormat::Pretty => base.finish().with(Recorder::global()).init(),
         LogFormat::Json => base.json().flatten_event(true).finish().with(Recorder::global()).init(),
@@ -100,9 +103,15 @@ mod tests {
             filter("warn,bristlecone=debug").expect("directives").to_string(),
             "bristlecone=debug,audit=info,warn"
         );
-        assert_eq!(filter("warn,audit=off").expect("directives").to_string(), "audit=off,warn");
+        assert_eq!(
+            filter("warn,audit=off").expect("directives").to_string(),
+            "audit=off,warn"
+        );
         assert!(filter("bristlecone=loud").is_err());
         assert!(filter("verbose").is_err());
-        assert_eq!(filter("INFO").expect("known").to_string(), filter("info").expect("known").to_string());
+        assert_eq!(
+            filter("INFO").expect("known").to_string(),
+            filter("info").expect("known").to_string()
+        );
     }
 }

@@ -54,7 +54,12 @@ fn mentioned_commands_exist() {
 #[test]
 fn wrong_commands_and_flags_are_found() {
     let cli = Cli::command();
-    let problems = |line| mentions(&cli, line).into_iter().filter_map(|it| problem(&cli, it)).count();
+    let problems = |line| {
+        mentions(&cli, line)
+            .into_iter()
+            .filter_map(|it| problem(&cli, it))
+            .count()
+    };
     let wrong = [
         "bristlecone clusters status",
         "run `bristlecone cluster drain n1 --nonsense`",
@@ -63,8 +68,11 @@ fn wrong_commands_and_flags_are_found() {
         r#"found(summary).command("cluster check")"#,
     ];
     assert_eq!(wrong.map(problems), [1; 5]);
-    let right =
-        ["bristlecone cluster status -o json | jq -r .name", "helm install bristlecone chart", "`workflow list`"];
+    let right = [
+        "bristlecone cluster status -o json | jq -r .name",
+        "helm install bristlecone chart",
+        "`workflow list`",
+    ];
     assert_eq!(right.map(problems), [0; 3]);
 }
 
@@ -82,8 +90,16 @@ fn mentions<'a>(cli: &Command, line: &'a str) -> Vec<&'a str> {
         }
     }
     // A code span may leave out the program's name.
-    let spans = line.split('`').skip(1).step_by(2).filter(|span| !NOT_COMMANDS.iter().any(|it| span.starts_with(it)));
-    found.extend(spans.filter(|span| first_command(span).is_some()).map(|span| until_end(span, None)));
+    let spans = line
+        .split('`')
+        .skip(1)
+        .step_by(2)
+        .filter(|span| !NOT_COMMANDS.iter().any(|it| span.starts_with(it)));
+    found.extend(
+        spans
+            .filter(|span| first_command(span).is_some())
+            .map(|span| until_end(span, None)),
+    );
     // So do the commands of a problem in the cluster's status.
     for opening in [".command(\"", ".command(format_args!(\""] {
         found.extend(line.split(opening).skip(1).map(|rest| until_end(rest, Some('"'))));
@@ -92,17 +108,25 @@ fn mentions<'a>(cli: &Command, line: &'a str) -> Vec<&'a str> {
 }
 
 fn until_end(text: &str, quote: Option<char>) -> &str {
-    let ends = ENDS.iter().filter_map(|end| text.find(end)).chain(quote.and_then(|quote| text.find(quote)));
+    let ends = ENDS
+        .iter()
+        .filter_map(|end| text.find(end))
+        .chain(quote.and_then(|quote| text.find(quote)));
     &text[..ends.min().unwrap_or(text.len())]
 }
 
 /// Returns what is wrong with a command. One of the `temporal` CLI is accepted, because spans omit that name too.
 fn problem(cli: &Command, mention: &str) -> Option<String> {
-    let words: Vec<&str> = mention.split_whitespace().map(|word| word.trim_end_matches(['"', '.', ','])).collect();
+    let words: Vec<&str> = mention
+        .split_whitespace()
+        .map(|word| word.trim_end_matches(['"', '.', ',']))
+        .collect();
     let (command, depth) = hints::resolve(cli, &words);
     if command.has_subcommands() {
         let unknown = words.get(depth).filter(|word| hints::is_word(word))?;
-        return hints::temporal_command(&words).is_none().then(|| format!("there is no command {unknown}"));
+        return hints::temporal_command(&words)
+            .is_none()
+            .then(|| format!("there is no command {unknown}"));
     }
     let is_known = |flag: &str| {
         let is_named = |arg: &Arg| {
@@ -113,5 +137,7 @@ fn problem(cli: &Command, mention: &str) -> Option<String> {
     };
     let flags = words.iter().filter_map(|word| word.split('=').next());
     let mut flags = flags.filter(|word| word.starts_with('-') && hints::is_word(word.trim_start_matches('-')));
-    flags.find(|flag| !is_known(flag)).map(|flag| format!("there is no flag {flag}"))
+    flags
+        .find(|flag| !is_known(flag))
+        .map(|flag| format!("there is no flag {flag}"))
 }

@@ -63,7 +63,8 @@ pub(super) fn quoted(word: impl Display) -> String {
 
 fn asks_for_json(arguments: &[&str]) -> bool {
     let own = arguments.split(|word| *word == "--").next().unwrap_or_default();
-    own.iter().any(|word| matches!(*word, "--output=json" | "-o=json" | "-ojson"))
+    own.iter()
+        .any(|word| matches!(*word, "--output=json" | "-o=json" | "-ojson"))
         || own.windows(2).any(|pair| matches!(pair, ["--output" | "-o", "json"]))
 }
 
@@ -95,7 +96,17 @@ mod tests {
     #[test]
     fn recognizes_every_spelling_of_json_output() {
         let asks = |line: &str| asks_for_json(&line.split(' ').collect::<Vec<_>>());
-        assert_eq!(["x -o json", "x -ojson", "x -o=json", "x --output json y", "--output=json"].map(asks), [true; 5]);
+        assert_eq!(
+            [
+                "x -o json",
+                "x -ojson",
+                "x -o=json",
+                "x --output json y",
+                "--output=json"
+            ]
+            .map(asks),
+            [true; 5]
+        );
         assert_eq!(["x json", "x -o table", "x -o", "x -- -o json"].map(asks), [false; 4]);
     }
 }

@@ -31,18 +31,28 @@ pub(super) fn overridden_variables(
 ) -> Vec<OsString> {
     // This pass only finds the given flags. The caller's pass reports any error.
     let mut root = root.ignore_errors(true);
-    let Ok(matches) = root.try_get_matches_from_mut(argv) else { return Vec::new() };
+    let Ok(matches) = root.try_get_matches_from_mut(argv) else {
+        return Vec::new();
+    };
     let (command, matches) = innermost(&root, &matches);
-    let overridden = conflicts(command).into_iter().filter(|(flag, _)| flag.is_given(matches));
+    let overridden = conflicts(command)
+        .into_iter()
+        .filter(|(flag, _)| flag.is_given(matches));
     let variables = overridden.filter_map(|(_, other)| {
-        other.arg.get_env().filter(|name| value(name).is_some_and(|value| other.applies_to(&value)))
+        other
+            .arg
+            .get_env()
+            .filter(|name| value(name).is_some_and(|value| other.applies_to(&value)))
     });
     variables.map(OsStr::to_owned).collect()
 }
 
 /// Returns the subcommand that was selected, and its arguments.
 pub(super) fn innermost<'a>(command: &'a Command, matches: &'a ArgMatches) -> (&'a Command, &'a ArgMatches) {
-    match matches.subcommand().and_then(|(name, matches)| Some((command.find_subcommand(name)?, matches))) {
+    match matches
+        .subcommand()
+        .and_then(|(name, matches)| Some((command.find_subcommand(name)?, matches)))
+    {
         Some((command, matches)) => innermost(command, matches),
         None => (command, matches),
     }
@@ -53,7 +63,9 @@ fn conflicts(command: &Command) -> Vec<(Side<'_>, Side<'_>)> {
     let mut pairs = Vec::new();
     for arg in command.get_arguments() {
         let others = command.get_arg_conflicts_with(arg);
-        let others = others.iter().filter_map(|other| Side::find(command, other.get_id().as_str()));
+        let others = others
+            .iter()
+            .filter_map(|other| Side::find(command, other.get_id().as_str()));
         pairs.extend(others.map(|other| (Side { arg, only_if: None }, other)));
     }
     let mut add = |ones: &[&str], others: &[&str]| {
@@ -69,20 +81,32 @@ fn conflicts(command: &Command) -> Vec<(Side<'_>, Side<'_>)> {
     for (ones, others) in connection::ALTERNATIVES.iter().chain(settings::ALTERNATIVES) {
         add(ones, others);
     }
-    pairs.into_iter().flat_map(|(one, other)| [(one, other), (other, one)]).collect()
+    pairs
+        .into_iter()
+        .flat_map(|(one, other)| [(one, other), (other, one)])
+        .collect()
 }
 
 impl<'a> Side<'a> {
     /// Finds the flag for an entry such as `http_port` or `no_http=true`.
     fn find(command: &'a Command, entry: &str) -> Option<Self> {
-        let (id, only_if) = entry.split_once('=').map_or((entry, None), |(id, value)| (id, Some(value == "true")));
-        command.get_arguments().find(|arg| arg.get_id() == id).map(|arg| Self { arg, only_if })
+        let (id, only_if) = entry
+            .split_once('=')
+            .map_or((entry, None), |(id, value)| (id, Some(value == "true")));
+        command
+            .get_arguments()
+            .find(|arg| arg.get_id() == id)
+            .map(|arg| Self { arg, only_if })
     }
 
     fn is_given(self, matches: &ArgMatches) -> bool {
         let id = self.arg.get_id().as_str();
         matches.value_source(id) == Some(ValueSource::CommandLine)
-            && matches.get_raw(id).into_iter().flatten().all(|value| self.applies_to(value))
+            && matches
+                .get_raw(id)
+                .into_iter()
+                .flatten()
+                .all(|value| self.applies_to(value))
     }
 
     fn applies_to(self, value: &OsStr) -> bool {
@@ -101,7 +125,11 @@ mod tests {
 
     /// Returns the variables that `line` overrides if all variables have `value`.
     fn overridden(line: &str, value: &str) -> Vec<OsString> {
-        let argv: Vec<OsString> = ["bristlecone"].into_iter().chain(line.split(' ')).map(OsString::from).collect();
+        let argv: Vec<OsString> = ["bristlecone"]
+            .into_iter()
+            .chain(line.split(' '))
+            .map(OsString::from)
+            .collect();
         overridden_variables(Cli::command(), &argv, &|_| Some(value.into()))
     }
 
@@ -111,12 +139,22 @@ mod tests {
         let mut checked = 0;
         for (path, command) in commands() {
             for (flag, other) in conflicts(&command) {
-                let (Some(long), Some(variable)) = (flag.arg.get_long(), other.arg.get_env()) else { continue };
+                let (Some(long), Some(variable)) = (flag.arg.get_long(), other.arg.get_env()) else {
+                    continue;
+                };
                 let takes_value = flag.arg.get_action().takes_values();
-                let word = if takes_value { format!("--{long}={}", value_of(&flag)) } else { format!("--{long}") };
+                let word = if takes_value {
+                    format!("--{long}={}", value_of(&flag))
+                } else {
+                    format!("--{long}")
+                };
                 let argv = [OsString::from(&path), OsString::from(&word)];
                 let found = overridden_variables(command.clone(), &argv, &|_| Some(value_of(&other).into()));
-                assert!(found.iter().any(|name| name == variable), "{path} {word} leaves {}", variable.display());
+                assert!(
+                    found.iter().any(|name| name == variable),
+                    "{path} {word} leaves {}",
+                    variable.display()
+                );
                 checked += 1;
             }
         }
@@ -129,12 +167,24 @@ mod tests {
             let pairs = conflicts(&command);
             let stem = |arg: &Arg| {
                 let id = arg.get_id().as_str();
-                ["_file", "_path", "_data"].iter().find_map(|suffix| id.strip_suffix(suffix)).unwrap_or(id).to_owned()
+                ["_file", "_path", "_data"]
+                    .iter()
+                    .find_map(|suffix| id.strip_suffix(suffix))
+                    .unwrap_or(id)
+                    .to_owned()
             };
             for one in command.get_arguments() {
-                for other in command.get_arguments().filter(|other| *other != one && stem(other) == stem(one)) {
+                for other in command
+                    .get_arguments()
+                    .filter(|other| *other != one && stem(other) == stem(one))
+                {
                     let is_declared = pairs.iter().any(|(a, b)| a.arg == one && b.arg == other);
-                    assert!(is_declared, "{path}: {} and {} must conflict", one.get_id(), other.get_id());
+                    assert!(
+                        is_declared,
+                        "{path}: {} and {} must conflict",
+                        one.get_id(),
+                        other.get_id()
+                    );
                 }
             }
         }

@@ -72,7 +72,12 @@ const SHARED: &[Shared] = &[
         prefixes: &["--from", "--visibility-from", "--key-file", "--retry-for"],
         instead: None,
     },
-    Shared { title: "Output", commands: &["bristlecone cluster members"], prefixes: &["--output"], instead: None },
+    Shared {
+        title: "Output",
+        commands: &["bristlecone cluster members"],
+        prefixes: &["--output"],
+        instead: None,
+    },
 ];
 
 /// A set of options that several commands have.
@@ -101,11 +106,21 @@ fn cli_reference_is_current() {
     command.build();
     let mut commands = Vec::new();
     describe_commands(&mut command, "bristlecone", &mut commands);
-    let sets: Vec<_> = SHARED.iter().map(|shared| (shared, shared_options(shared, &commands))).collect();
+    let sets: Vec<_> = SHARED
+        .iter()
+        .map(|shared| (shared, shared_options(shared, &commands)))
+        .collect();
 
-    let mut page = format!("# CLI reference\n\n{NOTICE}\n\n{CLI_INTRO}\n## Grammar\n\n{}", grammar::RULES);
+    let mut page = format!(
+        "# CLI reference\n\n{NOTICE}\n\n{CLI_INTRO}\n## Grammar\n\n{}",
+        grammar::RULES
+    );
     page += "\n| Verb | Meaning |\n| --- | --- |\n";
-    page.extend(grammar::VERBS.iter().map(|(verb, meaning)| format!("| `{verb}` | {meaning} |\n")));
+    page.extend(
+        grammar::VERBS
+            .iter()
+            .map(|(verb, meaning)| format!("| `{verb}` | {meaning} |\n")),
+    );
     page += "\n## Shared options\n";
     for (shared, options) in &sets {
         let list = shared.instead.map_or_else(|| options.concat(), str::to_owned);
@@ -119,8 +134,10 @@ fn cli_reference_is_current() {
 fn metrics_reference_is_current() {
     let mut page = format!("# Metrics reference\n\n{NOTICE}\n\n{METRICS_INTRO}");
     for area in catalog::AREAS {
-        page +=
-            &format!("\n## {}\n\n| Metric | Type | Labels | Description |\n| --- | --- | --- | --- |\n", area.title);
+        page += &format!(
+            "\n## {}\n\n| Metric | Type | Labels | Description |\n| --- | --- | --- | --- |\n",
+            area.title
+        );
         page.extend(area.metrics.iter().map(metric_row));
     }
     page += "\n## Buckets\n\n| Unit | Upper bounds |\n| --- | --- |\n";
@@ -135,7 +152,12 @@ fn metrics_reference_is_current() {
 fn configuration_reference_is_current() {
     let mut page = format!("# Configuration reference\n\n{NOTICE}\n\n{SETTINGS_INTRO}");
     let command = start::Args::augment_args(Command::new("start"));
-    page.extend(command.get_arguments().filter(|arg| !arg.is_hide_set()).map(setting_row));
+    page.extend(
+        command
+            .get_arguments()
+            .filter(|arg| !arg.is_hide_set())
+            .map(setting_row),
+    );
     page += KEYS_INTRO;
     let mut keys: Vec<_> = KEYS.iter().collect();
     keys.sort_by_key(|key| key.name.to_ascii_lowercase());
@@ -146,25 +168,42 @@ fn configuration_reference_is_current() {
             Scope::Queue => "task queue",
             Scope::Destination => "destination",
         };
-        page += &format!("| `{}` | {scope} | `{}` | {} |\n", key.name, key.default_value(), key.description);
+        page += &format!(
+            "| `{}` | {scope} | `{}` | {} |\n",
+            key.name,
+            key.default_value(),
+            key.description
+        );
     }
     assert_current("configuration.md", &page);
 }
 
 /// Appends the description of `command` and of each of its subcommands.
 fn describe_commands(command: &mut Command, path: &str, described: &mut Vec<Described>) {
-    let about = command.get_long_about().or(command.get_about()).map(ToString::to_string).unwrap_or_default();
+    let about = command
+        .get_long_about()
+        .or(command.get_about())
+        .map(ToString::to_string)
+        .unwrap_or_default();
     let after_help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
     let is_listed = |arg: &&Arg| !arg.is_hide_set() && !matches!(arg.get_long(), Some("help"));
     let options = command.get_arguments().filter(is_listed).map(option_item).collect();
     let usage = command.render_usage().to_string();
     let text = format!("{usage}\n\n{after_help}").trim_end().to_owned();
-    described.push(Described { path: path.to_owned(), about, options, text });
+    described.push(Described {
+        path: path.to_owned(),
+        about,
+        options,
+        text,
+    });
     // The only subcommand of `server` is an alias of `start-dev`.
     if command.get_name() == "server" {
         return;
     }
-    for subcommand in command.get_subcommands_mut().filter(|subcommand| subcommand.get_name() != "help") {
+    for subcommand in command
+        .get_subcommands_mut()
+        .filter(|subcommand| subcommand.get_name() != "help")
+    {
         let path = format!("{path} {}", subcommand.get_name());
         describe_commands(subcommand, &path, described);
     }
@@ -172,17 +211,29 @@ fn describe_commands(command: &mut Command, path: &str, described: &mut Vec<Desc
 
 /// Returns the list item for an option or a positional argument.
 fn option_item(arg: &Arg) -> String {
-    let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
+    let help = arg
+        .get_long_help()
+        .or(arg.get_help())
+        .map(ToString::to_string)
+        .unwrap_or_default();
     let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
     let short = arg.get_short().map(|short| format!(", `-{short}`")).unwrap_or_default();
     let mut item = format!("- `{arg}`{short}: {}.", escape(help.trim_end_matches('.')));
     if arg.get_action().takes_values() {
         let values = arg.get_possible_values();
-        let values: Vec<String> = values.iter().filter(|value| !value.is_hide_set()).map(value_item).collect();
+        let values: Vec<String> = values
+            .iter()
+            .filter(|value| !value.is_hide_set())
+            .map(value_item)
+            .collect();
         if !values.is_empty() && values != ["`true`", "`false`"] {
             item += &format!(" Values: {}.", values.join(", "));
         }
-        if let Some(default) = arg.get_default_values().first().filter(|_| !arg.is_hide_default_value_set()) {
+        if let Some(default) = arg
+            .get_default_values()
+            .first()
+            .filter(|_| !arg.is_hide_default_value_set())
+        {
             item += &format!(" Default: `{}`.", default.display());
         }
     }
@@ -193,25 +244,43 @@ fn option_item(arg: &Arg) -> String {
 }
 
 fn value_item(value: &PossibleValue) -> String {
-    let help = value.get_help().map(|help| format!(" ({})", escape(&help.to_string()))).unwrap_or_default();
+    let help = value
+        .get_help()
+        .map(|help| format!(" ({})", escape(&help.to_string())))
+        .unwrap_or_default();
     format!("`{}`{help}", value.get_name())
 }
 
 /// Escapes what Markdown would take for emphasis or HTML, except in code spans.
 fn escape(text: &str) -> String {
     let escape_part = |(index, part): (usize, &str)| {
-        if index.is_multiple_of(2) { part.replace('*', "\\*").replace('<', "\\<") } else { part.to_owned() }
+        if index.is_multiple_of(2) {
+            part.replace('*', "\\*").replace('<', "\\<")
+        } else {
+            part.to_owned()
+        }
     };
-    text.split('`').enumerate().map(escape_part).collect::<Vec<_>>().join("`")
+    text.split('`')
+        .enumerate()
+        .map(escape_part)
+        .collect::<Vec<_>>()
+        .join("`")
 }
 
 /// Returns the list items of a set of shared options.
 fn shared_options(shared: &Shared, commands: &[Described]) -> Vec<String> {
-    let models: Vec<&Described> =
-        commands.iter().filter(|command| shared.commands.iter().any(|path| *path == command.path)).collect();
+    let models: Vec<&Described> = commands
+        .iter()
+        .filter(|command| shared.commands.iter().any(|path| *path == command.path))
+        .collect();
     let mut options = models.first().expect("the commands exist").options.clone();
     options.retain(|item| models.iter().all(|model| model.options.contains(item)));
-    options.retain(|item| shared.prefixes.iter().any(|prefix| item.starts_with(&format!("- `{prefix}"))));
+    options.retain(|item| {
+        shared
+            .prefixes
+            .iter()
+            .any(|prefix| item.starts_with(&format!("- `{prefix}")))
+    });
     assert!(!options.is_empty(), "the set {:?} is empty", shared.title);
     options
 }
@@ -231,7 +300,11 @@ fn command_section(command: &Described, sets: &[(&Shared, Vec<String>)]) -> Stri
         options.push(format!("- Shared: {}.\n", links.join(", ")));
     }
     let Described { path, about, text, .. } = command;
-    let section = format!("\n## {path}\n\n{}\n\n```text\n{text}\n```\n\n{}", escape(about), options.concat());
+    let section = format!(
+        "\n## {path}\n\n{}\n\n```text\n{text}\n```\n\n{}",
+        escape(about),
+        options.concat()
+    );
     format!("{}\n", section.trim_end())
 }
 
@@ -240,14 +313,29 @@ fn command_section(command: &Described, sets: &[(&Shared, Vec<String>)]) -> Stri
 /// These flags have no clap defaults, which would override the file. Their help ends with `[default: ...]` instead.
 fn setting_row(arg: &Arg) -> String {
     let flag = arg.get_long().expect("every setting has a long flag");
-    let variable = arg.get_env().expect("every setting has an environment variable").display();
-    let key = if flag == "config" { "-".to_string() } else { format!("`{flag}`") };
+    let variable = arg
+        .get_env()
+        .expect("every setting has an environment variable")
+        .display();
+    let key = if flag == "config" {
+        "-".to_string()
+    } else {
+        format!("`{flag}`")
+    };
     let help = arg.get_help().expect("every setting has help").to_string();
     let help = help.trim_end_matches('.');
     let (description, default) = help.split_once(" [default: ").unwrap_or((help, "-"));
     let default = default.trim_end_matches(']');
-    let values: Vec<String> = arg.get_possible_values().iter().map(|value| format!("`{}`", value.get_name())).collect();
-    let values = if values.is_empty() { String::new() } else { format!(" Values: {}.", values.join(", ")) };
+    let values: Vec<String> = arg
+        .get_possible_values()
+        .iter()
+        .map(|value| format!("`{}`", value.get_name()))
+        .collect();
+    let values = if values.is_empty() {
+        String::new()
+    } else {
+        format!(" Values: {}.", values.join(", "))
+    };
     format!("| `--{flag}` | `{variable}` | {key} | {default} | {description}.{values} |\n")
 }
 
@@ -257,8 +345,17 @@ fn metric_row(metric: &Metric) -> String {
         kind => kind.name().to_owned(),
     };
     let labels: Vec<String> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
-    let note = if metric.is_on_first_use { " *Appears on first use.*" } else { "" };
-    format!("| `{}` | {kind} | {} | {}{note} |\n", metric.name, labels.join(", "), metric.help)
+    let note = if metric.is_on_first_use {
+        " *Appears on first use.*"
+    } else {
+        ""
+    };
+    format!(
+        "| `{}` | {kind} | {} | {}{note} |\n",
+        metric.name,
+        labels.join(", "),
+        metric.help
+    )
 }
 
 fn unit_name(buckets: Buckets) -> &'static str {
@@ -278,6 +375,9 @@ fn assert_current(name: &str, expected: &str) {
         fs::write(dir.join(name), expected).expect("write the page");
     } else {
         let page = fs::read_to_string(dir.join(name)).unwrap_or_default();
-        assert!(page == expected, "docs/reference/{name} is out of date; set BRISTLECONE_REWRITE=1 to regenerate it");
+        assert!(
+            page == expected,
+            "docs/reference/{name} is out of date; set BRISTLECONE_REWRITE=1 to regenerate it"
+        );
     }
 }

@@ -80,22 +80,43 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
     super::serve::block_on(async {
         let scope = match command {
             Command::Describe(scope) => scope,
-            Command::Set(SetArgs { outcomes, default, change }) => {
+            Command::Set(SetArgs {
+                outcomes,
+                default,
+                change,
+            }) => {
                 set(&change, outcomes.into_iter().collect(), default).await?;
                 change.scope
             }
             Command::Unset(UnsetArgs { outcomes, change }) => {
-                let data = outcomes.iter().map(|outcome| (format!("{KEY_PREFIX}{outcome}"), String::new()));
+                let data = outcomes
+                    .iter()
+                    .map(|outcome| (format!("{KEY_PREFIX}{outcome}"), String::new()));
                 set(&change, data.collect(), None).await?;
                 change.scope
             }
             Command::Undo(scope) => {
-                let undo = preview(&scope, PreviewRetentionRequest::default()).await?.pending.and_then(|it| it.undo);
-                update(&scope, undo.context("there is nothing to undo: no change is in its grace period")?).await?;
+                let undo = preview(&scope, PreviewRetentionRequest::default())
+                    .await?
+                    .pending
+                    .and_then(|it| it.undo);
+                update(
+                    &scope,
+                    undo.context("there is nothing to undo: no change is in its grace period")?,
+                )
+                .await?;
                 scope
             }
             Command::Confirm(change) => {
-                apply(&change, PreviewRetentionRequest { include_pending: true, ..Default::default() }, None).await?;
+                apply(
+                    &change,
+                    PreviewRetentionRequest {
+                        include_pending: true,
+                        ..Default::default()
+                    },
+                    None,
+                )
+                .await?;
                 change.scope
             }
         };
@@ -104,16 +125,27 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
 }
 
 async fn describe(scope: &Scope) -> anyhow::Result<Outcome> {
-    let request = DescribeNamespaceRequest { namespace: scope.namespace()?, ..Default::default() };
+    let request = DescribeNamespaceRequest {
+        namespace: scope.namespace()?,
+        ..Default::default()
+    };
     let mut service = connect(scope).await?;
-    let described = retry(&mut service, async |service| service.describe_namespace(request.clone()).await).await;
+    let described = retry(&mut service, async |service| {
+        service.describe_namespace(request.clone()).await
+    })
+    .await;
     let described = described.map_err(rpc_error)?;
     let info = described.namespace_info.unwrap_or_default();
     let pending = match info.state() {
         NamespaceState::Deleted | NamespaceState::SoftDeleted => None,
         _ => preview(scope, PreviewRetentionRequest::default()).await?.pending,
     };
-    print(scope.target.output, &info, &described.config.unwrap_or_default(), pending);
+    print(
+        scope.target.output,
+        &info,
+        &described.config.unwrap_or_default(),
+        pending,
+    );
     Ok(Outcome::Done)
 }
 
@@ -121,11 +153,26 @@ async fn set(args: &ChangeArgs, data: BTreeMap<String, String>, default: Option<
     let default_retention = default.map(TryInto::try_into).transpose()?;
     let change = UpdateNamespaceRequest {
         namespace: args.scope.namespace()?,
-        update_info: Some(UpdateNamespaceInfo { data: data.clone(), ..Default::default() }),
-        config: Some(NamespaceConfig { workflow_execution_retention_ttl: default_retention, ..Default::default() }),
+        update_info: Some(UpdateNamespaceInfo {
+            data: data.clone(),
+            ..Default::default()
+        }),
+        config: Some(NamespaceConfig {
+            workflow_execution_retention_ttl: default_retention,
+            ..Default::default()
+        }),
         ..Default::default()
     };
-    apply(args, PreviewRetentionRequest { default_retention, data, ..Default::default() }, Some(change)).await
+    apply(
+        args,
+        PreviewRetentionRequest {
+            default_retention,
+            data,
+            ..Default::default()
+        },
+        Some(change),
+    )
+    .await
 }
 
 /// Shows what a change deletes. If that is nothing or the user accepts it, makes the change without a grace period.
@@ -143,24 +190,36 @@ async fn apply(
         update(scope, change).await?;
     }
     if let Some(confirmation) = confirmation {
-        let confirmed =
-            call_with_retries(&scope.target, async |admin| admin.confirm_retention(confirmation.clone()).await);
-        confirmed.await.context("the retention is set, but its grace period may still be running")?;
+        let confirmed = call_with_retries(&scope.target, async |admin| {
+            admin.confirm_retention(confirmation.clone()).await
+        });
+        confirmed
+            .await
+            .context("the retention is set, but its grace period may still be running")?;
     }
     Ok(())
 }
 
 async fn preview(scope: &Scope, request: PreviewRetentionRequest) -> anyhow::Result<PreviewRetentionResponse> {
-    let request = PreviewRetentionRequest { namespace: scope.namespace()?, ..request };
+    let request = PreviewRetentionRequest {
+        namespace: scope.namespace()?,
+        ..request
+    };
     let mut admin = scope.target.connect(PREVIEW_TIMEOUT).await?;
-    let previewed =
-        retry(&mut admin, async |admin| admin.preview_retention(with_deadline(request.clone(), PREVIEW_TIMEOUT)).await);
+    let previewed = retry(&mut admin, async |admin| {
+        admin
+            .preview_retention(with_deadline(request.clone(), PREVIEW_TIMEOUT))
+            .await
+    });
     previewed.await.map_err(rpc_error)
 }
 
 async fn update(scope: &Scope, request: UpdateNamespaceRequest) -> anyhow::Result<()> {
     let mut service = connect(scope).await?;
-    let updated = retry(&mut service, async |service| service.update_namespace(request.clone()).await).await;
+    let updated = retry(&mut service, async |service| {
+        service.update_namespace(request.clone()).await
+    })
+    .await;
     updated.map(drop).map_err(rpc_error)
 }
 
@@ -171,29 +230,45 @@ async fn connect(scope: &Scope) -> anyhow::Result<WorkflowServiceClient<ApiChann
 fn describe_loss(namespace: &str, loss: &RetentionLoss) -> String {
     let count = |runs: Option<i64>| runs.map_or("unknown (the count did not finish)".to_owned(), |it| it.to_string());
     let mut lines = vec![
-        format!("This shortens the retention of namespace {namespace:?}: {}", loss.changes.join("; ")),
+        format!(
+            "This shortens the retention of namespace {namespace:?}: {}",
+            loss.changes.join("; ")
+        ),
         format!("Closed runs that it applies to: {}", count(loss.closed_runs)),
-        format!("Of those, deleted at once and permanently: {}", count(loss.expired_runs)),
+        format!(
+            "Of those, deleted at once and permanently: {}",
+            count(loss.expired_runs)
+        ),
     ];
     lines.extend(loss.sample.first().map(|_| "For example:".to_owned()));
     lines.extend(loss.sample.iter().map(|run| {
         let closed = format_time(run.close_time.as_ref().map_or(0, nanos));
-        format!("  {}  {}  {} at {closed}", run.id.escape_debug(), run.run_id.escape_debug(), run.outcome)
+        format!(
+            "  {}  {}  {} at {closed}",
+            run.id.escape_debug(),
+            run.run_id.escape_debug(),
+            run.outcome
+        )
     }));
     lines.join("\n")
 }
 
 fn print(output: Output, info: &NamespaceInfo, config: &NamespaceConfig, pending: Option<PendingRetention>) {
     const SECOND: i64 = 1_000_000_000;
-    let (own, default) =
-        (retention::of_data(&info.data), duration_nanos(config.workflow_execution_retention_ttl.as_ref()));
+    let (own, default) = (
+        retention::of_data(&info.data),
+        duration_nanos(config.workflow_execution_retention_ttl.as_ref()),
+    );
     let outcomes =
         OUTCOMES.map(|(status, name)| (name, *own.get(&status).unwrap_or(&default), !own.contains_key(&status)));
     let pending = pending.map(|it| (format_time(it.until.as_ref().map_or(0, nanos)), it.changes));
     match output {
         Output::Json => {
             let outcomes = outcomes.into_iter().map(|(name, period, is_default)| {
-                (name.to_owned(), json!({ "seconds": period / SECOND, "is_default": is_default }))
+                (
+                    name.to_owned(),
+                    json!({ "seconds": period / SECOND, "is_default": is_default }),
+                )
             });
             print_json(&json!({
                 "default_seconds": default / SECOND,
@@ -204,13 +279,24 @@ fn print(output: Output, info: &NamespaceInfo, config: &NamespaceConfig, pending
         Output::Table => {
             let mut rows = table(&["OUTCOME", "RETENTION"]);
             rows.add_rows(outcomes.map(|(name, period, is_default)| {
-                [name.to_owned(), format!("{}{}", format_period(period), if is_default { " (default)" } else { "" })]
+                [
+                    name.to_owned(),
+                    format!(
+                        "{}{}",
+                        format_period(period),
+                        if is_default { " (default)" } else { "" }
+                    ),
+                ]
             }));
             print_line(&rows);
             if let Some((until, changes)) = pending {
                 let (changes, namespace) = (changes.join("; "), quoted(&info.name));
-                print_line(format_args!("\nShortened: {changes}\nThe grace period ends at {until}. Until then:"));
-                print_line(format_args!("  bristlecone retention undo -n {namespace}      # keep the runs"));
+                print_line(format_args!(
+                    "\nShortened: {changes}\nThe grace period ends at {until}. Until then:"
+                ));
+                print_line(format_args!(
+                    "  bristlecone retention undo -n {namespace}      # keep the runs"
+                ));
                 print_line(format_args!(
                     "  bristlecone retention confirm -n {namespace}   # show what will be deleted"
                 ));

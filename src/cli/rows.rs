@@ -39,10 +39,17 @@ pub(super) struct Rows {
 pub(super) fn run(rows: &Rows) -> anyhow::Result<Outcome> {
     let directory = rows.data_dir.join("state");
     let is_store = RealVfs.exists(&directory.join("CURRENT"))?;
-    anyhow::ensure!(is_store, "{} is not a Bristlecone data directory", rows.data_dir.display());
+    anyhow::ensure!(
+        is_store,
+        "{} is not a Bristlecone data directory",
+        rows.data_dir.display()
+    );
     DataDir::existing(Arc::new(RealVfs), &rows.data_dir).check_stored_level(FeatureLevels::SUPPORTED)?;
     // Fail only if a running node holds the lock. A read-only copy cannot be locked, and needs no lock.
-    let _lock = match RealVfs.exists(&rows.data_dir.join("LOCK"))?.then(|| RealVfs.lock(&rows.data_dir)) {
+    let _lock = match RealVfs
+        .exists(&rows.data_dir.join("LOCK"))?
+        .then(|| RealVfs.lock(&rows.data_dir))
+    {
         Some(Err(error)) if error.kind() == ErrorKind::WouldBlock => anyhow::bail!("{error}; stop the node first"),
         lock => lock,
     };
@@ -102,9 +109,11 @@ fn count(store: &(impl Read + ?Sized), namespace: Option<&str>) -> anyhow::Resul
 /// Returns the table of a row and the namespace ids in its key.
 fn classify(key: &Key<'_>) -> (&'static str, Vec<String>) {
     match key {
-        Key::Entity { namespace, row: EntityRow::Receipt { namespace: sender, .. }, .. } => {
-            ("receipts", vec![namespace.to_string(), sender.to_string()])
-        }
+        Key::Entity {
+            namespace,
+            row: EntityRow::Receipt { namespace: sender, .. },
+            ..
+        } => ("receipts", vec![namespace.to_string(), sender.to_string()]),
         Key::Entity { namespace, .. } => (ENTITIES, vec![namespace.to_string()]),
         Key::Run { .. } => ("runs", Vec::new()),
         Key::History { .. } => ("history", Vec::new()),

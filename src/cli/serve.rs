@@ -15,7 +15,10 @@ use super::signals::Signals;
 /// Creates a runtime with one worker thread per core, unless `TOKIO_WORKER_THREADS` overrides that.
 pub(super) fn runtime() -> anyhow::Result<Runtime> {
     let threads = super::environment::worker_threads()?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(threads)
+        .enable_all()
+        .build();
     runtime.context("cannot create the async runtime")
 }
 

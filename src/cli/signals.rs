@@ -45,8 +45,15 @@ impl Signals {
     /// The operating system rejects a handler.
     pub(super) fn install(runtime: &Runtime) -> anyhow::Result<Self> {
         let _entered = runtime.enter();
-        let signals = Self { stop: watch::Sender::new(None), reload: Arc::default() };
-        for (signal, name) in [(Signal::TERM, "SIGTERM"), (Signal::INT, "SIGINT"), (Signal::QUIT, "SIGQUIT")] {
+        let signals = Self {
+            stop: watch::Sender::new(None),
+            reload: Arc::default(),
+        };
+        for (signal, name) in [
+            (Signal::TERM, "SIGTERM"),
+            (Signal::INT, "SIGINT"),
+            (Signal::QUIT, "SIGQUIT"),
+        ] {
             let stop = signals.stop.clone();
             on(signal, move || {
                 if stop.borrow().is_none() {
@@ -84,7 +91,13 @@ impl Signals {
     /// Completes with the signal's name once a stop was requested, even if that was before this call.
     pub(super) async fn stop_requested(&self) -> &'static str {
         // Cannot fail: the sender lives in `self`.
-        self.stop.subscribe().wait_for(Option::is_some).await.ok().and_then(|name| *name).unwrap_or_default()
+        self.stop
+            .subscribe()
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|name| *name)
+            .unwrap_or_default()
     }
 
     /// Completes at the next SIGHUP, or immediately if one has arrived since the last call.

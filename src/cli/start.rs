@@ -40,7 +40,10 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     logging::init(settings.log_level(), settings.log_format())?;
     environment::log_service_links::<Args>();
     let source = StartSettings::new(args.given(), args.config, &settings, validate);
-    let config = NodeConfig { source: Some(Arc::new(source)), ..settings.into_config()? };
+    let config = NodeConfig {
+        source: Some(Arc::new(source)),
+        ..settings.into_config()?
+    };
     serve::finish(runtime, serve::node(config, &signals, announce))
 }
 

@@ -140,12 +140,18 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     if log_config {
         print(&format!("{config:#?}\n"));
     }
-    let scheme = if config.tls.is_some() && !config.metrics_insecure { "https" } else { "http" };
+    let scheme = if config.tls.is_some() && !config.metrics_insecure {
+        "https"
+    } else {
+        "http"
+    };
     let metrics = config.metrics_listen.map(|address| format!("{scheme}://{address}"));
     let (data_dir, has_tls) = (config.data_dir.clone(), config.tls.is_some());
     let console = config.console.clone();
     let greet = move |info: &ServerInfo| {
-        let ui = console.zip(info.console_address).map(|(console, address)| ui_line(&console, address, has_tls));
+        let ui = console
+            .zip(info.console_address)
+            .map(|(console, address)| ui_line(&console, address, has_tls));
         print(&banner(info, has_tls, ui, metrics, data_dir.as_deref()));
     };
     serve::finish(runtime, serve::node(config, &signals, greet))
@@ -166,16 +172,30 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
     for name in std::iter::once("default".to_string()).chain(args.namespace) {
         if namespaces.iter().all(|namespace| namespace.name != name) {
             let search_attributes = args.search_attribute.clone();
-            namespaces.push(RequestedNamespace { name, retention: None, search_attributes });
+            namespaces.push(RequestedNamespace {
+                name,
+                retention: None,
+                search_attributes,
+            });
         }
     }
     // A persistent node may grow into a cluster. An in-memory node needs only one shard.
     let role = match args.db_filename {
-        Some(_) => Role::Bootstrap { shards: 3, replication_factor: 3 },
-        None => Role::Bootstrap { shards: 1, replication_factor: 1 },
+        Some(_) => Role::Bootstrap {
+            shards: 3,
+            replication_factor: 3,
+        },
+        None => Role::Bootstrap {
+            shards: 1,
+            replication_factor: 1,
+        },
     };
     // A shard's time never goes back, so skipping would leave persistent data in the future.
-    let clock = if args.enable_time_skipping { TestService::Unlocked } else { TestService::Locked };
+    let clock = if args.enable_time_skipping {
+        TestService::Unlocked
+    } else {
+        TestService::Locked
+    };
     let mut config = NodeConfig {
         test_service: args.db_filename.is_none().then_some(clock),
         data_dir: args.db_filename,
@@ -192,7 +212,11 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
     };
     config.auth.config = args.auth_config;
     config.auth.admin_key_file = args.admin_key_file;
-    let archival = ArchivalFlags { uri: args.archival_uri, allow: args.archival_allow, ..ArchivalFlags::default() };
+    let archival = ArchivalFlags {
+        uri: args.archival_uri,
+        allow: args.archival_allow,
+        ..ArchivalFlags::default()
+    };
     config.archival = archival.into_options(config.data_dir.as_deref())?;
     config.archival.allows_any_directory =
         config.archival.allowed.is_empty() && args.ip.is_loopback() && !config.auth.is_enabled();
@@ -204,7 +228,9 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
     config.settings.core.schedule_time_skipping_enabled = true;
     config::apply(&mut config.settings, &args.dynamic_config_value)?;
     for namespace in &config.namespaces {
-        namespace.validate(&config.settings).with_context(|| format!("namespace {:?}", namespace.name))?;
+        namespace
+            .validate(&config.settings)
+            .with_context(|| format!("namespace {:?}", namespace.name))?;
     }
     config.check_exposure()?;
     Ok(config)
@@ -212,13 +238,26 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
 
 fn console(args: &Args) -> anyhow::Result<Option<ConsoleOptions>> {
     if args.headless {
-        ensure!(args.ui_port.is_none(), "--headless and --ui-port cannot be used together");
+        ensure!(
+            args.ui_port.is_none(),
+            "--headless and --ui-port cannot be used together"
+        );
         return Ok(None);
     }
-    let default = args.port.checked_add(UI_PORT_OFFSET).filter(|_| args.port != 0).unwrap_or(0);
+    let default = args
+        .port
+        .checked_add(UI_PORT_OFFSET)
+        .filter(|_| args.port != 0)
+        .unwrap_or(0);
     let (public_path, codec_endpoint) = (args.ui_public_path.clone(), args.ui_codec_endpoint.clone());
     let (port, codec_auth) = (args.ui_port.or(Some(default)), args.ui_codec_auth.clone());
-    let flags = ConsoleFlags { port, ip: args.ui_ip, public_path, codec_endpoint, codec_auth };
+    let flags = ConsoleFlags {
+        port,
+        ip: args.ui_ip,
+        public_path,
+        codec_endpoint,
+        codec_auth,
+    };
     let mut console = flags.into_options(args.ip)?;
     if let Some(console) = &mut console {
         console.may_use_free_port = args.ui_port.is_none();
@@ -253,10 +292,14 @@ fn banner(
     metrics: Option<String>,
     data_dir: Option<&Path>,
 ) -> String {
-    let data = data_dir.map_or("in memory (use -f DIR to persist it)".to_string(), |dir| dir.display().to_string());
+    let data = data_dir.map_or("in memory (use -f DIR to persist it)".to_string(), |dir| {
+        dir.display().to_string()
+    });
     let metrics = metrics.map_or(String::new(), |url| format!("Metrics:  {url}/metrics\n"));
     let scheme = if has_tls { "https" } else { "http" };
-    let http = info.http_address.map_or(String::new(), |address| format!("HTTP:     {scheme}://{address}\n"));
+    let http = info
+        .http_address
+        .map_or(String::new(), |address| format!("HTTP:     {scheme}://{address}\n"));
     let (version, api, ui) = (bristlecone_node::VERSION, &info.api_address, ui.unwrap_or_default());
     let notice = super::version::quick_build_notice().map_or(String::new(), |notice| format!("{notice}\n"));
     format!("Bristlecone {version}\n{notice}\nServer:   {api}\n{ui}{http}{metrics}Data:     {data}\n")
@@ -265,11 +308,21 @@ fn banner(
 /// Runs `bristlecone PORT [FLAGS]` as `start-dev`. Time-skipping test environments launch their server that way. They
 /// run many at once, so the console opens no port unless a flag asks for it.
 pub(super) fn as_test_server(mut argv: Vec<OsString>) -> Vec<OsString> {
-    if argv.get(1).and_then(|word| word.to_str()).is_some_and(|word| word.parse::<u16>().is_ok()) {
-        let attributes = TEST_SERVER_ATTRIBUTES.into_iter().flat_map(|attribute| ["--search-attribute", attribute]);
+    if argv
+        .get(1)
+        .and_then(|word| word.to_str())
+        .is_some_and(|word| word.parse::<u16>().is_ok())
+    {
+        let attributes = TEST_SERVER_ATTRIBUTES
+            .into_iter()
+            .flat_map(|attribute| ["--search-attribute", attribute]);
         let names_console = |word: &OsString| word == "--headless" || word.to_string_lossy().starts_with("--ui-");
         let headless = (!argv.iter().any(names_console)).then_some("--headless");
-        let words = ["start-dev"].into_iter().chain(headless).chain(attributes).chain(["--port"]);
+        let words = ["start-dev"]
+            .into_iter()
+            .chain(headless)
+            .chain(attributes)
+            .chain(["--port"]);
         argv.splice(1..1, words.map(OsString::from));
     }
     argv
@@ -294,7 +347,11 @@ pub(super) fn drop_unknown(argv: Vec<OsString>) -> Vec<OsString> {
             Some(flag) => {
                 kept.push(word);
                 let takes_value = flag.get_action().takes_values();
-                let has_value = if text.starts_with("--") { text.contains('=') } else { text.len() > 2 };
+                let has_value = if text.starts_with("--") {
+                    text.contains('=')
+                } else {
+                    text.len() > 2
+                };
                 if takes_value && !has_value {
                     kept.extend(rest.next());
                 }
@@ -316,7 +373,9 @@ pub(super) fn drop_unknown(argv: Vec<OsString>) -> Vec<OsString> {
 
 /// Finds the flag for an argument such as `--port`, `--port=1`, `-p` or `-p1`.
 fn find<'a>(command: &'a clap::Command, word: &str) -> Option<&'a clap::Arg> {
-    let long = word.strip_prefix("--").map(|name| name.split_once('=').map_or(name, |(name, _)| name));
+    let long = word
+        .strip_prefix("--")
+        .map(|name| name.split_once('=').map_or(name, |(name, _)| name));
     let short = word.strip_prefix('-').and_then(|name| name.chars().next());
     command.get_arguments().find(|arg| match long {
         Some(name) => arg.get_long() == Some(name),
@@ -333,7 +392,10 @@ mod tests {
     use super::*;
 
     fn parse(argv: &str) -> anyhow::Result<NodeConfig> {
-        let argv = std::iter::once("bristlecone").chain(argv.split_whitespace()).map(OsString::from).collect();
+        let argv = std::iter::once("bristlecone")
+            .chain(argv.split_whitespace())
+            .map(OsString::from)
+            .collect();
         match Cli::try_parse_from(drop_unknown(as_test_server(argv)))?.command {
             super::super::Command::StartDev(args)
             | super::super::Command::Server(super::super::Server::StartDev(args)) => config(args),
@@ -353,7 +415,10 @@ mod tests {
         let search_attributes = vec![("Color".to_string(), i32::from(IndexedValueType::Keyword))];
         assert_eq!(
             config.namespaces,
-            [RequestedNamespace { search_attributes, ..RequestedNamespace::named("default") }]
+            [RequestedNamespace {
+                search_attributes,
+                ..RequestedNamespace::named("default")
+            }]
         );
         assert_eq!(config.settings.core.id_bytes_max, 9);
         assert_eq!(config.data_dir, None);
@@ -362,19 +427,39 @@ mod tests {
     #[test]
     fn only_an_in_memory_server_has_the_test_service() {
         let config = parse("4711").expect("a port is enough");
-        assert_eq!((config.listen.port(), config.test_service), (4711, Some(TestService::Locked)));
-        assert_eq!(config.namespaces[0].search_attributes.len(), TEST_SERVER_ATTRIBUTES.len());
-        assert_eq!(parse("4711 --enable-time-skipping").expect("known").test_service, Some(TestService::Unlocked));
+        assert_eq!(
+            (config.listen.port(), config.test_service),
+            (4711, Some(TestService::Locked))
+        );
+        assert_eq!(
+            config.namespaces[0].search_attributes.len(),
+            TEST_SERVER_ATTRIBUTES.len()
+        );
+        assert_eq!(
+            parse("4711 --enable-time-skipping").expect("known").test_service,
+            Some(TestService::Unlocked)
+        );
         assert_eq!(parse("start-dev -f /nowhere/dev").expect("known").test_service, None);
         assert!(parse("start-dev -f /nowhere/dev --enable-time-skipping").is_err());
     }
 
     #[test]
     fn the_console_is_on_by_default_except_in_a_test_server() {
-        let console = |argv: &str| parse(argv).expect(argv).console.map(|ui| (ui.listen.port(), ui.may_use_free_port));
+        let console = |argv: &str| {
+            parse(argv)
+                .expect(argv)
+                .console
+                .map(|ui| (ui.listen.port(), ui.may_use_free_port))
+        };
         assert_eq!(console("start-dev"), Some((8233, true)));
-        assert_eq!([console("start-dev -p 0"), console("start-dev -p 65000")], [Some((0, true)); 2]);
-        assert_eq!([console("start-dev --ui-port 80"), console("4711 --ui-port 80")], [Some((80, false)); 2]);
+        assert_eq!(
+            [console("start-dev -p 0"), console("start-dev -p 65000")],
+            [Some((0, true)); 2]
+        );
+        assert_eq!(
+            [console("start-dev --ui-port 80"), console("4711 --ui-port 80")],
+            [Some((80, false)); 2]
+        );
         assert_eq!([console("start-dev --headless"), console("4711")], [None; 2]);
         assert!(parse("start-dev --ui-ip 0.0.0.0").is_err());
     }
@@ -382,10 +467,19 @@ mod tests {
     #[test]
     fn short_flags_keep_their_values() {
         let config = parse("start-dev -n one -n=two -p99 -x y -f /nowhere/dev").expect("known");
-        assert_eq!(config.namespaces, ["default", "one", "two"].map(RequestedNamespace::named));
+        assert_eq!(
+            config.namespaces,
+            ["default", "one", "two"].map(RequestedNamespace::named)
+        );
         assert_eq!(config.listen.port(), 99);
         assert_eq!(config.data_dir.as_deref(), Some(Path::new("/nowhere/dev")));
-        assert_eq!(config.role, Role::Bootstrap { shards: 3, replication_factor: 3 });
+        assert_eq!(
+            config.role,
+            Role::Bootstrap {
+                shards: 3,
+                replication_factor: 3
+            }
+        );
     }
 
     #[test]
@@ -416,7 +510,9 @@ mod tests {
 
     #[test]
     fn keeps_unknown_flags_of_other_commands() {
-        let argv: Vec<OsString> = ["bristlecone", "cluster", "status", "--nonsense"].map(OsString::from).to_vec();
+        let argv: Vec<OsString> = ["bristlecone", "cluster", "status", "--nonsense"]
+            .map(OsString::from)
+            .to_vec();
         assert_eq!(drop_unknown(argv.clone()), argv);
     }
 }

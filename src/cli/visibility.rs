@@ -49,9 +49,20 @@ async fn check(args: Args, rebuild: bool) -> anyhow::Result<Outcome> {
         // A check can outlast the maximum age of a connection, and the client fails the first call after GOAWAY.
         let mut admin = args.target.connect(CHECK_TIMEOUT).await?;
         let namespace = args.namespace.clone().unwrap_or_default();
-        let request = with_deadline(CheckVisibilityRequest { namespace, slot, rebuild, unfinished }, CHECK_TIMEOUT);
+        let request = with_deadline(
+            CheckVisibilityRequest {
+                namespace,
+                slot,
+                rebuild,
+                unfinished,
+            },
+            CHECK_TIMEOUT,
+        );
         let checked = admin.check_visibility(request).await.map_err(rpc_error)?.into_inner();
-        anyhow::ensure!(!checked.slots.is_empty(), "the check made no progress at slot {slot}; run the command again");
+        anyhow::ensure!(
+            !checked.slots.is_empty(),
+            "the check made no progress at slot {slot}; run the command again"
+        );
         (slot, unfinished) = (checked.next_slot, checked.unfinished);
         for check in checked.slots {
             add(&mut found, &check.found.unwrap_or_default());
@@ -61,7 +72,11 @@ async fn check(args: Args, rebuild: bool) -> anyhow::Result<Outcome> {
     }
     bar.finish_and_clear();
     print(args.target.output, rebuild, &found, &left);
-    Ok(if kinds(&left).iter().all(|(_, runs)| *runs == 0) { Outcome::Done } else { Outcome::Unhealthy })
+    Ok(if kinds(&left).iter().all(|(_, runs)| *runs == 0) {
+        Outcome::Done
+    } else {
+        Outcome::Unhealthy
+    })
 }
 
 fn add(sum: &mut VisibilityFaults, more: &VisibilityFaults) {
@@ -99,7 +114,11 @@ fn print(output: Output, rebuild: bool, found: &VisibilityFaults, left: &Visibil
             print_json(&shown);
         }
         Output::Table => {
-            let mut rows = table(if rebuild { &["RECORDS", "FOUND", "REMAINING"] } else { &["RECORDS", "FOUND"] });
+            let mut rows = table(if rebuild {
+                &["RECORDS", "FOUND", "REMAINING"]
+            } else {
+                &["RECORDS", "FOUND"]
+            });
             rows.add_row(["checked".to_owned(), found.checked.to_string()]);
             for ((kind, found), (_, left)) in kinds(found).into_iter().zip(kinds(left)) {
                 let mut row = vec![kind.to_owned(), found.to_string()];

@@ -182,8 +182,18 @@ impl ClusterControl {
         if node_id == self.info.node_id {
             return Ok(self.serve_status(request));
         }
-        let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(request)) };
-        match self.router.peers().call(node_id, request, time).await.map(|response| response.kind) {
+        let request = Request {
+            timeout_ms: 0,
+            trace: None,
+            kind: Some(request::Kind::Status(request)),
+        };
+        match self
+            .router
+            .peers()
+            .call(node_id, request, time)
+            .await
+            .map(|response| response.kind)
+        {
             Ok(Some(response::Kind::Status(status))) => Ok(status),
             other => Err(reason_of(other)),
         }
@@ -204,8 +214,13 @@ impl ClusterControl {
 
     /// Returns the status of this node, with the additions that `request` asks for.
     pub fn serve_status(&self, request: StatusRequest) -> StatusReply {
-        let samples = request.samples_from.map(|cursor| self.sensors.statistics.samples_from(cursor));
-        StatusReply { samples, ..self.local_status() }
+        let samples = request
+            .samples_from
+            .map(|cursor| self.sensors.statistics.samples_from(cursor));
+        StatusReply {
+            samples,
+            ..self.local_status()
+        }
     }
 
     /// Returns the usage of each namespace.
@@ -215,7 +230,16 @@ impl ClusterControl {
 
     /// Returns the status of this node and its replicas.
     pub fn local_status(&self) -> StatusReply {
-        let (info, Sensors { disk, clocks, memory, tls, .. }) = (&self.info, &self.sensors);
+        let (
+            info,
+            Sensors {
+                disk,
+                clocks,
+                memory,
+                tls,
+                ..
+            },
+        ) = (&self.info, &self.sensors);
         let (data_bytes, free_bytes) = disk.usage();
         let unready_reason = self.health.unready_reason();
         let view = self.router.meta();
@@ -228,7 +252,9 @@ impl ClusterControl {
             feature_level_min: info.levels.supported().min,
             feature_level_max: info.levels.supported().max,
             feature_level_locked: info.levels.locked(),
-            uptime: Some(duration(i64::try_from(info.started.elapsed().as_nanos()).unwrap_or(i64::MAX))),
+            uptime: Some(duration(
+                i64::try_from(info.started.elapsed().as_nanos()).unwrap_or(i64::MAX),
+            )),
             data_bytes,
             free_bytes,
             memory_bytes: bristlecone_base::platform::resident_bytes(),
@@ -249,21 +275,37 @@ impl ClusterControl {
             client_certificate_warnings: tls.as_ref().map(ServerTls::client_warnings).unwrap_or_default(),
             audit_failure: self.health.audit_failure(),
             certificate: tls.as_ref().and_then(ServerTls::served_certificate),
-            unreachable_peers: members().filter(|node| self.router.peers().cannot_dial(*node)).collect(),
+            unreachable_peers: members()
+                .filter(|node| self.router.peers().cannot_dial(*node))
+                .collect(),
             last_seen_ms: members().filter_map(last_seen_ms).collect(),
             file_problems: Some(self.health.file_problems()),
             cores: info.cores,
             transfer_targets: self.transfer_targets.lock().clone(),
-            relays: members().filter_map(|node| Some((node, self.router.peers().relay_to(node)?))).collect(),
+            relays: members()
+                .filter_map(|node| Some((node, self.router.peers().relay_to(node)?)))
+                .collect(),
             disk_hung_ms: self.health.disk_hung_for().map_or(0, |time| time.as_secs() * 1_000),
             delay_ms: u64::try_from(clocks.stall_detector.usual_delay().as_millis()).unwrap_or(u64::MAX),
             working_bytes: disk.working_bytes(),
             disk_full_in_seconds: disk.time_until_full().map(|time| time.as_secs()),
         };
-        let groups: Vec<GroupStatus> = self.groups.list().iter().map(|group| self.group_status(group)).collect();
-        let mut shards: Vec<_> =
-            self.router.local_shards().all().iter().filter_map(|shard| shard.status(&view)).collect();
-        let stored = self.quotas().stored_bytes(|group_id| self.groups.group(group_id).is_some());
+        let groups: Vec<GroupStatus> = self
+            .groups
+            .list()
+            .iter()
+            .map(|group| self.group_status(group))
+            .collect();
+        let mut shards: Vec<_> = self
+            .router
+            .local_shards()
+            .all()
+            .iter()
+            .filter_map(|shard| shard.status(&view))
+            .collect();
+        let stored = self
+            .quotas()
+            .stored_bytes(|group_id| self.groups.group(group_id).is_some());
         let counted = |group: &GroupStatus| stored.get(&group.group_id).copied().unwrap_or(0).max(0).cast_unsigned();
         let counts: BTreeMap<u64, u64> = groups.iter().map(|group| (group.group_id, counted(group))).collect();
         for shard in &mut shards {
@@ -293,9 +335,15 @@ impl ClusterControl {
 
     fn split_seconds(&self, view: &MetaView) -> BTreeMap<u64, u64> {
         let mut seen = self.splits_seen.lock();
-        let children = view.shards().filter_map(|shard| Some(shard.current_split.as_ref()?.child_group_id));
-        *seen = children.map(|child| (child, seen.get(&child).copied().unwrap_or_else(Instant::now))).collect();
-        seen.iter().map(|(child, since)| (*child, since.elapsed().as_secs())).collect()
+        let children = view
+            .shards()
+            .filter_map(|shard| Some(shard.current_split.as_ref()?.child_group_id));
+        *seen = children
+            .map(|child| (child, seen.get(&child).copied().unwrap_or_else(Instant::now)))
+            .collect();
+        seen.iter()
+            .map(|(child, since)| (*child, since.elapsed().as_secs()))
+            .collect()
     }
 
     /// Returns a replica's status. Raft remembers the last leader until a new one is elected, which never happens
@@ -323,21 +371,33 @@ impl ClusterControl {
         let report = self.ask_status(to, StatusRequest::default(), time).await;
         let report = report.map_err(|reason| unavailable(&format!("node {to} does not respond: {reason}")))?;
         if report.node.as_ref().is_some_and(|node| node.disk_hung_ms > 0) {
-            return Err(reply::failed_precondition(format!("the disk of node {to} hangs, so it cannot lead")));
+            return Err(reply::failed_precondition(format!(
+                "the disk of node {to} hangs, so it cannot lead"
+            )));
         }
         let replica = report.groups.iter().find(|replica| replica.group_id == group_id);
         let leader = replica.map(|replica| replica.leader).filter(|leader| *leader != 0);
-        let Some(leader) = leader else { return Err(unavailable(&format!("group {group_id} has no leader; retry"))) };
+        let Some(leader) = leader else {
+            return Err(unavailable(&format!("group {group_id} has no leader; retry")));
+        };
         if leader == self.info.node_id {
             return self.transfer_local_leader(group_id, to).await;
         }
-        let control = ShardControl { group_id, kind: Some(shard_control::Kind::TransferTo(to)) };
-        match self.router.peers().ask(leader, request::Kind::ShardControl(control), deadline).await {
+        let control = ShardControl {
+            group_id,
+            kind: Some(shard_control::Kind::TransferTo(to)),
+        };
+        match self
+            .router
+            .peers()
+            .ask(leader, request::Kind::ShardControl(control), deadline)
+            .await
+        {
             Ok(Some(response::Kind::Done(_))) => Ok(()),
             Ok(Some(response::Kind::Failed(rejection))) => Err(rejection),
-            Ok(_) => {
-                Err(unavailable(&format!("node {leader} did not confirm the transfer of group {group_id}; retry")))
-            }
+            Ok(_) => Err(unavailable(&format!(
+                "node {leader} did not confirm the transfer of group {group_id}; retry"
+            ))),
             Err(error) => Err(peer_failure(&error)),
         }
     }
@@ -357,7 +417,9 @@ impl ClusterControl {
     pub async fn transfer_local_leader(&self, group_id: u64, to: u64) -> Result<()> {
         let me = self.info.node_id;
         let Some(group) = self.groups.group(group_id) else {
-            return Err(reply::not_found(format!("node {me} has no replica of group {group_id}")));
+            return Err(reply::not_found(format!(
+                "node {me} has no replica of group {group_id}"
+            )));
         };
         // The reconciler also moves leadership to match the shard map, so it may complete this transfer first.
         let is_done = || group.leadership().borrow().leader == Some(to);
@@ -365,21 +427,31 @@ impl ClusterControl {
             return Ok(());
         }
         if !group.leadership().borrow().is_local {
-            return Err(unavailable(&format!("node {me} no longer leads group {group_id}; retry")));
+            return Err(unavailable(&format!(
+                "node {me} no longer leads group {group_id}; retry"
+            )));
         }
         if to == me {
             return Ok(());
         }
         if !group.status().voters.contains(&to) {
-            return Err(reply::failed_precondition(format!("node {to} is not a voter of group {group_id}")));
+            return Err(reply::failed_precondition(format!(
+                "node {to} is not a voter of group {group_id}"
+            )));
         }
         let _announced = self.announce_transfer(to);
         let transfer = async {
             // Keep serving until the target is reachable.
             group.wait_following(to).await?;
-            let shard = (group_id != META_GROUP).then(|| self.router.local_shards().get(group_id)).flatten();
+            let shard = (group_id != META_GROUP)
+                .then(|| self.router.local_shards().get(group_id))
+                .flatten();
             // If the shard hangs, transfer its leadership anyway.
-            let wait = if self.sensors.clocks.is_stalled() { STALLED_BATCH_TIMEOUT } else { LAST_BATCH_TIMEOUT };
+            let wait = if self.sensors.clocks.is_stalled() {
+                STALLED_BATCH_TIMEOUT
+            } else {
+                LAST_BATCH_TIMEOUT
+            };
             let _paused = OptionFuture::from(shard.as_ref().map(|shard| shard.pause(wait))).await;
             group.transfer_leader(to).await
         };
@@ -395,8 +467,17 @@ impl ClusterControl {
     /// `FAILED_PRECONDITION` if its replicas are in dispute or short of disk space, the server skips time, or a part
     /// of a full backup that is making progress would have to be stored again.
     pub async fn check_splittable(&self, group_id: u64, time: Duration) -> Result<()> {
-        let refuse = |reason| Err(reply::failed_precondition(format!("shard {group_id} cannot be split: {reason}")));
-        if self.router.local_shards().get(group_id).is_some_and(|shard| shard.skips_time()) {
+        let refuse = |reason| {
+            Err(reply::failed_precondition(format!(
+                "shard {group_id} cannot be split: {reason}"
+            )))
+        };
+        if self
+            .router
+            .local_shards()
+            .get(group_id)
+            .is_some_and(|shard| shard.skips_time())
+        {
             return refuse("a server that can skip time has only one shard");
         }
         if self.router.meta().unfinished_base_rows() > 0 && self.base_idle_for() < BASE_IDLE_MAX {
@@ -423,7 +504,12 @@ impl ClusterControl {
     /// Asks another node to shut down because it is being removed, and waits until it has drained or `deadline` passes.
     pub async fn retire_peer(&self, node_id: u64, deadline: Instant) {
         // Ignore errors, because the node may exit before it sends the response.
-        drop(self.router.peers().ask(node_id, request::Kind::Retire(Done {}), deadline).await);
+        drop(
+            self.router
+                .peers()
+                .ask(node_id, request::Kind::Retire(Done {}), deadline)
+                .await,
+        );
     }
 }
 

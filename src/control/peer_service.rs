@@ -61,15 +61,27 @@ struct Repairing {
 impl Repairing {
     fn status(&self) -> StatusReply {
         let unready_reason = self.health.unready_reason().unwrap_or_default();
-        let node = NodeStatus { node_id: self.node_id, unready_reason, ..NodeStatus::default() };
-        StatusReply { node: Some(node), repair: Some(self.health.repair.status()), ..StatusReply::default() }
+        let node = NodeStatus {
+            node_id: self.node_id,
+            unready_reason,
+            ..NodeStatus::default()
+        };
+        StatusReply {
+            node: Some(node),
+            repair: Some(self.health.repair.status()),
+            ..StatusReply::default()
+        }
     }
 }
 
 impl PeerHandler {
     /// Starts to report that this node is repairing its state store, and to accept the transfers for that.
     pub fn set_repairing(&self, rebuild: Rebuild, node_id: u64, health: Arc<Health>) {
-        drop(self.repairing.set(Repairing { rebuild, node_id, health }));
+        drop(self.repairing.set(Repairing {
+            rebuild,
+            node_id,
+            health,
+        }));
     }
 
     /// Starts to accept Raft messages. Later calls have no effect.
@@ -99,10 +111,14 @@ impl Handler for PeerHandler {
         };
         let span = traces::peer::serve(&service.tracer, from.node_id, &request);
         let response = async move {
-            let time =
-                if request.timeout_ms == 0 { DEFAULT_TIMEOUT } else { Duration::from_millis(request.timeout_ms) };
-            let failed =
-                |exhausted: memory::Exhausted| Response { kind: Some(response::Kind::Failed(exhausted.into())) };
+            let time = if request.timeout_ms == 0 {
+                DEFAULT_TIMEOUT
+            } else {
+                Duration::from_millis(request.timeout_ms)
+            };
+            let failed = |exhausted: memory::Exhausted| Response {
+                kind: Some(response::Kind::Failed(exhausted.into())),
+            };
             let tenant = request.kind.as_ref().and_then(tenant_of);
             let is_client_request = tenant.is_some();
             if let Some((namespace_id, priority)) = tenant
@@ -227,12 +243,17 @@ impl PeerService {
             }
             request::Kind::AwaitHistory(head) => {
                 let entity = head.entity.clone().unwrap_or_default();
-                self.router.serve_entity(head.group_id, &entity, Ask::AwaitHistory(head), deadline).await
+                self.router
+                    .serve_entity(head.group_id, &entity, Ask::AwaitHistory(head), deadline)
+                    .await
             }
             request::Kind::History(read) => self.history.serve_read(&read).await,
             request::Kind::Claim(claim) => {
                 let outcome = self.queues.decide(claim).await;
-                response::Kind::Claimed(ClaimResult { outcome: outcome.into(), ..ClaimResult::default() })
+                response::Kind::Claimed(ClaimResult {
+                    outcome: outcome.into(),
+                    ..ClaimResult::default()
+                })
             }
             request::Kind::ClaimBatch(batch) => {
                 response::Kind::ClaimOutcomes(self.queues.serve_claims(from.node_id, batch).await)
@@ -257,7 +278,12 @@ impl PeerService {
                     // Forward the member's update to the leader. A node whose address has changed may be able to reach
                     // only this node, and the leader cannot contact it because the leader still has its old address.
                     Some(meta_call::Kind::UpdateMember(member)) if !leads && member.node_id == from.node_id => {
-                        match self.router.metadata().call(meta_call::Kind::UpdateMember(member), deadline).await {
+                        match self
+                            .router
+                            .metadata()
+                            .call(meta_call::Kind::UpdateMember(member), deadline)
+                            .await
+                        {
                             Ok(reply) => response::Kind::Meta(reply),
                             Err(rejection) => response::Kind::Failed(rejection),
                         }
@@ -267,7 +293,10 @@ impl PeerService {
                 }
             }
             request::Kind::AwaitMetaIndex(index) => {
-                self.router.metadata().await_index(index, deadline.saturating_duration_since(Instant::now())).await;
+                self.router
+                    .metadata()
+                    .await_index(index, deadline.saturating_duration_since(Instant::now()))
+                    .await;
                 response::Kind::Done(Done {})
             }
             request::Kind::AskMigrationProxy(ask) => {
@@ -325,29 +354,53 @@ impl PeerService {
             }
             request::Kind::HashRows(hash) => self.control.serve_hash_rows(hash).await,
             request::Kind::RepairReplica(repair) => self.control.serve_repair_replica(repair),
-            request::Kind::ReadSnapshot(_) => {
-                response::Kind::Failed(reply::plain(reply::code::UNIMPLEMENTED, "snapshots are sent through Raft"))
-            }
+            request::Kind::ReadSnapshot(_) => response::Kind::Failed(reply::plain(
+                reply::code::UNIMPLEMENTED,
+                "snapshots are sent through Raft",
+            )),
         }
     }
 
     async fn serve_join(&self, from: &PeerIdentity, join: JoinRequest, deadline: Instant) -> response::Kind {
         let token_id = from.credential.token_id.clone();
-        let allocate = AllocateNode { member: join.member, request_key: join.request_key, token_id };
+        let allocate = AllocateNode {
+            member: join.member,
+            request_key: join.request_key,
+            token_id,
+        };
         tracing::info!(address = %from.address, "received a join request");
-        match self.router.metadata().call(meta_call::Kind::AllocateNode(allocate), deadline).await {
+        match self
+            .router
+            .metadata()
+            .call(meta_call::Kind::AllocateNode(allocate), deadline)
+            .await
+        {
             Ok(reply) => response::Kind::Join(JoinReply {
                 cluster: reply.cluster,
                 member: reply.member,
-                members: self.router.meta().present_members().map(|member| (**member).clone()).collect(),
+                members: self
+                    .router
+                    .meta()
+                    .present_members()
+                    .map(|member| (**member).clone())
+                    .collect(),
                 ..JoinReply::default()
             }),
             // The joining node retries after `Failed`, and gives up after `refused` unless there is a conflict.
             Err(rejection) if rejection.code == reply::code::UNAVAILABLE => response::Kind::Failed(rejection),
             Err(rejection) => {
                 let is_taken = rejection.code == reply::code::ALREADY_EXISTS;
-                let conflict = if is_taken { Conflict::InUse } else { Conflict::Unspecified }.into();
-                response::Kind::Join(JoinReply { refused: rejection.message, conflict, ..JoinReply::default() })
+                let conflict = if is_taken {
+                    Conflict::InUse
+                } else {
+                    Conflict::Unspecified
+                }
+                .into();
+                response::Kind::Join(JoinReply {
+                    refused: rejection.message,
+                    conflict,
+                    ..JoinReply::default()
+                })
             }
         }
     }

@@ -52,18 +52,31 @@ pub enum LoadError {
 pub fn entity(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId) -> Result<Entity, LoadError> {
     let mut loader = Loader::new(id.clone());
     let mut known = false;
-    scan(rows, "workflow", &keys::entity_rows(slot, &id.namespace_id, &id.encoded_id), |key, value| {
-        known = true;
-        loader.row(entity_row(key, value)?);
-        Ok(())
-    })?;
-    if known {
-        scan(rows, "outbox", &keys::outbox_of(slot, &id.namespace_id, &id.encoded_id), |key, value| {
-            if let Key::Outbox { sequence, .. } = key {
-                loader.row(Row::Send { sequence, send: Some(Send::decode(value)?.into()) });
-            }
+    scan(
+        rows,
+        "workflow",
+        &keys::entity_rows(slot, &id.namespace_id, &id.encoded_id),
+        |key, value| {
+            known = true;
+            loader.row(entity_row(key, value)?);
             Ok(())
-        })?;
+        },
+    )?;
+    if known {
+        scan(
+            rows,
+            "outbox",
+            &keys::outbox_of(slot, &id.namespace_id, &id.encoded_id),
+            |key, value| {
+                if let Key::Outbox { sequence, .. } = key {
+                    loader.row(Row::Send {
+                        sequence,
+                        send: Some(Send::decode(value)?.into()),
+                    });
+                }
+                Ok(())
+            },
+        )?;
     }
     assemble(loader)
 }
@@ -85,7 +98,11 @@ pub fn run(
         Ok(Some((run, _))) => run.head.namespace_id == id.namespace_id,
         Err(LoadError::Corrupt(_)) => owns(rows, slot, id, run_id)?,
     };
-    if is_owned || planted!(RunOwnerUnchecked) { found } else { Ok(None) }
+    if is_owned || planted!(RunOwnerUnchecked) {
+        found
+    } else {
+        Ok(None)
+    }
 }
 
 /// Reads a cold row of a loaded run. Returns `None` if it does not exist.
@@ -99,14 +116,21 @@ pub fn cold_row(
     id: &ColdId,
 ) -> Result<Option<record::Update>, LoadError> {
     let value = rows.get(&cold_key(run_id, id).encode(slot))?;
-    value.map(record::Update::decode).transpose().map_err(|error| corrupt("run", &error))
+    value
+        .map(record::Update::decode)
+        .transpose()
+        .map_err(|error| corrupt("run", &error))
 }
 
 /// Returns the storage key of a cold row.
 pub(crate) fn cold_key<'a>(run_id: &'a str, id: &'a ColdId) -> Key<'a> {
     let row = match id {
-        ColdId::Signal(id) => RunRow::ColdSignalRequest { request: id.as_str().into() },
-        ColdId::Update(id) => RunRow::ColdUpdate { update: id.as_str().into() },
+        ColdId::Signal(id) => RunRow::ColdSignalRequest {
+            request: id.as_str().into(),
+        },
+        ColdId::Update(id) => RunRow::ColdUpdate {
+            update: id.as_str().into(),
+        },
     };
     Key::run(run_id, row)
 }
@@ -148,7 +172,9 @@ pub fn record(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId) -> Result<
 /// # Errors
 /// Fails if the store cannot be read.
 pub fn head(rows: &(impl Read + ?Sized), slot: Slot, run_id: &str) -> Result<Option<record::Head>, Error> {
-    Ok(rows.get(&Key::run(run_id, RunRow::Head).encode(slot))?.and_then(|value| record::Head::decode(value).ok()))
+    Ok(rows
+        .get(&Key::run(run_id, RunRow::Head).encode(slot))?
+        .and_then(|value| record::Head::decode(value).ok()))
 }
 
 /// Returns the workflow id in a run's visibility record. If the record cannot be decoded, falls back to scanning the
@@ -162,22 +188,36 @@ pub fn indexed_workflow_id(
     namespace_id: &str,
     run_id: &str,
 ) -> Result<Option<String>, Error> {
-    let key = Key::Visibility { namespace: Id::new(namespace_id), run: Id::new(run_id) };
-    let Some(value) = rows.get(&key.encode(slot))? else { return Ok(None) };
+    let key = Key::Visibility {
+        namespace: Id::new(namespace_id),
+        run: Id::new(run_id),
+    };
+    let Some(value) = rows.get(&key.encode(slot))? else {
+        return Ok(None);
+    };
     match record::Visibility::decode(value) {
         Ok(listed) => return Ok(Some(listed.workflow_id)),
         Err(error) => drop(report_undecodable("visibility", &error)),
     }
     let mut found = None;
-    rows.scan(&keys::index(slot, namespace_id, &Attribute::WorkflowId), Direction::Forward, &mut |key, _| {
-        match Key::parse(key) {
-            Ok((_, Key::Index { value: IndexValue::Keyword { value }, run, .. })) if run == Id::new(run_id) => {
+    rows.scan(
+        &keys::index(slot, namespace_id, &Attribute::WorkflowId),
+        Direction::Forward,
+        &mut |key, _| match Key::parse(key) {
+            Ok((
+                _,
+                Key::Index {
+                    value: IndexValue::Keyword { value },
+                    run,
+                    ..
+                },
+            )) if run == Id::new(run_id) => {
                 found = Some(value.into_owned());
                 ControlFlow::Break(())
             }
             _ => ControlFlow::Continue(()),
-        }
-    })?;
+        },
+    )?;
     Ok(found)
 }
 
@@ -198,13 +238,26 @@ pub(crate) fn run_in_any_namespace(
     id: &EntityId,
     run_id: &str,
 ) -> Result<Option<(Run, WrittenHistory)>, LoadError> {
-    let Some(bytes) = rows.get(&Key::history(run_id, 1).encode(slot))? else { return Ok(None) };
+    let Some(bytes) = rows.get(&Key::history(run_id, 1).encode(slot))? else {
+        return Ok(None);
+    };
     // Decode from a slice to copy the payloads, so that the start event does not keep its whole batch in memory.
-    let events = History::decode(&bytes[..]).map_err(|error| corrupt("history", &error))?.events;
+    let events = History::decode(&bytes[..])
+        .map_err(|error| corrupt("history", &error))?
+        .events;
     let end_event_id = 1 + events.len() as i64;
-    let first = WrittenHistory { run_id: run_id.to_string(), first_event_id: 1, end_event_id, bytes };
+    let first = WrittenHistory {
+        run_id: run_id.to_string(),
+        first_event_id: 1,
+        end_event_id,
+        bytes,
+    };
     let mut loader = Loader::new(id.clone());
-    loader.row(Row::History { run_id: run_id.to_string(), first_event_id: 1, events });
+    loader.row(Row::History {
+        run_id: run_id.to_string(),
+        first_event_id: 1,
+        events,
+    });
     scan(rows, "run", &keys::loaded_run_rows(slot, run_id), |key, value| {
         if let Key::Run { row, .. } = key {
             loader.row(run_row(run_id, row, value)?);
@@ -231,16 +284,30 @@ fn assemble(loader: Loader) -> Result<Entity, LoadError> {
 
 /// Decodes one of an entity's own rows.
 pub(crate) fn entity_row(key: Key<'_>, value: Bytes) -> Result<Row, DecodeError> {
-    let Key::Entity { row, .. } = key else { return Ok(Row::Entity(None)) };
+    let Key::Entity { row, .. } = key else {
+        return Ok(Row::Entity(None));
+    };
     Ok(match row {
         EntityRow::Record => Row::Entity(Some(record::Entity::decode(value)?)),
-        EntityRow::Receipt { namespace, workflow, sequence } => Row::Receipt {
-            key: ReceiptKey { namespace_id: namespace.to_string(), workflow_id: workflow.into_owned(), sequence },
+        EntityRow::Receipt {
+            namespace,
+            workflow,
+            sequence,
+        } => Row::Receipt {
+            key: ReceiptKey {
+                namespace_id: namespace.to_string(),
+                workflow_id: workflow.into_owned(),
+                sequence,
+            },
             receipt: Some(record::Receipt::decode(value)?.into()),
         },
         EntityRow::DueCallback { run, number } => {
             let callback = Some(record::Callback::decode(value)?.into());
-            Row::DueCallback { run_id: run.to_string(), number, callback }
+            Row::DueCallback {
+                run_id: run.to_string(),
+                number,
+                callback,
+            }
         }
         EntityRow::Schedule => Row::Schedule(Some(record::Schedule::decode(value)?.into())),
         EntityRow::ScheduleHead => Row::ScheduleHead(Some(record::ScheduleHead::decode(value)?.into())),
@@ -251,17 +318,29 @@ pub(crate) fn entity_row(key: Key<'_>, value: Bytes) -> Result<Row, DecodeError>
 fn run_row(run_id: &str, row: RunRow<'_>, value: Bytes) -> Result<Row, DecodeError> {
     let run_id = run_id.to_string();
     Ok(match row {
-        RunRow::Head => Row::Head { run_id, head: Some(record::Head::decode(value)?.into()) },
-        RunRow::Fields => Row::Fields { run_id, fields: Some(record::Fields::decode(value)?.into()) },
-        RunRow::Activity { event } => {
-            Row::Activity { run_id, scheduled_event_id: event, activity: Some(record::Activity::decode(value)?.into()) }
-        }
-        RunRow::Timer { event } => {
-            Row::Timer { run_id, started_event_id: event, timer: Some(record::Timer::decode(value)?.into()) }
-        }
-        RunRow::Child { event } => {
-            Row::Child { run_id, initiated_event_id: event, child: Some(record::Child::decode(value)?.into()) }
-        }
+        RunRow::Head => Row::Head {
+            run_id,
+            head: Some(record::Head::decode(value)?.into()),
+        },
+        RunRow::Fields => Row::Fields {
+            run_id,
+            fields: Some(record::Fields::decode(value)?.into()),
+        },
+        RunRow::Activity { event } => Row::Activity {
+            run_id,
+            scheduled_event_id: event,
+            activity: Some(record::Activity::decode(value)?.into()),
+        },
+        RunRow::Timer { event } => Row::Timer {
+            run_id,
+            started_event_id: event,
+            timer: Some(record::Timer::decode(value)?.into()),
+        },
+        RunRow::Child { event } => Row::Child {
+            run_id,
+            initiated_event_id: event,
+            child: Some(record::Child::decode(value)?.into()),
+        },
         RunRow::ExternalSignal { event } => Row::ExternalSignal {
             run_id,
             initiated_event_id: event,
@@ -277,26 +356,36 @@ fn run_row(run_id: &str, row: RunRow<'_>, value: Bytes) -> Result<Row, DecodeErr
             scheduled_event_id: event,
             operation: Some(record::NexusOperation::decode(value)?.into()),
         },
-        RunRow::Buffered { arrival } => {
-            Row::Buffered { run_id, arrival, event: Some(HistoryEvent::decode(value)?.into()) }
-        }
+        RunRow::Buffered { arrival } => Row::Buffered {
+            run_id,
+            arrival,
+            event: Some(HistoryEvent::decode(value)?.into()),
+        },
         RunRow::SignalRequest { request } => Row::SignalRequest {
             run_id,
             request_id: request.into_owned(),
             request: Some(record::SignalRequest::decode(value)?),
         },
-        RunRow::ColdSignalRequest { request } => {
-            Row::Cold { run_id, id: ColdId::Signal(request.into_owned()), update: record::Update::default() }
-        }
-        RunRow::ColdUpdate { update } => {
-            Row::Cold { run_id, id: ColdId::Update(update.into_owned()), update: record::Update::decode(value)? }
-        }
-        RunRow::Callback { number } => {
-            Row::Callback { run_id, number, callback: Some(record::Callback::decode(value)?.into()) }
-        }
-        RunRow::Update { update } => {
-            Row::Update { run_id, update_id: update.into_owned(), update: Some(record::Update::decode(value)?.into()) }
-        }
+        RunRow::ColdSignalRequest { request } => Row::Cold {
+            run_id,
+            id: ColdId::Signal(request.into_owned()),
+            update: record::Update::default(),
+        },
+        RunRow::ColdUpdate { update } => Row::Cold {
+            run_id,
+            id: ColdId::Update(update.into_owned()),
+            update: record::Update::decode(value)?,
+        },
+        RunRow::Callback { number } => Row::Callback {
+            run_id,
+            number,
+            callback: Some(record::Callback::decode(value)?.into()),
+        },
+        RunRow::Update { update } => Row::Update {
+            run_id,
+            update_id: update.into_owned(),
+            update: Some(record::Update::decode(value)?.into()),
+        },
     })
 }
 

@@ -64,7 +64,9 @@ struct FoundActivity {
 
 /// Finds the pending activity that a request refers to, by task token or by activity id. Also validates `identity`.
 fn find(draft: &Draft<'_>, activity: Option<&ActivityRef>, identity: &str) -> Result<FoundActivity, Rejection> {
-    let Some(target) = activity else { return Err(reply::invalid_argument("Request is nil.")) };
+    let Some(target) = activity else {
+        return Err(reply::invalid_argument("Request is nil."));
+    };
     validate::length(identity, "Identity", draft.ctx().limits).map_err(reply::invalid_argument)?;
     let run_id = draft.find_run(&target.run_id)?;
     let run = draft.run(&run_id);
@@ -103,12 +105,20 @@ fn find(draft: &Draft<'_>, activity: Option<&ActivityRef>, identity: &str) -> Re
 /// Like [`find`], but also requires that the current attempt has started.
 fn find_started(draft: &Draft<'_>, activity: Option<&ActivityRef>, identity: &str) -> Result<FoundActivity, Rejection> {
     let found = find(draft, activity, identity)?;
-    if is_started(&found.activity) { Ok(found) } else { Err(not_pending(draft, reply::activity_not_found)) }
+    if is_started(&found.activity) {
+        Ok(found)
+    } else {
+        Err(not_pending(draft, reply::activity_not_found))
+    }
 }
 
 /// Returns the rejection for an activity that is no longer pending. Standalone activities use a different message.
 fn not_pending(draft: &Draft<'_>, workflow_rejection: fn() -> Rejection) -> Rejection {
-    if draft.id().kind().is_standalone_activity() { standalone::not_found(draft.id()) } else { workflow_rejection() }
+    if draft.id().kind().is_standalone_activity() {
+        standalone::not_found(draft.id())
+    } else {
+        workflow_rejection()
+    }
 }
 
 /// Writes the started event for an activity that is about to close. Does nothing if the attempt has not started.
@@ -121,7 +131,10 @@ fn add_started_event(
     if !is_started(activity) {
         return;
     }
-    let reported = activity.last_worker_version.as_ref().filter(|version| version.use_versioning);
+    let reported = activity
+        .last_worker_version
+        .as_ref()
+        .filter(|version| version.use_versioning);
     let attributes = ActivityTaskStartedEventAttributes {
         scheduled_event_id: activity.scheduled_event_id,
         identity: activity.identity.clone(),
@@ -132,12 +145,20 @@ fn add_started_event(
         ..ActivityTaskStartedEventAttributes::default()
     };
     let event = event::new(draft.now(), Attributes::ActivityTaskStartedEventAttributes(attributes));
-    draft.add_event(run_id, HistoryEvent { event_time: activity.started_time, ..event });
+    draft.add_event(
+        run_id,
+        HistoryEvent {
+            event_time: activity.started_time,
+            ..event
+        },
+    );
 }
 
 /// Closes an activity as canceled while no worker is running it.
 pub(crate) fn cancel_not_started(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64, identity: &str) {
-    let Some(activity) = draft.run(run_id).activities.get(&scheduled_event_id) else { return };
+    let Some(activity) = draft.run(run_id).activities.get(&scheduled_event_id) else {
+        return;
+    };
     let details = match &draft.run(run_id).head.standalone {
         Some(standalone) => payload::texts(&standalone.cancel_reason),
         None => payload::texts("ACTIVITY_ID_NOT_STARTED"),

@@ -114,20 +114,32 @@ pub(crate) fn import_finished(run: &mut Run, known: &[record::Callback]) {
     for (number, row) in registered(run).collect::<Vec<_>>() {
         if let Some(found) = known.iter().filter(is_finished).find(|it| target(it) == target(&row)) {
             let call = found.call.clone().map(|call| CallState { due: None, ..call });
-            run.callbacks.put(number, record::Callback { state: found.state, call, ..row });
+            run.callbacks.put(
+                number,
+                record::Callback {
+                    state: found.state,
+                    call,
+                    ..row
+                },
+            );
         }
     }
 }
 
 /// Iterates over the callbacks for the run's close, in the order of their numbers.
 pub(crate) fn of_close(run: &Run) -> impl Iterator<Item = &Callback> {
-    run.started.completion_callbacks.iter().chain(&run.head.attached_callbacks)
+    run.started
+        .completion_callbacks
+        .iter()
+        .chain(&run.head.attached_callbacks)
 }
 
 /// Returns the callbacks for the run's close as they were registered, with their numbers.
 fn registered(run: &Run) -> impl Iterator<Item = (i64, record::Callback)> {
     let attachments = &run.head.callback_attachments;
-    let attached = attachments.iter().flat_map(|request| (0..request.callbacks).map(move |_| Some(request)));
+    let attached = attachments
+        .iter()
+        .flat_map(|request| (0..request.callbacks).map(move |_| Some(request)));
     let at_start = of_close(run).count().saturating_sub(attached.clone().count());
     let requests = core::iter::repeat_n(None, at_start).chain(attached);
     let rows = of_close(run).zip(requests).map(|(callback, request)| record::Callback {
@@ -139,7 +151,9 @@ fn registered(run: &Run) -> impl Iterator<Item = (i64, record::Callback)> {
     });
     // Temporal's schedules learn of a close through a callback, which an imported run still has. Ours need none.
     let is_scheduled = run.head.scheduled_by.is_some();
-    (0..).zip(rows).filter(move |(_, row)| !(is_scheduled && is_internal(row)))
+    (0..)
+        .zip(rows)
+        .filter(move |(_, row)| !(is_scheduled && is_internal(row)))
 }
 
 fn is_internal(row: &record::Callback) -> bool {
@@ -156,12 +170,21 @@ fn finish(draft: &mut Draft<'_>, run_id: &str, number: i64, due: record::Callbac
         return;
     }
     let mut call: CallState = due.call.unwrap_or_default();
-    calls::finish(&mut call, draft.ctx().now.0, error.map(|message| failure(message, true)));
+    calls::finish(
+        &mut call,
+        draft.ctx().now.0,
+        error.map(|message| failure(message, true)),
+    );
     let finished = record::Callback {
         callback: due.callback,
         registration_time: due.registration_time,
         update_id: due.update_id,
-        state: if error.is_some() { CallbackState::Failed } else { CallbackState::Succeeded }.into(),
+        state: if error.is_some() {
+            CallbackState::Failed
+        } else {
+            CallbackState::Succeeded
+        }
+        .into(),
         call: Some(call),
         ..record::Callback::default()
     };
@@ -170,7 +193,10 @@ fn finish(draft: &mut Draft<'_>, run_id: &str, number: i64, due: record::Callbac
 }
 
 fn failure(message: &str, non_retryable: bool) -> Failure {
-    let info = ApplicationFailureInfo { non_retryable, ..ApplicationFailureInfo::default() };
+    let info = ApplicationFailureInfo {
+        non_retryable,
+        ..ApplicationFailureInfo::default()
+    };
     Failure {
         message: message.to_string(),
         failure_info: Some(FailureInfo::ApplicationFailureInfo(info)),

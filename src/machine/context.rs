@@ -171,18 +171,26 @@ impl Namespace {
         if self.keeps_all_runs(now) {
             return 0;
         }
-        let former = self.grace_at(now).and_then(|grace| grace.periods.get(retention::name_of(status)?));
-        former.or(self.retention_by_outcome.get(&status)).copied().unwrap_or(self.retention)
+        let former = self
+            .grace_at(now)
+            .and_then(|grace| grace.periods.get(retention::name_of(status)?));
+        former
+            .or(self.retention_by_outcome.get(&status))
+            .copied()
+            .unwrap_or(self.retention)
     }
 
     /// Returns whether no run may expire at `now`, because archival was turned off within the grace period.
     pub fn keeps_all_runs(&self, now: RealTime) -> bool {
-        self.grace_at(now).is_some_and(|grace| grace.archived_history || grace.archived_visibility)
+        self.grace_at(now)
+            .is_some_and(|grace| grace.archived_history || grace.archived_visibility)
     }
 
     /// Returns the grace period of the retention, unless it has ended by `now`.
     pub fn grace_at(&self, now: RealTime) -> Option<&RetentionGrace> {
-        self.retention_grace.as_ref().filter(|grace| grace.until.as_ref().is_some_and(|until| now.0 < nanos(until)))
+        self.retention_grace
+            .as_ref()
+            .filter(|grace| grace.until.as_ref().is_some_and(|until| now.0 < nanos(until)))
     }
 }
 
@@ -406,7 +414,12 @@ pub struct RetryDefaults {
 
 impl Default for RetryDefaults {
     fn default() -> Self {
-        Self { initial_interval_ms: 1_000, intervals_max: 100.0, backoff_coefficient: 2.0, attempts_max: 0 }
+        Self {
+            initial_interval_ms: 1_000,
+            intervals_max: 100.0,
+            backoff_coefficient: 2.0,
+            attempts_max: 0,
+        }
     }
 }
 
@@ -418,7 +431,9 @@ pub const PAYLOAD_BYTES_MAX: usize = 16 << 20;
 impl Limits {
     /// Returns by how many bytes the limit for a payload or a memo exceeds its default.
     pub fn extra_payload_bytes(&self) -> usize {
-        self.blob_bytes_max.max(self.memo_bytes_max).saturating_sub(PAYLOAD_BYTES_DEFAULT)
+        self.blob_bytes_max
+            .max(self.memo_bytes_max)
+            .saturating_sub(PAYLOAD_BYTES_DEFAULT)
     }
 
     /// Raises the limits that a payload counts towards along with the payload limit, unless they have been changed.

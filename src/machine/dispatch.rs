@@ -220,15 +220,25 @@ fn reject_wrong_kind(draft: Draft<'_>) -> Step {
 
 /// Releases an entity from quarantine at an operator's request.
 fn release(mut draft: Draft<'_>) -> Step {
-    let Some(record) = draft.record() else { return draft.reject(reply::not_found("there is no such workflow")) };
+    let Some(record) = draft.record() else {
+        return draft.reject(reply::not_found("there is no such workflow"));
+    };
     if record.quarantined.is_empty() {
         return draft.unchanged(reply::done());
     }
     draft.record_mut().quarantined.clear();
     // The shard removes the task and permit rows of a quarantined entity, so that they do not block their queues.
     let tasks = tasks::waiting(draft.entity());
-    let permit = draft.entity().current().and_then(|run| Some(permits::of_run(run, Some(start_queue::permit(run)?))));
+    let permit = draft
+        .entity()
+        .current()
+        .and_then(|run| Some(permits::of_run(run, Some(start_queue::permit(run)?))));
     let mut step = draft.finish(reply::done());
-    step.rows.extend(tasks.into_iter().map(|(key, task)| Row::Task { key, task: Some(task) }).chain(permit));
+    step.rows.extend(
+        tasks
+            .into_iter()
+            .map(|(key, task)| Row::Task { key, task: Some(task) })
+            .chain(permit),
+    );
     step
 }

@@ -179,7 +179,16 @@ impl Entity {
     /// Creates an entity that has no stored state.
     pub fn new(id: EntityId) -> Self {
         let (sends, receipts, due_callbacks) = Default::default();
-        Self { id, record: None, runs: BTreeMap::new(), staged: None, sends, receipts, due_callbacks, schedule: None }
+        Self {
+            id,
+            record: None,
+            runs: BTreeMap::new(),
+            staged: None,
+            sends,
+            receipts,
+            due_callbacks,
+            schedule: None,
+        }
     }
 
     /// Returns the current run, if it is loaded.
@@ -199,7 +208,10 @@ impl Entity {
 
     /// Returns a loaded run, even if it is staged.
     pub fn any_run(&self, run_id: &str) -> Option<&Run> {
-        self.runs.get(run_id).or(self.staged.as_ref().filter(|run| run.id == run_id)).map(|run| &**run)
+        self.runs
+            .get(run_id)
+            .or(self.staged.as_ref().filter(|run| run.id == run_id))
+            .map(|run| &**run)
     }
 
     /// Merges a step's changes into the entity's copy-on-write maps (see `entity/rows.rs`). Call it on
@@ -244,7 +256,10 @@ impl Run {
 
     /// Returns whether the run is in a version transition, during which none of its activities starts.
     pub fn is_changing_version(&self) -> bool {
-        self.head.versioning.as_ref().is_some_and(|versioning| versioning.version_transition.is_some())
+        self.head
+            .versioning
+            .as_ref()
+            .is_some_and(|versioning| versioning.version_transition.is_some())
     }
 
     /// Returns the task id that this run assigns to the given event.
@@ -280,7 +295,10 @@ impl Run {
 
     /// Returns whether a workflow task has a persisted start. While it does, new events are buffered.
     pub fn has_started_task(&self) -> bool {
-        self.head.workflow_task.as_ref().is_some_and(|task| task.started_event_id != 0)
+        self.head
+            .workflow_task
+            .as_ref()
+            .is_some_and(|task| task.started_event_id != 0)
     }
 
     /// Returns the scheduled or started workflow task, whether persisted or speculative.

@@ -57,7 +57,10 @@ pub(crate) fn import(draft: Draft<'_>, input: &Import) -> Step {
             Err(rejection) => draft.reject(rejection),
         },
         (Some(Kind::Discard(run_id)), _) => {
-            if draft.staging().is_some_and(|it| it.run_id == *run_id && it.source == source(input)) {
+            if draft
+                .staging()
+                .is_some_and(|it| it.run_id == *run_id && it.source == source(input))
+            {
                 draft.discard_staging();
             }
             finish(draft, run_id)
@@ -86,13 +89,24 @@ fn import_run(mut draft: Draft<'_>, input: &Import, part: &ImportRun) -> Step {
         if existing.head.import_id == input.id {
             return inspect(draft, run_id);
         }
-        return draft.reject(reply::plain(code::ALREADY_EXISTS, format!("run {run_id} already exists")));
+        return draft.reject(reply::plain(
+            code::ALREADY_EXISTS,
+            format!("run {run_id} already exists"),
+        ));
     }
     let now = draft.ctx().now.0;
     let conflicts = |it: &&record::Staging| {
-        if it.run_id == *run_id { it.source != source(input) } else { part.state.is_none() }
+        if it.run_id == *run_id {
+            it.source != source(input)
+        } else {
+            part.state.is_none()
+        }
     };
-    if let Some(other) = draft.staging().filter(conflicts).filter(|_| draft.get(run_id).is_none()) {
+    if let Some(other) = draft
+        .staging()
+        .filter(conflicts)
+        .filter(|_| draft.get(run_id).is_none())
+    {
         let busy = reply::busy_workflow("another import or reset of this workflow is in progress");
         if !staging::is_stalled(other, now) {
             return draft.reject(busy);
@@ -123,13 +137,21 @@ fn write_run(draft: &mut Draft<'_>, input: &Import, part: &ImportRun) -> Result<
     let next_event_id = known.map_or(1, |run| run.head.next_event_id);
     let mut batches = events::new_batches(&part.batches, next_event_id, input.is_copy)?;
     if !input.is_copy {
-        batches.iter().flatten().try_for_each(|event| isolation::check_restored(draft, event))?;
+        batches
+            .iter()
+            .flatten()
+            .try_for_each(|event| isolation::check_restored(draft, event))?;
     }
     if is_recopy {
         draft.begin_quietly(run_id);
         state::forget(draft, run_id);
     } else {
-        open_new_run(draft, input, part, batches.first_mut().and_then(|batch| batch.first_mut()))?;
+        open_new_run(
+            draft,
+            input,
+            part,
+            batches.first_mut().and_then(|batch| batch.first_mut()),
+        )?;
     }
     for batch in batches {
         // A copy has already applied the events that were buffered, so what they end is no longer pending.
@@ -163,7 +185,11 @@ fn open_new_run(
     let first_event = first_event.ok_or_else(|| reply::invalid_argument("the history has no events"))?;
     events::complete_start(first_event, draft.id(), draft.ctx().limits)?;
     if part.state.is_none() {
-        let staging = record::Staging { run_id: part.run_id.clone(), source: source(input), ..Default::default() };
+        let staging = record::Staging {
+            run_id: part.run_id.clone(),
+            source: source(input),
+            ..Default::default()
+        };
         draft.record_mut().staging = Some(staging.into());
     }
     draft.open_hidden(&part.run_id, Some(first_event))
@@ -211,15 +237,25 @@ fn lacks_first_task(run: &Run) -> bool {
 
 fn becomes_current(draft: &Draft<'_>, run: &Run, state: &RunState, is_copy: bool) -> Result<bool, Rejection> {
     let is_latest = run.is_running() || state.is_current;
-    let other = draft.record().filter(|it| !it.current_run_id.is_empty() && it.current_run_id != run.id);
+    let other = draft
+        .record()
+        .filter(|it| !it.current_run_id.is_empty() && it.current_run_id != run.id);
     // A restored run may be later than all that exist here, even if it was not the latest at its source.
-    let Some(other) = other.filter(|_| is_latest || !is_copy) else { return Ok(is_latest) };
-    let (other_id, is_other_open) = (&other.current_run_id, draft.entity().current().is_some_and(Run::is_running));
+    let Some(other) = other.filter(|_| is_latest || !is_copy) else {
+        return Ok(is_latest);
+    };
+    let (other_id, is_other_open) = (
+        &other.current_run_id,
+        draft.entity().current().is_some_and(Run::is_running),
+    );
     match (is_other_open, is_copy) {
-        (true, true) => Err(outdated(format!("run {other_id} is still open here, and must be copied first"))),
-        (true, false) if run.is_running() => {
-            Err(reply::plain(code::ALREADY_EXISTS, format!("the workflow has another open run, {other_id}")))
-        }
+        (true, true) => Err(outdated(format!(
+            "run {other_id} is still open here, and must be copied first"
+        ))),
+        (true, false) if run.is_running() => Err(reply::plain(
+            code::ALREADY_EXISTS,
+            format!("the workflow has another open run, {other_id}"),
+        )),
         (true, false) => Ok(false),
         (false, _) => Ok(run.is_running() || run.start_time >= other.current_start_time.as_ref().map_or(0, nanos)),
     }
@@ -231,11 +267,16 @@ fn finish_run(draft: Draft<'_>, run_id: &str) -> Step {
     let step = draft.finish_import(run_id, reply);
     let Some(next) = &step.next else { return step };
     let rejection = match crate::check(next) {
-        Err(Violation(text)) => Some(reply::invalid_argument(format!("the run's state is inconsistent: {text}"))),
+        Err(Violation(text)) => Some(reply::invalid_argument(format!(
+            "the run's state is inconsistent: {text}"
+        ))),
         Ok(()) => next.runs.get(run_id).and_then(|run| exceeded_limit(run, limits)),
     };
     match rejection {
-        Some(rejection) => Step { work: step.work, ..Step::unchanged(reply::rejected(rejection)) },
+        Some(rejection) => Step {
+            work: step.work,
+            ..Step::unchanged(reply::rejected(rejection))
+        },
         None => step,
     }
 }
@@ -243,11 +284,25 @@ fn finish_run(draft: Draft<'_>, run_id: &str) -> Step {
 /// Returns the error for an open run that its next event would terminate.
 fn exceeded_limit(run: &Run, limits: &Limits) -> Option<Rejection> {
     let sizes = [
-        ("limit.historyCount.error", run.head.next_event_id - 1, limits.history_events_max),
-        ("limit.historySize.error", run.head.history_size, limits.history_bytes_max),
-        ("limit.mutableStateSize.error", run.head.state_bytes, limits.state_bytes_max),
+        (
+            "limit.historyCount.error",
+            run.head.next_event_id - 1,
+            limits.history_events_max,
+        ),
+        (
+            "limit.historySize.error",
+            run.head.history_size,
+            limits.history_bytes_max,
+        ),
+        (
+            "limit.mutableStateSize.error",
+            run.head.state_bytes,
+            limits.state_bytes_max,
+        ),
     ];
-    let (setting, size, max) = sizes.into_iter().find(|(_, size, max)| run.is_running() && size > max)?;
+    let (setting, size, max) = sizes
+        .into_iter()
+        .find(|(_, size, max)| run.is_running() && size > max)?;
     Some(reply::failed_precondition(format!(
         "the open run has {size} where {setting} allows {max}; raise that setting"
     )))
@@ -273,7 +328,10 @@ fn progress(draft: &Draft<'_>, run_id: &str) -> Reply {
     let (entity, record) = (draft.entity(), draft.record());
     let current_run_id = record.map(|record| record.current_run_id.clone()).unwrap_or_default();
     let run = entity.any_run(if run_id.is_empty() { &current_run_id } else { run_id });
-    let (staged, visible) = (run.filter(|run| run.head.is_staged), run.filter(|run| !run.head.is_staged));
+    let (staged, visible) = (
+        run.filter(|run| run.head.is_staged),
+        run.filter(|run| !run.head.is_staged),
+    );
     let progress = ImportProgress {
         next_event_id: run.map_or(1, |run| run.head.next_event_id),
         exists: visible.is_some() || entity.schedule.is_some(),

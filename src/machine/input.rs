@@ -87,12 +87,29 @@ impl Properties {
     pub fn of(input: &Input) -> Self {
         let unknown = (Lane::Reads, Priority::Normal, Writer::Internal, Class::Plain, false);
         let (lane, priority, writer, class, is_idempotent) = input.kind.as_ref().map_or(unknown, row);
-        let own = Self { lane, priority, writer, class, is_idempotent };
-        let Some(origin) = input.internal_origin() else { return own };
+        let own = Self {
+            lane,
+            priority,
+            writer,
+            class,
+            is_idempotent,
+        };
+        let Some(origin) = input.internal_origin() else {
+            return own;
+        };
         // An outbox message passes a hold, because its sender would take a rejection as final. Receipts and the marks
         // of batch jobs deduplicate these inputs.
-        let writer = if origin.batch_job == 0 { Writer::Internal } else { Writer::Application };
-        Self { priority: Priority::Completion, writer, is_idempotent: true, ..own }
+        let writer = if origin.batch_job == 0 {
+            Writer::Internal
+        } else {
+            Writer::Application
+        };
+        Self {
+            priority: Priority::Completion,
+            writer,
+            is_idempotent: true,
+            ..own
+        }
     }
 
     /// Returns whether a limit may reject the input.
@@ -105,7 +122,11 @@ impl Priority {
     /// Returns the priority of a history read that waits for events after `wait_after_event_id`. An id of 0 means that
     /// the read does not wait.
     pub fn of_reader(wait_after_event_id: i64) -> Self {
-        if wait_after_event_id > 0 { Self::Waiter } else { Self::Normal }
+        if wait_after_event_id > 0 {
+            Self::Waiter
+        } else {
+            Self::Normal
+        }
     }
 }
 
@@ -306,7 +327,10 @@ fn starts_with_id(both: &UpdateWithStart) -> bool {
 
 /// A fast-forward counts from the moment at which it is applied, so a second one would skip further.
 fn fast_forwards(request: &UpdateWorkflowExecutionOptionsRequest) -> bool {
-    let config = request.workflow_execution_options.as_ref().and_then(|options| options.time_skipping_config.as_ref());
+    let config = request
+        .workflow_execution_options
+        .as_ref()
+        .and_then(|options| options.time_skipping_config.as_ref());
     config.is_some_and(|config| config.fast_forward_config.is_some())
 }
 
@@ -315,7 +339,11 @@ fn of(execution: &Option<WorkflowExecution>) -> Option<&str> {
 }
 
 fn of_chain<'a>(execution: &'a Option<WorkflowExecution>, first_run_id: &str) -> Option<&'a str> {
-    if first_run_id.is_empty() { of(execution) } else { CURRENT }
+    if first_run_id.is_empty() {
+        of(execution)
+    } else {
+        CURRENT
+    }
 }
 
 fn of_token(token: &Option<WorkflowTaskToken>) -> Option<&str> {

@@ -18,7 +18,10 @@
 
 #![no_std]
 #![forbid(unsafe_code)]
-#![allow(deprecated, reason = "old workers still send the API's deprecated fields, and old tools still display them")]
+#![allow(
+    deprecated,
+    reason = "old workers still send the API's deprecated fields, and old tools still display them"
+)]
 
 extern crate alloc;
 
@@ -125,7 +128,11 @@ pub fn step(entity: &Entity, input: &Input, ctx: &StepContext<'_>) -> Step {
         return Step::unchanged(answer);
     }
     let draft = Draft::new(entity, ctx);
-    let step = match origin.sender.as_ref().map_or(Ok(()), |sender| isolation::check_delivery(&draft, sender, kind)) {
+    let step = match origin
+        .sender
+        .as_ref()
+        .map_or(Ok(()), |sender| isolation::check_delivery(&draft, sender, kind))
+    {
         Ok(()) => decide(draft, kind),
         Err(rejection) => draft.reject(rejection),
     };

@@ -57,15 +57,22 @@ pub(crate) use report::{call_result, complete};
 /// Returns when the earliest of the operation's timeouts expires, and which one that is.
 pub fn next_timeout(operation: &NexusOperation) -> Option<(UnixNanos, TimeoutType)> {
     let phase = match &operation.started_time {
-        Some(started) => (Some(started), operation.start_to_close_timeout.as_ref(), TimeoutType::StartToClose),
+        Some(started) => (
+            Some(started),
+            operation.start_to_close_timeout.as_ref(),
+            TimeoutType::StartToClose,
+        ),
         None => (
             operation.scheduled_time.as_ref(),
             operation.schedule_to_start_timeout.as_ref(),
             TimeoutType::ScheduleToStart,
         ),
     };
-    let whole =
-        (operation.scheduled_time.as_ref(), operation.schedule_to_close_timeout.as_ref(), TimeoutType::ScheduleToClose);
+    let whole = (
+        operation.scheduled_time.as_ref(),
+        operation.schedule_to_close_timeout.as_ref(),
+        TimeoutType::ScheduleToClose,
+    );
     let expirations = [phase, whole].into_iter().filter_map(|(since, timeout, timeout_type)| {
         let timeout = Some(duration_nanos(timeout)).filter(|timeout| *timeout > 0)?;
         Some((nanos(since?).saturating_add(timeout), timeout_type))
@@ -75,9 +82,16 @@ pub fn next_timeout(operation: &NexusOperation) -> Option<(UnixNanos, TimeoutTyp
 
 /// Returns the failure of a call that the handler did not report itself.
 pub fn call_error(message: String, is_retryable: bool) -> Failure {
-    let info =
-        ApplicationFailureInfo { r#type: "CallError".into(), non_retryable: !is_retryable, ..Default::default() };
-    Failure { message, failure_info: Some(FailureInfo::ApplicationFailureInfo(info)), ..Failure::default() }
+    let info = ApplicationFailureInfo {
+        r#type: "CallError".into(),
+        non_retryable: !is_retryable,
+        ..Default::default()
+    };
+    Failure {
+        message,
+        failure_info: Some(FailureInfo::ApplicationFailureInfo(info)),
+        ..Failure::default()
+    }
 }
 
 /// Returns when the operation needs a wake.
@@ -92,13 +106,20 @@ pub(crate) fn pending_call(run: &Run, operation: &NexusOperation) -> Option<Call
         Some(_) => (CallKind::NexusCancel, operation.cancellation.as_ref()?.call.as_ref()?),
     };
     let key = CallKey::of(&run.id, kind, operation.scheduled_event_id, &operation.endpoint, state)?;
-    Some(CallKey { due: run.real_time(key.due).0, ..key })
+    Some(CallKey {
+        due: run.real_time(key.due).0,
+        ..key
+    })
 }
 
 /// Times out an operation that is due. Returns whether a workflow task is needed.
 pub(crate) fn wake(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64) -> bool {
-    let Some(operation) = draft.run(run_id).nexus_operations.get(&scheduled_event_id).cloned() else { return false };
-    let Some((_, timeout_type)) = next_timeout(&operation) else { return false };
+    let Some(operation) = draft.run(run_id).nexus_operations.get(&scheduled_event_id).cloned() else {
+        return false;
+    };
+    let Some((_, timeout_type)) = next_timeout(&operation) else {
+        return false;
+    };
     time_out(draft, run_id, &operation, timeout_type);
     true
 }
@@ -115,7 +136,10 @@ pub(crate) fn closed_by(event: &A) -> Option<(i64, &str)> {
 }
 
 fn time_out(draft: &mut Draft<'_>, run_id: &str, operation: &NexusOperation, timeout_type: TimeoutType) {
-    let info = TimeoutFailureInfo { timeout_type: timeout_type.into(), last_heartbeat_details: None };
+    let info = TimeoutFailureInfo {
+        timeout_type: timeout_type.into(),
+        last_heartbeat_details: None,
+    };
     let cause = Failure {
         message: "operation timed out".into(),
         failure_info: Some(FailureInfo::TimeoutFailureInfo(info)),

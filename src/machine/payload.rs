@@ -17,7 +17,9 @@ pub(crate) fn text(text: &str) -> Payload {
 
 /// Encodes a string as a list of one JSON payload.
 pub(crate) fn texts(single: &str) -> Payloads {
-    Payloads { payloads: vec![text(single)] }
+    Payloads {
+        payloads: vec![text(single)],
+    }
 }
 
 /// Encodes a `Keyword` search attribute.
@@ -39,7 +41,9 @@ pub(crate) fn keyword_list(words: &[&str]) -> Payload {
 /// Builds a search attribute from its type name and JSON value.
 pub(crate) fn search_attribute(kind: &'static str, value: String) -> Payload {
     let mut payload = json(value);
-    payload.metadata.insert("type".into(), Bytes::from_static(kind.as_bytes()));
+    payload
+        .metadata
+        .insert("type".into(), Bytes::from_static(kind.as_bytes()));
     payload
 }
 
@@ -50,7 +54,13 @@ pub(crate) fn list_entry_len(word: &str) -> usize {
 
 /// Decodes a `Keyword` or `KeywordList` search attribute. Values that are not strings are skipped.
 pub(crate) fn words(payload: &Payload) -> Vec<String> {
-    let word = |value| if let Value::String(word) = value { Some(word) } else { None };
+    let word = |value| {
+        if let Value::String(word) = value {
+            Some(word)
+        } else {
+            None
+        }
+    };
     match core::str::from_utf8(&payload.data).ok().and_then(parse) {
         Some(Value::Array(items)) => items.into_iter().filter_map(word).collect(),
         single => single.and_then(word).into_iter().collect(),
@@ -60,7 +70,11 @@ pub(crate) fn words(payload: &Payload) -> Vec<String> {
 /// Wraps text that is already JSON in a payload.
 pub(crate) fn json(text: String) -> Payload {
     let encoding = (String::from("encoding"), Bytes::from_static(b"json/plain"));
-    Payload { metadata: [encoding].into_iter().collect(), data: text.into(), ..Payload::default() }
+    Payload {
+        metadata: [encoding].into_iter().collect(),
+        data: text.into(),
+        ..Payload::default()
+    }
 }
 
 fn quoted(text: &str) -> String {

@@ -61,7 +61,10 @@ pub fn rejected(rejection: Rejection) -> Reply {
 /// Returns `UNAVAILABLE` for a message from another node that this version does not understand. It is never a final
 /// rejection, because the sender would drop a message that an upgraded node can handle.
 pub fn not_understood(what: &str) -> Rejection {
-    plain(code::UNAVAILABLE, format!("this version does not understand the {what}; retry"))
+    plain(
+        code::UNAVAILABLE,
+        format!("this version does not understand the {what}; retry"),
+    )
 }
 
 /// Returns whether a rejection may be due to an election or overload, so that the same request can succeed later.
@@ -76,7 +79,11 @@ pub fn is_unavailable(rejection: &Rejection) -> bool {
 
 /// Returns a rejection without a typed detail.
 pub fn plain(code: i32, message: impl Into<String>) -> Rejection {
-    Rejection { code, message: message.into(), ..Rejection::default() }
+    Rejection {
+        code,
+        message: message.into(),
+        ..Rejection::default()
+    }
 }
 
 /// Returns a rejection that our own code recognizes by its cause.
@@ -89,7 +96,10 @@ pub fn caused_by(cause: Cause, message: impl Into<String>) -> Rejection {
             code::FAILED_PRECONDITION
         }
     };
-    Rejection { cause: cause.into(), ..plain(code, message) }
+    Rejection {
+        cause: cause.into(),
+        ..plain(code, message)
+    }
 }
 
 /// Returns `FAILED_PRECONDITION` for an entity that is in quarantine.
@@ -101,7 +111,12 @@ pub fn quarantined(reason: &str) -> Rejection {
 pub fn with_detail<M: Name>(code: i32, message: impl Into<String>, detail: &M) -> Rejection {
     let value = detail.encode_to_vec();
     let type_url = format!("type.googleapis.com/{}", M::full_name());
-    Rejection { code, message: message.into(), detail: Some(Any { type_url, value }), ..Rejection::default() }
+    Rejection {
+        code,
+        message: message.into(),
+        detail: Some(Any { type_url, value }),
+        ..Rejection::default()
+    }
 }
 
 /// Returns an `INVALID_ARGUMENT` rejection.
@@ -116,7 +131,11 @@ pub fn failed_precondition(message: impl Into<String>) -> Rejection {
 
 /// Returns a `PERMISSION_DENIED` rejection, for features that an operator has disabled.
 pub fn permission_denied(message: impl Into<String>) -> Rejection {
-    with_detail(code::PERMISSION_DENIED, message, &errordetails::PermissionDeniedFailure::default())
+    with_detail(
+        code::PERMISSION_DENIED,
+        message,
+        &errordetails::PermissionDeniedFailure::default(),
+    )
 }
 
 /// Returns a `NOT_FOUND` rejection.
@@ -129,13 +148,17 @@ pub fn workflow_not_found(workflow_id: &str, run_id: &str) -> Rejection {
     if run_id.is_empty() {
         not_found(format!("workflow not found for ID: {workflow_id}"))
     } else {
-        not_found(format!("workflow execution not found for workflow ID {workflow_id:?} and run ID {run_id:?}"))
+        not_found(format!(
+            "workflow execution not found for workflow ID {workflow_id:?} and run ID {run_id:?}"
+        ))
     }
 }
 
 /// Returns `NOT_FOUND` for a namespace. `name` is the name or id that the caller supplied.
 pub fn namespace_not_found(name: &str) -> Rejection {
-    let detail = errordetails::NamespaceNotFoundFailure { namespace: name.to_string() };
+    let detail = errordetails::NamespaceNotFoundFailure {
+        namespace: name.to_string(),
+    };
     with_detail(code::NOT_FOUND, format!("Namespace {name} is not found."), &detail)
 }
 
@@ -161,7 +184,11 @@ pub fn nexus_task_not_found() -> Rejection {
 
 /// Returns `FAILED_PRECONDITION` for a workflow that cannot handle the request yet.
 pub fn workflow_not_ready(message: impl Into<String>) -> Rejection {
-    with_detail(code::FAILED_PRECONDITION, message, &errordetails::WorkflowNotReadyFailure::default())
+    with_detail(
+        code::FAILED_PRECONDITION,
+        message,
+        &errordetails::WorkflowNotReadyFailure::default(),
+    )
 }
 
 /// Returns `ALREADY_EXISTS` for a start that conflicts with an existing run. The ids describe that run.
@@ -181,27 +208,46 @@ pub fn already_started(
 
 /// Returns `ABORTED` for an operation that was skipped because another in the same request failed.
 pub fn operation_aborted() -> Rejection {
-    with_detail(code::ABORTED, "Operation was aborted.", &MultiOperationExecutionAborted {})
+    with_detail(
+        code::ABORTED,
+        "Operation was aborted.",
+        &MultiOperationExecutionAborted {},
+    )
 }
 
 /// Combines the outcomes of an update-with-start's two operations, where `None` means success. The status code is the
 /// first one that is not `ABORTED`.
 pub fn multi_operation(operations: [Option<Rejection>; 2]) -> Rejection {
     let fails = |code: &i32| *code != code::ABORTED;
-    let code = operations.iter().flatten().map(|rejection| rejection.code).find(fails).unwrap_or(code::ABORTED);
+    let code = operations
+        .iter()
+        .flatten()
+        .map(|rejection| rejection.code)
+        .find(fails)
+        .unwrap_or(code::ABORTED);
     let statuses = operations.into_iter().map(|rejection| match rejection {
-        Some(Rejection { code, message, detail, .. }) => {
-            OperationStatus { code, message, details: detail.into_iter().collect() }
-        }
+        Some(Rejection {
+            code, message, detail, ..
+        }) => OperationStatus {
+            code,
+            message,
+            details: detail.into_iter().collect(),
+        },
         None => OperationStatus::default(),
     });
-    let detail = errordetails::MultiOperationExecutionFailure { statuses: statuses.collect() };
+    let detail = errordetails::MultiOperationExecutionFailure {
+        statuses: statuses.collect(),
+    };
     with_detail(code, "Update-with-Start could not be executed.", &detail)
 }
 
 /// Returns a retryable `RESOURCE_EXHAUSTED` for a workflow that is closing or has too many buffered queries.
 pub fn busy_workflow(message: impl Into<String>) -> Rejection {
-    exhausted(ResourceExhaustedCause::BusyWorkflow, ResourceExhaustedScope::Namespace, message)
+    exhausted(
+        ResourceExhaustedCause::BusyWorkflow,
+        ResourceExhaustedScope::Namespace,
+        message,
+    )
 }
 
 /// Returns a `RESOURCE_EXHAUSTED` with its cause and scope.
@@ -210,6 +256,9 @@ pub fn exhausted(
     scope: ResourceExhaustedScope,
     message: impl Into<String>,
 ) -> Rejection {
-    let detail = errordetails::ResourceExhaustedFailure { cause: cause.into(), scope: scope.into() };
+    let detail = errordetails::ResourceExhaustedFailure {
+        cause: cause.into(),
+        scope: scope.into(),
+    };
     with_detail(code::RESOURCE_EXHAUSTED, message, &detail)
 }

@@ -27,13 +27,18 @@ pub const OUTCOMES: [(Status, &str); 6] = [
 /// Returns the retentions that a namespace's data sets, in nanoseconds. The API rejects invalid entries, so they are
 /// skipped here only if a version without this feature has stored them.
 pub fn of_data(data: &BTreeMap<String, String>) -> BTreeMap<Status, i64> {
-    data.iter().filter_map(|(key, value)| Some((outcome_of(key)?, period_of(value)?))).collect()
+    data.iter()
+        .filter_map(|(key, value)| Some((outcome_of(key)?, period_of(value)?)))
+        .collect()
 }
 
 /// Returns the outcome that a key names, or `None` for any other key.
 pub fn outcome_of(key: &str) -> Option<Status> {
     let name = key.strip_prefix(KEY_PREFIX)?;
-    OUTCOMES.iter().find(|(_, known)| *known == name).map(|(status, _)| *status)
+    OUTCOMES
+        .iter()
+        .find(|(_, known)| *known == name)
+        .map(|(status, _)| *status)
 }
 
 /// Parses a value into nanoseconds. Returns `None` unless it is a positive duration.
@@ -43,13 +48,25 @@ pub fn period_of(value: &str) -> Option<i64> {
 
 /// Returns the name of an outcome, or `None` for the status of an open run.
 pub fn name_of(status: Status) -> Option<&'static str> {
-    OUTCOMES.iter().find(|(known, _)| *known == status).map(|(_, name)| *name)
+    OUTCOMES
+        .iter()
+        .find(|(known, _)| *known == status)
+        .map(|(_, name)| *name)
 }
 
 /// Formats nanoseconds in the largest unit that divides them, such as `90d`. [`period_of`] parses the result.
 pub fn format_period(nanos: i64) -> String {
     const SECOND: i64 = 1_000_000_000;
-    let units = [(86_400 * SECOND, "d"), (3_600 * SECOND, "h"), (60 * SECOND, "m"), (SECOND, "s"), (1_000_000, "ms")];
-    let (size, unit) = units.into_iter().find(|(size, _)| nanos % size == 0).unwrap_or((1, "ns"));
+    let units = [
+        (86_400 * SECOND, "d"),
+        (3_600 * SECOND, "h"),
+        (60 * SECOND, "m"),
+        (SECOND, "s"),
+        (1_000_000, "ms"),
+    ];
+    let (size, unit) = units
+        .into_iter()
+        .find(|(size, _)| nanos % size == 0)
+        .unwrap_or((1, "ns"));
     alloc::format!("{}{unit}", nanos / size)
 }

@@ -154,7 +154,12 @@ fn new_schedule(draft: &mut Draft<'_>, request: &CreateScheduleRequest) -> Resul
         ..record::ScheduleHead::default()
     };
     let spec = Spec::of(&definition).map(Arc::new);
-    Ok(Schedule { definition: Arc::new(definition), head: head.into(), result: Default::default(), spec })
+    Ok(Schedule {
+        definition: Arc::new(definition),
+        head: head.into(),
+        result: Default::default(),
+        spec,
+    })
 }
 
 /// Replaces the schedule's definition and state. Buffered and running actions are kept.
@@ -165,7 +170,9 @@ pub(crate) fn update(mut draft: Draft<'_>, request: &UpdateScheduleRequest) -> S
         Ok(checked) => checked,
         Err(rejection) => return draft.reject(rejection),
     };
-    let Some(schedule) = &draft.entity().schedule else { return draft.reject(not_found()) };
+    let Some(schedule) = &draft.entity().schedule else {
+        return draft.reject(not_found());
+    };
     if is_retry(schedule, &request.request_id) {
         return draft.unchanged(reply::done());
     }
@@ -229,7 +236,9 @@ pub(crate) fn patch(mut draft: Draft<'_>, request: &PatchScheduleRequest) -> Ste
     if let Err(rejection) = fits(&patch, draft.ctx().limits).and(time_skipping::check(&mut patch, draft.ctx().limits)) {
         return draft.reject(rejection);
     }
-    let Some(schedule) = &draft.entity().schedule else { return draft.reject(not_found()) };
+    let Some(schedule) = &draft.entity().schedule else {
+        return draft.reject(not_found());
+    };
     if is_retry(schedule, &request.request_id) {
         return draft.unchanged(reply::done());
     }
@@ -260,7 +269,15 @@ fn apply_patch(draft: &mut Draft<'_>, patch: &SchedulePatch) {
     let now = draft.now();
     if let Some(trigger) = &patch.trigger_immediately {
         let at = trigger.scheduled_time.as_ref().map_or(now, nanos);
-        advance::buffer(draft, ActionTime { nominal: at, actual: at }, trigger.overlap_policy(), true);
+        advance::buffer(
+            draft,
+            ActionTime {
+                nominal: at,
+                actual: at,
+            },
+            trigger.overlap_policy(),
+            true,
+        );
     }
     let Some(schedule) = draft.schedule_mut() else { return };
     let head = &mut *schedule.head;
@@ -269,7 +286,10 @@ fn apply_patch(draft: &mut Draft<'_>, patch: &SchedulePatch) {
     for backfill in &patch.backfill_request {
         // A backfill includes its start time, but a search returns only later times, so search from 1 ms earlier.
         let start = backfill.start_time.as_ref().map_or(0, nanos).saturating_sub(1_000_000);
-        head.backfills.push(BackfillRequest { start_time: Some(timestamp(start)), ..*backfill });
+        head.backfills.push(BackfillRequest {
+            start_time: Some(timestamp(start)),
+            ..*backfill
+        });
     }
     for (note, paused) in [(&patch.pause, true), (&patch.unpause, false)] {
         if !note.is_empty() {
@@ -283,7 +303,9 @@ fn apply_patch(draft: &mut Draft<'_>, patch: &SchedulePatch) {
 
 /// Handles `ListScheduleMatchingTimes`. Rejects a range that exhausts the search budget.
 pub(crate) fn matching_times(draft: Draft<'_>, request: &ListScheduleMatchingTimesRequest) -> Step {
-    let Some(schedule) = &draft.entity().schedule else { return draft.reject(not_found()) };
+    let Some(schedule) = &draft.entity().schedule else {
+        return draft.reject(not_found());
+    };
     let (Some(start), Some(end)) = (&request.start_time, &request.end_time) else {
         return draft.reject(reply::invalid_argument("missing or invalid query"));
     };
@@ -297,7 +319,10 @@ pub(crate) fn matching_times(draft: Draft<'_>, request: &ListScheduleMatchingTim
     };
     let seed = seed(&draft, schedule);
     let mut search = spec.after(&seed, after, READ_PROBES).until(end);
-    let times = search.by_ref().map(|next| next.actual).take_while(|actual| *actual <= end);
+    let times = search
+        .by_ref()
+        .map(|next| next.actual)
+        .take_while(|actual| *actual <= end);
     let times = times.take(MATCHING_TIMES_MAX).map(timestamp).collect();
     spend(&draft, search.probes());
     if search.is_exhausted() {
@@ -330,13 +355,20 @@ pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
     // Nobody can use a schedule during a hold or a deletion of its namespace, so that time does not show disuse.
     let overdue = wake.map_or(0, |wake| now.saturating_sub(nanos(&wake)));
     let due = RealTime(draft.ctx().now.0.saturating_sub(overdue));
-    let was_stopped = draft.ctx().namespaces.timeouts_postponed_until(&draft.id().namespace_id, due).is_some();
+    let was_stopped = draft
+        .ctx()
+        .namespaces
+        .timeouts_postponed_until(&draft.id().namespace_id, due)
+        .is_some();
     if was_stopped && let Some(schedule) = draft.schedule_mut() {
         schedule.head.idle_since = None;
     }
     advance::run(&mut draft);
     let head = draft.entity().schedule.as_ref().map(|schedule| &schedule.head);
-    if head.and_then(|head| head.listing?.idle_close_time).is_some_and(|at| nanos(&at) <= now) {
+    if head
+        .and_then(|head| head.listing?.idle_close_time)
+        .is_some_and(|at| nanos(&at) <= now)
+    {
         draft.set_schedule(None);
     } else if head.is_some_and(|head| head.wake == wake) {
         draft.continue_later();
@@ -351,16 +383,21 @@ pub(crate) fn check(entity: &Entity, schedule: &Schedule) -> Result<(), String> 
         return Err(format!("starting action {} has no outbox message", start.action));
     }
     let is_asked = |run: &record::ScheduleRunning| {
-        entity.sends.iter().any(|(_, send)| match send.input.as_ref().and_then(|input| input.kind.as_ref()) {
-            Some(input::Kind::ScheduledWatch(watch)) => watch.first_run_id == run.first_run_id,
-            _ => false,
-        })
+        entity.sends.iter().any(
+            |(_, send)| match send.input.as_ref().and_then(|input| input.kind.as_ref()) {
+                Some(input::Kind::ScheduledWatch(watch)) => watch.first_run_id == run.first_run_id,
+                _ => false,
+            },
+        )
     };
     if let Some(run) = head.running.iter().find(|run| run.asked && !is_asked(run)) {
         return Err(format!("watched run {} has no outbox message", run.first_run_id));
     }
     // An imported schedule has not advanced yet.
-    let is_due = head.wake.zip(head.processed).is_some_and(|(wake, processed)| nanos(&wake) <= nanos(&processed));
+    let is_due = head
+        .wake
+        .zip(head.processed)
+        .is_some_and(|(wake, processed)| nanos(&wake) <= nanos(&processed));
     let will_retry = is_due || (head.are_starts_deferred && head.wake.is_some());
     if !head.buffered.is_empty() && head.running.is_empty() && head.starting.is_empty() && !will_retry {
         return Err("actions are buffered, but no workflow is running or starting".to_string());
@@ -395,7 +432,10 @@ fn normalize_action(draft: &Draft<'_>, requested: &ApiSchedule) -> Result<Schedu
     validate::required(workflow_type, "WorkflowType", limits).map_err(invalid)?;
     workflow.task_queue = Some(validate::inherited_queue(workflow.task_queue.as_ref(), "", limits).map_err(invalid)?);
     for (timeout, name) in [
-        (&mut workflow.workflow_execution_timeout, "WorkflowExecutionTimeoutSeconds"),
+        (
+            &mut workflow.workflow_execution_timeout,
+            "WorkflowExecutionTimeoutSeconds",
+        ),
         (&mut workflow.workflow_run_timeout, "WorkflowRunTimeoutSeconds"),
         (&mut workflow.workflow_task_timeout, "WorkflowTaskTimeoutSeconds"),
     ] {
@@ -403,11 +443,17 @@ fn normalize_action(draft: &Draft<'_>, requested: &ApiSchedule) -> Result<Schedu
             .map_err(|error| invalid(format!("An invalid {name} is set on request. cause: {error}")))?;
     }
     if !workflow.cron_schedule.is_empty() {
-        return Err(reply::invalid_argument("Scheduled workflow must not contain CronSchedule"));
+        return Err(reply::invalid_argument(
+            "Scheduled workflow must not contain CronSchedule",
+        ));
     }
     match workflow.workflow_id_reuse_policy() {
         WorkflowIdReusePolicy::Unspecified | WorkflowIdReusePolicy::AllowDuplicate => {}
-        _ => return Err(reply::invalid_argument("Scheduled workflow must not contain WorkflowIDReusePolicy")),
+        _ => {
+            return Err(reply::invalid_argument(
+                "Scheduled workflow must not contain WorkflowIDReusePolicy",
+            ));
+        }
     }
     validate::versioning_override(workflow.versioning_override.as_ref(), limits).map_err(invalid)?;
     // The override's version is looked up only when a workflow starts.
@@ -421,7 +467,9 @@ fn normalize_action(draft: &Draft<'_>, requested: &ApiSchedule) -> Result<Schedu
     let attributes = workflow.search_attributes.as_ref();
     validate::search_attributes::check(attributes, draft.ctx()).map_err(invalid)?;
     validate::search_attributes::check_size(attributes, limits).map_err(invalid)?;
-    Ok(ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(workflow)) })
+    Ok(ScheduleAction {
+        action: Some(schedule_action::Action::StartWorkflow(workflow)),
+    })
 }
 
 fn check_fields(
@@ -432,7 +480,11 @@ fn check_fields(
     let limits = draft.ctx().limits;
     validate::search_attributes::check(attributes, draft.ctx()).map_err(reply::invalid_argument)?;
     validate::search_attributes::check_size(attributes, limits).map_err(reply::invalid_argument)?;
-    if validate::memo_fits(memo, limits) { Ok(()) } else { Err(reply::invalid_argument(validate::MEMO_TOO_LARGE)) }
+    if validate::memo_fits(memo, limits) {
+        Ok(())
+    } else {
+        Err(reply::invalid_argument(validate::MEMO_TOO_LARGE))
+    }
 }
 
 /// Rejects a stale conflict token. An update without a token is unconditional.
@@ -441,7 +493,10 @@ fn check_token(token: &[u8], current: i64) -> Result<(), Rejection> {
     if known == 0 || known == current {
         Ok(())
     } else {
-        Err(reply::caused_by(reply::Cause::StaleConflictToken, "mismatched conflict token"))
+        Err(reply::caused_by(
+            reply::Cause::StaleConflictToken,
+            "mismatched conflict token",
+        ))
     }
 }
 
@@ -471,7 +526,13 @@ fn policies(requested: Option<SchedulePolicies>, limits: &Limits) -> SchedulePol
 
 /// Returns the schedule's catchup window in nanoseconds.
 fn catchup_window(schedule: &Schedule) -> i64 {
-    duration_nanos(schedule.definition.policies.as_ref().and_then(|policies| policies.catchup_window.as_ref()))
+    duration_nanos(
+        schedule
+            .definition
+            .policies
+            .as_ref()
+            .and_then(|policies| policies.catchup_window.as_ref()),
+    )
 }
 
 fn is_paused(head: &record::ScheduleHead) -> bool {

@@ -57,7 +57,10 @@ impl<'a> Lane<'a> {
     /// Parses the key version of a task in a start queue.
     pub fn parse(key_version: &'a str) -> Self {
         let (depth, workflow_type) = key_version.split_once('/').unwrap_or_default();
-        Self { depth: depth.parse().unwrap_or(0), workflow_type }
+        Self {
+            depth: depth.parse().unwrap_or(0),
+            workflow_type,
+        }
     }
 }
 
@@ -79,7 +82,11 @@ pub(crate) fn lane(run: &Run) -> Option<String> {
 
 /// Returns the value of the run's permit row, if it has one.
 pub(crate) fn permit(run: &Run) -> Option<Permit> {
-    let state = run.head.start_queue.as_ref().filter(|state| state.has_permit && run.is_running())?;
+    let state = run
+        .head
+        .start_queue
+        .as_ref()
+        .filter(|state| state.has_permit && run.is_running())?;
     Some(Permit {
         task_queue: QUEUE.into(),
         fairness_key: state.fairness_key.clone(),
@@ -107,13 +114,19 @@ pub(crate) fn applies(draft: &Draft<'_>, workflow_type: Option<&WorkflowType>, p
 pub(crate) fn enroll(draft: &Draft<'_>, run: &mut Run, previous: Option<&Run>) {
     let previous = previous.filter(|it| it.started.first_execution_run_id == run.started.first_execution_run_id);
     run.head.depth = previous.map_or(0, |previous| previous.head.depth);
-    run.head.is_parent = previous.and_then(|it| draft.get(&it.id)).is_some_and(|it| it.head.is_parent);
+    run.head.is_parent = previous
+        .and_then(|it| draft.get(&it.id))
+        .is_some_and(|it| it.head.is_parent);
     let Some(state) = state_of(draft, run) else { return };
     let continues = run.head.reset_start_time.is_some() || is_continued_as_new(run);
     let has_permit = previous.filter(|_| continues).and_then(permit).is_some_and(|held| {
         held.fairness_key == state.fairness_key && [ALL_TYPES, &held.workflow_type].contains(&&*state.workflow_type)
     });
-    run.head.start_queue = Some(Box::new(StartQueueState { is_waiting: !has_permit, has_permit, ..state }));
+    run.head.start_queue = Some(Box::new(StartQueueState {
+        is_waiting: !has_permit,
+        has_permit,
+        ..state
+    }));
 }
 
 /// Applies the limits to an imported run, whatever an earlier copy of it had.
@@ -121,7 +134,11 @@ pub(crate) fn enroll_imported(draft: &mut Draft<'_>, run_id: &str) {
     let state = state_of(draft, draft.run(run_id)).filter(|_| draft.run(run_id).is_running());
     let run = draft.run_mut(run_id);
     if state.is_some() || run.head.start_queue.is_some() {
-        let state = state.map(|it| StartQueueState { is_waiting: !has_begun(run), has_permit: has_begun(run), ..it });
+        let state = state.map(|it| StartQueueState {
+            is_waiting: !has_begun(run),
+            has_permit: has_begun(run),
+            ..it
+        });
         run.head.start_queue = Some(Box::new(state.unwrap_or_default()));
         update_attribute(run);
     }
@@ -135,7 +152,9 @@ pub(crate) fn dequeue(mut draft: Draft<'_>, input: &DequeueWorkflow) -> Step {
         let task = run.head.workflow_task.as_ref()?;
         (task.scheduled_event_id == input.scheduled_event_id).then_some(task.scheduled_time)
     });
-    let Some(since) = claimed else { return draft.reject(reply::workflow_task_not_found()) };
+    let Some(since) = claimed else {
+        return draft.reject(reply::workflow_task_not_found());
+    };
     let (state, now) = (state_of(&draft, draft.run(run_id)), draft.now());
     draft.begin_transition(run_id);
     let run = draft.run_mut(run_id);
@@ -144,9 +163,14 @@ pub(crate) fn dequeue(mut draft: Draft<'_>, input: &DequeueWorkflow) -> Step {
         wait(run, state.clone());
         return draft.finish(reply::rejected(reply::workflow_task_not_found()));
     }
-    let waited = since.map_or(0, |since| now.saturating_sub(nanos(&since))).saturating_add(waited(run));
-    run.head.start_queue =
-        Some(Box::new(StartQueueState { has_permit: state.is_some(), waited, ..state.unwrap_or_default() }));
+    let waited = since
+        .map_or(0, |since| now.saturating_sub(nanos(&since)))
+        .saturating_add(waited(run));
+    run.head.start_queue = Some(Box::new(StartQueueState {
+        has_permit: state.is_some(),
+        waited,
+        ..state.unwrap_or_default()
+    }));
     if let Some(task) = &mut run.head.workflow_task {
         // The wait is neither the workers' latency, nor part of the time for which a task may heartbeat.
         (task.scheduled_time, task.original_scheduled_time) = (Some(timestamp(now)), Some(timestamp(now)));
@@ -170,8 +194,12 @@ pub(crate) fn count(mut draft: Draft<'_>, input: &CountWorkflow) -> Step {
     let has_permit = held.is_some() || (!run.waits_for_limit() && has_begun(run));
     if has_permit {
         let fairness_key = held.map_or(state.fairness_key, |held| held.fairness_key);
-        run.head.start_queue =
-            Some(Box::new(StartQueueState { has_permit, fairness_key, waited: waited(run), ..state }));
+        run.head.start_queue = Some(Box::new(StartQueueState {
+            has_permit,
+            fairness_key,
+            waited: waited(run),
+            ..state
+        }));
     } else {
         wait(run, state);
     }
@@ -202,7 +230,11 @@ pub(crate) fn waited(run: &Run) -> i64 {
 
 /// Puts the run into the lane of `state`, which invalidates any offer of its workflow task.
 fn wait(run: &mut Run, state: StartQueueState) {
-    run.head.start_queue = Some(Box::new(StartQueueState { is_waiting: true, waited: waited(run), ..state }));
+    run.head.start_queue = Some(Box::new(StartQueueState {
+        is_waiting: true,
+        waited: waited(run),
+        ..state
+    }));
     run.head.workflow_task_stamp = run.head.workflow_task_stamp.wrapping_add(1);
 }
 
@@ -235,12 +267,18 @@ fn is_continued_as_new(run: &Run) -> bool {
 /// Returns whether the run's type has a limit that the run is not recorded under.
 fn lacks_type(run: &Run, state: &StartQueueState) -> bool {
     state.workflow_type != ALL_TYPES
-        && run.head.start_queue.as_ref().is_none_or(|known| known.workflow_type != state.workflow_type)
+        && run
+            .head
+            .start_queue
+            .as_ref()
+            .is_none_or(|known| known.workflow_type != state.workflow_type)
 }
 
 /// Returns the number of the run's ancestors.
 fn depth(run: &Run) -> u32 {
-    let Some(parent) = &run.started.parent_workflow_execution else { return 0 };
+    let Some(parent) = &run.started.parent_workflow_execution else {
+        return 0;
+    };
     let root = run.started.root_workflow_execution.as_ref();
     let is_root = root.is_none_or(|root| root.workflow_id == parent.workflow_id);
     run.head.depth.max(if is_root { 1 } else { DEPTH_IN_HISTORY })
@@ -257,10 +295,20 @@ fn state_for(
     workflow_type: Option<&WorkflowType>,
     priority: Option<&Priority>,
 ) -> Option<StartQueueState> {
-    let limits = &draft.ctx().namespaces.workflow_limits(&draft.id().namespace_id)?.workflow_types;
-    let name = workflow_type.map(|it| it.name.as_str()).filter(|name| limits.contains_key(*name)).unwrap_or(ALL_TYPES);
+    let limits = &draft
+        .ctx()
+        .namespaces
+        .workflow_limits(&draft.id().namespace_id)?
+        .workflow_types;
+    let name = workflow_type
+        .map(|it| it.name.as_str())
+        .filter(|name| limits.contains_key(*name))
+        .unwrap_or(ALL_TYPES);
     let key = priority.map_or("", |priority| &priority.fairness_key);
-    let is_covered = [ALL_TYPES, name].into_iter().filter_map(|name| limits.get(name)).any(|limit| covers(limit, key));
+    let is_covered = [ALL_TYPES, name]
+        .into_iter()
+        .filter_map(|name| limits.get(name))
+        .any(|limit| covers(limit, key));
     (is_covered && draft.id().kind() == EntityKind::Workflow).then(|| StartQueueState {
         workflow_type: name.into(),
         fairness_key: key.into(),

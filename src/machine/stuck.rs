@@ -50,13 +50,23 @@ const RECOVERED_AFTER: i64 = 60 * SECOND;
 /// Maximum number of reasons of one run. Each is an index row.
 const REASONS_MAX: usize = 8;
 /// Failures of a workflow task that say nothing about the workflow's code or its workers.
-const HARMLESS_CAUSES: [&str; 4] = ["UnhandledCommand", "ResetWorkflow", "FailoverCloseCommand", "ForceCloseCommand"];
+const HARMLESS_CAUSES: [&str; 4] = [
+    "UnhandledCommand",
+    "ResetWorkflow",
+    "FailoverCloseCommand",
+    "ForceCloseCommand",
+];
 
 /// Brings the run's stored reasons up to date at the end of a step. `before` is the run before the step, and
 /// `callbacks` is the result of [`of_callbacks`].
 pub(crate) fn update(run: &mut Run, before: Option<&Run>, callbacks: BTreeSet<String>) {
     local_activity::end_of_step(run);
-    if run.head.stuck_state.as_deref().is_some_and(|state| *state == StuckState::default()) {
+    if run
+        .head
+        .stuck_state
+        .as_deref()
+        .is_some_and(|state| *state == StuckState::default())
+    {
         run.head.stuck_state = None;
     }
     let stored = &run.head.stuck;
@@ -64,10 +74,18 @@ pub(crate) fn update(run: &mut Run, before: Option<&Run>, callbacks: BTreeSet<St
     let differs = |before: Option<String>, now: Option<String>| before != now || (now.is_some() && stored.is_empty());
     let of_task = of_workflow_task(run);
     let may_differ = before.is_none_or(|old| old.head.status != run.head.status || !of_state(old).eq(of_state(run)))
-        || !callbacks.iter().eq(stored.iter().filter(|reason| reason.starts_with(CALLBACK_FAILING)))
+        || !callbacks
+            .iter()
+            .eq(stored.iter().filter(|reason| reason.starts_with(CALLBACK_FAILING)))
         || of_task.as_ref() != stored.first().filter(|first| is_of_workflow_task(first))
-        || run.activities.changes().any(|(_, old, new)| differs(old.and_then(of_activity), new.and_then(of_activity)))
-        || run.nexus_operations.changes().any(|(_, old, new)| differs(old.and_then(of_call), new.and_then(of_call)));
+        || run
+            .activities
+            .changes()
+            .any(|(_, old, new)| differs(old.and_then(of_activity), new.and_then(of_activity)))
+        || run
+            .nexus_operations
+            .changes()
+            .any(|(_, old, new)| differs(old.and_then(of_call), new.and_then(of_call)));
     if may_differ {
         run.head.stuck = of_run(run, callbacks);
     }
@@ -105,18 +123,33 @@ pub(crate) fn of_run(run: &Run, callbacks: BTreeSet<String>) -> Vec<String> {
         return Vec::new();
     }
     if !run.is_running() {
-        return callbacks.into_iter().chain(messages::reasons(run)).take(REASONS_MAX).collect();
+        return callbacks
+            .into_iter()
+            .chain(messages::reasons(run))
+            .take(REASONS_MAX)
+            .collect();
     }
     let activities = run.activities.iter().filter_map(|(_, activity)| of_activity(activity));
-    let calls = run.nexus_operations.iter().filter_map(|(_, operation)| of_call(operation));
+    let calls = run
+        .nexus_operations
+        .iter()
+        .filter_map(|(_, operation)| of_call(operation));
     let others: BTreeSet<String> = activities.chain(calls).chain(callbacks).chain(of_state(run)).collect();
-    of_workflow_task(run).into_iter().chain(others).take(REASONS_MAX).collect()
+    of_workflow_task(run)
+        .into_iter()
+        .chain(others)
+        .take(REASONS_MAX)
+        .collect()
 }
 
 /// Returns the reasons that a run has because of its entity's due callbacks.
 pub(crate) fn of_callbacks(due: &Rows<(String, i64), Callback>, run_id: &str) -> BTreeSet<String> {
-    let failing = due.iter().filter(|((owner, _), row)| owner == run_id && row.call.as_ref().is_some_and(is_failing));
-    failing.map(|(_, row)| format!("{CALLBACK_FAILING}{}", row.destination)).collect()
+    let failing = due
+        .iter()
+        .filter(|((owner, _), row)| owner == run_id && row.call.as_ref().is_some_and(is_failing));
+    failing
+        .map(|(_, row)| format!("{CALLBACK_FAILING}{}", row.destination))
+        .collect()
 }
 
 /// Returns whether a call has failed often enough to make its run stuck, and is being retried.
@@ -128,7 +161,10 @@ pub(crate) fn is_failing(call: &CallState) -> bool {
 pub(crate) fn of_schedule(head: &ScheduleHead) -> Vec<String> {
     if let Some(state) = head.state.as_ref().filter(|state| state.paused) {
         let by_failure = head.failed_runs > 0 && state.notes.starts_with(PAUSED_BY_FAILURE);
-        return by_failure.then(|| "SchedulePausedByFailure".into()).into_iter().collect();
+        return by_failure
+            .then(|| "SchedulePausedByFailure".into())
+            .into_iter()
+            .collect();
     }
     let blocked_by = Some(&head.blocked_by).filter(|message| !message.is_empty());
     let rejection = blocked_by.or((head.rejected_starts >= FAILURES_MIN).then_some(&head.last_rejection));
@@ -146,7 +182,9 @@ pub(crate) fn of_schedule(head: &ScheduleHead) -> Vec<String> {
 /// Adds [`ATTRIBUTE`] to the search attributes of a visibility record, unless there are no reasons.
 pub(crate) fn add_attribute(reasons: &[String], attributes: &mut SearchAttributes) {
     if !reasons.is_empty() {
-        attributes.indexed_fields.insert(ATTRIBUTE.into(), keyword_list(reasons));
+        attributes
+            .indexed_fields
+            .insert(ATTRIBUTE.into(), keyword_list(reasons));
     }
 }
 
@@ -159,15 +197,28 @@ pub fn keyword_list(words: &[String]) -> Payload {
 /// counts only if it became due after the latest start.
 fn is_backed_up(head: &ScheduleHead) -> bool {
     let has_run = !head.running.is_empty() || head.starting.iter().any(|start| !start.overlapping);
-    let last_start = head.recent_actions.last().and_then(|action| action.actual_time.as_ref()).map_or(i64::MAX, nanos);
+    let last_start = head
+        .recent_actions
+        .last()
+        .and_then(|action| action.actual_time.as_ref())
+        .map_or(i64::MAX, nanos);
     let counts =
         |action: &&ScheduleBuffered| !action.manual || action.actual_time.is_some_and(|at| nanos(&at) >= last_start);
-    has_run && head.buffered.iter().filter(counts).nth(WAITING_ACTIONS_MIN - 1).is_some()
+    has_run
+        && head
+            .buffered
+            .iter()
+            .filter(counts)
+            .nth(WAITING_ACTIONS_MIN - 1)
+            .is_some()
 }
 
 /// Returns the reasons that follow from the run's [`StuckState`].
 fn of_state(run: &Run) -> impl Iterator<Item = String> {
-    failed_runs::reason(run).into_iter().chain(local_activity::reasons(run)).chain(messages::reasons(run))
+    failed_runs::reason(run)
+        .into_iter()
+        .chain(local_activity::reasons(run))
+        .chain(messages::reasons(run))
 }
 
 fn workflow_type(run: &Run) -> &str {
@@ -204,15 +255,26 @@ fn of_activity(activity: &Activity) -> Option<String> {
     if activity.paused {
         return Some(format!("ActivityPaused:{}", activity.activity_type));
     }
-    let failure = activity.last_failure.as_ref().filter(|_| activity.attempt > FAILURES_MIN)?;
-    let heartbeats = activity.started_time.as_ref().zip(activity.last_heartbeat_time.as_ref());
+    let failure = activity
+        .last_failure
+        .as_ref()
+        .filter(|_| activity.attempt > FAILURES_MIN)?;
+    let heartbeats = activity
+        .started_time
+        .as_ref()
+        .zip(activity.last_heartbeat_time.as_ref());
     let has_recovered = heartbeats.is_some_and(|(start, last)| nanos(last) - nanos(start) >= RECOVERED_AFTER);
     (!is_benign(failure) && !has_recovered).then(|| format!("ActivityFailing:{}", activity.activity_type))
 }
 
 /// Returns the reason of a Nexus operation whose start or cancellation is being retried.
 fn of_call(operation: &NexusOperation) -> Option<String> {
-    let cancel = operation.cancellation.as_ref().and_then(|cancellation| cancellation.call.as_ref());
+    let cancel = operation
+        .cancellation
+        .as_ref()
+        .and_then(|cancellation| cancellation.call.as_ref());
     let mut calls = operation.start.iter().chain(cancel);
-    calls.any(is_failing).then(|| format!("NexusOperationFailing:{}", operation.endpoint))
+    calls
+        .any(is_failing)
+        .then(|| format!("NexusOperationFailing:{}", operation.endpoint))
 }

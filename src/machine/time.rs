@@ -40,22 +40,33 @@ pub struct RealTime(pub UnixNanos);
 
 /// Converts Unix nanoseconds to a protobuf timestamp.
 pub fn timestamp(nanos: UnixNanos) -> Timestamp {
-    Timestamp { seconds: nanos.div_euclid(SECOND), nanos: nanos.rem_euclid(SECOND) as i32 }
+    Timestamp {
+        seconds: nanos.div_euclid(SECOND),
+        nanos: nanos.rem_euclid(SECOND) as i32,
+    }
 }
 
 /// Converts a protobuf timestamp to Unix nanoseconds, saturating on overflow.
 pub fn nanos(timestamp: &Timestamp) -> UnixNanos {
-    timestamp.seconds.saturating_mul(SECOND).saturating_add(i64::from(timestamp.nanos))
+    timestamp
+        .seconds
+        .saturating_mul(SECOND)
+        .saturating_add(i64::from(timestamp.nanos))
 }
 
 /// Converts a protobuf duration to nanoseconds, saturating on overflow. `None` converts to 0.
 pub fn duration_nanos(duration: Option<&Duration>) -> i64 {
-    duration.map_or(0, |d| d.seconds.saturating_mul(SECOND).saturating_add(i64::from(d.nanos)))
+    duration.map_or(0, |d| {
+        d.seconds.saturating_mul(SECOND).saturating_add(i64::from(d.nanos))
+    })
 }
 
 /// Converts nanoseconds to a protobuf duration.
 pub fn duration(nanos: i64) -> Duration {
-    Duration { seconds: nanos / SECOND, nanos: (nanos % SECOND) as i32 }
+    Duration {
+        seconds: nanos / SECOND,
+        nanos: (nanos % SECOND) as i32,
+    }
 }
 
 /// The units that [`parse_duration`] accepts.
@@ -99,7 +110,11 @@ pub fn parse_duration(text: &str, units: Units) -> Option<i64> {
 /// Multiplies a decimal number such as `1.5`, `1.` or `.5` by `unit`, without floating-point rounding.
 fn scale(number: &str, unit: i64) -> Option<i64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let whole: i64 = if whole.is_empty() && !fraction.is_empty() { 0 } else { whole.parse().ok()? };
+    let whole: i64 = if whole.is_empty() && !fraction.is_empty() {
+        0
+    } else {
+        whole.parse().ok()?
+    };
     let mut total = whole.checked_mul(unit)?;
     let mut place = unit;
     for digit in fraction.chars() {
@@ -124,7 +139,9 @@ pub fn parse_datetime(text: &str) -> Option<i128> {
 /// `time.Parse`, leap seconds are rejected, and an offset has at most 24 hours and 60 minutes.
 pub(crate) fn is_rfc3339(text: &str) -> bool {
     const LOCAL: &str = "dddd-dd-ddTdd:dd:dd";
-    let Some((local, rest)) = text.split_at_checked(LOCAL.len()) else { return false };
+    let Some((local, rest)) = text.split_at_checked(LOCAL.len()) else {
+        return false;
+    };
     let zone = match rest.strip_prefix('.') {
         Some(fraction) if fraction.starts_with(|c: char| c.is_ascii_digit()) => {
             fraction.trim_start_matches(|c: char| c.is_ascii_digit())
@@ -151,7 +168,13 @@ fn parse_local_and_offset(text: &str) -> Option<(DateTime, Option<Offset>)> {
 
 /// Returns whether `text` matches `layout`, in which `d` matches any digit.
 fn has_layout(text: &str, layout: &str) -> bool {
-    let matches = |(byte, expected): (u8, u8)| if expected == b'd' { byte.is_ascii_digit() } else { byte == expected };
+    let matches = |(byte, expected): (u8, u8)| {
+        if expected == b'd' {
+            byte.is_ascii_digit()
+        } else {
+            byte == expected
+        }
+    };
     text.len() == layout.len() && text.bytes().zip(layout.bytes()).all(matches)
 }
 
@@ -173,7 +196,9 @@ mod tests {
         ] {
             assert_eq!(parse_duration(text, Units::Go), Some(nanos), "{text}");
         }
-        for text in ["", "-", "1", "s", ".s", "1.2.3s", "1x", "1h-2m", "1h2", "1 s", "2562048h", "1d"] {
+        for text in [
+            "", "-", "1", "s", ".s", "1.2.3s", "1x", "1h-2m", "1h2", "1 s", "2562048h", "1d",
+        ] {
             assert_eq!(parse_duration(text, Units::Go), None, "{text}");
         }
         assert_eq!(parse_duration("1d2h", Units::GoAndDays), Some(26 * 3_600 * SECOND));
@@ -184,10 +209,26 @@ mod tests {
         for zone in ["Z", ".1234567890123Z", "+00:00", ".5-24:00", "+23:60"] {
             assert!(is_rfc3339(&["2024-02-29T23:59:59", zone].concat()), "{zone}");
         }
-        for zone in ["", "z", ".Z", "+25:00", "+99:99", "+01:61", "+01", "+0100", "+01:00:00", "Z[UTC]"] {
+        for zone in [
+            "",
+            "z",
+            ".Z",
+            "+25:00",
+            "+99:99",
+            "+01:61",
+            "+01",
+            "+0100",
+            "+01:00:00",
+            "Z[UTC]",
+        ] {
             assert!(!is_rfc3339(&["2024-02-29T23:59:59", zone].concat()), "{zone}");
         }
-        for text in ["2023-02-29T00:00:00Z", "2024-01-01T24:00:00Z", "2016-12-31T23:59:60Z", "2024-01-01t00:00:00Z"] {
+        for text in [
+            "2023-02-29T00:00:00Z",
+            "2024-01-01T24:00:00Z",
+            "2016-12-31T23:59:60Z",
+            "2024-01-01t00:00:00Z",
+        ] {
             assert!(!is_rfc3339(text), "{text}");
         }
         assert!(is_rfc3339("0000-01-01T00:00:00+01:00") && is_rfc3339("9999-12-31T23:59:59-01:00"));

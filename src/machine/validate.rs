@@ -56,9 +56,10 @@ pub(crate) fn unreserved_workflow_id(workflow_id: &str) -> Result<(), String> {
     match EntityKind::of(workflow_id) {
         // An id that addresses a standalone activity is rejected by the frontend, or else when the start is dispatched.
         EntityKind::Workflow | EntityKind::Activity => Ok(()),
-        kind @ (EntityKind::Schedule | EntityKind::NexusOperation) => {
-            Err(format!("workflow ID cannot start with reserved prefix {}", kind.encode("")))
-        }
+        kind @ (EntityKind::Schedule | EntityKind::NexusOperation) => Err(format!(
+            "workflow ID cannot start with reserved prefix {}",
+            kind.encode("")
+        )),
     }
 }
 
@@ -86,7 +87,9 @@ pub fn update<'a>(request: Option<&'a Request>, limits: &Limits) -> Result<&'a R
     if meta.update_id.is_empty() {
         return Err("invalid *update.Request: meta.update_id is not set".into());
     }
-    let Some(input) = &request.input else { return Err("Update input is not set on request.".into()) };
+    let Some(input) = &request.input else {
+        return Err("Update input is not set on request.".into());
+    };
     if input.name.is_empty() {
         return Err("Update name is not set on request.".into());
     }
@@ -101,8 +104,18 @@ pub(crate) fn serialization_context(
     context: Option<&PropagatedSerializationContext>,
     limits: &Limits,
 ) -> Result<(), String> {
-    let Some(PropagatedSerializationContext { endpoint, service, operation }) = context else { return Ok(()) };
-    let limit = limits.id_bytes_max.max(limits.nexus.service_bytes_max).max(limits.nexus.operation_bytes_max);
+    let Some(PropagatedSerializationContext {
+        endpoint,
+        service,
+        operation,
+    }) = context
+    else {
+        return Ok(());
+    };
+    let limit = limits
+        .id_bytes_max
+        .max(limits.nexus.service_bytes_max)
+        .max(limits.nexus.operation_bytes_max);
     if [endpoint, service, operation].iter().any(|name| name.len() > limit) {
         return Err(format!(
             "propagated_nexus_serialization_context has a name of more than {limit} bytes \
@@ -125,7 +138,10 @@ pub fn duration(value: Option<&Duration>) -> Result<Option<Duration>, &'static s
         return Err("negative duration");
     }
     if value.seconds >= DURATION_SECONDS_MAX {
-        return Ok(Some(Duration { seconds: DURATION_SECONDS_MAX, nanos: 0 }));
+        return Ok(Some(Duration {
+            seconds: DURATION_SECONDS_MAX,
+            nanos: 0,
+        }));
     }
     Ok(Some(*value))
 }
@@ -135,7 +151,9 @@ pub fn duration(value: Option<&Duration>) -> Result<Option<Duration>, &'static s
 /// # Errors
 /// The queue is missing, or its name is empty, too long or has the reserved prefix `/_sys/`.
 pub fn task_queue(queue: Option<&TaskQueue>, default_name: &str, limits: &Limits) -> Result<TaskQueue, String> {
-    let Some(queue) = queue else { return Err("taskQueue is not set".to_owned()) };
+    let Some(queue) = queue else {
+        return Err("taskQueue is not set".to_owned());
+    };
     let mut queue = queue.clone();
     if queue.kind() == TaskQueueKind::Unspecified {
         queue.kind = TaskQueueKind::Normal.into();
@@ -173,7 +191,11 @@ pub fn internal_queue_access(name: &str, parent: &str) -> Result<(), String> {
     if name != INTERNAL_TASK_QUEUE || parent == INTERNAL_TASK_QUEUE {
         return Ok(());
     }
-    let suffix = if parent.is_empty() { String::new() } else { format!(" (in parent component task queue: {parent})") };
+    let suffix = if parent.is_empty() {
+        String::new()
+    } else {
+        format!(" (in parent component task queue: {parent})")
+    };
     Err(format!("cannot use internal per-namespace task queue:{name}{suffix}"))
 }
 
@@ -192,10 +214,22 @@ fn queue_name(name: &str, limits: &Limits) -> Result<(), String> {
 
 /// Checks the sizes of a user metadata's summary and details.
 pub(crate) fn user_metadata(metadata: Option<&UserMetadata>, limits: &Limits) -> Result<(), String> {
-    let Some(UserMetadata { summary, details }) = metadata else { return Ok(()) };
+    let Some(UserMetadata { summary, details }) = metadata else {
+        return Ok(());
+    };
     for (name, payload, limit, setting) in [
-        ("summary", summary, limits.summary_bytes_max, "limit.userMetadataSummarySize"),
-        ("details", details, limits.details_bytes_max, "limit.userMetadataDetailsSize"),
+        (
+            "summary",
+            summary,
+            limits.summary_bytes_max,
+            "limit.userMetadataSummarySize",
+        ),
+        (
+            "details",
+            details,
+            limits.details_bytes_max,
+            "limit.userMetadataDetailsSize",
+        ),
     ] {
         let bytes = payload.as_ref().map_or(0, Message::encoded_len);
         if bytes > limit {
@@ -280,14 +314,20 @@ fn link_variant(link: &Link) -> Result<(), String> {
     use link::Variant;
     use link::workflow_event::Reference;
     let (what, namespace, id, run_id) = match &link.variant {
-        Some(Variant::WorkflowEvent(to)) => {
-            ("workflow event", &to.namespace, (&to.workflow_id, "workflow ID"), &to.run_id)
-        }
+        Some(Variant::WorkflowEvent(to)) => (
+            "workflow event",
+            &to.namespace,
+            (&to.workflow_id, "workflow ID"),
+            &to.run_id,
+        ),
         Some(Variant::Workflow(to)) => ("workflow", &to.namespace, (&to.workflow_id, "workflow ID"), &to.run_id),
         Some(Variant::Activity(to)) => ("activity", &to.namespace, (&to.activity_id, "activity ID"), &to.run_id),
-        Some(Variant::NexusOperation(to)) => {
-            ("nexus operation", &to.namespace, (&to.operation_id, "operation ID"), &to.run_id)
-        }
+        Some(Variant::NexusOperation(to)) => (
+            "nexus operation",
+            &to.namespace,
+            (&to.operation_id, "operation ID"),
+            &to.run_id,
+        ),
         Some(Variant::BatchJob(job)) if job.job_id.is_empty() => {
             return Err("batch job link must not have an empty job ID".to_owned());
         }
@@ -300,9 +340,10 @@ fn link_variant(link: &Link) -> Result<(), String> {
         }
     }
     match &link.variant {
-        Some(Variant::WorkflowEvent(link::WorkflowEvent { reference: Some(Reference::EventRef(e)), .. }))
-            if e.event_type == EventType::Unspecified as i32 && e.event_id != 0 =>
-        {
+        Some(Variant::WorkflowEvent(link::WorkflowEvent {
+            reference: Some(Reference::EventRef(e)),
+            ..
+        })) if e.event_type == EventType::Unspecified as i32 && e.event_id != 0 => {
             Err("workflow event link ref cannot have an unspecified event type and a non-zero event ID".to_owned())
         }
         _ => Ok(()),
@@ -318,12 +359,30 @@ mod tests {
 
     #[test]
     fn caps_durations_and_rejects_negative_ones() {
-        let years = Duration { seconds: i64::MAX, nanos: 5 };
-        assert_eq!(duration(Some(&years)), Ok(Some(Duration { seconds: DURATION_SECONDS_MAX, nanos: 0 })));
-        assert_eq!(duration(Some(&Duration { seconds: 0, nanos: 7 })), Ok(Some(Duration { seconds: 0, nanos: 7 })));
+        let years = Duration {
+            seconds: i64::MAX,
+            nanos: 5,
+        };
+        assert_eq!(
+            duration(Some(&years)),
+            Ok(Some(Duration {
+                seconds: DURATION_SECONDS_MAX,
+                nanos: 0
+            }))
+        );
+        assert_eq!(
+            duration(Some(&Duration { seconds: 0, nanos: 7 })),
+            Ok(Some(Duration { seconds: 0, nanos: 7 }))
+        );
         assert_eq!(duration(None), Ok(None));
-        assert_eq!(duration(Some(&Duration { seconds: -1, nanos: 0 })), Err("negative duration"));
-        assert_eq!(duration(Some(&Duration { seconds: 0, nanos: -1 })), Err("negative duration"));
+        assert_eq!(
+            duration(Some(&Duration { seconds: -1, nanos: 0 })),
+            Err("negative duration")
+        );
+        assert_eq!(
+            duration(Some(&Duration { seconds: 0, nanos: -1 })),
+            Err("negative duration")
+        );
         assert_eq!(
             duration(Some(&Duration { seconds: 1, nanos: -1 })),
             Err("duration has seconds and nanos with different signs")
@@ -333,11 +392,23 @@ mod tests {
     #[test]
     fn queues_get_a_kind_and_a_default_name() {
         let limits = Limits::default();
-        let queue = |name: &str| TaskQueue { name: name.to_string(), ..TaskQueue::default() };
+        let queue = |name: &str| TaskQueue {
+            name: name.to_string(),
+            ..TaskQueue::default()
+        };
         let normal = task_queue(Some(&queue("")), "standard", &limits).expect("a default name is given");
-        assert_eq!((normal.name.as_str(), normal.kind()), ("standard", TaskQueueKind::Normal));
-        assert_eq!(task_queue(Some(&queue("")), "", &limits), Err("missing task queue name".to_string()));
-        assert_eq!(task_queue(None, "standard", &limits), Err("taskQueue is not set".to_string()));
+        assert_eq!(
+            (normal.name.as_str(), normal.kind()),
+            ("standard", TaskQueueKind::Normal)
+        );
+        assert_eq!(
+            task_queue(Some(&queue("")), "", &limits),
+            Err("missing task queue name".to_string())
+        );
+        assert_eq!(
+            task_queue(None, "standard", &limits),
+            Err("taskQueue is not set".to_string())
+        );
         assert!(task_queue(Some(&queue("/_sys/x/1")), "", &limits).is_err());
         assert!(task_queue(Some(&queue(&"q".repeat(1000))), "", &limits).is_ok());
         assert!(task_queue(Some(&queue(&"q".repeat(1001))), "", &limits).is_err());
@@ -352,26 +423,43 @@ mod tests {
             run_id: "r".to_string(),
             reference: None,
         };
-        let good = Link { variant: Some(link::Variant::WorkflowEvent(event.clone())) };
+        let good = Link {
+            variant: Some(link::Variant::WorkflowEvent(event.clone())),
+        };
         assert_eq!(links(&vec![good.clone(); 10], &limits), Ok(()));
         assert_eq!(
             links(&vec![good; 11], &limits),
-            Err("cannot attach more than 10 links per request, got 11 (setting: frontend.maxlinksPerRequest)"
-                .to_string())
+            Err(
+                "cannot attach more than 10 links per request, got 11 (setting: frontend.maxlinksPerRequest)"
+                    .to_string()
+            )
         );
-        let nameless = link::WorkflowEvent { run_id: String::new(), ..event };
-        let nameless = Link { variant: Some(link::Variant::WorkflowEvent(nameless)) };
+        let nameless = link::WorkflowEvent {
+            run_id: String::new(),
+            ..event
+        };
+        let nameless = Link {
+            variant: Some(link::Variant::WorkflowEvent(nameless)),
+        };
         assert_eq!(
             links(&[nameless], &limits),
             Err("workflow event link must not have an empty run ID field".to_string())
         );
-        assert_eq!(links(&[Link::default()], &limits), Err("unsupported link variant".to_string()));
+        assert_eq!(
+            links(&[Link::default()], &limits),
+            Err("unsupported link variant".to_string())
+        );
     }
 
     #[test]
     fn rejects_negative_priority() {
         let keys: Vec<_> = [-1, 0, 9]
-            .map(|priority_key| priority(Some(&Priority { priority_key, ..Priority::default() })))
+            .map(|priority_key| {
+                priority(Some(&Priority {
+                    priority_key,
+                    ..Priority::default()
+                }))
+            })
             .into_iter()
             .collect();
         assert_eq!(keys, [Err("priority key can't be negative"), Ok(()), Ok(())]);

@@ -63,15 +63,26 @@ impl Route {
         });
         // In a start queue, the version is a lane.
         if is_pinned || kind == TaskKind::StartQueue {
-            return Self::to(Target { version: key_version.into(), revision: 0 });
+            return Self::to(Target {
+                version: key_version.into(),
+                revision: 0,
+            });
         }
         let route = lookup.queue_route(namespace_id, kind, queue);
-        if key_version == RAMPING_KEY && !route.ramping.version.is_empty() { Self::to(route.ramping) } else { route }
+        if key_version == RAMPING_KEY && !route.ramping.version.is_empty() {
+            Self::to(route.ramping)
+        } else {
+            route
+        }
     }
 
     /// Returns the target of a workflow id.
     pub fn target(self, lookup: &dyn NamespaceLookup, workflow_id: &str) -> Target {
-        if lookup.is_in_ramp(workflow_id, self.ramp_percentage) { self.ramping } else { self.current }
+        if lookup.is_in_ramp(workflow_id, self.ramp_percentage) {
+            self.ramping
+        } else {
+            self.current
+        }
     }
 
     /// Returns the percentage of workflow ids that go to `version`.
@@ -81,7 +92,10 @@ impl Route {
     }
 
     fn to(current: Target) -> Self {
-        Self { current, ..Self::default() }
+        Self {
+            current,
+            ..Self::default()
+        }
     }
 }
 
@@ -102,7 +116,10 @@ pub fn version_or_empty(version: Option<&WorkerDeploymentVersion>) -> String {
 
 /// Formats a version for the API's deprecated fields: `name.build`, or [`UNVERSIONED`] for `None`.
 pub fn legacy_string(version: Option<&WorkerDeploymentVersion>) -> String {
-    version.map_or_else(|| UNVERSIONED.into(), |version| format!("{}.{}", version.deployment_name, version.build_id))
+    version.map_or_else(
+        || UNVERSIONED.into(),
+        |version| format!("{}.{}", version.deployment_name, version.build_id),
+    )
 }
 
 /// Parses `name:build`. Returns `None` for any other text, which includes the empty string.
@@ -136,8 +153,10 @@ pub fn of_options(options: Option<&WorkerDeploymentOptions>) -> Option<WorkerDep
 
 /// Returns the version with this deployment name and build id, or `None` if either is empty.
 pub fn of_parts((name, build_id): (&str, &str)) -> Option<WorkerDeploymentVersion> {
-    (!name.is_empty() && !build_id.is_empty())
-        .then(|| WorkerDeploymentVersion { deployment_name: name.into(), build_id: build_id.into() })
+    (!name.is_empty() && !build_id.is_empty()).then(|| WorkerDeploymentVersion {
+        deployment_name: name.into(),
+        build_id: build_id.into(),
+    })
 }
 
 #[cfg(test)]
@@ -146,7 +165,10 @@ mod tests {
 
     #[test]
     fn a_build_id_may_contain_the_separators() {
-        let version = WorkerDeploymentVersion { deployment_name: "shop".into(), build_id: "1.2:rc".into() };
+        let version = WorkerDeploymentVersion {
+            deployment_name: "shop".into(),
+            build_id: "1.2:rc".into(),
+        };
         assert_eq!(parse(&version_string(&version)), Some(version.clone()));
         assert_eq!(parse_legacy(&version_string(&version)), Some(version.clone()));
         assert_eq!(parse_legacy(&legacy_string(Some(&version))), Some(version));

@@ -139,10 +139,18 @@ impl LeaderJob for ExportJob {
     /// Works on one export until it ends or is superseded. The export retries its own steps.
     async fn pass(&mut self) -> Outcome {
         let restart_key = |id: &str, it: &Migration| {
-            (id.to_owned(), it.attempt, it.endpoint.clone(), it.options, it.phase() == Phase::ExportUndoing)
+            (
+                id.to_owned(),
+                it.attempt,
+                it.endpoint.clone(),
+                it.options,
+                it.phase() == Phase::ExportUndoing,
+            )
         };
         let ctx = &self.0;
-        let Some((namespace, migration)) = current(&ctx.meta.view()) else { return Ok(()) };
+        let Some((namespace, migration)) = current(&ctx.meta.view()) else {
+            return Ok(());
+        };
         let begun = Some(restart_key(&namespace.id, &migration));
         let is_superseded = |view: &MetaView| {
             (current(view).map(|(namespace, it)| restart_key(&namespace.id, &it)) != begun).then_some(())
@@ -154,12 +162,18 @@ impl LeaderJob for ExportJob {
             () = ctx.export(&namespace, &migration).then(|()| sleep(RETRY.longest_pause_after(1))) => {}
         }
         let failure = ctx.meta.view().namespace_by_id(&namespace.id).and_then(|entry| {
-            let now = entry.record.migration.as_deref().filter(|now| now.phase() == Phase::ExportUndoing)?;
+            let now = entry
+                .record
+                .migration
+                .as_deref()
+                .filter(|now| now.phase() == Phase::ExportUndoing)?;
             (migration.phase() != now.phase() && !now.failure.is_empty()).then(|| now.failure.clone())
         });
         // This is not returned, because the undo must follow without a pause.
         if let Some(failure) = failure {
-            ctx.meta.jobs().record(Self::JOB, Err(format!("namespace {}: {failure}", namespace.name)));
+            ctx.meta
+                .jobs()
+                .record(Self::JOB, Err(format!("namespace {}: {failure}", namespace.name)));
         }
         Ok(())
     }
@@ -182,10 +196,15 @@ impl Context {
         let (id, attempt) = (namespace.id.as_str(), migration.attempt);
         let connection = self.dialer.dial(&migration.endpoint.clone().unwrap_or_default());
         let target = connection.map(|connection| {
-            let (rate, caller) =
-                (migration.options.unwrap_or_default().rate, Caller::Job(self.meta.clone(), id.into()));
+            let (rate, caller) = (
+                migration.options.unwrap_or_default().rate,
+                Caller::Job(self.meta.clone(), id.into()),
+            );
             Target::new(
-                Client::new(Arc::new(Throttled::new(connection, rate, caller)), &migration.remote_namespace),
+                Client::new(
+                    Arc::new(Throttled::new(connection, rate, caller)),
+                    &migration.remote_namespace,
+                ),
                 id,
             )
         });
@@ -202,13 +221,23 @@ impl Context {
             Err(status) => status.message().to_owned(),
             Ok(target) => {
                 let (large_copies, state) = (Semaphore::new(runs::LARGE_COPIES), Mutex::new(State::resume(migration)));
-                let export = Export { ctx: self, id, attempt, target, rename, large_copies, state };
+                let export = Export {
+                    ctx: self,
+                    id,
+                    attempt,
+                    target,
+                    rename,
+                    large_copies,
+                    state,
+                };
                 let outcome = tokio::select! {
                     biased;
                     outcome = export.drive() => outcome,
                     never = export.keep_reporting() => match never {},
                 };
-                let Err(Error::Permanent(failure) | Error::Transient(failure)) = outcome else { return };
+                let Err(Error::Permanent(failure) | Error::Transient(failure)) = outcome else {
+                    return;
+                };
                 failure
             }
         };
@@ -216,7 +245,10 @@ impl Context {
         // Retries until the failure is recorded: applications may be waiting, and a new attempt would not know of it.
         let mut retries = RETRY.begin();
         while let Some((_, now)) = current(&self.meta.view()).filter(|(_, now)| now.phase().is_exporting())
-            && self.advance(id, attempt, now.phase(), Phase::ExportUndoing, &failure).await.is_err()
+            && self
+                .advance(id, attempt, now.phase(), Phase::ExportUndoing, &failure)
+                .await
+                .is_err()
         {
             retries.pause().await;
         }
@@ -229,7 +261,10 @@ impl Context {
         if let Some(target) = &target {
             let delete = || target.delete_if_unfinished(&migration.remote_namespace_id);
             let retries = RETRY.with_time_limit(UNDO_TIMEOUT).begin();
-            remains = retries.run(delete, |error| matches!(error, Error::Transient(_))).await.ok();
+            remains = retries
+                .run(delete, |error| matches!(error, Error::Transient(_)))
+                .await
+                .ok();
         }
         let message = match remains {
             Some(None) => "its copy has been deleted".to_owned(),
@@ -247,30 +282,71 @@ impl Context {
             ..progress
         });
         let report = Kind::Report(Report { progress, findings });
-        drop(self.meta.change_migration(&namespace.id, migration.attempt, report, deadline()).await);
-        drop(self.advance(&namespace.id, migration.attempt, Phase::ExportUndoing, Phase::ExportStopped, "").await);
+        drop(
+            self.meta
+                .change_migration(&namespace.id, migration.attempt, report, deadline())
+                .await,
+        );
+        drop(
+            self.advance(
+                &namespace.id,
+                migration.attempt,
+                Phase::ExportUndoing,
+                Phase::ExportStopped,
+                "",
+            )
+            .await,
+        );
     }
 
     async fn advance(&self, id: &str, attempt: u64, from: Phase, to: Phase, failure: &str) -> Result<()> {
-        let step = Kind::Advance(Advance { from: from.into(), to: to.into(), failure: failure.to_owned() });
+        let step = Kind::Advance(Advance {
+            from: from.into(),
+            to: to.into(),
+            failure: failure.to_owned(),
+        });
         let namespace = self.meta.change_migration(id, attempt, step, deadline()).await?;
-        tracing::info!(namespace = namespace.name, phase = to.label(), "the export has entered a new phase");
+        tracing::info!(
+            namespace = namespace.name,
+            phase = to.label(),
+            "the export has entered a new phase"
+        );
         Ok(())
     }
 
     /// Returns the number of open runs in a namespace, and the pause that its export needs.
     async fn expected_pause(&self, id: &str) -> Result<(u64, ExpectedPause)> {
-        let (count, view) =
-            (self.visibility.count(id, &open_runs(), deadline()).await?.count.unsigned_abs(), self.meta.view());
-        let queues = view.queue_configs().keys().filter(|(namespace_id, _, _)| namespace_id == id).count();
-        Ok((count, ExpectedPause::of(count, queues + view.deployments(id).map_or(0, |it| it.iter().count()))))
+        let (count, view) = (
+            self.visibility
+                .count(id, &open_runs(), deadline())
+                .await?
+                .count
+                .unsigned_abs(),
+            self.meta.view(),
+        );
+        let queues = view
+            .queue_configs()
+            .keys()
+            .filter(|(namespace_id, _, _)| namespace_id == id)
+            .count();
+        Ok((
+            count,
+            ExpectedPause::of(count, queues + view.deployments(id).map_or(0, |it| it.iter().count())),
+        ))
     }
 
     /// Fails if a worker polls the namespace in Temporal. It would run tasks before the export has committed. Only the
     /// task queues of the latest open runs are checked.
     async fn check_no_workers(&self, id: &str, target: &Target) -> Result<()> {
-        let runs = self.visibility.list(id, &open_runs(), QUEUE_SAMPLE_RUNS, Bytes::new(), deadline()).await?.rows;
-        let queues: BTreeSet<String> = runs.into_iter().filter_map(|row| Some(row.visibility?.task_queue)).collect();
+        let runs = self
+            .visibility
+            .list(id, &open_runs(), QUEUE_SAMPLE_RUNS, Bytes::new(), deadline())
+            .await?
+            .rows;
+        let queues: BTreeSet<String> = runs
+            .into_iter()
+            .filter_map(|row| Some(row.visibility?.task_queue))
+            .collect();
         let since = self.clock.wall().saturating_sub(POLL_NANOS_MAX);
         for queue in queues.into_iter().take(QUEUES_CHECKED_MAX) {
             if let Some(identity) = target.poller(&queue, since).await? {
@@ -284,7 +360,12 @@ impl Context {
     }
 
     fn finding(&self, kind: finding::Kind, subject: String, message: String) -> Finding {
-        Finding { kind: kind.into(), subject, message, time: Some(timestamp(self.clock.wall())) }
+        Finding {
+            kind: kind.into(),
+            subject,
+            message,
+            time: Some(timestamp(self.clock.wall())),
+        }
     }
 }
 
@@ -303,7 +384,8 @@ impl Export<'_> {
                 pause_end = None;
                 self.copy_while_live(options).await
             } else if phase == Phase::ExportDraining {
-                self.drain(self.end_of(&migration, options.drain_timeout), options).await
+                self.drain(self.end_of(&migration, options.drain_timeout), options)
+                    .await
             } else {
                 let end = *pause_end.get_or_insert_with(|| self.end_of(&migration, options.pause_max));
                 let step = timeout_at(end, self.pause(phase, options)).await;
@@ -387,12 +469,15 @@ impl Export<'_> {
 
     /// Fails soon after the copying of open runs has begun, if it is too slow. Otherwise it never completes.
     async fn watch_speed(&self, options: Options) -> Result<()> {
-        let (before, sample_time) =
-            (self.state.lock().progress.runs_copied, SPEED_SAMPLE_TIME_MAX.min(pause_max(options) / 4));
+        let (before, sample_time) = (
+            self.state.lock().progress.runs_copied,
+            SPEED_SAMPLE_TIME_MAX.min(pause_max(options) / 4),
+        );
         sleep(sample_time).await;
         // Counts the copies in progress as finished, so that the estimate is a lower bound.
         let begun = self.state.lock().progress.runs_copied - before + runs::CONCURRENT_COPIES as u64;
-        self.retry(|| self.check_speed(sample_time / u32::try_from(begun).unwrap_or(u32::MAX), options)).await?;
+        self.retry(|| self.check_speed(sample_time / u32::try_from(begun).unwrap_or(u32::MAX), options))
+            .await?;
         std::future::pending().await
     }
 
@@ -475,18 +560,26 @@ impl Export<'_> {
         let stage = self.target.stage(&self.rename.to_id).await?;
         stage.filter(|stage| allowed.contains(stage)).ok_or_else(|| {
             let name = &self.rename.to_name;
-            Error::Permanent(format!("namespace {name} in Temporal was deleted, or changed by another export"))
+            Error::Permanent(format!(
+                "namespace {name} in Temporal was deleted, or changed by another export"
+            ))
         })
     }
 
     async fn blockers(&self) -> Result<Vec<blockers::Blocker>> {
-        Ok(self.ctx.scanner.scan_runs(self.id, Part::Blockers, &BTreeMap::new(), deadline()).await?.blockers)
+        Ok(self
+            .ctx
+            .scanner
+            .scan_runs(self.id, Part::Blockers, &BTreeMap::new(), deadline())
+            .await?
+            .blockers)
     }
 
     fn namespace(&self) -> Result<Namespace> {
         let view = self.ctx.meta.view();
-        let entry =
-            view.namespace_by_id(self.id).ok_or_else(|| Error::Permanent("the namespace was deleted".into()))?;
+        let entry = view
+            .namespace_by_id(self.id)
+            .ok_or_else(|| Error::Permanent("the namespace was deleted".into()))?;
         Ok(entry.record.clone())
     }
 
@@ -501,7 +594,11 @@ impl Export<'_> {
     fn pause_exceeded(&self) -> Error {
         let state = self.state.lock();
         let error = Some(state.progress.error.as_str()).filter(|error| !error.is_empty());
-        let reason = state.blockers.as_deref().or(error).unwrap_or("not all runs have been copied; allow more time");
+        let reason = state
+            .blockers
+            .as_deref()
+            .or(error)
+            .unwrap_or("not all runs have been copied; allow more time");
         Error::Permanent(format!("--max-pause has passed, and {reason}"))
     }
 
@@ -518,7 +615,11 @@ impl Export<'_> {
 
     /// Waits after a transient failure. Fails if the namespace in Temporal has been deleted or replaced.
     async fn wait_after(&self, reason: String, retries: &mut Retries) -> Result<()> {
-        tracing::info!(namespace = self.rename.from_name, reason, "a step of the export has failed; will retry");
+        tracing::info!(
+            namespace = self.rename.from_name,
+            reason,
+            "a step of the export has failed; will retry"
+        );
         self.state.lock().progress.error = reason;
         retries.pause().await;
         match self.require_stage(&Stage::ALL).await {
@@ -530,7 +631,10 @@ impl Export<'_> {
     /// Adds `count` cases to a note about something that the export does not preserve.
     fn note(&self, subject: &str, message: &str, count: usize) {
         if count > 0 {
-            let new = || Note { message: message.into(), count: 0 };
+            let new = || Note {
+                message: message.into(),
+                count: 0,
+            };
             self.state.lock().notes.entry(subject.into()).or_insert_with(new).count += count as u64;
         }
     }
@@ -547,12 +651,24 @@ impl Export<'_> {
             let mut state = self.state.lock();
             state.save_position();
             let notes = state.notes.iter().map(|(subject, Note { message, count })| {
-                self.ctx.finding(finding::Kind::Note, format!("{subject} ({count})"), message.clone())
+                self.ctx
+                    .finding(finding::Kind::Note, format!("{subject} ({count})"), message.clone())
             });
-            let waiting = state.blockers.clone().map(|it| self.ctx.finding(finding::Kind::Note, "waiting".into(), it));
-            Report { progress: Some(state.progress.clone()), findings: waiting.into_iter().chain(notes).collect() }
+            let waiting = state
+                .blockers
+                .clone()
+                .map(|it| self.ctx.finding(finding::Kind::Note, "waiting".into(), it));
+            Report {
+                progress: Some(state.progress.clone()),
+                findings: waiting.into_iter().chain(notes).collect(),
+            }
         };
-        drop(self.ctx.meta.change_migration(self.id, self.attempt, Kind::Report(report), deadline()).await);
+        drop(
+            self.ctx
+                .meta
+                .change_migration(self.id, self.attempt, Kind::Report(report), deadline())
+                .await,
+        );
     }
 }
 
@@ -563,7 +679,10 @@ impl State {
             return Self::default();
         };
         let is_first_pass_done = migration.phase() != Phase::ExportCopying;
-        let cursor = |time: &i64| Cursor { time: *time, run_ids: Vec::new() };
+        let cursor = |time: &i64| Cursor {
+            time: *time,
+            run_ids: Vec::new(),
+        };
         Self {
             closed: (0..).zip(position.copied_before.iter().map(cursor)).collect(),
             notes: position.notes.clone(),
@@ -582,7 +701,9 @@ impl State {
     fn keep_waiting(&mut self, found: &[blockers::Blocker], reason: String, options: Options, now: Instant) -> Phase {
         self.blockers = Some(reason);
         self.lasting.update(found, options, now);
-        let lasting = now.checked_sub(quiesce_time(options)).and_then(|time| self.lasting.describe_since(time));
+        let lasting = now
+            .checked_sub(quiesce_time(options))
+            .and_then(|time| self.lasting.describe_since(time));
         if lasting.is_none() || self.releases >= RELEASES_MAX {
             return Phase::ExportQuiescing;
         }
@@ -592,14 +713,23 @@ impl State {
 
     /// Discards what an earlier attempt at the open runs has counted.
     fn begin_open_runs(&mut self) {
-        let before = self.before_open_runs.get_or_insert_with(|| (self.progress.runs_copied, self.notes.clone()));
+        let before = self
+            .before_open_runs
+            .get_or_insert_with(|| (self.progress.runs_copied, self.notes.clone()));
         (self.progress.runs_copied, self.notes) = before.clone();
         self.progress.schedules_copied = 0;
     }
 
     /// Puts the position into the progress. It stays as it is after the first pass, when open runs are counted too.
     fn save_position(&mut self) {
-        let Some(last) = self.closed.keys().next_back().filter(|_| !self.progress.is_first_pass_done) else { return };
+        let Some(last) = self
+            .closed
+            .keys()
+            .next_back()
+            .filter(|_| !self.progress.is_first_pass_done)
+        else {
+            return;
+        };
         let time = |slot| self.closed.get(&slot).map_or(0, |cursor| cursor.time);
         // The ids of the runs at a cursor's time would make the record too large, so those are compared again.
         let repeated = self.closed.values().map(|cursor| cursor.run_ids.len() as u64).sum();
@@ -623,7 +753,11 @@ impl From<Rejection> for Error {
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
         let message = format!("Temporal says: {} ({:?})", status.message(), status.code());
-        if is_transient(&status) { Self::Transient(message) } else { Self::Permanent(message) }
+        if is_transient(&status) {
+            Self::Transient(message)
+        } else {
+            Self::Permanent(message)
+        }
     }
 }
 
@@ -647,7 +781,10 @@ fn open_runs() -> Filter {
 }
 
 fn pause_max(options: Options) -> Duration {
-    options.pause_max.and_then(|limit| limit.try_into().ok()).unwrap_or_default()
+    options
+        .pause_max
+        .and_then(|limit| limit.try_into().ok())
+        .unwrap_or_default()
 }
 
 fn quiesce_time(options: Options) -> Duration {
@@ -655,7 +792,10 @@ fn quiesce_time(options: Options) -> Duration {
 }
 
 fn drain_timeout(options: Options) -> Duration {
-    options.drain_timeout.and_then(|limit| limit.try_into().ok()).unwrap_or_default()
+    options
+        .drain_timeout
+        .and_then(|limit| limit.try_into().ok())
+        .unwrap_or_default()
 }
 
 fn deadline() -> Instant {
@@ -673,24 +813,43 @@ mod tests {
             state.closed.entry(slot).or_default().advance(time, run_id.into());
             state.progress.runs_copied += 1;
         }
-        state.notes.insert("closed runs".into(), Note { message: "are not copied".into(), count: 7 });
+        state.notes.insert(
+            "closed runs".into(),
+            Note {
+                message: "are not copied".into(),
+                count: 7,
+            },
+        );
         state.save_position();
         // An open run, which the next leader copies again.
         (state.progress.is_first_pass_done, state.progress.runs_copied) = (true, 4);
         state.save_position();
 
-        let resumed = State::resume(&Migration { progress: Some(state.progress), ..Migration::default() });
+        let resumed = State::resume(&Migration {
+            progress: Some(state.progress),
+            ..Migration::default()
+        });
         assert!(resumed.closed.values().map(|cursor| cursor.time).eq([5, 0, 20]));
-        assert_eq!((resumed.progress.runs_copied, resumed.notes), (1, state.notes), "b and c are compared again");
+        assert_eq!(
+            (resumed.progress.runs_copied, resumed.notes),
+            (1, state.notes),
+            "b and c are compared again"
+        );
     }
 
     #[test]
     fn clients_are_released_if_one_workflow_task_keeps_them_waiting() {
-        let task = [blockers::Blocker { kind: blockers::Kind::RunningWorkflowTask.into(), ..Default::default() }];
+        let task = [blockers::Blocker {
+            kind: blockers::Kind::RunningWorkflowTask.into(),
+            ..Default::default()
+        }];
         let (mut state, began) = (State::default(), Instant::now());
         let mut phase_at = |time| state.keep_waiting(&task, String::new(), Options::default(), time);
         for expected in [Phase::ExportCopying, Phase::ExportCopying, Phase::ExportQuiescing] {
-            assert_eq!([phase_at(began), phase_at(began + QUIESCE_TIME_MIN)], [Phase::ExportQuiescing, expected]);
+            assert_eq!(
+                [phase_at(began), phase_at(began + QUIESCE_TIME_MIN)],
+                [Phase::ExportQuiescing, expected]
+            );
         }
     }
 }

@@ -169,9 +169,16 @@ pub async fn build(connection: Arc<dyn Temporal>, options: &Options, report: imp
         export_blocker: source::export_blocker(&client).await?,
         ..Plan::default()
     };
-    let mut planner = Planner { source, options, plan, unsettled: Vec::new() };
+    let mut planner = Planner {
+        source,
+        options,
+        plan,
+        unsettled: Vec::new(),
+    };
     planner.read_runs(Listing::Open, &report).await?;
-    planner.read_runs(Listing::closed_since(options.closed_since), &report).await?;
+    planner
+        .read_runs(Listing::closed_since(options.closed_since), &report)
+        .await?;
     let run_call = throttled.mean_call_time();
     planner.read_schedules().await?;
     planner.plan.deployments = planner.source.read_deployments().await?.len();
@@ -190,19 +197,35 @@ pub async fn build(connection: Arc<dyn Temporal>, options: &Options, report: imp
 
 /// Returns what a cutover will require of the operator, apart from the blockers.
 fn preparations(plan: &Plan, queues: &[Queue], endpoints: Vec<String>) -> Vec<SourceFinding> {
-    let pollers =
-        queues.iter().flat_map(|queue| queue.pollers.iter().map(|poller| (&poller.identity, &queue.key.name)));
+    let pollers = queues
+        .iter()
+        .flat_map(|queue| queue.pollers.iter().map(|poller| (&poller.identity, &queue.key.name)));
     let workers = pollers.collect::<BTreeSet<_>>().into_iter().map(|(identity, queue)| {
         let remedy = "point each at this cluster after `migrate start`; the cutover is refused until then";
-        warning("worker", format_args!("worker {identity}"), format_args!("it polls task queue {queue}"), remedy)
+        warning(
+            "worker",
+            format_args!("worker {identity}"),
+            format_args!("it polls task queue {queue}"),
+            remedy,
+        )
     });
     let endpoints = endpoints.into_iter().map(|name| {
         let remedy = "create it in this cluster; the cutover is refused until then";
-        warning("used-nexus-endpoint", format_args!("Nexus endpoint {name}"), "workflows have called it", remedy)
+        warning(
+            "used-nexus-endpoint",
+            format_args!("Nexus endpoint {name}"),
+            "workflows have called it",
+            remedy,
+        )
     });
     let pause = (plan.pause > PAUSE_MAX).then(|| {
         let problem = format!("it may be longer than {PAUSE_MAX:?}, after which a cutover is aborted");
-        warning("long-pause", "the pause", problem, "cut over when fewer runs are busy, or raise --max-pause")
+        warning(
+            "long-pause",
+            "the pause",
+            problem,
+            "cut over when fewer runs are busy, or raise --max-pause",
+        )
     });
     workers.chain(endpoints).chain(pause).collect()
 }
@@ -210,7 +233,10 @@ fn preparations(plan: &Plan, queues: &[Queue], endpoints: Vec<String>) -> Vec<So
 impl Plan {
     /// Returns whether anything prevents a cutover.
     pub fn is_blocked(&self) -> bool {
-        self.findings.values().flat_map(|findings| &findings.examples).any(|finding| finding.is_blocking)
+        self.findings
+            .values()
+            .flat_map(|findings| &findings.examples)
+            .any(|finding| finding.is_blocking)
     }
 
     /// Derives the durations from the counts. `call_time` is how long Temporal takes to read a run.
@@ -219,8 +245,10 @@ impl Plan {
         self.copy_time = Duration::from_secs(calls.div_ceil(u64::from(rate.max(1))));
         let busy_time = call_time.saturating_mul(u32::try_from(self.busy_runs * CALLS_PER_RUN).unwrap_or(u32::MAX));
         self.pause = PAUSE_BASE + busy_time / READS_MAX;
-        self.export_pause =
-            ExpectedPause::of(self.open.count + self.schedules, self.deployments + self.task_queue_configs);
+        self.export_pause = ExpectedPause::of(
+            self.open.count + self.schedules,
+            self.deployments + self.task_queue_configs,
+        );
     }
 }
 
@@ -252,7 +280,10 @@ impl Planner<'_> {
             if !is_open && !is_thorough && self.source.has_queries() {
                 let Runs { count: sampled, bytes } = self.plan.closed;
                 let count = self.source.count_runs(listing).await?;
-                self.plan.closed = Runs { count, bytes: (bytes / sampled.max(1)).saturating_mul(count) };
+                self.plan.closed = Runs {
+                    count,
+                    bytes: (bytes / sampled.max(1)).saturating_mul(count),
+                };
                 return Ok(());
             }
             token = page.next;
@@ -262,12 +293,20 @@ impl Planner<'_> {
     fn add_run(&mut self, listing: Listing, read: Result<Option<Read>>) -> Result<()> {
         let read = self.unless_refused(read)?;
         self.plan.open.count += u64::from(read.is_none() && listing == Listing::Open);
-        let Some(Some(Read { run, unsettled, history })) = read else { return Ok(()) };
+        let Some(Some(Read {
+            run,
+            unsettled,
+            history,
+        })) = read
+        else {
+            return Ok(());
+        };
         if let Some(history) = history {
             self.plan.histories_read += 1;
             self.unless_refused(history)?;
         }
-        self.unsettled.extend(unsettled.filter(|_| self.unsettled.len() < UNSETTLED_MAX));
+        self.unsettled
+            .extend(unsettled.filter(|_| self.unsettled.len() < UNSETTLED_MAX));
         // One that has closed since it was listed is in the next listing.
         if run.is_open() {
             self.add_open_run(&run);
@@ -281,7 +320,14 @@ impl Planner<'_> {
             sleep(UNSETTLED_PAUSE).await;
             for earlier in std::mem::take(&mut self.unsettled) {
                 let read = read_run(self.source.clone(), earlier.listed.clone(), Depth::State).await;
-                let Some(Some(Read { run, unsettled: Some(now), .. })) = self.unless_refused(read)? else { continue };
+                let Some(Some(Read {
+                    run,
+                    unsettled: Some(now),
+                    ..
+                })) = self.unless_refused(read)?
+                else {
+                    continue;
+                };
                 if (now.version, &now.reason) != (earlier.version, &earlier.reason) {
                     continue;
                 }
@@ -360,22 +406,40 @@ impl Planner<'_> {
 
 /// Returns `None` if the run has been deleted.
 async fn read_run(source: Source, listed: Listed, depth: Depth) -> Result<Option<Read>> {
-    let Some(run) = source.read_run(&listed.workflow_id, &listed.run_id).await? else { return Ok(None) };
+    let Some(run) = source.read_run(&listed.workflow_id, &listed.run_id).await? else {
+        return Ok(None);
+    };
     let (version, since) = (run.version(), Instant::now());
-    let unsettled = source.unsettled(&run).await?.map(|reason| Unsettled { listed, version, reason, since });
+    let unsettled = source.unsettled(&run).await?.map(|reason| Unsettled {
+        listed,
+        version,
+        reason,
+        since,
+    });
     let history = match depth {
         Depth::State => None,
         Depth::History { now } => Some(try_import(&source, &run, now).await),
     };
-    Ok(Some(Read { run, unsettled, history }))
+    Ok(Some(Read {
+        run,
+        unsettled,
+        history,
+    }))
 }
 
 /// Reads a run's history, and passes it through the importer.
 async fn try_import(source: &Source, run: &Run, now: i64) -> Result<()> {
     let mut trial = TrialImport::new(source.namespace(), EntityKind::Workflow, &run.workflow_id, now);
     let mut apply = |batches, state| {
-        let part = ImportRun { run_id: run.run_id.clone(), batches, state, ..ImportRun::default() };
-        trial.apply(Kind::Run(part.into())).map_err(|rejection| refusal(&run.subject(), &rejection))
+        let part = ImportRun {
+            run_id: run.run_id.clone(),
+            batches,
+            state,
+            ..ImportRun::default()
+        };
+        trial
+            .apply(Kind::Run(part.into()))
+            .map_err(|rejection| refusal(&run.subject(), &rejection))
     };
     // The last page goes with the state, as in a copy.
     let (mut history, mut last) = (source.history(run, 1), Vec::new());
@@ -396,20 +460,32 @@ async fn try_import(source: &Source, run: &Run, now: i64) -> Result<()> {
 
 /// Returns whether the schedule still exists.
 async fn read_schedule(source: Source, id: String, now: i64) -> Result<bool> {
-    let Some(description) = source.read_schedule(&id).await? else { return Ok(false) };
+    let Some(description) = source.read_schedule(&id).await? else {
+        return Ok(false);
+    };
     source.check_schedule(&id, &description).await?;
     source.check_backfill(&id, &description).await?;
-    let schedule =
-        ImportSchedule { description: Some(description), processed: Some(timestamp(now)), ..ImportSchedule::default() };
+    let schedule = ImportSchedule {
+        description: Some(description),
+        processed: Some(timestamp(now)),
+        ..ImportSchedule::default()
+    };
     let mut trial = TrialImport::new(source.namespace(), EntityKind::Schedule, &id, now);
-    trial.apply(Kind::Schedule(schedule.into())).map_err(|rejection| refusal(&format!("schedule {id}"), &rejection))?;
+    trial
+        .apply(Kind::Schedule(schedule.into()))
+        .map_err(|rejection| refusal(&format!("schedule {id}"), &rejection))?;
     Ok(true)
 }
 
 /// Describes a rejection of the importer. A plan does not know the cluster's limits, so exceeding one is only a note.
 fn refusal(subject: &str, rejection: &Rejection) -> Error {
     Error::Refused(if rejection.code == code::FAILED_PRECONDITION {
-        warning("large-state", subject, &rejection.message, "give this cluster Temporal's limits first")
+        warning(
+            "large-state",
+            subject,
+            &rejection.message,
+            "give this cluster Temporal's limits first",
+        )
     } else {
         let remedy = "change, reset or delete it. If a setting is named, give this cluster Temporal's value instead";
         blocker("not-importable", subject, &rejection.message, remedy)
@@ -423,9 +499,15 @@ mod tests {
     #[test]
     fn a_pause_that_a_default_cutover_would_abort_is_announced() {
         let kinds = |busy_runs| {
-            let mut plan = Plan { busy_runs, ..Plan::default() };
+            let mut plan = Plan {
+                busy_runs,
+                ..Plan::default()
+            };
             plan.estimate(500, Duration::from_millis(10));
-            preparations(&plan, &[], Vec::new()).into_iter().map(|it| it.kind).collect::<Vec<_>>()
+            preparations(&plan, &[], Vec::new())
+                .into_iter()
+                .map(|it| it.kind)
+                .collect::<Vec<_>>()
         };
         assert_eq!((kinds(1_000), kinds(2_000)), (vec![], vec!["long-pause".to_owned()]));
     }

@@ -40,12 +40,18 @@ impl Rename {
                 linked.namespace.clone_from(&self.to_name);
             }
         }
-        let Some((name, id)) = event.attributes.as_mut().and_then(reference) else { return };
+        let Some((name, id)) = event.attributes.as_mut().and_then(reference) else {
+            return;
+        };
         let has_ids = !id.is_empty() && !self.from_id.is_empty();
         // A request within a namespace may have only its id, which a history file does not identify.
         let is_unnamed = name.is_empty() && !id.is_empty() && self.from_name != self.to_name;
         let has_old_name = !name.is_empty() && *name == self.from_name;
-        let is_old = if has_ids { *id == self.from_id } else { has_old_name || is_unnamed };
+        let is_old = if has_ids {
+            *id == self.from_id
+        } else {
+            has_old_name || is_unnamed
+        };
         if is_old {
             id.clone_from(&self.to_id);
             if !name.is_empty() {

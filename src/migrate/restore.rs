@@ -129,15 +129,33 @@ impl<'a> Restorer<'a> {
         let workflows = WorkflowServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let request = RecreateNamespaceRequest {
             namespace: name.to_owned(),
-            settings: origin.settings.map(|(settings, _)| Namespace { migration: None, ..settings.clone() }),
+            settings: origin.settings.map(|(settings, _)| Namespace {
+                migration: None,
+                ..settings.clone()
+            }),
             source_cluster_id: origin.settings.map_or("", |(_, cluster_id)| cluster_id).to_owned(),
             ..RecreateNamespaceRequest::default()
         };
-        let RecreateNamespaceResponse { namespace_id: to_id, is_held } =
-            retry(async || admin.clone().recreate_namespace(request.clone()).await).await?;
-        let rename = Rename { from_name: origin.name.into(), from_id: origin.id.into(), to_name: name.into(), to_id };
+        let RecreateNamespaceResponse {
+            namespace_id: to_id,
+            is_held,
+        } = retry(async || admin.clone().recreate_namespace(request.clone()).await).await?;
+        let rename = Rename {
+            from_name: origin.name.into(),
+            from_id: origin.id.into(),
+            to_name: name.into(),
+            to_id,
+        };
         // Nothing runs in a held namespace, so its runs are restored in any order.
-        Ok(Self { admin, workflows, rename, is_held, needs_children: !is_held, entropy, observer })
+        Ok(Self {
+            admin,
+            workflows,
+            rename,
+            is_held,
+            needs_children: !is_held,
+            entropy,
+            observer,
+        })
     }
 
     /// Restores open runs even if their open children do not exist, or have been terminated.
@@ -156,8 +174,14 @@ impl<'a> Restorer<'a> {
     /// The call failed.
     pub async fn finish(&self) -> Result<(), Status> {
         let namespace = self.rename.to_name.clone();
-        let request = RecreateNamespaceRequest { namespace, finish: true, ..RecreateNamespaceRequest::default() };
-        retry(async || self.admin.clone().recreate_namespace(request.clone()).await).await.map(drop)
+        let request = RecreateNamespaceRequest {
+            namespace,
+            finish: true,
+            ..RecreateNamespaceRequest::default()
+        };
+        retry(async || self.admin.clone().recreate_namespace(request.clone()).await)
+            .await
+            .map(drop)
     }
 
     /// Restores runs, given by workflow id and run id, several at a time. Those of one workflow id keep their order.
@@ -194,7 +218,10 @@ impl<'a> Restorer<'a> {
             restorer: self,
             workflow_id,
             import_id: self.new_import_id(),
-            chunk: ImportRun { run_id, ..ImportRun::default() },
+            chunk: ImportRun {
+                run_id,
+                ..ImportRun::default()
+            },
             chunk_bytes: 0,
             expected_bytes: 0,
             next_event_id: 1,
@@ -228,10 +255,25 @@ impl<'a> Restorer<'a> {
         run_id: &str,
     ) -> Result<Option<WorkflowExecutionInfo>, NotRestored> {
         let request = DescribeWorkflowExecutionRequest {
-            namespace: if namespace.is_empty() { &self.rename.to_name } else { namespace }.to_owned(),
-            execution: Some(WorkflowExecution { workflow_id: workflow_id.to_owned(), run_id: run_id.to_owned() }),
+            namespace: if namespace.is_empty() {
+                &self.rename.to_name
+            } else {
+                namespace
+            }
+            .to_owned(),
+            execution: Some(WorkflowExecution {
+                workflow_id: workflow_id.to_owned(),
+                run_id: run_id.to_owned(),
+            }),
         };
-        match retry(async || self.workflows.clone().describe_workflow_execution(request.clone()).await).await {
+        match retry(async || {
+            self.workflows
+                .clone()
+                .describe_workflow_execution(request.clone())
+                .await
+        })
+        .await
+        {
             Err(status) if status.code() == Code::NotFound => Ok(None),
             described => Ok(described?.workflow_execution_info),
         }
@@ -247,10 +289,18 @@ impl<'a> Restorer<'a> {
             namespace: self.rename.to_name.clone(),
             namespace_id: self.rename.to_id.clone(),
             encoded_id,
-            import: Some(Import { id, kind: Some(kind), ..Import::default() }),
+            import: Some(Import {
+                id,
+                kind: Some(kind),
+                ..Import::default()
+            }),
         };
         let response = retry(async || self.admin.clone().restore_entity(request.clone()).await).await?;
-        if response.existed { Err(NotRestored::Existed) } else { Ok(response) }
+        if response.existed {
+            Err(NotRestored::Existed)
+        } else {
+            Ok(response)
+        }
     }
 }
 
@@ -272,13 +322,24 @@ impl Upload<'_> {
         let bytes = batch.encoded_len();
         if self.chunk_bytes > 0 && self.chunk_bytes + bytes > CHUNK_BYTES {
             let batches = std::mem::take(&mut self.chunk.batches);
-            self.pending.extend(batches.iter().flat_map(|batch| &batch.events).cloned());
+            self.pending
+                .extend(batches.iter().flat_map(|batch| &batch.events).cloned());
             let (run_id, expected_bytes) = (self.chunk.run_id.clone(), self.expected_bytes);
-            let ids = self.send(ImportRun { run_id, batches, expected_bytes, ..ImportRun::default() }).await?;
+            let ids = self
+                .send(ImportRun {
+                    run_id,
+                    batches,
+                    expected_bytes,
+                    ..ImportRun::default()
+                })
+                .await?;
             self.pending.retain(|event| ids.binary_search(&event.event_id).is_ok());
             self.chunk_bytes = 0;
         }
-        batch.events.iter_mut().for_each(|event| self.rename_and_track_children(event));
+        batch
+            .events
+            .iter_mut()
+            .for_each(|event| self.rename_and_track_children(event));
         self.next_event_id += batch.events.len() as i64;
         self.chunk_bytes += bytes;
         self.expected_bytes = (self.expected_bytes - bytes as i64).max(0);
@@ -296,11 +357,18 @@ impl Upload<'_> {
 
     /// Returns the state of a run of which only the history is known.
     fn state_of_history(&self) -> RunState {
-        RunState { next_event_id: self.next_event_id, is_current: true, ..RunState::default() }
+        RunState {
+            next_event_id: self.next_event_id,
+            is_current: true,
+            ..RunState::default()
+        }
     }
 
     async fn finish(&mut self, mut state: RunState) -> Result<(), NotRestored> {
-        state.buffered_events.iter_mut().for_each(|event| self.rename_and_track_children(event));
+        state
+            .buffered_events
+            .iter_mut()
+            .for_each(|event| self.rename_and_track_children(event));
         self.check_children().await?;
         let last = ImportRun {
             run_id: self.chunk.run_id.clone(),
@@ -319,7 +387,8 @@ impl Upload<'_> {
         let ended = match attributes {
             A::ChildWorkflowExecutionStartedEventAttributes(it) => {
                 let child = it.workflow_execution.clone().unwrap_or_default();
-                self.children.insert(it.initiated_event_id, (it.namespace.clone(), child));
+                self.children
+                    .insert(it.initiated_event_id, (it.namespace.clone(), child));
                 return;
             }
             A::ChildWorkflowExecutionCompletedEventAttributes(it) => it.initiated_event_id,
@@ -343,7 +412,11 @@ impl Upload<'_> {
         for (namespace, child) in self.children.values().filter(|_| restorer.needs_children) {
             let WorkflowExecution { workflow_id, run_id } = child;
             // Retention may have deleted the first run of a child that is still open.
-            match restorer.describe(namespace, workflow_id, "").await?.filter(|it| it.first_run_id == *run_id) {
+            match restorer
+                .describe(namespace, workflow_id, "")
+                .await?
+                .filter(|it| it.first_run_id == *run_id)
+            {
                 Some(current) if current.status() == WorkflowExecutionStatus::Terminated => {
                     terminated.push(workflow_id);
                 }
@@ -352,7 +425,12 @@ impl Upload<'_> {
             }
         }
         let is_complete = missing.is_empty() && terminated.is_empty();
-        if is_complete || restorer.describe("", self.workflow_id, &self.chunk.run_id).await?.is_some() {
+        if is_complete
+            || restorer
+                .describe("", self.workflow_id, &self.chunk.run_id)
+                .await?
+                .is_some()
+        {
             return Ok(());
         }
         if missing.is_empty() {
@@ -370,18 +448,31 @@ impl Upload<'_> {
     /// Deletes what has been staged. If this fails, the cluster does so after a while.
     async fn discard(&self) {
         let discard = import::Kind::Discard(self.chunk.run_id.clone());
-        drop(self.restorer.send(EntityKind::Workflow.encode(self.workflow_id), self.import_id, discard).await);
+        drop(
+            self.restorer
+                .send(EntityKind::Workflow.encode(self.workflow_id), self.import_id, discard)
+                .await,
+        );
     }
 
     async fn send(&self, chunk: ImportRun) -> Result<Vec<i64>, NotRestored> {
-        let (encoded_id, kind) = (EntityKind::Workflow.encode(self.workflow_id), import::Kind::Run(Box::new(chunk)));
-        Ok(self.restorer.send(encoded_id, self.import_id, kind).await?.pending_event_ids)
+        let (encoded_id, kind) = (
+            EntityKind::Workflow.encode(self.workflow_id),
+            import::Kind::Run(Box::new(chunk)),
+        );
+        Ok(self
+            .restorer
+            .send(encoded_id, self.import_id, kind)
+            .await?
+            .pending_event_ids)
     }
 }
 
 impl std::fmt::Debug for Restorer<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Restorer").field("rename", &self.rename).finish_non_exhaustive()
+        f.debug_struct("Restorer")
+            .field("rename", &self.rename)
+            .finish_non_exhaustive()
     }
 }
 
@@ -392,8 +483,13 @@ async fn retry<T>(call: impl AsyncFn() -> Result<Response<T>, Status>) -> Result
 
 /// Returns whether a quota or a full disk has rejected a call. No other limit of these calls has the same causes.
 fn is_no_room(status: &Status) -> bool {
-    let detail = rpc::Status::decode(status.details()).ok().and_then(|status| status.details.into_iter().next());
+    let detail = rpc::Status::decode(status.details())
+        .ok()
+        .and_then(|status| status.details.into_iter().next());
     let failure = detail.and_then(|detail| ResourceExhaustedFailure::decode(&detail.value[..]).ok());
-    let causes = [ResourceExhaustedCause::PersistenceStorageLimit, ResourceExhaustedCause::ConcurrentLimit];
+    let causes = [
+        ResourceExhaustedCause::PersistenceStorageLimit,
+        ResourceExhaustedCause::ConcurrentLimit,
+    ];
     status.code() == Code::ResourceExhausted && failure.is_some_and(|failure| causes.contains(&failure.cause()))
 }

@@ -165,7 +165,12 @@ impl Source {
         let api = if release.refusal().is_some() { Api::Public } else { api };
         if client.namespace() == "temporal-system" {
             let problem = "it has Temporal's own workflows";
-            return Err(refused("system-namespace", "namespace temporal-system", problem, "leave it there"));
+            return Err(refused(
+                "system-namespace",
+                "namespace temporal-system",
+                problem,
+                "leave it there",
+            ));
         }
         let settings = Arc::new(namespace::read(&client).await?);
         if api == Api::Public {
@@ -180,8 +185,15 @@ impl Source {
         let endangers_updates =
             api == Api::Admin && !release.has(Ability::UpdatesSurviveEviction) && allows_updates(&client).await?;
         let has_admin = api == Api::Admin && !endangers_updates;
-        let mut source =
-            Self { client, version: version.into(), has_admin, has_queries: true, endangers_updates, settings, names };
+        let mut source = Self {
+            client,
+            version: version.into(),
+            has_admin,
+            has_queries: true,
+            endangers_updates,
+            settings,
+            names,
+        };
         if !release.has(Ability::QueriesInEveryStore) {
             source.has_queries = match source.list(check::DIVIDED_RUNS.into(), Bytes::new()).await {
                 Err(Error::Call(status)) if matches!(status.code(), Code::InvalidArgument | Code::Unimplemented) => {
@@ -195,7 +207,10 @@ impl Source {
 
     /// Returns a reader of the same namespace that uses only the public API.
     pub(crate) fn public(&self) -> Self {
-        Self { has_admin: false, ..self.clone() }
+        Self {
+            has_admin: false,
+            ..self.clone()
+        }
     }
 
     /// Returns whether Temporal's release has an ability.
@@ -220,7 +235,10 @@ impl Source {
     pub async fn refresh(&self) -> Result<Self> {
         let settings = Arc::new(namespace::read(&self.client).await?);
         self.check_namespace_id(&settings.record.id)?;
-        Ok(Self { settings, ..self.clone() })
+        Ok(Self {
+            settings,
+            ..self.clone()
+        })
     }
 
     /// Returns the client, for other calls.
@@ -250,16 +268,28 @@ impl Source {
     pub async fn list_runs(&self, listing: Listing, token: Bytes) -> Result<Page<Listed>> {
         Ok(self.to_listed(match listing {
             _ if self.has_queries => self.list(listing.query(self.release()), token).await?,
-            Listing::Open => self.list_without_query("ListOpenWorkflowExecutions", None, token).await?,
-            _ => self.list_without_query("ListClosedWorkflowExecutions", None, token).await?,
+            Listing::Open => {
+                self.list_without_query("ListOpenWorkflowExecutions", None, token)
+                    .await?
+            }
+            _ => {
+                self.list_without_query("ListClosedWorkflowExecutions", None, token)
+                    .await?
+            }
         }))
     }
 
     /// Returns a page of the closed runs of one workflow id, the latest first.
     pub(crate) async fn list_runs_of(&self, workflow_id: &str, token: Bytes) -> Result<Page<Listed>> {
-        let filter = WorkflowExecutionFilter { workflow_id: workflow_id.to_owned(), run_id: String::new() };
+        let filter = WorkflowExecutionFilter {
+            workflow_id: workflow_id.to_owned(),
+            run_id: String::new(),
+        };
         let filters = Some(Filters::ExecutionFilter(filter));
-        Ok(self.to_listed(self.list_without_query("ListClosedWorkflowExecutions", filters, token).await?))
+        Ok(self.to_listed(
+            self.list_without_query("ListClosedWorkflowExecutions", filters, token)
+                .await?,
+        ))
     }
 
     fn to_listed(&self, page: Page<WorkflowExecutionInfo>) -> Page<Listed> {
@@ -276,7 +306,10 @@ impl Source {
                 history_bytes: info.history_size_bytes,
             }
         };
-        Page { items: page.items.into_iter().map(listed).collect(), next: page.next }
+        Page {
+            items: page.items.into_iter().map(listed).collect(),
+            next: page.next,
+        }
     }
 
     /// Returns the number of runs in a listing.
@@ -284,17 +317,27 @@ impl Source {
     /// # Errors
     /// The call failed.
     pub async fn count_runs(&self, listing: Listing) -> Result<u64> {
-        let request = CountWorkflowExecutionsRequest { namespace: self.name(), query: listing.query(self.release()) };
+        let request = CountWorkflowExecutionsRequest {
+            namespace: self.name(),
+            query: listing.query(self.release()),
+        };
         let counted: CountWorkflowExecutionsResponse =
             self.client.workflow("CountWorkflowExecutions", &request).await?;
         Ok(counted.count.unsigned_abs())
     }
 
     async fn list(&self, query: String, next_page_token: Bytes) -> Result<Page<WorkflowExecutionInfo>> {
-        let request =
-            ListWorkflowExecutionsRequest { namespace: self.name(), page_size: PAGE_SIZE, next_page_token, query };
+        let request = ListWorkflowExecutionsRequest {
+            namespace: self.name(),
+            page_size: PAGE_SIZE,
+            next_page_token,
+            query,
+        };
         let page: ListWorkflowExecutionsResponse = self.client.workflow("ListWorkflowExecutions", &request).await?;
-        Ok(Page { items: page.executions, next: page.next_page_token })
+        Ok(Page {
+            items: page.executions,
+            next: page.next_page_token,
+        })
     }
 
     /// Calls one of the two older listings. Their messages are wire-compatible.
@@ -313,7 +356,10 @@ impl Source {
             start_time_filter: None,
         };
         let page: ListWorkflowExecutionsResponse = self.client.workflow(method, &request).await?;
-        Ok(Page { items: page.executions, next: page.next_page_token })
+        Ok(Page {
+            items: page.executions,
+            next: page.next_page_token,
+        })
     }
 
     fn release(&self) -> Release {
@@ -341,7 +387,11 @@ impl Source {
 impl Listing {
     /// Selects the runs that closed at or after this Unix time in nanoseconds, or all closed runs if it is 0.
     pub fn closed_since(time: i64) -> Self {
-        if time <= 0 { Self::Closed } else { Self::ClosedSince(timestamp(time)) }
+        if time <= 0 {
+            Self::Closed
+        } else {
+            Self::ClosedSince(timestamp(time))
+        }
     }
 
     fn query(self, release: Release) -> String {
@@ -405,10 +455,16 @@ async fn check_is_temporal(client: &Client) -> Result<()> {
 
 /// Returns whether updates are turned on, by polling one that does not exist.
 async fn allows_updates(client: &Client) -> Result<bool> {
-    let workflow_execution = Some(WorkflowExecution { workflow_id: IDENTITY.into(), run_id: String::new() });
+    let workflow_execution = Some(WorkflowExecution {
+        workflow_id: IDENTITY.into(),
+        run_id: String::new(),
+    });
     let request = PollWorkflowExecutionUpdateRequest {
         namespace: client.namespace().to_owned(),
-        update_ref: Some(UpdateRef { workflow_execution, update_id: IDENTITY.into() }),
+        update_ref: Some(UpdateRef {
+            workflow_execution,
+            update_id: IDENTITY.into(),
+        }),
         ..PollWorkflowExecutionUpdateRequest::default()
     };
     match client.workflow::<()>("PollWorkflowExecutionUpdate", &request).await {
@@ -420,7 +476,10 @@ async fn allows_updates(client: &Client) -> Result<bool> {
 async fn read_version(client: &Client) -> Result<String> {
     match unless_unimplemented(client.workflow::<GetSystemInfoResponse>("GetSystemInfo", &()).await)? {
         Some(system) => Ok(system.server_version),
-        None => Ok(client.workflow::<GetClusterInfoResponse>("GetClusterInfo", &()).await?.server_version),
+        None => Ok(client
+            .workflow::<GetClusterInfoResponse>("GetClusterInfo", &())
+            .await?
+            .server_version),
     }
 }
 
@@ -435,7 +494,10 @@ fn admin_closed(status: &Status) -> Error {
 
 /// Returns whether a method does not exist, is turned off, or is not for this caller.
 fn is_denied(status: &Status) -> bool {
-    matches!(status.code(), Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated)
+    matches!(
+        status.code(),
+        Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated
+    )
 }
 
 /// Turns the error for a feature that Temporal lacks or has turned off into `None`.
@@ -466,7 +528,10 @@ fn refused(kind: &str, subject: impl Display, problem: impl Display, remedy: &st
 
 /// Creates a finding that prevents a cutover.
 pub(crate) fn blocker(kind: &str, subject: impl Display, problem: impl Display, remedy: &str) -> SourceFinding {
-    SourceFinding { is_blocking: true, ..warning(kind, subject, problem, remedy) }
+    SourceFinding {
+        is_blocking: true,
+        ..warning(kind, subject, problem, remedy)
+    }
 }
 
 /// Creates a finding that does not prevent a cutover.

@@ -77,7 +77,10 @@ pub struct Client {
 impl Client {
     /// Creates a client for the namespace with this name at Temporal.
     pub fn new(connection: Arc<dyn Temporal>, namespace: &str) -> Self {
-        Self { connection, namespace: namespace.to_owned() }
+        Self {
+            connection,
+            namespace: namespace.to_owned(),
+        }
     }
 
     /// Returns the name of the namespace at Temporal.
@@ -120,7 +123,15 @@ impl Client {
             metadata.insert("temporal-namespace", namespace);
         }
         let (path, request) = (format!("{service}{method}"), request.encode_to_vec().into());
-        self.connection.call(Call { path, metadata, request, timeout: TIMEOUT, may_wait: false }).await
+        self.connection
+            .call(Call {
+                path,
+                metadata,
+                request,
+                timeout: TIMEOUT,
+                may_wait: false,
+            })
+            .await
     }
 }
 

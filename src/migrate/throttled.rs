@@ -17,8 +17,14 @@ use crate::temporal::{Call, Temporal};
 
 /// The beginnings of the methods that read Temporal's visibility store. By default it allows ten of them per second,
 /// which the applications need too.
-const LISTINGS: [&str; 6] =
-    ["/ListWorkflowExecutions", "/ListOpen", "/ListClosed", "/ListSchedules", "/ListWorkerDeployments", "/Count"];
+const LISTINGS: [&str; 6] = [
+    "/ListWorkflowExecutions",
+    "/ListOpen",
+    "/ListClosed",
+    "/ListSchedules",
+    "/ListWorkerDeployments",
+    "/Count",
+];
 const CALLS_PER_LISTING: f64 = 100.0;
 const LISTING_RATE_MIN: f64 = 2.0;
 const RETRY: RetryPolicy =
@@ -51,7 +57,13 @@ impl Throttled {
     pub fn new(connection: Arc<dyn Temporal>, rate: u32, caller: Caller) -> Self {
         let (rate, now) = (f64::from(rate.max(1)), Instant::now());
         let listings = RateLimiter::new((rate / CALLS_PER_LISTING).max(LISTING_RATE_MIN), now);
-        Self { connection, calls: RateLimiter::new(rate, now), listings, caller, usage: Mutex::default() }
+        Self {
+            connection,
+            calls: RateLimiter::new(rate, now),
+            listings,
+            caller,
+            usage: Mutex::default(),
+        }
     }
 
     /// Returns how long Temporal has taken for a call, on average.
@@ -75,9 +87,13 @@ impl Throttled {
     }
 
     fn is_urgent(&self) -> bool {
-        let Caller::Job(meta, namespace_id) = &self.caller else { return false };
+        let Caller::Job(meta, namespace_id) = &self.caller else {
+            return false;
+        };
         let view = meta.view();
-        let migration = view.namespace_by_id(namespace_id).and_then(|entry| entry.record.migration.as_deref());
+        let migration = view
+            .namespace_by_id(namespace_id)
+            .and_then(|entry| entry.record.migration.as_deref());
         migration.is_some_and(|migration| migration.has_paused_schedules || migration.phase().pauses_activities())
     }
 
@@ -88,6 +104,9 @@ impl Throttled {
 
 impl Temporal for Throttled {
     fn call(&self, call: Call) -> BoxFuture<'_, Result<Bytes, Status>> {
-        RETRY.begin().run(move || self.attempt(call.clone()), |status| self.is_retryable(status)).boxed()
+        RETRY
+            .begin()
+            .run(move || self.attempt(call.clone()), |status| self.is_retryable(status))
+            .boxed()
     }
 }

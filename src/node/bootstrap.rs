@@ -70,7 +70,11 @@ impl Startup {
     /// # Errors
     /// There are too many members.
     pub fn connect(&self, peers: &Peers) -> anyhow::Result<()> {
-        for member in self.members.iter().filter(|member| member.node_id != self.identity.node_id) {
+        for member in self
+            .members
+            .iter()
+            .filter(|member| member.node_id != self.identity.node_id)
+        {
             peers.set_address(member.node_id, &member.internal_address)?;
         }
         peers.open();
@@ -96,8 +100,15 @@ pub(super) async fn identify(
                 "existing data found; restarting instead of bootstrapping or joining"
             );
         }
-        let members = unfinished_founding(&identity).map(|founding| founding.members.clone()).unwrap_or_default();
-        return Ok(Startup { identity, is_new: false, members, authority: None });
+        let members = unfinished_founding(&identity)
+            .map(|founding| founding.members.clone())
+            .unwrap_or_default();
+        return Ok(Startup {
+            identity,
+            is_new: false,
+            members,
+            authority: None,
+        });
     }
     if let Some(source) = &node.config.standby_of {
         return Box::pin(standby::run(node, source, joins, dynamic)).await;
@@ -107,10 +118,22 @@ pub(super) async fn identify(
     let restored = restored.as_ref();
     match node.config.role {
         Role::Restart => bail!("the data directory has no identity"),
-        Role::Bootstrap { shards, replication_factor } => {
+        Role::Bootstrap {
+            shards,
+            replication_factor,
+        } => {
             second_cluster::check(node).await?;
             let alone = vec![first_start::candidate(String::new(), node.me, restored)];
-            bootstrap(node, BootstrapSettings { expect: 1, shards, replication_factor }, alone, restored)
+            bootstrap(
+                node,
+                BootstrapSettings {
+                    expect: 1,
+                    shards,
+                    replication_factor,
+                },
+                alone,
+                restored,
+            )
         }
         Role::Join { .. } | Role::JoinOrBootstrap { .. } => discover(node, joins, dir.join_key()?, restored).await,
     }
@@ -146,9 +169,21 @@ fn bootstrap(
     };
     let cluster = founding.cluster.clone().unwrap_or_default();
     let members = founding.members.clone();
-    let me = members.iter().find(|member| member.node_id == FIRST_NODE_ID).context("the cluster has no members")?;
-    tracing::info!(cluster_id = cluster.cluster_id, members = members.len(), "creating a cluster");
-    Ok(Startup { identity: new_identity(cluster, me, Some(founding)), is_new: true, members, authority: None })
+    let me = members
+        .iter()
+        .find(|member| member.node_id == FIRST_NODE_ID)
+        .context("the cluster has no members")?;
+    tracing::info!(
+        cluster_id = cluster.cluster_id,
+        members = members.len(),
+        "creating a cluster"
+    );
+    Ok(Startup {
+        identity: new_identity(cluster, me, Some(founding)),
+        is_new: true,
+        members,
+        authority: None,
+    })
 }
 
 /// Takes the identity that a member has granted.
@@ -158,7 +193,12 @@ fn join(reply: JoinReply, restored: Option<&RestoredData>) -> anyhow::Result<Sta
     first_start::check_joined_cluster(restored, &cluster, reply.founding.is_some())?;
     tracing::info!(cluster_id = cluster.cluster_id, node = me.node_id, "joining a cluster");
     let identity = new_identity(cluster, &me, reply.founding);
-    Ok(Startup { identity, is_new: true, members: reply.members, authority: reply.authority })
+    Ok(Startup {
+        identity,
+        is_new: true,
+        members: reply.members,
+        authority: reply.authority,
+    })
 }
 
 fn new_identity(cluster: Cluster, me: &Member, founding: Option<Founding>) -> NodeIdentity {
@@ -170,12 +210,19 @@ fn new_identity(cluster: Cluster, me: &Member, founding: Option<Founding>) -> No
         node_name: me.name.clone(),
         token_key: cluster.token_key,
         timeline: cluster.restore.as_ref().map_or(0, |restore| restore.timeline),
-        origin: cluster.restore.map(|Restore { source_cluster_id, point_id, is_clone, .. }| Restore {
-            source_cluster_id,
-            point_id,
-            is_clone,
-            ..Restore::default()
-        }),
+        origin: cluster.restore.map(
+            |Restore {
+                 source_cluster_id,
+                 point_id,
+                 is_clone,
+                 ..
+             }| Restore {
+                source_cluster_id,
+                point_id,
+                is_clone,
+                ..Restore::default()
+            },
+        ),
         founding,
         ..NodeIdentity::default()
     }
@@ -238,12 +285,16 @@ pub(super) async fn finish_founding(
     levels: &NodeLevels,
     identity: &NodeIdentity,
 ) -> anyhow::Result<()> {
-    let Some(founding) = unfinished_founding(identity) else { return Ok(()) };
+    let Some(founding) = unfinished_founding(identity) else {
+        return Ok(());
+    };
     let has_others = founding.members.len() > 1;
     if has_others {
         let names: Vec<&str> = founding.members.iter().map(|member| member.name.as_str()).collect();
         let names = names.join(", ");
-        ports.report_waiting(format!("the cluster is forming: waiting for a quorum of its first members ({names})"));
+        ports.report_waiting(format!(
+            "the cluster is forming: waiting for a quorum of its first members ({names})"
+        ));
     }
     let mut view = meta.watch();
     tokio::select! {
@@ -256,7 +307,11 @@ pub(super) async fn finish_founding(
     }
     // Keep the `Founding` for first members that have not asked for it yet.
     let founding = has_others.then(|| founding.clone());
-    levels.change_identity(|stored| NodeIdentity { founding, is_founded: true, ..stored })
+    levels.change_identity(|stored| NodeIdentity {
+        founding,
+        is_founded: true,
+        ..stored
+    })
 }
 
 /// Asks the meta group's leader to write the initial metadata; never returns.
@@ -267,7 +322,10 @@ async fn keep_initializing(meta: &Meta, founding: &Founding) {
         drop(timeout(INITIALIZE_TIMEOUT, leadership.wait_for(|now| now.leader.is_some())).await);
         let call = meta_call::Kind::Initialize(founding.clone());
         if let Err(rejection) = meta.call(call, Instant::now() + INITIALIZE_TIMEOUT).await {
-            tracing::info!(reason = rejection.message, "failed to write the initial metadata; will retry");
+            tracing::info!(
+                reason = rejection.message,
+                "failed to write the initial metadata; will retry"
+            );
         }
         retries.pause().await;
     }

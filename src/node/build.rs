@@ -13,9 +13,18 @@ use std::process::Command;
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rerun-if-env-changed=BRISTLECONE_COMMIT");
-    let commit = env::var("BRISTLECONE_COMMIT").ok().filter(|commit| !commit.is_empty()).or_else(checkout_commit);
-    println!("cargo::rustc-env=BRISTLECONE_BUILD_COMMIT={}", commit.as_deref().unwrap_or("unknown"));
-    println!("cargo::rustc-env=BRISTLECONE_BUILD_KIND={}", if is_release() { "release" } else { "quick" });
+    let commit = env::var("BRISTLECONE_COMMIT")
+        .ok()
+        .filter(|commit| !commit.is_empty())
+        .or_else(checkout_commit);
+    println!(
+        "cargo::rustc-env=BRISTLECONE_BUILD_COMMIT={}",
+        commit.as_deref().unwrap_or("unknown")
+    );
+    println!(
+        "cargo::rustc-env=BRISTLECONE_BUILD_KIND={}",
+        if is_release() { "release" } else { "quick" }
+    );
 }
 
 /// `PROFILE` is also `release` for profiles that inherit from it.
@@ -48,6 +57,10 @@ fn rerun_when_head_moves() {
 
 /// Runs git and returns its trimmed output, or `None` if it is not installed or fails.
 fn git(args: &[&str]) -> Option<String> {
-    let output = Command::new("git").args(args).output().ok().filter(|output| output.status.success())?;
+    let output = Command::new("git")
+        .args(args)
+        .output()
+        .ok()
+        .filter(|output| output.status.success())?;
     Some(String::from_utf8_lossy(&output.stdout).trim().to_string())
 }

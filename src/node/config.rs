@@ -169,14 +169,22 @@ pub struct RequestedNamespace {
 impl RequestedNamespace {
     /// Requests only that the namespace exists.
     pub fn named(name: impl Into<String>) -> Self {
-        Self { name: name.into(), retention: None, search_attributes: Vec::new() }
+        Self {
+            name: name.into(),
+            retention: None,
+            search_attributes: Vec::new(),
+        }
     }
 }
 
 impl NodeConfig {
     /// Returns whether the node requires TLS between nodes: it is configured for TLS, or has used it before.
     pub fn has_peer_tls(&self) -> bool {
-        self.peer_tls.is_some() || self.data_dir.as_ref().is_some_and(|dir| dir.join(KEYRING_FILE).exists())
+        self.peer_tls.is_some()
+            || self
+                .data_dir
+                .as_ref()
+                .is_some_and(|dir| dir.join(KEYRING_FILE).exists())
     }
 
     /// Returns the feature levels that the node supports.
@@ -204,7 +212,10 @@ impl NodeConfig {
             standby_of: None,
             advertise: String::new(),
             internal_advertise: String::new(),
-            role: Role::Bootstrap { shards: 1, replication_factor: 1 },
+            role: Role::Bootstrap {
+                shards: 1,
+                replication_factor: 1,
+            },
             feature_level_max: FEATURE_LEVEL_MAX,
             replace_after: Some(REPLACE_AFTER_DEFAULT),
             locality: BTreeMap::new(),
@@ -213,7 +224,10 @@ impl NodeConfig {
             metrics_insecure: false,
             tracing: None,
             insecure: false,
-            archival: ArchivalOptions { allows_any_directory: true, ..ArchivalOptions::default() },
+            archival: ArchivalOptions {
+                allows_any_directory: true,
+                ..ArchivalOptions::default()
+            },
             settings: Settings::default(),
             dynamic_config: None,
             memory: Plan::development(),

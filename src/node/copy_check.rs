@@ -77,7 +77,14 @@ struct LocalState {
 
 impl CopyCheck {
     pub fn new(node_id: u64, peers: Peers, view: watch::Receiver<Arc<MetaView>>, seeds: Vec<String>) -> Self {
-        Self { node_id, peers, view, seeds, started: Instant::now(), running_since: None }
+        Self {
+            node_id,
+            peers,
+            view,
+            seeds,
+            started: Instant::now(),
+            running_since: None,
+        }
     }
 
     /// Waits until a restarted node can safely connect to its peers.
@@ -89,7 +96,12 @@ impl CopyCheck {
         loop {
             let results = self.probe_all(false).await;
             for seed in &self.seeds {
-                if let Some(ProbeResult::Refused { code: Refusal::AnotherCluster, message, .. }) = results.get(seed) {
+                if let Some(ProbeResult::Refused {
+                    code: Refusal::AnotherCluster,
+                    message,
+                    ..
+                }) = results.get(seed)
+                {
                     bail!("the data directory belongs to a different cluster than the seed {seed}: {message}");
                 }
             }
@@ -97,7 +109,9 @@ impl CopyCheck {
                 bail!(reason);
             }
             let local_state = self.local_state(false);
-            let unsure = local_state.moving_from.filter(|_| local_state.others > 0 && !saw_exit(&results));
+            let unsure = local_state
+                .moving_from
+                .filter(|_| local_state.others > 0 && !saw_exit(&results));
             let is_late = self.started.elapsed() >= FORMER_ADDRESS_WAIT;
             match unsure.as_ref().and_then(|former| Some((former, results.get(former)?))) {
                 Some((former, ProbeResult::Hung)) if is_late => bail!(self.exit_message(&format!(
@@ -125,14 +139,21 @@ impl CopyCheck {
                 drop(fatal.send(FatalError::other(reason)));
                 return;
             }
-            sleep(if is_established { STEADY_PROBE_INTERVAL } else { STARTUP_PROBE_INTERVAL }).await;
+            sleep(if is_established {
+                STEADY_PROBE_INTERVAL
+            } else {
+                STARTUP_PROBE_INTERVAL
+            })
+            .await;
         }
     }
 
     /// Returns the other members and their possible addresses. The metadata alone may be stale, or empty after a crash.
     fn members(&self) -> BTreeMap<u64, Vec<String>> {
         let view = Arc::clone(&self.view.borrow());
-        let registered = view.present_members().map(|member| (member.node_id, member.internal_address.clone()));
+        let registered = view
+            .present_members()
+            .map(|member| (member.node_id, member.internal_address.clone()));
         let mut members: BTreeMap<u64, Vec<String>> = BTreeMap::new();
         for (node_id, address) in registered.chain(self.peers.remembered_addresses()) {
             if node_id != self.node_id {
@@ -145,7 +166,9 @@ impl CopyCheck {
     async fn probe_all(&self, is_established: bool) -> ProbeResults {
         let (own, members) = (self.peers.own_addresses(), self.members());
         let is_alone = members.is_empty();
-        let missing = members.into_iter().filter(|(node_id, _)| !self.peers.heard_lately(*node_id));
+        let missing = members
+            .into_iter()
+            .filter(|(node_id, _)| !self.peers.heard_lately(*node_id));
         let mut addresses: BTreeSet<String> = missing.flat_map(|(_, addresses)| addresses).collect();
         if !is_established {
             // Also probe this node's own advertised name, which may resolve to another process.
@@ -190,7 +213,9 @@ impl CopyCheck {
             return Some(reason);
         }
         let is_refused = |why: Refusal| {
-            results.values().any(|found| matches!(found, ProbeResult::Refused { code, .. } if *code == why))
+            results
+                .values()
+                .any(|found| matches!(found, ProbeResult::Refused { code, .. } if *code == why))
         };
         // An established node may be serving its own removal. The reconciler stops it afterwards.
         if !is_established && is_refused(Refusal::Removed) {
@@ -207,8 +232,13 @@ impl CopyCheck {
             moving_from: own.former.filter(|_| own.is_moving && !is_established),
             is_established,
             others: members.len(),
-            reachable: members.keys().filter(|node_id| self.peers.heard_lately(**node_id)).count(),
-            has_live_duplicate: self.running_since.is_some_and(|since| since.elapsed() >= DUPLICATE_CONFIRM_TIME),
+            reachable: members
+                .keys()
+                .filter(|node_id| self.peers.heard_lately(**node_id))
+                .count(),
+            has_live_duplicate: self
+                .running_since
+                .is_some_and(|since| since.elapsed() >= DUPLICATE_CONFIRM_TIME),
         }
     }
 
@@ -225,15 +255,19 @@ impl CopyCheck {
 /// Returns whether a member saw this node's previous process exit. If so, that process cannot still be running at the
 /// former address.
 fn saw_exit(results: &ProbeResults) -> bool {
-    results.values().any(|found| matches!(found, ProbeResult::Accepted { saw_exit: true, .. }))
+    results
+        .values()
+        .any(|found| matches!(found, ProbeResult::Accepted { saw_exit: true, .. }))
 }
 
 /// Returns the message of a member that rejects this process because of its feature levels, if there is one.
 fn level_rejection(results: &ProbeResults) -> Option<String> {
     results.values().find_map(|found| match found {
-        ProbeResult::Refused { node_id, code: Refusal::FeatureLevel, message } => {
-            Some(format!("node {node_id} rejects this node: {message}"))
-        }
+        ProbeResult::Refused {
+            node_id,
+            code: Refusal::FeatureLevel,
+            message,
+        } => Some(format!("node {node_id} rejects this node: {message}")),
         _ => None,
     })
 }
@@ -247,7 +281,9 @@ fn evidence(results: &ProbeResults, local_state: &LocalState) -> Option<String> 
             ProbeResult::Duplicate { is_older, is_connected }
                 if local_state.moving_from.as_ref() == Some(address) || (*is_older && *is_connected) =>
             {
-                return Some(format!("that node is running at {address}, from another copy of its data directory"));
+                return Some(format!(
+                    "that node is running at {address}, from another copy of its data directory"
+                ));
             }
             ProbeResult::Accepted { .. } => is_accepted = true,
             ProbeResult::Refused { node_id, code, message } => {
@@ -278,7 +314,10 @@ fn evidence(results: &ProbeResults, local_state: &LocalState) -> Option<String> 
     let members = local_state.others + 1;
     let leaves_no_majority = members.saturating_sub(refusals.len()) <= members / 2;
     let is_unwanted = !local_state.is_established && !is_accepted;
-    refusals.into_values().next().filter(|_| leaves_no_majority || is_unwanted)
+    refusals
+        .into_values()
+        .next()
+        .filter(|_| leaves_no_majority || is_unwanted)
 }
 
 #[cfg(test)]
@@ -286,33 +325,74 @@ mod tests {
     use super::*;
 
     fn must_exit(local_state: &LocalState, found: &[ProbeResult]) -> bool {
-        let results = ["former", "two", "three"].into_iter().map(str::to_string).zip(found.iter().cloned()).collect();
+        let results = ["former", "two", "three"]
+            .into_iter()
+            .map(str::to_string)
+            .zip(found.iter().cloned())
+            .collect();
         evidence(&results, local_state).is_some()
     }
 
     fn refused(node_id: u64, code: Refusal) -> ProbeResult {
-        ProbeResult::Refused { node_id, code, message: String::new() }
+        ProbeResult::Refused {
+            node_id,
+            code,
+            message: String::new(),
+        }
     }
 
     #[test]
     fn established_process_needs_stronger_evidence_to_exit() {
-        let restarted = LocalState { others: 2, ..LocalState::default() };
-        let moved = LocalState { moving_from: Some("former".into()), ..restarted.clone() };
-        let established = LocalState { is_established: true, ..restarted.clone() };
+        let restarted = LocalState {
+            others: 2,
+            ..LocalState::default()
+        };
+        let moved = LocalState {
+            moving_from: Some("former".into()),
+            ..restarted.clone()
+        };
+        let established = LocalState {
+            is_established: true,
+            ..restarted.clone()
+        };
         let twin = |is_older, is_connected| ProbeResult::Duplicate { is_older, is_connected };
-        let (none, accepts) = (|| ProbeResult::Nothing, || ProbeResult::Accepted { node_id: 3, saw_exit: false });
+        let (none, accepts) = (
+            || ProbeResult::Nothing,
+            || ProbeResult::Accepted {
+                node_id: 3,
+                saw_exit: false,
+            },
+        );
         for (found, expected) in [
             (vec![none(), none(), none()], [false, false, false]),
             (vec![twin(false, true)], [true, false, false]),
             (vec![twin(true, false)], [true, false, false]),
             (vec![twin(true, true)], [true, true, true]),
-            (vec![none(), refused(2, Refusal::OlderCopy), accepts()], [true, true, true]),
+            (
+                vec![none(), refused(2, Refusal::OlderCopy), accepts()],
+                [true, true, true],
+            ),
             // If only one member has seen just the copy, that member cannot lock the original out.
-            (vec![none(), refused(2, Refusal::Superseded), accepts()], [true, false, false]),
-            (vec![none(), refused(2, Refusal::Superseded), none()], [true, true, false]),
-            (vec![none(), refused(2, Refusal::Superseded), refused(3, Refusal::Superseded)], [true, true, true]),
-            (vec![none(), refused(2, Refusal::Fork), refused(3, Refusal::Fork)], [true, false, false]),
-            (vec![none(), refused(2, Refusal::Running), refused(3, Refusal::NotYet)], [false, false, false]),
+            (
+                vec![none(), refused(2, Refusal::Superseded), accepts()],
+                [true, false, false],
+            ),
+            (
+                vec![none(), refused(2, Refusal::Superseded), none()],
+                [true, true, false],
+            ),
+            (
+                vec![none(), refused(2, Refusal::Superseded), refused(3, Refusal::Superseded)],
+                [true, true, true],
+            ),
+            (
+                vec![none(), refused(2, Refusal::Fork), refused(3, Refusal::Fork)],
+                [true, false, false],
+            ),
+            (
+                vec![none(), refused(2, Refusal::Running), refused(3, Refusal::NotYet)],
+                [false, false, false],
+            ),
         ] {
             assert_eq!(
                 [&moved, &restarted, &established].map(|local_state| must_exit(local_state, &found)),
@@ -321,7 +401,19 @@ mod tests {
             );
         }
         let running = [none(), refused(2, Refusal::Running), accepts()];
-        assert!(must_exit(&LocalState { has_live_duplicate: true, ..restarted }, &running));
-        assert!(!must_exit(&LocalState { has_live_duplicate: true, ..established }, &running));
+        assert!(must_exit(
+            &LocalState {
+                has_live_duplicate: true,
+                ..restarted
+            },
+            &running
+        ));
+        assert!(!must_exit(
+            &LocalState {
+                has_live_duplicate: true,
+                ..established
+            },
+            &running
+        ));
     }
 }

@@ -75,8 +75,14 @@ pub(super) async fn run(
     let applicant = Arc::new(Applicant::new(node, key, restored)?);
     joins.set_applicant(&applicant);
     node.ports.report("asking the seeds for the cluster");
-    let mut discovery =
-        Discovery { node, applicant, started: Instant::now(), logged: None, silent_since: None, agreed_at: None };
+    let mut discovery = Discovery {
+        node,
+        applicant,
+        started: Instant::now(),
+        logged: None,
+        silent_since: None,
+        agreed_at: None,
+    };
     loop {
         if let Some(found) = discovery.round().await? {
             return Ok(found);
@@ -100,8 +106,12 @@ struct Discovery<'a> {
 impl Discovery<'_> {
     /// Asks every seed once. Returns `None` if the node has to keep waiting.
     async fn round(&mut self) -> anyhow::Result<Option<Found>> {
-        let Newcomer { config, peers, ports, .. } = self.node;
-        let seeds = ports.given_seed().map_or_else(|| config.role.seeds().to_vec(), |seed| vec![seed]);
+        let Newcomer {
+            config, peers, ports, ..
+        } = self.node;
+        let seeds = ports
+            .given_seed()
+            .map_or_else(|| config.role.seeds().to_vec(), |seed| vec![seed]);
         let lookups = join_all(seeds.iter().map(|seed| peers.resolve(seed, LOOKUP_WAIT))).await;
         let mut answers = SeedAnswers::default();
         for (seed, lookup) in seeds.iter().zip(lookups) {
@@ -130,11 +140,18 @@ impl Discovery<'_> {
 
     /// Sends a join request. The inner result is the acceptance, or else what the node at `address` said.
     async fn join(&mut self, address: &str) -> anyhow::Result<Result<JoinReply, Answer>> {
-        let Candidate { key, member, restore, .. } = self.applicant.candidate.clone();
+        let Candidate {
+            key, member, restore, ..
+        } = self.applicant.candidate.clone();
         let has_waited = |delay: &Duration| self.silent_since.is_some_and(|since| since.elapsed() >= *delay);
         let replace_after = self.node.config.replace_after.filter(has_waited);
         let replace_after_ms = replace_after.map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
-        let request = request::Kind::Join(JoinRequest { member, request_key: key, replace_after_ms, restore });
+        let request = request::Kind::Join(JoinRequest {
+            member,
+            request_key: key,
+            replace_after_ms,
+            restore,
+        });
         let promises = self.applicant.promises().await;
         let reply = match self.call(address, request).await {
             Ok(response::Kind::Join(reply)) => reply,
@@ -164,7 +181,10 @@ impl Discovery<'_> {
             }
             Some(Duration::ZERO) => reason,
             Some(left) => {
-                format!("{reason}; this node replaces it in {} s (is its disk mounted?)", left.as_secs_f64().ceil())
+                format!(
+                    "{reason}; this node replaces it in {} s (is its disk mounted?)",
+                    left.as_secs_f64().ceil()
+                )
             }
         }
     }
@@ -173,7 +193,9 @@ impl Discovery<'_> {
     async fn agree(&mut self, settings: BootstrapSettings, answers: &SeedAnswers) -> Result<Vec<Candidate>, String> {
         let me = &self.applicant.candidate;
         let candidates = answers.candidates(me, settings);
-        self.applicant.set_reached(candidates.as_deref().unwrap_or_default()).await;
+        self.applicant
+            .set_reached(candidates.as_deref().unwrap_or_default())
+            .await;
         let candidates = candidates?;
         if candidates.len() >= settings.expect as usize {
             first_start::check_replicas(&self.applicant.restored_shards, &candidates, settings)?;
@@ -202,22 +224,37 @@ impl Discovery<'_> {
     }
 
     async fn call(&self, address: &str, kind: request::Kind) -> Result<response::Kind, Answer> {
-        let request = Request { timeout_ms: 0, trace: None, kind: Some(kind) };
-        match self.node.peers.call_address(address, request, CALL_TIMEOUT).await.map(|response| response.kind) {
+        let request = Request {
+            timeout_ms: 0,
+            trace: None,
+            kind: Some(kind),
+        };
+        match self
+            .node
+            .peers
+            .call_address(address, request, CALL_TIMEOUT)
+            .await
+            .map(|response| response.kind)
+        {
             Ok(Some(response::Kind::Failed(rejection))) => Err(Answer::Other(rejection.message)),
             Ok(Some(kind)) => Ok(kind),
             Ok(None) => Err(Answer::Other("empty response".to_string())),
-            Err(PeerError::Unreachable(reason)) => {
-                Err(Answer::Silent(reason.trim_start_matches(address).trim_start_matches(": ").to_string()))
-            }
+            Err(PeerError::Unreachable(reason)) => Err(Answer::Silent(
+                reason.trim_start_matches(address).trim_start_matches(": ").to_string(),
+            )),
             Err(error) => Err(Answer::Other(error.to_string())),
         }
     }
 
     /// Publishes why the node is waiting and what each seed said, and logs that from time to time.
     fn report(&mut self, reason: &str, seeds: &[(String, String)]) {
-        let details: String = seeds.iter().map(|(seed, answer)| format!("; {seed}: {answer}")).collect();
-        self.node.ports.report_waiting(format!("this node belongs to no cluster yet: {reason}{details}"));
+        let details: String = seeds
+            .iter()
+            .map(|(seed, answer)| format!("; {seed}: {answer}"))
+            .collect();
+        self.node
+            .ports
+            .report_waiting(format!("this node belongs to no cluster yet: {reason}{details}"));
         if self.logged.is_some_and(|at| at.elapsed() < LOG_INTERVAL) {
             return;
         }
@@ -225,7 +262,11 @@ impl Discovery<'_> {
         match self.logged.replace(Instant::now()) {
             None => tracing::info!(reason, "waiting for a cluster"),
             Some(_) => {
-                tracing::warn!(reason, waited_s = self.started.elapsed().as_secs(), "still waiting for a cluster");
+                tracing::warn!(
+                    reason,
+                    waited_s = self.started.elapsed().as_secs(),
+                    "still waiting for a cluster"
+                );
             }
         }
         for (seed, answer) in seeds {

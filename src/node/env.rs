@@ -108,7 +108,9 @@ impl Env {
         let options = |base: RocksOptions| RocksOptions {
             memtable_bytes: config.memory.memtables(),
             cache_bytes: config.memory.store - config.memory.memtables(),
-            open_files_max: base.open_files_max.min(i32::try_from(open_files_max).unwrap_or(i32::MAX)),
+            open_files_max: base
+                .open_files_max
+                .min(i32::try_from(open_files_max).unwrap_or(i32::MAX)),
             ..base
         };
         let (vfs, state, repairable): (Arc<dyn Vfs>, Arc<dyn StateStore>, _) = match &config.data_dir {
@@ -117,7 +119,10 @@ impl Env {
                 let data = DataDir::new(Arc::clone(&vfs), dir)?;
                 // Reject a directory with foreign contents before creating anything in it.
                 data.prepare(&config.role, &new_id(&SystemEntropy))?;
-                let files = RocksFiles { dir: data.state(), options: options(RocksOptions::server()) };
+                let files = RocksFiles {
+                    dir: data.state(),
+                    options: options(RocksOptions::server()),
+                };
                 let (state, repairable) = repair::open_store(&data, Arc::new(files))?;
                 (vfs, state, Some(repairable))
             }
@@ -128,8 +133,19 @@ impl Env {
                 (vfs, Arc::new(state), None)
             }
         };
-        let env = Self::new(Arc::new(TcpNetwork), vfs, state, Arc::new(SystemClock), Arc::new(SystemEntropy), tasks);
-        Ok(Self { _lock: lock, repairable, ..env })
+        let env = Self::new(
+            Arc::new(TcpNetwork),
+            vfs,
+            state,
+            Arc::new(SystemClock),
+            Arc::new(SystemEntropy),
+            tasks,
+        );
+        Ok(Self {
+            _lock: lock,
+            repairable,
+            ..env
+        })
     }
 
     /// Creates an environment from its parts, with default tuning, real object stores and HTTP, and an API port.

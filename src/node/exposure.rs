@@ -42,8 +42,14 @@ impl NodeConfig {
             for_nodes.push("node TLS (--join-token-file, or --peer-cert, --peer-key and --peer-ca)");
         }
         // On the API's host, the metrics and console ports would only repeat the API's problem.
-        let metrics = self.metrics_listen.filter(|_| !self.metrics_insecure && !is_exposed(self.listen));
-        let console = self.console.as_ref().map(|console| console.listen).filter(|_| !is_exposed(self.listen));
+        let metrics = self
+            .metrics_listen
+            .filter(|_| !self.metrics_insecure && !is_exposed(self.listen));
+        let console = self
+            .console
+            .as_ref()
+            .map(|console| console.listen)
+            .filter(|_| !is_exposed(self.listen));
         let ports = [
             ("API", Some(self.listen), &for_clients),
             ("metrics", metrics, &for_clients),

@@ -50,7 +50,12 @@ impl NodeLevels {
             tracing::warn!("--test-feature-level is set; never use it for a cluster whose data you need");
         }
         let locked = Arc::new(AtomicU32::new(identity.feature_level));
-        Ok(Self { supported, locked, dir: Arc::new(Mutex::new(dir)), tasks: env.tasks.clone() })
+        Ok(Self {
+            supported,
+            locked,
+            dir: Arc::new(Mutex::new(dir)),
+            tasks: env.tasks.clone(),
+        })
     }
 
     /// Changes other fields of the identity file, without undoing a concurrent change of the locked level.
@@ -78,7 +83,10 @@ impl LocalLevels for NodeLevels {
             let dir = dir.lock();
             if locked.load(Ordering::Acquire) < level {
                 let identity = dir.identity()?.context("the identity file is missing")?;
-                dir.write_identity(&NodeIdentity { feature_level: level, ..identity })?;
+                dir.write_identity(&NodeIdentity {
+                    feature_level: level,
+                    ..identity
+                })?;
                 locked.store(level, Ordering::Release);
                 tracing::info!(
                     level,
@@ -122,7 +130,10 @@ pub(super) async fn reconcile(ctx: Arc<ReconcilerContext>) {
         }
         // The identity file was restored from an older copy.
         if let Err(rejection) = levels.lock(level).await {
-            tracing::debug!(reason = rejection.message, "failed to lock the data directory; will retry");
+            tracing::debug!(
+                reason = rejection.message,
+                "failed to lock the data directory; will retry"
+            );
             RETRY.begin().pause().await;
         }
     }

@@ -42,7 +42,10 @@ fn formats_match_their_listing() {
     if std::env::var("BRISTLECONE_REWRITE").is_ok_and(|value| value == "1") {
         return fs::write(path, expected).expect("it is writable");
     }
-    let undeclared: Vec<&str> = expected.lines().filter(|line| !text.lines().any(|known| known == *line)).collect();
+    let undeclared: Vec<&str> = expected
+        .lines()
+        .filter(|line| !text.lines().any(|known| known == *line))
+        .collect();
     assert!(
         text == expected,
         "proto/formats.txt is out of date. Follow \"A format change\" in docs/internals/extending.md, then declare \
@@ -55,7 +58,10 @@ fn formats_match_their_listing() {
 fn released_items_are_frozen_and_new_ones_need_an_open_level() {
     let listed = parse(&format!("0 a = x\n1 b = y\n0 {API_DIGEST} = 1\n"));
     let try_with = |items: [(&str, &str); 2], digest: &str, released| {
-        let items = items.into_iter().chain([(API_DIGEST, digest)]).map(|(name, text)| (name.into(), text.into()));
+        let items = items
+            .into_iter()
+            .chain([(API_DIGEST, digest)])
+            .map(|(name, text)| (name.into(), text.into()));
         update(&listed, items.collect(), released, 1)
     };
     assert_eq!(try_with([("a", "x"), ("b", "y")], "1", 1), Ok(listed.clone()));
@@ -72,18 +78,27 @@ fn update(listed: &Listing, items: Items, released: u32, current: u32) -> Result
     for (name, (level, text)) in listed {
         if *level <= released && name != API_DIGEST && items.get(name) != Some(text) {
             let now = items.get(name).map_or("removed", String::as_str);
-            violations.push(format!("{name} was released at level {level} as `{text}`, but is now `{now}`"));
+            violations.push(format!(
+                "{name} was released at level {level} as `{text}`, but is now `{now}`"
+            ));
         }
     }
     let mut listing = Listing::new();
     for (name, text) in items {
-        let level = listed.get(&name).filter(|(_, known)| *known == text).map(|(level, _)| *level);
+        let level = listed
+            .get(&name)
+            .filter(|(_, known)| *known == text)
+            .map(|(level, _)| *level);
         if level.is_none() && current <= released {
             violations.push(format!("{name} needs a new feature level: raise FEATURE_LEVEL_MAX"));
         }
         listing.insert(name, (level.unwrap_or(current), text));
     }
-    if violations.is_empty() { Ok(listing) } else { Err(violations) }
+    if violations.is_empty() {
+        Ok(listing)
+    } else {
+        Err(violations)
+    }
 }
 
 fn parse(text: &str) -> Listing {
@@ -93,11 +108,15 @@ fn parse(text: &str) -> Listing {
         Some((name.to_string(), (level.parse().ok()?, definition.to_string())))
     };
     let lines = text.lines().filter(|line| !line.starts_with('#'));
-    lines.map(|line| item(line).unwrap_or_else(|| panic!("not LEVEL NAME = DEFINITION: {line}"))).collect()
+    lines
+        .map(|line| item(line).unwrap_or_else(|| panic!("not LEVEL NAME = DEFINITION: {line}")))
+        .collect()
 }
 
 fn render(listing: &Listing) -> String {
-    let lines = listing.iter().map(|(name, (level, text))| format!("{level} {name} = {text}\n"));
+    let lines = listing
+        .iter()
+        .map(|(name, (level, text))| format!("{level} {name} = {text}\n"));
     std::iter::once(HEADER.to_string()).chain(lines).collect()
 }
 

@@ -24,15 +24,27 @@ pub(super) const FIRST_NODE_ID: u64 = 1;
 /// Draws up a new cluster. The candidates get their node ids in the given order, and the feature level is the highest
 /// that all of them support.
 pub(super) fn new_cluster(env: &Env, settings: BootstrapSettings, candidates: Vec<Candidate>) -> Founding {
-    let token_key: Vec<u8> =
-        [env.entropy.next(), env.entropy.next()].iter().flat_map(|bits| bits.to_be_bytes()).collect();
+    let token_key: Vec<u8> = [env.entropy.next(), env.entropy.next()]
+        .iter()
+        .flat_map(|bits| bits.to_be_bytes())
+        .collect();
     let (cluster_id, now) = (new_id(&*env.entropy), env.clock.wall());
     let mut founding = Founding::default();
     for (node_id, Candidate { key, member, .. }) in (FIRST_NODE_ID..).zip(candidates) {
         let member = member.unwrap_or_default();
-        let name = if member.name.is_empty() { default_name(node_id) } else { member.name.clone() };
+        let name = if member.name.is_empty() {
+            default_name(node_id)
+        } else {
+            member.name.clone()
+        };
         let state = member::State::Active.into();
-        founding.members.push(Member { node_id, name, state, joined: Some(timestamp(now)), ..member });
+        founding.members.push(Member {
+            node_id,
+            name,
+            state,
+            joined: Some(timestamp(now)),
+            ..member
+        });
         if !key.is_empty() {
             founding.node_ids.insert(key, node_id);
         }
@@ -49,7 +61,12 @@ pub(super) fn new_cluster(env: &Env, settings: BootstrapSettings, candidates: Ve
         token_key: token_key.into(),
         token_key_since: 0,
         other_token_keys: Vec::new(),
-        feature_level: founding.members.iter().map(|member| member.feature_level_max).min().unwrap_or_default(),
+        feature_level: founding
+            .members
+            .iter()
+            .map(|member| member.feature_level_max)
+            .min()
+            .unwrap_or_default(),
         restore: None,
         hold: None,
         timeouts_postponed_until: None,
@@ -80,22 +97,61 @@ pub(super) async fn create_groups(
     restored: &RestoredData,
 ) -> anyhow::Result<()> {
     // All versions must agree on these. The meta group's leader then spreads its voters, which moves no data.
-    let meta_voters: Vec<u64> = founding.members.iter().map(|member| member.node_id).take(META_VOTERS_MAX).collect();
+    let meta_voters: Vec<u64> = founding
+        .members
+        .iter()
+        .map(|member| member.node_id)
+        .take(META_VOTERS_MAX)
+        .collect();
     let first_slot = u32::from(META_SLOT);
-    let meta = Extent { group_id: META_GROUP, generation: 1, first_slot, end_slot: first_slot + 1 };
+    let meta = Extent {
+        group_id: META_GROUP,
+        generation: 1,
+        first_slot,
+        end_slot: first_slot + 1,
+    };
     let shards = founding.shards.iter().map(|shard| {
-        let Shard { group_id, generation, first_slot, end_slot, .. } = *shard;
-        (Extent { group_id, generation, first_slot, end_slot }, shard.replicas.clone())
+        let Shard {
+            group_id,
+            generation,
+            first_slot,
+            end_slot,
+            ..
+        } = *shard;
+        (
+            Extent {
+                group_id,
+                generation,
+                first_slot,
+                end_slot,
+            },
+            shard.replicas.clone(),
+        )
     });
     let mut own: Vec<(Extent, Vec<u64>)> = [(meta, meta_voters)].into_iter().chain(shards).collect();
     own.retain(|(_, voters)| voters.contains(&me));
     for (extent, voters) in own {
-        let members = founding.members.iter().filter(|member| voters.contains(&member.node_id));
-        let voters = members.map(|member| (member.node_id, member.internal_address.clone())).collect();
-        let cursor =
-            restored.groups.iter().find(|group| id_of(group) == extent.group_id).and_then(|group| group.cursor);
-        let created =
-            groups.create_at(extent.group_id, extent, cursor.unwrap_or_default(), voters, Default::default()).await;
+        let members = founding
+            .members
+            .iter()
+            .filter(|member| voters.contains(&member.node_id));
+        let voters = members
+            .map(|member| (member.node_id, member.internal_address.clone()))
+            .collect();
+        let cursor = restored
+            .groups
+            .iter()
+            .find(|group| id_of(group) == extent.group_id)
+            .and_then(|group| group.cursor);
+        let created = groups
+            .create_at(
+                extent.group_id,
+                extent,
+                cursor.unwrap_or_default(),
+                voters,
+                Default::default(),
+            )
+            .await;
         created.with_context(|| format!("cannot create group {}", extent.group_id))?;
     }
     Ok(())
@@ -120,7 +176,10 @@ fn shard_map(settings: BootstrapSettings, members: &[Member]) -> Vec<Shard> {
             ..Shard::default()
         }
     };
-    (0..shards).zip(placement::first_replicas(members, shards as usize, factor)).map(shard).collect()
+    (0..shards)
+        .zip(placement::first_replicas(members, shards as usize, factor))
+        .map(shard)
+        .collect()
 }
 
 #[cfg(test)]
@@ -128,7 +187,11 @@ mod tests {
     use super::*;
 
     fn settings(shards: u32) -> BootstrapSettings {
-        BootstrapSettings { expect: 1, shards, replication_factor: 3 }
+        BootstrapSettings {
+            expect: 1,
+            shards,
+            replication_factor: 3,
+        }
     }
 
     fn members(zones: &[&str]) -> Vec<Member> {
@@ -144,7 +207,10 @@ mod tests {
     fn each_shard_starts_in_all_zones_and_each_node_with_an_equal_share() {
         let map = shard_map(settings(6), &members(&["a", "a", "b", "b", "c", "c"]));
         for shard in &map {
-            assert_eq!(Vec::from_iter(shard.replicas.iter().map(|node| node.div_ceil(2))), [1, 2, 3]);
+            assert_eq!(
+                Vec::from_iter(shard.replicas.iter().map(|node| node.div_ceil(2))),
+                [1, 2, 3]
+            );
         }
         for node in 1..=6 {
             assert_eq!(map.iter().filter(|shard| shard.replicas.contains(&node)).count(), 3);
@@ -170,7 +236,18 @@ mod tests {
     #[test]
     fn replicas_and_leaders_are_spread() {
         let map = shard_map(settings(4), &members(&[""; 4]));
-        let placed: Vec<_> = map.into_iter().map(|shard| (shard.preferred_leader, shard.replicas)).collect();
-        assert_eq!(placed, [(1, vec![1, 2, 3]), (2, vec![2, 3, 4]), (3, vec![1, 3, 4]), (4, vec![1, 2, 4])]);
+        let placed: Vec<_> = map
+            .into_iter()
+            .map(|shard| (shard.preferred_leader, shard.replicas))
+            .collect();
+        assert_eq!(
+            placed,
+            [
+                (1, vec![1, 2, 3]),
+                (2, vec![2, 3, 4]),
+                (3, vec![1, 3, 4]),
+                (4, vec![1, 2, 4])
+            ]
+        );
     }
 }

@@ -44,10 +44,17 @@ pub(super) fn new_guard(
     tasks: &Tasks,
 ) -> anyhow::Result<Arc<Guard>> {
     let options = &config.auth;
-    let authorizer =
-        options.is_enabled().then(|| options.authorizer.clone().unwrap_or_else(|| Arc::new(DefaultAuthorizer)));
+    let authorizer = options.is_enabled().then(|| {
+        options
+            .authorizer
+            .clone()
+            .unwrap_or_else(|| Arc::new(DefaultAuthorizer))
+    });
     let destination = options.audit_destination(config.data_dir.as_deref());
-    let audit = options.is_audited().then(|| AuditLog::open(destination.as_ref(), clock).map(Arc::new)).transpose()?;
+    let audit = options
+        .is_audited()
+        .then(|| AuditLog::open(destination.as_ref(), clock).map(Arc::new))
+        .transpose()?;
     if let Some(audit) = &audit {
         audit.set_node(&config.node_name);
         tasks.spawn(Arc::clone(audit).run_upkeep(Arc::clone(health)));
@@ -56,7 +63,11 @@ pub(super) fn new_guard(
         Some(wrapper) => Arc::new(Wrapped { wrapper, inner }),
         None => inner,
     });
-    Ok(Arc::new(Guard { mapper, authorizer, audit }))
+    Ok(Arc::new(Guard {
+        mapper,
+        authorizer,
+        audit,
+    }))
 }
 
 /// A claim mapper behind the application's wrapper.

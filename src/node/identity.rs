@@ -89,13 +89,20 @@ impl DataDir {
     /// # Errors
     /// The directory cannot be created.
     pub fn new(vfs: Arc<dyn Vfs>, dir: &Path) -> anyhow::Result<Self> {
-        vfs.create_dir_all(dir).with_context(|| format!("data directory {}", dir.display()))?;
-        Ok(Self { vfs, dir: dir.to_path_buf() })
+        vfs.create_dir_all(dir)
+            .with_context(|| format!("data directory {}", dir.display()))?;
+        Ok(Self {
+            vfs,
+            dir: dir.to_path_buf(),
+        })
     }
 
     /// Refers to a directory without creating or syncing it.
     pub fn existing(vfs: Arc<dyn Vfs>, dir: &Path) -> Self {
-        Self { vfs, dir: dir.to_path_buf() }
+        Self {
+            vfs,
+            dir: dir.to_path_buf(),
+        }
     }
 
     /// Returns the directory of the Raft log.
@@ -116,7 +123,10 @@ impl DataDir {
     /// Returns the files and directories with fixed names that the next start will need, of those that exist now.
     pub fn needed_files(&self) -> Vec<PathBuf> {
         let paths = ["identity", KEYRING_FILE, "log.mark", "state/CURRENT"].map(|name| self.dir.join(name));
-        paths.into_iter().filter(|path| self.vfs.exists(path).unwrap_or(true)).collect()
+        paths
+            .into_iter()
+            .filter(|path| self.vfs.exists(path).unwrap_or(true))
+            .collect()
     }
 
     /// Reads the identity. Returns `None` if no node has completed a first start here.
@@ -124,7 +134,9 @@ impl DataDir {
     /// # Errors
     /// The file is unreadable, corrupt, or of an unsupported format or feature level.
     pub fn identity(&self) -> anyhow::Result<Option<NodeIdentity>> {
-        let Some(identity) = self.read_record::<NodeIdentity>("identity")? else { return Ok(None) };
+        let Some(identity) = self.read_record::<NodeIdentity>("identity")? else {
+            return Ok(None);
+        };
         if identity.format > FORMAT {
             bail!(
                 "the data directory {} has format {}, but this version supports only {FORMAT}: use a newer version",
@@ -228,9 +240,18 @@ impl DataDir {
         identity.incarnation = identity.incarnation.max(logged) + 1;
         identity.log_tracked = true;
         let (cluster_id, node_id, incarnation) = (identity.cluster_id.clone(), identity.node_id, identity.incarnation);
-        let record = NodeIdentity { cluster_id, node_id, incarnation, ..NodeIdentity::default() };
+        let record = NodeIdentity {
+            cluster_id,
+            node_id,
+            incarnation,
+            ..NodeIdentity::default()
+        };
         let (done, saved) = tokio::sync::oneshot::channel();
-        log.save_vote(START_RECORD, record.encode_to_vec().into(), Box::new(move |result| drop(done.send(result))));
+        log.save_vote(
+            START_RECORD,
+            record.encode_to_vec().into(),
+            Box::new(move |result| drop(done.send(result))),
+        );
         Ok(saved.await.context("the log has stopped")??)
     }
 
@@ -257,7 +278,10 @@ impl DataDir {
         }
         for marker in MARKERS {
             let path = self.dir.join(marker);
-            ensure!(self.has_marker(marker)? || self.vfs.file_type(&path)?.is_none(), self.foreign_file_error(&path));
+            ensure!(
+                self.has_marker(marker)? || self.vfs.file_type(&path)?.is_none(),
+                self.foreign_file_error(&path)
+            );
         }
         match role {
             Role::Restart => {
@@ -294,7 +318,9 @@ impl DataDir {
     /// # Errors
     /// The file is unreadable, corrupt, or of an unsupported feature level.
     pub fn restored(&self) -> anyhow::Result<Option<RestoredData>> {
-        let Some(restored) = self.read_restored()? else { return Ok(None) };
+        let Some(restored) = self.read_restored()? else {
+            return Ok(None);
+        };
         self.check_restored_level(&restored, FeatureLevels::for_reading(restored.feature_level))?;
         Ok(Some(restored))
     }
@@ -343,7 +369,10 @@ impl DataDir {
     /// The file is unreadable or corrupt.
     pub fn takeovers(&self) -> anyhow::Result<KnownTakeovers> {
         let advice = "cannot tell whether the cluster has been replaced; if it has not, delete that file";
-        Ok(self.read_own_record(TAKEOVERS_FILE).context(advice)?.unwrap_or_default())
+        Ok(self
+            .read_own_record(TAKEOVERS_FILE)
+            .context(advice)?
+            .unwrap_or_default())
     }
 
     /// Replaces the known takeover records atomically.
@@ -381,7 +410,10 @@ impl DataDir {
                 others.contains(&stem) || MARKERS.contains(&stem) || name == "restored.new"
             };
             if let Some(name) = self.list(&self.dir)?.iter().find(|name| !is_own(name)) {
-                bail!("{} is not empty: it contains {name}. Restore into an empty directory", self.dir.display());
+                bail!(
+                    "{} is not empty: it contains {name}. Restore into an empty directory",
+                    self.dir.display()
+                );
             }
         }
         self.write_restored(restored)?;
@@ -410,7 +442,9 @@ impl DataDir {
     /// The directory was not prepared for joining, or the key is unreadable.
     pub fn join_key(&self) -> anyhow::Result<String> {
         let key = self.read(&self.dir.join("join"))?;
-        Ok(String::from_utf8(key.context("the data directory was not prepared for joining")?)?)
+        Ok(String::from_utf8(
+            key.context("the data directory was not prepared for joining")?,
+        )?)
     }
 
     /// Reads the last promise to create a cluster. It has no candidates if there was none.
@@ -468,7 +502,11 @@ impl DataDir {
 
     /// Like `read_record`, but another program's file of that name counts as missing.
     fn read_own_record<M: Message + Default>(&self, name: &str) -> anyhow::Result<Option<M>> {
-        if self.is_own_record(name)? { self.read_record(name) } else { Ok(None) }
+        if self.is_own_record(name)? {
+            self.read_record(name)
+        } else {
+            Ok(None)
+        }
     }
 
     fn write_own_record(&self, name: &str, record: &impl Message) -> anyhow::Result<()> {
@@ -486,10 +524,16 @@ impl DataDir {
 
     fn read_record<M: Message + Default>(&self, name: &str) -> anyhow::Result<Option<M>> {
         let path = self.dir.join(name);
-        let Some(bytes) = self.read(&path)? else { return Ok(None) };
+        let Some(bytes) = self.read(&path)? else {
+            return Ok(None);
+        };
         let corrupt = || format!("{} is corrupt", path.display());
         let (magic, rest) = bytes.split_first_chunk::<8>().with_context(corrupt)?;
-        ensure!(magic == MAGIC, "{} is not the {name} file of a Bristlecone node", path.display());
+        ensure!(
+            magic == MAGIC,
+            "{} is not the {name} file of a Bristlecone node",
+            path.display()
+        );
         let (crc, body) = rest.split_first_chunk::<4>().with_context(corrupt)?;
         ensure!(u32::from_le_bytes(*crc) == crc32c::crc32c(body), corrupt());
         Ok(Some(M::decode(body).with_context(corrupt)?))
@@ -498,7 +542,10 @@ impl DataDir {
     fn write_record(&self, name: &str, record: &impl Message) -> anyhow::Result<()> {
         let body = record.encode_to_vec();
         let bytes = [MAGIC.as_slice(), &crc32c::crc32c(&body).to_le_bytes(), &body].concat();
-        ensure!(bytes.len() <= FILE_BYTES_MAX, "the {name} file would exceed {FILE_BYTES_MAX} bytes");
+        ensure!(
+            bytes.len() <= FILE_BYTES_MAX,
+            "the {name} file would exceed {FILE_BYTES_MAX} bytes"
+        );
         self.replace(name, &bytes)
     }
 
@@ -521,7 +568,10 @@ impl DataDir {
 
     fn require_complete(&self, restored: &RestoredData) -> anyhow::Result<()> {
         let dir = self.dir.display();
-        ensure!(restored.is_complete, "the restore into {dir} did not finish: run `bristlecone backup restore` again");
+        ensure!(
+            restored.is_complete,
+            "the restore into {dir} did not finish: run `bristlecone backup restore` again"
+        );
         Ok(())
     }
 
@@ -573,7 +623,10 @@ impl DataDir {
                 self.dir.display()
             );
             // A new volume has `lost+found`, or hidden entries such as `.snapshot`.
-            if let Some(name) = names.iter().find(|name| *name != "lost+found" && !name.starts_with('.')) {
+            if let Some(name) = names
+                .iter()
+                .find(|name| *name != "lost+found" && !name.starts_with('.'))
+            {
                 bail!(self.foreign_file_error(&dir.join(name)));
             }
         }
@@ -647,11 +700,16 @@ mod tests {
     }
 
     fn bootstrap_role() -> Role {
-        Role::Bootstrap { shards: 1, replication_factor: 3 }
+        Role::Bootstrap {
+            shards: 1,
+            replication_factor: 3,
+        }
     }
 
     fn join_role() -> Role {
-        Role::Join { seeds: vec!["127.0.0.1:7234".into()] }
+        Role::Join {
+            seeds: vec!["127.0.0.1:7234".into()],
+        }
     }
 
     #[test]
@@ -689,7 +747,11 @@ mod tests {
     fn refuses_restored_rows_below_the_baseline_and_keeps_them() {
         let (_, dir) = directory();
         let feature_level = FeatureLevels::SUPPORTED.min - 1;
-        let old = RestoredData { feature_level, is_complete: true, ..RestoredData::default() };
+        let old = RestoredData {
+            feature_level,
+            is_complete: true,
+            ..RestoredData::default()
+        };
         dir.write_restored(&old).expect("written");
         for outcome in [
             dir.check_stored_level(FeatureLevels::SUPPORTED),
@@ -698,7 +760,10 @@ mod tests {
             dir.begin_restore(&RestoredData::default()),
         ] {
             let error = outcome.expect_err("too old").to_string();
-            assert!(error.contains("is at feature level 2") && error.contains("first upgrade"), "{error}");
+            assert!(
+                error.contains("is at feature level 2") && error.contains("first upgrade"),
+                "{error}"
+            );
         }
         assert_eq!(dir.read_restored().expect("readable"), Some(old));
     }
@@ -706,55 +771,98 @@ mod tests {
     #[test]
     fn rejects_a_newer_format_and_data_without_an_identity() {
         let (vfs, dir) = directory();
-        let identity = NodeIdentity { format: FORMAT + 1, ..NodeIdentity::default() };
+        let identity = NodeIdentity {
+            format: FORMAT + 1,
+            ..NodeIdentity::default()
+        };
         dir.write_identity(&identity).expect("written");
-        assert!(dir.identity().expect_err("newer").to_string().contains("use a newer version"));
+        assert!(
+            dir.identity()
+                .expect_err("newer")
+                .to_string()
+                .contains("use a newer version")
+        );
         vfs.remove(Path::new("/data/identity")).expect("there");
         vfs.create_dir_all(Path::new("/data/log")).expect("room");
         vfs.open(Path::new("/data/log/1"), Open::Create).expect("room");
-        assert!(dir.prepare(&bootstrap_role(), "").expect_err("data").to_string().contains("no identity file"));
+        assert!(
+            dir.prepare(&bootstrap_role(), "")
+                .expect_err("data")
+                .to_string()
+                .contains("no identity file")
+        );
         assert!(dir.prepare(&join_role(), "k").is_err());
         assert!(dir.join_key().is_err());
     }
 
     async fn open_log(vfs: &ModelVfs, dir: &DataDir) -> Log {
-        let options = LogOptions { segment_bytes: 64 << 10, ..LogOptions::default() };
+        let options = LogOptions {
+            segment_bytes: 64 << 10,
+            ..LogOptions::default()
+        };
         let tasks = Tasks::single_threaded();
-        Log::open(Arc::new(vfs.clone()), dir.log(), options, &tasks, &crate::SystemEntropy).await.expect("a log")
+        Log::open(Arc::new(vfs.clone()), dir.log(), options, &tasks, &crate::SystemEntropy)
+            .await
+            .expect("a log")
     }
 
     #[tokio::test]
     async fn accepts_a_stale_identity_but_rejects_a_stale_or_foreign_log() {
         let (vfs, dir) = directory();
         let log = open_log(&vfs, &dir).await;
-        let mut identity = NodeIdentity { cluster_id: "c".into(), node_id: 7, incarnation: 4, ..Default::default() };
+        let mut identity = NodeIdentity {
+            cluster_id: "c".into(),
+            node_id: 7,
+            incarnation: 4,
+            ..Default::default()
+        };
         dir.record_start(&log, &mut identity).await.expect("recorded");
         let (older_disk, mut older_identity) = (vfs.fork(1), identity.clone());
         dir.record_start(&log, &mut identity).await.expect("recorded");
         dir.record_start(&log, &mut older_identity).await.expect("recorded");
         assert_eq!((identity.incarnation, older_identity.incarnation), (6, 7));
 
-        let error = dir.record_start(&open_log(&older_disk, &dir).await, &mut identity).await.expect_err("older");
+        let error = dir
+            .record_start(&open_log(&older_disk, &dir).await, &mut identity)
+            .await
+            .expect_err("older");
         assert!(error.to_string().contains("/data/log is an older copy"), "{error}");
-        let error = dir.record_start(&log, &mut NodeIdentity { node_id: 8, ..identity }).await.expect_err("foreign");
-        assert!(error.to_string().contains("/data/identity belongs to node 8"), "{error}");
+        let error = dir
+            .record_start(&log, &mut NodeIdentity { node_id: 8, ..identity })
+            .await
+            .expect_err("foreign");
+        assert!(
+            error.to_string().contains("/data/identity belongs to node 8"),
+            "{error}"
+        );
     }
 
     #[test]
     fn discards_an_interrupted_first_start_but_keeps_its_join_key() {
         let (vfs, dir) = directory();
         let [first, second] = [1, 2].map(|bits| uuid::Uuid::from_u128(bits).to_string());
-        for (role, key) in [(join_role(), first.as_str()), (join_role(), second.as_str()), (bootstrap_role(), "")] {
+        for (role, key) in [
+            (join_role(), first.as_str()),
+            (join_role(), second.as_str()),
+            (bootstrap_role(), ""),
+        ] {
             dir.prepare(&role, key).expect("ready");
-            vfs.open(&sync_watermark_path(&dir.log()), Open::CreateNew).expect("the last one was removed");
+            vfs.open(&sync_watermark_path(&dir.log()), Open::CreateNew)
+                .expect("the last one was removed");
             vfs.create_dir_all(&dir.state()).expect("room");
             vfs.sync_dir(Path::new("/data")).expect("room");
-            vfs.open(&dir.state().join("CURRENT"), Open::CreateNew).expect("the last one was removed");
+            vfs.open(&dir.state().join("CURRENT"), Open::CreateNew)
+                .expect("the last one was removed");
             vfs.sync_dir(&dir.state()).expect("room");
             vfs.crash();
             assert_eq!(dir.join_key().expect("written"), first);
         }
-        assert!(dir.prepare(&Role::Restart, "").expect_err("empty").to_string().contains("--bootstrap"));
+        assert!(
+            dir.prepare(&Role::Restart, "")
+                .expect_err("empty")
+                .to_string()
+                .contains("--bootstrap")
+        );
     }
 
     /// Durably creates an empty file below the data directory.
@@ -768,7 +876,11 @@ mod tests {
 
     #[test]
     fn a_restore_deletes_nothing_of_a_node_that_has_lost_its_identity_file() {
-        for (name, reason) in [("state/CURRENT", "holds data"), ("log.mark", "is left from"), ("notes", "not empty")] {
+        for (name, reason) in [
+            ("state/CURRENT", "holds data"),
+            ("log.mark", "is left from"),
+            ("notes", "not empty"),
+        ] {
             let (vfs, dir) = directory();
             let path = plant(&vfs, name);
             let error = dir.begin_restore(&RestoredData::default()).expect_err(name).to_string();
@@ -779,8 +891,17 @@ mod tests {
     #[test]
     fn an_unfinished_restore_founds_no_cluster() {
         let (_, dir) = directory();
-        dir.begin_restore(&RestoredData { feature_level: FeatureLevels::SUPPORTED.min, ..Default::default() }).unwrap();
-        assert!(dir.prepare(&bootstrap_role(), "").unwrap_err().to_string().contains("did not finish"));
+        dir.begin_restore(&RestoredData {
+            feature_level: FeatureLevels::SUPPORTED.min,
+            ..Default::default()
+        })
+        .unwrap();
+        assert!(
+            dir.prepare(&bootstrap_role(), "")
+                .unwrap_err()
+                .to_string()
+                .contains("did not finish")
+        );
     }
 
     #[test]
@@ -790,7 +911,10 @@ mod tests {
         dir.discard_first_start().unwrap();
         for disk in (0..16).map(|seed| vfs.fork(seed)) {
             disk.crash();
-            assert_eq!(paths.each_ref().map(|path| disk.exists(path).unwrap()), [false, false, true]);
+            assert_eq!(
+                paths.each_ref().map(|path| disk.exists(path).unwrap()),
+                [false, false, true]
+            );
         }
     }
 }

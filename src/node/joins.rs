@@ -51,7 +51,12 @@ pub(super) struct JoinHandler {
 
 impl JoinHandler {
     pub fn new(inner: PeerHandler) -> Self {
-        Self { inner, applicant: Arc::default(), standby: Arc::default(), gatekeeper: Arc::default() }
+        Self {
+            inner,
+            applicant: Arc::default(),
+            standby: Arc::default(),
+            gatekeeper: Arc::default(),
+        }
     }
 
     /// Responds as a node that is in no cluster, until the applicant is dropped.
@@ -93,8 +98,10 @@ impl JoinHandler {
 
 impl Handler for JoinHandler {
     fn request(&self, from: PeerIdentity, request: Request) -> BoxFuture<'static, Response> {
-        if !matches!(request.kind, Some(request::Kind::Join(_) | request::Kind::Promise(_) | request::Kind::Standby(_)))
-        {
+        if !matches!(
+            request.kind,
+            Some(request::Kind::Join(_) | request::Kind::Promise(_) | request::Kind::Standby(_))
+        ) {
             return self.inner.request(from, request);
         }
         let this = self.clone();
@@ -105,14 +112,22 @@ impl Handler for JoinHandler {
             let (Some(request::Kind::Join(join)), Some(gatekeeper)) = (&request.kind, this.gatekeeper.get()) else {
                 return this.inner.request(from, request).await;
             };
-            let caller =
-                match gatekeeper.begin_record(&routes::ADMIT_NODE, &join.member.clone().unwrap_or_default()).await {
-                    Ok(caller) => caller,
-                    Err(rejection) => return Response { kind: Some(response::Kind::Failed(rejection)) },
-                };
+            let caller = match gatekeeper
+                .begin_record(&routes::ADMIT_NODE, &join.member.clone().unwrap_or_default())
+                .await
+            {
+                Ok(caller) => caller,
+                Err(rejection) => {
+                    return Response {
+                        kind: Some(response::Kind::Failed(rejection)),
+                    };
+                }
+            };
             let response = this.inner.request(from, request).await;
             let failure = match &response.kind {
-                Some(response::Kind::Join(JoinReply { member: Some(member), .. })) => {
+                Some(response::Kind::Join(JoinReply {
+                    member: Some(member), ..
+                })) => {
                     caller.note("node_id", member.node_id.to_string());
                     None
                 }
@@ -156,16 +171,30 @@ impl Gatekeeper {
         admin: Admin,
         guard: Arc<Guard>,
     ) -> Self {
-        Self { me: identity.node_id, founding: identity.founding.clone(), promotion, meta, peers, admin, guard }
+        Self {
+            me: identity.node_id,
+            founding: identity.founding.clone(),
+            promotion,
+            meta,
+            peers,
+            admin,
+            guard,
+        }
     }
 
     fn describe_promotion(&self) -> Result<StandbyNode, String> {
         let view = self.meta.view();
         if !view.is_initialized() {
-            return self.promotion.clone().ok_or_else(|| "it is joining a cluster".to_string());
+            return self
+                .promotion
+                .clone()
+                .ok_or_else(|| "it is joining a cluster".to_string());
         }
         let cluster = Some(promoted_cluster(&view).map_err(|rejection| rejection.message)?);
-        Ok(StandbyNode { cluster, ..StandbyNode::default() })
+        Ok(StandbyNode {
+            cluster,
+            ..StandbyNode::default()
+        })
     }
 
     /// Returns the response, or `None` if the node may get an id from the metadata.
@@ -175,10 +204,15 @@ impl Gatekeeper {
             return Some(response::Kind::Join(reply));
         }
         if !view.is_initialized() {
-            return Some(unavailable("it has a cluster, but not the cluster's metadata yet".to_string()));
+            return Some(unavailable(
+                "it has a cluster, but not the cluster's metadata yet".to_string(),
+            ));
         }
         if let Err(refused) = first_start::check_join(join.restore.as_ref(), &view.cluster) {
-            return Some(response::Kind::Join(JoinReply { refused, ..JoinReply::default() }));
+            return Some(response::Kind::Join(JoinReply {
+                refused,
+                ..JoinReply::default()
+            }));
         }
         if let Err(lost) = self.meta.lost_quorums().check(META_GROUP) {
             return Some(response::Kind::Failed(lost));
@@ -190,7 +224,9 @@ impl Gatekeeper {
         }
         let is_retry = view.node_for_request(&join.request_key).is_some();
         if let Some(old) = predecessor(&view, joining).filter(|_| !is_retry)
-            && let Err((conflict, why)) = self.replace(old, join.replace_after_ms.map(Duration::from_millis)).await
+            && let Err((conflict, why)) = self
+                .replace(old, join.replace_after_ms.map(Duration::from_millis))
+                .await
         {
             let refused = format!("node {} ({}) at {} {why}", old.node_id, old.name, old.internal_address);
             return Some(response::Kind::Join(JoinReply {
@@ -206,18 +242,27 @@ impl Gatekeeper {
     /// Begins the audit record of an operation on `member`.
     async fn begin_record(&self, route: &Route, member: &Member) -> Result<Caller, Rejection> {
         let caller = self.guard.peer(route.method, member.name.clone());
-        let ids = vec![("name", member.name.clone()), ("internal_address", member.internal_address.clone())];
+        let ids = vec![
+            ("name", member.name.clone()),
+            ("internal_address", member.internal_address.clone()),
+        ];
         caller.begin("", ids).await.map(|()| caller)
     }
 
     fn accept_first_member(&self, view: &MetaView, key: &str) -> Option<JoinReply> {
         let founding = self.founding.as_ref()?;
         let node_id = *founding.node_ids.get(key)?;
-        if view.member(node_id).is_some_and(|member| member.state() == State::Removed) {
+        if view
+            .member(node_id)
+            .is_some_and(|member| member.state() == State::Removed)
+        {
             return None;
         }
         let (cluster, members) = match view.is_initialized() {
-            true => (view.cluster.clone(), view.present_members().map(|member| (**member).clone()).collect()),
+            true => (
+                view.cluster.clone(),
+                view.present_members().map(|member| (**member).clone()).collect(),
+            ),
             false => (founding.cluster.clone()?, founding.members.clone()),
         };
         let member = members.iter().find(|member| member.node_id == node_id).cloned();
@@ -234,7 +279,10 @@ impl Gatekeeper {
     async fn replace(&self, old: &Member, delay: Option<Duration>) -> Result<(), (Conflict, String)> {
         let node_id = old.node_id;
         if node_id == self.me || !self.peers.is_silent(node_id) {
-            return Err((Conflict::InUse, "is running under this name; stop it, or use another --node-name".into()));
+            return Err((
+                Conflict::InUse,
+                "is running under this name; stop it, or use another --node-name".into(),
+            ));
         }
         if delay.is_none_or(|delay| self.peers.heard_within(node_id, delay)) {
             return Err((Conflict::Silent, "is a member, but does not respond".into()));
@@ -249,7 +297,11 @@ impl Gatekeeper {
             return Err((Conflict::Silent, format!("cannot be replaced: {}", rejection.message)));
         }
         metrics::counter!("members_replaced").increment(1);
-        tracing::warn!(peer = node_id, name = old.name, "removed a silent member whose machine has an empty disk");
+        tracing::warn!(
+            peer = node_id,
+            name = old.name,
+            "removed a silent member whose machine has an empty disk"
+        );
         Ok(())
     }
 }

@@ -118,7 +118,12 @@ pub enum Ending {
 pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Result<Node> {
     let lock = Env::lock(&config)?;
     // If the check fails, opening the directory reports the error.
-    let lacks = |name| config.data_dir.as_ref().is_some_and(|dir| matches!(dir.join(name).try_exists(), Ok(false)));
+    let lacks = |name| {
+        config
+            .data_dir
+            .as_ref()
+            .is_some_and(|dir| matches!(dir.join(name).try_exists(), Ok(false)))
+    };
     let is_empty = lacks("identity") && lacks("restored") && lacks("standby");
     let disk = Disk::new(Arc::new(RealVfs), config.data_dir.as_deref());
     let mut has_room = disk.make_room_to_start();
@@ -132,7 +137,9 @@ pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Re
         has_room = disk.make_room_to_start();
     }
     if is_empty && config.role == Role::Restart {
-        config.role = Role::Join { seeds: vec![ports.wait_for_seed().await?] };
+        config.role = Role::Join {
+            seeds: vec![ports.wait_for_seed().await?],
+        };
     }
     ports.report("opening the state store");
     let env = resources.open(&config, lock).await?;
@@ -146,7 +153,14 @@ pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Re
 /// removed node; if a port is in use; or if joining is rejected for good. Fails with [`Restart`] during a repair.
 pub fn start(config: NodeConfig, env: Env) -> BoxFuture<'static, anyhow::Result<Node>> {
     Box::pin(async move {
-        let ports = Ports::open(&config, env.api_port, Arc::default(), Arc::clone(&env.standby), &env.tasks).await?;
+        let ports = Ports::open(
+            &config,
+            env.api_port,
+            Arc::default(),
+            Arc::clone(&env.standby),
+            &env.tasks,
+        )
+        .await?;
         start_on(ports, config, env).await
     })
 }
@@ -242,5 +256,8 @@ fn flatten(error: &anyhow::Error) -> FatalError {
         bristlecone_storage::fatal::is_disk_full(cause)
             || cause.downcast_ref().is_some_and(bristlecone_raft::Error::is_disk_full)
     });
-    FatalError { message: format!("{error:#}"), is_disk_full }
+    FatalError {
+        message: format!("{error:#}"),
+        is_disk_full,
+    }
 }

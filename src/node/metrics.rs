@@ -75,8 +75,14 @@ pub fn serve(listener: Listener, health: Arc<Health>, guard: Arc<Guard>, tasks: 
     let routes = Router::new()
         .route("/metrics", access::guarded(metrics, guard))
         .route("/healthz", get(|| async { "ok" }))
-        .route("/readyz", get(|State(health): State<Arc<Health>>| async move { ready(&health) }))
-        .route("/readyz/standby", get(|State(health): State<Arc<Health>>| async move { ready_or_standby(&health) }))
+        .route(
+            "/readyz",
+            get(|State(health): State<Arc<Health>>| async move { ready(&health) }),
+        )
+        .route(
+            "/readyz/standby",
+            get(|State(health): State<Arc<Health>>| async move { ready_or_standby(&health) }),
+        )
         .with_state(health);
     tasks.spawn_service("metrics server", server::accept_all(listener, routes, tasks.clone()));
     Ok(Collector { address, recorder })
@@ -96,7 +102,11 @@ fn ready(health: &Health) -> (StatusCode, String) {
 
 /// Lets an orchestrator replace the nodes of a standby one at a time, although none of them serves clients.
 fn ready_or_standby(health: &Health) -> (StatusCode, String) {
-    if health.is_promotable() { (StatusCode::OK, "standby".to_string()) } else { ready(health) }
+    if health.is_promotable() {
+        (StatusCode::OK, "standby".to_string())
+    } else {
+        ready(health)
+    }
 }
 
 async fn read_gauges(recorder: Option<Recorder>, node: Arc<ReconcilerContext>, tasks: Tasks) {
@@ -110,7 +120,10 @@ async fn read_gauges(recorder: Option<Recorder>, node: Arc<ReconcilerContext>, t
         super::quorum::publish_gauges(&node);
         // In an application's recorder, a series outlives its replica, so reset it.
         let has_replica = |group_id| status.groups.iter().any(|group| group.group_id == group_id);
-        for shard in view.shards().filter(|shard| recorder.is_none() && !has_replica(shard.group_id)) {
+        for shard in view
+            .shards()
+            .filter(|shard| recorder.is_none() && !has_replica(shard.group_id))
+        {
             gauge!("raft_is_leader", "group" => shard.group_id.to_string()).set(0.0);
         }
         for group in &status.groups {
@@ -158,14 +171,21 @@ async fn read_gauges(recorder: Option<Recorder>, node: Arc<ReconcilerContext>, t
 fn publish_api_keys(node: &ReconcilerContext) {
     let (view, now) = (node.meta.view(), node.clocks.wall());
     let keys = api_keys::expiring(&view, now);
-    let active = keys.iter().filter(|key| KeyState::of(key, now) == KeyState::Active).count();
+    let active = keys
+        .iter()
+        .filter(|key| KeyState::of(key, now) == KeyState::Active)
+        .count();
     gauge!("api_keys_expiring").set(active as f64);
     gauge!("api_keys_expired").set((keys.len() - active) as f64);
 }
 
 fn sample_namespaces(gauges: &mut SampledGauges, node: &ReconcilerContext) {
     let view = node.meta.view();
-    for namespace in view.namespaces().filter(|entry| !entry.is_deleted()).take(ANNOUNCED_NAMESPACES_MAX) {
+    for namespace in view
+        .namespaces()
+        .filter(|entry| !entry.is_deleted())
+        .take(ANNOUNCED_NAMESPACES_MAX)
+    {
         bristlecone_engine::shard::announce_counters(&namespace.metrics);
         let (used, quotas) = node.shard_context.quotas.describe(namespace);
         let values = [
@@ -180,7 +200,11 @@ fn sample_namespaces(gauges: &mut SampledGauges, node: &ReconcilerContext) {
     }
     let now = node.clocks.wall();
     for namespace in view.namespaces().filter(|entry| !entry.is_deleted()) {
-        if let Some(until) = namespace.for_machine.grace_at(RealTime(now)).and_then(|grace| grace.until) {
+        if let Some(until) = namespace
+            .for_machine
+            .grace_at(RealTime(now))
+            .and_then(|grace| grace.until)
+        {
             gauges.max(
                 &namespace.metrics,
                 "retention_grace_seconds",

@@ -39,7 +39,11 @@ pub fn initial(entropy: &dyn Entropy, now: UnixNanos) -> [Namespace; 2] {
         owner_email: "temporal-core@temporal.io".to_string(),
         retention: Some(duration(7 * RETENTION)),
         // The system namespace has the same id in every cluster.
-        ..new_namespace("32049b68-7872-4094-8e63-d0dd59896a83".to_string(), SYSTEM_NAMESPACE, now)
+        ..new_namespace(
+            "32049b68-7872-4094-8e63-d0dd59896a83".to_string(),
+            SYSTEM_NAMESPACE,
+            now,
+        )
     };
     [new_namespace(new_id(entropy), "default", now), system]
 }
@@ -55,7 +59,12 @@ struct NamespaceContext {
 /// Creates the configured namespaces and search attributes that are missing. Without a quorum this returns after
 /// [`START_WAIT`], and the work is retried in the background.
 pub async fn ensure(config: &NodeConfig, env: &Env, meta: Meta, frontend: Frontend) {
-    let ctx = NamespaceContext { meta, frontend, clock: Arc::clone(&env.clock), entropy: Arc::clone(&env.entropy) };
+    let ctx = NamespaceContext {
+        meta,
+        frontend,
+        clock: Arc::clone(&env.clock),
+        entropy: Arc::clone(&env.entropy),
+    };
     if config.namespaces.is_empty() {
         return;
     }
@@ -87,13 +96,19 @@ async fn ensure_one(ctx: &NamespaceContext, requested: &RequestedNamespace) -> R
     let existing = view.namespace(name).map(|entry| &entry.record);
     let had_name = |namespace: &Namespace| namespace.former.as_ref().is_some_and(|former| former.name == name);
     if existing.is_none() && view.namespaces().any(|entry| had_name(&entry.record)) {
-        tracing::warn!(namespace = name, "namespace not created: a deleted one of this name can still be undeleted");
+        tracing::warn!(
+            namespace = name,
+            "namespace not created: a deleted one of this name can still be undeleted"
+        );
         return Ok(());
     }
-    let mut namespace =
-        existing.cloned().unwrap_or_else(|| new_namespace(new_id(&*ctx.entropy), name, ctx.clock.wall()));
+    let mut namespace = existing
+        .cloned()
+        .unwrap_or_else(|| new_namespace(new_id(&*ctx.entropy), name, ctx.clock.wall()));
     if existing.is_none() {
-        ctx.frontend.set_default_archival(&mut namespace, Instant::now() + CALL_TIME).await?;
+        ctx.frontend
+            .set_default_archival(&mut namespace, Instant::now() + CALL_TIME)
+            .await?;
     }
     namespace.retention = requested.retention.or(namespace.retention);
     for (attribute, kind) in &requested.search_attributes {
@@ -106,7 +121,9 @@ async fn ensure_one(ctx: &NamespaceContext, requested: &RequestedNamespace) -> R
         }
     }
     if existing != Some(&namespace) {
-        ctx.meta.call(meta_call::Kind::PutNamespace(namespace), Instant::now() + CALL_TIME).await?;
+        ctx.meta
+            .call(meta_call::Kind::PutNamespace(namespace), Instant::now() + CALL_TIME)
+            .await?;
     }
     Ok(())
 }

@@ -80,18 +80,30 @@ impl Ports {
         let mapper = builtin_mapper.clone().map(|mapper| mapper as Arc<dyn ClaimMapper>);
         let mapper = mapper.or(config.auth.claim_mapper.clone());
         let guard = new_guard(config, mapper, Arc::new(SystemClock), &health, tasks)?;
-        let metrics_guard = if config.metrics_insecure { Arc::default() } else { Arc::clone(&guard) };
+        let metrics_guard = if config.metrics_insecure {
+            Arc::default()
+        } else {
+            Arc::clone(&guard)
+        };
         let metrics_tls = tls.clone().filter(|_| !config.metrics_insecure);
         // Bind the metrics port first, so that a client that reaches the API also reaches the metrics.
         let collector = match config.metrics_listen {
-            Some(address) => {
-                Some(metrics::serve(bind(address, metrics_tls).await?, Arc::clone(&health), metrics_guard, tasks)?)
-            }
+            Some(address) => Some(metrics::serve(
+                bind(address, metrics_tls).await?,
+                Arc::clone(&health),
+                metrics_guard,
+                tasks,
+            )?),
             None => None,
         };
-        let listeners =
-            if has_api_port { Some(Listeners::bind(config, tls, builtin_mapper.clone()).await?) } else { None };
-        let listens = listeners.as_ref().map_or(Ok(config.listen), |listeners| listeners.api.socket.local_addr())?;
+        let listeners = if has_api_port {
+            Some(Listeners::bind(config, tls, builtin_mapper.clone()).await?)
+        } else {
+            None
+        };
+        let listens = listeners
+            .as_ref()
+            .map_or(Ok(config.listen), |listeners| listeners.api.socket.local_addr())?;
         let (seed, waiting) = (watch::Sender::default(), Arc::new(Notify::new()));
         let (starting, started) = oneshot::channel();
         if let Some(listeners) = &listeners {
@@ -101,7 +113,13 @@ impl Ports {
                 seed: seed.clone(),
                 standby: Arc::clone(&standby),
             };
-            tasks.spawn(serve_unjoined(listeners.share()?, node, Arc::clone(&waiting), started, tasks.clone()));
+            tasks.spawn(serve_unjoined(
+                listeners.share()?,
+                node,
+                Arc::clone(&waiting),
+                started,
+                tasks.clone(),
+            ));
         }
         let api_address = advertised(&config.advertise, &listens.to_string());
         Ok(Self {
@@ -125,7 +143,8 @@ impl Ports {
 
     /// Reports a step of startup that needs no other node.
     pub fn report(&self, step: &str) {
-        self.health.set_unready_reason(Some(format!("the node is starting: {step}")));
+        self.health
+            .set_unready_reason(Some(format!("the node is starting: {step}")));
     }
 
     /// Reports why the node has to wait for other nodes or an operator.
@@ -147,8 +166,14 @@ impl Ports {
         tracing::info!("{reason}");
         self.seed.send_replace(Seed::Wanted);
         self.report_waiting(reason);
-        self.seed.subscribe().wait_for(|seed| *seed != Seed::Wanted).await.map(drop)?;
-        let seed = self.given_seed().context("the API port stopped before it received a seed")?;
+        self.seed
+            .subscribe()
+            .wait_for(|seed| *seed != Seed::Wanted)
+            .await
+            .map(drop)?;
+        let seed = self
+            .given_seed()
+            .context("the API port stopped before it received a seed")?;
         tracing::info!(seed, "join requested");
         Ok(seed)
     }
@@ -201,7 +226,11 @@ impl Listeners {
         let http = bind_http(config, tls.clone()).await?;
         // The console comes last, so that its default port yields to one that the operator has chosen.
         let console = match config.console.clone() {
-            Some(options) => Some(ConsolePort { listener: bind_console(&options, tls).await?, options, mapper }),
+            Some(options) => Some(ConsolePort {
+                listener: bind_console(&options, tls).await?,
+                options,
+                mapper,
+            }),
             None => None,
         };
         Ok(Self { api, http, console })
@@ -225,14 +254,17 @@ impl Listeners {
 }
 
 async fn bind(address: SocketAddr, tls: Option<ServerTls>) -> anyhow::Result<Listener> {
-    let socket =
-        bristlecone_base::listen::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
+    let socket = bristlecone_base::listen::bind(address)
+        .await
+        .with_context(|| format!("cannot listen on {address}"))?;
     Ok(Listener { socket, tls })
 }
 
 /// Binds the HTTP port, if one is configured. The default port may be taken, for example by another node on this host.
 async fn bind_http(config: &NodeConfig, tls: Option<ServerTls>) -> anyhow::Result<Option<Listener>> {
-    let Some(address) = config.http_listen else { return Ok(None) };
+    let Some(address) = config.http_listen else {
+        return Ok(None);
+    };
     match bind(address, tls).await {
         Err(error) if config.is_http_optional => {
             tracing::warn!("not serving the HTTP API: {error:#}; choose another port with --http-port");
@@ -252,7 +284,10 @@ async fn bind_console(options: &ConsoleOptions, tls: Option<ServerTls>) -> anyho
 
 fn share(listener: &Listener) -> std::io::Result<Listener> {
     let socket = TcpListener::from_std(SockRef::from(&listener.socket).try_clone()?.into())?;
-    Ok(Listener { socket, tls: listener.tls.clone() })
+    Ok(Listener {
+        socket,
+        tls: listener.tls.clone(),
+    })
 }
 
 async fn serve_unjoined(

@@ -39,14 +39,35 @@ impl NodeConfig {
             local("listen", self.listen),
             local("internal-listen", self.internal_listen),
             local("http-port", or_off(self.http_listen.map(|address| address.port()))),
-            local("ui-port", or_off(self.console.as_ref().map(|console| console.listen.port()))),
-            local("metrics-port", or_off(self.metrics_listen.map(|address| address.port()))),
-            local("otlp-endpoint", or_off(self.tracing.as_ref().map(|tracing| origin(tracing.endpoint.as_str())))),
-            local("otlp-sample-ratio", or_off(self.tracing.as_ref().map(|tracing| tracing.sampling.ratio))),
+            local(
+                "ui-port",
+                or_off(self.console.as_ref().map(|console| console.listen.port())),
+            ),
+            local(
+                "metrics-port",
+                or_off(self.metrics_listen.map(|address| address.port())),
+            ),
+            local(
+                "otlp-endpoint",
+                or_off(self.tracing.as_ref().map(|tracing| origin(tracing.endpoint.as_str()))),
+            ),
+            local(
+                "otlp-sample-ratio",
+                or_off(self.tracing.as_ref().map(|tracing| tracing.sampling.ratio)),
+            ),
             local("memory-limit", self.memory.limit),
-            local("replace-after", or_off(self.replace_after.map(|time| format!("{time:?}")))),
-            local("shutdown-delay", or_off(self.shutdown_delay.map(|time| format!("{time:?}")))),
-            local("dynamic-config", or_off(self.dynamic_config.as_deref().map(Path::display))),
+            local(
+                "replace-after",
+                or_off(self.replace_after.map(|time| format!("{time:?}"))),
+            ),
+            local(
+                "shutdown-delay",
+                or_off(self.shutdown_delay.map(|time| format!("{time:?}"))),
+            ),
+            local(
+                "dynamic-config",
+                or_off(self.dynamic_config.as_deref().map(Path::display)),
+            ),
             local("feature-level-max", self.feature_levels().max),
             local("insecure", self.insecure),
             local("metrics-insecure", self.metrics_insecure),
@@ -63,12 +84,18 @@ impl NodeConfig {
         };
         vec![
             shared("tls", on_or_off(tls.is_some())),
-            shared("tls-min-version", or_off(tls.and_then(|tls| flag_value(&tls.min_version)))),
+            shared(
+                "tls-min-version",
+                or_off(tls.and_then(|tls| flag_value(&tls.min_version))),
+            ),
             shared("tls-client-auth", or_off(client_auth.as_ref().and_then(flag_value))),
             shared("node-tls", node_tls),
             shared("auth-config", on_or_off(self.auth.config.is_some())),
             shared("admin-key-file", on_or_off(self.auth.admin_key_file.is_some())),
-            shared("audit-log", on_or_off(self.auth.audit_destination(self.data_dir.as_deref()).is_some())),
+            shared(
+                "audit-log",
+                on_or_off(self.auth.audit_destination(self.data_dir.as_deref()).is_some()),
+            ),
         ]
     }
 
@@ -83,7 +110,10 @@ impl NodeConfig {
             key_file("archival-key-file", self.archival.keys.as_ref()),
             locations("archival-uri", self.archival.default_uri.as_slice()),
             locations("archival-allow", &self.archival.allowed),
-            shared("archival-default", format!("history={},visibility={}", parts.history, parts.visibility)),
+            shared(
+                "archival-default",
+                format!("history={},visibility={}", parts.history, parts.visibility),
+            ),
         ]
     }
 }
@@ -94,7 +124,11 @@ fn locations(name: &str, uris: &[BlobUri]) -> Setting {
         return shared(name, "unset");
     }
     let list = |describe: fn(&BlobUri) -> String| uris.iter().map(describe).collect::<Vec<_>>().join(",");
-    shared_in_part(name, &list(|uri| format!("{}://{OMITTED}", uri.scheme().as_str())), &list(ToString::to_string))
+    shared_in_part(
+        name,
+        &list(|uri| format!("{}://{OMITTED}", uri.scheme().as_str())),
+        &list(ToString::to_string),
+    )
 }
 
 fn flag_value(value: &impl clap::ValueEnum) -> Option<String> {

@@ -66,7 +66,11 @@ pub(super) fn publish_gauges(ctx: &ReconcilerContext) {
     let groups = assess(ctx, &view, &live, |_, _| true);
     let is_sound = |node: u64, status: Option<&GroupStatus>| {
         let is_linked = node == ctx.me || (ctx.peers.relay_to(node).is_none() && !ctx.peers.cannot_dial(node));
-        let is_too_slow = if node == ctx.me { ctx.clocks.is_too_slow() } else { ctx.clocks.is_peer_too_slow(node) };
+        let is_too_slow = if node == ctx.me {
+            ctx.clocks.is_too_slow()
+        } else {
+            ctx.clocks.is_peer_too_slow(node)
+        };
         has_room(ctx, node)
             && is_linked
             && !is_too_slow
@@ -81,12 +85,22 @@ pub(super) fn publish_gauges(ctx: &ReconcilerContext) {
     }
     let factor = view.cluster.replication_factor;
     let stands_alone = ctx.control.node().is_development && view.present_members().count() == 1;
-    let under_replicated = groups.iter().filter(|(id, group)| group.live.len() < voters_wanted(**id, factor));
-    let tolerated = assess(ctx, &view, &live, is_sound).values().map(|group| group.failures_tolerated).min().flatten();
+    let under_replicated = groups
+        .iter()
+        .filter(|(id, group)| group.live.len() < voters_wanted(**id, factor));
+    let tolerated = assess(ctx, &view, &live, is_sound)
+        .values()
+        .map(|group| group.failures_tolerated)
+        .min()
+        .flatten();
     let unreachable = view.present_members().filter(|member| !live.contains(&member.node_id));
     gauge!("cluster_quorum_lost").set(u8::from(lost.first().is_some()));
     gauge!("cluster_failures_tolerated").set(tolerated.unwrap_or(0) as f64);
-    gauge!("cluster_under_replicated_groups").set(if stands_alone { 0.0 } else { under_replicated.count() as f64 });
+    gauge!("cluster_under_replicated_groups").set(if stands_alone {
+        0.0
+    } else {
+        under_replicated.count() as f64
+    });
     gauge!("cluster_unreachable_nodes").set(unreachable.count() as f64);
 }
 
@@ -105,10 +119,15 @@ fn assess(
         |node: u64| responds(node) && !is_disk_hung(ctx, node) && ctx.peers.stop_phase(node) != StopPhase::Drained;
     let from_replica = |group_id: u64, is_assigned: bool| {
         // A replica that was dropped from its group keeps an outdated list of voters.
-        let group = ctx.groups.group(group_id).filter(|group| is_assigned || group.leadership().borrow().is_local)?;
+        let group = ctx
+            .groups
+            .group(group_id)
+            .filter(|group| is_assigned || group.leadership().borrow().is_local)?;
         let status = Some(group.status()).filter(|status| !status.voters.is_empty())?;
         let votes = |node: u64| is_live(node) && !(node == ctx.me && group.is_suspended());
-        Some(Redundancy::of_group(&status, |node| votes(node) && counts(node, Some(&status))))
+        Some(Redundancy::of_group(&status, |node| {
+            votes(node) && counts(node, Some(&status))
+        }))
     };
     let shards = view.shards().map(|shard| {
         let own = from_replica(shard.group_id, shard.replicas.contains(&ctx.me));
@@ -119,7 +138,9 @@ fn assess(
             }),
         )
     });
-    shards.chain(from_replica(META_GROUP, true).map(|meta| (META_GROUP, meta))).collect()
+    shards
+        .chain(from_replica(META_GROUP, true).map(|meta| (META_GROUP, meta)))
+        .collect()
 }
 
 /// Returns the groups that the live peers lead. Such a leader may reach voters that this node does not. If it does not
@@ -135,7 +156,9 @@ async fn led_by_peers(ctx: &ReconcilerContext, live: &BTreeSet<u64>) -> BTreeSet
 
 /// Logs the start or the end of an outage. It is not a warning while the whole cluster starts or stops.
 fn log_change(ctx: &ReconcilerContext, lost: &BTreeMap<u64, Redundancy>) {
-    let Some((group, redundancy)) = lost.first_key_value() else { return tracing::info!("quorum restored") };
+    let Some((group, redundancy)) = lost.first_key_value() else {
+        return tracing::info!("quorum restored");
+    };
     let (description, groups) = (describe(ctx.me, *group, redundancy), lost.len());
     let has_vanished = |node: &u64| ctx.peers.stop_phase(*node) == StopPhase::Running;
     if ctx.health.has_been_ready() && !ctx.health.is_stopping() && redundancy.down.iter().any(has_vanished) {

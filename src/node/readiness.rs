@@ -58,7 +58,9 @@ pub(super) async fn watch(ctx: Arc<ReconcilerContext>) {
     loop {
         // Call this on every pass, because checking a shard also starts the timer that detects a stuck leader.
         let failure = failure(&ctx);
-        let missing = missing_quorum(&ctx).into_iter().chain(missing_link(&ctx, &mut failing_links));
+        let missing = missing_quorum(&ctx)
+            .into_iter()
+            .chain(missing_link(&ctx, &mut failing_links));
         let reason = match missing.reduce(|effect, cause| format!("{effect}; {cause}")) {
             None => {
                 quorum_seen = Instant::now();
@@ -124,7 +126,10 @@ fn failure(ctx: &ReconcilerContext) -> Option<String> {
         Some(format!("{} cannot commit: {problem}", group_name(shard.group.id())))
     });
     let problems: Vec<String> = problems.collect();
-    let hung = ctx.health.disk_hung_for().map(|_| "its disk does not complete writes".to_string());
+    let hung = ctx
+        .health
+        .disk_hung_for()
+        .map(|_| "its disk does not complete writes".to_string());
     let suspended = ctx.groups.list().into_iter().find(Group::is_suspended);
     let suspended = suspended.map(|group| format!("its replica of {} is suspended", group_name(group.id())));
     hung.or(suspended).or_else(|| problems.into_iter().next())
@@ -142,7 +147,9 @@ fn missing_quorum(ctx: &ReconcilerContext) -> Option<String> {
 fn missing_link(ctx: &ReconcilerContext, failing: &mut BTreeMap<u64, Instant>) -> Option<String> {
     let view = ctx.meta.view();
     let members = view.present_nodes();
-    let mut faults: BTreeMap<u64, String> = members.filter_map(|node| Some((node, link_fault(ctx, node)?))).collect();
+    let mut faults: BTreeMap<u64, String> = members
+        .filter_map(|node| Some((node, link_fault(ctx, node)?)))
+        .collect();
     failing.retain(|node, _| faults.contains_key(node));
     faults.retain(|node, _| {
         failing.entry(*node).or_insert_with(Instant::now).elapsed() >= LINK_GRACE || !ctx.health.has_been_ready()
@@ -153,9 +160,15 @@ fn missing_link(ctx: &ReconcilerContext, failing: &mut BTreeMap<u64, Instant>) -
     }
     ctx.groups.list().into_iter().find_map(|group| {
         let fault = faults.get(&group.leadership().borrow().leader?)?;
-        let is_assigned = view.shard(group.id()).is_none_or(|shard| shard.replicas.contains(&ctx.me));
-        (is_assigned && !ctx.meta.lost_quorums().contains(group.id()))
-            .then(|| format!("it has no working link with the leader of {}: {fault}", group_name(group.id())))
+        let is_assigned = view
+            .shard(group.id())
+            .is_none_or(|shard| shard.replicas.contains(&ctx.me));
+        (is_assigned && !ctx.meta.lost_quorums().contains(group.id())).then(|| {
+            format!(
+                "it has no working link with the leader of {}: {fault}",
+                group_name(group.id())
+            )
+        })
     })
 }
 
@@ -171,7 +184,10 @@ fn link_fault(ctx: &ReconcilerContext, node: u64) -> Option<String> {
 }
 
 fn not_reached_by(ctx: &ReconcilerContext, node: u64) -> String {
-    format!("node {node} does not reach it at {}", ctx.control.node().internal_address)
+    format!(
+        "node {node} does not reach it at {}",
+        ctx.control.node().internal_address
+    )
 }
 
 /// Unlike a response, a clock reading arrives on a connection that the peer has dialled.
@@ -183,24 +199,46 @@ fn is_reached_by(ctx: &ReconcilerContext, node: u64) -> bool {
 /// Reports a working peer whose link with this node fails. A peer that has a problem of its own does not count, or a
 /// single one could keep a restarted cluster out of service.
 fn one_way_link(ctx: &ReconcilerContext, reports: &Responses<StatusReply>) -> Option<String> {
-    let others = reports.by_node.iter().filter(|(node, _)| **node != ctx.me).filter_map(|(_, it)| it.node.as_ref());
-    let is_dialled_by_others = |node| others.clone().any(|peer| peer.ready && !peer.unreachable_peers.contains(&node));
+    let others = reports
+        .by_node
+        .iter()
+        .filter(|(node, _)| **node != ctx.me)
+        .filter_map(|(_, it)| it.node.as_ref());
+    let is_dialled_by_others = |node| {
+        others
+            .clone()
+            .any(|peer| peer.ready && !peer.unreachable_peers.contains(&node))
+    };
     // A node that no peer reaches declines leadership, because it cannot confirm its clock. So does one that is drained
     // or was stalled lately, but only this node fails to connect to that one.
     let works =
         |node| !ctx.clocks.declines_leadership(node) || (ctx.peers.cannot_dial(node) && is_dialled_by_others(node));
-    let mut ready = reports.by_node.iter().filter(|(_, report)| report.node.as_ref().is_some_and(|peer| peer.ready));
+    let mut ready = reports
+        .by_node
+        .iter()
+        .filter(|(_, report)| report.node.as_ref().is_some_and(|peer| peer.ready));
     let relayed = |node: u64, report: &StatusReply| {
         let is_direct = node == ctx.me || ctx.peers.is_linked(node) || planted!(ReadyWhileUnreachable);
-        (!is_direct).then(|| match report.node.as_ref().is_some_and(|peer| peer.relays.contains_key(&ctx.me)) {
-            true => not_reached_by(ctx, node),
-            false => format!("it has no direct link with node {node}"),
+        (!is_direct).then(|| {
+            match report
+                .node
+                .as_ref()
+                .is_some_and(|peer| peer.relays.contains_key(&ctx.me))
+            {
+                true => not_reached_by(ctx, node),
+                false => format!("it has no direct link with node {node}"),
+            }
         })
     };
-    ready.find_map(|(node, report)| link_fault(ctx, *node).or_else(|| relayed(*node, report))).or_else(|| {
-        let node = reports.silent.keys().find(|node| is_reached_by(ctx, **node) && works(**node))?;
-        Some(format!("it gets no response from node {node}, which is running"))
-    })
+    ready
+        .find_map(|(node, report)| link_fault(ctx, *node).or_else(|| relayed(*node, report)))
+        .or_else(|| {
+            let node = reports
+                .silent
+                .keys()
+                .find(|node| is_reached_by(ctx, **node) && works(**node))?;
+            Some(format!("it gets no response from node {node}, which is running"))
+        })
 }
 
 /// Reports the first replica assigned to this node that is missing, lagging, or not a voter yet.
@@ -212,10 +250,19 @@ async fn lag(ctx: &ReconcilerContext, waits_for_leaders: bool) -> Option<String>
     let must_vote = view.keeps_replicas(ctx.me);
     let factor = usize::try_from(view.cluster.replication_factor).unwrap_or(usize::MAX);
     let mut groups = vec![META_GROUP];
-    for shard in view.shards().filter(|shard| !ctx.meta.lost_quorums().contains(shard.group_id)) {
+    for shard in view
+        .shards()
+        .filter(|shard| !ctx.meta.lost_quorums().contains(shard.group_id))
+    {
         if shard.replicas.contains(&ctx.me) {
             groups.push(shard.group_id);
-        } else if must_vote && view.members().filter(|member| view.keeps_replicas(member.node_id)).count() <= factor {
+        } else if must_vote
+            && view
+                .members()
+                .filter(|member| view.keeps_replicas(member.node_id))
+                .count()
+                <= factor
+        {
             // With so few members, each one needs a replica of every shard.
             return Some(format!("{} lacks a replica", group_name(shard.group_id)));
         }
@@ -229,10 +276,17 @@ async fn lag(ctx: &ReconcilerContext, waits_for_leaders: bool) -> Option<String>
     }
     let is_led = |id: u64| {
         let leads = |node: u64, own: &GroupStatus| own.group_id == id && own.leader == node;
-        reports.by_node.iter().any(|(node, report)| report.groups.iter().any(|own| leads(*node, own)))
+        reports
+            .by_node
+            .iter()
+            .any(|(node, report)| report.groups.iter().any(|own| leads(*node, own)))
     };
     groups.retain(|id| waits_for_leaders || *id == META_GROUP || !reports.silent.is_empty() || is_led(*id));
-    join_all(groups.into_iter().map(|id| replica_lag(ctx, id, must_vote, &reports))).await.into_iter().flatten().next()
+    join_all(groups.into_iter().map(|id| replica_lag(ctx, id, must_vote, &reports)))
+        .await
+        .into_iter()
+        .flatten()
+        .next()
 }
 
 async fn replica_lag(
@@ -243,12 +297,19 @@ async fn replica_lag(
 ) -> Option<String> {
     let name = group_name(group_id);
     // A replica remembers its leader across a restart, and on an idle cluster it is already at the leader's position.
-    let group = ctx.groups.group(group_id).filter(|group| group.has_quorum_contact(QUORUM_SILENCE_MAX));
+    let group = ctx
+        .groups
+        .group(group_id)
+        .filter(|group| group.has_quorum_contact(QUORUM_SILENCE_MAX));
     let leader = group.as_ref().and_then(|group| group.leadership().borrow().leader);
     let Some((group, leader)) = group.zip(leader) else {
         return Some(format!("its replica of {name} has not heard from a leader"));
     };
-    let mut reported = reports.by_node.get(&leader).into_iter().flat_map(|status| &status.groups);
+    let mut reported = reports
+        .by_node
+        .get(&leader)
+        .into_iter()
+        .flat_map(|status| &status.groups);
     let Some(led) = reported.find(|status| status.group_id == group_id && status.leader == leader) else {
         return Some(format!("the leader of {name} has not reported its position"));
     };
@@ -256,9 +317,16 @@ async fn replica_lag(
         return Some(format!("its replica of {name} is suspended"));
     }
     // A newly elected leader cannot serve until it has applied its whole log.
-    let position = if leader == ctx.me { led.last_index } else { led.applied_index };
+    let position = if leader == ctx.me {
+        led.last_index
+    } else {
+        led.applied_index
+    };
     if group.wait_applied(position, LAG_MAX).await.is_err() {
-        return Some(format!("its replica of {name} is catching up: at entry {} of {position}", group.applied()));
+        return Some(format!(
+            "its replica of {name} is catching up: at entry {} of {position}",
+            group.applied()
+        ));
     }
     // Beyond three, the meta group gains voters only in pairs.
     let has_room = group_id != META_GROUP || led.voters.len() < 3;

@@ -130,14 +130,18 @@ pub(super) fn broadcast_clock(ctx: &ReconcilerContext, view: &MetaView) {
     let others = || view.present_nodes().filter(|node| *node != ctx.me);
     let reading = ClockReading {
         room: Some(ctx.disk.room().0),
-        unconnected: others().filter(|node| !ctx.peers.has_direct_connection(*node)).collect(),
+        unconnected: others()
+            .filter(|node| !ctx.peers.has_direct_connection(*node))
+            .collect(),
         is_withdrawn: unfitness(ctx).is_some(),
         is_disk_hung: ctx.health.disk_hung_for().is_some(),
         stop_phase: ctx.health.stop_phase().into(),
         ..ctx.clocks.reading(declines_leadership)
     };
     for node in others() {
-        let reading = Notice { kind: Some(notice::Kind::Clock(reading.clone())) };
+        let reading = Notice {
+            kind: Some(notice::Kind::Clock(reading.clone())),
+        };
         // A failure needs no handling: missing readings are how a peer detects that this node is unreachable.
         drop(ctx.peers.notify(node, reading));
     }
@@ -148,25 +152,37 @@ async fn detect_stalls(ctx: Arc<ReconcilerContext>) {
     let mut is_late = false;
     loop {
         // A process that is throttled periodically could look healthy at some of the fixed instants.
-        let due = if is_late { Instant::now() + stall::SAMPLE_INTERVAL } else { next_tick(stall::SAMPLE_INTERVAL) };
+        let due = if is_late {
+            Instant::now() + stall::SAMPLE_INTERVAL
+        } else {
+            next_tick(stall::SAMPLE_INTERVAL)
+        };
         sleep_until(due).await;
         is_late = due.elapsed() >= stall::DELAY_MIN;
         let (log, store) = (ctx.groups.log().busy_for(), ctx.shard_context.store.blocked_for());
-        ctx.clocks.stall_detector.record_delay(due.elapsed().max(log).max(store.saturating_sub(stall::STORE_WAIT_MAX)));
+        ctx.clocks
+            .stall_detector
+            .record_delay(due.elapsed().max(log).max(store.saturating_sub(stall::STORE_WAIT_MAX)));
         // If the whole process was suspended, a write has waited for the process, and not for the disk.
         let hangs = (log >= stall::LOG_HUNG_AFTER || store >= stall::STORE_HUNG_AFTER)
             && (due.elapsed() < stall::SAMPLE_INTERVAL || ctx.health.disk_hung_for().is_some());
         ctx.health.set_disk_hung_for(hangs.then_some(log.max(store)));
         ctx.groups.set_starved(ctx.clocks.is_starved());
         if !planted!(SyncTimeIgnored) {
-            ctx.clocks.stall_detector.record_sync_time(ctx.groups.log().usual_sync_time());
+            ctx.clocks
+                .stall_detector
+                .record_sync_time(ctx.groups.log().usual_sync_time());
         }
     }
 }
 
 /// Returns whether a member's disk does not complete writes.
 pub(super) fn is_disk_hung(ctx: &ReconcilerContext, node: u64) -> bool {
-    if node == ctx.me { ctx.health.disk_hung_for().is_some() } else { ctx.peers.is_disk_hung(node) }
+    if node == ctx.me {
+        ctx.health.disk_hung_for().is_some()
+    } else {
+        ctx.peers.is_disk_hung(node)
+    }
 }
 
 /// Keeps peer addresses and the set of brokers up to date, wakes resting loops, and logs changes of the meta leader.
@@ -189,7 +205,11 @@ async fn track_members(ctx: Arc<ReconcilerContext>) {
             }
         }
         let responding = brokers(&ctx, &view);
-        let unfit = responding.iter().copied().filter(|node| is_unfit_broker(&ctx, *node)).collect();
+        let unfit = responding
+            .iter()
+            .copied()
+            .filter(|node| is_unfit_broker(&ctx, *node))
+            .collect();
         ctx.queues.set_members(responding, unfit);
         if ctx.health.is_caught_up() {
             ctx.clocks.set_members(clock_quorum_members(&ctx, &view));
@@ -217,7 +237,9 @@ fn clock_quorum_members(ctx: &ReconcilerContext, view: &MetaView) -> usize {
 /// Returns the members that are not presumed down, including this node.
 pub(super) fn alive(ctx: &ReconcilerContext, view: &MetaView) -> BTreeSet<u64> {
     let members = view.present_nodes();
-    members.filter(|node| *node == ctx.me || !ctx.peers.is_silent(*node)).collect()
+    members
+        .filter(|node| *node == ctx.me || !ctx.peers.is_silent(*node))
+        .collect()
 }
 
 /// Returns the members that may host task queue brokers. These are the live members, except any member that could not
@@ -228,8 +250,11 @@ pub(super) fn alive(ctx: &ReconcilerContext, view: &MetaView) -> BTreeSet<u64> {
 fn brokers(ctx: &ReconcilerContext, view: &MetaView) -> Vec<u64> {
     let is_gone = |node: &u64| {
         let failed_at = ctx.peers.last_dial_failure(*node);
-        failed_at
-            .is_some_and(|failed_at| ctx.clocks.last_reading_at(*node).is_none_or(|reading_at| reading_at <= failed_at))
+        failed_at.is_some_and(|failed_at| {
+            ctx.clocks
+                .last_reading_at(*node)
+                .is_none_or(|reading_at| reading_at <= failed_at)
+        })
     };
     alive(ctx, view).into_iter().filter(|node| !is_gone(node)).collect()
 }
@@ -239,7 +264,11 @@ fn brokers(ctx: &ReconcilerContext, view: &MetaView) -> Vec<u64> {
 /// All nodes must agree on that, or polls and tasks would go to different brokers. So a node decides it for itself, and
 /// announces it. One that is not isolated can be reached by every other such node.
 fn is_unfit_broker(ctx: &ReconcilerContext, node: u64) -> bool {
-    let is_unfit = if node == ctx.me { unfitness(ctx).is_some() } else { ctx.peers.is_withdrawn(node) };
+    let is_unfit = if node == ctx.me {
+        unfitness(ctx).is_some()
+    } else {
+        ctx.peers.is_withdrawn(node)
+    };
     is_unfit && !planted!(UnfitBrokerKept)
 }
 
@@ -257,7 +286,9 @@ fn unfitness(ctx: &ReconcilerContext) -> Option<Ineligible> {
 /// Returns whether this node lacks direct links with a majority of the meta group's voters. Two nodes that both have
 /// them are linked, or have a neighbor in common that can relay between them.
 pub(super) fn is_isolated(ctx: &ReconcilerContext) -> bool {
-    let (meta, is_linked) = (ctx.meta.group().status(), |node| node == ctx.me || ctx.peers.is_linked(node));
+    let (meta, is_linked) = (ctx.meta.group().status(), |node| {
+        node == ctx.me || ctx.peers.is_linked(node)
+    });
     let mut since = ctx.unlinked_since.lock();
     if meta.voters.is_empty() || Redundancy::of_voters(&voter_sets(&meta), is_linked).has_quorum() {
         *since = None;
@@ -275,7 +306,11 @@ struct Pace {
 
 impl Pace {
     fn new(ctx: &ReconcilerContext) -> Self {
-        Self { view: ctx.meta.watch(), liveness: ctx.liveness.subscribe(), interval: PASS_INTERVAL }
+        Self {
+            view: ctx.meta.watch(),
+            liveness: ctx.liveness.subscribe(),
+            interval: PASS_INTERVAL,
+        }
     }
 
     /// Waits after a pass that found nothing to do: for `wake`, for a change of the metadata or of the live members,
@@ -294,9 +329,17 @@ impl Pace {
 
     /// Waits for the next pass, which a change of the metadata brings forward.
     async fn wait(&mut self, has_changed: bool) {
-        self.interval = if has_changed { PASS_INTERVAL_MIN } else { (self.interval * 5 / 4).min(PASS_INTERVAL) };
+        self.interval = if has_changed {
+            PASS_INTERVAL_MIN
+        } else {
+            (self.interval * 5 / 4).min(PASS_INTERVAL)
+        };
         let earliest = Instant::now() + PASS_INTERVAL_MIN;
-        let due = if self.interval < PASS_INTERVAL { Instant::now() + self.interval } else { next_tick(PASS_INTERVAL) };
+        let due = if self.interval < PASS_INTERVAL {
+            Instant::now() + self.interval
+        } else {
+            next_tick(PASS_INTERVAL)
+        };
         drop(timeout_at(due, self.view.changed()).await);
         sleep_until(earliest).await;
     }
@@ -312,7 +355,11 @@ async fn warn_if_ineligible(ctx: Arc<ReconcilerContext>) {
         let is_settled =
             ctx.health.is_caught_up() && caught_up_at.get_or_insert_with(Instant::now).elapsed() >= SETTLE_TIME;
         // The groups may have been handed over since the previous pass.
-        let leads = ctx.groups.list().iter().any(|group| group.leadership().borrow().is_local);
+        let leads = ctx
+            .groups
+            .list()
+            .iter()
+            .any(|group| group.leadership().borrow().is_local);
         let matters = (std::mem::replace(&mut led, leads) || leads) && !ctx.health.is_stopping();
         match ineligibility(&ctx, &ctx.meta.view()) {
             None => warned = None,
@@ -356,7 +403,9 @@ enum Ineligible {
 
 fn ineligibility(ctx: &ReconcilerContext, view: &MetaView) -> Option<Ineligible> {
     if let Some(offset) = ctx.clocks.recent_excessive_skew() {
-        return Some(Ineligible::ClockSkew { offset_ms: offset / 1_000_000 });
+        return Some(Ineligible::ClockSkew {
+            offset_ms: offset / 1_000_000,
+        });
     }
     if ctx.clocks.lacks_agreement() {
         return Some(Ineligible::ClockUnconfirmed);
@@ -367,7 +416,9 @@ fn ineligibility(ctx: &ReconcilerContext, view: &MetaView) -> Option<Ineligible>
     if let Some(reason) = unfitness(ctx) {
         return Some(reason);
     }
-    let active = view.member(ctx.me).is_some_and(|member| member.state() == State::Active);
+    let active = view
+        .member(ctx.me)
+        .is_some_and(|member| member.state() == State::Active);
     (!active).then_some(Ineligible::NotActive)
 }
 
@@ -376,14 +427,21 @@ fn ineligibility(ctx: &ReconcilerContext, view: &MetaView) -> Option<Ineligible>
 async fn register(ctx: Arc<ReconcilerContext>, me: Member, seeds: Vec<String>) {
     let mut view = ctx.meta.watch();
     // Continue after a timeout: the metadata may be missing because the leader has an outdated address for this node.
-    let ended = matches!(timeout(STEP_TIMEOUT, view.wait_for(|view| view.member(ctx.me).is_some())).await, Ok(Err(_)));
+    let ended = matches!(
+        timeout(STEP_TIMEOUT, view.wait_for(|view| view.member(ctx.me).is_some())).await,
+        Ok(Err(_))
+    );
     let member = Member { node_id: ctx.me, ..me };
     if ended {
         return;
     }
     loop {
         let deadline = Instant::now() + STEP_TIMEOUT;
-        match ctx.meta.call(meta_call::Kind::UpdateMember(member.clone()), deadline).await {
+        match ctx
+            .meta
+            .call(meta_call::Kind::UpdateMember(member.clone()), deadline)
+            .await
+        {
             Ok(reply) => {
                 let mut applied = ctx.meta.group().watch_applied();
                 if applied.wait_for(|index| *index >= reply.index).await.is_ok() {
@@ -395,15 +453,29 @@ async fn register(ctx: Arc<ReconcilerContext>, me: Member, seeds: Vec<String>) {
                 return;
             }
             Err(rejection) => {
-                tracing::debug!(reason = rejection.message, "failed to register this node's address; will retry");
+                tracing::debug!(
+                    reason = rejection.message,
+                    "failed to register this node's address; will retry"
+                );
                 let request = || {
-                    let call =
-                        MetaCall { kind: Some(meta_call::Kind::UpdateMember(member.clone())), ..MetaCall::default() };
-                    Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Meta(call)) }
+                    let call = MetaCall {
+                        kind: Some(meta_call::Kind::UpdateMember(member.clone())),
+                        ..MetaCall::default()
+                    };
+                    Request {
+                        timeout_ms: 0,
+                        trace: None,
+                        kind: Some(request::Kind::Meta(call)),
+                    }
                 };
                 // If this node has moved, the leader cannot reach it, so this node does not learn who the leader is.
                 // Send the update to every member.
-                for other in ctx.meta.view().present_members().filter(|other| other.node_id != ctx.me) {
+                for other in ctx
+                    .meta
+                    .view()
+                    .present_members()
+                    .filter(|other| other.node_id != ctx.me)
+                {
                     drop(ctx.peers.call(other.node_id, request(), PASS_INTERVAL).await);
                 }
                 // Also try the seeds. The members may have moved too, and a node without metadata knows no members.
@@ -428,7 +500,11 @@ async fn exit_if_removed(ctx: Arc<ReconcilerContext>, fatal: UnboundedSender<Fat
         }
         let view = ctx.meta.view();
         let known = view.member(ctx.me).is_some_and(|me| me.state() == State::Removed);
-        seen = if known || is_rejected_as_removed(&ctx, &view).await { seen + 1 } else { 0 };
+        seen = if known || is_rejected_as_removed(&ctx, &view).await {
+            seen + 1
+        } else {
+            0
+        };
         if seen == 2 {
             // The receiver is gone if the node is already stopping.
             drop(fatal.send(FatalError::other(removed_message(ctx.me))));
@@ -443,7 +519,13 @@ async fn is_rejected_as_removed(ctx: &ReconcilerContext, view: &MetaView) -> boo
     let live = alive(ctx, view);
     for member in view.present_members().filter(|member| !live.contains(&member.node_id)) {
         let found = ctx.peers.probe(&member.internal_address, PASS_INTERVAL).await;
-        if matches!(found, ProbeResult::Refused { code: Refusal::Removed, .. }) {
+        if matches!(
+            found,
+            ProbeResult::Refused {
+                code: Refusal::Removed,
+                ..
+            }
+        ) {
             return true;
         }
     }
@@ -456,10 +538,18 @@ pub(super) fn successor(ctx: &ReconcilerContext, view: &MetaView, group: &Group)
     let stays =
         |node: &u64| *node != ctx.me && live.contains(node) && ctx.peers.stop_phase(*node) == StopPhase::Running;
     // Fall back to a node that declines leadership: that is better than leaving the group without a leader.
-    let planned = view.shard(group.id()).map(|shard| placement::planned_voters(shard)).unwrap_or_default();
+    let planned = view
+        .shard(group.id())
+        .map(|shard| placement::planned_voters(shard))
+        .unwrap_or_default();
     let rank = |node: &u64| {
         let is_home = placement::is_home(view, *node);
-        (accepts_leadership(ctx, view, *node), status.matched.get(node), planned.contains(node), is_home)
+        (
+            accepts_leadership(ctx, view, *node),
+            status.matched.get(node),
+            planned.contains(node),
+            is_home,
+        )
     };
     status.voters.iter().copied().filter(stays).max_by_key(rank)
 }

@@ -40,7 +40,11 @@ struct Storage {
 
 impl Default for Resources {
     fn default() -> Self {
-        Self { tasks: Tasks::threaded(), health: Arc::default(), storage: Arc::default() }
+        Self {
+            tasks: Tasks::threaded(),
+            health: Arc::default(),
+            storage: Arc::default(),
+        }
     }
 }
 
@@ -84,7 +88,11 @@ impl Resources {
         let (config, tasks, storage) = (config.clone(), self.tasks.clone(), Arc::clone(&self.storage));
         let open = move || {
             let env = Env::open(&config, lock.clone(), tasks)?;
-            *storage.lock() = Some(Storage { state: Arc::clone(&env.state), vfs: Arc::clone(&env.vfs), lock });
+            *storage.lock() = Some(Storage {
+                state: Arc::clone(&env.state),
+                vfs: Arc::clone(&env.vfs),
+                lock,
+            });
             Ok(env)
         };
         self.tasks.blocking(open).await

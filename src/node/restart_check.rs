@@ -38,7 +38,10 @@ pub trait ConfigSource: Debug + Send + Sync {
 /// Keeps the node's report on its files up to date; runs until the node stops.
 pub(super) async fn watch(config: NodeConfig, env: Env, node_id: u64, tls: NodeTls, health: Arc<Health>, log: Log) {
     let Some(source) = config.source.clone() else { return };
-    let data = config.data_dir.as_ref().map(|dir| Arc::new(DataDir::existing(Arc::clone(&env.vfs), dir)));
+    let data = config
+        .data_dir
+        .as_ref()
+        .map(|dir| Arc::new(DataDir::existing(Arc::clone(&env.vfs), dir)));
     let files = data.as_ref().map(|data| data.needed_files()).unwrap_or_default();
     let threads = Arc::new(Semaphore::new(HUNG_READS_MAX));
     loop {
@@ -52,9 +55,17 @@ pub(super) async fn watch(config: NodeConfig, env: Env, node_id: u64, tls: NodeT
         };
         let (mut found, pause) = match read_with_timeout(&env.tasks, &threads, check).await {
             Ok(found) => (found, began.elapsed() * PAUSE_FACTOR),
-            Err(hung) => (FileProblems { errors: vec![hung], ignored: Vec::new() }, INTERVAL_MIN),
+            Err(hung) => (
+                FileProblems {
+                    errors: vec![hung],
+                    ignored: Vec::new(),
+                },
+                INTERVAL_MIN,
+            ),
         };
-        found.errors.extend(tls.check_named_node(node_id).err().map(|error| error.to_string()));
+        found
+            .errors
+            .extend(tls.check_named_node(node_id).err().map(|error| error.to_string()));
         found.errors.truncate(PROBLEMS_MAX);
         found.ignored.truncate(PROBLEMS_MAX);
         metrics::gauge!("restart_blocked").set(u8::from(!found.errors.is_empty()));
@@ -65,7 +76,11 @@ pub(super) async fn watch(config: NodeConfig, env: Env, node_id: u64, tls: NodeT
 
 fn check_data(data: &DataDir, vfs: &dyn Vfs, files: &[PathBuf], log: &Log) -> anyhow::Result<()> {
     for file in files {
-        ensure!(vfs.exists(file)?, "{} is missing from the data directory", file.display());
+        ensure!(
+            vfs.exists(file)?,
+            "{} is missing from the data directory",
+            file.display()
+        );
     }
     for file in log.segment_paths() {
         // The log may have freed the segment meanwhile.

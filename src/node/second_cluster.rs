@@ -43,12 +43,22 @@ pub(super) struct Expected {
 
 impl Callers {
     pub fn record(&self, node_id: u64, cluster_id: &str) {
-        *self.0.lock() = Some((Instant::now(), Expected { node_id, cluster_id: cluster_id.to_string() }));
+        *self.0.lock() = Some((
+            Instant::now(),
+            Expected {
+                node_id,
+                cluster_id: cluster_id.to_string(),
+            },
+        ));
     }
 
     /// Returns whom the latest caller expected, unless the calls have stopped.
     pub fn recent(&self) -> Option<Expected> {
-        self.0.lock().clone().filter(|(at, _)| at.elapsed() < CALL_MEMORY).map(|(_, expected)| expected)
+        self.0
+            .lock()
+            .clone()
+            .filter(|(at, _)| at.elapsed() < CALL_MEMORY)
+            .map(|(_, expected)| expected)
     }
 }
 
@@ -65,7 +75,9 @@ pub(super) async fn check(node: Newcomer<'_>) -> anyhow::Result<()> {
         wait_until_reachable(node).await;
     }
     sleep(LISTEN_TIME).await;
-    let Some(expected) = node.callers.recent() else { return Ok(()) };
+    let Some(expected) = node.callers.recent() else {
+        return Ok(());
+    };
     bail!(
         "the data directory is empty, but {expected}: is its disk mounted? If its data is lost, start this node with \
          --join instead of --bootstrap"
@@ -80,7 +92,11 @@ pub(super) fn may_be_called(node: Newcomer<'_>) -> bool {
 /// Waits until this node's advertised address responds, because members cannot call a name that does not resolve yet.
 async fn wait_until_reachable(node: Newcomer<'_>) {
     let (address, until) = (&node.me.internal_address, Instant::now() + REACHABLE_WAIT);
-    let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(StatusRequest::default())) };
+    let request = Request {
+        timeout_ms: 0,
+        trace: None,
+        kind: Some(request::Kind::Status(StatusRequest::default())),
+    };
     while let Err(error) = node.peers.call_address(address, request.clone(), LISTEN_TIME).await {
         if Instant::now() >= until {
             return tracing::warn!(address, %error, "this node cannot reach its own advertised address");

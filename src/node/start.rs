@@ -73,12 +73,35 @@ pub(super) async fn run(ports: Ports, config: NodeConfig, env: Env) -> anyhow::R
     }
     node.ports.report("replaying the log");
     let raft = raft_env(&node, &member);
-    let Reachable { config, env, ports, peers, server, .. } = &node;
+    let Reachable {
+        config,
+        env,
+        ports,
+        peers,
+        server,
+        ..
+    } = &node;
     if let Some(repairable) = env.repairable.as_ref().filter(|repairable| repairable.is_rebuilding()) {
-        let Identified { observer, copy_check, fatal_sender, mut fatal, .. } = member;
-        env.tasks.spawn(copy_check.watch(Arc::clone(&ports.health), fatal_sender));
+        let Identified {
+            observer,
+            copy_check,
+            fatal_sender,
+            mut fatal,
+            ..
+        } = member;
+        env.tasks
+            .spawn(copy_check.watch(Arc::clone(&ports.health), fatal_sender));
         let (view, node_id) = (observer.watch(), raft.node_id);
-        let repairer = repair::Repairer { config, env, repairable, ports, peers, server, view, node_id };
+        let repairer = repair::Repairer {
+            config,
+            env,
+            repairable,
+            ports,
+            peers,
+            server,
+            view,
+            node_id,
+        };
         return Err(tokio::select! {
             biased;
             error = failure(&mut fatal, env) => error.into(),
@@ -94,8 +117,16 @@ pub(super) async fn run(ports: Ports, config: NodeConfig, env: Env) -> anyhow::R
 async fn listen(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<Reachable> {
     let boot = (env.entropy.next() as u64).max(1);
     let supported = config.feature_levels();
-    let policy = Arc::new(HandshakePolicy { boot, supported, ..HandshakePolicy::default() });
-    let peers = Peers::new(Arc::clone(&env.network), Arc::clone(&policy) as Arc<dyn Policy>, env.tasks.clone());
+    let policy = Arc::new(HandshakePolicy {
+        boot,
+        supported,
+        ..HandshakePolicy::default()
+    });
+    let peers = Peers::new(
+        Arc::clone(&env.network),
+        Arc::clone(&policy) as Arc<dyn Policy>,
+        env.tasks.clone(),
+    );
     if env.tuning.as_ref().is_some_and(|tuning| !tuning.uses_relays) {
         peers.disable_relays();
     }
@@ -133,13 +164,43 @@ async fn listen(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<Re
         peer_key: node_tls.peer_key(),
         ..record::Member::default()
     };
-    Ok(Reachable { config, env, ports, me, policy, peers, server, joins, node_tls, dynamic, memory, owns_memory })
+    Ok(Reachable {
+        config,
+        env,
+        ports,
+        me,
+        policy,
+        peers,
+        server,
+        joins,
+        node_tls,
+        dynamic,
+        memory,
+        owns_memory,
+    })
 }
 
 /// Reads the node's identity, or gets one by bootstrapping or joining, and checks that no other process has it.
 async fn identify(node: &Reachable) -> anyhow::Result<Identified> {
-    let Reachable { config, env, ports, me, policy, peers, joins, node_tls, .. } = node;
-    let newcomer = bootstrap::Newcomer { config, env, peers, ports, callers: &policy.callers, me };
+    let Reachable {
+        config,
+        env,
+        ports,
+        me,
+        policy,
+        peers,
+        joins,
+        node_tls,
+        ..
+    } = node;
+    let newcomer = bootstrap::Newcomer {
+        config,
+        env,
+        peers,
+        ports,
+        callers: &policy.callers,
+        me,
+    };
     let mut startup = bootstrap::identify(newcomer, joins, &node.dynamic).await?;
     let levels = Arc::new(feature_level::NodeLevels::open(config, env, &startup.identity)?);
     drop(policy.levels.set(Arc::clone(&levels) as Arc<dyn LocalLevels>));
@@ -147,7 +208,10 @@ async fn identify(node: &Reachable) -> anyhow::Result<Identified> {
     if !startup.is_new {
         // Set the identity before opening the log, which can be slow. If a copy of this node probes this address in the
         // meantime, it must find that the node is running.
-        policy.set_identity(&record::NodeIdentity { incarnation: 0, ..startup.identity.clone() });
+        policy.set_identity(&record::NodeIdentity {
+            incarnation: 0,
+            ..startup.identity.clone()
+        });
     }
     ports.report("opening the log");
     let (fatal_sender, fatal) = mpsc::unbounded_channel();
@@ -161,11 +225,22 @@ async fn identify(node: &Reachable) -> anyhow::Result<Identified> {
     let view = observer.watch();
     // From here on, handshakes reject members that the metadata lists as removed.
     drop(policy.meta.set(view.clone()));
-    anyhow::ensure!(!policy.is_removed(identity.node_id), identity::removed_message(identity.node_id));
+    anyhow::ensure!(
+        !policy.is_removed(identity.node_id),
+        identity::removed_message(identity.node_id)
+    );
     let seeds = config.role.seeds().to_vec();
-    let registered = view.borrow().member(identity.node_id).map(|member| member.internal_address.clone());
+    let registered = view
+        .borrow()
+        .member(identity.node_id)
+        .map(|member| member.internal_address.clone());
     let loaded = peers.load_history(&log, &me.internal_address, registered.as_deref());
-    loaded.with_context(|| format!("the record of runs in {} cannot be decoded", env.log_dir(config).display()))?;
+    loaded.with_context(|| {
+        format!(
+            "the record of runs in {} cannot be decoded",
+            env.log_dir(config).display()
+        )
+    })?;
     let mut copy_check = copy_check::CopyCheck::new(identity.node_id, peers.clone(), view.clone(), seeds);
     if !startup.is_new {
         ports.report("checking that this node is not running elsewhere");
@@ -175,12 +250,35 @@ async fn identify(node: &Reachable) -> anyhow::Result<Identified> {
     if !startup.creates_groups() {
         startup.connect(peers)?;
     }
-    Ok(Identified { startup, levels, log, observer, copy_check, fatal_sender, fatal })
+    Ok(Identified {
+        startup,
+        levels,
+        log,
+        observer,
+        copy_check,
+        fatal_sender,
+        fatal,
+    })
 }
 
-fn raft_env(Reachable { config, env, peers, policy, .. }: &Reachable, member: &Identified) -> RaftEnv {
-    let (files, segment_bytes) = (FileBudget::current().storage_reserve, LogOptions::default().segment_bytes);
-    let raft_config = env.tuning.as_ref().map_or_else(RaftConfig::default, |tuning| tuning.raft.clone());
+fn raft_env(
+    Reachable {
+        config,
+        env,
+        peers,
+        policy,
+        ..
+    }: &Reachable,
+    member: &Identified,
+) -> RaftEnv {
+    let (files, segment_bytes) = (
+        FileBudget::current().storage_reserve,
+        LogOptions::default().segment_bytes,
+    );
+    let raft_config = env
+        .tuning
+        .as_ref()
+        .map_or_else(RaftConfig::default, |tuning| tuning.raft.clone());
     RaftEnv {
         node_id: member.startup.identity.node_id,
         log: member.log.clone(),
@@ -204,13 +302,26 @@ fn raft_env(Reachable { config, env, peers, policy, .. }: &Reachable, member: &I
 
 /// Opens the stored Raft groups, and creates those of a new node.
 async fn open_groups(node: &Reachable, member: &Identified, raft: RaftEnv) -> anyhow::Result<Groups> {
-    let Reachable { config, env, peers, server, .. } = node;
+    let Reachable {
+        config,
+        env,
+        peers,
+        server,
+        ..
+    } = node;
     let (startup, view) = (&member.startup, member.observer.watch());
     let groups = Groups::new(raft)?;
     server.set_groups(groups.clone());
     let state_dir = env.data_dir(config)?.state();
-    groups.open_existing().await.with_context(|| format!("cannot open the groups in {}", state_dir.display()))?;
-    for member in view.borrow().present_members().filter(|member| member.node_id != startup.identity.node_id) {
+    groups
+        .open_existing()
+        .await
+        .with_context(|| format!("cannot open the groups in {}", state_dir.display()))?;
+    for member in view
+        .borrow()
+        .present_members()
+        .filter(|member| member.node_id != startup.identity.node_id)
+    {
         peers.set_address(member.node_id, &member.internal_address)?;
     }
     bootstrap::open_groups(config, env, &groups, startup).await?;
@@ -222,16 +333,41 @@ async fn open_groups(node: &Reachable, member: &Identified, raft: RaftEnv) -> an
 
 /// Starts the tracer and the statistics, and collects what the components are built on.
 fn foundation(node: &Reachable, member: &Identified, groups: Groups) -> wiring::Foundation {
-    let Reachable { config, env, ports, me, policy, peers, dynamic, memory, owns_memory, .. } = node;
-    let Identified { startup: bootstrap::Startup { identity, .. }, levels, fatal_sender, .. } = member;
+    let Reachable {
+        config,
+        env,
+        ports,
+        me,
+        policy,
+        peers,
+        dynamic,
+        memory,
+        owns_memory,
+        ..
+    } = node;
+    let Identified {
+        startup: bootstrap::Startup { identity, .. },
+        levels,
+        fatal_sender,
+        ..
+    } = member;
     // A node can be renamed, for example when a development directory becomes part of a cluster.
-    let name = if me.name.is_empty() { identity.node_name.clone() } else { me.name.clone() };
+    let name = if me.name.is_empty() {
+        identity.node_name.clone()
+    } else {
+        me.name.clone()
+    };
     if let Some(audit) = &ports.guard.audit {
         audit.set_node(&name);
     }
     let tracer = config.tracing.as_ref().map_or_else(Tracer::default, |options| {
         let (cluster_id, node_id) = (identity.cluster_id.as_str(), identity.node_id);
-        let node = NodeIdentity { cluster_id, node_id, name: &name, version: VERSION };
+        let node = NodeIdentity {
+            cluster_id,
+            node_id,
+            name: &name,
+            version: VERSION,
+        };
         Tracer::start(options, node, env.clock.clone(), &env.tasks)
     });
     let statistics = Arc::new(Statistics::new(policy.boot));
@@ -239,8 +375,16 @@ fn foundation(node: &Reachable, member: &Identified, groups: Groups) -> wiring::
     if env.tasks.has_threads() {
         env.tasks.spawn(Arc::clone(&statistics).run());
     }
-    let render_metrics = if config.metrics_listen.is_some() { metrics::render } else { || None };
-    let running = Running { dynamic: Arc::clone(dynamic), tls: ports.api_tls(), render_metrics };
+    let render_metrics = if config.metrics_listen.is_some() {
+        metrics::render
+    } else {
+        || None
+    };
+    let running = Running {
+        dynamic: Arc::clone(dynamic),
+        tls: ports.api_tls(),
+        render_metrics,
+    };
     wiring::Foundation {
         is_new: member.startup.is_new,
         inspector: Arc::new(Inspector::new(config.profile(), Some(running), env.tasks.clone())),
@@ -280,26 +424,64 @@ fn foundation(node: &Reachable, member: &Identified, groups: Groups) -> wiring::
 
 /// Runs the components. Clients are served once the cluster has its metadata.
 async fn serve(node: Reachable, member: Identified, components: wiring::Components) -> anyhow::Result<Node> {
-    let Reachable { config, env, ports, me, policy, server, joins, node_tls, dynamic, .. } = node;
-    let Identified { startup, levels, log, copy_check, fatal_sender, mut fatal, .. } = member;
-    let wiring::Components { meta_actor, peer_service, frontend, admin, backup, jobs, reconciler } = components;
+    let Reachable {
+        config,
+        env,
+        ports,
+        me,
+        policy,
+        server,
+        joins,
+        node_tls,
+        dynamic,
+        ..
+    } = node;
+    let Identified {
+        startup,
+        levels,
+        log,
+        copy_check,
+        fatal_sender,
+        mut fatal,
+        ..
+    } = member;
+    let wiring::Components {
+        meta_actor,
+        peer_service,
+        frontend,
+        admin,
+        backup,
+        jobs,
+        reconciler,
+    } = components;
     let (identity, seeds) = (startup.identity, config.role.seeds().to_vec());
-    let reconciler::ReconcilerContext { meta, queues, health, .. } = &*reconciler;
+    let reconciler::ReconcilerContext {
+        meta, queues, health, ..
+    } = &*reconciler;
     env.tasks.spawn(meta_actor.run());
     if let Some(mapper) = &ports.builtin_mapper {
         mapper.attach(meta.clone());
     }
-    env.tasks.spawn_service("undo", frontend.dispatcher().clone().undo_starts(queues.undos()));
+    env.tasks
+        .spawn_service("undo", frontend.dispatcher().clone().undo_starts(queues.undos()));
     node_tls.follow(meta, &seeds);
     let (peers, guard) = (reconciler.peers.clone(), Arc::clone(&ports.guard));
     let promotion = standby::while_forming(&config, &env, &me)?;
     joins.set_gatekeeper(Gatekeeper::new(&identity, promotion, meta.clone(), peers, admin, guard));
-    env.tasks.spawn(takeover::keep_saved(env.data_dir(&config)?, env.clone(), meta.watch()));
-    env.tasks.spawn(token_keys::follow(frontend.tokens().clone(), meta.watch(), Arc::clone(&env.clock)));
+    env.tasks
+        .spawn(takeover::keep_saved(env.data_dir(&config)?, env.clone(), meta.watch()));
+    env.tasks.spawn(token_keys::follow(
+        frontend.tokens().clone(),
+        meta.watch(),
+        Arc::clone(&env.clock),
+    ));
     server.set_service(peer_service);
-    env.tasks.spawn_service("task matching", queues.clone().run(meta.watch()));
-    env.tasks.spawn_service("concurrency limits", queues.clone().run_limits(meta.watch()));
-    env.tasks.spawn(copy_check.watch(Arc::clone(health), fatal_sender.clone()));
+    env.tasks
+        .spawn_service("task matching", queues.clone().run(meta.watch()));
+    env.tasks
+        .spawn_service("concurrency limits", queues.clone().run_limits(meta.watch()));
+    env.tasks
+        .spawn(copy_check.watch(Arc::clone(health), fatal_sender.clone()));
     tokio::select! {
         biased;
         error = failure(&mut fatal, &env) => return Err(error.into()),
@@ -316,12 +498,23 @@ async fn serve(node: Reachable, member: Identified, components: wiring::Componen
         collector.spawn(Arc::clone(&reconciler), &env.tasks);
     }
     if matches!(config.role, Role::Bootstrap { .. }) && config.data_dir.is_some() {
-        env.tasks.spawn(second_cluster::watch(policy.callers.clone(), meta.clone(), Arc::clone(health)));
+        env.tasks.spawn(second_cluster::watch(
+            policy.callers.clone(),
+            meta.clone(),
+            Arc::clone(health),
+        ));
     }
     env.tasks.spawn(feature_level::reconcile(Arc::clone(&reconciler)));
     reconciler::spawn(&reconciler, &env, me, seeds, &fatal_sender);
     let node_id = identity.node_id;
-    env.tasks.spawn(restart_check::watch(config.clone(), env.clone(), node_id, node_tls, Arc::clone(health), log));
+    env.tasks.spawn(restart_check::watch(
+        config.clone(),
+        env.clone(),
+        node_id,
+        node_tls,
+        Arc::clone(health),
+        log,
+    ));
     repair::spawn_checks(&reconciler, &env);
     for (name, job) in jobs {
         env.tasks.spawn_service(name, job);
@@ -331,7 +524,12 @@ async fn serve(node: Reachable, member: Identified, components: wiring::Componen
     namespaces::ensure(&config, &env, meta.clone(), frontend.clone()).await;
     let api_service = ApiService::new(frontend);
     let (frontend, batch_workers) = (api_service.frontend().clone(), InFlight::default());
-    let batch_work = batch::job::work(frontend, env.tasks.clone(), queues.internal_work(), batch_workers.clone());
+    let batch_work = batch::job::work(
+        frontend,
+        env.tasks.clone(),
+        queues.internal_work(),
+        batch_workers.clone(),
+    );
     env.tasks.spawn_service("batch worker", batch_work);
     let service = api_service.clone();
     let mut stopping = env.stopping();
@@ -354,7 +552,11 @@ async fn serve(node: Reachable, member: Identified, components: wiring::Componen
         console_address,
         metrics_address,
         service,
-        running: stop::Running { listener, batch_workers, backup },
+        running: stop::Running {
+            listener,
+            batch_workers,
+            backup,
+        },
     })
 }
 
@@ -366,15 +568,22 @@ async fn open_log(
 ) -> anyhow::Result<Log> {
     let options = match (&env.tuning, &config.data_dir) {
         (Some(tuning), _) => tuning.log,
-        (None, Some(_)) => {
-            LogOptions { tail_bytes: config.memory.log, queued_bytes: config.memory.log, ..LogOptions::default() }
-        }
+        (None, Some(_)) => LogOptions {
+            tail_bytes: config.memory.log,
+            queued_bytes: config.memory.log,
+            ..LogOptions::default()
+        },
         (None, None) => {
             // Half a segment must be able to hold the largest request, including the copies of its payload in the
             // history and in the state. A file may raise the payload limit at any time.
             let is_raised = config.settings.core.extra_payload_bytes() > 0 || config.dynamic_config.is_some();
             let segment_bytes = if is_raised { 64 << 20 } else { 32 << 20 };
-            LogOptions { segment_bytes, spare_segments: 1, tail_bytes: 4 << 20, ..LogOptions::default() }
+            LogOptions {
+                segment_bytes,
+                spare_segments: 1,
+                tail_bytes: 4 << 20,
+                ..LogOptions::default()
+            }
         }
     };
     let dir = env.log_dir(config);
@@ -397,7 +606,11 @@ async fn open_log(
 
 /// Returns the configured advertise address, or the listen address if there is none.
 pub(super) fn advertised(given: &str, listening: &str) -> String {
-    if given.is_empty() { listening.to_string() } else { given.to_string() }
+    if given.is_empty() {
+        listening.to_string()
+    } else {
+        given.to_string()
+    }
 }
 
 /// Supplies this node's identity and the list of removed members to the transport's handshake.
@@ -413,14 +626,20 @@ struct HandshakePolicy {
 
 impl Policy for HandshakePolicy {
     fn identity(&self) -> Identity {
-        let unknown = || Identity { cluster_id: String::new(), node_id: 0, incarnation: 0, boot: self.boot };
+        let unknown = || Identity {
+            cluster_id: String::new(),
+            node_id: 0,
+            incarnation: 0,
+            boot: self.boot,
+        };
         self.identity.read().clone().unwrap_or_else(unknown)
     }
 
     fn is_removed(&self, node_id: u64) -> bool {
         let Some(meta) = self.meta.get() else { return false };
         let view = meta.borrow();
-        view.member(node_id).is_some_and(|member| member.state() == record::member::State::Removed)
+        view.member(node_id)
+            .is_some_and(|member| member.state() == record::member::State::Removed)
     }
 
     fn feature_levels(&self) -> FeatureLevels {
@@ -430,7 +649,10 @@ impl Policy for HandshakePolicy {
     fn excluding_level(&self, levels: FeatureLevels) -> Option<u32> {
         // The cluster's level is at least the one in this node's metadata, which may be stale, and at most the locked
         // one. Reject only a peer that supports nothing in between.
-        let (known, locked) = (self.meta.get()?.borrow().cluster.feature_level, self.levels.get()?.locked());
+        let (known, locked) = (
+            self.meta.get()?.borrow().cluster.feature_level,
+            self.levels.get()?.locked(),
+        );
         // Metadata that has not been received yet has level 0.
         let known = known.max(self.supported.min);
         (levels.max < known || levels.min > locked.max(known)).then_some(known)

@@ -60,8 +60,16 @@ pub(super) struct Running {
 impl Node {
     /// Returns how long the node should keep serving, while reporting unready, before it drains.
     pub fn shutdown_delay(&self) -> Duration {
-        let by_key =
-            || Duration::from_millis(self.service.frontend().settings().frontend.shutdown_delay_ms.unsigned_abs());
+        let by_key = || {
+            Duration::from_millis(
+                self.service
+                    .frontend()
+                    .settings()
+                    .frontend
+                    .shutdown_delay_ms
+                    .unsigned_abs(),
+            )
+        };
         self.config.shutdown_delay.unwrap_or_else(by_key)
     }
 
@@ -71,7 +79,14 @@ impl Node {
     /// # Errors
     /// Storage or a background task failed during the shutdown. The remaining tasks must be stopped at once.
     pub async fn stop(self, delay: Duration) -> Result<(), String> {
-        let Self { env, reconciler: ctx, mut fatal, service, running, .. } = self;
+        let Self {
+            env,
+            reconciler: ctx,
+            mut fatal,
+            service,
+            running,
+            ..
+        } = self;
         let flushed_by = tokio::select! {
             biased;
             error = failure(&mut fatal, &env) => return Err(error.message),
@@ -94,12 +109,25 @@ async fn drain(ctx: &ReconcilerContext, env: &Env, service: &ApiService, running
     ctx.peers.tick_now();
 
     let began = Instant::now();
-    let calls_time = Duration::from_millis(service.frontend().settings().frontend.connections.drain_ms.unsigned_abs());
+    let calls_time = Duration::from_millis(
+        service
+            .frontend()
+            .settings()
+            .frontend
+            .connections
+            .drain_ms
+            .unsigned_abs(),
+    );
     let extended = began + calls_time.saturating_sub(CALLS_TIME_DEFAULT);
     announce(ctx, StopPhase::TransferringLeadership);
     let backup = Arc::clone(&running.backup);
     let finish = async {
-        step("transferring leadership", began + TRANSFERRED_BY, wait_until(|| transfers(ctx).is_empty())).await;
+        step(
+            "transferring leadership",
+            began + TRANSFERRED_BY,
+            wait_until(|| transfers(ctx).is_empty()),
+        )
+        .await;
         if planted!(PollsNotWithdrawn) {
             env.stop_serving();
             return ctx.queues.end_all_polls();
@@ -107,7 +135,12 @@ async fn drain(ctx: &ReconcilerContext, env: &Env, service: &ApiService, running
         announce(ctx, StopPhase::Withdrawing);
         step("withdrawing polls", began + WITHDRAWN_BY, ctx.queues.withdraw()).await;
         finish_calls(ctx, env, service.frontend(), running, extended).await;
-        if ctx.meta.view().present_members().any(|member| ctx.peers.stop_phase(member.node_id) != StopPhase::Running) {
+        if ctx
+            .meta
+            .view()
+            .present_members()
+            .any(|member| ctx.peers.stop_phase(member.node_id) != StopPhase::Running)
+        {
             // Persist the soft starts now, while the other stopping nodes still wait to give their votes.
             drop(timeout_at(extended + DRAINED_BY, pause_shards(ctx)).await);
         }
@@ -116,7 +149,12 @@ async fn drain(ctx: &ReconcilerContext, env: &Env, service: &ApiService, running
         drop(timeout_at(extended + DRAINED_BY, wait_until(|| !is_other_draining(ctx))).await);
         let ending = ending_shards(ctx);
         if !ending.is_empty() {
-            step("storing the shards' last restore point", extended + DRAINED_BY, backup.flush(&ending)).await;
+            step(
+                "storing the shards' last restore point",
+                extended + DRAINED_BY,
+                backup.flush(&ending),
+            )
+            .await;
         }
     };
     tokio::select! {
@@ -141,7 +179,12 @@ async fn finish_calls(ctx: &ReconcilerContext, env: &Env, frontend: &Frontend, r
     // Skip this step if the node has removed itself from the cluster, because it then has no peers left.
     if ctx.meta.view().present_members().any(|member| member.node_id == ctx.me) {
         step("finishing task deliveries", began + DRAINED_BY, queues.flush()).await;
-        step("storing a last restore point", began + DRAINED_BY, running.backup.flush(&[])).await;
+        step(
+            "storing a last restore point",
+            began + DRAINED_BY,
+            running.backup.flush(&[]),
+        )
+        .await;
     }
 }
 
@@ -150,7 +193,11 @@ async fn keep_transferring(ctx: &ReconcilerContext) -> Infallible {
     loop {
         let transfers = transfers(ctx).into_iter().map(|(group, to)| async move {
             if let Err(rejection) = ctx.control.transfer_local_leader(group, to).await {
-                tracing::info!(group, reason = rejection.message, "leadership transfer failed; will retry");
+                tracing::info!(
+                    group,
+                    reason = rejection.message,
+                    "leadership transfer failed; will retry"
+                );
             }
         });
         join_all(transfers).await;
@@ -162,7 +209,12 @@ async fn keep_transferring(ctx: &ReconcilerContext) -> Infallible {
 fn transfers(ctx: &ReconcilerContext) -> Vec<(u64, u64)> {
     let view = ctx.meta.view();
     let transfer = |group: &Group| Some((group.id(), reconciler::successor(ctx, &view, group)?));
-    ctx.groups.list().iter().filter(|group| group.leadership().borrow().is_local).filter_map(transfer).collect()
+    ctx.groups
+        .list()
+        .iter()
+        .filter(|group| group.leadership().borrow().is_local)
+        .filter_map(transfer)
+        .collect()
 }
 
 /// Returns the shards that other nodes go on serving, but that lose their quorum with this one.
@@ -173,7 +225,13 @@ fn ending_shards(ctx: &ReconcilerContext) -> Vec<GroupStatus> {
             && Redundancy::of_group(shard, |node| node == ctx.me || stays(node)).has_quorum()
             && !Redundancy::of_group(shard, stays).has_quorum()
     };
-    ctx.groups.list().iter().filter(|group| group.id() != META_GROUP).map(Group::status).filter(is_ending).collect()
+    ctx.groups
+        .list()
+        .iter()
+        .filter(|group| group.id() != META_GROUP)
+        .map(Group::status)
+        .filter(is_ending)
+        .collect()
 }
 
 fn is_other_draining(ctx: &ReconcilerContext) -> bool {

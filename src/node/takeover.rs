@@ -32,7 +32,9 @@ const RETRY: RetryPolicy = RetryPolicy::constant("takeover", Duration::from_secs
 /// The data directory is unreadable or corrupt.
 pub(super) async fn find(config: &NodeConfig, env: &Env, ports: &Ports) -> anyhow::Result<Vec<Takeover>> {
     let dir = env.data_dir(config)?;
-    let Some(identity) = dir.identity()?.filter(|_| !planted!(TakeoverUncheckedAtStart)) else { return Ok(Vec::new()) };
+    let Some(identity) = dir.identity()?.filter(|_| !planted!(TakeoverUncheckedAtStart)) else {
+        return Ok(Vec::new());
+    };
     let KnownTakeovers { targets, mut records } = dir.takeovers()?;
     // The file may be left from another node that used this directory.
     records.retain(|record| record.cluster_id == identity.cluster_id);
@@ -41,7 +43,10 @@ pub(super) async fn find(config: &NodeConfig, env: &Env, ports: &Ports) -> anyho
         let mut found = records.clone();
         if let Err(error) = look(config, env, target, &identity.cluster_id, &mut found).await {
             let uri = &target.uri;
-            tracing::warn!(uri, "cannot check whether another cluster has taken over; starting anyway: {error:#}");
+            tracing::warn!(
+                uri,
+                "cannot check whether another cluster has taken over; starting anyway: {error:#}"
+            );
         }
         found.split_off(records.len())
     };
@@ -56,13 +61,22 @@ pub(super) async fn keep_saved(dir: DataDir, env: Env, mut views: watch::Receive
     loop {
         let view = views.borrow_and_update().clone();
         if let Some(Takeover { successor_id, .. }) = view.replaced_by().filter(|_| !was_replaced) {
-            tracing::error!(successor = successor_id, "another cluster has taken over; running no workflows");
+            tracing::error!(
+                successor = successor_id,
+                "another cluster has taken over; running no workflows"
+            );
         }
         was_replaced = view.replaced_by().is_some();
         // A view that has never had a destination may just be stale.
-        let current = view.backup.configured.map(|_| backup::takeover_targets(&view.backup).cloned().collect());
+        let current = view
+            .backup
+            .configured
+            .map(|_| backup::takeover_targets(&view.backup).cloned().collect());
         let targets = current.unwrap_or_else(|| saved.targets.clone());
-        let known = KnownTakeovers { targets, records: view.takeovers.to_vec() };
+        let known = KnownTakeovers {
+            targets,
+            records: view.takeovers.to_vec(),
+        };
         if known != saved {
             let (dir, written) = (Arc::clone(&dir), known.clone());
             if let Err(error) = env.tasks.blocking(move || dir.write_takeovers(&written)).await {
@@ -87,7 +101,13 @@ async fn look(
 ) -> anyhow::Result<()> {
     let keys = (!target.key_id.is_empty()).then(|| config.backup_keys.clone().context("--backup-key-file is missing"));
     let root = env.blobs.open(&target.uri.parse()?)?;
-    let repository = Repository::new(&root, cluster_id, keys.transpose()?, env.tasks.clone(), Arc::clone(&env.entropy));
+    let repository = Repository::new(
+        &root,
+        cluster_id,
+        keys.transpose()?,
+        env.tasks.clone(),
+        Arc::clone(&env.entropy),
+    );
     let deadline = Instant::now() + START_WAIT;
     let mut retries = RETRY.begin().until(deadline);
     loop {

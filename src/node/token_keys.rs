@@ -27,7 +27,10 @@ pub(super) fn follow(
     };
     let mut may_expire = apply(&views.borrow_and_update());
     async move {
-        while !matches!(timeout(if may_expire { INTERVAL } else { Duration::MAX }, views.changed()).await, Ok(Err(_))) {
+        while !matches!(
+            timeout(if may_expire { INTERVAL } else { Duration::MAX }, views.changed()).await,
+            Ok(Err(_))
+        ) {
             may_expire = apply(&views.borrow_and_update());
         }
     }

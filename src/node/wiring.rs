@@ -95,12 +95,30 @@ struct Clients {
 /// Constructs the components of a node. Starts no tasks.
 pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Components {
     let (me, clocks) = (base.info.node_id, &base.sensors.clocks);
-    let group = base.groups.group(META_GROUP).expect("startup has opened the metadata group");
-    let (meta, meta_actor) =
-        Meta::new(me, group, base.view.clone(), base.peers.clone(), env.clock.clone(), base.dynamic.clone());
+    let group = base
+        .groups
+        .group(META_GROUP)
+        .expect("startup has opened the metadata group");
+    let (meta, meta_actor) = Meta::new(
+        me,
+        group,
+        base.view.clone(),
+        base.peers.clone(),
+        env.clock.clone(),
+        base.dynamic.clone(),
+    );
     let read_failures = ReadFailures::new(base.fatal.clone());
     let clients = clients(config, env, base, meta, read_failures.clone());
-    let Clients { meta, shards, queues, router, dispatcher, visibility, namespace_data, .. } = &clients;
+    let Clients {
+        meta,
+        shards,
+        queues,
+        router,
+        dispatcher,
+        visibility,
+        namespace_data,
+        ..
+    } = &clients;
     let control = Arc::new(ClusterControl::new(
         base.info.clone(),
         router.clone(),
@@ -112,7 +130,13 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Com
     ));
     let backup = backup_agent(config, env, base, &clients);
     let inspector = base.inspector.clone();
-    let diagnoser = Arc::new(Diagnoser::new(me, router.clone(), inspector, clocks.clone(), env.clock.clone()));
+    let diagnoser = Arc::new(Diagnoser::new(
+        me,
+        router.clone(),
+        inspector,
+        clocks.clone(),
+        env.clock.clone(),
+    ));
     let peer_service = PeerService {
         router: router.clone(),
         history: clients.history.clone(),
@@ -163,7 +187,10 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Com
         ("exports", bristlecone_migrate::export::run(migrations.clone())),
         ("outbound calls", outbound),
         ("workflow limits", meta.jobs().run(counting)),
-        ("indexing", meta.jobs().run(Indexing::new(meta.clone(), visibility.clone()))),
+        (
+            "indexing",
+            meta.jobs().run(Indexing::new(meta.clone(), visibility.clone())),
+        ),
     ];
     let reconciler = Arc::new(ReconcilerContext {
         me,
@@ -181,15 +208,29 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Com
         unlinked_since: Default::default(),
         liveness: watch::Sender::new(()),
     });
-    Components { meta_actor, peer_service, frontend, admin, backup, jobs, reconciler }
+    Components {
+        meta_actor,
+        peer_service,
+        frontend,
+        admin,
+        backup,
+        jobs,
+        reconciler,
+    }
 }
 
 fn clients(config: &NodeConfig, env: &Env, base: &Foundation, meta: Meta, read_failures: ReadFailures) -> Clients {
     let (me, Foundation { memory, peers, .. }) = (base.info.node_id, base);
     let shards = Shards::default();
     let brokers = CacheShare::new(&memory.brokers, me);
-    let queues =
-        Queues::new(me, peers.clone(), Arc::new(shards.clone()), env.tasks.clone(), env.clock.clone(), brokers);
+    let queues = Queues::new(
+        me,
+        peers.clone(),
+        Arc::new(shards.clone()),
+        env.tasks.clone(),
+        env.clock.clone(),
+        brokers,
+    );
 
     let router = Router::new(me, meta.clone(), shards.clone(), peers.clone());
     let store = LocalStore::new(env.state.clone(), env.tasks.clone(), read_failures);
@@ -208,7 +249,12 @@ fn clients(config: &NodeConfig, env: &Env, base: &Foundation, meta: Meta, read_f
     // The nodes of a restored cluster are new, but its workers are not.
     let is_fresh = base.is_new && meta.view().cluster.restore.is_none();
     let workers = Arc::new(if is_fresh { workers } else { workers.after_restart() });
-    let namespace_data = Arc::new(NamespaceData::new(router.clone(), store.clone(), queues.clone(), workers.clone()));
+    let namespace_data = Arc::new(NamespaceData::new(
+        router.clone(),
+        store.clone(),
+        queues.clone(),
+        workers.clone(),
+    ));
     let archive_locations = Arc::new(ArchiveLocations::new(
         config.archival.clone(),
         config.data_dir.as_deref(),
@@ -258,11 +304,23 @@ fn shard_context(
     clients: &Clients,
     read_failures: ReadFailures,
 ) -> (Arc<ShardContext>, BoxFuture<'static, ()>, BoxFuture<'static, ()>) {
-    let Clients { meta, shards, router, dispatcher, .. } = clients;
-    let Sensors { clocks, quotas, statistics, .. } = &base.sensors;
+    let Clients {
+        meta,
+        shards,
+        router,
+        dispatcher,
+        ..
+    } = clients;
+    let Sensors {
+        clocks,
+        quotas,
+        statistics,
+        ..
+    } = &base.sensors;
     quotas.follow(base.view.clone());
-    let test_clock =
-        config.test_service.map(|start| Arc::new(TestClock::new(clocks.clone(), start == TestService::Locked)));
+    let test_clock = config
+        .test_service
+        .map(|start| Arc::new(TestClock::new(clocks.clone(), start == TestService::Locked)));
     let (new_epochs, epochs) = mpsc::unbounded_channel();
     let (new_call_epochs, call_epochs) = mpsc::unbounded_channel();
     let ctx = Arc::new(ShardContext {
@@ -293,7 +351,12 @@ fn shard_context(
     });
     let archiver = Archiver::new(ctx.clone(), shards.clone(), clients.archive_locations.clone());
     let console = config.console.as_ref().map(|console| console.listen);
-    let own_ports = [Some(config.listen), Some(config.internal_listen), config.metrics_listen, console];
+    let own_ports = [
+        Some(config.listen),
+        Some(config.internal_listen),
+        config.metrics_listen,
+        console,
+    ];
     let own_ports = own_ports.iter().flatten().map(std::net::SocketAddr::port).collect();
     let services = Services {
         ctx: ctx.clone(),
@@ -302,7 +365,11 @@ fn shard_context(
         tokens: base.tokens.clone(),
         http: HttpClient::new(env.http.clone(), base.dynamic.clone(), meta.watch(), own_ports),
     };
-    (ctx, archiver.run(epochs).boxed(), outbound::run(services, shards.clone(), call_epochs).boxed())
+    (
+        ctx,
+        archiver.run(epochs).boxed(),
+        outbound::run(services, shards.clone(), call_epochs).boxed(),
+    )
 }
 
 fn frontend(

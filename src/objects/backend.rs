@@ -53,7 +53,10 @@ pub(super) struct Download {
 impl Download {
     /// Wraps content that is in memory already.
     pub fn ready(body: Bytes) -> Self {
-        Self { bytes: body.len() as u64, body: Box::pin(std::future::ready(Ok(body))) }
+        Self {
+            bytes: body.len() as u64,
+            body: Box::pin(std::future::ready(Ok(body))),
+        }
     }
 }
 

@@ -51,8 +51,15 @@ struct Tree {
 impl Directory {
     /// Creates the store. The first write creates `root`.
     pub fn new(root: PathBuf) -> Self {
-        let tree = Tree { root, creating: Mutex::new(()), swept: Once::new() };
-        Self { tree: Arc::new(tree), threads: Arc::new(Semaphore::new(THREADS_MAX)) }
+        let tree = Tree {
+            root,
+            creating: Mutex::new(()),
+            swept: Once::new(),
+        };
+        Self {
+            tree: Arc::new(tree),
+            threads: Arc::new(Semaphore::new(THREADS_MAX)),
+        }
     }
 
     /// Runs `work` on a blocking thread, which keeps its permit even if the caller gives up.
@@ -64,7 +71,9 @@ impl Directory {
         Box::pin(async move {
             let permit = threads.acquire_owned().await;
             let outcome = tokio::task::spawn_blocking(move || (work(&tree), permit).0).await;
-            outcome.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| explain(&error))
+            outcome
+                .unwrap_or_else(|error| Err(io::Error::other(error)))
+                .map_err(|error| explain(&error))
         })
     }
 }
@@ -155,7 +164,11 @@ impl Tree {
         let (parent, name) = split(path);
         let file = open_entry(&self.open_dir(parent)?, name, OFlags::empty())?;
         let metadata = file.metadata()?;
-        if metadata.is_file() { Ok((file, metadata.len())) } else { Err(ErrorKind::NotFound.into()) }
+        if metadata.is_file() {
+            Ok((file, metadata.len()))
+        } else {
+            Err(ErrorKind::NotFound.into())
+        }
     }
 
     fn delete(&self, path: &str) -> io::Result<()> {
@@ -166,7 +179,11 @@ impl Tree {
         // Remove the directories that have become empty. The first one that is not ends the loop.
         while !parent.is_empty() {
             let (above, name) = split(parent);
-            if self.open_dir(above).and_then(|dir| Ok(unlinkat(&dir, name, AtFlags::REMOVEDIR)?)).is_err() {
+            if self
+                .open_dir(above)
+                .and_then(|dir| Ok(unlinkat(&dir, name, AtFlags::REMOVEDIR)?))
+                .is_err()
+            {
                 break;
             }
             parent = above;
@@ -176,10 +193,14 @@ impl Tree {
 
     fn list_dirs(&self, prefix: &str) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        let Some(dir) = if_exists(self.open_dir(prefix))? else { return Ok(names) };
+        let Some(dir) = if_exists(self.open_dir(prefix))? else {
+            return Ok(names);
+        };
         for entry in entries(&dir, usize::MAX, |entry| entry.ends_with('/'))? {
             let name = entry.trim_end_matches('/');
-            let Some(child) = if_exists(open_entry(&dir, name, OFlags::DIRECTORY))? else { continue };
+            let Some(child) = if_exists(open_entry(&dir, name, OFlags::DIRECTORY))? else {
+                continue;
+            };
             // A crash can leave an empty directory behind.
             let mut first = Vec::new();
             collect(&child, "", "", 1, &mut first)?;
@@ -193,22 +214,24 @@ impl Tree {
 
     fn open_dir(&self, path: &str) -> io::Result<File> {
         let root = File::open(&self.root)?;
-        path.split_terminator('/').try_fold(root, |dir, name| open_entry(&dir, name, OFlags::DIRECTORY))
+        path.split_terminator('/')
+            .try_fold(root, |dir, name| open_entry(&dir, name, OFlags::DIRECTORY))
     }
 
     /// Opens a directory, after durably creating it and its ancestors if necessary.
     fn create_dir(&self, path: &str) -> io::Result<File> {
         let _creating = self.creating.lock();
-        path.split_terminator('/').try_fold(create_root(&self.root)?, |dir, name| {
-            if let Some(child) = if_exists(open_entry(&dir, name, OFlags::DIRECTORY))? {
-                return Ok(child);
-            }
-            match mkdirat(&dir, name, Mode::RWXU) {
-                Ok(()) | Err(Errno::EXIST) => dir.sync_all()?,
-                Err(error) => return Err(error.into()),
-            }
-            open_entry(&dir, name, OFlags::DIRECTORY)
-        })
+        path.split_terminator('/')
+            .try_fold(create_root(&self.root)?, |dir, name| {
+                if let Some(child) = if_exists(open_entry(&dir, name, OFlags::DIRECTORY))? {
+                    return Ok(child);
+                }
+                match mkdirat(&dir, name, Mode::RWXU) {
+                    Ok(()) | Err(Errno::EXIST) => dir.sync_all()?,
+                    Err(error) => return Err(error.into()),
+                }
+                open_entry(&dir, name, OFlags::DIRECTORY)
+            })
     }
 }
 
@@ -263,8 +286,15 @@ fn visit(dir: &File, prefix: &str, entry: &str, after: &str, limit: usize, found
         return collect(&open_entry(dir, name, OFlags::DIRECTORY)?, &key, after, limit, found);
     }
     let metadata = open_entry(dir, entry, OFlags::empty())?.metadata()?;
-    let modified = metadata.mtime().saturating_mul(NANOS_PER_SECOND).saturating_add(metadata.mtime_nsec());
-    found.push(Object { key, bytes: metadata.len(), modified });
+    let modified = metadata
+        .mtime()
+        .saturating_mul(NANOS_PER_SECOND)
+        .saturating_add(metadata.mtime_nsec());
+    found.push(Object {
+        key,
+        bytes: metadata.len(),
+        modified,
+    });
     Ok(())
 }
 
@@ -274,7 +304,9 @@ fn entries(dir: &File, limit: usize, filter: impl Fn(&str) -> bool) -> io::Resul
     let mut first = std::collections::BinaryHeap::new();
     for entry in Dir::read_from(dir)? {
         let entry = entry?;
-        let Some(name) = entry.file_name().to_str().ok().filter(|name| key::is_valid(name)) else { continue };
+        let Some(name) = entry.file_name().to_str().ok().filter(|name| key::is_valid(name)) else {
+            continue;
+        };
         let kind = match entry.file_type() {
             // Some network file systems do not report types in listings.
             FileType::Unknown => {
@@ -301,8 +333,15 @@ fn entries(dir: &File, limit: usize, filter: impl Fn(&str) -> bool) -> io::Resul
 /// Removes the staged files that crashed processes have left.
 fn sweep(staging: &File) -> io::Result<()> {
     for name in entries(staging, DIRS_MAX, |entry| !entry.ends_with('/'))? {
-        let Some(file) = if_exists(open_entry(staging, &name, OFlags::empty()))? else { continue };
-        if file.metadata()?.modified()?.elapsed().is_ok_and(|age| age > STAGED_AGE_MAX) {
+        let Some(file) = if_exists(open_entry(staging, &name, OFlags::empty()))? else {
+            continue;
+        };
+        if file
+            .metadata()?
+            .modified()?
+            .elapsed()
+            .is_ok_and(|age| age > STAGED_AGE_MAX)
+        {
             if_exists(unlinkat(staging, name.as_str(), AtFlags::empty()).map_err(io::Error::from))?;
         }
     }

@@ -74,7 +74,10 @@ pub enum Error {
 
 impl Error {
     fn corrupt(object: &str, reason: impl ToString) -> Self {
-        Self::Corrupt { object: object.to_owned(), reason: reason.to_string() }
+        Self::Corrupt {
+            object: object.to_owned(),
+            reason: reason.to_string(),
+        }
     }
 }
 
@@ -98,10 +101,16 @@ pub fn seal_sized(
 ) -> Result<Bytes, Error> {
     let failed = |reason: &str| Error::Invalid(format!("cannot write {}: {reason}", name_of(content.len())));
     if content.len() > CONTENT_BYTES_MAX {
-        return Err(failed(&format!("it has {} bytes, but the limit is {CONTENT_BYTES_MAX}", content.len())));
+        return Err(failed(&format!(
+            "it has {} bytes, but the limit is {CONTENT_BYTES_MAX}",
+            content.len()
+        )));
     }
-    let header =
-        Header { key: keys.map(Keys::id), salt: keys.map_or(0, |_| salt), content_bytes: content.len() as u32 };
+    let header = Header {
+        key: keys.map(Keys::id),
+        salt: keys.map_or(0, |_| salt),
+        content_bytes: content.len() as u32,
+    };
     let header = header.encode();
     let mut body = zstd::bulk::compress(content, ZSTD_LEVEL).map_err(|error| failed(&error.to_string()))?;
     let name = &name_of(FRAMING_BYTES + body.len() + keys.map_or(0, |_| AES_256_GCM.tag_len()));
@@ -121,20 +130,30 @@ pub fn seal_sized(
 pub fn open(name: &str, object: &[u8], keys: Option<&Keys>) -> Result<Bytes, Error> {
     let (header_bytes, body, stored) = split(object).ok_or_else(|| Error::corrupt(name, "it is truncated"))?;
     if checksum(name, header_bytes, body).as_ref() != stored {
-        return Err(Error::corrupt(name, "checksum mismatch; it was changed, truncated or renamed"));
+        return Err(Error::corrupt(
+            name,
+            "checksum mismatch; it was changed, truncated or renamed",
+        ));
     }
     let header = Header::decode(name, header_bytes)?;
     match (header.key, keys) {
         (None, None) => decompress(name, body, &header),
         (Some(id), Some(keys)) => {
-            let key = keys.find(id).ok_or_else(|| wrong_key(name, id, keys))?.for_object(header_bytes, name);
+            let key = keys
+                .find(id)
+                .ok_or_else(|| wrong_key(name, id, keys))?
+                .for_object(header_bytes, name);
             let mut body = body.to_vec();
             let compressed = key.and_then(|key| key.open_in_place(nonce(), Aad::empty(), &mut body).ok());
-            decompress(name, compressed.ok_or_else(|| Error::corrupt(name, "authentication failed"))?, &header)
+            decompress(
+                name,
+                compressed.ok_or_else(|| Error::corrupt(name, "authentication failed"))?,
+                &header,
+            )
         }
-        (Some(id), None) => {
-            Err(Error::Key(format!("{name} is encrypted with key {id}; pass the file with that key as --key-file")))
-        }
+        (Some(id), None) => Err(Error::Key(format!(
+            "{name} is encrypted with key {id}; pass the file with that key as --key-file"
+        ))),
         // Otherwise anyone who can write to the store could substitute a backup.
         (None, Some(_)) => Err(Error::Key(format!(
             "{name} is not encrypted, but a key file was given; if this backup was taken without a key, omit \
@@ -159,10 +178,17 @@ impl Header {
         let (format, cipher) = (rest.get_u8(), rest.get_u8());
         if format != FORMAT || cipher > 1 {
             let reason = format!("it has format {format} and cipher {cipher}");
-            return Err(Error::Unsupported { object: name.to_owned(), reason });
+            return Err(Error::Unsupported {
+                object: name.to_owned(),
+                reason,
+            });
         }
         let id = KeyId(rest.get_u64().to_be_bytes());
-        Ok(Self { key: (cipher == 1).then_some(id), salt: rest.get_u128(), content_bytes: rest.get_u32_le() })
+        Ok(Self {
+            key: (cipher == 1).then_some(id),
+            salt: rest.get_u128(),
+            content_bytes: rest.get_u32_le(),
+        })
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -199,7 +225,10 @@ fn nonce() -> Nonce {
 fn decompress(name: &str, compressed: &[u8], header: &Header) -> Result<Bytes, Error> {
     let expected = header.content_bytes as usize;
     if expected > CONTENT_BYTES_MAX {
-        return Err(Error::corrupt(name, format_args!("it claims to have {expected} bytes of content")));
+        return Err(Error::corrupt(
+            name,
+            format_args!("it claims to have {expected} bytes of content"),
+        ));
     }
     let content = zstd::bulk::decompress(compressed, expected).map_err(|error| Error::corrupt(name, error))?;
     if content.len() != expected {

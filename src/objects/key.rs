@@ -27,11 +27,17 @@ pub(super) fn is_valid(key: &str) -> bool {
 
 /// Returns the prefix of the keys in `dir`: empty, or ending with one `/`.
 pub(super) fn dir_prefix(dir: &str) -> String {
-    if dir.is_empty() || dir.ends_with('/') { dir.to_string() } else { format!("{dir}/") }
+    if dir.is_empty() || dir.ends_with('/') {
+        dir.to_string()
+    } else {
+        format!("{dir}/")
+    }
 }
 
 fn is_valid_segment(segment: &str) -> bool {
     (1..=SEGMENT_BYTES_MAX).contains(&segment.len())
         && !matches!(segment, "." | "..")
-        && segment.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-'))
+        && segment
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-'))
 }

@@ -60,13 +60,22 @@ impl Keys {
     /// # Errors
     /// [`Error::Key`] if a line is not a key, or if there is no key.
     pub fn parse(text: &str) -> Result<Self, Error> {
-        let lines = text.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty() && !line.starts_with('#'));
+        let lines = text
+            .lines()
+            .map(str::trim)
+            .zip(1..)
+            .filter(|(line, _)| !line.is_empty() && !line.starts_with('#'));
         let mut keys = lines.map(|(line, number): (&str, usize)| {
             Key::parse(line)
                 .ok_or_else(|| Error::Key(format!("line {number} is not {KEY_BYTES} bytes in base64; {REMEDY}")))
         });
-        let current = keys.next().ok_or_else(|| Error::Key(format!("it has no key; {REMEDY}")))??;
-        Ok(Self { current: Arc::new(current), older: keys.collect::<Result<_, _>>()? })
+        let current = keys
+            .next()
+            .ok_or_else(|| Error::Key(format!("it has no key; {REMEDY}")))??;
+        Ok(Self {
+            current: Arc::new(current),
+            older: keys.collect::<Result<_, _>>()?,
+        })
     }
 
     /// Returns the content of a key file with one new key.
@@ -75,9 +84,14 @@ impl Keys {
     /// [`Error::Key`] if the operating system provides no randomness.
     pub fn generate() -> Result<String, Error> {
         let mut secret = [0; KEY_BYTES];
-        SystemRandom::new().fill(&mut secret).map_err(|_| Error::Key("the system provides no randomness".into()))?;
+        SystemRandom::new()
+            .fill(&mut secret)
+            .map_err(|_| Error::Key("the system provides no randomness".into()))?;
         let line = STANDARD.encode(secret);
-        Ok(format!("# Bristlecone backup key {}\n{line}\n", Self::parse(&line)?.id()))
+        Ok(format!(
+            "# Bristlecone backup key {}\n{line}\n",
+            Self::parse(&line)?.id()
+        ))
     }
 
     /// Returns the id of the key that encrypts.
@@ -94,7 +108,10 @@ impl Keys {
     pub fn encrypting_with(&self, id: &str) -> Option<Self> {
         let current = self.all().find(|key| key.id.to_string() == id)?;
         let older = self.all().filter(|key| key.id != current.id).cloned().collect();
-        Some(Self { current: Arc::new(current.clone()), older })
+        Some(Self {
+            current: Arc::new(current.clone()),
+            older,
+        })
     }
 
     pub(super) fn current(&self) -> &Key {
@@ -116,13 +133,18 @@ impl Key {
         let secret = Salt::new(HKDF_SHA256, b"bristlecone backup").extract(&bytes);
         let mut id = [0; 32];
         secret.expand(&[b"key id"], HKDF_SHA256).ok()?.fill(&mut id).ok()?;
-        Some(Self { id: KeyId(*id.first_chunk()?), secret })
+        Some(Self {
+            id: KeyId(*id.first_chunk()?),
+            secret,
+        })
     }
 
     /// Derives the key of the object that has this header and name. The header contains a random salt.
     pub(super) fn for_object(&self, header: &[u8], name: &str) -> Option<LessSafeKey> {
         let info: [&[u8]; 3] = [b"object", header, name.as_bytes()];
-        Some(LessSafeKey::new(UnboundKey::from(self.secret.expand(&info, &AES_256_GCM).ok()?)))
+        Some(LessSafeKey::new(UnboundKey::from(
+            self.secret.expand(&info, &AES_256_GCM).ok()?,
+        )))
     }
 }
 

@@ -68,8 +68,16 @@ impl ModelBlobs {
 
     /// Creates empty stores that take modification times from `clock`.
     pub fn with_clock(clock: Arc<dyn Clock>) -> Self {
-        let state = State { clock, objects: BTreeMap::new(), late: BTreeMap::new(), rule: None, sequence: 0 };
-        Self { state: Arc::new(Mutex::new(state)) }
+        let state = State {
+            clock,
+            objects: BTreeMap::new(),
+            late: BTreeMap::new(),
+            rule: None,
+            sequence: 0,
+        };
+        Self {
+            state: Arc::new(Mutex::new(state)),
+        }
     }
 
     /// Lets `rule` choose the fault of each request from now on. It must not call the model.
@@ -84,7 +92,11 @@ impl ModelBlobs {
 
     /// Returns all objects by name, regardless of faults.
     pub fn objects(&self) -> BTreeMap<String, Bytes> {
-        self.settled().objects.iter().map(|(name, (body, _))| (name.clone(), body.clone())).collect()
+        self.settled()
+            .objects
+            .iter()
+            .map(|(name, (body, _))| (name.clone(), body.clone()))
+            .collect()
     }
 
     /// Creates or replaces the object called `name`, regardless of faults.
@@ -113,7 +125,11 @@ impl ModelBlobs {
     }
 
     fn fault(&self, operation: Operation, name: &str) -> Option<Fault> {
-        self.state.lock().rule.as_mut().and_then(|rule| rule(Call { operation, name }))
+        self.state
+            .lock()
+            .rule
+            .as_mut()
+            .and_then(|rule| rule(Call { operation, name }))
     }
 
     async fn write(&self, operation: Operation, name: &str, body: Option<Bytes>) -> Result<(), Error> {
@@ -169,8 +185,10 @@ impl Backend for ModelBlobs {
         Box::pin(async move {
             suffer(self.fault(Operation::List, prefix)).await?;
             let objects = self.settled().list(prefix, None, usize::MAX);
-            let names: BTreeSet<&str> =
-                objects.iter().filter_map(|object| Some(object.key.strip_prefix(prefix)?.split_once('/')?.0)).collect();
+            let names: BTreeSet<&str> = objects
+                .iter()
+                .filter_map(|object| Some(object.key.strip_prefix(prefix)?.split_once('/')?.0))
+                .collect();
             Ok(names.into_iter().map(str::to_string).collect())
         })
     }
@@ -196,7 +214,11 @@ impl State {
         found
             .take_while(|(name, _)| name.starts_with(prefix))
             .take(limit)
-            .map(|(name, (body, modified))| Object { key: name.clone(), bytes: body.len() as u64, modified: *modified })
+            .map(|(name, (body, modified))| Object {
+                key: name.clone(),
+                bytes: body.len() as u64,
+                modified: *modified,
+            })
             .collect()
     }
 }

@@ -8,8 +8,11 @@ use tokio::time::Instant;
 
 use super::Error;
 
-const RETRY: RetryPolicy =
-    RetryPolicy::exponential("object_store_outage", Duration::from_millis(200), Duration::from_secs(10));
+const RETRY: RetryPolicy = RetryPolicy::exponential(
+    "object_store_outage",
+    Duration::from_millis(200),
+    Duration::from_secs(10),
+);
 /// Even the shortest limit bridges a dropped connection, as a store without an [`OutageRetry`] does.
 const LIMIT_MIN: Duration = Duration::from_millis(600);
 /// The failures of a call that are not yet reported as an outage.
@@ -28,7 +31,11 @@ pub struct OutageRetry {
 impl OutageRetry {
     /// Retries each call for up to `limit`. Meanwhile, `report` gets the error and the time that is left.
     pub fn new(limit: Duration, report: fn(&Error, Duration)) -> Self {
-        Self { limit: limit.max(LIMIT_MIN), report, reported: Mutex::default() }
+        Self {
+            limit: limit.max(LIMIT_MIN),
+            report,
+            reported: Mutex::default(),
+        }
     }
 
     /// Repeats `attempt` while the store is unavailable.
@@ -68,7 +75,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_call_outlasts_an_outage_of_minutes_but_not_its_limit() {
         let (blobs, minute) = (ModelBlobs::default(), Duration::from_secs(60));
-        let store = Stores::model(blobs.clone()).open(&"s3://bucket".parse().unwrap()).unwrap();
+        let store = Stores::model(blobs.clone())
+            .open(&"s3://bucket".parse().unwrap())
+            .unwrap();
         let store = store.with_outage_retry(OutageRetry::new(10 * minute, |_, _| ()));
         let began = Instant::now();
         assert!(matches!(store.get("a").await, Err(Error::NotFound(_))) && began.elapsed() < minute);

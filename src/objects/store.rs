@@ -104,13 +104,20 @@ impl Store {
     /// Returns the store of the objects in `dir`. If `dir` is not a valid key, every call to that store fails.
     pub fn child(&self, dir: &str) -> Self {
         let dir = key::dir_prefix(dir);
-        Self { uri: self.uri.join(&dir), dir: format!("{}{dir}", self.dir), ..self.clone() }
+        Self {
+            uri: self.uri.join(&dir),
+            dir: format!("{}{dir}", self.dir),
+            ..self.clone()
+        }
     }
 
     /// Makes the calls to this store and its children wait for the end of an outage, instead of retrying briefly. It
     /// has no effect if they do so already, so the limit of the outermost caller applies.
     pub fn with_outage_retry(self, retry: OutageRetry) -> Self {
-        Self { outage_retry: self.outage_retry.or_else(|| Some(Arc::new(retry))), ..self }
+        Self {
+            outage_retry: self.outage_retry.or_else(|| Some(Arc::new(retry))),
+            ..self
+        }
     }
 
     /// Creates or replaces an object, atomically and durably.
@@ -134,7 +141,10 @@ impl Store {
     /// # Errors
     /// `NotFound` if it does not exist, and `Invalid` if it is larger. No memory is allocated for it then.
     pub fn get_at_most<'a>(&'a self, key: &'a str, bytes_max: u64) -> BoxFuture<'a, Result<Bytes, Error>> {
-        Box::pin(async move { self.get_path(&self.path(key)?, None, bytes_max.min(OBJECT_BYTES_MAX)).await })
+        Box::pin(async move {
+            self.get_path(&self.path(key)?, None, bytes_max.min(OBJECT_BYTES_MAX))
+                .await
+        })
     }
 
     /// Reads the part of an object that is in `range`. The result is shorter, or empty, if the object ends earlier.
@@ -182,7 +192,11 @@ impl Store {
                 let is_last = page.len() < wanted;
                 after = page.last().map(|object| object.key.clone());
                 objects.extend(page.into_iter().filter_map(|object| {
-                    let key = object.key.strip_prefix(&base).filter(|key| key::is_valid(key))?.to_string();
+                    let key = object
+                        .key
+                        .strip_prefix(&base)
+                        .filter(|key| key::is_valid(key))?
+                        .to_string();
                     Some(Object { key, ..object })
                 }));
                 if is_last {
@@ -205,7 +219,9 @@ impl Store {
             let attempt = || async {
                 let names = within(3 * REQUEST_TIMEOUT, self.backend.list_dirs(&prefix)).await?;
                 if names.len() > DIRS_MAX {
-                    return Err(Error::Invalid(format!("it has more than {DIRS_MAX} directories; check the URI")));
+                    return Err(Error::Invalid(format!(
+                        "it has more than {DIRS_MAX} directories; check the URI"
+                    )));
                 }
                 Ok(names)
             };
@@ -227,8 +243,12 @@ impl Store {
             let prefix = self.prefix("")?;
             let path = format!("{prefix}{}probe-{:016x}", key::RESERVED, self.backend.unique_number());
             let content = Bytes::from_static(b"Written by Bristlecone to check its access. Safe to delete.\n");
-            let lost =
-                || Error::Invalid(format!("{} does not return what was written to it; check the endpoint", self.uri));
+            let lost = || {
+                Error::Invalid(format!(
+                    "{} does not return what was written to it; check the endpoint",
+                    self.uri
+                ))
+            };
             let steps = async {
                 // Listing comes first, because it has the clearest errors for a missing bucket or a wrong region.
                 self.list_page(&format!("{path}/"), None, 1).await?;
@@ -248,7 +268,14 @@ impl Store {
 
     /// Creates a store whose objects are below `root` in `backend`.
     pub(super) fn new(uri: BlobUri, backend: Arc<dyn Backend>, root: String) -> Self {
-        Self { uri, backend, root, dir: String::new(), turns: Arc::new(Semaphore::new(CALLS_MAX)), outage_retry: None }
+        Self {
+            uri,
+            backend,
+            root,
+            dir: String::new(),
+            turns: Arc::new(Semaphore::new(CALLS_MAX)),
+            outage_retry: None,
+        }
     }
 
     pub(super) fn backend(&self) -> Arc<dyn Backend> {
@@ -278,14 +305,22 @@ impl Store {
     }
 
     async fn delete_path(&self, path: &str) -> Result<(), Error> {
-        match self.call(Operation::Delete, path, || within(REQUEST_TIMEOUT, self.backend.delete(path))).await {
+        match self
+            .call(Operation::Delete, path, || {
+                within(REQUEST_TIMEOUT, self.backend.delete(path))
+            })
+            .await
+        {
             Err(Error::NotFound(_)) => Ok(()),
             outcome => outcome,
         }
     }
 
     async fn list_page(&self, prefix: &str, after: Option<&str>, limit: usize) -> Result<Vec<Object>, Error> {
-        self.call(Operation::List, prefix, || within(REQUEST_TIMEOUT, self.backend.list(prefix, after, limit))).await
+        self.call(Operation::List, prefix, || {
+            within(REQUEST_TIMEOUT, self.backend.list(prefix, after, limit))
+        })
+        .await
     }
 
     /// Makes the attempts of one call, records its metrics, and says in its error what was tried.
@@ -296,7 +331,14 @@ impl Store {
         let began = Instant::now();
         let outcome = match &self.outage_retry {
             Some(outage) => outage.run(|| self.in_turn(&attempt)).await,
-            None => self.in_turn(|| RETRY.begin().run(&attempt, |error| matches!(error, Error::Unavailable(_)))).await,
+            None => {
+                self.in_turn(|| {
+                    RETRY
+                        .begin()
+                        .run(&attempt, |error| matches!(error, Error::Unavailable(_)))
+                })
+                .await
+            }
         };
         let (scheme, name) = (self.uri.scheme().as_str(), operation.label());
         let result = outcome.as_ref().map_or_else(Error::label, |_| "ok");
@@ -320,7 +362,9 @@ impl Store {
         F: Future<Output = Result<T, Error>>,
     {
         let Ok(Ok(_turn)) = timeout(REQUEST_TIMEOUT, self.turns.acquire()).await else {
-            return Err(Error::Unavailable(format!("the store is slow: {CALLS_MAX} earlier calls have not finished")));
+            return Err(Error::Unavailable(format!(
+                "the store is slow: {CALLS_MAX} earlier calls have not finished"
+            )));
         };
         work().await
     }
@@ -355,7 +399,10 @@ async fn within<T>(limit: Duration, attempt: impl Future<Output = Result<T, Erro
 }
 
 fn timed_out(limit: Duration) -> Error {
-    Error::Unavailable(format!("timed out after {} s; check the store and the network path to it", limit.as_secs()))
+    Error::Unavailable(format!(
+        "timed out after {} s; check the store and the network path to it",
+        limit.as_secs()
+    ))
 }
 
 fn transfer_timeout(bytes: u64) -> Duration {
@@ -364,7 +411,9 @@ fn transfer_timeout(bytes: u64) -> Duration {
 
 fn check_size(bytes: u64, bytes_max: u64) -> Result<(), Error> {
     if bytes > bytes_max {
-        return Err(Error::Invalid(format!("the object has {bytes} bytes, and the limit is {bytes_max}")));
+        return Err(Error::Invalid(format!(
+            "the object has {bytes} bytes, and the limit is {bytes_max}"
+        )));
     }
     Ok(())
 }

@@ -35,7 +35,10 @@ impl Stores {
     /// Keeps the objects of every URI in `model`.
     #[cfg(any(test, feature = "simulation"))]
     pub fn model(model: super::ModelBlobs) -> Self {
-        Self { model: Some(model), ..Self::system() }
+        Self {
+            model: Some(model),
+            ..Self::system()
+        }
     }
 
     /// Returns the store at `uri`. Does no I/O, so call [`Store::probe`] to learn whether the store works.
@@ -47,7 +50,9 @@ impl Stores {
         let position = open.iter().position(|store| store.uri() == uri);
         let store = match position.and_then(|position| open.remove(position)) {
             Some(store) => store,
-            None => self.create(uri, &open).map_err(|error| error.context(&format!("cannot use {uri}")))?,
+            None => self
+                .create(uri, &open)
+                .map_err(|error| error.context(&format!("cannot use {uri}")))?,
         };
         open.push_front(store.clone());
         open.truncate(OPEN_STORES_MAX);
@@ -57,7 +62,11 @@ impl Stores {
     fn create(&self, uri: &BlobUri, open: &VecDeque<Store>) -> Result<Store, Error> {
         #[cfg(any(test, feature = "simulation"))]
         if let Some(model) = &self.model {
-            return Ok(Store::new(uri.clone(), Arc::new(model.clone()), super::ModelBlobs::prefix_of(uri)));
+            return Ok(Store::new(
+                uri.clone(),
+                Arc::new(model.clone()),
+                super::ModelBlobs::prefix_of(uri),
+            ));
         }
         if let Some(root) = uri.directory() {
             return Ok(Store::new(uri.clone(), Arc::new(Directory::new(root)), String::new()));

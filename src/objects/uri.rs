@@ -70,7 +70,10 @@ impl BlobUri {
     /// # Errors
     /// The path is relative, is not UTF-8, or contains `..`.
     pub fn from_directory(path: &Path) -> Result<Self, Error> {
-        Url::from_file_path(path).map_err(|()| invalid("a directory needs an absolute path"))?.as_str().parse()
+        Url::from_file_path(path)
+            .map_err(|()| invalid("a directory needs an absolute path"))?
+            .as_str()
+            .parse()
     }
 
     /// Returns the kind of store.
@@ -94,7 +97,10 @@ impl BlobUri {
     /// # Errors
     /// The result is too long.
     pub fn relocated(&self, from: &Self, to: &Self) -> Result<Option<Self>, Error> {
-        let rest = self.prefix.strip_prefix(&from.prefix).filter(|_| self.has_same_bucket(from));
+        let rest = self
+            .prefix
+            .strip_prefix(&from.prefix)
+            .filter(|_| self.has_same_bucket(from));
         rest.map(|rest| to.join(rest).to_string().parse()).transpose()
     }
 
@@ -118,14 +124,20 @@ impl BlobUri {
 
     /// Appends `dir`, which is empty or ends with `/`.
     pub(super) fn join(&self, dir: &str) -> Self {
-        Self { prefix: format!("{}{dir}", self.prefix), ..self.clone() }
+        Self {
+            prefix: format!("{}{dir}", self.prefix),
+            ..self.clone()
+        }
     }
 
     fn set_option(&mut self, name: &str, value: &str) -> Result<(), Error> {
         let known = self.scheme.options();
         let Some(name) = known.iter().copied().find(|known| *known == name) else {
-            let allowed =
-                if known.is_empty() { "no options".to_string() } else { format!("only {}", known.join(", ")) };
+            let allowed = if known.is_empty() {
+                "no options".to_string()
+            } else {
+                format!("only {}", known.join(", "))
+            };
             return Err(invalid(&format!(
                 "{}:// takes {allowed} after '?'; endpoints and credentials belong in environment variables",
                 self.scheme.as_str()
@@ -148,7 +160,11 @@ impl BlobUri {
 
     fn check_bucket(&self) -> Result<(), Error> {
         if self.scheme == Scheme::File {
-            return if self.prefix.is_empty() { Err(invalid("name a directory other than /")) } else { Ok(()) };
+            return if self.prefix.is_empty() {
+                Err(invalid("name a directory other than /"))
+            } else {
+                Ok(())
+            };
         }
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
         if !self.bucket.starts_with(|first: char| first.is_ascii_alphanumeric()) || !self.bucket.bytes().all(is_allowed)
@@ -156,7 +172,9 @@ impl BlobUri {
             return Err(invalid(&format!("the bucket's name is missing or malformed; {FORMS}")));
         }
         if self.scheme == Scheme::S3 && self.bucket.ends_with("--x-s3") {
-            return Err(invalid("S3 Express buckets do not list objects in order; use a general purpose bucket"));
+            return Err(invalid(
+                "S3 Express buckets do not list objects in order; use a general purpose bucket",
+            ));
         }
         if self.prefix.len() > PREFIX_BYTES_MAX {
             return Err(invalid(&format!("the path is longer than {PREFIX_BYTES_MAX} bytes")));
@@ -177,7 +195,11 @@ impl FromStr for BlobUri {
             ("s3", "", _) => (Scheme::S3, host, None),
             ("gs", "", _) => (Scheme::Gcs, host, None),
             ("file", "", _) if host.is_empty() => (Scheme::File, "", None),
-            ("file", ..) => return Err(invalid("a directory needs an absolute path, so three slashes: file:///PATH")),
+            ("file", ..) => {
+                return Err(invalid(
+                    "a directory needs an absolute path, so three slashes: file:///PATH",
+                ));
+            }
             ("az" | "azure" | "abfs" | "abfss", "", None) => (Scheme::Azure, host, None),
             ("az" | "azure" | "abfs" | "abfss", container, Some(account)) => (Scheme::Azure, container, Some(account)),
             ("https", "", Some(account)) => {
@@ -189,7 +211,12 @@ impl FromStr for BlobUri {
             _ => return Err(has_credentials()),
         };
         let prefix = super::key::dir_prefix(path);
-        let mut uri = Self { scheme, bucket: bucket.to_string(), prefix, options: BTreeMap::new() };
+        let mut uri = Self {
+            scheme,
+            bucket: bucket.to_string(),
+            prefix,
+            options: BTreeMap::new(),
+        };
         uri.check_bucket()?;
         if let Some(account) = account {
             uri.set_option("account", account)?;
@@ -206,7 +233,9 @@ impl Display for BlobUri {
         write!(f, "{}://{}", self.scheme.as_str(), self.bucket)?;
         if !self.prefix.is_empty() {
             let mut url = Url::parse("s3://bucket").map_err(|_| fmt::Error)?;
-            url.path_segments_mut().map_err(|()| fmt::Error)?.extend(self.prefix.split_terminator('/'));
+            url.path_segments_mut()
+                .map_err(|()| fmt::Error)?
+                .extend(self.prefix.split_terminator('/'));
             f.write_str(url.path())?;
         }
         for (position, (name, value)) in self.options.iter().enumerate() {
@@ -231,22 +260,32 @@ fn parse_url(text: &str) -> Result<Url, Error> {
     if text.contains(|c: char| c.is_control() || matches!(c, '\\' | '#')) || lowercase.contains("%5c") {
         return Err(invalid("it contains a control character, a backslash or '#'"));
     }
-    if lowercase.replace("%2e", ".").split(['/', '?']).any(|segment| matches!(segment.trim(), "." | "..")) {
+    if lowercase
+        .replace("%2e", ".")
+        .split(['/', '?'])
+        .any(|segment| matches!(segment.trim(), "." | ".."))
+    {
         return Err(invalid("the path contains '.' or '..'; write it in full"));
     }
-    let url = Url::parse(text).ok().filter(|_| text.contains("://")).ok_or_else(|| invalid(FORMS))?;
+    let url = Url::parse(text)
+        .ok()
+        .filter(|_| text.contains("://"))
+        .ok_or_else(|| invalid(FORMS))?;
     if url.password().is_some() {
         return Err(has_credentials());
     }
     if url.port().is_some() {
-        return Err(invalid(&format!("it cannot name a server, which AWS_ENDPOINT_URL and the like do; {FORMS}")));
+        return Err(invalid(&format!(
+            "it cannot name a server, which AWS_ENDPOINT_URL and the like do; {FORMS}"
+        )));
     }
     Ok(url)
 }
 
 /// Returns the storage account that a host in Azure's public cloud belongs to.
 fn azure_account(host: &str) -> Option<&str> {
-    host.strip_suffix(".blob.core.windows.net").or_else(|| host.strip_suffix(".dfs.core.windows.net"))
+    host.strip_suffix(".blob.core.windows.net")
+        .or_else(|| host.strip_suffix(".dfs.core.windows.net"))
 }
 
 fn has_credentials() -> Error {

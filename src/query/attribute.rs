@@ -119,7 +119,10 @@ impl Standalone {
             (Self::NexusOperations, "RequestId") => nexus::standalone::REQUEST_ID_ATTRIBUTE,
             _ => return None,
         };
-        Some(Attribute { name: stored.to_owned(), kind: Kind::Keyword })
+        Some(Attribute {
+            name: stored.to_owned(),
+            kind: Kind::Keyword,
+        })
     }
 }
 
@@ -155,9 +158,9 @@ impl Names<'_> {
     pub fn find(&self, name: &str) -> Result<Attribute, FilterError> {
         let found = match self {
             Self::Namespace(custom) => custom_attribute(custom, name).or_else(|| builtin_attribute(name)),
-            Self::Standalone(kind, custom) => {
-                custom_attribute(custom, name).or_else(|| kind.attribute(name)).or_else(|| builtin_attribute(name))
-            }
+            Self::Standalone(kind, custom) => custom_attribute(custom, name)
+                .or_else(|| kind.attribute(name))
+                .or_else(|| builtin_attribute(name)),
             Self::Typed => typed_attribute(name),
         };
         found.ok_or_else(|| {
@@ -171,13 +174,22 @@ impl Names<'_> {
         let (own, custom): (&[&str], _) = match self {
             Self::Namespace(custom) => (&[], custom),
             Self::Standalone(Standalone::Activities, custom) => (&["ActivityId", "ActivityType"], custom),
-            Self::Standalone(Standalone::NexusOperations, custom) => {
-                (&["OperationId", "Endpoint", "Service", "Operation", "RequestId"], custom)
-            }
+            Self::Standalone(Standalone::NexusOperations, custom) => (
+                &["OperationId", "Endpoint", "Service", "Operation", "RequestId"],
+                custom,
+            ),
             Self::Typed => return Vec::new(),
         };
-        let builtin = SYSTEM.iter().chain(&EXTENSIONS).chain(&PREDEFINED).map(|(name, _)| *name);
-        own.iter().copied().chain(builtin).chain(custom.keys().map(String::as_str)).collect()
+        let builtin = SYSTEM
+            .iter()
+            .chain(&EXTENSIONS)
+            .chain(&PREDEFINED)
+            .map(|(name, _)| *name);
+        own.iter()
+            .copied()
+            .chain(builtin)
+            .chain(custom.keys().map(String::as_str))
+            .collect()
     }
 }
 
@@ -191,10 +203,16 @@ pub(super) fn typed_name(attribute: &Attribute) -> String {
 
 fn typed_attribute(name: &str) -> Option<Attribute> {
     if let Some(kind) = type_of(name) {
-        return Some(Attribute { name: name.to_owned(), kind });
+        return Some(Attribute {
+            name: name.to_owned(),
+            kind,
+        });
     }
     let (kind, name) = name.split_once(':')?;
-    Some(Attribute { name: name.to_owned(), kind: Kind::from_str_name(kind)? })
+    Some(Attribute {
+        name: name.to_owned(),
+        kind: Kind::from_str_name(kind)?,
+    })
 }
 
 fn custom_attribute(custom: &BTreeMap<String, i32>, name: &str) -> Option<Attribute> {
@@ -202,7 +220,10 @@ fn custom_attribute(custom: &BTreeMap<String, i32>, name: &str) -> Option<Attrib
         return None;
     }
     let kind = Kind::try_from(*custom.get(name)?).ok()?;
-    Some(Attribute { name: name.to_owned(), kind })
+    Some(Attribute {
+        name: name.to_owned(),
+        kind,
+    })
 }
 
 /// Resolves a built-in attribute or one of its aliases: `ScheduleId` means `WorkflowId`, and the `Temporal` prefix may
@@ -215,5 +236,8 @@ fn builtin_attribute(name: &str) -> Option<Attribute> {
         stripped.map(str::to_owned),
         stripped.is_none().then(|| format!("{RESERVED_PREFIX}{name}")),
     ];
-    candidates.into_iter().flatten().find_map(|name| type_of(&name).map(|kind| Attribute { name, kind }))
+    candidates
+        .into_iter()
+        .flatten()
+        .find_map(|name| type_of(&name).map(|kind| Attribute { name, kind }))
 }

@@ -9,13 +9,24 @@ use super::value::Value;
 /// The statuses of open runs.
 pub const OPEN_STATUSES: [Status; 2] = [Status::Running, Status::Paused];
 /// The statuses of closed runs.
-pub const CLOSED_STATUSES: [Status; 6] =
-    [Status::Completed, Status::Failed, Status::Canceled, Status::Terminated, Status::ContinuedAsNew, Status::TimedOut];
+pub const CLOSED_STATUSES: [Status; 6] = [
+    Status::Completed,
+    Status::Failed,
+    Status::Canceled,
+    Status::Terminated,
+    Status::ContinuedAsNew,
+    Status::TimedOut,
+];
 /// The range of all times.
 pub const ALL_TIMES: Times = (i64::MIN, i64::MAX);
 /// The attributes that every closed run has, and no open one.
-pub(super) const SET_AT_CLOSE: [&str; 5] =
-    ["CloseTime", "ExecutionDuration", "HistoryLength", "HistorySizeBytes", "StateTransitionCount"];
+pub(super) const SET_AT_CLOSE: [&str; 5] = [
+    "CloseTime",
+    "ExecutionDuration",
+    "HistoryLength",
+    "HistorySizeBytes",
+    "StateTransitionCount",
+];
 
 /// An inclusive range of Unix nanoseconds. It is empty if the first is greater than the second.
 pub type Times = (i64, i64);
@@ -37,7 +48,11 @@ impl Bounds {
         let times = |name| condition.map_or(ALL_TIMES, |condition| times_of(condition, name));
         let start = times("StartTime");
         // A run closes after it has started.
-        Self { statuses: statuses_of(condition), start, close: overlap(times("CloseTime"), (start.0, i64::MAX)) }
+        Self {
+            statuses: statuses_of(condition),
+            start,
+            close: overlap(times("CloseTime"), (start.0, i64::MAX)),
+        }
     }
 
     /// Returns whether any of `statuses` can match.
@@ -54,7 +69,11 @@ pub fn overlap(one: Times, other: Times) -> Times {
 /// Returns the statuses that a match of `condition` can have.
 pub(super) fn statuses_of(condition: Option<&Condition>) -> Vec<Status> {
     let can_match = |status: &Status| condition.is_none_or(|condition| decide(condition, *status) != Some(false));
-    OPEN_STATUSES.into_iter().chain(CLOSED_STATUSES).filter(can_match).collect()
+    OPEN_STATUSES
+        .into_iter()
+        .chain(CLOSED_STATUSES)
+        .filter(can_match)
+        .collect()
 }
 
 /// Returns a range that contains every time that passes `check`.
@@ -84,7 +103,11 @@ fn decide(condition: &Condition, status: Status) -> Option<bool> {
             Some(check.passes(&Value::Status(status)))
         }
         Condition::Test(attribute, check) if SET_AT_CLOSE.contains(&attribute.name.as_str()) => {
-            if OPEN_STATUSES.contains(&status) { Some(false) } else { (*check == Check::Present).then_some(true) }
+            if OPEN_STATUSES.contains(&status) {
+                Some(false)
+            } else {
+                (*check == Check::Present).then_some(true)
+            }
         }
         Condition::Test(..) => None,
     }

@@ -50,7 +50,11 @@ impl Display for Condition {
 
 fn column(f: &mut Formatter<'_>, attribute: &Attribute) -> Result {
     let name = typed_name(attribute);
-    if needs_quotes(&name) { write!(f, "`{}`", name.replace('`', "``")) } else { f.write_str(&name) }
+    if needs_quotes(&name) {
+        write!(f, "`{}`", name.replace('`', "``"))
+    } else {
+        f.write_str(&name)
+    }
 }
 
 fn joined(f: &mut Formatter<'_>, conditions: &[Condition], by: &str) -> Result {

@@ -26,7 +26,10 @@ pub(super) fn matches(condition: &Condition, execution: &Visibility) -> bool {
 /// Appends the execution's sort key to `key`. Comparing two keys as bytes gives the order that `order_by` describes.
 pub(super) fn sort_values(order_by: &[Sort], execution: &Visibility, key: &mut Vec<u8>) {
     for sort in order_by {
-        let Some(value) = values(&sort.attribute.name, sort.attribute.kind, execution).into_iter().next() else {
+        let Some(value) = values(&sort.attribute.name, sort.attribute.kind, execution)
+            .into_iter()
+            .next()
+        else {
             key.push(1);
             continue;
         };
@@ -37,9 +40,18 @@ pub(super) fn sort_values(order_by: &[Sort], execution: &Visibility, key: &mut V
             _ => None,
         };
         // -0.0 equals 0.0, and must not sort before it.
-        index_value(if value == Value::Double(0.0) { Value::Double(0.0) } else { value }).write(key);
+        index_value(if value == Value::Double(0.0) {
+            Value::Double(0.0)
+        } else {
+            value
+        })
+        .write(key);
         // Times outside the index's range are clamped, so their full value breaks the tie.
-        key.extend(exact.into_iter().flat_map(|nanos| (nanos.cast_unsigned() ^ (1 << 127)).to_be_bytes()));
+        key.extend(
+            exact
+                .into_iter()
+                .flat_map(|nanos| (nanos.cast_unsigned() ^ (1 << 127)).to_be_bytes()),
+        );
         if sort.descending {
             key.iter_mut().skip(start).for_each(|byte| *byte = !*byte);
         }
@@ -64,7 +76,10 @@ impl Sort {
 
     /// The inverse of [`Sort::key_of`]. `key` may continue after the value.
     pub fn value_in(&self, key: &[u8]) -> Option<IndexValue<'static>> {
-        let encoded = key.strip_prefix(&[0])?.iter().map(|byte| if self.descending { !byte } else { *byte });
+        let encoded = key
+            .strip_prefix(&[0])?
+            .iter()
+            .map(|byte| if self.descending { !byte } else { *byte });
         Some(IndexValue::take(&mut encoded.collect::<Vec<u8>>().as_slice())?.into_owned())
     }
 }
@@ -83,7 +98,9 @@ pub fn index_value(value: Value) -> IndexValue<'static> {
         Value::Bool(value) => IndexValue::Bool { value },
         Value::Time(nanos) => IndexValue::Datetime { value: saturate(nanos) },
         // Statuses are indexed as keywords, so they sort by name.
-        Value::Status(status) => IndexValue::Keyword { value: status_name(status).into() },
+        Value::Status(status) => IndexValue::Keyword {
+            value: status_name(status).into(),
+        },
     }
 }
 
@@ -92,7 +109,9 @@ fn test(attribute: &Attribute, check: &Check, execution: &Visibility) -> bool {
     if let (Some(text), Check::Equal(Value::Text(wanted))) = (string_field(&attribute.name, execution), check) {
         return text == wanted && !text.is_empty();
     }
-    values(&attribute.name, attribute.kind, execution).iter().any(|value| check.passes(value))
+    values(&attribute.name, attribute.kind, execution)
+        .iter()
+        .any(|value| check.passes(value))
 }
 
 impl Check {
@@ -106,7 +125,9 @@ impl Check {
             Self::Order(Order::LessEqual, bound) => ordered(bound, Ordering::is_le),
             Self::Order(Order::Greater, bound) => ordered(bound, Ordering::is_gt),
             Self::Order(Order::GreaterEqual, bound) => ordered(bound, Ordering::is_ge),
-            Self::In(wanted) => wanted.binary_search_by(|one| one.order(value).unwrap_or(Ordering::Less)).is_ok(),
+            Self::In(wanted) => wanted
+                .binary_search_by(|one| one.order(value).unwrap_or(Ordering::Less))
+                .is_ok(),
             Self::Between(from, to) => ordered(from, Ordering::is_ge) && ordered(to, Ordering::is_le),
             Self::StartsWith(prefix) => match value {
                 Value::Text(text) => text.starts_with(prefix.as_str()),
@@ -143,7 +164,10 @@ pub(super) fn values(name: &str, kind: Kind, execution: &Visibility) -> Vec<Valu
 }
 
 fn decoded_values(name: &str, kind: Kind, execution: &Visibility) -> Vec<Value> {
-    let fields = execution.search_attributes.as_ref().map(|attributes| &attributes.indexed_fields);
+    let fields = execution
+        .search_attributes
+        .as_ref()
+        .map(|attributes| &attributes.indexed_fields);
     match fields.and_then(|fields| fields.get(name)) {
         Some(payload) if !has_other_type(payload, kind) => decode_payload(payload, kind),
         Some(_) | None => Vec::new(),
@@ -181,5 +205,8 @@ fn execution_time(execution: &Visibility) -> Option<&prost_types::Timestamp> {
 
 fn duration(execution: &Visibility) -> Option<i64> {
     let from = execution_time(execution)?;
-    execution.close_time.as_ref().map(|close| nanos(close).saturating_sub(nanos(from)))
+    execution
+        .close_time
+        .as_ref()
+        .map(|close| nanos(close).saturating_sub(nanos(from)))
 }

@@ -84,7 +84,10 @@ impl Token {
 
 impl Keyword {
     pub fn text(self) -> &'static str {
-        KEYWORDS.iter().find(|(_, keyword)| *keyword == self).map_or("", |(text, _)| text)
+        KEYWORDS
+            .iter()
+            .find(|(_, keyword)| *keyword == self)
+            .map_or("", |(text, _)| text)
     }
 }
 
@@ -109,8 +112,14 @@ pub struct Position {
 pub(super) fn tokenize(query: &str, tokens_max: usize) -> Result<Vec<(Position, Token)>, FilterError> {
     let spaces = query.chars().take_while(|c| c.is_whitespace()).count();
     let query = query.trim();
-    let position = Position { statement_bytes: 1 + sql_prefix_len(query), query_chars: spaces };
-    let mut lexer = Lexer { rest: query.chars().peekable(), position };
+    let position = Position {
+        statement_bytes: 1 + sql_prefix_len(query),
+        query_chars: spaces,
+    };
+    let mut lexer = Lexer {
+        rest: query.chars().peekable(),
+        position,
+    };
     let mut tokens = Vec::new();
     loop {
         lexer.skip_space()?;
@@ -118,10 +127,18 @@ pub(super) fn tokenize(query: &str, tokens_max: usize) -> Result<Vec<(Position, 
         let last = token == Token::End;
         if last && tokens.is_empty() && !query.is_empty() {
             // Reject a query that holds only comments. Treating it as empty would select every execution.
-            return Err(malformed("syntax error", lexer.position, "", "the name of an attribute"));
+            return Err(malformed(
+                "syntax error",
+                lexer.position,
+                "",
+                "the name of an attribute",
+            ));
         }
         if !last && tokens.len() == tokens_max {
-            return Err(FilterError::TooLarge { what: "tokens", limit: tokens_max });
+            return Err(FilterError::TooLarge {
+                what: "tokens",
+                limit: tokens_max,
+            });
         }
         tokens.push((lexer.position, token));
         if last {
@@ -134,7 +151,11 @@ pub(super) fn tokenize(query: &str, tokens_max: usize) -> Result<Vec<(Position, 
 fn sql_prefix_len(query: &str) -> usize {
     const STATEMENT: &str = "select * from table1 ";
     const WHERE: &str = "where ";
-    let begins = |clause: &str| query.get(..clause.len()).is_some_and(|start| start.eq_ignore_ascii_case(clause));
+    let begins = |clause: &str| {
+        query
+            .get(..clause.len())
+            .is_some_and(|start| start.eq_ignore_ascii_case(clause))
+    };
     let has_condition = !query.is_empty() && !begins("order by") && !begins("group by");
     STATEMENT.len() + if has_condition { WHERE.len() } else { 0 }
 }
@@ -161,7 +182,11 @@ impl Lexer<'_> {
     }
 
     fn next_if(&mut self, wanted: impl Fn(char) -> bool) -> Option<char> {
-        if self.rest.peek().is_some_and(|next| wanted(*next)) { self.next() } else { None }
+        if self.rest.peek().is_some_and(|next| wanted(*next)) {
+            self.next()
+        } else {
+            None
+        }
     }
 
     /// Skips white space and comments: `--`, `//` or `#` to the end of the line, and `/* */`.
@@ -193,7 +218,9 @@ impl Lexer<'_> {
     }
 
     fn token(&mut self) -> Result<Token, FilterError> {
-        let Some(first) = self.next() else { return Ok(Token::End) };
+        let Some(first) = self.next() else {
+            return Ok(Token::End);
+        };
         Ok(match first {
             '(' => Token::Open,
             ')' => Token::Close,
@@ -299,13 +326,25 @@ pub(super) fn malformed(reason: &'static str, position: Position, near: &str, ex
         format!(" near '{}'", near.chars().take(NEAR_CHARS).collect::<String>())
     };
     let read = position.query_chars;
-    let expected = if expected.is_empty() { String::new() } else { format!(": expected {expected}") };
+    let expected = if expected.is_empty() {
+        String::new()
+    } else {
+        format!(": expected {expected}")
+    };
     let help = format!(" ({read} characters into the query{expected})");
-    FilterError::Malformed { reason, position: position.statement_bytes, near, help }
+    FilterError::Malformed {
+        reason,
+        position: position.statement_bytes,
+        near,
+        help,
+    }
 }
 
 fn keyword(name: &str) -> Option<Keyword> {
-    KEYWORDS.iter().find(|(text, _)| name.eq_ignore_ascii_case(text)).map(|(_, keyword)| *keyword)
+    KEYWORDS
+        .iter()
+        .find(|(text, _)| name.eq_ignore_ascii_case(text))
+        .map(|(_, keyword)| *keyword)
 }
 
 fn starts_name(c: char) -> bool {

@@ -92,7 +92,15 @@ pub enum FilterError {
 impl FilterError {
     /// Describes a syntax error without the words `malformed SQL query`, which Temporal omits in some calls.
     pub fn syntax_error(&self) -> Option<String> {
-        let Self::Malformed { reason, position, near, help } = self else { return None };
+        let Self::Malformed {
+            reason,
+            position,
+            near,
+            help,
+        } = self
+        else {
+            return None;
+        };
         Some(format!("{reason} at position {position}{near}{help}"))
     }
 }
@@ -125,7 +133,11 @@ impl Filter {
         custom: &BTreeMap<String, i32>,
         now: i64,
     ) -> Result<Self, FilterError> {
-        resolve::resolve(&Query::parse(query)?, &attribute::Names::Standalone(kind, custom), Some(now))
+        resolve::resolve(
+            &Query::parse(query)?,
+            &attribute::Names::Standalone(kind, custom),
+            Some(now),
+        )
     }
 
     /// Returns a filter for executions that satisfy all of `conditions`. Internal executions are excluded.
@@ -134,13 +146,22 @@ impl Filter {
             0 | 1 => conditions.into_iter().next(),
             _ => Some(Condition::And(conditions)),
         };
-        Self { condition: Some(resolve::without_divisions(condition)), ..Self::default() }
+        Self {
+            condition: Some(resolve::without_divisions(condition)),
+            ..Self::default()
+        }
     }
 
     /// Restricts this filter to executions whose built-in attribute `name` passes `check`.
     pub fn and(mut self, name: &str, check: Check) -> Self {
         let kind = type_of(name).unwrap_or_default();
-        let test = Condition::Test(Attribute { name: name.to_owned(), kind }, check);
+        let test = Condition::Test(
+            Attribute {
+                name: name.to_owned(),
+                kind,
+            },
+            check,
+        );
         self.condition = Some(match self.condition {
             Some(condition) => Condition::And(vec![test, condition]),
             None => test,
@@ -159,7 +180,9 @@ impl Filter {
 
     /// Returns whether `execution` satisfies the filter's condition.
     pub fn matches(&self, execution: &Visibility) -> bool {
-        self.condition.as_ref().is_none_or(|condition| evaluate::matches(condition, execution))
+        self.condition
+            .as_ref()
+            .is_none_or(|condition| evaluate::matches(condition, execution))
     }
 
     /// Returns alternative plans for finding the matches without a full scan, or none if a full scan is required.
@@ -179,16 +202,24 @@ impl Filter {
 
     /// Returns further plans for a list by close time, if the filter has an upper bound on the start time.
     pub fn plans_by_duration(&self, index_version: u32) -> Vec<Vec<Access>> {
-        let is_by_close = self.order_by.first().is_none_or(|sort| sort.attribute.name == "CloseTime");
+        let is_by_close = self
+            .order_by
+            .first()
+            .is_none_or(|sort| sort.attribute.name == "CloseTime");
         let bounds = Bounds::of(self.condition.as_ref());
-        if is_by_close && index_version >= 1 { plan::by_duration(&bounds).collect() } else { Vec::new() }
+        if is_by_close && index_version >= 1 {
+            plan::by_duration(&bounds).collect()
+        } else {
+            Vec::new()
+        }
     }
 
     /// Returns a plan for the first `ORDER BY` attribute. Every match is in some range under the value that it sorts
     /// by, or in the range of [`Probe::Several`]. The ranges of all open or closed runs stand for the start time in an
     /// order of times, for Running in the order of statuses, and otherwise for no value.
     pub fn plan_in_order(&self, index_version: u32) -> Option<Vec<Access>> {
-        self.planner(index_version)?.in_order(self.condition.as_ref(), &self.order_by.first()?.attribute)
+        self.planner(index_version)?
+            .in_order(self.condition.as_ref(), &self.order_by.first()?.attribute)
     }
 
     /// Returns `None` if the plans would be too large.
@@ -201,7 +232,9 @@ impl Filter {
     /// status, workflow type and namespace division.
     pub fn is_countable_from_counters(&self) -> bool {
         const COUNTED: [&str; 3] = ["ExecutionStatus", "WorkflowType", NAMESPACE_DIVISION];
-        self.condition.as_ref().is_none_or(|condition| condition.mentions_only(&COUNTED))
+        self.condition
+            .as_ref()
+            .is_none_or(|condition| condition.mentions_only(&COUNTED))
     }
 
     /// Returns whether the filter counts all stuck workflows by reason, for which the keys of index rows suffice.
@@ -213,7 +246,9 @@ impl Filter {
     /// Returns the lookups of all tests of the attribute `name`, including negated ones.
     pub fn probes_of(&self, name: &str) -> Vec<Probe> {
         let mut probes = Vec::new();
-        self.condition.iter().for_each(|condition| plan::probes_of(condition, name, &mut probes));
+        self.condition
+            .iter()
+            .for_each(|condition| plan::probes_of(condition, name, &mut probes));
         probes
     }
 

@@ -23,7 +23,9 @@ pub fn parsing_bytes(query: &str) -> usize {
 impl Filter {
     /// Estimates the filter's size in memory, in bytes.
     pub fn bytes(&self) -> usize {
-        self.condition.as_ref().map_or(0, |condition| sum(condition, &test_bytes))
+        self.condition
+            .as_ref()
+            .map_or(0, |condition| sum(condition, &test_bytes))
     }
 
     /// Estimates the peak memory, in bytes, that one shard's search needs for its copies of the filter and its plans.
@@ -38,13 +40,20 @@ impl Filter {
         let words = WordLookups::of(Some(condition));
         sum(condition, &|name, check| {
             let (lookups, text) = match check {
-                Check::Matches(query) => (query.token_count() * words.per_word(), query.source().len() * words.letters),
+                Check::Matches(query) => (
+                    query.token_count() * words.per_word(),
+                    query.source().len() * words.letters,
+                ),
                 Check::In(values) => (values.len(), values.iter().map(text_bytes).sum()),
                 _ => (1, test_bytes(name, check)),
             };
             // Name and value are each held three times: in the plan and in both bounds of a key range.
             // A root is looked up in two indexes.
-            let indexes = if matches!(name, "RootWorkflowId" | "RootRunId") { 2 } else { 1 };
+            let indexes = if matches!(name, "RootWorkflowId" | "RootRunId") {
+                2
+            } else {
+                1
+            };
             indexes * (lookups * (LOOKUP_BYTES + 3 * name.len()) + 3 * text)
         })
     }
@@ -72,7 +81,11 @@ fn test_bytes(name: &str, check: &Check) -> usize {
 }
 
 fn text_bytes(value: &Value) -> usize {
-    if let Value::Text(text) = value { STRING_BYTES + text.len() } else { 0 }
+    if let Value::Text(text) = value {
+        STRING_BYTES + text.len()
+    } else {
+        0
+    }
 }
 
 #[cfg(test)]
@@ -90,7 +103,10 @@ mod tests {
     #[test]
     fn lookups_for_many_words_are_bounded_and_estimated() {
         let words: Vec<String> = (0..1_000).map(|number| format!("{}{number}", "i".repeat(24))).collect();
-        for query in [format!("T = '{}'", words.join(" ")), format!("T = '{}'", words.join("' OR T = '"))] {
+        for query in [
+            format!("T = '{}'", words.join(" ")),
+            format!("T = '{}'", words.join("' OR T = '")),
+        ] {
             let filter = parse("T", Kind::Text, &query);
             let lookups = filter.plans(0).concat().len();
             assert!((1_000..=16_000).contains(&lookups), "{lookups}");

@@ -64,13 +64,19 @@ impl Access {
     fn breadth(&self) -> u8 {
         match self {
             Self::Run(_) => 0,
-            Self::Index { name, probe: Probe::Is(_) | Probe::Word(_) } => match name.as_str() {
+            Self::Index {
+                name,
+                probe: Probe::Is(_) | Probe::Word(_),
+            } => match name.as_str() {
                 "WorkflowId" | "ParentWorkflowId" | "ParentRunId" | "RootWorkflowId" | "RootRunId" => 1,
                 "WorkflowType" | "TaskQueue" => 3,
                 "ExecutionStatus" => 5,
                 _ => 2,
             },
-            Self::Index { probe: Probe::Except(_), .. } => 6,
+            Self::Index {
+                probe: Probe::Except(_),
+                ..
+            } => 6,
             Self::Index { .. } => 4,
             Self::Runs | Self::Closed(_) | Self::Started(..) => 5,
         }
@@ -113,9 +119,17 @@ pub(super) struct WordLookups {
 impl WordLookups {
     pub fn of(condition: Option<&Condition>) -> Self {
         const LETTERS_TOTAL: usize = 4_096;
-        let count = |_: &str, check: &Check| if let Check::Matches(query) = check { query.token_count() } else { 0 };
+        let count = |_: &str, check: &Check| {
+            if let Check::Matches(query) = check {
+                query.token_count()
+            } else {
+                0
+            }
+        };
         let words = condition.map_or(0, |condition| super::memory::sum(condition, &count));
-        Self { letters: (LETTERS_TOTAL / words.max(1)).clamp(4, 24) }
+        Self {
+            letters: (LETTERS_TOTAL / words.max(1)).clamp(4, 24),
+        }
     }
 
     /// Returns the maximum number of lookups for one word.
@@ -141,16 +155,25 @@ impl Planner {
                 let by_status = self.by_status(condition).filter(|plan| !plans.contains(plan));
                 plans.extend(by_status);
                 plans.extend(self.by_exclusion(all, "WorkflowType"));
-                plans.extend(self.by_exclusion(all, "TaskQueue").filter(|_| condition.excludes_divisions()));
+                plans.extend(
+                    self.by_exclusion(all, "TaskQueue")
+                        .filter(|_| condition.excludes_divisions()),
+                );
                 plans.sort_by_cached_key(|plan| plan.iter().map(Access::breadth).max());
                 plans
             }
             Condition::Or(any) => {
                 let parts: Option<Vec<_>> = any.iter().map(|part| self.plans(part).into_iter().next()).collect();
-                parts.map(|parts| parts.into_iter().flatten().collect()).into_iter().collect()
+                parts
+                    .map(|parts| parts.into_iter().flatten().collect())
+                    .into_iter()
+                    .collect()
             }
             Condition::Test(attribute, Check::Matches(query)) => {
-                let access = |probe| Access::Index { name: attribute.name.clone(), probe };
+                let access = |probe| Access::Index {
+                    name: attribute.name.clone(),
+                    probe,
+                };
                 vec![query.probes(self.words.letters).into_iter().map(access).collect()]
             }
             Condition::Test(attribute, check) if attribute.name != "ExecutionStatus" => {
@@ -176,7 +199,10 @@ impl Planner {
         let check = condition.and_then(|condition| required_check(condition, name));
         let narrowing = check.filter(|check| may_narrow && **check != Check::Present);
         if let Some(mut plan) = narrowing.and_then(|check| self.test(attribute, check)) {
-            plan.extend((!is_system).then(|| Access::Index { name: name.to_owned(), probe: Probe::Several }));
+            plan.extend((!is_system).then(|| Access::Index {
+                name: name.to_owned(),
+                probe: Probe::Several,
+            }));
             return Some(plan);
         }
         let mut plan = self.test(attribute, &Check::Present)?;
@@ -185,10 +211,21 @@ impl Planner {
                 *probe = Probe::Between(attribute.kind, None, None);
             }
         }
-        let is_always_set = ["WorkflowId", "RunId", "WorkflowType", "ExecutionTime", "RootWorkflowId", "RootRunId"];
+        let is_always_set = [
+            "WorkflowId",
+            "RunId",
+            "WorkflowType",
+            "ExecutionTime",
+            "RootWorkflowId",
+            "RootRunId",
+        ];
         let has_queue = name == "TaskQueue" && condition.is_some_and(Condition::excludes_divisions);
         if check.is_none() && !is_always_set.contains(&name) && !has_queue {
-            plan.extend(Access::ALL.into_iter().take(if SET_AT_CLOSE.contains(&name) { 1 } else { 2 }));
+            plan.extend(
+                Access::ALL
+                    .into_iter()
+                    .take(if SET_AT_CLOSE.contains(&name) { 1 } else { 2 }),
+            );
         }
         Some(plan)
     }
@@ -214,22 +251,45 @@ impl Planner {
     fn by_exclusion(&self, all: &[Condition], name: &str) -> Option<Vec<Access>> {
         let excluded = |part: &Condition| {
             let Condition::Not(inner) = part else { return None };
-            let Condition::Test(attribute, check) = &**inner else { return None };
+            let Condition::Test(attribute, check) = &**inner else {
+                return None;
+            };
             texts(check).filter(|_| attribute.name == name)
         };
-        let values: BTreeSet<String> = all.iter().filter_map(excluded).flatten().take(EXCLUDED_VALUES_MAX).collect();
+        let values: BTreeSet<String> = all
+            .iter()
+            .filter_map(excluded)
+            .flatten()
+            .take(EXCLUDED_VALUES_MAX)
+            .collect();
         let is_usable = !values.is_empty() && index_version_of(name)? <= self.index_version;
-        is_usable.then(|| vec![Access::Index { name: name.to_owned(), probe: Probe::Except(Vec::from_iter(values)) }])
+        is_usable.then(|| {
+            vec![Access::Index {
+                name: name.to_owned(),
+                probe: Probe::Except(Vec::from_iter(values)),
+            }]
+        })
     }
 
     fn test(&self, attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
         let own = || {
             let probes = attribute.probes(check, self.index_version)?;
-            Some(probes.into_iter().map(|probe| Access::Index { name: attribute.name.clone(), probe }).collect())
+            Some(
+                probes
+                    .into_iter()
+                    .map(|probe| Access::Index {
+                        name: attribute.name.clone(),
+                        probe,
+                    })
+                    .collect(),
+            )
         };
         // The attribute's own index has only the runs in which it differs from the other.
         let with = |other: &str| {
-            let other = Attribute { name: other.to_owned(), kind: attribute.kind };
+            let other = Attribute {
+                name: other.to_owned(),
+                kind: attribute.kind,
+            };
             Some([own()?, self.test(&other, check)?].concat())
         };
         match attribute.name.as_str() {
@@ -249,7 +309,9 @@ impl Attribute {
     /// Returns the lookups in the attribute's own index that find all of its values which pass `check`. Returns `None`
     /// if there are none, or if that index is newer than `index_version`.
     pub fn probes(&self, check: &Check, index_version: u32) -> Option<Vec<Probe>> {
-        index_version_of(&self.name).filter(|needed| *needed <= index_version).and_then(|_| probes(self.kind, check))
+        index_version_of(&self.name)
+            .filter(|needed| *needed <= index_version)
+            .and_then(|_| probes(self.kind, check))
     }
 }
 
@@ -283,36 +345,55 @@ pub(super) fn probes_of(condition: &Condition, name: &str, found: &mut Vec<Probe
 pub(super) fn by_duration(bounds: &Bounds) -> impl Iterator<Item = Vec<Access>> {
     let (_, latest) = bounds.start;
     // The range of Running has the paused runs too.
-    let open = if bounds.allows(&[Status::Running]) { Status::Running } else { Status::Paused };
+    let open = if bounds.allows(&[Status::Running]) {
+        Status::Running
+    } else {
+        Status::Paused
+    };
     SHORT_RUN_SECONDS.into_iter().filter_map(move |seconds| {
         let short = seconds * 1_000_000_000;
-        let from = |name: &str, kind, value| Access::Index { name: name.into(), probe: range(kind, Some(value), None) };
+        let from = |name: &str, kind, value| Access::Index {
+            name: name.into(),
+            probe: range(kind, Some(value), None),
+        };
         Some(vec![
             of_status(open),
             from("ExecutionDuration", Kind::Int, Value::Int(short)),
-            from("ExecutionTime", Kind::Datetime, Value::Time(latest.checked_add(short)?.into())),
+            from(
+                "ExecutionTime",
+                Kind::Datetime,
+                Value::Time(latest.checked_add(short)?.into()),
+            ),
             Access::Closed((i64::MIN, latest.checked_add(2 * short)?)),
         ])
     })
 }
 
 fn by_start(times: Times) -> Vec<Access> {
-    [None].into_iter().chain(CLOSED_STATUSES.map(Some)).map(|status| Access::Started(status, times)).collect()
+    [None]
+        .into_iter()
+        .chain(CLOSED_STATUSES.map(Some))
+        .map(|status| Access::Started(status, times))
+        .collect()
 }
 
 fn of_status(status: Status) -> Access {
     match status {
         Status::Running => Access::Started(None, ALL_TIMES),
-        status => Access::Index { name: "ExecutionStatus".into(), probe: Probe::Is(Value::Status(status)) },
+        status => Access::Index {
+            name: "ExecutionStatus".into(),
+            probe: Probe::Is(Value::Status(status)),
+        },
     }
 }
 
 /// Returns a check of the attribute `name` that every match passes. It prefers one that limits the values.
 fn required_check<'a>(condition: &'a Condition, name: &str) -> Option<&'a Check> {
     match condition {
-        Condition::And(all) => {
-            all.iter().filter_map(|part| required_check(part, name)).min_by_key(|check| **check == Check::Present)
-        }
+        Condition::And(all) => all
+            .iter()
+            .filter_map(|part| required_check(part, name))
+            .min_by_key(|check| **check == Check::Present),
         Condition::Test(attribute, check) if attribute.name == name => Some(check),
         Condition::Or(_) | Condition::Not(_) | Condition::Test(..) => None,
     }
@@ -356,7 +437,15 @@ fn probes(kind: Kind, check: &Check) -> Option<Vec<Probe>> {
 /// Returns a probe for an inclusive range. -0.0 equals 0.0, but has a separate index key that sorts just before the key
 /// of 0.0. A bound of zero is therefore widened to include both keys.
 fn range(kind: Kind, from: Option<Value>, to: Option<Value>) -> Probe {
-    let with_zero = |zero| move |value| if value == Value::Double(0.0) { Value::Double(zero) } else { value };
+    let with_zero = |zero| {
+        move |value| {
+            if value == Value::Double(0.0) {
+                Value::Double(zero)
+            } else {
+                value
+            }
+        }
+    };
     Probe::Between(kind, from.map(with_zero(-0.0)), to.map(with_zero(0.0)))
 }
 

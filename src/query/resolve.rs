@@ -97,8 +97,18 @@ pub struct Sort {
 pub(super) fn resolve(query: &Query, names: &Names<'_>, now: Option<i64>) -> Result<Filter, FilterError> {
     let group_by = group_by(query, names)?;
     let order_by = order_by(query, names)?;
-    let mut resolver = Resolver { names, mentions_division: false, words: 0, now, mentions_now: false };
-    let condition = query.condition.as_ref().map(|expr| resolver.condition(expr)).transpose()?;
+    let mut resolver = Resolver {
+        names,
+        mentions_division: false,
+        words: 0,
+        now,
+        mentions_now: false,
+    };
+    let condition = query
+        .condition
+        .as_ref()
+        .map(|expr| resolver.condition(expr))
+        .transpose()?;
     // Skip merging and the limit on comparisons for a printed filter. Both were applied to the user's original query,
     // and the conditions that the server has added since could push the filter over the limit.
     let condition = match condition {
@@ -115,7 +125,12 @@ pub(super) fn resolve(query: &Query, names: &Names<'_>, now: Option<i64>) -> Res
         Names::Standalone(kind, _) => Some(only_division(kind.kind_and_division().1, condition)),
         Names::Namespace(_) | Names::Typed => condition,
     };
-    Ok(Filter { condition, group_by, order_by, now: now.filter(|_| resolver.mentions_now) })
+    Ok(Filter {
+        condition,
+        group_by,
+        order_by,
+        now: now.filter(|_| resolver.mentions_now),
+    })
 }
 
 fn group_by(query: &Query, names: &Names<'_>) -> Result<Option<GroupBy>, FilterError> {
@@ -124,7 +139,9 @@ fn group_by(query: &Query, names: &Names<'_>) -> Result<Option<GroupBy>, FilterE
         [] => Ok(None),
         [name] if names.find(name)?.name == "ExecutionStatus" => Ok(Some(GroupBy::Status)),
         [name] if names.find(name)?.name == STUCK => Ok(Some(GroupBy::Stuck)),
-        [name] => error(&format!("'GROUP BY' clause is not supported for search attribute {name}")),
+        [name] => error(&format!(
+            "'GROUP BY' clause is not supported for search attribute {name}"
+        )),
         _ => error("'GROUP BY' clause supports only a single field"),
     }
 }
@@ -134,31 +151,51 @@ fn order_by(query: &Query, names: &Names<'_>) -> Result<Vec<Sort>, FilterError> 
     for by in &query.order_by {
         let attribute = names.find(&by.name)?;
         if attribute.kind == Kind::Text {
-            return Err(FilterError::NotSupported("unable to sort by search attribute type Text".into()));
+            return Err(FilterError::NotSupported(
+                "unable to sort by search attribute type Text".into(),
+            ));
         }
         if attribute.name == WAITING_FOR || attribute.name == NO_WORKER {
-            return Err(FilterError::NotSupported(format!("unable to sort by {}", attribute.name)));
+            return Err(FilterError::NotSupported(format!(
+                "unable to sort by {}",
+                attribute.name
+            )));
         }
         // A second key on the same attribute cannot break a tie.
         if sorts.iter().any(|sort| sort.attribute == attribute) {
             continue;
         }
         if sorts.len() == SORT_KEYS_MAX {
-            return Err(FilterError::TooLarge { what: "attributes in ORDER BY", limit: SORT_KEYS_MAX });
+            return Err(FilterError::TooLarge {
+                what: "attributes in ORDER BY",
+                limit: SORT_KEYS_MAX,
+            });
         }
-        sorts.push(Sort { attribute, descending: by.descending });
+        sorts.push(Sort {
+            attribute,
+            descending: by.descending,
+        });
     }
     Ok(sorts)
 }
 
 /// Returns the condition that an execution is stuck.
 pub(super) fn stuck() -> Condition {
-    Condition::Test(Attribute { name: STUCK.to_owned(), kind: Kind::KeywordList }, Check::Present)
+    Condition::Test(
+        Attribute {
+            name: STUCK.to_owned(),
+            kind: Kind::KeywordList,
+        },
+        Check::Present,
+    )
 }
 
 /// Restricts `condition` to executions that have no namespace division.
 pub(super) fn without_divisions(condition: Option<Condition>) -> Condition {
-    let division = Attribute { name: NAMESPACE_DIVISION.to_owned(), kind: Kind::Keyword };
+    let division = Attribute {
+        name: NAMESPACE_DIVISION.to_owned(),
+        kind: Kind::Keyword,
+    };
     let absent = not(Condition::Test(division, Check::Present));
     match condition {
         Some(condition) => Condition::And(vec![absent, condition]),
@@ -168,7 +205,10 @@ pub(super) fn without_divisions(condition: Option<Condition>) -> Condition {
 
 /// Restricts `condition` to executions that have this namespace division.
 fn only_division(name: &str, condition: Option<Condition>) -> Condition {
-    let division = Attribute { name: NAMESPACE_DIVISION.to_owned(), kind: Kind::Keyword };
+    let division = Attribute {
+        name: NAMESPACE_DIVISION.to_owned(),
+        kind: Kind::Keyword,
+    };
     let is_included = Condition::Test(division, Check::Equal(Value::Text(name.to_owned())));
     match condition {
         Some(condition) => Condition::And(vec![is_included, condition]),
@@ -229,7 +269,11 @@ impl Resolver<'_> {
             }
             _ => value(&attribute, &test.name, literal),
         });
-        let mut next = || values.next().unwrap_or_else(|| Err(FilterError::Invalid("incomplete expression".into())));
+        let mut next = || {
+            values
+                .next()
+                .unwrap_or_else(|| Err(FilterError::Invalid("incomplete expression".into())))
+        };
         let check = match test.operator {
             Operator::Equal | Operator::NotEqual => match next()? {
                 Value::Text(text) if attribute.kind == Kind::Text => Check::Matches(self.text_query(text)?),
@@ -252,12 +296,19 @@ impl Resolver<'_> {
             Names::Standalone(..) | Names::Namespace(_) | Names::Typed => check,
         };
         let condition = Condition::Test(attribute, check);
-        Ok(if is_negative(test.operator) { not(condition) } else { condition })
+        Ok(if is_negative(test.operator) {
+            not(condition)
+        } else {
+            condition
+        })
     }
 
     fn text_query(&mut self, text: String) -> Result<TextQuery, FilterError> {
         if text.len() > TEXT_BYTES_MAX {
-            return Err(FilterError::TooLarge { what: "bytes in a Text value", limit: TEXT_BYTES_MAX });
+            return Err(FilterError::TooLarge {
+                what: "bytes in a Text value",
+                limit: TEXT_BYTES_MAX,
+            });
         }
         if text.trim_matches(' ').is_empty() {
             let message = format!("unexpected value for Text type search attribute (no tokens found in '{text}')");
@@ -266,7 +317,11 @@ impl Resolver<'_> {
         let query = TextQuery::new(text);
         // Check the limit on comparisons here too, so that an oversized query fails before all of it is tokenized.
         self.words += query.token_count();
-        if self.words > COMPARISONS_MAX { Err(too_many_comparisons()) } else { Ok(query) }
+        if self.words > COMPARISONS_MAX {
+            Err(too_many_comparisons())
+        } else {
+            Ok(query)
+        }
     }
 }
 
@@ -293,7 +348,9 @@ fn merge_adjacent(parts: Vec<Condition>, negated: bool) -> Vec<Condition> {
     let mut parts = parts.into_iter();
     let merge = |length: usize| {
         let first = parts.next()?;
-        let Some((attribute, values)) = first.as_list(negated).filter(|_| length > 1) else { return Some(first) };
+        let Some((attribute, values)) = first.as_list(negated).filter(|_| length > 1) else {
+            return Some(first);
+        };
         let mut values = values.to_vec();
         for part in parts.by_ref().take(length - 1) {
             values.extend_from_slice(part.as_list(negated)?.1);
@@ -333,11 +390,18 @@ impl Condition {
 }
 
 fn check_comparison_count(condition: Condition) -> Result<Condition, FilterError> {
-    if condition.comparisons() > COMPARISONS_MAX { Err(too_many_comparisons()) } else { Ok(condition) }
+    if condition.comparisons() > COMPARISONS_MAX {
+        Err(too_many_comparisons())
+    } else {
+        Ok(condition)
+    }
 }
 
 fn too_many_comparisons() -> FilterError {
-    FilterError::TooLarge { what: "comparisons and words (an IN list counts as one)", limit: COMPARISONS_MAX }
+    FilterError::TooLarge {
+        what: "comparisons and words (an IN list counts as one)",
+        limit: COMPARISONS_MAX,
+    }
 }
 
 fn not(condition: Condition) -> Condition {
@@ -411,7 +475,11 @@ fn check_operator(attribute: &Attribute, test: &Test) -> Result<(), FilterError>
         Operator::Between | Operator::NotBetween => true,
         Operator::Like | Operator::NotLike => false,
     };
-    if allowed { Ok(()) } else { Err(unsupported(attribute, test)) }
+    if allowed {
+        Ok(())
+    } else {
+        Err(unsupported(attribute, test))
+    }
 }
 
 fn unsupported(attribute: &Attribute, test: &Test) -> FilterError {

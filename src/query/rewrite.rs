@@ -13,10 +13,17 @@ impl Filter {
     pub fn with_unserved(&self, unserved: &[(String, String)]) -> Self {
         self.replace_tests(&|attribute, check| {
             (attribute.name == NO_WORKER).then(|| {
-                let passing = unserved.iter().filter(|(queue, _)| check.passes(&Value::Text(queue.clone())));
+                let passing = unserved
+                    .iter()
+                    .filter(|(queue, _)| check.passes(&Value::Text(queue.clone())));
                 // A list cannot be empty, and no run has this value.
-                let values = passing.map(|(queue, version)| routed_value(queue, version)).chain(["none".into()]);
-                let attribute = Attribute { name: WAITING_FOR.into(), kind: attribute.kind };
+                let values = passing
+                    .map(|(queue, version)| routed_value(queue, version))
+                    .chain(["none".into()]);
+                let attribute = Attribute {
+                    name: WAITING_FOR.into(),
+                    kind: attribute.kind,
+                };
                 Condition::Test(attribute, Check::any_of(values.map(Value::Text).collect()))
             })
         })
@@ -37,7 +44,12 @@ impl Filter {
 
     fn replace_tests(&self, replace: &Replace<'_>) -> Self {
         let condition = self.condition.as_ref().map(|condition| replace_in(condition, replace));
-        Self { condition, group_by: self.group_by, order_by: self.order_by.clone(), now: self.now }
+        Self {
+            condition,
+            group_by: self.group_by,
+            order_by: self.order_by.clone(),
+            now: self.now,
+        }
     }
 }
 

@@ -28,12 +28,23 @@ struct Limits {
 /// Maximum tokens in a user's query.
 pub(super) const TOKENS_MAX: usize = 128 << 10;
 /// Large enough for an IN list of 50,000 UUIDs.
-const QUERY: Limits = Limits { bytes: 2 << 20, tokens: TOKENS_MAX, depth: 200 };
+const QUERY: Limits = Limits {
+    bytes: 2 << 20,
+    tokens: TOKENS_MAX,
+    depth: 200,
+};
 /// Predicates have a lower limit because they are evaluated as written, without an index.
-const PREDICATE: Limits = Limits { bytes: 256 << 10, ..QUERY };
+const PREDICATE: Limits = Limits {
+    bytes: 256 << 10,
+    ..QUERY
+};
 /// Printed filters have higher limits, because printing adds a type to each name, parentheses around each AND and OR,
 /// and a NOT to each negative test.
-const PRINTED: Limits = Limits { bytes: 4 * QUERY.bytes, tokens: 2 * QUERY.tokens, depth: 3 * QUERY.depth };
+const PRINTED: Limits = Limits {
+    bytes: 4 * QUERY.bytes,
+    tokens: 2 * QUERY.tokens,
+    depth: 3 * QUERY.depth,
+};
 
 /// The syntax tree of a query.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -178,8 +189,16 @@ impl Query {
     /// The same as for [`Query::parse`].
     pub fn split(text: &str) -> Result<(Self, &str, &str), FilterError> {
         let query = Self::parse(text)?;
-        let mut parser = Parser { tokens: tokenize(text, QUERY.tokens)?.into_iter(), depth_left: QUERY.depth };
-        let ends: Vec<usize> = parser.tokens.as_slice().iter().map(|(end, _)| end.query_chars).collect();
+        let mut parser = Parser {
+            tokens: tokenize(text, QUERY.tokens)?.into_iter(),
+            depth_left: QUERY.depth,
+        };
+        let ends: Vec<usize> = parser
+            .tokens
+            .as_slice()
+            .iter()
+            .map(|(end, _)| end.query_chars)
+            .collect();
         if query.condition.is_some() {
             parser.expr()?;
         }
@@ -195,11 +214,20 @@ impl Query {
 
     fn parse_with_limits(text: &str, limits: &Limits) -> Result<Self, FilterError> {
         if text.len() > limits.bytes {
-            return Err(FilterError::TooLarge { what: "bytes", limit: limits.bytes });
+            return Err(FilterError::TooLarge {
+                what: "bytes",
+                limit: limits.bytes,
+            });
         }
-        let mut parser = Parser { tokens: tokenize(text, limits.tokens)?.into_iter(), depth_left: limits.depth };
+        let mut parser = Parser {
+            tokens: tokenize(text, limits.tokens)?.into_iter(),
+            depth_left: limits.depth,
+        };
         let mut query = Self::default();
-        if !matches!(parser.peek(), Token::End | Token::Keyword(Keyword::Group | Keyword::Order | Keyword::Limit)) {
+        if !matches!(
+            parser.peek(),
+            Token::End | Token::Keyword(Keyword::Group | Keyword::Order | Keyword::Limit)
+        ) {
             query.condition = Some(parser.expr()?);
         }
         if parser.eat(Keyword::Group) {
@@ -214,7 +242,11 @@ impl Query {
             return Err(FilterError::NotSupported("'LIMIT' clause".into()));
         }
         let must_end = parser.eat_token(&Token::Semicolon) || !query.group_by.is_empty() || !query.order_by.is_empty();
-        let expected = if must_end { "the end" } else { "AND, OR, GROUP BY, ORDER BY or the end" };
+        let expected = if must_end {
+            "the end"
+        } else {
+            "AND, OR, GROUP BY, ORDER BY or the end"
+        };
         match parser.next() {
             (_, Token::End) => Ok(query),
             (position, token) => Err(unexpected(position, &token, expected)),
@@ -234,7 +266,13 @@ impl Parser {
     }
 
     fn next(&mut self) -> (Position, Token) {
-        self.tokens.next().unwrap_or((Position { statement_bytes: 0, query_chars: 0 }, Token::End))
+        self.tokens.next().unwrap_or((
+            Position {
+                statement_bytes: 0,
+                query_chars: 0,
+            },
+            Token::End,
+        ))
     }
 
     fn eat(&mut self, keyword: Keyword) -> bool {
@@ -352,15 +390,29 @@ impl Parser {
             | Operator::NotLike => vec![self.literal()?],
             Operator::IsNull | Operator::IsNotNull => Vec::new(),
         };
-        Ok(Test { name, operator, literals })
+        Ok(Test {
+            name,
+            operator,
+            literals,
+        })
     }
 
     fn null_test(&mut self, name: String) -> Result<Test, FilterError> {
-        let operator = if self.eat(Keyword::Not) { Operator::IsNotNull } else { Operator::IsNull };
+        let operator = if self.eat(Keyword::Not) {
+            Operator::IsNotNull
+        } else {
+            Operator::IsNull
+        };
         if self.eat(Keyword::Null) {
-            return Ok(Test { name, operator, literals: Vec::new() });
+            return Ok(Test {
+                name,
+                operator,
+                literals: Vec::new(),
+            });
         }
-        Err(FilterError::Invalid("'IS' operator can only be used as 'IS NULL' or 'IS NOT NULL'".into()))
+        Err(FilterError::Invalid(
+            "'IS' operator can only be used as 'IS NULL' or 'IS NOT NULL'".into(),
+        ))
     }
 
     fn column(&mut self) -> Result<String, FilterError> {

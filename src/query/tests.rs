@@ -21,7 +21,10 @@ fn custom() -> BTreeMap<String, i32> {
         ("Tags", Kind::KeywordList),
         ("odd name: x`y", Kind::Keyword),
     ];
-    kinds.into_iter().map(|(name, kind)| (name.to_owned(), kind.into())).collect()
+    kinds
+        .into_iter()
+        .map(|(name, kind)| (name.to_owned(), kind.into()))
+        .collect()
 }
 
 fn parse(query: &str) -> Result<Filter, FilterError> {
@@ -29,7 +32,10 @@ fn parse(query: &str) -> Result<Filter, FilterError> {
 }
 
 fn json(data: &'static str) -> Payload {
-    Payload { data: data.into(), ..Payload::default() }
+    Payload {
+        data: data.into(),
+        ..Payload::default()
+    }
 }
 
 fn at(seconds: i64) -> Option<Timestamp> {
@@ -84,12 +90,21 @@ fn queries_match_as_documented() {
         ("ExecutionStatus STARTS_WITH 'Comp'", true),
         ("StartTime = '2023-11-14T22:13:20Z'", true),
         ("StartTime = 1700000000000000000", true),
-        ("CloseTime BETWEEN '2023-11-14T00:00:00Z' AND '2023-11-15T00:00:00+01:00'", true),
-        ("CloseTime NOT BETWEEN '2023-11-14T00:00:00Z' AND '2023-11-15T00:00:00Z'", false),
+        (
+            "CloseTime BETWEEN '2023-11-14T00:00:00Z' AND '2023-11-15T00:00:00+01:00'",
+            true,
+        ),
+        (
+            "CloseTime NOT BETWEEN '2023-11-14T00:00:00Z' AND '2023-11-15T00:00:00Z'",
+            false,
+        ),
         ("CloseTime IS NULL", false),
         ("CloseTime is not null", true),
         ("ExecutionDuration = '1m30s'", true),
-        ("ExecutionDuration >= '00:01:00' AND ExecutionDuration < 100000000000", true),
+        (
+            "ExecutionDuration >= '00:01:00' AND ExecutionDuration < 100000000000",
+            true,
+        ),
         ("HistoryLength > 11.5", true),
         ("RootWorkflowId = 'order-1' AND ParentWorkflowId IS NULL", true),
         ("CustomerId = 'c-7'", true),
@@ -121,14 +136,26 @@ fn queries_match_as_documented() {
         ("Notes = 'paid_full'", false),
         ("Notes != 'paid_full'", true),
         ("Notes = '---'", false),
-        ("ExecutionStatus > 1 AND ExecutionStatus > 'Running' AND ExecutionStatus < 'Canceled'", true),
+        (
+            "ExecutionStatus > 1 AND ExecutionStatus > 'Running' AND ExecutionStatus < 'Canceled'",
+            true,
+        ),
         ("ExecutionStatus BETWEEN 2 AND 4", true),
         ("ExecutionStatus BETWEEN 3 AND 4", false),
-        ("ExecutionStatus < 99 AND ExecutionStatus > -1 AND ExecutionStatus IN (99, 2, -1)", true),
+        (
+            "ExecutionStatus < 99 AND ExecutionStatus > -1 AND ExecutionStatus IN (99, 2, -1)",
+            true,
+        ),
         ("ExecutionStatus = 99", false),
-        ("Amount = +42 AND Amount = - -42 AND Amount > - 5 AND Amount != + - 42 AND Rate = +2.5", true),
+        (
+            "Amount = +42 AND Amount = - -42 AND Amount > - 5 AND Amount != + - 42 AND Rate = +2.5",
+            true,
+        ),
         ("Amount IN (50, 42.0, +1, - 5, 1e3)", true),
-        ("Paid = 1 AND Paid != 0 AND Paid = 1.0 AND Paid = '1' AND Paid = 'true' AND Paid > false", true),
+        (
+            "Paid = 1 AND Paid != 0 AND Paid = 1.0 AND Paid = '1' AND Paid = 'true' AND Paid > false",
+            true,
+        ),
         ("Paid IN (0, 'FALSE')", false),
         ("/* a */ Amount /* b **/ = 42 -- OR nonsense", true),
         ("Amount = 42 # a\n AND Paid = false // b", false),
@@ -143,10 +170,16 @@ fn queries_match_as_documented() {
         ("TemporalReportedProblems IN ('category=WorkflowTaskFailed')", false),
         ("WorkflowId = 'a' OR WorkflowId = 'b' AND WorkflowId = 'order-1'", false),
         ("WorkflowId = 'order-1' OR WorkflowId = 'b' AND WorkflowId = 'c'", true),
-        ("(WorkflowId = 'order-1' OR WorkflowId = 'b') AND WorkflowId = 'c'", false),
+        (
+            "(WorkflowId = 'order-1' OR WorkflowId = 'b') AND WorkflowId = 'c'",
+            false,
+        ),
         ("NOT WorkflowId = 'a' AND WorkflowType = 'Order'", true),
         ("NOT (WorkflowId = 'a' OR WorkflowType = 'Order')", false),
-        ("TemporalNamespaceDivision IS NULL OR TemporalNamespaceDivision IS NOT NULL", true),
+        (
+            "TemporalNamespaceDivision IS NULL OR TemporalNamespaceDivision IS NOT NULL",
+            true,
+        ),
         ("NamespaceDivision = 'TemporalScheduler'", false),
     ];
     for (query, expected) in cases {
@@ -159,10 +192,17 @@ fn queries_match_as_documented() {
 
 #[test]
 fn open_executions_lack_close_attributes() {
-    let open = Visibility { close_time: None, status: Status::Running.into(), ..execution() };
-    for query in
-        ["CloseTime IS NULL", "HistoryLength IS NULL", "ExecutionDuration IS NULL", "StateTransitionCount IS NULL"]
-    {
+    let open = Visibility {
+        close_time: None,
+        status: Status::Running.into(),
+        ..execution()
+    };
+    for query in [
+        "CloseTime IS NULL",
+        "HistoryLength IS NULL",
+        "ExecutionDuration IS NULL",
+        "StateTransitionCount IS NULL",
+    ] {
         assert!(parse(query).expect(query).matches(&open), "{query}");
         assert!(!parse(query).expect(query).matches(&execution()), "{query}");
     }
@@ -173,28 +213,43 @@ fn open_executions_lack_close_attributes() {
 fn hides_internal_executions_unless_division_is_mentioned() {
     let mut batch = execution();
     if let Some(attributes) = &mut batch.search_attributes {
-        attributes.indexed_fields.insert("TemporalNamespaceDivision".into(), json("\"TemporalBatcher\""));
+        attributes
+            .indexed_fields
+            .insert("TemporalNamespaceDivision".into(), json("\"TemporalBatcher\""));
     }
     assert!(!parse("").expect("empty").matches(&batch));
     assert!(!parse("WorkflowId = 'order-1'").expect("valid").matches(&batch));
-    assert!(parse("TemporalNamespaceDivision = 'TemporalBatcher'").expect("valid").matches(&batch));
+    assert!(
+        parse("TemporalNamespaceDivision = 'TemporalBatcher'")
+            .expect("valid")
+            .matches(&batch)
+    );
 }
 
 #[test]
 fn schedule_id_resolves_to_prefixed_workflow_id() {
-    let schedule = Visibility { workflow_id: "temporal-sys-scheduler:daily".into(), ..execution() };
+    let schedule = Visibility {
+        workflow_id: "temporal-sys-scheduler:daily".into(),
+        ..execution()
+    };
     assert!(parse("ScheduleId = 'daily'").expect("valid").matches(&schedule));
     assert!(!parse("ScheduleId = 'daily'").expect("valid").matches(&execution()));
 }
 
 #[test]
 fn numeric_keyword_needs_no_quotes() {
-    let named = Visibility { workflow_id: "1042".into(), ..execution() };
+    let named = Visibility {
+        workflow_id: "1042".into(),
+        ..execution()
+    };
     for query in ["WorkflowId = 1042", "WorkflowId IN (7, 1042)", "WorkflowId = '1042'"] {
         let filter = parse(query).expect(query);
         assert!(filter.matches(&named) && !filter.matches(&execution()), "{query}");
     }
-    let schedule = Visibility { workflow_id: "temporal-sys-scheduler:1042".into(), ..execution() };
+    let schedule = Visibility {
+        workflow_id: "temporal-sys-scheduler:1042".into(),
+        ..execution()
+    };
     assert!(parse("ScheduleId = 1042").expect("valid").matches(&schedule));
 }
 
@@ -205,7 +260,10 @@ fn errors_use_temporal_messages() {
             "WorkflowId = pending",
             "operation is not supported: column name on the right side of comparison expression (did you forget to quote \"pending\"?)",
         ),
-        ("Nothing = 'x'", "invalid expression: column name 'Nothing' is not a valid search attribute"),
+        (
+            "Nothing = 'x'",
+            "invalid expression: column name 'Nothing' is not a valid search attribute",
+        ),
         ("WorkflowId", "invalid expression: incomplete expression"),
         (
             "WorkflowId =",
@@ -219,7 +277,10 @@ fn errors_use_temporal_messages() {
             "WorkflowId = 'x' foo",
             "malformed SQL query: syntax error at position 48 near 'foo' (20 characters into the query: expected AND, OR, GROUP BY, ORDER BY or the end)",
         ),
-        ("WorkflowId = 'x", "malformed SQL query: syntax error at position 43 near 'x' (15 characters into the query)"),
+        (
+            "WorkflowId = 'x",
+            "malformed SQL query: syntax error at position 43 near 'x' (15 characters into the query)",
+        ),
         (
             "(WorkflowId = 'x'",
             "malformed SQL query: syntax error at position 45 (17 characters into the query: expected ))",
@@ -236,10 +297,22 @@ fn errors_use_temporal_messages() {
             "Notes IN ('x')",
             "operation is not supported: operator 'IN' not supported for Text type search attribute 'Notes'",
         ),
-        ("Paid = 2", "invalid expression: invalid value type for search attribute Paid of type Bool: 2 (type: int64)"),
-        ("Notes = ' '", "invalid expression: unexpected value for Text type search attribute (no tokens found in ' ')"),
-        ("Amount = -(5)", "invalid expression: unexpected value type *sqlparser.UnaryExpr"),
-        ("Amount = 1 /*! OR Amount = 2 */", "operation is not supported: '/*!' comment"),
+        (
+            "Paid = 2",
+            "invalid expression: invalid value type for search attribute Paid of type Bool: 2 (type: int64)",
+        ),
+        (
+            "Notes = ' '",
+            "invalid expression: unexpected value for Text type search attribute (no tokens found in ' ')",
+        ),
+        (
+            "Amount = -(5)",
+            "invalid expression: unexpected value type *sqlparser.UnaryExpr",
+        ),
+        (
+            "Amount = 1 /*! OR Amount = 2 */",
+            "operation is not supported: '/*!' comment",
+        ),
         (
             "-- Amount = 1",
             "malformed SQL query: syntax error at position 41 (13 characters into the query: expected the name of an attribute)",
@@ -264,14 +337,26 @@ fn errors_use_temporal_messages() {
             "Notes = 5",
             "invalid expression: invalid value type for search attribute Notes of type Text: 5 (type: int64)",
         ),
-        ("StartTime > 'yesterday'", "invalid expression: unable to parse datetime 'yesterday'"),
-        ("ExecutionStatus = 'Done'", "invalid expression: invalid ExecutionStatus value 'Done'"),
+        (
+            "StartTime > 'yesterday'",
+            "invalid expression: unable to parse datetime 'yesterday'",
+        ),
+        (
+            "ExecutionStatus = 'Done'",
+            "invalid expression: invalid ExecutionStatus value 'Done'",
+        ),
         (
             "ExecutionDuration = 'long'",
             "invalid expression: invalid duration value for search attribute ExecutionDuration: long",
         ),
-        ("ORDER BY StartTime, Notes DESC", "operation is not supported: unable to sort by search attribute type Text"),
-        ("order by Nothing", "invalid expression: column name 'Nothing' is not a valid search attribute"),
+        (
+            "ORDER BY StartTime, Notes DESC",
+            "operation is not supported: unable to sort by search attribute type Text",
+        ),
+        (
+            "order by Nothing",
+            "invalid expression: column name 'Nothing' is not a valid search attribute",
+        ),
         ("WorkflowId = 'x' LIMIT 5", "operation is not supported: 'LIMIT' clause"),
         (
             "GROUP BY WorkflowType",
@@ -281,16 +366,31 @@ fn errors_use_temporal_messages() {
             "GROUP BY ExecutionStatus, WorkflowType",
             "operation is not supported: 'GROUP BY' clause supports only a single field",
         ),
-        ("lower(WorkflowId) = 'x'", "operation is not supported: function expression"),
+        (
+            "lower(WorkflowId) = 'x'",
+            "operation is not supported: function expression",
+        ),
         ("WorkflowId = lower('x')", "operation is not supported: nested func"),
-        ("Amount + 1 = 2", "invalid expression: must be a column name but was *sqlparser.BinaryExpr"),
-        ("Amount = NULL", "invalid expression: unexpected value type *sqlparser.NullVal"),
+        (
+            "Amount + 1 = 2",
+            "invalid expression: must be a column name but was *sqlparser.BinaryExpr",
+        ),
+        (
+            "Amount = NULL",
+            "invalid expression: unexpected value type *sqlparser.NullVal",
+        ),
         (
             "order by Amount by",
             "malformed SQL query: syntax error at position 40 near 'by' (18 characters into the query: expected the end)",
         ),
-        ("'x' = WorkflowId", "invalid expression: must be a column name but was *sqlparser.SQLVal"),
-        ("WorkflowId IS TRUE", "invalid expression: 'IS' operator can only be used as 'IS NULL' or 'IS NOT NULL'"),
+        (
+            "'x' = WorkflowId",
+            "invalid expression: must be a column name but was *sqlparser.SQLVal",
+        ),
+        (
+            "WorkflowId IS TRUE",
+            "invalid expression: 'IS' operator can only be used as 'IS NULL' or 'IS NOT NULL'",
+        ),
         (
             "WorkflowId = 'x' ; drop",
             "malformed SQL query: syntax error at position 51 near 'drop' (23 characters into the query: expected the end)",
@@ -313,7 +413,11 @@ fn largest_queries_round_trip_through_text() {
     let schedules = format!("ScheduleId IN ({})", numbers.join(","));
     let ids: Vec<String> = (0..50_000).map(|number| format!("'{number:036}'")).collect();
     let ids = format!("WorkflowId IN ({})", ids.join(", "));
-    let deep = format!("{}Amount != 1 AND Amount != 2 OR Paid = true{}", "NOT (".repeat(49), ")".repeat(49));
+    let deep = format!(
+        "{}Amount != 1 AND Amount != 2 OR Paid = true{}",
+        "NOT (".repeat(49),
+        ")".repeat(49)
+    );
     for query in [long, schedules, ids, deep] {
         let filter = parse(&query).expect("it is within the limits");
         assert_eq!(Filter::from_text(&filter.to_string()).as_ref(), Ok(&filter));
@@ -326,12 +430,21 @@ fn rejects_oversized_queries() {
         Err(FilterError::TooLarge { what, limit }) => format!("{limit} {what}"),
         other => panic!("{:?}", other.map(|_| "accepted")),
     };
-    assert_eq!(too_large(format!("WorkflowId = '{}'", "x".repeat(2 << 20))), "2097152 bytes");
-    assert_eq!(too_large(format!("Amount IN ({})", vec!["1"; 70_000].join(","))), "131072 tokens");
+    assert_eq!(
+        too_large(format!("WorkflowId = '{}'", "x".repeat(2 << 20))),
+        "2097152 bytes"
+    );
+    assert_eq!(
+        too_large(format!("Amount IN ({})", vec!["1"; 70_000].join(","))),
+        "131072 tokens"
+    );
     assert!(too_large(vec!["Amount > 1"; 1_025].join(" OR ")).starts_with("1024 comparisons"));
     assert!(too_large(format!("Notes = '{}'", "a ".repeat(1_025))).starts_with("1024 comparisons"));
     let names: Vec<&str> = SYSTEM.iter().map(|(name, _)| *name).take(11).collect();
-    assert_eq!(too_large(format!("ORDER BY {}", names.join(", "))), "10 attributes in ORDER BY");
+    assert_eq!(
+        too_large(format!("ORDER BY {}", names.join(", "))),
+        "10 attributes in ORDER BY"
+    );
 }
 
 #[test]
@@ -347,15 +460,31 @@ fn now_is_replaced_by_the_time_of_the_query() {
         ("NOW() + '1h' < StartTime", after(49)),
         ("(NOW() - '1h') < StartTime", after(47)),
         ("((NOW() - '1h') < StartTime)", after(47)),
-        ("NOT (NOW() < StartTime OR Amount = 1)", format!("NOT ({} OR Amount = 1)", after(48))),
-        ("CloseTime BETWEEN NOW() - '2d' AND NOW()", format!("CloseTime BETWEEN 0 AND {}", 48 * HOUR)),
+        (
+            "NOT (NOW() < StartTime OR Amount = 1)",
+            format!("NOT ({} OR Amount = 1)", after(48)),
+        ),
+        (
+            "CloseTime BETWEEN NOW() - '2d' AND NOW()",
+            format!("CloseTime BETWEEN 0 AND {}", 48 * HOUR),
+        ),
         ("CloseTime IN (NOW() - '2d', 5)", "CloseTime IN (0, 5)".into()),
     ] {
-        assert_eq!(at(query), Ok(Filter { now: Some(48 * HOUR), ..parse(&same).expect(query) }), "{query}");
+        assert_eq!(
+            at(query),
+            Ok(Filter {
+                now: Some(48 * HOUR),
+                ..parse(&same).expect(query)
+            }),
+            "{query}"
+        );
     }
     assert_eq!(at("WorkflowId = 'NOW()'").map(|filter| filter.now), Ok(None));
     for (query, error) in [
-        ("WorkflowId = NOW()", "invalid value type for search attribute WorkflowId"),
+        (
+            "WorkflowId = NOW()",
+            "invalid value type for search attribute WorkflowId",
+        ),
         ("ExecutionDuration > NOW()", "unexpected value type datetime"),
         ("StartTime > NOW() - '1 week'", "invalid duration '1 week'"),
         ("StartTime > NOW() - 1h", "syntax error"),
@@ -364,7 +493,11 @@ fn now_is_replaced_by_the_time_of_the_query() {
         ("StartTime > NOW() + 9223372036854775807 + 1", "too long"),
         ("NOW() BETWEEN StartTime AND CloseTime", "expected =, !="),
     ] {
-        assert!(at(query).is_err_and(|found| found.contains(error)), "{query}: {:?}", at(query));
+        assert!(
+            at(query).is_err_and(|found| found.contains(error)),
+            "{query}: {:?}",
+            at(query)
+        );
     }
     assert!(at(&"(".repeat(100_000)).is_err());
 }
@@ -373,7 +506,10 @@ fn now_is_replaced_by_the_time_of_the_query() {
 fn repeated_sort_keys_and_comparisons_are_merged() {
     let repeated = format!("ORDER BY Amount DESC, {}", vec!["RunId, Amount"; 20_000].join(","));
     assert_eq!(parse(&repeated), parse("ORDER BY Amount DESC, RunId"));
-    assert_eq!(parse("Amount = 2 OR Amount = 1 OR Amount IN (3, 2)"), parse("Amount IN (1, 2, 3)"));
+    assert_eq!(
+        parse("Amount = 2 OR Amount = 1 OR Amount IN (3, 2)"),
+        parse("Amount IN (1, 2, 3)")
+    );
     assert_eq!(parse("Amount != 2 AND Amount != 1"), parse("Amount NOT IN (1, 2)"));
 }
 
@@ -387,15 +523,27 @@ fn datetimes_of_any_year_are_compared_and_sorted_exactly() {
         "9999-12-31T23:59:59-05:00",
     ];
     let runs = times.map(|time| {
-        let due = Payload { data: format!("{time:?}").into(), ..Payload::default() };
-        let attributes = SearchAttributes { indexed_fields: [("Due".to_owned(), due)].into() };
-        Visibility { search_attributes: Some(attributes), ..execution() }
+        let due = Payload {
+            data: format!("{time:?}").into(),
+            ..Payload::default()
+        };
+        let attributes = SearchAttributes {
+            indexed_fields: [("Due".to_owned(), due)].into(),
+        };
+        Visibility {
+            search_attributes: Some(attributes),
+            ..execution()
+        }
     });
     for (at, time) in times.iter().enumerate() {
         for (operator, expected) in [("=", 1), ("<", at), (">", times.len() - at - 1)] {
             let filter = parse(&format!("Due {operator} '{time}'")).expect("valid");
             let filter = Filter::from_text(&filter.to_string()).expect("it was printed");
-            assert_eq!(runs.iter().filter(|run| filter.matches(run)).count(), expected, "{filter}");
+            assert_eq!(
+                runs.iter().filter(|run| filter.matches(run)).count(),
+                expected,
+                "{filter}"
+            );
         }
     }
     let keys = |order: &str| runs.each_ref().map(|run| parse(order).expect("valid").sort_values(run));
@@ -405,13 +553,19 @@ fn datetimes_of_any_year_are_compared_and_sorted_exactly() {
 
 #[test]
 fn parses_group_by_status() {
-    assert_eq!(parse("GROUP BY ExecutionStatus").expect("valid").group_by, Some(GroupBy::Status));
+    assert_eq!(
+        parse("GROUP BY ExecutionStatus").expect("valid").group_by,
+        Some(GroupBy::Status)
+    );
     let filter = parse("WorkflowType = 'Order' group by `ExecutionStatus`").expect("valid");
     assert!(filter.group_by.is_some() && filter.matches(&execution()));
 }
 
 fn is(name: &str, value: &str) -> Access {
-    Access::Index { name: name.into(), probe: Probe::Is(Value::Text(value.into())) }
+    Access::Index {
+        name: name.into(),
+        probe: Probe::Is(Value::Text(value.into())),
+    }
 }
 
 #[test]
@@ -428,23 +582,46 @@ fn every_plan_covers_all_matches() {
             vec![is("WorkflowType", "y"), is("CustomerId", "z")],
             vec![is("TaskQueue", "q")],
             vec![Access::Started(None, ALL_TIMES)],
-            vec![Access::Index { name: "WorkflowType".into(), probe: Probe::Except(vec!["w".into(), "x".into()]) }],
+            vec![Access::Index {
+                name: "WorkflowType".into(),
+                probe: Probe::Except(vec!["w".into(), "x".into()])
+            }],
         ]
     );
     assert!(plans("WorkflowId = 'a' OR TaskQueue != 'q'").is_empty());
     assert_eq!(plans("CloseTime < 9")[0], [Access::Closed((i64::MIN, 9))]);
-    assert_eq!(plans("RootWorkflowId = 'a'"), [[is("RootWorkflowId", "a"), is("WorkflowId", "a")]]);
-    assert_eq!(plans("RootRunId = 'a'"), [[is("RootRunId", "a"), Access::Run("a".into())]]);
-    let amount = |from, to| vec![Access::Index { name: "Amount".into(), probe: Probe::Between(Kind::Int, from, to) }];
+    assert_eq!(
+        plans("RootWorkflowId = 'a'"),
+        [[is("RootWorkflowId", "a"), is("WorkflowId", "a")]]
+    );
+    assert_eq!(
+        plans("RootRunId = 'a'"),
+        [[is("RootRunId", "a"), Access::Run("a".into())]]
+    );
+    let amount = |from, to| {
+        vec![Access::Index {
+            name: "Amount".into(),
+            probe: Probe::Between(Kind::Int, from, to),
+        }]
+    };
     assert_eq!(plans("Amount > 3"), [amount(Some(Value::Int(3)), None)]);
-    assert_eq!(plans("Amount BETWEEN 1 AND 2"), [amount(Some(Value::Int(1)), Some(Value::Int(2)))]);
-    assert!(plans("Amount > 3.5").is_empty(), "an Int index cannot be searched with a Double bound");
+    assert_eq!(
+        plans("Amount BETWEEN 1 AND 2"),
+        [amount(Some(Value::Int(1)), Some(Value::Int(2)))]
+    );
+    assert!(
+        plans("Amount > 3.5").is_empty(),
+        "an Int index cannot be searched with a Double bound"
+    );
 }
 
 #[test]
 fn an_incomplete_index_is_in_no_plan() {
     let filter = parse("TaskQueue = 'q' AND ExecutionStatus = 'Paused' ORDER BY HistoryLength").expect("valid");
-    assert_eq!((filter.plans(0), filter.plan_in_order(0)), (vec![vec![Access::Started(None, ALL_TIMES)]], None));
+    assert_eq!(
+        (filter.plans(0), filter.plan_in_order(0)),
+        (vec![vec![Access::Started(None, ALL_TIMES)]], None)
+    );
 }
 
 #[test]
@@ -453,13 +630,22 @@ fn bounds_have_only_the_statuses_and_times_that_can_match() {
     let statuses = |query: &str| bounds(query).statuses;
     assert_eq!(statuses("StartTime >= 3").len(), 8);
     assert_eq!(statuses("ExecutionStatus = 'Completed'"), [Status::Completed]);
-    assert_eq!(statuses("ExecutionStatus IN ('Failed', 'Paused')"), [Status::Paused, Status::Failed]);
+    assert_eq!(
+        statuses("ExecutionStatus IN ('Failed', 'Paused')"),
+        [Status::Paused, Status::Failed]
+    );
     assert_eq!(statuses("ExecutionStatus = 'Failed' OR TaskQueue = 'q'").len(), 8);
     assert_eq!(statuses("ExecutionStatus != 'Running'")[0], Status::Paused);
-    assert_eq!(statuses("NOT (ExecutionStatus IN ('Completed', 'Failed') OR TaskQueue = 'q')").len(), 6);
+    assert_eq!(
+        statuses("NOT (ExecutionStatus IN ('Completed', 'Failed') OR TaskQueue = 'q')").len(),
+        6
+    );
     assert_eq!(statuses("CloseTime IS NULL"), OPEN_STATUSES);
     let Bounds { statuses, start, close } = bounds("StartTime >= 5 AND CloseTime < 9 AND StartTime < 7");
-    assert_eq!((statuses.as_slice(), start, close), (&CLOSED_STATUSES[..], (5, 7), (5, 9)));
+    assert_eq!(
+        (statuses.as_slice(), start, close),
+        (&CLOSED_STATUSES[..], (5, 7), (5, 9))
+    );
 }
 
 #[test]
@@ -471,7 +657,10 @@ fn strings_support_escapes_and_unicode() {
         (r#"WorkflowId = 'a\\b\n'"#, "a\\b\n"),
         ("WorkflowId = 'ünïcödé 🦀'", "ünïcödé 🦀"),
     ] {
-        let named = Visibility { workflow_id: id.into(), ..execution() };
+        let named = Visibility {
+            workflow_id: id.into(),
+            ..execution()
+        };
         let filter = parse(query).expect(query);
         assert!(filter.matches(&named), "{query}");
         assert_eq!(Filter::from_text(&filter.to_string()), Ok(filter), "{query}");
@@ -480,26 +669,32 @@ fn strings_support_escapes_and_unicode() {
 
 fn attribute() -> impl Strategy<Value = Attribute> {
     let custom: Vec<_> = custom().into_iter().collect();
-    let custom = proptest::sample::select(custom)
-        .prop_map(|(name, kind)| Attribute { name, kind: Kind::try_from(kind).expect("a type") });
-    let builtin =
-        proptest::sample::select(SYSTEM.to_vec()).prop_map(|(name, kind)| Attribute { name: name.into(), kind });
+    let custom = proptest::sample::select(custom).prop_map(|(name, kind)| Attribute {
+        name,
+        kind: Kind::try_from(kind).expect("a type"),
+    });
+    let builtin = proptest::sample::select(SYSTEM.to_vec()).prop_map(|(name, kind)| Attribute {
+        name: name.into(),
+        kind,
+    });
     prop_oneof![custom, builtin]
 }
 
 fn value(attribute: &Attribute) -> BoxedStrategy<Value> {
     match (attribute.name.as_str(), attribute.kind) {
-        ("ExecutionStatus", _) => {
-            (0..=8).prop_map(|status| Value::Status(Status::try_from(status).expect("a status"))).boxed()
-        }
-        (_, Kind::Int | Kind::Double) if attribute.name != "ExecutionDuration" => {
-            prop_oneof![any::<i64>().prop_map(Value::Int), (-1e300..1e300).prop_map(Value::Double)].boxed()
-        }
+        ("ExecutionStatus", _) => (0..=8)
+            .prop_map(|status| Value::Status(Status::try_from(status).expect("a status")))
+            .boxed(),
+        (_, Kind::Int | Kind::Double) if attribute.name != "ExecutionDuration" => prop_oneof![
+            any::<i64>().prop_map(Value::Int),
+            (-1e300..1e300).prop_map(Value::Double)
+        ]
+        .boxed(),
         (_, Kind::Int | Kind::Double) => any::<i64>().prop_map(Value::Int).boxed(),
         (_, Kind::Bool) => any::<bool>().prop_map(Value::Bool).boxed(),
-        (_, Kind::Datetime) => {
-            prop_oneof![any::<i64>().prop_map(i128::from), any::<i128>()].prop_map(Value::Time).boxed()
-        }
+        (_, Kind::Datetime) => prop_oneof![any::<i64>().prop_map(i128::from), any::<i128>()]
+            .prop_map(Value::Time)
+            .boxed(),
         _ => any::<String>().prop_map(Value::Text).boxed(),
     }
 }
@@ -595,11 +790,18 @@ fn a_query_is_split_after_its_condition() {
     for (query, condition, rest) in [
         ("", "", ""),
         ("order by A", "", "order by A"),
-        ("  A = 'é order by' # x\nOR B = 1; -- y", "A = 'é order by' # x\nOR B = 1", "; -- y"),
+        (
+            "  A = 'é order by' # x\nOR B = 1; -- y",
+            "A = 'é order by' # x\nOR B = 1",
+            "; -- y",
+        ),
         ("(A = 1)/* x */ORDER BY B", "(A = 1)", "/* x */ORDER BY B"),
         ("A IS NULL GROUP BY B", "A IS NULL", "GROUP BY B"),
     ] {
-        assert_eq!(Query::split(query).map(|(_, condition, rest)| (condition, rest)), Ok((condition, rest)));
+        assert_eq!(
+            Query::split(query).map(|(_, condition, rest)| (condition, rest)),
+            Ok((condition, rest))
+        );
     }
     for id in ["order-1", "#1", "--1", "//1", ";", "group"] {
         assert!(Query::split(id).is_err(), "{id}");

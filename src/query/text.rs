@@ -85,14 +85,19 @@ impl TextQuery {
     /// Returns whether the tokens of any term occur consecutively in `value`.
     pub(super) fn matches(&self, value: &str) -> bool {
         let value = tokens(value);
-        self.terms.iter().any(|term| value.windows(term.len()).any(|window| window == term.as_slice()))
+        self.terms
+            .iter()
+            .any(|term| value.windows(term.len()).any(|window| window == term.as_slice()))
     }
 
     /// Returns index lookups that together find every matching value. Each of the first `letters` letters of a token
     /// gets separate lookups for its spellings. A single range covers all spellings of the rest of the token.
     pub(super) fn probes(&self, letters: usize) -> Vec<Probe> {
         // A match contains every token of a term. The longest one is likely to be the rarest.
-        let longest = self.terms.iter().filter_map(|term| term.iter().max_by_key(|token| token.len()));
+        let longest = self
+            .terms
+            .iter()
+            .filter_map(|term| term.iter().max_by_key(|token| token.len()));
         longest.flat_map(|token| probes(token, letters)).collect()
     }
 }
@@ -101,7 +106,10 @@ impl TextQuery {
 ///
 /// Index rows are deleted by recomputing their keys, so the result must not change for stored data.
 pub fn words(text: &str) -> Vec<String> {
-    text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).map(str::to_lowercase).collect()
+    text.split(|c: char| !c.is_alphanumeric())
+        .filter(|word| !word.is_empty())
+        .map(str::to_lowercase)
+        .collect()
 }
 
 fn tokens(text: &str) -> Vec<String> {
@@ -122,7 +130,10 @@ fn fold(c: char) -> char {
     if c.is_ascii() || c >= '\u{2000}' {
         return c;
     }
-    FOLDS.iter().find(|(_, variants)| variants.contains(c)).map_or(c, |(base, _)| *base)
+    FOLDS
+        .iter()
+        .find(|(_, variants)| variants.contains(c))
+        .map_or(c, |(base, _)| *base)
 }
 
 /// Returns lookups for every index word that a value containing `token` can have:
@@ -134,13 +145,19 @@ fn probes(token: &str, letters: usize) -> Vec<Probe> {
     for (count, (at, letter)) in token.char_indices().enumerate() {
         let prefix = token.get(..at).unwrap_or_default();
         if count == letters {
-            probes.push(Probe::Words { first: prefix.to_owned(), last: prefix.to_owned() });
+            probes.push(Probe::Words {
+                first: prefix.to_owned(),
+                last: prefix.to_owned(),
+            });
             return probes;
         }
         if prefix.ends_with(char::is_alphabetic) {
             probes.push(Probe::Word(prefix.to_owned()));
         }
-        let variants = FOLDS.iter().find(|(base, _)| *base == letter).map_or("", |(_, variants)| variants);
+        let variants = FOLDS
+            .iter()
+            .find(|(base, _)| *base == letter)
+            .map_or("", |(_, variants)| variants);
         // Accented Latin letters lie in two Unicode blocks, with most other alphabets between them. The first letter
         // gets one range per block, to skip words in those alphabets. For later letters, one range covers both blocks,
         // because letters of other alphabets rarely follow a Latin prefix.
@@ -148,12 +165,18 @@ fn probes(token: &str, letters: usize) -> Vec<Probe> {
         let blocks = [variants.get(..split), variants.get(split..)];
         for block in blocks.into_iter().flatten() {
             if let (Some(first), Some(last)) = (block.chars().next(), block.chars().next_back()) {
-                probes.push(Probe::Words { first: format!("{prefix}{first}"), last: format!("{prefix}{last}") });
+                probes.push(Probe::Words {
+                    first: format!("{prefix}{first}"),
+                    last: format!("{prefix}{last}"),
+                });
             }
         }
         if letter == 'i' {
             let dotted = format!("{prefix}i{DOT_ABOVE}");
-            probes.push(Probe::Words { first: dotted.clone(), last: dotted });
+            probes.push(Probe::Words {
+                first: dotted.clone(),
+                last: dotted,
+            });
         }
     }
     probes.push(Probe::Word(token.to_owned()));
@@ -198,7 +221,11 @@ mod tests {
             ("x", "x²", false),
         ];
         for (query, value, expected) in cases {
-            assert_eq!(TextQuery::new(query.to_owned()).matches(value), expected, "{query:?} in {value:?}");
+            assert_eq!(
+                TextQuery::new(query.to_owned()).matches(value),
+                expected,
+                "{query:?} in {value:?}"
+            );
         }
     }
 

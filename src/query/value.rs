@@ -84,7 +84,11 @@ pub(super) fn value(attribute: &Attribute, written_as: &str, literal: &Literal) 
             .ok_or_else(|| FilterError::Invalid(format!("unable to parse datetime '{text}'"))),
         (Kind::Keyword | Kind::KeywordList | Kind::Text, Literal::Text(text)) => {
             let is_schedule = written_as == "ScheduleId" && attribute.name == "WorkflowId";
-            Ok(Value::Text(if is_schedule { EntityKind::Schedule.encode(text) } else { text.clone() }))
+            Ok(Value::Text(if is_schedule {
+                EntityKind::Schedule.encode(text)
+            } else {
+                text.clone()
+            }))
         }
         _ => Err(FilterError::Invalid(format!(
             "invalid value type for search attribute {written_as} of type {:?}: {}",
@@ -126,7 +130,12 @@ fn boolean(literal: &Literal) -> Option<bool> {
 }
 
 fn number(text: &str) -> Option<Literal> {
-    let float = || text.parse().ok().filter(|float: &f64| float.is_finite()).map(Literal::Float);
+    let float = || {
+        text.parse()
+            .ok()
+            .filter(|float: &f64| float.is_finite())
+            .map(Literal::Float)
+    };
     text.parse().ok().map(Literal::Int).or_else(float)
 }
 
@@ -154,7 +163,9 @@ fn execution_duration(literal: &Literal) -> Result<Value, FilterError> {
     match literal {
         Literal::Int(nanos) => Ok(Value::Int(*nanos)),
         Literal::Text(text) => parse_duration(text).map(Value::Int).ok_or_else(|| {
-            FilterError::Invalid(format!("invalid duration value for search attribute ExecutionDuration: {text}"))
+            FilterError::Invalid(format!(
+                "invalid duration value for search attribute ExecutionDuration: {text}"
+            ))
         }),
         Literal::Float(nanos) => Ok(Value::Double(*nanos)),
         Literal::Bool(_) | Literal::Now(_) => Err(wrong_type(literal, "ExecutionDuration")),
@@ -162,7 +173,10 @@ fn execution_duration(literal: &Literal) -> Result<Value, FilterError> {
 }
 
 fn wrong_type(literal: &Literal, attribute: &str) -> FilterError {
-    FilterError::Invalid(format!("unexpected value type {} for search attribute {attribute}", type_name(literal)))
+    FilterError::Invalid(format!(
+        "unexpected value type {} for search attribute {attribute}",
+        type_name(literal)
+    ))
 }
 
 fn describe(literal: &Literal) -> String {

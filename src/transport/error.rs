@@ -83,7 +83,9 @@ impl Fault {
 
     /// Converts the payload of an Error frame to the caller's error.
     pub(super) fn decode(payload: &[u8]) -> PeerError {
-        let Some((code, message)) = payload.split_first() else { return PeerError::Failed("no reason given".into()) };
+        let Some((code, message)) = payload.split_first() else {
+            return PeerError::Failed("no reason given".into());
+        };
         let message = String::from_utf8_lossy(message).into_owned();
         match code {
             1 => PeerError::Busy("the peer is overloaded"),
@@ -108,9 +110,18 @@ mod tests {
 
     #[test]
     fn faults_decode_to_the_matching_error() {
-        assert_eq!(Fault::decode(&Fault::Busy.encode("")), PeerError::Busy("the peer is overloaded"));
-        assert_eq!(Fault::decode(&Fault::Refused.encode("no")), PeerError::Refused("no".into()));
-        assert_eq!(Fault::decode(&Fault::Failed.encode("oh")), PeerError::Failed("oh".into()));
+        assert_eq!(
+            Fault::decode(&Fault::Busy.encode("")),
+            PeerError::Busy("the peer is overloaded")
+        );
+        assert_eq!(
+            Fault::decode(&Fault::Refused.encode("no")),
+            PeerError::Refused("no".into())
+        );
+        assert_eq!(
+            Fault::decode(&Fault::Failed.encode("oh")),
+            PeerError::Failed("oh".into())
+        );
         assert_eq!(Fault::decode(b""), PeerError::Failed("no reason given".into()));
         let long = "ü".repeat(Kind::Error.payload_bytes_max());
         let payload = Fault::Failed.encode(&long);

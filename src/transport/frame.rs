@@ -169,7 +169,9 @@ struct Header {
 impl Decoder {
     /// Returns the buffer to append the next received bytes to, with spare capacity reserved.
     pub fn room(&mut self) -> &mut BytesMut {
-        let missing = self.header.map_or(0, |header| header.payload_bytes.saturating_sub(self.buffer.len()));
+        let missing = self
+            .header
+            .map_or(0, |header| header.payload_bytes.saturating_sub(self.buffer.len()));
         let spare = self.buffer.capacity() - self.buffer.len();
         if spare < missing.max(READ_BYTES_MIN) {
             self.buffer.reserve(missing.max(READ_BYTES));
@@ -197,7 +199,9 @@ impl Decoder {
         let header = match self.header {
             Some(header) => header,
             None => {
-                let Some(header) = read_header(&self.buffer)? else { return Ok(None) };
+                let Some(header) = read_header(&self.buffer)? else {
+                    return Ok(None);
+                };
                 if (header.kind == Kind::Hello) == self.opened {
                     return Err(FrameError::Order(header.kind));
                 }
@@ -215,7 +219,11 @@ impl Decoder {
         if crc32c::crc32c(&payload) != header.payload_checksum {
             return Err(FrameError::PayloadChecksum(header.kind));
         }
-        Ok(Some(Frame { kind: header.kind, call: header.call, payload }))
+        Ok(Some(Frame {
+            kind: header.kind,
+            call: header.call,
+            payload,
+        }))
     }
 }
 
@@ -259,8 +267,32 @@ fn read_header(buffer: &[u8]) -> Result<Option<Header>, FrameError> {
     {
         return Err(FrameError::Magic(*magic));
     }
-    let Some(header) = buffer.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
-    let [_, _, format, kind, l0, l1, l2, l3, c0, c1, c2, c3, c4, c5, c6, c7, p0, p1, p2, p3, ..] = *header;
+    let Some(header) = buffer.first_chunk::<HEADER_BYTES>() else {
+        return Ok(None);
+    };
+    let [
+        _,
+        _,
+        format,
+        kind,
+        l0,
+        l1,
+        l2,
+        l3,
+        c0,
+        c1,
+        c2,
+        c3,
+        c4,
+        c5,
+        c6,
+        c7,
+        p0,
+        p1,
+        p2,
+        p3,
+        ..,
+    ] = *header;
     if format != FORMAT {
         return Err(FrameError::Format(format));
     }
@@ -276,7 +308,12 @@ fn read_header(buffer: &[u8]) -> Result<Option<Header>, FrameError> {
     }
     let call = u64::from_le_bytes([c0, c1, c2, c3, c4, c5, c6, c7]);
     let payload_checksum = u32::from_le_bytes([p0, p1, p2, p3]);
-    Ok(Some(Header { kind, call, payload_bytes: bytes, payload_checksum }))
+    Ok(Some(Header {
+        kind,
+        call,
+        payload_bytes: bytes,
+        payload_checksum,
+    }))
 }
 
 #[cfg(test)]
@@ -289,7 +326,9 @@ mod tests {
     fn encode(frames: &[Frame]) -> BytesMut {
         let mut buffer = BytesMut::new();
         for frame in frames {
-            append(&mut buffer, frame.kind, frame.call, |buffer| buffer.put_slice(&frame.payload));
+            append(&mut buffer, frame.kind, frame.call, |buffer| {
+                buffer.put_slice(&frame.payload)
+            });
         }
         buffer
     }
@@ -318,15 +357,38 @@ mod tests {
     }
 
     fn hello() -> Frame {
-        Frame { kind: Kind::Hello, call: 0, payload: Bytes::from_static(b"hello") }
+        Frame {
+            kind: Kind::Hello,
+            call: 0,
+            payload: Bytes::from_static(b"hello"),
+        }
     }
 
     fn any_frame() -> impl Strategy<Value = Frame> {
-        let kinds = [Kind::Request, Kind::Response, Kind::Notice, Kind::RaftCall, Kind::RaftAnswer, Kind::Error];
-        let full = (proptest::sample::select(kinds.to_vec()), any::<u64>(), vec(any::<u8>(), 0..2_000))
-            .prop_map(|(kind, call, payload)| Frame { kind, call, payload: payload.into() });
-        let empty = (proptest::sample::select(vec![Kind::Cancel, Kind::Ping]), any::<u64>())
-            .prop_map(|(kind, call)| Frame { kind, call, payload: Bytes::new() });
+        let kinds = [
+            Kind::Request,
+            Kind::Response,
+            Kind::Notice,
+            Kind::RaftCall,
+            Kind::RaftAnswer,
+            Kind::Error,
+        ];
+        let full = (
+            proptest::sample::select(kinds.to_vec()),
+            any::<u64>(),
+            vec(any::<u8>(), 0..2_000),
+        )
+            .prop_map(|(kind, call, payload)| Frame {
+                kind,
+                call,
+                payload: payload.into(),
+            });
+        let empty =
+            (proptest::sample::select(vec![Kind::Cancel, Kind::Ping]), any::<u64>()).prop_map(|(kind, call)| Frame {
+                kind,
+                call,
+                payload: Bytes::new(),
+            });
         prop_oneof![4 => full, 1 => empty]
     }
 
@@ -387,7 +449,14 @@ mod tests {
         assert_eq!(one(&forged(200, 1, 0)), FrameError::Kind(200));
         let bytes_max = Kind::Hello.payload_bytes_max();
         let bytes = u32::MAX as usize;
-        assert_eq!(one(&forged(1, 1, u32::MAX)), FrameError::TooLong { kind: Kind::Hello, bytes, bytes_max });
+        assert_eq!(
+            one(&forged(1, 1, u32::MAX)),
+            FrameError::TooLong {
+                kind: Kind::Hello,
+                bytes,
+                bytes_max
+            }
+        );
         assert_eq!(one(&forged(9, 1, 0)), FrameError::Order(Kind::Ping));
         assert_eq!(one(&encode(&[hello(), hello()])), FrameError::Order(Kind::Hello));
         let mut corrupted = encode(&[hello()]);
@@ -410,7 +479,14 @@ mod tests {
     #[test]
     fn payloads_are_not_copied() {
         let payload = Bytes::from(vec![7; 100_000]);
-        let frames = [hello(), Frame { kind: Kind::RaftCall, call: 3, payload }];
+        let frames = [
+            hello(),
+            Frame {
+                kind: Kind::RaftCall,
+                call: 3,
+                payload,
+            },
+        ];
         let mut decoder = Decoder::default();
         decoder.room().put_slice(&encode(&frames));
         let range = decoder.room().as_ptr_range();

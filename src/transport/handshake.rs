@@ -186,14 +186,24 @@ pub(super) struct DialError {
 
 impl DialError {
     pub(super) fn unreachable(reason: String) -> Self {
-        Self { cause: Cause::Down, error: PeerError::Unreachable(reason) }
+        Self {
+            cause: Cause::Down,
+            error: PeerError::Unreachable(reason),
+        }
     }
 }
 
 impl From<Refused> for DialError {
     fn from(Refused { code, message }: Refused) -> Self {
-        let cause = if code == Refusal::NotYet { Cause::Down } else { Cause::Rejected(code) };
-        Self { cause, error: PeerError::Refused(message) }
+        let cause = if code == Refusal::NotYet {
+            Cause::Down
+        } else {
+            Cause::Rejected(code)
+        };
+        Self {
+            cause,
+            error: PeerError::Refused(message),
+        }
     }
 }
 
@@ -250,10 +260,12 @@ pub(super) async fn initiate(
     lane: Lane,
     path: Path,
 ) -> Result<Connection, DialError> {
-    let (stream, proof) = tls::connect(context, stream, address).await.map_err(|error| match error {
-        TlsError::Rejected(rejection) => Refused::other(rejection.to_string()).into(),
-        TlsError::TimedOut | TlsError::Io(_) => unreachable(address, format!("{error}{}", wanted.port_hint())),
-    })?;
+    let (stream, proof) = tls::connect(context, stream, address)
+        .await
+        .map_err(|error| match error {
+            TlsError::Rejected(rejection) => Refused::other(rejection.to_string()).into(),
+            TlsError::TimedOut | TlsError::Io(_) => unreachable(address, format!("{error}{}", wanted.port_hint())),
+        })?;
     let (mut reader, mut writer) = split_stream(stream);
     let me = context.policy.identity();
     let expected_node_id = match wanted {
@@ -264,7 +276,11 @@ pub(super) async fn initiate(
         if me.node_id != 0 {
             context.history.publish(&me).await?;
         }
-        let mut hello = Hello { expected_node_id, lane: lane.number(), ..own_hello(context, &me) };
+        let mut hello = Hello {
+            expected_node_id,
+            lane: lane.number(),
+            ..own_hello(context, &me)
+        };
         pad(&mut hello);
         match path {
             Path::Direct => {}
@@ -283,15 +299,21 @@ pub(super) async fn initiate(
     }
     if !hello.refused.is_empty() {
         // A node has no id until it has read its data directory or finished joining.
-        let code = if hello.node_id == 0 { Refusal::NotYet } else { hello.refusal() };
+        let code = if hello.node_id == 0 {
+            Refusal::NotYet
+        } else {
+            hello.refusal()
+        };
         return Err(Refused::new(code, hello.refused).into());
     }
     let attachment = match (validate(&me, &*context.policy, &hello), wanted) {
         (Err(refused), _) => Err(refused),
         (Ok(_), Expected::AnyNode) => Ok(None),
-        (Ok(_), Expected::Node(peer_state)) if peer_state.node_id != hello.node_id => {
-            Err(Refused::other(format!("{address} is {}, not node {}", describe(&hello), peer_state.node_id)))
-        }
+        (Ok(_), Expected::Node(peer_state)) if peer_state.node_id != hello.node_id => Err(Refused::other(format!(
+            "{address} is {}, not node {}",
+            describe(&hello),
+            peer_state.node_id
+        ))),
         (Ok(_), Expected::Node(_)) if proof.is_token() => {
             let reason = "the two nodes do not have certificates from the same CA yet; when node TLS is turned on, the \
                           member with the lowest id must be up, and a node that has lost its peer-keys file must be \
@@ -300,7 +322,15 @@ pub(super) async fn initiate(
         }
         (Ok(_), Expected::Node(peer_state)) => context.history.accept(&me, &hello, peer_state).map(Some),
     }?;
-    Ok(connection(reader, writer, &hello, lane, Arc::clone(address), attachment, proof))
+    Ok(connection(
+        reader,
+        writer,
+        &hello,
+        lane,
+        Arc::clone(address),
+        attachment,
+        proof,
+    ))
 }
 
 /// Why an inbound connection is not served.
@@ -314,7 +344,11 @@ pub(super) enum NotServed {
 
 impl From<ConnectionError> for NotServed {
     fn from(error: ConnectionError) -> Self {
-        if error.is_violation() { Self::Rejected(Refusal::Unspecified, error.to_string()) } else { Self::Ignored }
+        if error.is_violation() {
+            Self::Rejected(Refusal::Unspecified, error.to_string())
+        } else {
+            Self::Ignored
+        }
     }
 }
 
@@ -352,9 +386,17 @@ pub(super) async fn accept(
         context.history.saw_own_copy();
     }
     let verdict = accept_dialler(peers, &me, &hello, &proof).await;
-    let mut answer = Hello { expected_node_id: hello.node_id, probe: hello.probe, ..own_hello(context, &me) };
+    let mut answer = Hello {
+        expected_node_id: hello.node_id,
+        probe: hello.probe,
+        ..own_hello(context, &me)
+    };
     if let Err(refused) = &verdict {
-        answer.refused = refused.message.split_at(refused.message.floor_char_boundary(STRING_BYTES_MAX)).0.to_string();
+        answer.refused = refused
+            .message
+            .split_at(refused.message.floor_char_boundary(STRING_BYTES_MAX))
+            .0
+            .to_string();
         answer.set_refusal(refused.code);
     } else if !hello.padding.is_empty() {
         pad(&mut answer);
@@ -382,16 +424,32 @@ pub(super) async fn accept(
     if !is_copy && (hello.probe || is_misaddressed || is_itself || refused.code == Refusal::NotYet) {
         return Err(NotServed::Ignored);
     }
-    let reason = if is_own_copy { "REFUSAL_RUNNING" } else { refused.code.as_str_name() };
+    let reason = if is_own_copy {
+        "REFUSAL_RUNNING"
+    } else {
+        refused.code.as_str_name()
+    };
     let reason = reason.trim_start_matches("REFUSAL_").to_ascii_lowercase();
     metrics::counter!("peer_handshakes_refused", "reason" => reason).increment(1);
-    let at = if hello.address.is_empty() { String::new() } else { format!(" at {}", hello.address) };
-    Err(NotServed::Rejected(refused.code, format!("rejected {}{at}: {refused}", describe(&hello))))
+    let at = if hello.address.is_empty() {
+        String::new()
+    } else {
+        format!(" at {}", hello.address)
+    };
+    Err(NotServed::Rejected(
+        refused.code,
+        format!("rejected {}{at}: {refused}", describe(&hello)),
+    ))
 }
 
 /// Tells a dialler why it is refused, without revealing anything about this node, and closes the connection.
 pub(super) async fn refuse_anonymously(writer: &mut FrameWriter, code: Refusal, message: &str) {
-    let answer = Hello { protocol: PROTOCOL, refused: message.into(), refusal: code.into(), ..Hello::default() };
+    let answer = Hello {
+        protocol: PROTOCOL,
+        refused: message.into(),
+        refusal: code.into(),
+        ..Hello::default()
+    };
     drop(with_timeout(HELLO_TIME_MAX, send(writer, &answer)).await);
     writer.close().await;
 }
@@ -421,33 +479,65 @@ async fn accept_dialler(
     hello: &Hello,
     proof: &Proof,
 ) -> Result<AcceptedDialler, Refused> {
-    let Context { policy, history, relays, .. } = &*peers.context;
+    let Context {
+        policy,
+        history,
+        relays,
+        ..
+    } = &*peers.context;
     if hello.expected_node_id != 0 && !hello.cluster_id.is_empty() && hello.cluster_id != me.cluster_id {
         policy.expected_here(hello.expected_node_id, &hello.cluster_id);
     }
     let access = validate(me, &**policy, hello)?;
     if hello.expected_node_id != 0 && hello.expected_node_id != me.node_id {
-        let found = if me.node_id == 0 { "a node that has not joined".into() } else { format!("node {}", me.node_id) };
+        let found = if me.node_id == 0 {
+            "a node that has not joined".into()
+        } else {
+            format!("node {}", me.node_id)
+        };
         let expected = hello.expected_node_id;
-        return Err(Refused::other(format!("expected node {expected} at this address, but it is {found}")));
+        return Err(Refused::other(format!(
+            "expected node {expected} at this address, but it is {found}"
+        )));
     }
-    let lane = if hello.probe { Some(Lane::Calls) } else { Lane::from_number(hello.lane) };
+    let lane = if hello.probe {
+        Some(Lane::Calls)
+    } else {
+        Lane::from_number(hello.lane)
+    };
     let lane = lane.ok_or_else(|| Refused::other(format!("unknown lane {}", hello.lane)))?;
     let is_restricted = access == Access::Restricted || proof.is_token();
     if hello.relay_to != 0 && (is_restricted || relays.address_of(hello.relay_to).is_none()) {
-        return Err(Refused::new(Refusal::NotYet, format!("node {} cannot relay this connection", me.node_id)));
+        return Err(Refused::new(
+            Refusal::NotYet,
+            format!("node {} cannot relay this connection", me.node_id),
+        ));
     }
     if is_restricted {
-        return Ok(AcceptedDialler { lane, attachment: None, saw_exit: false });
+        return Ok(AcceptedDialler {
+            lane,
+            attachment: None,
+            saw_exit: false,
+        });
     }
-    let peer_state = peers.peer_state(hello.node_id).map_err(|error| Refused::other(error.to_string()))?;
+    let peer_state = peers
+        .peer_state(hello.node_id)
+        .map_err(|error| Refused::other(error.to_string()))?;
     history.validate(me, hello, &peer_state)?;
     if hello.probe {
-        return Ok(AcceptedDialler { lane, attachment: None, saw_exit: peer_state.has_exited() });
+        return Ok(AcceptedDialler {
+            lane,
+            attachment: None,
+            saw_exit: peer_state.has_exited(),
+        });
     }
     let published = with_timeout(HELLO_TIME_MAX, history.publish(me)).await;
     published.map_err(|error| Refused::other(format!("node {} cannot write its log: {error}", me.node_id)))?;
-    Ok(AcceptedDialler { lane, attachment: Some(history.accept(me, hello, &peer_state)?), saw_exit: false })
+    Ok(AcceptedDialler {
+        lane,
+        attachment: Some(history.accept(me, hello, &peer_state)?),
+        saw_exit: false,
+    })
 }
 
 /// Runs the checks that both sides apply: protocol version, cluster id, node id and feature levels.
@@ -465,19 +555,30 @@ pub(super) fn validate(me: &Identity, policy: &dyn Policy, hello: &Hello) -> Res
     }
     if hello.cluster_id != me.cluster_id {
         let (theirs, ours) = (&hello.cluster_id, &me.cluster_id);
-        let message = format!("cluster ID mismatch: node {} is in cluster {theirs}, not {ours}", hello.node_id);
+        let message = format!(
+            "cluster ID mismatch: node {} is in cluster {theirs}, not {ours}",
+            hello.node_id
+        );
         return Err(Refused::new(Refusal::AnotherCluster, message));
     }
     if hello.node_id == me.node_id {
-        let message =
-            format!("both sides are node {}: an address is wrong, or a data directory was copied", me.node_id);
+        let message = format!(
+            "both sides are node {}: an address is wrong, or a data directory was copied",
+            me.node_id
+        );
         return Err(Refused::other(message));
     }
     if policy.is_removed(hello.node_id) {
-        let message = format!("node {} was removed from the cluster and must join under a new id", hello.node_id);
+        let message = format!(
+            "node {} was removed from the cluster and must join under a new id",
+            hello.node_id
+        );
         return Err(Refused::new(Refusal::Removed, message));
     }
-    let levels = FeatureLevels { min: hello.feature_level_min, max: hello.feature_level_max };
+    let levels = FeatureLevels {
+        min: hello.feature_level_min,
+        max: hello.feature_level_max,
+    };
     if let Some(level) = policy.excluding_level(levels) {
         let (node, remedy) = (hello.node_id, levels.remedy(level));
         let message = format!("the cluster is at feature level {level}, but node {node} supports {levels}: {remedy}");
@@ -524,9 +625,14 @@ pub(super) async fn receive(reader: &mut FrameReader) -> Result<Hello, Connectio
         || !is_valid(&hello.refused)
         || !is_valid(&hello.address)
     {
-        return Err(ConnectionError::InvalidHello("a string is too long or contains control characters".into()));
+        return Err(ConnectionError::InvalidHello(
+            "a string is too long or contains control characters".into(),
+        ));
     }
-    let is_current = hello.runs.last().is_none_or(|run| (run.incarnation, run.boot) == (hello.incarnation, hello.boot));
+    let is_current = hello
+        .runs
+        .last()
+        .is_none_or(|run| (run.incarnation, run.boot) == (hello.incarnation, hello.boot));
     if !is_current || hello.runs.len() > OWN_RUNS_MAX || !are_bounded(&hello.peers) {
         return Err(ConnectionError::InvalidHello("invalid list of runs".into()));
     }
@@ -544,7 +650,10 @@ async fn with_timeout<T, E: Into<ConnectionError>>(
 ) -> Result<T, ConnectionError> {
     match timeout(limit, step).await {
         Ok(done) => done.map_err(Into::into),
-        Err(_) => Err(ConnectionError::Io(format!("connection timeout after {} s", limit.as_secs()))),
+        Err(_) => Err(ConnectionError::Io(format!(
+            "connection timeout after {} s",
+            limit.as_secs()
+        ))),
     }
 }
 
@@ -567,7 +676,17 @@ fn connection(
     let peer_state = attachment.as_ref().map(|attachment| Arc::clone(&attachment.peer_state));
     reader.peer = attachment;
     let (is_persistent, path) = (hello.expected_node_id != 0, Path::of(hello));
-    Connection { reader, writer, peer, process: Process::of(hello), lane, is_persistent, path, peer_state, proof }
+    Connection {
+        reader,
+        writer,
+        peer,
+        process: Process::of(hello),
+        lane,
+        is_persistent,
+        path,
+        peer_state,
+        proof,
+    }
 }
 
 fn describe(hello: &Hello) -> String {

@@ -139,7 +139,14 @@ impl History {
     pub(super) fn set_phase(&self, phase: Phase) {
         let mut state = self.state.lock();
         state.phase = phase;
-        state.grace_until = Some(Instant::now() + if state.has_seen_own_copy { GRACE_WITH_COPIES } else { GRACE });
+        state.grace_until = Some(
+            Instant::now()
+                + if state.has_seen_own_copy {
+                    GRACE_WITH_COPIES
+                } else {
+                    GRACE
+                },
+        );
     }
 
     /// Reads the history from `log`, and persists it there from now on. `registered` is this node's address in the
@@ -160,16 +167,34 @@ impl History {
         let slot = slots.first().map_or(OWN_RUNS, |(_, group)| *group);
 
         let mut state = self.state.lock();
-        state.addresses = Addresses { current: current.to_string(), former, is_moving };
+        state.addresses = Addresses {
+            current: current.to_string(),
+            former,
+            is_moving,
+        };
         state.earlier = slots.into_iter().skip(1).filter_map(|(run, _)| run).collect();
-        for group in log.groups().into_iter().filter(|group| NODE_IDS.contains(&(group ^ PEERS))) {
+        for group in log
+            .groups()
+            .into_iter()
+            .filter(|group| NODE_IDS.contains(&(group ^ PEERS)))
+        {
             let stored = log.state(group);
             let Some(vote) = stored.vote else { continue };
             let NodeRuns { node_id, mut runs } = NodeRuns::decode(vote)?;
             let ticks = runs.last_mut().map_or(0, |run| std::mem::take(&mut run.ticks));
-            let (stored_ticks, address) =
-                (if is_moving { 0 } else { ticks }, text(stored.committed).unwrap_or_default());
-            state.peers.insert(node_id, PeerHistory { runs, stored_ticks, address, is_dirty: is_moving });
+            let (stored_ticks, address) = (
+                if is_moving { 0 } else { ticks },
+                text(stored.committed).unwrap_or_default(),
+            );
+            state.peers.insert(
+                node_id,
+                PeerHistory {
+                    runs,
+                    stored_ticks,
+                    address,
+                    is_dirty: is_moving,
+                },
+            );
         }
         drop(state);
         drop(self.log.set((log.clone(), slot)));
@@ -185,7 +210,12 @@ impl History {
 
     /// Returns the address at which each peer was last accepted.
     pub(super) fn peer_addresses(&self) -> Vec<(u64, String)> {
-        self.state.lock().peers.iter().map(|(node_id, known)| (*node_id, known.address.clone())).collect()
+        self.state
+            .lock()
+            .peers
+            .iter()
+            .map(|(node_id, known)| (*node_id, known.address.clone()))
+            .collect()
     }
 
     pub(super) fn uptime(&self) -> Duration {
@@ -227,14 +257,27 @@ impl History {
         self.save_run(me, ticks).await?;
         let mut state = self.state.lock();
         state.ticks = ticks;
-        Ok(Some(RunReport { ticks, peers: state.peer_runs() }))
+        Ok(Some(RunReport {
+            ticks,
+            peers: state.peer_runs(),
+        }))
     }
 
     async fn save_run(&self, me: &Identity, ticks: u64) -> io::Result<()> {
-        let Some((log, slot)) = self.log.get() else { return Ok(()) };
+        let Some((log, slot)) = self.log.get() else {
+            return Ok(());
+        };
         let (done, saved) = oneshot::channel();
-        let run = NodeRun { incarnation: me.incarnation, boot: me.boot, ticks };
-        log.save_vote(*slot, run.encode_to_vec().into(), Box::new(move |result| drop(done.send(result))));
+        let run = NodeRun {
+            incarnation: me.incarnation,
+            boot: me.boot,
+            ticks,
+        };
+        log.save_vote(
+            *slot,
+            run.encode_to_vec().into(),
+            Box::new(move |result| drop(done.send(result))),
+        );
         saved.await.map_err(io::Error::other)?.map_err(io::Error::other)
     }
 
@@ -269,8 +312,18 @@ impl History {
         if let Some(current) = hello.runs.last() {
             let known = state.peers.entry(hello.node_id).or_default();
             if !known.runs.last().is_some_and(|last| runs::is_same(last, current)) {
-                let runs = hello.runs.iter().skip(hello.runs.len().saturating_sub(PEER_RUNS_MAX)).copied().collect();
-                *known = PeerHistory { runs, stored_ticks: 0, address: hello.address.clone(), is_dirty: true };
+                let runs = hello
+                    .runs
+                    .iter()
+                    .skip(hello.runs.len().saturating_sub(PEER_RUNS_MAX))
+                    .copied()
+                    .collect();
+                *known = PeerHistory {
+                    runs,
+                    stored_ticks: 0,
+                    address: hello.address.clone(),
+                    is_dirty: true,
+                };
                 if let Some((log, _)) = self.log.get() {
                     log.save_committed(PEERS | hello.node_id, hello.address.clone().into());
                     state.save_peers(log);
@@ -287,8 +340,15 @@ impl History {
         if state.disputed(&report.peers).is_some() {
             return false;
         }
-        let run = NodeRun { incarnation: process.incarnation, boot: process.boot, ticks: report.ticks };
-        state.merge(&[NodeRuns { node_id, runs: vec![run] }]);
+        let run = NodeRun {
+            incarnation: process.incarnation,
+            boot: process.boot,
+            ticks: report.ticks,
+        };
+        state.merge(&[NodeRuns {
+            node_id,
+            runs: vec![run],
+        }]);
         state.merge(&report.peers);
         true
     }
@@ -316,7 +376,10 @@ impl State {
     fn validate(&self, me: &Identity, hello: &Hello, peer_state: &PeerState, uptime: Duration) -> Result<(), Refused> {
         // `me` may have been read before the incarnation was assigned, even if the phase has advanced since.
         if me.incarnation == 0 || self.phase == Phase::Loading || (self.phase == Phase::Checking && !hello.probe) {
-            return Err(Refused::new(Refusal::NotYet, format!("node {} is starting", me.node_id)));
+            return Err(Refused::new(
+                Refusal::NotYet,
+                format!("node {} is starting", me.node_id),
+            ));
         }
         if planted!(CopyAccepted) {
             return Ok(());
@@ -352,15 +415,30 @@ impl State {
     fn validate_sender(&self, hello: &Hello, peer_state: &PeerState, uptime: Duration) -> Result<(), Refused> {
         let (node_id, process, never_met) = (hello.node_id, Process::of(hello), PeerHistory::default());
         let known = self.peers.get(&node_id).unwrap_or(&never_met);
-        let only_run = [NodeRun { incarnation: process.incarnation, boot: process.boot, ticks: 0 }];
-        let presented = if hello.runs.is_empty() { only_run.as_slice() } else { hello.runs.as_slice() };
-        let was_at = if known.address.is_empty() { peer_state.address() } else { Some(known.address.as_str().into()) };
+        let only_run = [NodeRun {
+            incarnation: process.incarnation,
+            boot: process.boot,
+            ticks: 0,
+        }];
+        let presented = if hello.runs.is_empty() {
+            only_run.as_slice()
+        } else {
+            hello.runs.as_slice()
+        };
+        let was_at = if known.address.is_empty() {
+            peer_state.address()
+        } else {
+            Some(known.address.as_str().into())
+        };
         let only_it_moved = !self.addresses.is_moving
             && !hello.address.is_empty()
             && was_at.as_deref().is_some_and(|was_at| was_at != hello.address);
         let was_at = was_at.as_deref().unwrap_or("an unknown address");
 
-        let stored = known.runs.last().map(|run| NodeRun { ticks: known.stored_ticks, ..*run });
+        let stored = known.runs.last().map(|run| NodeRun {
+            ticks: known.stored_ticks,
+            ..*run
+        });
         let continues = match only_it_moved && runs::outran(stored.as_slice(), presented) {
             true => Err(Conflict::OlderCopy),
             false => runs::continues(&known.runs, presented),
@@ -392,18 +470,31 @@ impl State {
 
     /// Returns a node for which `theirs` describes a different copy than the one this node knows.
     fn disputed(&self, theirs: &[NodeRuns]) -> Option<u64> {
-        let differs =
-            |peer: &&NodeRuns| self.peers.get(&peer.node_id).is_some_and(|known| !runs::agree(&known.runs, &peer.runs));
-        theirs.iter().find(differs).map(|peer| peer.node_id).filter(|_| !planted!(CopyAccepted))
+        let differs = |peer: &&NodeRuns| {
+            self.peers
+                .get(&peer.node_id)
+                .is_some_and(|known| !runs::agree(&known.runs, &peer.runs))
+        };
+        theirs
+            .iter()
+            .find(differs)
+            .map(|peer| peer.node_id)
+            .filter(|_| !planted!(CopyAccepted))
     }
 
     /// Raises the tick counts of known runs to those in `theirs`. Unknown runs are ignored, because a new run is
     /// accepted only from the process that it describes.
     fn merge(&mut self, theirs: &[NodeRuns]) {
         for peer in theirs {
-            let Some(known) = self.peers.get_mut(&peer.node_id) else { continue };
+            let Some(known) = self.peers.get_mut(&peer.node_id) else {
+                continue;
+            };
             let Some(last) = known.runs.last_mut() else { continue };
-            if let Some(run) = peer.runs.iter().find(|run| runs::is_same(run, last) && run.ticks > last.ticks) {
+            if let Some(run) = peer
+                .runs
+                .iter()
+                .find(|run| runs::is_same(run, last) && run.ticks > last.ticks)
+            {
                 last.ticks = run.ticks;
                 known.is_dirty = true;
             }
@@ -411,20 +502,32 @@ impl State {
     }
 
     fn own_runs(&self, me: &Identity) -> Vec<NodeRun> {
-        let current = NodeRun { incarnation: me.incarnation, boot: me.boot, ticks: self.ticks };
+        let current = NodeRun {
+            incarnation: me.incarnation,
+            boot: me.boot,
+            ticks: self.ticks,
+        };
         self.earlier.iter().copied().chain([current]).collect()
     }
 
     fn peer_runs(&self) -> Vec<NodeRuns> {
         let reported = self.peers.iter().take(PEERS_REPORTED_MAX);
-        reported.map(|(node_id, known)| NodeRuns { node_id: *node_id, runs: known.runs.clone() }).collect()
+        reported
+            .map(|(node_id, known)| NodeRuns {
+                node_id: *node_id,
+                runs: known.runs.clone(),
+            })
+            .collect()
     }
 
     /// Queues the changed peer records for the log. A failed write stops the node through the log's failure hook.
     fn save_peers(&mut self, log: &Log) {
         for (node_id, known) in self.peers.iter_mut().filter(|(_, known)| known.is_dirty) {
             known.is_dirty = false;
-            let mut record = NodeRuns { node_id: *node_id, runs: known.runs.clone() };
+            let mut record = NodeRuns {
+                node_id: *node_id,
+                runs: known.runs.clone(),
+            };
             if let Some(last) = record.runs.last_mut() {
                 last.ticks = last.ticks.max(known.stored_ticks);
             }

@@ -34,11 +34,21 @@ pub(super) struct LaneLimits {
 
 impl Lane {
     /// Every lane.
-    pub const ALL: [Self; 5] = [Self::Control, Self::AppendEven, Self::AppendOdd, Self::Calls, Self::Snapshot];
+    pub const ALL: [Self; 5] = [
+        Self::Control,
+        Self::AppendEven,
+        Self::AppendOdd,
+        Self::Calls,
+        Self::Snapshot,
+    ];
 
     /// Returns the lane for a group's appends. A group always uses the same lane, which keeps its appends in order.
     pub fn append(group_id: u64) -> Self {
-        if group_id.is_multiple_of(2) { Self::AppendEven } else { Self::AppendOdd }
+        if group_id.is_multiple_of(2) {
+            Self::AppendEven
+        } else {
+            Self::AppendOdd
+        }
     }
 
     /// Returns the lane that has this number in a Hello, or `None` if the number is unknown.
@@ -64,7 +74,12 @@ impl Lane {
             Self::AppendEven | Self::AppendOdd | Self::Calls => (16_384, 16_384, PAYLOAD_BYTES_MAX),
             Self::Snapshot => (64, 64, PAYLOAD_BYTES_MAX),
         };
-        LaneLimits { queued_frames_max, queued_bytes_max: bytes_max, calls_max, call_bytes_max: 2 * bytes_max }
+        LaneLimits {
+            queued_frames_max,
+            queued_bytes_max: bytes_max,
+            calls_max,
+            call_bytes_max: 2 * bytes_max,
+        }
     }
 }
 

@@ -116,8 +116,19 @@ impl Link {
             Lane::AppendEven | Lane::AppendOdd | Lane::Snapshot => Coalescing::None,
         };
         let send_queue = SendQueue::new(lane.limits(), coalescing);
-        let calls = Calls { gate: Gate::Open, waiting: HashMap::new(), long_polls: LongPolls::default() };
-        Self { context, peer_state, lane, send_queue, started: AtomicBool::new(false), calls: Mutex::new(calls) }
+        let calls = Calls {
+            gate: Gate::Open,
+            waiting: HashMap::new(),
+            long_polls: LongPolls::default(),
+        };
+        Self {
+            context,
+            peer_state,
+            lane,
+            send_queue,
+            started: AtomicBool::new(false),
+            calls: Mutex::new(calls),
+        }
     }
 
     /// Queues a call immediately, and returns a future for the response's payload. Dropping the future discards the
@@ -185,9 +196,14 @@ impl Link {
         if calls.waiting.len() >= self.lane.limits().calls_max {
             return Err(PeerError::Busy("too many calls are in flight"));
         }
-        if long_poll.as_ref().is_some_and(|poll| !calls.long_polls.admits(poll, self.lane.limits())) {
+        if long_poll
+            .as_ref()
+            .is_some_and(|poll| !calls.long_polls.admits(poll, self.lane.limits()))
+        {
             metrics::counter!("peer_messages_shed", "kind" => "long_poll").increment(1);
-            return Err(PeerError::Busy("too many updates, queries and history polls are in flight"));
+            return Err(PeerError::Busy(
+                "too many updates, queries and history polls are in flight",
+            ));
         }
         let number = self.send_queue.offer(item)?;
         let (sender, answer) = oneshot::channel();
@@ -195,7 +211,15 @@ impl Link {
         if let Some(poll) = &long_poll {
             calls.long_polls.add(poll);
         }
-        Ok((Call { link: Arc::clone(self), number, cancels: kind == Kind::Request, long_poll }, answer))
+        Ok((
+            Call {
+                link: Arc::clone(self),
+                number,
+                cancels: kind == Kind::Request,
+                long_poll,
+            },
+            answer,
+        ))
     }
 
     /// Starts the link's task on first use.
@@ -221,10 +245,14 @@ impl Link {
             let error = match self.dial(address.as_ref(), prefers_relay).await {
                 Ok((connection, route)) => {
                     let connected = Instant::now();
-                    self.peer_state.outage.connected(self.peer_state.node_id, &connection.peer.address);
+                    self.peer_state
+                        .outage
+                        .connected(self.peer_state.node_id, &connection.peer.address);
                     self.context.emit(self.lane, Change::Connected);
                     self.set_route(route);
-                    let error = self.exchange(connection, (route != Route::Direct).then_some(&mut probation)).await;
+                    let error = self
+                        .exchange(connection, (route != Route::Direct).then_some(&mut probation))
+                        .await;
                     self.set_route(Route::Closed);
                     was_rerouted = error == ConnectionError::Rerouted;
                     self.context.emit(self.lane, Change::Lost(self.peer_state.node_id));
@@ -251,7 +279,11 @@ impl Link {
                         cause,
                         &error,
                     );
-                    failures = if self.peer_state.address() == address { failures + 1 } else { 0 };
+                    failures = if self.peer_state.address() == address {
+                        failures + 1
+                    } else {
+                        0
+                    };
                     error
                 }
             };
@@ -273,21 +305,37 @@ impl Link {
         }
         match handshake::dial(context, address, Expected::Node(peer_state), self.lane, Path::Direct).await {
             Ok(connection) => Ok((connection, Route::Direct)),
-            Err(failure @ DialError { error: PeerError::Unreachable(_), .. }) => through_relay().await.ok_or(failure),
+            Err(
+                failure @ DialError {
+                    error: PeerError::Unreachable(_),
+                    ..
+                },
+            ) => through_relay().await.ok_or(failure),
             Err(failure) => Err(failure),
         }
     }
 
     fn set_route(&self, route: Route) {
         if let (Route::Relay(relay), None) = (route, self.peer_state.relay()) {
-            tracing::warn!(peer = self.peer_state.node_id, relay, "cannot connect to peer directly; using a relay");
+            tracing::warn!(
+                peer = self.peer_state.node_id,
+                relay,
+                "cannot connect to peer directly; using a relay"
+            );
         }
         self.peer_state.set_route(self.lane, route);
     }
 
     /// Writes and reads until the connection breaks. A relayed one has a `probation`, with which it ends.
     async fn exchange(&self, connection: Connection, probation: Option<&mut Probation>) -> ConnectionError {
-        let Connection { mut reader, mut writer, peer, process, proof, .. } = connection;
+        let Connection {
+            mut reader,
+            mut writer,
+            peer,
+            process,
+            proof,
+            ..
+        } = connection;
         let rerouted = probation
             .map(|probation| Box::pin(probation.direct_link_works(&self.context, peer.node_id, &peer.address)));
         let error = tokio::select! {
@@ -308,7 +356,9 @@ impl Link {
             drop(timeout(CLOSE_TIMEOUT, finish).await);
         }
         if error.is_violation() {
-            self.context.rejections.log(&peer.address, Refusal::Unspecified, &error.to_string());
+            self.context
+                .rejections
+                .log(&peer.address, Refusal::Unspecified, &error.to_string());
         }
         error
     }
@@ -377,7 +427,10 @@ impl Calls {
 /// reserves the rest for messages that are sent once.
 fn is_periodic(payload: &Payload) -> bool {
     let Payload::Notice(notice) = payload else { return false };
-    matches!(notice.kind, Some(notice::Kind::Offer(_) | notice::Kind::PollRegister(_) | notice::Kind::Subscribe(_)))
+    matches!(
+        notice.kind,
+        Some(notice::Kind::Offer(_) | notice::Kind::PollRegister(_) | notice::Kind::Subscribe(_))
+    )
 }
 
 /// A call in flight. Dropping it discards the response and cancels a request; a Raft message is still sent.

@@ -13,7 +13,10 @@ use bristlecone_proto::node::{Request, request};
 use super::lane::LaneLimits;
 
 /// A namespace below this usage is still admitted when long polls already use half of the lane.
-const NAMESPACE_RESERVE: Usage = Usage { calls: 256, bytes: 4 << 20 };
+const NAMESPACE_RESERVE: Usage = Usage {
+    calls: 256,
+    bytes: 4 << 20,
+};
 
 /// The long polls in flight on one link.
 #[derive(Debug, Default)]
@@ -47,7 +50,10 @@ impl LongPoll {
             },
             _ => return None,
         };
-        Some(Self { namespace_id: entity.map(|entity| entity.namespace_id.clone()).unwrap_or_default(), bytes })
+        Some(Self {
+            namespace_id: entity.map(|entity| entity.namespace_id.clone()).unwrap_or_default(),
+            bytes,
+        })
     }
 }
 
@@ -57,21 +63,38 @@ impl LongPolls {
         let fits = |used: Usage, most: Usage| used.calls < most.calls && used.bytes + poll.bytes <= most.bytes;
         let own = self.by_namespace.get(&poll.namespace_id).copied().unwrap_or_default();
         let quarters = if fits(own, NAMESPACE_RESERVE) { 3 } else { 2 };
-        fits(self.total, Usage { calls: limits.calls_max / 4 * quarters, bytes: limits.call_bytes_max / 4 * quarters })
+        fits(
+            self.total,
+            Usage {
+                calls: limits.calls_max / 4 * quarters,
+                bytes: limits.call_bytes_max / 4 * quarters,
+            },
+        )
     }
 
     /// Adds an admitted poll to the total usage and to its namespace's usage.
     pub(super) fn add(&mut self, poll: &LongPoll) {
-        for usage in [&mut self.total, self.by_namespace.entry(poll.namespace_id.clone()).or_default()] {
-            *usage = Usage { calls: usage.calls + 1, bytes: usage.bytes + poll.bytes };
+        for usage in [
+            &mut self.total,
+            self.by_namespace.entry(poll.namespace_id.clone()).or_default(),
+        ] {
+            *usage = Usage {
+                calls: usage.calls + 1,
+                bytes: usage.bytes + poll.bytes,
+            };
         }
     }
 
     /// Subtracts a finished poll from the total usage and from its namespace's usage.
     pub(super) fn remove(&mut self, poll: &LongPoll) {
-        let Some(own) = self.by_namespace.get_mut(&poll.namespace_id) else { return };
+        let Some(own) = self.by_namespace.get_mut(&poll.namespace_id) else {
+            return;
+        };
         for usage in [&mut self.total, &mut *own] {
-            *usage = Usage { calls: usage.calls - 1, bytes: usage.bytes - poll.bytes };
+            *usage = Usage {
+                calls: usage.calls - 1,
+                bytes: usage.bytes - poll.bytes,
+            };
         }
         if own.calls == 0 {
             self.by_namespace.remove(&poll.namespace_id);

@@ -57,12 +57,20 @@ impl Model {
     /// Creates a network of any number of hosts, with a latency of 100 to 300 µs between all of them.
     pub fn new(seed: u64) -> Self {
         let state = State::new(seed);
-        Self { world: Arc::new(World { state: Mutex::new(state), healed: Notify::new() }) }
+        Self {
+            world: Arc::new(World {
+                state: Mutex::new(state),
+                healed: Notify::new(),
+            }),
+        }
     }
 
     /// Returns the network as seen from `host`. Addresses are `host:port`.
     pub fn host(&self, host: &str) -> ModelNetwork {
-        ModelNetwork { world: Arc::clone(&self.world), host: host.into() }
+        ModelNetwork {
+            world: Arc::clone(&self.world),
+            host: host.into(),
+        }
     }
 
     /// Sets the latency of one direction, for bytes sent from now on.
@@ -72,7 +80,12 @@ impl Model {
 
     /// Cuts one direction.
     pub fn cut(&self, from: &str, to: &str) {
-        self.world.state.lock().condition(from, to).cut_since.get_or_insert_with(Instant::now);
+        self.world
+            .state
+            .lock()
+            .condition(from, to)
+            .cut_since
+            .get_or_insert_with(Instant::now);
     }
 
     /// Cuts both directions.
@@ -117,7 +130,9 @@ impl Model {
 
 impl Network for ModelNetwork {
     fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
-        let listening = self.listen_now(address).map(|listener| Box::new(listener) as Box<dyn Listener>);
+        let listening = self
+            .listen_now(address)
+            .map(|listener| Box::new(listener) as Box<dyn Listener>);
         std::future::ready(listening).boxed()
     }
 
@@ -125,8 +140,14 @@ impl Network for ModelNetwork {
         let (network, address) = (self.clone(), address.to_owned());
         async move {
             let (host, port) = parse(&address)?;
-            let there = Path { from: Arc::clone(&network.host), to: host };
-            let back = Path { from: Arc::clone(&there.to), to: Arc::clone(&there.from) };
+            let there = Path {
+                from: Arc::clone(&network.host),
+                to: host,
+            };
+            let back = Path {
+                from: Arc::clone(&there.to),
+                to: Arc::clone(&there.from),
+            };
             if network.world.state.lock().condition(&there.from, &there.to).drops_dials {
                 return std::future::pending().await;
             }
@@ -153,7 +174,10 @@ impl ModelNetwork {
         drop(state);
         // Dropped after unlocking: it may hold streams, whose destructors lock the state.
         drop(former);
-        Ok(ModelListener { incoming, address: format!("{}:{port}", self.host) })
+        Ok(ModelListener {
+            incoming,
+            address: format!("{}:{port}", self.host),
+        })
     }
 
     fn open(&self, there: Path, back: Path, port: u16) -> io::Result<Box<dyn ByteStream>> {
@@ -178,7 +202,13 @@ struct ModelListener {
 
 impl Listener for ModelListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Box<dyn ByteStream>, String)>> {
-        async move { self.incoming.recv().await.ok_or_else(|| io::ErrorKind::NotConnected.into()) }.boxed()
+        async move {
+            self.incoming
+                .recv()
+                .await
+                .ok_or_else(|| io::ErrorKind::NotConnected.into())
+        }
+        .boxed()
     }
 
     fn local_address(&self) -> String {
@@ -204,6 +234,8 @@ impl World {
 }
 
 fn parse(address: &str) -> io::Result<(Arc<str>, u16)> {
-    let parsed = address.rsplit_once(':').and_then(|(host, port)| Some((host.into(), port.parse().ok()?)));
+    let parsed = address
+        .rsplit_once(':')
+        .and_then(|(host, port)| Some((host.into(), port.parse().ok()?)));
     parsed.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "expected an address of the form host:port"))
 }

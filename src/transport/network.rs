@@ -77,8 +77,15 @@ impl Network for TcpNetwork {
 
     fn resolve(&self, address: &str, max_wait: Duration) -> BoxFuture<'static, io::Result<Vec<String>>> {
         let address = address.to_owned();
-        async move { Ok(resolve::SYSTEM.resolve(&address, max_wait).await?.iter().map(ToString::to_string).collect()) }
-            .boxed()
+        async move {
+            Ok(resolve::SYSTEM
+                .resolve(&address, max_wait)
+                .await?
+                .iter()
+                .map(ToString::to_string)
+                .collect())
+        }
+        .boxed()
     }
 
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>> {
@@ -116,6 +123,8 @@ impl Listener for TcpAcceptor {
 /// Enables keepalive and disables Nagle's algorithm, since frames are already batched before each write.
 fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_AFTER).with_interval(KEEPALIVE_EVERY);
+    let keepalive = TcpKeepalive::new()
+        .with_time(KEEPALIVE_AFTER)
+        .with_interval(KEEPALIVE_EVERY);
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }

@@ -71,7 +71,10 @@ enum Milestone {
 impl OutageLog {
     /// Records a successful dial, which ends any outage.
     pub(super) fn connected(&self, peer: u64, address: &str) {
-        let connected = Dials { last_success: Some(Instant::now()), ..Dials::default() };
+        let connected = Dials {
+            last_success: Some(Instant::now()),
+            ..Dials::default()
+        };
         let previous = std::mem::replace(&mut *self.state.lock(), connected);
         if previous.outage.is_some() {
             tracing::info!(peer, address, "peer is reachable again");
@@ -82,7 +85,10 @@ impl OutageLog {
     pub(super) fn latest_failure(&self) -> Option<ConnectionFailure> {
         let dials = self.state.lock();
         let is_another_cluster = dials.outage.as_ref()?.cause == Cause::Rejected(Refusal::AnotherCluster);
-        Some(ConnectionFailure { reason: dials.last_error.clone(), is_another_cluster })
+        Some(ConnectionFailure {
+            reason: dials.last_error.clone(),
+            is_another_cluster,
+        })
     }
 
     /// Records the failure of a dial that began at `started`. `is_expected_up` selects the short grace period.
@@ -96,7 +102,11 @@ impl OutageLog {
     ) {
         let milestone = {
             let mut dials = self.state.lock();
-            dials.last_error = if let PeerError::Unreachable(why) = error { why.clone() } else { error.to_string() };
+            dials.last_error = if let PeerError::Unreachable(why) = error {
+                why.clone()
+            } else {
+                error.to_string()
+            };
             dials.record_failure(is_expected_up, started, cause)
         };
         match (milestone, cause) {
@@ -119,7 +129,12 @@ impl Dials {
         let now = Instant::now();
         let continues = |outage: &&mut Outage| outage.cause == cause && now - outage.last_failure < OUTAGE_GAP;
         let Some(outage) = self.outage.as_mut().filter(continues) else {
-            self.outage = Some(Outage { cause, since: now, last_failure: now, is_overdue: false });
+            self.outage = Some(Outage {
+                cause,
+                since: now,
+                last_failure: now,
+                is_overdue: false,
+            });
             return Some(Milestone::Started);
         };
         outage.last_failure = now;
@@ -211,12 +226,19 @@ mod tests {
             for second in 0..100 {
                 // Two lanes fail together.
                 for _ in 0..2 {
-                    logged
-                        .extend(dials.record_failure(is_expected_up, Instant::now(), cause).map(|step| (second, step)));
+                    logged.extend(
+                        dials
+                            .record_failure(is_expected_up, Instant::now(), cause)
+                            .map(|step| (second, step)),
+                    );
                 }
                 advance(Duration::from_secs(1)).await;
             }
-            assert_eq!(logged, [(0, Milestone::Started), (grace.as_secs(), Milestone::Overdue)], "{cause:?}");
+            assert_eq!(
+                logged,
+                [(0, Milestone::Started), (grace.as_secs(), Milestone::Overdue)],
+                "{cause:?}"
+            );
         }
     }
 

@@ -122,7 +122,10 @@ pub(super) struct Process {
 
 impl Process {
     pub(super) fn of(hello: &Hello) -> Self {
-        Self { incarnation: hello.incarnation, boot: hello.boot }
+        Self {
+            incarnation: hello.incarnation,
+            boot: hello.boot,
+        }
     }
 }
 
@@ -191,12 +194,16 @@ impl PeerState {
 
     /// Adopts an address at which a probe found the peer, unless the peer is connected. Returns whether it changed.
     pub(super) fn suggest_address(&self, address: &str) -> bool {
-        !self.is_connected() && self.registration.send_if_modified(|registration| registration.move_to(address))
+        !self.is_connected()
+            && self
+                .registration
+                .send_if_modified(|registration| registration.move_to(address))
     }
 
     /// Marks the peer as removed, which closes all connections with it.
     pub(super) fn remove(&self) {
-        self.registration.send_modify(|registration| registration.removed = true);
+        self.registration
+            .send_modify(|registration| registration.removed = true);
     }
 
     /// Registers a connection with an accepted process that announced `address` (empty if it announced none).
@@ -209,12 +216,15 @@ impl PeerState {
             let moved = registration.move_to(address);
             std::mem::replace(&mut registration.process, process) != process || moved
         });
-        Attachment { peer_state: Arc::clone(self) }
+        Attachment {
+            peer_state: Arc::clone(self),
+        }
     }
 
     /// Closes all connections with the peer, so that it has to pass the handshake again.
     pub(super) fn disconnect(&self) {
-        self.registration.send_modify(|registration| registration.process = Process::default());
+        self.registration
+            .send_modify(|registration| registration.process = Process::default());
     }
 
     /// Returns whether a connection is open and data arrived within [`SILENCE_MAX`].
@@ -235,7 +245,10 @@ impl PeerState {
 
     /// Returns whether the peer closed its connections. A paused or partitioned process goes silent instead.
     pub(super) fn has_exited(&self) -> bool {
-        !self.is_connected() && self.read_stamp(&self.closed).is_some_and(|closed| Some(closed) >= self.last_heard())
+        !self.is_connected()
+            && self
+                .read_stamp(&self.closed)
+                .is_some_and(|closed| Some(closed) >= self.last_heard())
     }
 
     /// Records that bytes just arrived from the peer.
@@ -287,7 +300,12 @@ impl PeerState {
     /// Waits for such a failure after `time`.
     pub(super) async fn path_fails_after(&self, time: Instant) {
         // Cannot fail: the sender lives in `self`.
-        drop(self.path_failed.subscribe().wait_for(|at| at.is_some_and(|at| at > time)).await);
+        drop(
+            self.path_failed
+                .subscribe()
+                .wait_for(|at| at.is_some_and(|at| at > time))
+                .await,
+        );
     }
 
     /// Returns a node that relays one of the outbound connections.
@@ -304,20 +322,34 @@ impl PeerState {
     }
 
     pub(super) fn record_announcement(&self, reading: &ClockReading) {
-        let ClockReading { is_withdrawn, is_disk_hung, .. } = *reading;
+        let ClockReading {
+            is_withdrawn,
+            is_disk_hung,
+            ..
+        } = *reading;
         let (at, unconnected) = (Instant::now(), reading.unconnected.clone());
-        *self.announcement.lock() = Some(Announcement { at, unconnected, is_withdrawn, is_disk_hung });
+        *self.announcement.lock() = Some(Announcement {
+            at,
+            unconnected,
+            is_withdrawn,
+            is_disk_hung,
+        });
     }
 
     /// Returns whether the peer has lately announced a direct connection to `node`.
     pub(super) fn is_connected_to(&self, node: u64) -> bool {
         let announcement = self.announcement.lock();
-        announcement.as_ref().is_some_and(|it| it.at.elapsed() < ANNOUNCEMENT_TTL && !it.unconnected.contains(&node))
+        announcement
+            .as_ref()
+            .is_some_and(|it| it.at.elapsed() < ANNOUNCEMENT_TTL && !it.unconnected.contains(&node))
     }
 
     /// Returns whether the peer has withdrawn, or has not lately announced the opposite.
     pub(super) fn is_withdrawn(&self) -> bool {
-        self.announcement.lock().as_ref().is_none_or(|it| it.is_withdrawn || it.at.elapsed() >= ANNOUNCEMENT_TTL)
+        self.announcement
+            .lock()
+            .as_ref()
+            .is_none_or(|it| it.is_withdrawn || it.at.elapsed() >= ANNOUNCEMENT_TTL)
     }
 
     pub(super) fn is_disk_hung(&self) -> bool {
@@ -388,21 +420,35 @@ impl PeerState {
         let served = Arc::clone(&inbound.served).lock_owned().await;
         (*inbound.newest.borrow() == number).then(|| {
             inbound.is_direct.store(path == Path::Direct, Ordering::Relaxed);
-            LaneGuard { lane, number, is_direct: Arc::clone(&inbound.is_direct), _served: served }
+            LaneGuard {
+                lane,
+                number,
+                is_direct: Arc::clone(&inbound.is_direct),
+                _served: served,
+            }
         })
     }
 
     /// Waits until the peer has dialled the lane again.
     pub(super) async fn replaced(&self, lane_guard: &LaneGuard) {
         // Cannot fail: the sender lives in `self`.
-        let _ =
-            self.inbound.get(lane_guard.lane).newest.subscribe().wait_for(|newest| *newest != lane_guard.number).await;
+        let _ = self
+            .inbound
+            .get(lane_guard.lane)
+            .newest
+            .subscribe()
+            .wait_for(|newest| *newest != lane_guard.number)
+            .await;
     }
 
     /// Waits until the peer is removed.
     pub(super) async fn removed(&self) {
         // Cannot fail: the sender lives in `self`.
-        let _ = self.registration.subscribe().wait_for(|registration| registration.removed).await;
+        let _ = self
+            .registration
+            .subscribe()
+            .wait_for(|registration| registration.removed)
+            .await;
     }
 }
 
@@ -459,7 +505,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_newest_connection_of_a_lane_is_served() {
         let peer_state = PeerState::new(3);
-        let first = peer_state.lane_guard(Lane::Calls, Path::Direct).await.expect("the lane is free");
+        let first = peer_state
+            .lane_guard(Lane::Calls, Path::Direct)
+            .await
+            .expect("the lane is free");
         assert!(peer_state.lane_guard(Lane::Control, Path::Direct).await.is_some());
         let mut second = Box::pin(peer_state.lane_guard(Lane::Calls, Path::Direct));
         assert!(futures::poll!(&mut second).is_pending());

@@ -98,7 +98,10 @@ impl Peers {
             memory: OnceLock::new(),
             changes: OnceLock::new(),
         };
-        Self { context: Arc::new(context), peers: Arc::default() }
+        Self {
+            context: Arc::new(context),
+            peers: Arc::default(),
+        }
     }
 
     /// Charges calls and tasks to this budget from now on. Only the first call has an effect.
@@ -190,17 +193,29 @@ impl Peers {
 
     /// Returns whether a node is presumed down: no data has arrived from it in about the last two seconds.
     pub fn is_silent(&self, node_id: u64) -> bool {
-        !self.heard_within(node_id, DOWN_AFTER + self.round_trip_to(node_id).allowance(Wait::Silence))
+        !self.heard_within(
+            node_id,
+            DOWN_AFTER + self.round_trip_to(node_id).allowance(Wait::Silence),
+        )
     }
 
     /// Returns the distance to a node. It is measured between nodes of which one leads a group of the other.
     pub fn round_trip_to(&self, node_id: u64) -> RoundTrip {
-        self.peers.read().get(&node_id).map(|peer| peer.peer_state.round_trip()).unwrap_or_default()
+        self.peers
+            .read()
+            .get(&node_id)
+            .map(|peer| peer.peer_state.round_trip())
+            .unwrap_or_default()
     }
 
     /// Returns the distance to the farthest node.
     pub fn longest_round_trip(&self) -> RoundTrip {
-        self.peers.read().values().map(|peer| peer.peer_state.round_trip()).max().unwrap_or_default()
+        self.peers
+            .read()
+            .values()
+            .map(|peer| peer.peer_state.round_trip())
+            .max()
+            .unwrap_or_default()
     }
 
     /// Returns whether data arrived from a node within the last `time`.
@@ -220,7 +235,8 @@ impl Peers {
 
     /// Returns whether attempts to connect to a node are failing. That node may still be able to connect to this one.
     pub fn cannot_dial(&self, node_id: u64) -> bool {
-        self.last_dial_failure(node_id).is_some_and(|at| at.elapsed() < REDIAL_WINDOW)
+        self.last_dial_failure(node_id)
+            .is_some_and(|at| at.elapsed() < REDIAL_WINDOW)
             && self.connection_failure(node_id).is_some()
     }
 
@@ -231,12 +247,18 @@ impl Peers {
 
     /// Returns whether this node has an outbound connection to another that passes through no relay.
     pub fn has_direct_connection(&self, node_id: u64) -> bool {
-        self.peers.read().get(&node_id).is_some_and(|peer| peer.peer_state.route(Lane::Calls) == Route::Direct)
+        self.peers
+            .read()
+            .get(&node_id)
+            .is_some_and(|peer| peer.peer_state.route(Lane::Calls) == Route::Direct)
     }
 
     /// Returns whether there are such connections in both directions.
     pub fn is_linked(&self, node_id: u64) -> bool {
-        self.peers.read().get(&node_id).is_some_and(|peer| peer.peer_state.is_linked())
+        self.peers
+            .read()
+            .get(&node_id)
+            .is_some_and(|peer| peer.peer_state.is_linked())
     }
 
     /// Records what a node's clock reading says about its connections and its condition.
@@ -248,22 +270,34 @@ impl Peers {
 
     /// Returns whether a node should get no task queues: it says so, or has said nothing for four seconds.
     pub fn is_withdrawn(&self, node_id: u64) -> bool {
-        self.peers.read().get(&node_id).is_none_or(|peer| peer.peer_state.is_withdrawn())
+        self.peers
+            .read()
+            .get(&node_id)
+            .is_none_or(|peer| peer.peer_state.is_withdrawn())
     }
 
     /// Returns whether a node has last announced that its disk hangs.
     pub fn is_disk_hung(&self, node_id: u64) -> bool {
-        self.peers.read().get(&node_id).is_some_and(|peer| peer.peer_state.is_disk_hung())
+        self.peers
+            .read()
+            .get(&node_id)
+            .is_some_and(|peer| peer.peer_state.is_disk_hung())
     }
 
     /// Records the shutdown phase that a node announced. Returns whether it changed.
     pub fn set_stop_phase(&self, node_id: u64, phase: StopPhase) -> bool {
-        self.peers.read().get(&node_id).is_some_and(|peer| peer.peer_state.set_stop_phase(phase))
+        self.peers
+            .read()
+            .get(&node_id)
+            .is_some_and(|peer| peer.peer_state.set_stop_phase(phase))
     }
 
     /// Returns the shutdown phase that a node announced last. It is kept after an exit, until the next process reports.
     pub fn stop_phase(&self, node_id: u64) -> StopPhase {
-        self.peers.read().get(&node_id).map_or(StopPhase::Running, |peer| peer.peer_state.stop_phase())
+        self.peers
+            .read()
+            .get(&node_id)
+            .map_or(StopPhase::Running, |peer| peer.peer_state.stop_phase())
     }
 
     /// Sends a request and waits for the response, for at most one hour. Overwrites `request.timeout_ms`.
@@ -296,7 +330,9 @@ impl Peers {
         request.timeout_ms = timeout_ms;
         let span = traces::peer::call(to, &mut request);
         let item = Item::new(Kind::Request, Payload::Request(Box::new(request), deadline));
-        let response = self.link(to, Lane::Calls).and_then(|link| Ok(link.call(item?.lingering(linger), deadline)));
+        let response = self
+            .link(to, Lane::Calls)
+            .and_then(|link| Ok(link.call(item?.lingering(linger), deadline)));
         traces::within(span, async move { decode(response?.await?) }, record_outcome)
     }
 
@@ -310,7 +346,11 @@ impl Peers {
         kind: request::Kind,
         deadline: Instant,
     ) -> impl Future<Output = Result<Option<response::Kind>, PeerError>> + Send + use<> {
-        let request = Request { timeout_ms: 0, trace: None, kind: Some(kind) };
+        let request = Request {
+            timeout_ms: 0,
+            trace: None,
+            kind: Some(kind),
+        };
         let response = self.call(to, request, deadline.saturating_duration_since(Instant::now()));
         async move { response.await.map(|response| response.kind) }
     }
@@ -339,7 +379,12 @@ impl Peers {
         let address = Arc::from(address);
         async move {
             let mut sent = false;
-            let call = call_once(&context, &address, Payload::Request(Box::new(request), deadline), &mut sent);
+            let call = call_once(
+                &context,
+                &address,
+                Payload::Request(Box::new(request), deadline),
+                &mut sent,
+            );
             let response = timeout_at(deadline, call).await;
             response.unwrap_or(Err(PeerError::TimedOut { sent })).and_then(decode)
         }
@@ -350,7 +395,8 @@ impl Peers {
     /// # Errors
     /// Any error means that the notice was not sent. `Ok` does not guarantee delivery.
     pub fn notify(&self, to: u64, notice: Notice) -> Result<(), PeerError> {
-        self.link(to, Lane::Calls)?.send(Kind::Notice, Payload::Notice(Box::new(notice)))
+        self.link(to, Lane::Calls)?
+            .send(Kind::Notice, Payload::Notice(Box::new(notice)))
     }
 
     /// Sends a Raft message on any lane except [`Lane::Calls`], and waits for the response.
@@ -386,7 +432,11 @@ impl Peers {
         }
         let peer = peers.entry(node_id).or_insert_with(|| {
             let peer_state = Arc::new(PeerState::new(node_id));
-            self.context.relays.peers.lock().insert(node_id, Arc::clone(&peer_state));
+            self.context
+                .relays
+                .peers
+                .lock()
+                .insert(node_id, Arc::clone(&peer_state));
             let link = |lane| Arc::new(Link::new(Arc::clone(&self.context), Arc::clone(&peer_state), lane));
             let links = Arc::new(PerLane::new(link));
             Peer { peer_state, links }
@@ -404,7 +454,10 @@ impl Peers {
 /// Caps `timeout`, and returns it as a deadline and in milliseconds.
 fn deadline(timeout: Duration) -> (Instant, u64) {
     let timeout = timeout.min(CALL_TIME_MAX);
-    (Instant::now() + timeout, u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1))
+    (
+        Instant::now() + timeout,
+        u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1),
+    )
 }
 
 /// Records how a traced call ended.
@@ -443,8 +496,16 @@ async fn call_once(
     connection.writer.close().await;
     let lost = |error: ConnectionError| PeerError::Lost(format!("{address}: {error}"));
     match response.map_err(lost)? {
-        Frame { kind: Kind::Response, call, payload } if call == number => Ok(payload),
-        Frame { kind: Kind::Error, call, payload } if call == number => Err(Fault::decode(&payload)),
+        Frame {
+            kind: Kind::Response,
+            call,
+            payload,
+        } if call == number => Ok(payload),
+        Frame {
+            kind: Kind::Error,
+            call,
+            payload,
+        } if call == number => Err(Fault::decode(&payload)),
         Frame { kind, .. } => Err(lost(ConnectionError::UnexpectedFrame(kind))),
     }
 }

@@ -163,10 +163,17 @@ impl Peers {
         }
         if is_same_node {
             let is_older = Duration::from_millis(answer.uptime_ms) > history.uptime();
-            return ProbeResult::Duplicate { is_older, is_connected: answer.connected };
+            return ProbeResult::Duplicate {
+                is_older,
+                is_connected: answer.connected,
+            };
         }
         if !answer.refused.is_empty() {
-            return ProbeResult::Refused { node_id, code: answer.refusal(), message: answer.refused };
+            return ProbeResult::Refused {
+                node_id,
+                code: answer.refusal(),
+                message: answer.refused,
+            };
         }
         let is_member = handshake::validate(&me, &*self.context.policy, &answer) == Ok(handshake::Access::Member);
         match is_member.then(|| self.peer_state(node_id)) {
@@ -174,7 +181,10 @@ impl Peers {
                 if peer_state.suggest_address(&answer.address) {
                     self.mark_reachable(node_id);
                 }
-                ProbeResult::Accepted { node_id, saw_exit: answer.saw_exit }
+                ProbeResult::Accepted {
+                    node_id,
+                    saw_exit: answer.saw_exit,
+                }
             }
             Some(_) | None => ProbeResult::Nothing,
         }
@@ -182,9 +192,13 @@ impl Peers {
 
     /// Returns whether the listener at `address` accepts a connection, but does not react to its end.
     async fn is_hung(&self, address: &str, time: Duration) -> bool {
-        let Ok(mut streams) = handshake::connect(&*self.context.network, address, time).await else { return false };
+        let Ok(mut streams) = handshake::connect(&*self.context.network, address, time).await else {
+            return false;
+        };
         while let Some(stream) = streams.next().await {
-            let Ok((mut reader, mut writer)) = stream.map(split_stream) else { continue };
+            let Ok((mut reader, mut writer)) = stream.map(split_stream) else {
+                continue;
+            };
             writer.close().await;
             if reader.next().await == Err(ConnectionError::Silent) {
                 return true;
@@ -197,11 +211,18 @@ impl Peers {
         loop {
             drop(timeout_at(next_tick(TICK), self.context.history.tick_wanted.notified()).await);
             // The log fails only when the node stops or has failed.
-            let Ok(report) = self.context.history.tick(&self.context.policy.identity()).await else { return };
+            let Ok(report) = self.context.history.tick(&self.context.policy.identity()).await else {
+                return;
+            };
             let Some(report) = report else { continue };
             for node_id in self.connected() {
                 // Ignore a failure, because the next report supersedes this one.
-                drop(self.notify(node_id, Notice { kind: Some(notice::Kind::Runs(report.clone())) }));
+                drop(self.notify(
+                    node_id,
+                    Notice {
+                        kind: Some(notice::Kind::Runs(report.clone())),
+                    },
+                ));
             }
         }
     }

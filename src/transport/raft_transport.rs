@@ -23,7 +23,9 @@ impl Transport for Peers {
         payload: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        self.raft_call(to, lane.into(), payload, timeout).map(|answer| answer.map_err(transport_error)).boxed()
+        self.raft_call(to, lane.into(), payload, timeout)
+            .map(|answer| answer.map_err(transport_error))
+            .boxed()
     }
 
     fn round_trip(&self, to: NodeId) -> RoundTrip {

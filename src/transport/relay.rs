@@ -62,13 +62,19 @@ pub(super) struct Probation {
 
 impl Relays {
     pub(super) fn new() -> Self {
-        Self { is_enabled: AtomicBool::new(true), peers: Mutex::default(), permits: Semaphore::new(RELAYED_MAX) }
+        Self {
+            is_enabled: AtomicBool::new(true),
+            peers: Mutex::default(),
+            permits: Semaphore::new(RELAYED_MAX),
+        }
     }
 
     /// Returns the address of `target` if this node can relay another connection to it.
     pub(super) fn address_of(&self, target: u64) -> Option<Arc<str>> {
         let target = self.peers.lock().get(&target).cloned()?;
-        target.address().filter(|_| target.route(Lane::Calls) == Route::Direct && self.permits.available_permits() > 0)
+        target
+            .address()
+            .filter(|_| target.route(Lane::Calls) == Route::Direct && self.permits.available_permits() > 0)
     }
 
     /// Returns the members that can relay to `target`, the best first.
@@ -98,7 +104,11 @@ impl Probation {
         while answered < needed {
             sleep(PROBE_INTERVAL).await;
             let probed = handshake::dial(context, address, Expected::AnyNode, Lane::Calls, Path::Direct).await;
-            answered = if probed.is_ok_and(|probed| probed.peer.node_id == target) { answered + 1 } else { 0 };
+            answered = if probed.is_ok_and(|probed| probed.peer.node_id == target) {
+                answered + 1
+            } else {
+                0
+            };
         }
         self.restored = Some((Instant::now(), needed));
     }
@@ -111,14 +121,22 @@ pub(super) async fn dial(
     address: &Arc<str>,
     lane: Lane,
 ) -> Option<(Connection, Route)> {
-    let candidates = context.relays.candidates(context.policy.identity().node_id, target.node_id);
+    let candidates = context
+        .relays
+        .candidates(context.policy.identity().node_id, target.node_id);
     for relay in candidates.iter().take(ATTEMPTS_MAX) {
         let Some(relay_address) = relay.address() else { continue };
         let connect = async {
             let (path, began) = (Path::RelayTo(target.node_id), Instant::now());
             let outer = handshake::dial(context, &relay_address, Expected::Node(relay), lane, path).await;
             // This node must not count a link towards its majority over which nothing can be relayed.
-            if matches!(outer, Err(DialError { error: PeerError::Unreachable(_), .. })) {
+            if matches!(
+                outer,
+                Err(DialError {
+                    error: PeerError::Unreachable(_),
+                    ..
+                })
+            ) {
                 relay.record_path_failure(began);
             }
             let outer = outer?;
@@ -140,11 +158,19 @@ pub(super) async fn dial(
 pub(super) async fn serve(context: &Context, dialler: Box<dyn ByteStream>, target: u64) -> Option<()> {
     let address = context.relays.address_of(target)?;
     let _permit = context.relays.permits.try_acquire().ok()?;
-    let streams = handshake::connect(&*context.network, &address, handshake::RESOLVE_WAIT).await.ok()?;
-    let stream = streams.filter_map(|stream| std::future::ready(stream.ok())).next().await?;
+    let streams = handshake::connect(&*context.network, &address, handshake::RESOLVE_WAIT)
+        .await
+        .ok()?;
+    let stream = streams
+        .filter_map(|stream| std::future::ready(stream.ok()))
+        .next()
+        .await?;
     metrics::counter!("peer_connections_relayed").increment(1);
     let ((from_dialler, to_dialler), (from_target, to_target)) = (tokio::io::split(dialler), tokio::io::split(stream));
-    let (outward, inward) = (Box::pin(copy(from_dialler, to_target)), Box::pin(copy(from_target, to_dialler)));
+    let (outward, inward) = (
+        Box::pin(copy(from_dialler, to_target)),
+        Box::pin(copy(from_target, to_dialler)),
+    );
     // An end that closes its half still reads the last responses.
     match futures::future::select(outward, inward).await {
         futures::future::Either::Left(((), inward)) => timeout(CLOSE_TIMEOUT, inward).await.ok(),

@@ -60,7 +60,10 @@ struct Name {
 
 impl Resolver {
     fn new(lookup: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static) -> Self {
-        Self { lookup: Arc::new(lookup), names: Mutex::default() }
+        Self {
+            lookup: Arc::new(lookup),
+            names: Mutex::default(),
+        }
     }
 
     /// Resolves `host:port` to one or more addresses. Waits at most `max_wait` if no result is cached.
@@ -84,7 +87,10 @@ impl Resolver {
             Some(error) => Err(io::Error::other(format!("the name lookup failed: {error}"))),
             None => Err(io::Error::new(
                 io::ErrorKind::WouldBlock,
-                format!("the name lookup is still running after {:.1} s", name.age().as_secs_f64()),
+                format!(
+                    "the name lookup is still running after {:.1} s",
+                    name.age().as_secs_f64()
+                ),
             )),
         }
     }
@@ -93,7 +99,10 @@ impl Resolver {
     fn refresh(&self, address: &str) -> watch::Receiver<Name> {
         let mut names = self.names.lock();
         if names.len() >= NAMES_MAX && !names.contains_key(address) {
-            let oldest = names.iter().min_by_key(|(_, name)| name.borrow().started).map(|(key, _)| key.clone());
+            let oldest = names
+                .iter()
+                .min_by_key(|(_, name)| name.borrow().started)
+                .map(|(key, _)| key.clone());
             names.remove(&oldest.unwrap_or_default());
         }
         let sender = names.entry(address.to_string()).or_default();
@@ -107,7 +116,10 @@ impl Resolver {
                 return false;
             }
             if name.started.is_some() && name.finished.is_none() {
-                name.record(address, Err(io::Error::other(format!("no answer within {LOOKUP_TIME_MAX:?}"))));
+                name.record(
+                    address,
+                    Err(io::Error::other(format!("no answer within {LOOKUP_TIME_MAX:?}"))),
+                );
             }
             let started = Instant::now();
             (name.started, name.finished) = (Some(started), None);
@@ -209,7 +221,10 @@ mod tests {
         }
         answers.send(Ok(at(1))).expect("it waits");
         assert_eq!(resolver.resolve("n:1", LONG).await.expect("answered"), at(1));
-        assert!(begun.load(Ordering::Relaxed) <= 2, "the first lookup, and at most one refresh");
+        assert!(
+            begun.load(Ordering::Relaxed) <= 2,
+            "the first lookup, and at most one refresh"
+        );
     }
 
     #[tokio::test]
@@ -230,7 +245,10 @@ mod tests {
         };
         tokio::time::timeout(LONG, followed).await.expect("in time");
         seen.dedup();
-        assert!(seen.ends_with(&[Some(at(1)), Some(at(2))]) && seen.len() <= 3, "{seen:?}");
+        assert!(
+            seen.ends_with(&[Some(at(1)), Some(at(2))]) && seen.len() <= 3,
+            "{seen:?}"
+        );
     }
 
     #[tokio::test]
@@ -239,7 +257,10 @@ mod tests {
         for number in 0..NAMES_MAX + 10 {
             resolver.refresh(&format!("n{number}:1"));
         }
-        let error = resolver.resolve("another:1", LONG).await.expect_err("no thread is left");
+        let error = resolver
+            .resolve("another:1", LONG)
+            .await
+            .expect_err("no thread is left");
         assert!(error.to_string().contains("lookups are running already"), "{error}");
         assert!(begun.load(Ordering::Relaxed) <= THREADS_MAX);
         assert_eq!(resolver.names.lock().len(), NAMES_MAX);

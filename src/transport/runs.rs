@@ -46,14 +46,21 @@ pub(super) fn is_same(one: &NodeRun, other: &NodeRun) -> bool {
 
 /// Returns whether a run has more ticks in `one` than its final count in `other`.
 pub(super) fn outran(one: &[NodeRun], other: &[NodeRun]) -> bool {
-    let Some((_, ended)) = other.split_last() else { return false };
-    one.iter().any(|run| ended.iter().any(|ended| is_same(run, ended) && run.ticks > ended.ticks))
+    let Some((_, ended)) = other.split_last() else {
+        return false;
+    };
+    one.iter()
+        .any(|run| ended.iter().any(|ended| is_same(run, ended) && run.ticks > ended.ticks))
 }
 
 /// Returns whether `other` lacks a run of `one` within the range of incarnations that `other` covers.
 fn missing(one: &[NodeRun], other: &[NodeRun]) -> bool {
-    let (Some(first), Some(last)) = (other.first(), other.last()) else { return false };
-    let mut covered = one.iter().filter(|run| (first.incarnation..=last.incarnation).contains(&run.incarnation));
+    let (Some(first), Some(last)) = (other.first(), other.last()) else {
+        return false;
+    };
+    let mut covered = one
+        .iter()
+        .filter(|run| (first.incarnation..=last.incarnation).contains(&run.incarnation));
     covered.any(|run| !other.iter().any(|listed| is_same(run, listed)))
 }
 
@@ -62,7 +69,13 @@ mod tests {
     use super::*;
 
     fn runs(runs: &[(u64, u64, u64)]) -> Vec<NodeRun> {
-        runs.iter().map(|&(incarnation, boot, ticks)| NodeRun { incarnation, boot, ticks }).collect()
+        runs.iter()
+            .map(|&(incarnation, boot, ticks)| NodeRun {
+                incarnation,
+                boot,
+                ticks,
+            })
+            .collect()
     }
 
     #[test]
@@ -94,6 +107,9 @@ mod tests {
         let (original, copy) = (runs(&[(5, 50, 70)]), runs(&[(5, 50, 7), (6, 61, 100)]));
         assert_eq!(continues(&copy, &original), Err(Conflict::Superseded));
         assert!(!agree(&copy, &original) && !agree(&original, &copy));
-        assert!(agree(&runs(&[(5, 50, 7)]), &copy), "a node that has seen neither since the copy was made");
+        assert!(
+            agree(&runs(&[(5, 50, 7)]), &copy),
+            "a node that has seen neither since the copy was made"
+        );
     }
 }

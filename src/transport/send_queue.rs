@@ -71,7 +71,14 @@ impl Item {
         if bytes > bytes_max {
             return Err(PeerError::TooLarge { bytes, bytes_max });
         }
-        Ok(Self { kind, payload, bytes, call: None, charge: None, lingers_until: None })
+        Ok(Self {
+            kind,
+            payload,
+            bytes,
+            call: None,
+            charge: None,
+            lingers_until: None,
+        })
     }
 
     /// Holds a memory charge for as long as the item is queued.
@@ -81,7 +88,10 @@ impl Item {
 
     /// Lets the frame wait for others for up to `time`.
     pub(super) fn lingering(self, time: Duration) -> Self {
-        Self { lingers_until: (!time.is_zero()).then(|| Instant::now() + time), ..self }
+        Self {
+            lingers_until: (!time.is_zero()).then(|| Instant::now() + time),
+            ..self
+        }
     }
 
     /// Charges the item to the memory budget if it delivers a task. Other notices are small.
@@ -92,7 +102,10 @@ impl Item {
         if let Payload::Notice(notice) = &self.payload
             && let Some(notice::Kind::Deliver(delivery)) = &notice.kind
         {
-            let tenant = delivery.entity.as_ref().map_or(Tenant::NONE, |entity| Tenant::of(&entity.namespace_id));
+            let tenant = delivery
+                .entity
+                .as_ref()
+                .map_or(Tenant::NONE, |entity| Tenant::of(&entity.namespace_id));
             let charge = memory.responses.try_charge(tenant, self.bytes, Priority::Completion);
             self.charge = Some(charge.map_err(|_| PeerError::Busy("the memory budget is exhausted"))?);
         }
@@ -106,7 +119,10 @@ impl Item {
 
     /// Sets the number of the call that this frame responds to or cancels.
     pub(super) fn for_call(self, call: u64) -> Self {
-        Self { call: Some(call), ..self }
+        Self {
+            call: Some(call),
+            ..self
+        }
     }
 
     pub(super) fn call(&self) -> u64 {
@@ -163,7 +179,13 @@ impl SendQueue {
             window_start: Instant::now(),
             window_frames: 0,
         };
-        Self { limits, coalescing, queue: Mutex::new(queue), filled: Notify::new(), drained: Notify::new() }
+        Self {
+            limits,
+            coalescing,
+            queue: Mutex::new(queue),
+            filled: Notify::new(),
+            drained: Notify::new(),
+        }
     }
 
     /// Queues a frame and returns its sequence number, which is also its call number unless one was set.
@@ -205,9 +227,13 @@ impl SendQueue {
     /// Removes a queued frame. Returns `false` if the writer has already taken it.
     pub(super) fn withdraw(&self, number: u64) -> bool {
         let mut queue = self.queue.lock();
-        let Some(place) = number.checked_sub(queue.first) else { return false };
+        let Some(place) = number.checked_sub(queue.first) else {
+            return false;
+        };
         let place = usize::try_from(place).unwrap_or(usize::MAX);
-        let Some(item) = queue.items.get_mut(place).and_then(Option::take) else { return false };
+        let Some(item) = queue.items.get_mut(place).and_then(Option::take) else {
+            return false;
+        };
         queue.forget(&item);
         queue.skip_holes();
         true
@@ -251,7 +277,9 @@ impl SendQueue {
                     }
                 }
                 Coalescing::Window => {
-                    let Some(due) = self.queue.lock().window_end() else { return };
+                    let Some(due) = self.queue.lock().window_end() else {
+                        return;
+                    };
                     tokio::time::sleep_until(due).await;
                 }
             }
@@ -299,7 +327,11 @@ impl Queue {
         self.frames += 1;
         self.bytes += item.bytes;
         let own = item.lingers_until.filter(|_| self.bytes < LINGERING_BYTES_MAX);
-        self.lingers_until = if self.frames == 1 { own } else { self.lingers_until.min(own) };
+        self.lingers_until = if self.frames == 1 {
+            own
+        } else {
+            self.lingers_until.min(own)
+        };
         item.call.get_or_insert(number);
         self.items.push_back(Some(item));
         number

@@ -64,7 +64,9 @@ pub trait Handler: Send + Sync + 'static {
 impl Peers {
     /// Serves a listener until the node's `Tasks` stop.
     pub fn serve(&self, listener: Box<dyn Listener>, handler: Arc<dyn Handler>) {
-        self.context.tasks.spawn_service("peer listener", accept_all(self.clone(), listener, handler));
+        self.context
+            .tasks
+            .spawn_service("peer listener", accept_all(self.clone(), listener, handler));
     }
 }
 
@@ -83,7 +85,15 @@ async fn accept_all(peers: Peers, mut listener: Box<dyn Listener>, handler: Arc<
         let (peers, handler, requests) = (peers.clone(), Arc::clone(&handler), time_slice.queue());
         let tasks = peers.context.tasks.clone();
         tasks.spawn_request(async move {
-            slot.run(serve_connection(&peers, stream, address.into(), handler, requests, slot.usage())).await;
+            slot.run(serve_connection(
+                &peers,
+                stream,
+                address.into(),
+                handler,
+                requests,
+                slot.usage(),
+            ))
+            .await;
         });
     }
 }
@@ -102,8 +112,22 @@ async fn serve_connection(
         Err(NotServed::Rejected(code, why)) => return context.rejections.log(&address, code, &why),
         Err(NotServed::Ignored) => return,
     };
-    let Connection { mut reader, mut writer, peer, process, lane, is_persistent, path, peer_state, proof } = connection;
-    usage.set(if peer_state.is_some() && is_persistent { State::Busy } else { State::IdleSince(Instant::now()) });
+    let Connection {
+        mut reader,
+        mut writer,
+        peer,
+        process,
+        lane,
+        is_persistent,
+        path,
+        peer_state,
+        proof,
+    } = connection;
+    usage.set(if peer_state.is_some() && is_persistent {
+        State::Busy
+    } else {
+        State::IdleSince(Instant::now())
+    });
     if let (Path::RelayTo(target), Some(dialler)) = (path, &peer_state) {
         return tokio::select! {
             biased;
@@ -122,7 +146,11 @@ async fn serve_connection(
         },
         Some(_) | None => None,
     };
-    let coalescing = if lane == Lane::Calls { Coalescing::Yield } else { Coalescing::None };
+    let coalescing = if lane == Lane::Calls {
+        Coalescing::Yield
+    } else {
+        Coalescing::None
+    };
     let send_queue = Arc::new(SendQueue::new(lane.limits(), coalescing));
     let calls = Arc::new(Calls::default());
     let session = Session {
@@ -137,14 +165,20 @@ async fn serve_connection(
         calls,
     };
     let superseded = async {
-        let Some(peer_state) = &peer_state else { return std::future::pending().await };
+        let Some(peer_state) = &peer_state else {
+            return std::future::pending().await;
+        };
         tokio::select! {
             why = peer_state.superseded(process, None) => ConnectionError::Superseded(why),
             () = replaced(peer_state, &lane_guard) => ConnectionError::Superseded("the peer reconnected"),
         }
     };
     // Long polls wait on this lane. A Ping at every tick lets them outlast a pause of this process of 1.5 s.
-    let ping_after = if lane == Lane::Calls { Duration::ZERO } else { PING_AFTER };
+    let ping_after = if lane == Lane::Calls {
+        Duration::ZERO
+    } else {
+        PING_AFTER
+    };
     let error = tokio::select! {
         biased;
         error = session.read(&mut reader) => error,
@@ -157,7 +191,9 @@ async fn serve_connection(
         drop(tokio::time::timeout(CLOSE_TIMEOUT, session.read_last_notices(&mut reader)).await);
     }
     if error.is_violation() {
-        context.rejections.log(&address, Refusal::Unspecified, &error.to_string());
+        context
+            .rejections
+            .log(&address, Refusal::Unspecified, &error.to_string());
     } else {
         tracing::debug!(peer = session.peer.node_id, ?lane, "inbound connection closed: {error}");
     }
@@ -238,7 +274,11 @@ impl Session<'_> {
                 if !handshake::are_bounded(&report.peers) {
                     return Err(ConnectionError::Io("invalid notice: too many runs".into()));
                 }
-                if !self.context.history.apply_report(peer_state.node_id, self.process, report) {
+                if !self
+                    .context
+                    .history
+                    .apply_report(peer_state.node_id, self.process, report)
+                {
                     peer_state.disconnect();
                 }
             }
@@ -259,8 +299,12 @@ impl Session<'_> {
     }
 
     fn handle_request(&self, call: u64, payload: Bytes) {
-        let Some(responder) = self.register(call, payload.len()) else { return };
-        let Ok(memory) = self.charge(&payload) else { return responder.fail(Fault::Busy, "") };
+        let Some(responder) = self.register(call, payload.len()) else {
+            return;
+        };
+        let Ok(memory) = self.charge(&payload) else {
+            return responder.fail(Fault::Busy, "");
+        };
         let (handler, peer, restricted) = (Arc::clone(&self.handler), self.peer.clone(), self.peer_state.is_none());
         let (abort, registration) = AbortHandle::new_pair();
         self.calls.set_abort(call, abort);
@@ -289,10 +333,14 @@ impl Session<'_> {
     /// Charges a request to the memory budget before it is decoded. A small request is never rejected here, because it
     /// may be one of the cluster's internal requests. If its namespace is over budget, the handler rejects it later.
     fn charge(&self, payload: &[u8]) -> Result<Option<CallMemory>, memory::Exhausted> {
-        let Some(budget) = self.context.memory.get() else { return Ok(None) };
+        let Some(budget) = self.context.memory.get() else {
+            return Ok(None);
+        };
         let decoded_bytes = memory::weigh_encoded::<Request>(payload);
         if decoded_bytes > LARGE_BYTES {
-            budget.requests.check(memory::Tenant::NONE, decoded_bytes, Priority::Completion)?;
+            budget
+                .requests
+                .check(memory::Tenant::NONE, decoded_bytes, Priority::Completion)?;
         }
         Ok(Some(CallMemory::forwarded(budget, decoded_bytes, TASK_BYTES)))
     }
@@ -303,7 +351,11 @@ impl Session<'_> {
             self.send_queue.respond(Item::fault(Fault::Busy, "").for_call(call));
             return None;
         }
-        Some(Responder { calls: Arc::clone(&self.calls), send_queue: Arc::clone(&self.send_queue), call })
+        Some(Responder {
+            calls: Arc::clone(&self.calls),
+            send_queue: Arc::clone(&self.send_queue),
+            call,
+        })
     }
 }
 
@@ -322,7 +374,11 @@ async fn run_request(
 ) -> Option<Result<Response, String>> {
     // Decoding from a slice copies the payloads, so that a retained payload does not pin the whole read buffer.
     let decode = || Request::decode(&payload[..]);
-    let decoded = if payload.len() > LARGE_BYTES { bristlecone_storage::runtime::compute(decode) } else { decode() };
+    let decoded = if payload.len() > LARGE_BYTES {
+        bristlecone_storage::runtime::compute(decode)
+    } else {
+        decode()
+    };
     drop(payload);
     let request = match decoded {
         Ok(Request { kind: None, .. }) => return Some(Err("this version does not support the request".into())),
@@ -341,13 +397,18 @@ async fn run_request(
             )
         )
     {
-        return Some(Err("this request is allowed only between members of the same cluster".into()));
+        return Some(Err(
+            "this request is allowed only between members of the same cluster".into()
+        ));
     }
     let limit = match request.timeout_ms {
         0 => REQUEST_TIME_MAX,
         timeout_ms => Duration::from_millis(timeout_ms).min(REQUEST_TIME_MAX),
     };
-    tokio::time::timeout(limit, handler.request(peer, request)).await.ok().map(Ok)
+    tokio::time::timeout(limit, handler.request(peer, request))
+        .await
+        .ok()
+        .map(Ok)
 }
 
 /// The calls being handled for one connection.

@@ -104,7 +104,14 @@ pub(super) fn split_stream(stream: Box<dyn ByteStream>) -> (FrameReader, FrameWr
     let (sent_bytes, writes) = (counter!("peer_sent_bytes"), counter!("peer_writes"));
     (
         reader,
-        FrameWriter { half: write, buffer: BytesMut::new(), chunks: VecDeque::new(), written: now, sent_bytes, writes },
+        FrameWriter {
+            half: write,
+            buffer: BytesMut::new(),
+            chunks: VecDeque::new(),
+            written: now,
+            sent_bytes,
+            writes,
+        },
     )
 }
 
@@ -262,7 +269,9 @@ impl FrameWriter {
             }
         }
         // TLS buffers up to 64 KiB, so a peer that stops reading can block the flush instead of a write.
-        timeout(STALL_MAX, self.half.flush()).await.map_err(|_| ConnectionError::Stalled)??;
+        timeout(STALL_MAX, self.half.flush())
+            .await
+            .map_err(|_| ConnectionError::Stalled)??;
         self.written = Instant::now();
         self.sent_bytes.increment(bytes as u64);
         self.writes.increment(1);

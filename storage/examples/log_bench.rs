@@ -28,7 +28,9 @@ impl Entropy for ClockEntropy {
 
 fn main() {
     let mut args = env::args().skip(1);
-    let dir = args.next().map_or_else(|| env::temp_dir().join("log_bench"), PathBuf::from);
+    let dir = args
+        .next()
+        .map_or_else(|| env::temp_dir().join("log_bench"), PathBuf::from);
     let writers = args.next().and_then(|count| count.parse().ok());
     let seconds = args.next().and_then(|count| count.parse().ok()).unwrap_or(5);
     let bytes = args.next().and_then(|count| count.parse().ok()).unwrap_or(300);
@@ -43,14 +45,25 @@ fn main() {
 async fn measure(dir: PathBuf, writers: u64, time: Duration, bytes: usize) {
     let tasks = Tasks::threaded();
     let entropy = ClockEntropy(Instant::now());
-    let log = Log::open(Arc::new(RealVfs), dir.join("log"), LogOptions::default(), &tasks, &entropy)
-        .await
-        .expect("the log opens");
+    let log = Log::open(
+        Arc::new(RealVfs),
+        dir.join("log"),
+        LogOptions::default(),
+        &tasks,
+        &entropy,
+    )
+    .await
+    .expect("the log opens");
     let mut running = Vec::new();
     let (before, start) = (log.stats().syncs, Instant::now());
     for group in 1..=writers {
         let log = log.clone();
-        running.push(tokio::spawn(write(log, group, start + time, Bytes::from(vec![7; bytes]))));
+        running.push(tokio::spawn(write(
+            log,
+            group,
+            start + time,
+            Bytes::from(vec![7; bytes]),
+        )));
     }
     let mut latencies = Vec::new();
     for writer in running {
@@ -61,7 +74,9 @@ async fn measure(dir: PathBuf, writers: u64, time: Duration, bytes: usize) {
     latencies.sort_unstable();
     let at = |part: f64| {
         let index = (latencies.len() as f64 * part) as usize;
-        latencies.get(index.min(latencies.len() - 1)).map_or(0.0, |latency| latency.as_secs_f64() * 1e3)
+        latencies
+            .get(index.min(latencies.len() - 1))
+            .map_or(0.0, |latency| latency.as_secs_f64() * 1e3)
     };
     println!(
         "{writers:7}  {:9.0}  {:7.0}  {:12.1}  {:7.3}  {:7.3}  {:7.3}  {:7.3}  {:7.3}",
@@ -84,15 +99,32 @@ async fn write(log: Log, group: u64, end: Instant, bytes: Bytes) -> Vec<Duration
     let mut latencies = Vec::new();
     let mut index = log.state(group).last.map_or(1, |last| last.index + 1);
     while Instant::now() < end {
-        let entry = LogEntry { id: LogId { term: 1, node_id: 1, index }, bytes: bytes.clone() };
+        let entry = LogEntry {
+            id: LogId {
+                term: 1,
+                node_id: 1,
+                index,
+            },
+            bytes: bytes.clone(),
+        };
         let (sender, receiver) = tokio::sync::oneshot::channel();
         let start = Instant::now();
         log.append(group, vec![entry], Box::new(move |result| drop(sender.send(result))));
-        receiver.await.expect("the callback is called").expect("the append succeeds");
+        receiver
+            .await
+            .expect("the callback is called")
+            .expect("the append succeeds");
         latencies.push(start.elapsed());
         if index.is_multiple_of(1_000) {
             log.release(group, index - 500);
-            log.purge(group, LogId { term: 1, node_id: 1, index: index - 500 });
+            log.purge(
+                group,
+                LogId {
+                    term: 1,
+                    node_id: 1,
+                    index: index - 500,
+                },
+            );
         }
         index += 1;
     }

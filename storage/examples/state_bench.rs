@@ -24,7 +24,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let before = resident();
     let opening = Instant::now();
     let store = RocksStore::in_memory(RocksOptions::small())?;
-    println!("in memory: open in {:.1?}, {} KiB of memory", opening.elapsed(), resident() - before);
+    println!(
+        "in memory: open in {:.1?}, {} KiB of memory",
+        opening.elapsed(),
+        resident() - before
+    );
     measure(&store, duration)?;
     drop(store);
 
@@ -54,7 +58,9 @@ fn measure(store: &RocksStore, duration: Duration) -> Result<(), Box<dyn std::er
         std::hint::black_box(transition(&mut rng));
         Ok::<(), Infallible>(())
     })?;
-    timed("build and write a transition", duration, |_| store.write(&[transition(&mut rng)]))?;
+    timed("build and write a transition", duration, |_| {
+        store.write(&[transition(&mut rng)])
+    })?;
     timed("write 16 transitions in one call", duration, |_| {
         let batches: Vec<Batch> = (0..16).map(|_| transition(&mut rng)).collect();
         store.write(&batches)
@@ -63,7 +69,9 @@ fn measure(store: &RocksStore, duration: Duration) -> Result<(), Box<dyn std::er
     store.flush()?;
     println!("  flush in {:.1?}", started.elapsed());
     timed("get a row", duration, |_| store.get(&head(rng.below(RUNS))).map(drop))?;
-    timed("get a missing row", duration, |_| store.get(&head(RUNS + rng.below(RUNS))).map(drop))?;
+    timed("get a missing row", duration, |_| {
+        store.get(&head(RUNS + rng.below(RUNS))).map(drop)
+    })?;
     timed("load a run by a scan", duration, |_| {
         let run = run_id(rng.below(RUNS));
         store.scan(&run_rows(slot(0), &run), Direction::Forward, &mut |key, value| {
@@ -73,19 +81,33 @@ fn measure(store: &RocksStore, duration: Duration) -> Result<(), Box<dyn std::er
     })?;
     timed("read a history backwards", duration, |_| {
         let run = run_id(rng.below(RUNS));
-        let limit = bristlecone_storage::state::Limit { rows: 20, bytes: 1 << 20 };
-        store.page(&history_rows(slot(0), &run), Direction::Reverse, limit).map(drop)
+        let limit = bristlecone_storage::state::Limit {
+            rows: 20,
+            bytes: 1 << 20,
+        };
+        store
+            .page(&history_rows(slot(0), &run), Direction::Reverse, limit)
+            .map(drop)
     })?;
-    timed("read at the persisted tier", duration, |_| store.persisted(&keys::group_state(1)).map(drop))?;
+    timed("read at the persisted tier", duration, |_| {
+        store.persisted(&keys::group_state(1)).map(drop)
+    })?;
     timed("take a view", duration / 3, |_| store.view().get(b"a").map(drop))?;
     Ok(())
 }
 
 fn snapshot(store: &RocksStore, directory: &std::path::Path) -> Result<(), Box<dyn std::error::Error>> {
     let started = Instant::now();
-    let files = store.view().export(&[keys::slot_range(0, keys::SLOTS)], &directory.join("snapshot"))?;
+    let files = store
+        .view()
+        .export(&[keys::slot_range(0, keys::SLOTS)], &directory.join("snapshot"))?;
     let bytes: u64 = files.iter().map(|file| file.bytes).sum();
-    println!("  export of {} files, {} MiB in {:.1?}", files.len(), bytes >> 20, started.elapsed());
+    println!(
+        "  export of {} files, {} MiB in {:.1?}",
+        files.len(),
+        bytes >> 20,
+        started.elapsed()
+    );
     let started = Instant::now();
     store.ingest(&files, &Batch::default())?;
     println!("  ingest in {:.1?}", started.elapsed());
@@ -126,7 +148,10 @@ fn transition(rng: &mut Rng) -> Batch {
     // Every other byte is zero, so values compress to about half their size.
     let value = |rng: &mut Rng| {
         let mut value = vec![0; 100 + rng.below(201) as usize];
-        value.iter_mut().step_by(2).for_each(|byte| *byte = rng.below(256) as u8);
+        value
+            .iter_mut()
+            .step_by(2)
+            .for_each(|byte| *byte = rng.below(256) as u8);
         value
     };
     let slot = slot(number);
@@ -140,12 +165,28 @@ fn transition(rng: &mut Rng) -> Batch {
     };
     put(&mut batch, &Key::history(&run, event), &value(rng));
     put(&mut batch, &Key::run(&run, RunRow::Head), &value(rng));
-    put(&mut batch, &Key::entity("default", &workflow, EntityRow::Record), &value(rng));
+    put(
+        &mut batch,
+        &Key::entity("default", &workflow, EntityRow::Record),
+        &value(rng),
+    );
     for offset in 0..7 {
-        put(&mut batch, &Key::run(&run, RunRow::Activity { event: event + offset }), &value(rng));
+        put(
+            &mut batch,
+            &Key::run(&run, RunRow::Activity { event: event + offset }),
+            &value(rng),
+        );
     }
     for offset in 0..5 {
-        batch.delete_row(slot, &Key::run(&run, RunRow::Activity { event: event + offset - 500 }));
+        batch.delete_row(
+            slot,
+            &Key::run(
+                &run,
+                RunRow::Activity {
+                    event: event + offset - 500,
+                },
+            ),
+        );
     }
     batch.finish().expect("the batch is well-formed")
 }
@@ -167,7 +208,10 @@ struct Rng(u64);
 
 impl Rng {
     fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % end
     }
 }
@@ -191,6 +235,12 @@ fn process_cpu() -> Duration {
 /// Returns the resident set size in KiB.
 fn resident() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap_or_default();
-    line.split_whitespace().nth(1).and_then(|field| field.parse().ok()).unwrap_or(0)
+    let line = status
+        .lines()
+        .find(|line| line.starts_with("VmRSS:"))
+        .unwrap_or_default();
+    line.split_whitespace()
+        .nth(1)
+        .and_then(|field| field.parse().ok())
+        .unwrap_or(0)
 }

@@ -23,17 +23,26 @@ pub struct FatalError {
 impl FatalError {
     /// Takes the message and the kind of `error`.
     pub fn of(error: &(dyn Error + 'static)) -> Self {
-        Self { message: error.to_string(), is_disk_full: is_disk_full(error) }
+        Self {
+            message: error.to_string(),
+            is_disk_full: is_disk_full(error),
+        }
     }
 
     /// Creates an error that has nothing to do with disk space.
     pub fn other(message: impl Into<String>) -> Self {
-        Self { message: message.into(), is_disk_full: false }
+        Self {
+            message: message.into(),
+            is_disk_full: false,
+        }
     }
 
     /// Puts `context` before the message.
     pub fn context(self, context: &str) -> Self {
-        Self { message: format!("{context}: {}", self.message), ..self }
+        Self {
+            message: format!("{context}: {}", self.message),
+            ..self
+        }
     }
 }
 
@@ -62,9 +71,13 @@ mod tests {
         let poisoned = state::Error::Poisoned(Box::new(state::Error::Full(String::new())));
         assert!(is_disk_full(&io::Error::from(io::ErrorKind::QuotaExceeded)));
         assert!(is_disk_full(&io::Error::other(LogError::Full("".into()))));
-        assert!(is_disk_full(&io::Error::other(FatalError::of(&poisoned).context("cannot apply"))));
+        assert!(is_disk_full(&io::Error::other(
+            FatalError::of(&poisoned).context("cannot apply")
+        )));
         let text = "no space left: the disk is full";
         assert!(!is_disk_full(&io::Error::other(text)) && !is_disk_full(&FatalError::other(text)));
-        assert!(!is_disk_full(&state::Error::Poisoned(Box::new(state::Error::Io(text.into())))));
+        assert!(!is_disk_full(&state::Error::Poisoned(Box::new(state::Error::Io(
+            text.into()
+        )))));
     }
 }

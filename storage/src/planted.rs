@@ -26,7 +26,10 @@ static PLANTED: OnceLock<Bug> = OnceLock::new();
 /// # Panics
 /// If this build has no faulty branches, or a bug is planted already.
 pub fn plant(bug: Bug) {
-    assert!(IS_TEST_BUILD && PLANTED.set(bug).is_ok(), "a debug build can plant one bug, and others none");
+    assert!(
+        IS_TEST_BUILD && PLANTED.set(bug).is_ok(),
+        "a debug build can plant one bug, and others none"
+    );
 }
 
 /// Returns the planted bug.

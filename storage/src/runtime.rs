@@ -67,7 +67,10 @@ pub fn tick(period: Duration) -> Sleep {
 
 /// Returns an interval that ticks at once, and then at each [`next_tick`]. It skips the ticks that it misses.
 pub fn interval(period: Duration) -> Interval {
-    let mut interval = interval_at(next_tick(period).checked_sub(period).unwrap_or_else(Instant::now), period);
+    let mut interval = interval_at(
+        next_tick(period).checked_sub(period).unwrap_or_else(Instant::now),
+        period,
+    );
     interval.set_missed_tick_behavior(MissedTickBehavior::Skip);
     interval
 }
@@ -80,8 +83,13 @@ pub fn next_tick(period: Duration) -> Instant {
 
 /// Like [`next_tick`], but counts from `time` instead of from now.
 pub fn first_tick_after(time: Instant, period: Duration) -> Instant {
-    let elapsed = TICK_ORIGIN.try_with(|origin| time.saturating_duration_since(*origin)).unwrap_or_default();
-    let passed = elapsed.as_nanos().checked_rem(period.as_nanos()).and_then(|nanos| u64::try_from(nanos).ok());
+    let elapsed = TICK_ORIGIN
+        .try_with(|origin| time.saturating_duration_since(*origin))
+        .unwrap_or_default();
+    let passed = elapsed
+        .as_nanos()
+        .checked_rem(period.as_nanos())
+        .and_then(|nanos| u64::try_from(nanos).ok());
     time + (period - Duration::from_nanos(passed.unwrap_or(0)))
 }
 
@@ -128,9 +136,13 @@ impl Inner {
 /// Runs `task`, but does not poll it while the node is paused.
 async fn pausable<F: Future>(inner: Arc<Inner>, task: F) -> F::Output {
     let mut task = pin!(task);
-    std::future::poll_fn(
-        |context| if inner.park_if_paused(context) { Poll::Pending } else { task.as_mut().poll(context) },
-    )
+    std::future::poll_fn(|context| {
+        if inner.park_if_paused(context) {
+            Poll::Pending
+        } else {
+            task.as_mut().poll(context)
+        }
+    })
     .await
 }
 
@@ -159,7 +171,16 @@ impl Tasks {
     fn new(threads: bool) -> Self {
         let (stopped, running, paused) = (AtomicBool::new(false), Mutex::default(), Mutex::default());
         let (failure, tick_origin) = (watch::Sender::new(None), OnceLock::new());
-        Self { inner: Arc::new(Inner { threads, stopped, running, paused, failure, tick_origin }) }
+        Self {
+            inner: Arc::new(Inner {
+                threads,
+                stopped,
+                running,
+                paused,
+                failure,
+                tick_origin,
+            }),
+        }
     }
 
     /// Returns whether blocking work may use separate threads.
@@ -194,7 +215,10 @@ impl Tasks {
         let inner = Arc::clone(&self.inner);
         self.start(AssertUnwindSafe(task).catch_unwind().map(move |outcome| {
             outcome.unwrap_or_else(|panic| {
-                inner.fail(format!("the task spawned at {origin} panicked: {}", panic_message(&*panic)));
+                inner.fail(format!(
+                    "the task spawned at {origin} panicked: {}",
+                    panic_message(&*panic)
+                ));
                 std::panic::resume_unwind(panic)
             })
         }))
@@ -226,7 +250,12 @@ impl Tasks {
     pub async fn failed(&self) -> String {
         let mut failure = self.inner.failure.subscribe();
         // `self` owns the sender, so the channel cannot close during the wait.
-        failure.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()).unwrap_or_default()
+        failure
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|reason| reason.clone())
+            .unwrap_or_default()
     }
 
     /// Spawns `task`. Callers box it first, because tokio generates about 200 functions for each future type it spawns.
@@ -307,12 +336,19 @@ impl Tasks {
 /// use this for work that may take milliseconds. On a single-threaded runtime the work runs inline.
 pub fn compute<R>(work: impl FnOnce() -> R) -> R {
     let has_workers = Handle::try_current().is_ok_and(|handle| handle.runtime_flavor() == RuntimeFlavor::MultiThread);
-    if has_workers { tokio::task::block_in_place(work) } else { work() }
+    if has_workers {
+        tokio::task::block_in_place(work)
+    } else {
+        work()
+    }
 }
 
 /// Returns the message of a caught panic.
 pub fn panic_message(panic: &(dyn Any + Send)) -> &str {
-    let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
+    let text = panic
+        .downcast_ref::<String>()
+        .map(String::as_str)
+        .or_else(|| panic.downcast_ref::<&str>().copied());
     text.unwrap_or("no message")
 }
 
@@ -328,8 +364,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn panics_and_ended_services_are_reported() {
-        let reason = failure_after(|tasks| drop(tasks.spawn(async { panic!("boom") }))).await.expect("reported");
-        assert!(reason.contains("runtime.rs") && reason.ends_with("panicked: boom"), "{reason}");
+        let reason = failure_after(|tasks| drop(tasks.spawn(async { panic!("boom") })))
+            .await
+            .expect("reported");
+        assert!(
+            reason.contains("runtime.rs") && reason.ends_with("panicked: boom"),
+            "{reason}"
+        );
         let reason = failure_after(|tasks| drop(tasks.spawn_service("clock", async {}))).await;
         assert_eq!(reason.as_deref(), Some("the clock task ended unexpectedly"));
         let reason = failure_after(|tasks| drop(tasks.spawn_service("clock", async { panic!("boom") }))).await;

@@ -31,30 +31,47 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [directory, runs] = arguments.as_slice() else { bail!("usage: fill-store DATA_DIR RUNS") };
+    let [directory, runs] = arguments.as_slice() else {
+        bail!("usage: fill-store DATA_DIR RUNS")
+    };
     let (directory, runs) = (Path::new(directory), runs.parse().context("RUNS must be a number")?);
-    ensure!(directory.join("state/CURRENT").exists(), "{} is not a data directory", directory.display());
+    ensure!(
+        directory.join("state/CURRENT").exists(),
+        "{} is not a data directory",
+        directory.display()
+    );
     let _lock = RealVfs.lock(directory)?;
     let store = RocksStore::open(&directory.join("state"), RocksOptions::server())?;
     let meta = MetaView::load(&store, 0)?;
-    ensure!(meta.present_members().count() == 1, "the cluster must have one member, or its replicas would differ");
+    ensure!(
+        meta.present_members().count() == 1,
+        "the cluster must have one member, or its replicas would differ"
+    );
     ensure!(!has_workflows(&store)?, "the store has workflows already");
 
     let now = SystemTime::UNIX_EPOCH.elapsed()?.as_nanos().try_into()?;
     let month = Month::new(&meta, runs, now)?;
     let mut slots = vec![Vec::new(); SLOTS.into()];
     for number in 0..runs {
-        slots.get_mut(usize::from(month.slot_of(number))).context("no such slot")?.push(number);
+        slots
+            .get_mut(usize::from(month.slot_of(number)))
+            .context("no such slot")?
+            .push(number);
     }
     let next = AtomicUsize::new(0);
     let fill = || {
         loop {
             let slot = next.fetch_add(1, Ordering::Relaxed);
-            let Some(numbers) = slots.get(slot) else { return anyhow::Ok(()) };
+            let Some(numbers) = slots.get(slot) else {
+                return anyhow::Ok(());
+            };
             // Sorting in stages keeps the rows in the CPU's cache.
             let mut sorted = Vec::new();
             for numbers in numbers.chunks(SORTED_RUNS) {
-                let changes: Vec<Batch> = numbers.iter().map(|number| month.run(*number)).collect::<Result<_, _>>()?;
+                let changes: Vec<Batch> = numbers
+                    .iter()
+                    .map(|number| month.run(*number))
+                    .collect::<Result<_, _>>()?;
                 sorted.extend(final_rows(&changes, BatchBuilder::add)?);
             }
             let rows = final_rows(&sorted, |rows, key, sum| rows.put(key, &sum.to_le_bytes()))?;
@@ -67,7 +84,9 @@ fn main() -> anyhow::Result<()> {
     std::thread::scope(|scope| {
         let cores = std::thread::available_parallelism()?.get();
         let threads: Vec<_> = (0..cores).map(|_| scope.spawn(fill)).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().ok().context("a thread panicked")?)
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().ok().context("a thread panicked")?)
     })
 }
 

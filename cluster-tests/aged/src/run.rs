@@ -71,9 +71,20 @@ struct Random {
 impl<'a> Month<'a> {
     /// Describes `runs` runs, all of which have done their work by `now`. Fails if a namespace is missing.
     pub fn new(meta: &'a MetaView, runs: u32, now: UnixNanos) -> anyhow::Result<Self> {
-        let namespace = |name| meta.namespace(name).map(|entry| &entry.for_machine).context("a namespace is missing");
+        let namespace = |name| {
+            meta.namespace(name)
+                .map(|entry| &entry.for_machine)
+                .context("a namespace is missing")
+        };
         let (default, small) = (namespace("default")?, namespace("small")?);
-        Ok(Self { meta, default, small, limits: Limits::default(), runs, end: now - 60 * SECOND })
+        Ok(Self {
+            meta,
+            default,
+            small,
+            limits: Limits::default(),
+            runs,
+            end: now - 60 * SECOND,
+        })
     }
 
     pub fn slot_of(&self, number: u32) -> Slot {
@@ -89,7 +100,11 @@ impl<'a> Month<'a> {
             namespace: namespace.name.clone(),
         };
         let is_rare = number.is_multiple_of((self.runs / RARE_RUNS) | 1);
-        let queue = if is_rare { "reports" } else { random.pick(&["main", "main", "payments"]) };
+        let queue = if is_rare {
+            "reports"
+        } else {
+            random.pick(&["main", "main", "payments"])
+        };
         let run = Run {
             month: self,
             namespace,
@@ -97,7 +112,11 @@ impl<'a> Month<'a> {
             now: self.end - MONTH / i64::from(self.runs) * i64::from(self.runs - 1 - number),
             slot: keys::slot_of(&id.namespace_id, &id.encoded_id),
             entity: Entity::new(id),
-            queue: TaskQueue { name: queue.into(), kind: TaskQueueKind::Normal.into(), ..TaskQueue::default() },
+            queue: TaskQueue {
+                name: queue.into(),
+                kind: TaskQueueKind::Normal.into(),
+                ..TaskQueue::default()
+            },
             rows: BatchBuilder::new(),
             record: None,
         };
@@ -122,7 +141,11 @@ impl Run<'_> {
         };
         self.complete_workflow_task(last)?;
         let run_id = self.record.as_ref().context("the run has no record")?.run_id.clone();
-        let record = Row::Visibility { run_id, before: None, now: self.record };
+        let record = Row::Visibility {
+            run_id,
+            before: None,
+            now: self.record,
+        };
         rows::write(self.slot, &self.entity.id, &record, &mut self.rows);
         Ok(self.rows.finish()?)
     }
@@ -130,7 +153,11 @@ impl Run<'_> {
     fn start(&mut self) -> anyhow::Result<()> {
         let customers = (self.month.runs / RUNS_PER_CUSTOMER).max(20);
         let attributes = [
-            ("Customer", "Keyword", format!("\"c-{}\"", self.random.below(customers.into()))),
+            (
+                "Customer",
+                "Keyword",
+                format!("\"c-{}\"", self.random.below(customers.into())),
+            ),
             ("Region", "Keyword", format!("\"{}\"", self.random.pick(&REGIONS))),
             ("Amount", "Int", self.random.below(100_000).to_string()),
         ];
@@ -142,12 +169,16 @@ impl Run<'_> {
         let start = StartWorkflowExecutionRequest {
             namespace: self.namespace.name.clone(),
             workflow_id: self.entity.id.encoded_id.clone(),
-            workflow_type: Some(WorkflowType { name: self.random.pick(&TYPES).into() }),
+            workflow_type: Some(WorkflowType {
+                name: self.random.pick(&TYPES).into(),
+            }),
             task_queue: Some(self.queue.clone()),
             input: Some(self.random.payloads()),
             identity: "client@shop".into(),
             request_id: self.random.uuid(),
-            search_attributes: Some(SearchAttributes { indexed_fields: attributes.map(attribute).into() }),
+            search_attributes: Some(SearchAttributes {
+                indexed_fields: attributes.map(attribute).into(),
+            }),
             ..StartWorkflowExecutionRequest::default()
         };
         self.step(input::Kind::Start(start.into())).map(drop)
@@ -164,14 +195,33 @@ impl Run<'_> {
         };
         let attributes = Attributes::ScheduleActivityTaskCommandAttributes(attributes);
         self.complete_workflow_task(new_command(CommandType::ScheduleActivityTask, attributes))?;
-        let StartWorkflowTask { run_id, scheduled_event_id, attempt, stamp, poll } = self.claim()?;
-        let start = StartActivity { run_id: run_id.clone(), scheduled_event_id, attempt, stamp, poll, permit: None };
+        let StartWorkflowTask {
+            run_id,
+            scheduled_event_id,
+            attempt,
+            stamp,
+            poll,
+        } = self.claim()?;
+        let start = StartActivity {
+            run_id: run_id.clone(),
+            scheduled_event_id,
+            attempt,
+            stamp,
+            poll,
+            permit: None,
+        };
         let reply::Kind::ActivityStarted(started) = self.step(input::Kind::StartActivity(start))? else {
             bail!("the activity did not start")
         };
         let started_time = started.started_time;
         let completion = CompleteActivity {
-            activity: Some(ActivityRef { run_id, scheduled_event_id, attempt, started_time, ..Default::default() }),
+            activity: Some(ActivityRef {
+                run_id,
+                scheduled_event_id,
+                attempt,
+                started_time,
+                ..Default::default()
+            }),
             result: Some(self.random.payloads()),
             identity: "worker@shop".into(),
             worker_version: None,
@@ -185,8 +235,18 @@ impl Run<'_> {
             bail!("the workflow task did not start")
         };
         let (commands, identity) = (vec![command], "worker@shop".into());
-        let request = Some(RespondWorkflowTaskCompletedRequest { commands, identity, ..Default::default() }.into());
-        match self.step(input::Kind::CompleteWorkflowTask(CompleteWorkflowTask { token: started.token, request }))? {
+        let request = Some(
+            RespondWorkflowTaskCompletedRequest {
+                commands,
+                identity,
+                ..Default::default()
+            }
+            .into(),
+        );
+        match self.step(input::Kind::CompleteWorkflowTask(CompleteWorkflowTask {
+            token: started.token,
+            request,
+        }))? {
             reply::Kind::WorkflowTaskCompleted(completed) if completed.failed.is_none() => Ok(()),
             other => bail!("the workflow task failed: {other:?}"),
         }
@@ -194,36 +254,57 @@ impl Run<'_> {
 
     /// Returns a poll's claim of the task that waits. That of an activity has the same fields.
     fn claim(&mut self) -> anyhow::Result<StartWorkflowTask> {
-        let (key, task) = waiting_tasks(&self.entity).into_iter().next().context("no task waits")?;
+        let (key, task) = waiting_tasks(&self.entity)
+            .into_iter()
+            .next()
+            .context("no task waits")?;
         let (request_id, identity, queue) = (self.random.uuid(), "worker@shop".into(), Some(self.queue.clone()));
         Ok(StartWorkflowTask {
             run_id: key.run_id,
             scheduled_event_id: key.scheduled_event_id,
             attempt: task.attempt,
             stamp: task.stamp,
-            poll: Some(Poll { request_id, identity, queue, ..Poll::default() }),
+            poll: Some(Poll {
+                request_id,
+                identity,
+                queue,
+                ..Poll::default()
+            }),
         })
     }
 
     fn completion(&mut self) -> Command {
-        let attributes = command::CompleteWorkflowExecutionCommandAttributes { result: Some(self.random.payloads()) };
+        let attributes = command::CompleteWorkflowExecutionCommandAttributes {
+            result: Some(self.random.payloads()),
+        };
         let attributes = Attributes::CompleteWorkflowExecutionCommandAttributes(attributes);
         new_command(CommandType::CompleteWorkflowExecution, attributes)
     }
 
     fn failure(&mut self) -> Command {
-        let failure = Failure { message: format!("payment {} was declined", self.random.uuid()), ..Failure::default() };
+        let failure = Failure {
+            message: format!("payment {} was declined", self.random.uuid()),
+            ..Failure::default()
+        };
         let attributes = command::FailWorkflowExecutionCommandAttributes { failure: Some(failure) };
-        new_command(CommandType::FailWorkflowExecution, Attributes::FailWorkflowExecutionCommandAttributes(attributes))
+        new_command(
+            CommandType::FailWorkflowExecution,
+            Attributes::FailWorkflowExecutionCommandAttributes(attributes),
+        )
     }
 
     /// Returns the command for a timer that fires within the next 30 days, but not in the first one.
     fn timer(&mut self) -> Command {
         let due_in = DAY_SECONDS + self.random.below(29 * DAY_SECONDS);
         let timeout = seconds((self.month.end - self.now) / SECOND + due_in.cast_signed());
-        let attributes =
-            command::StartTimerCommandAttributes { timer_id: "1".into(), start_to_fire_timeout: Some(timeout) };
-        new_command(CommandType::StartTimer, Attributes::StartTimerCommandAttributes(attributes))
+        let attributes = command::StartTimerCommandAttributes {
+            timer_id: "1".into(),
+            start_to_fire_timeout: Some(timeout),
+        };
+        new_command(
+            CommandType::StartTimer,
+            Attributes::StartTimerCommandAttributes(attributes),
+        )
     }
 
     /// Applies an input up to a second after the previous one, and returns the reply.
@@ -240,7 +321,14 @@ impl Run<'_> {
             feature_level: self.month.meta.cluster.feature_level,
             request_id_version: 0,
         };
-        let step = step(&self.entity, &Input { kind: Some(kind), origin: None }, &context);
+        let step = step(
+            &self.entity,
+            &Input {
+                kind: Some(kind),
+                origin: None,
+            },
+            &context,
+        );
         for row in step.rows {
             match row {
                 Row::Visibility { now, .. } => self.record = now,
@@ -269,7 +357,10 @@ impl Random {
     }
 
     fn pick(&mut self, texts: &[&'static str]) -> &'static str {
-        texts.get(self.below(texts.len() as u64) as usize).copied().unwrap_or_default()
+        texts
+            .get(self.below(texts.len() as u64) as usize)
+            .copied()
+            .unwrap_or_default()
     }
 
     fn uuid(&mut self) -> String {
@@ -278,7 +369,13 @@ impl Random {
 
     /// Returns about 64 bytes of JSON.
     fn payloads(&mut self) -> Payloads {
-        Payloads { payloads: vec![json(format!(r#"{{"id":"{}","cents":{}}}"#, self.uuid(), self.below(100_000)))] }
+        Payloads {
+            payloads: vec![json(format!(
+                r#"{{"id":"{}","cents":{}}}"#,
+                self.uuid(),
+                self.below(100_000)
+            ))],
+        }
     }
 }
 
@@ -293,11 +390,19 @@ fn workflow_id(number: u32) -> String {
 }
 
 fn new_command(kind: CommandType, attributes: Attributes) -> Command {
-    Command { command_type: kind.into(), attributes: Some(attributes), ..Command::default() }
+    Command {
+        command_type: kind.into(),
+        attributes: Some(attributes),
+        ..Command::default()
+    }
 }
 
 fn json(text: String) -> Payload {
-    Payload { metadata: [("encoding".into(), "json/plain".into())].into(), data: text.into(), ..Payload::default() }
+    Payload {
+        metadata: [("encoding".into(), "json/plain".into())].into(),
+        data: text.into(),
+        ..Payload::default()
+    }
 }
 
 fn seconds(seconds: i64) -> prost_types::Duration {

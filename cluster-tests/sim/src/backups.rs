@@ -28,7 +28,11 @@ pub const URI: &str = "s3://backups";
 /// Turns on continuous backup in a healthy cluster, and returns the repository that it writes to.
 pub async fn schedule(world: &World) -> anyhow::Result<Repository> {
     let node = world.nodes().into_iter().next().context("there is no node")?;
-    let request = ScheduleBackupRequest { destination: URI.into(), continuous: true, ..Default::default() };
+    let request = ScheduleBackupRequest {
+        destination: URI.into(),
+        continuous: true,
+        ..Default::default()
+    };
     admin(world, &node).schedule_backup(request).await?;
     let view = node.up().context("the node is down")?.internals.meta.view();
     repository(world, &view.cluster.cluster_id)
@@ -38,7 +42,13 @@ pub async fn schedule(world: &World) -> anyhow::Result<Repository> {
 pub fn repository(world: &World, cluster_id: &str) -> anyhow::Result<Repository> {
     let root = Stores::model(world.blobs.clone()).open(&URI.parse()?)?;
     let entropy = Arc::new(Seeded(Mutex::new(Rng::of(world.options.seed, "repository"))));
-    Ok(Repository::new(&root, cluster_id, None, Tasks::single_threaded(), entropy))
+    Ok(Repository::new(
+        &root,
+        cluster_id,
+        None,
+        Tasks::single_threaded(),
+        entropy,
+    ))
 }
 
 /// Destroys every machine and its disk.
@@ -53,7 +63,10 @@ pub async fn destroy_cluster(world: &World) {
 /// Restores `point` on three new machines, and waits until they have formed a cluster, which is held.
 pub async fn restore_cluster(world: &World, repository: &Repository, point: &PointRef) -> anyhow::Result<()> {
     let machines = [(); 3].map(|()| world.add_machine());
-    let (mut rng, points) = (Rng::of(world.options.seed, "interruptions"), repository.all_points().await?);
+    let (mut rng, points) = (
+        Rng::of(world.options.seed, "interruptions"),
+        repository.all_points().await?,
+    );
     for (number, machine) in machines.iter().enumerate() {
         // All but the first machine begin with attempts that fail, at any point, and lose their power after each.
         for _ in 0..3 * number {
@@ -71,7 +84,10 @@ pub async fn restore_cluster(world: &World, repository: &Repository, point: &Poi
             if is_finished {
                 // This is the state just before the last step.
                 let dir = DataDir::existing(Arc::new(machine.disk.clone()), Path::new(DATA));
-                dir.write_restored(&RestoredData { is_complete: false, ..dir.restored()?.unwrap_or_default() })?;
+                dir.write_restored(&RestoredData {
+                    is_complete: false,
+                    ..dir.restored()?.unwrap_or_default()
+                })?;
             } else if rng.per_mille(500) {
                 machine.store().flush()?;
             }
@@ -81,12 +97,23 @@ pub async fn restore_cluster(world: &World, repository: &Repository, point: &Poi
         restore_machine(machine, repository, &repository.open_point(point).await?, no_progress()).await?;
         // The restored files must survive a loss of power.
         machine.crash(true);
-        let all = Limit { rows: usize::MAX, bytes: usize::MAX };
+        let all = Limit {
+            rows: usize::MAX,
+            bytes: usize::MAX,
+        };
         let rows = |machine: &SimNode| machine.store().page(&KeyRange::all(), Direction::Forward, all);
-        ensure!(rows(machine)? == rows(&machines[0])?, "violated: restore: an interrupted restore has other rows");
+        ensure!(
+            rows(machine)? == rows(&machines[0])?,
+            "violated: restore: an interrupted restore has other rows"
+        );
         let seeds = machines.iter().map(|seed| format!("{}:7234", seed.host)).collect();
         let shards = world.options.shards;
-        *machine.role.lock() = Some(Role::JoinOrBootstrap { seeds, expect: 3, shards, replication_factor: 3 });
+        *machine.role.lock() = Some(Role::JoinOrBootstrap {
+            seeds,
+            expect: 3,
+            shards,
+            replication_factor: 3,
+        });
     }
     for machine in &machines {
         world.start(machine);
@@ -107,15 +134,32 @@ pub async fn restore_machine(
     progress: Progress,
 ) -> anyhow::Result<()> {
     let (vfs, store): (Arc<dyn Vfs>, Arc<dyn StateStore>) = (Arc::new(machine.disk.clone()), machine.store());
-    let target = restore::Target { vfs: &vfs, dir: Path::new(DATA), tasks: &Tasks::single_threaded() };
-    restore::restore(target, |_| Ok(store), repository, plan, restore::Options::default(), progress).await.map(drop)
+    let target = restore::Target {
+        vfs: &vfs,
+        dir: Path::new(DATA),
+        tasks: &Tasks::single_threaded(),
+    };
+    restore::restore(
+        target,
+        |_| Ok(store),
+        repository,
+        plan,
+        restore::Options::default(),
+        progress,
+    )
+    .await
+    .map(drop)
 }
 
 /// Ends the hold of a cluster, and waits until every node knows.
 pub async fn resume(world: &World) -> anyhow::Result<()> {
     for node in world.nodes() {
         admin(world, &node)
-            .resume_cluster(ResumeClusterRequest { force: true, delete_expired: true, ..Default::default() })
+            .resume_cluster(ResumeClusterRequest {
+                force: true,
+                delete_expired: true,
+                ..Default::default()
+            })
             .await?;
     }
     Ok(())

@@ -75,7 +75,11 @@ pub fn run_seed(campaign: &Campaign, seed: u64) -> anyhow::Result<Outcome> {
     let last = text.lines().last().unwrap_or_default();
     serde_json::from_str(last).with_context(|| {
         let why = String::from_utf8_lossy(&output.stderr);
-        format!("seed {seed}: no outcome ({}): {}", output.status, why.lines().last().unwrap_or_default())
+        format!(
+            "seed {seed}: no outcome ({}): {}",
+            output.status,
+            why.lines().last().unwrap_or_default()
+        )
     })
 }
 
@@ -89,8 +93,9 @@ impl Campaign {
         let summary = Mutex::new(Summary::default());
         let started_at = Instant::now();
         let results: Vec<anyhow::Result<()>> = std::thread::scope(|scope| {
-            let workers: Vec<_> =
-                (0..self.jobs.max(1)).map(|_| scope.spawn(|| self.work(&next, &summary, started_at))).collect();
+            let workers: Vec<_> = (0..self.jobs.max(1))
+                .map(|_| scope.spawn(|| self.work(&next, &summary, started_at)))
+                .collect();
             workers
                 .into_iter()
                 .map(|worker| worker.join().unwrap_or_else(|_| anyhow::bail!("a thread panicked")))
@@ -140,10 +145,22 @@ impl Campaign {
     /// Runs the scenario whose turn it is at `seed`, and returns its failure, if any.
     fn run_scenario(&self, seed: u64) -> anyhow::Result<Option<String>> {
         let names: BTreeSet<&str> = scenarios::ALL.iter().map(|(name, _)| *name).collect();
-        let name = names.iter().nth(usize::try_from(seed)? % names.len()).context("there is no scenario")?;
+        let name = names
+            .iter()
+            .nth(usize::try_from(seed)? % names.len())
+            .context("there is no scenario")?;
         let arguments = ["scenario", "--name", name, "--seed", &seed.to_string()];
-        let output = Command::new(&self.program).args(arguments).stdin(Stdio::null()).output()?;
-        let failure = || format!("`sim {}`: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim());
+        let output = Command::new(&self.program)
+            .args(arguments)
+            .stdin(Stdio::null())
+            .output()?;
+        let failure = || {
+            format!(
+                "`sim {}`: {}",
+                arguments.join(" "),
+                String::from_utf8_lossy(&output.stderr).trim()
+            )
+        };
         Ok((!output.status.success()).then(failure))
     }
 
@@ -152,7 +169,9 @@ impl Campaign {
             return;
         }
         let share = summary.runs as f64 / self.seeds.max(1) as f64;
-        let bar: String = (0..30).map(|at| if f64::from(at) < share * 30.0 { '#' } else { '.' }).collect();
+        let bar: String = (0..30)
+            .map(|at| if f64::from(at) < share * 30.0 { '#' } else { '.' })
+            .collect();
         let left = Duration::from_secs_f64(started_at.elapsed().as_secs_f64() * (1.0 / share.max(0.001) - 1.0));
         let line = format!(
             "[{bar}] {}/{} seeds, {} failed, {:.1} virtual hours, {} s left",
@@ -201,13 +220,21 @@ impl Summary {
             let runs = self.in_runs.get(name).copied().unwrap_or(0);
             text.push_str(&format!("  {name:<44} {times:>7}   in {runs} runs\n"));
         }
-        let points = self.counts.keys().filter(|name| name.starts_with(CRASH_COUNTER_PREFIX)).count();
+        let points = self
+            .counts
+            .keys()
+            .filter(|name| name.starts_with(CRASH_COUNTER_PREFIX))
+            .count();
         text.push_str(&format!("  nodes crashed at {points} distinct points\n"));
         for (seed, why) in &self.inconclusive {
             text.push_str(&format!("  seed {seed} is inconclusive: {why}\n"));
         }
         for outcome in &self.failed {
-            text.push_str(&format!("  seed {} FAILED: {}\n", outcome.seed, outcome.violations.join("; ")));
+            text.push_str(&format!(
+                "  seed {} FAILED: {}\n",
+                outcome.seed,
+                outcome.violations.join("; ")
+            ));
         }
         if let Some((seed, what)) = &self.found {
             text.push_str(&format!("  seed {seed} detected the planted bug: {what}\n"));

@@ -46,21 +46,36 @@ pub fn plans(world: &World) -> Vec<Plan> {
     let span = u64::try_from(world.options.fault_phase.as_millis()).unwrap_or(30_000);
     let plans = (0..world.options.workflows).map(|number| {
         let shared = rng.per_mille(200);
-        let workflow_id = if shared { format!("shared-{}", rng.below(3)) } else { format!("w-{number}") };
+        let workflow_id = if shared {
+            format!("shared-{}", rng.below(3))
+        } else {
+            format!("w-{number}")
+        };
         let script = script::draw(rng);
         let after = rng.millis(0..=span);
-        let given = world
-            .options
-            .external_signals
-            .then(|| [script::SIGNAL_RECEIVER, script::SIGNAL_SENDER].get(usize::try_from(number).ok()?).copied());
+        let given = world.options.external_signals.then(|| {
+            [script::SIGNAL_RECEIVER, script::SIGNAL_SENDER]
+                .get(usize::try_from(number).ok()?)
+                .copied()
+        });
         if let Some((workflow_id, script)) = given.flatten() {
             let (workflow_id, script) = (workflow_id.to_string(), script.to_string());
-            return Plan { workflow_id, request_id: format!("r-{number}"), script, after: Duration::from_secs(3) };
+            return Plan {
+                workflow_id,
+                request_id: format!("r-{number}"),
+                script,
+                after: Duration::from_secs(3),
+            };
         }
         if !shared && !script.contains('R') {
             world.ledger.known.lock().single_run.insert(workflow_id.clone());
         }
-        Plan { workflow_id, request_id: format!("r-{number}"), script, after }
+        Plan {
+            workflow_id,
+            request_id: format!("r-{number}"),
+            script,
+            after,
+        }
     });
     plans.collect()
 }
@@ -91,7 +106,9 @@ pub async fn start(world: Arc<World>, plan: Plan, mut rng: Rng) {
         }
         let response = world.service(&mut rng).start_workflow_execution(call).await;
         let code = response.as_ref().map_or_else(Status::code, |_| Code::Ok);
-        world.trace.line(&format!("start {} {}: {code:?}", plan.workflow_id, plan.request_id));
+        world
+            .trace
+            .line(&format!("start {} {}: {code:?}", plan.workflow_id, plan.request_id));
         match response {
             Ok(response) => {
                 world.counters.count("workflow started");
@@ -147,10 +164,14 @@ async fn signal(world: Arc<World>, plan: Plan, mut rng: Rng) {
         loop {
             let mut call = Request::new(request.clone());
             call.set_timeout(CALL_TIMEOUT);
-            let handle = world.calls.call(&plan.workflow_id, Call::Signal { request: name.clone() });
+            let handle = world
+                .calls
+                .call(&plan.workflow_id, Call::Signal { request: name.clone() });
             let response = world.service(&mut rng).signal_workflow_execution(call).await;
             let code = response.as_ref().map_or_else(Status::code, |_| Code::Ok);
-            world.trace.line(&format!("signal {} {name}: {code:?}", plan.workflow_id));
+            world
+                .trace
+                .line(&format!("signal {} {name}: {code:?}", plan.workflow_id));
             match response {
                 Ok(_) => {
                     world.counters.count("signal accepted");
@@ -182,7 +203,11 @@ pub async fn read(world: Arc<World>, mut rng: Rng) {
         sleep(pause).await;
         let run = {
             let known = world.ledger.known.lock();
-            let runs: Vec<_> = known.runs.iter().map(|(run, of)| (of.workflow_id.clone(), run.clone())).collect();
+            let runs: Vec<_> = known
+                .runs
+                .iter()
+                .map(|(run, of)| (of.workflow_id.clone(), run.clone()))
+                .collect();
             rng.pick(&runs).cloned()
         };
         let Some((workflow_id, run_id)) = run else { continue };
@@ -200,7 +225,9 @@ pub async fn compare(world: Arc<World>, mut rng: Rng) {
         let pause = rng.millis(100..=600);
         sleep(pause).await;
         // The most recently observed run is the most likely to expose a stale read.
-        let Some((workflow_id, run_id)) = world.ledger.known.lock().latest.clone() else { continue };
+        let Some((workflow_id, run_id)) = world.ledger.known.lock().latest.clone() else {
+            continue;
+        };
         let reads = world.nodes().into_iter().map(|node| {
             let (world, workflow_id, run_id) = (Arc::clone(&world), workflow_id.clone(), run_id.clone());
             tokio::spawn(async move {
@@ -225,7 +252,12 @@ pub async fn history(
     run_id: &str,
 ) -> Result<Vec<HistoryEvent>, Status> {
     let expected = reads::expectations(world, workflow_id, run_id);
-    let handle = world.calls.call(workflow_id, Call::Describe { run: Some(run_id.to_string()) });
+    let handle = world.calls.call(
+        workflow_id,
+        Call::Describe {
+            run: Some(run_id.to_string()),
+        },
+    );
     let mut events = Vec::new();
     let mut token = bytes::Bytes::new();
     loop {
@@ -238,7 +270,9 @@ pub async fn history(
         });
         request.set_timeout(CALL_TIMEOUT);
         let page = world.service(rng).get_workflow_execution_history(request).await;
-        let page = page.inspect_err(|status| reads::failed(world, run_id, status))?.into_inner();
+        let page = page
+            .inspect_err(|status| reads::failed(world, run_id, status))?
+            .into_inner();
         events.extend(page.history.unwrap_or_default().events);
         token = page.next_page_token;
         if token.is_empty() {
@@ -246,9 +280,17 @@ pub async fn history(
         }
     }
     let running = !events.last().is_some_and(is_close_event);
-    world.calls.returned(&handle, CallResult::Described { run: run_id.to_string(), running });
+    world.calls.returned(
+        &handle,
+        CallResult::Described {
+            run: run_id.to_string(),
+            running,
+        },
+    );
     world.counters.count("history read");
-    world.trace.line(&format!("history of {workflow_id} {run_id}: {} events", events.len()));
+    world
+        .trace
+        .line(&format!("history of {workflow_id} {run_id}: {} events", events.len()));
     histories::contiguous(world, workflow_id, run_id, &events);
     histories::observed(world, workflow_id, run_id, &events);
     reads::history(world, run_id, &expected, &events);
@@ -308,10 +350,16 @@ async fn describe_at(
     let requested_run = Some(run_id.to_string()).filter(|run| !run.is_empty());
     let handle = world.calls.call(workflow_id, Call::Describe { run: requested_run });
     let response = service.describe_workflow_execution(request).await;
-    let response = response.inspect_err(|status| reads::failed(world, run_id, status))?.into_inner();
+    let response = response
+        .inspect_err(|status| reads::failed(world, run_id, status))?
+        .into_inner();
     world.counters.count("description read");
     let info = response.workflow_execution_info.clone().unwrap_or_default();
-    world.trace.line(&format!("{workflow_id} {run_id}: {:?}, {} events", info.status(), info.history_length));
+    world.trace.line(&format!(
+        "{workflow_id} {run_id}: {:?}, {} events",
+        info.status(),
+        info.history_length
+    ));
     let running = info.status() == WorkflowExecutionStatus::Running;
     let run = info.execution.clone().unwrap_or_default().run_id;
     world.calls.returned(&handle, CallResult::Described { run, running });
@@ -324,7 +372,10 @@ async fn query(world: &World, rng: &mut Rng, workflow_id: &str, run_id: &str) {
     let mut request = Request::new(QueryWorkflowRequest {
         namespace: NAMESPACE.to_string(),
         execution: Some(execution(workflow_id, run_id)),
-        query: Some(WorkflowQuery { query_type: "signals".into(), ..WorkflowQuery::default() }),
+        query: Some(WorkflowQuery {
+            query_type: "signals".into(),
+            ..WorkflowQuery::default()
+        }),
         ..QueryWorkflowRequest::default()
     });
     request.set_timeout(CALL_TIMEOUT);
@@ -334,7 +385,9 @@ async fn query(world: &World, rng: &mut Rng, workflow_id: &str, run_id: &str) {
         return world.counters.count("query failed");
     };
     world.counters.count("query answered");
-    let signals = script::text(response.into_inner().query_result.as_ref()).parse().unwrap_or(0);
+    let signals = script::text(response.into_inner().query_result.as_ref())
+        .parse()
+        .unwrap_or(0);
     world.trace.line(&format!("query of {workflow_id}: {signals} signals"));
     reads::queried(world, workflow_id, &expected, signals);
 }
@@ -363,7 +416,10 @@ fn has_reset_parent(world: &World, workflow_id: &str) -> bool {
 }
 
 pub fn execution(workflow_id: &str, run_id: &str) -> WorkflowExecution {
-    WorkflowExecution { workflow_id: workflow_id.to_string(), run_id: run_id.to_string() }
+    WorkflowExecution {
+        workflow_id: workflow_id.to_string(),
+        run_id: run_id.to_string(),
+    }
 }
 
 fn is_close_event(event: &HistoryEvent) -> bool {

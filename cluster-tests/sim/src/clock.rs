@@ -20,7 +20,11 @@ pub struct SimClock {
 
 impl SimClock {
     pub fn new(started_at: Instant) -> Self {
-        Self { started_at, offset: AtomicI64::new(0), drift: AtomicI64::new(0) }
+        Self {
+            started_at,
+            offset: AtomicI64::new(0),
+            drift: AtomicI64::new(0),
+        }
     }
 
     pub fn set_offset_ms(&self, offset_ms: i64) {

@@ -52,9 +52,12 @@ impl DiskCopy {
     fn start(&self, world: &World, seeds: &[String]) {
         self.ended(world);
         if !self.machine.has_process() {
-            world.trace.line(&format!("the copy of node {} starts", self.original.number));
+            world
+                .trace
+                .line(&format!("the copy of node {} starts", self.original.number));
             world.counters.count("copy started");
-            self.machine.start(&world.options, seeds.to_vec(), world, self.events.clone());
+            self.machine
+                .start(&world.options, seeds.to_vec(), world, self.events.clone());
         }
     }
 
@@ -63,7 +66,9 @@ impl DiskCopy {
         let mut as_copy = false;
         while let Ok(event) = self.node_events.lock().try_recv() {
             let NodeEvent::Ended(_, why) = event else { continue };
-            world.trace.line(&format!("the copy of node {} exited: {why}", self.original.number));
+            world
+                .trace
+                .line(&format!("the copy of node {} exited: {why}", self.original.number));
             self.machine.crash(false);
             as_copy |= copies::check_exit(world, self, &why);
         }
@@ -78,7 +83,11 @@ pub async fn inject(world: &Arc<World>, rng: &mut Rng) -> bool {
         return false;
     }
     let mut originals = world.nodes();
-    let count = if rng.per_mille(500) { originals.len() as u64 } else { rng.between(1..=2) };
+    let count = if rng.per_mille(500) {
+        originals.len() as u64
+    } else {
+        rng.between(1..=2)
+    };
     while originals.len() as u64 > count {
         originals.remove(usize::try_from(rng.below(originals.len() as u64)).unwrap_or(0));
     }
@@ -108,7 +117,9 @@ pub async fn inject(world: &Arc<World>, rng: &mut Rng) -> bool {
 fn is_connected(world: &World) -> bool {
     let nodes = world.nodes();
     nodes.iter().all(|node| {
-        let Some(up) = node.up().filter(|_| node.has_power()) else { return false };
+        let Some(up) = node.up().filter(|_| node.has_power()) else {
+            return false;
+        };
         let mut others = nodes.iter().filter(|other| other.number != node.number);
         others.all(|other| other.id().is_some_and(|id| up.internals.peers.heard_lately(id)))
     })
@@ -121,7 +132,9 @@ async fn run(world: Arc<World>, mut rng: Rng) {
     let originals: Vec<String> = world.nodes().iter().map(|node| address(node)).collect();
     let seeds = [Vec::new(), each_other.clone(), originals];
     while !world.call_faults.is_healed() {
-        let (Some(copy), Some(seeds)) = (rng.pick(copies), rng.pick(&seeds)) else { return };
+        let (Some(copy), Some(seeds)) = (rng.pick(copies), rng.pick(&seeds)) else {
+            return;
+        };
         let (original, length) = (&copy.original, rng.millis(500..=4_000));
         let is_healthy = original.up().is_some() && !original.corrupted.load(Ordering::Relaxed);
         match rng.below(6) {
@@ -134,7 +147,9 @@ async fn run(world: Arc<World>, mut rng: Rng) {
                 sleep(2 * length).await;
                 let has_quorum =
                     |copy: &DiskCopy| copy.machine.up().is_some_and(|up| up.internals.health.is_caught_up());
-                world.counters.add("copies formed a cluster", u64::from(copies.iter().any(has_quorum)));
+                world
+                    .counters
+                    .add("copies formed a cluster", u64::from(copies.iter().any(has_quorum)));
                 set_cut(&world, copies, false);
             }
             1 | 2 if is_healthy => {
@@ -195,7 +210,10 @@ pub async fn finish(world: &World) {
             }
         }
         if !has_ended {
-            world.report_violation(format!("copies: the copy of node {} did not exit", copy.original.number));
+            world.report_violation(format!(
+                "copies: the copy of node {} did not exit",
+                copy.original.number
+            ));
         }
     }
     for copy in copies {

@@ -35,11 +35,15 @@ pub async fn inject(world: &Arc<World>, rng: &mut Rng, victim: &Arc<SimNode>, la
         return false;
     }
     let rng = Rng::of(rng.next(), "damage");
-    tokio::spawn(run(Arc::clone(world), rng, Arc::clone(victim), Arc::clone(lagging))).await.unwrap_or(false)
+    tokio::spawn(run(Arc::clone(world), rng, Arc::clone(victim), Arc::clone(lagging)))
+        .await
+        .unwrap_or(false)
 }
 
 async fn run(world: Arc<World>, mut rng: Rng, victim: Arc<SimNode>, lagging: Arc<SimNode>) -> bool {
-    let Ok(older) = Image::capture(&victim.disk, Path::new(DATA)) else { return false };
+    let Ok(older) = Image::capture(&victim.disk, Path::new(DATA)) else {
+        return false;
+    };
     let older_rows = victim.store().durable_copy();
     victim.disk.cut_power_at(None);
     world.crash(&lagging, false);
@@ -82,15 +86,21 @@ fn corrupt(rng: &mut Rng, victim: &SimNode, older: &Image, older_rows: ModelStor
     let paths: Vec<PathBuf> = match rng.below(10) {
         0 => {
             let lost = rng.per_mille(300);
-            victim.set_store(if lost { SimNode::fresh_store(&victim.disk) } else { older_rows });
+            victim.set_store(if lost {
+                SimNode::fresh_store(&victim.disk)
+            } else {
+                older_rows
+            });
             return format!("the state store is {}", if lost { "removed" } else { "an older copy" });
         }
         1 => vec![Path::new(DATA).join("log")],
         2 | 3 => now.paths(),
         // Usually pick the segments with the entries that the lagging replica lacks.
-        _ => {
-            now.changed_since(older).into_iter().filter(|path| path.starts_with(Path::new(DATA).join("log"))).collect()
-        }
+        _ => now
+            .changed_since(older)
+            .into_iter()
+            .filter(|path| path.starts_with(Path::new(DATA).join("log")))
+            .collect(),
     };
     let (Some(path), Some(kind)) = (rng.pick(&paths), rng.pick(&CorruptionKind::ALL)) else {
         return "no corruption".into();

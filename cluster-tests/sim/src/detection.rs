@@ -11,13 +11,25 @@ use super::run::Outcome;
 pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
     match bug {
         // Acknowledged data is lost from histories, the log or one replica. Opening the log detects corruption.
-        Bug::AckBeforeSync | Bug::SyncErrorIgnored => {
-            &["durability", "consistency", "exactly-once", "linearizability", "lists", "replay", "node: the log"]
-        }
+        Bug::AckBeforeSync | Bug::SyncErrorIgnored => &[
+            "durability",
+            "consistency",
+            "exactly-once",
+            "linearizability",
+            "lists",
+            "replay",
+            "node: the log",
+        ],
         // These allow two leaders in one term. An assertion in openraft may catch that first.
-        Bug::VoteNotKept | Bug::TermResumed => {
-            &["durability", "consistency", "exactly-once", "linearizability", "lists", "replay", "panic"]
-        }
+        Bug::VoteNotKept | Bug::TermResumed => &[
+            "durability",
+            "consistency",
+            "exactly-once",
+            "linearizability",
+            "lists",
+            "replay",
+            "panic",
+        ],
         Bug::DeferredFollowerCounted | Bug::DeferralProlonged | Bug::LastCommitUnannounced => &["deferred-followers"],
         Bug::ReadWithoutBarrier => &["linearizability", "lists"],
         Bug::DedupOff | Bug::DoubleCompletion | Bug::RetriedAsNew | Bug::ReceiptsLost => &["exactly-once"],
@@ -78,15 +90,28 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::SkipMovesShardTime => &["time-skipping"],
         Bug::PermitsForgotten | Bug::SilentShardUncounted => &["concurrency"],
         Bug::EarlierRunsUncounted | Bug::ParentsKeepPermits => &["workflow-limits"],
-        Bug::LostMemoryApplied | Bug::HoleApplied => {
-            &["durability", "consistency", "liveness of rows", "exactly-once", "linearizability", "lists", "replay"]
-        }
+        Bug::LostMemoryApplied | Bug::HoleApplied => &[
+            "durability",
+            "consistency",
+            "liveness of rows",
+            "exactly-once",
+            "linearizability",
+            "lists",
+            "replay",
+        ],
         // The state store loses rows that the log can no longer restore.
         Bug::PurgeAboveFlushed => &["durability", "consistency", "lists", "node: the log"],
         Bug::StartedRewritten => &["consistency", "replay"],
         Bug::SoftStartUnapplied | Bug::SoftStartWithoutLease | Bug::ResultBeforeCommit => &["soft-starts"],
         // A node that lacks committed entries is elected leader.
-        Bug::LostTailAccepted => &["durability", "consistency", "exactly-once", "linearizability", "lists", "replay"],
+        Bug::LostTailAccepted => &[
+            "durability",
+            "consistency",
+            "exactly-once",
+            "linearizability",
+            "lists",
+            "replay",
+        ],
         Bug::PollsNotWithdrawn => &["shutdown"],
         Bug::SilenceMeansEmpty => &["bootstrap"],
         Bug::ShortPages => &["consistency", "linearizability"],
@@ -98,12 +123,16 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
 pub fn detecting_violation(bug: Bug, outcome: &Outcome) -> Option<&String> {
     outcome.violations.iter().find(|violation| {
         // Strip the timestamp.
-        let what = violation.split_once(" s: ").map_or(violation.as_str(), |(_, what)| what);
+        let what = violation
+            .split_once(" s: ")
+            .map_or(violation.as_str(), |(_, what)| what);
         expected_violations(bug).iter().any(|label| has_label(what, label))
     })
 }
 
 /// Returns whether `violation` starts with the whole of `label`, and not only with its first letters.
 fn has_label(violation: &str, label: &str) -> bool {
-    violation.strip_prefix(label).is_some_and(|rest| !rest.starts_with(|next: char| next.is_ascii_alphanumeric()))
+    violation
+        .strip_prefix(label)
+        .is_some_and(|rest| !rest.starts_with(|next: char| next.is_ascii_alphanumeric()))
 }

@@ -72,11 +72,18 @@ impl Internet {
         let fate = {
             let (mut state, host) = (self.0.lock(), exchange.url.host_str().unwrap_or_default());
             *state.requests.entry(host.into()).or_default() += 1;
-            state.behaviors.get_mut(host).map_or(Fate::Refused, |behavior| behavior())
+            state
+                .behaviors
+                .get_mut(host)
+                .map_or(Fate::Refused, |behavior| behavior())
         };
         // The request is on its way even if its sender crashes.
         if let Fate::Accepted | Fate::Unacknowledged(_) = fate {
-            let delay = if let Fate::Unacknowledged(delay) = fate { delay } else { LATENCY };
+            let delay = if let Fate::Unacknowledged(delay) = fate {
+                delay
+            } else {
+                LATENCY
+            };
             tokio::spawn(self.clone().arrive(exchange, delay));
         }
         sleep(2 * LATENCY).await;
@@ -92,8 +99,16 @@ impl Internet {
 
     async fn arrive(self, exchange: Exchange, delay: Duration) {
         sleep(delay).await;
-        let arrival = Arrival { at: Instant::now(), body: exchange.body };
-        self.0.lock().arrivals.entry(exchange.url.into()).or_default().push(arrival);
+        let arrival = Arrival {
+            at: Instant::now(),
+            body: exchange.body,
+        };
+        self.0
+            .lock()
+            .arrivals
+            .entry(exchange.url.into())
+            .or_default()
+            .push(arrival);
     }
 }
 

@@ -74,17 +74,27 @@ impl LastingFault {
 
     /// Returns whether the node works well at times, so that the status may rightly count on it.
     pub fn is_intermittent(self) -> bool {
-        matches!(self, Self::FlappingLink | Self::WrongMtu | Self::Starved | Self::Flapping)
+        matches!(
+            self,
+            Self::FlappingLink | Self::WrongMtu | Self::Starved | Self::Flapping
+        )
     }
 
     /// Keeps `node` in this state until the future is dropped. `nemesis::heal` then undoes it.
     pub async fn apply(self, world: Arc<World>, node: Arc<SimNode>) {
         let mut rng = Rng::of(world.options.seed, &format!("{self:?} at {}", node.number));
-        let peers: Vec<_> = world.nodes().into_iter().filter(|peer| peer.number != node.number).collect();
+        let peers: Vec<_> = world
+            .nodes()
+            .into_iter()
+            .filter(|peer| peer.number != node.number)
+            .collect();
         let Some(peer) = rng.pick(&peers).cloned() else { return };
         let (network, sync_delay, percent) = (&world.network, rng.millis(50..=3_000), rng.between(30..=90));
         let (is_completely_full, is_inbound) = (rng.per_mille(400), rng.per_mille(500));
-        world.trace.line(&format!("lasting fault {self:?} at {}, with {}", node.number, peer.number));
+        world.trace.line(&format!(
+            "lasting fault {self:?} at {}, with {}",
+            node.number, peer.number
+        ));
         world.counters.count(&format!("lasting {self:?}"));
         if matches!(self, Self::NoInbound | Self::NoOutbound) {
             for peer in &peers {
@@ -103,7 +113,9 @@ impl LastingFault {
                     sleep(rng.millis(1_000..=6_000)).await;
                 }
                 Self::SingleLink => {
-                    others.filter(|it| it.number != peer.number).for_each(|it| network.cut_both(&node.host, &it.host));
+                    others
+                        .filter(|it| it.number != peer.number)
+                        .for_each(|it| network.cut_both(&node.host, &it.host));
                 }
                 Self::NoInbound => others.for_each(|other| network.drop_dials(&other.host, &node.host)),
                 Self::NoOutbound => others.for_each(|other| network.drop_dials(&node.host, &other.host)),
@@ -137,5 +149,10 @@ impl LastingFault {
 
 /// Lets other files take all of a disk but `percent` of its reserve.
 pub fn fill(node: &SimNode, percent: u64) {
-    node.disk.fill(node.disk.space(Path::new(DATA)).ok().map(|space| free_min(space) * percent / 100));
+    node.disk.fill(
+        node.disk
+            .space(Path::new(DATA))
+            .ok()
+            .map(|space| free_min(space) * percent / 100),
+    );
 }

@@ -105,7 +105,10 @@ pub fn hash(event: &HistoryEvent) -> u64 {
 /// Returns the immutable prefix of a history. A pending workflow task at the end may still be discarded.
 pub fn settled(events: &[HistoryEvent]) -> &[HistoryEvent] {
     let open = |event: &&HistoryEvent| {
-        matches!(event.event_type(), EventType::WorkflowTaskScheduled | EventType::WorkflowTaskStarted)
+        matches!(
+            event.event_type(),
+            EventType::WorkflowTaskScheduled | EventType::WorkflowTaskStarted
+        )
     };
     let tail = events.iter().rev().take_while(open).count();
     events.get(..events.len() - tail).unwrap_or_default()

@@ -82,15 +82,26 @@ impl Calls {
         let inner = &mut *self.inner.lock();
         inner.count += 1;
         let ops = inner.ops.entry(workflow_id.to_string()).or_default();
-        ops.push(Op { called: inner.count, returned: None, call });
-        CallHandle { workflow_id: workflow_id.to_string(), index: ops.len() - 1 }
+        ops.push(Op {
+            called: inner.count,
+            returned: None,
+            call,
+        });
+        CallHandle {
+            workflow_id: workflow_id.to_string(),
+            index: ops.len() - 1,
+        }
     }
 
     /// Records the response to a call. Must not be called if the outcome is unknown.
     pub fn returned(&self, handle: &CallHandle, result: CallResult) {
         let inner = &mut *self.inner.lock();
         inner.count += 1;
-        if let Some(op) = inner.ops.get_mut(&handle.workflow_id).and_then(|ops| ops.get_mut(handle.index)) {
+        if let Some(op) = inner
+            .ops
+            .get_mut(&handle.workflow_id)
+            .and_then(|ops| ops.get_mut(handle.index))
+        {
             op.returned = Some((inner.count, result));
         }
     }

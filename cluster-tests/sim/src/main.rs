@@ -28,7 +28,9 @@ fn main() -> anyhow::Result<ExitCode> {
             flags.json = true;
             continue;
         }
-        let value = arguments.next().with_context(|| format!("{flag} needs a value\n{USAGE}"))?;
+        let value = arguments
+            .next()
+            .with_context(|| format!("{flag} needs a value\n{USAGE}"))?;
         match flag.as_str() {
             "--seed" | "--from" => flags.seed = value.parse()?,
             "--seeds" => flags.seeds = value.parse()?,
@@ -98,7 +100,11 @@ fn prepare(flags: &Flags) -> anyhow::Result<()> {
     // logging does not change the random numbers that the run receives.
     drop(std::hash::RandomState::new());
     if let Some(filter) = &flags.log {
-        tracing_subscriber::fmt().with_env_filter(filter).without_time().with_writer(std::io::stderr).init();
+        tracing_subscriber::fmt()
+            .with_env_filter(filter)
+            .without_time()
+            .with_writer(std::io::stderr)
+            .init();
     }
     if let Some(name) = &flags.plant {
         let bug = bristlecone_storage::planted::Bug::named(name);
@@ -145,7 +151,11 @@ fn run_seed(flags: &Flags) -> anyhow::Result<ExitCode> {
             flags.seed, outcome.hash, outcome.trace_lines
         );
     }
-    Ok(if outcome.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if outcome.violations.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn run_campaign(flags: Flags) -> anyhow::Result<ExitCode> {
@@ -161,6 +171,10 @@ fn run_campaign(flags: Flags) -> anyhow::Result<ExitCode> {
     };
     let summary = campaign.run()?;
     print!("{}", summary.table());
-    let good = if campaign.plant.is_some() { summary.found.is_some() } else { summary.passed() };
+    let good = if campaign.plant.is_some() {
+        summary.found.is_some()
+    } else {
+        summary.passed()
+    };
     Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -58,7 +58,12 @@ pub async fn run(world: Arc<World>) {
             copies_at = None;
         }
         let pause = rng.millis(200..=world.options.fault_pause_ms);
-        sleep(if pace.per_mille(world.options.quick_faults) { pause / 20 } else { pause }).await;
+        sleep(if pace.per_mille(world.options.quick_faults) {
+            pause / 20
+        } else {
+            pause
+        })
+        .await;
         // A randomly timed fault would rarely occur after a signal between workflows is applied but before it is
         // acknowledged. To hit that window, wait until a workflow sends signals, and inject the fault during the burst.
         let is_signalling =
@@ -67,8 +72,12 @@ pub async fn run(world: Arc<World>) {
             let moment = rng.millis(0..=SIGNAL_BURST_MS + world.options.call_ms_max);
             sleep(moment).await;
         }
-        let Some(fault) = rng.pick(&world.options.faults).copied() else { return };
-        let Some(mut node) = rng.pick(&world.nodes()).cloned() else { return };
+        let Some(fault) = rng.pick(&world.options.faults).copied() else {
+            return;
+        };
+        let Some(mut node) = rng.pick(&world.nodes()).cloned() else {
+            return;
+        };
         if is_signalling
             && rng.per_mille(500)
             && let Some(sender) = leader_of(&world, script::SIGNAL_SENDER.0)
@@ -97,7 +106,9 @@ fn arm_power_cut(world: &World, node: &SimNode) {
     if world.options.targeted_power_cuts && !world.call_faults.is_healed() {
         let life = format!("node {} from {:?} on", node.number, world.started_at.elapsed());
         let mut rng = Rng::of(world.options.seed, &life);
-        let moment = rng.pick(&POWER_CUT_TARGETS).map(|(place, changes)| (*place, rng.below(*changes)));
+        let moment = rng
+            .pick(&POWER_CUT_TARGETS)
+            .map(|(place, changes)| (*place, rng.below(*changes)));
         node.disk.cut_power_at(moment);
     }
 }
@@ -107,7 +118,11 @@ async fn reap_powerless_nodes(world: Arc<World>) {
     let mut rng = Rng::of(world.options.seed, "burials");
     loop {
         sleep(Duration::from_millis(100)).await;
-        for node in world.nodes().into_iter().filter(|node| node.has_process() && !node.has_power()) {
+        for node in world
+            .nodes()
+            .into_iter()
+            .filter(|node| node.has_process() && !node.has_power())
+        {
             world.crash(&node, true);
             restart_later(&world, node, rng.millis(300..=3_000));
         }
@@ -169,7 +184,9 @@ fn is_injected_disk_error(world: &World, why: &str) -> bool {
     let cut = world.options.targeted_power_cuts && why.contains("the power is off");
     let is_filled = world.options.lasting_fault == Some(LastingFault::FullDisk) && why.contains("disk is full");
     cut || is_filled
-        || reasons.iter().any(|(fault, reason)| world.options.faults.contains(fault) && why.contains(reason))
+        || reasons
+            .iter()
+            .any(|(fault, reason)| world.options.faults.contains(fault) && why.contains(reason))
 }
 
 pub fn restart_later(world: &Arc<World>, node: Arc<SimNode>, after: Duration) {
@@ -186,7 +203,11 @@ pub fn restart_later(world: &Arc<World>, node: Arc<SimNode>, after: Duration) {
 /// Reboots the machines that have lost power. A process only notices the loss when it writes to its log, which never
 /// happens while all of its groups are waiting for snapshots.
 pub fn restore_power(world: &Arc<World>) {
-    for node in world.nodes().iter().filter(|node| node.up().is_some() && !node.disk.has_power()) {
+    for node in world
+        .nodes()
+        .iter()
+        .filter(|node| node.up().is_some() && !node.disk.has_power())
+    {
         world.crash(node, true);
         restart_later(world, Arc::clone(node), Duration::from_millis(50));
     }
@@ -225,8 +246,14 @@ pub async fn inject(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<
 }
 
 async fn try_inject(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<SimNode>) -> bool {
-    let others: Vec<_> = world.nodes().into_iter().filter(|other| other.number != node.number).collect();
-    let Some(other) = rng.pick(&others).cloned() else { return false };
+    let others: Vec<_> = world
+        .nodes()
+        .into_iter()
+        .filter(|other| other.number != node.number)
+        .collect();
+    let Some(other) = rng.pick(&others).cloned() else {
+        return false;
+    };
     world.trace.line(&format!("fault {fault:?} at {}", node.number));
     match fault {
         Fault::PowerCut | Fault::Kill => {
@@ -300,7 +327,9 @@ async fn try_inject(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<
         Fault::Reset => world.network.reset(&node.host, &other.host),
         Fault::Latency => {
             let most = rng.millis(2..=120);
-            world.network.set_latency(&node.host, &other.host, Duration::ZERO..=most);
+            world
+                .network
+                .set_latency(&node.host, &other.host, Duration::ZERO..=most);
         }
         Fault::SlowDisk => node.disk.set_sync_delay(rng.millis(1..=250)),
         Fault::SyncFails => {
@@ -335,7 +364,9 @@ async fn try_inject(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<
                 node.clock.set_offset_ms(0);
             });
         }
-        Fault::ClockDrift => node.clock.set_drift_ppm(i64::try_from(rng.below(10_000)).unwrap_or(0) - 5_000),
+        Fault::ClockDrift => node
+            .clock
+            .set_drift_ppm(i64::try_from(rng.below(10_000)).unwrap_or(0) - 5_000),
         Fault::FlushSome => {
             let waiting = node.store().unflushed_writes() as u64;
             let some = usize::try_from(rng.below(waiting + 1)).unwrap_or(0);
@@ -367,16 +398,35 @@ pub fn heal_later(world: &Arc<World>, node: &SimNode, other: &SimNode, after: Du
 }
 
 pub fn admin(world: &World, node: &Arc<SimNode>) -> AdminServiceClient<Wire> {
-    AdminServiceClient::new(Wire { node: Arc::clone(node), call_faults: Arc::clone(&world.call_faults) })
+    AdminServiceClient::new(Wire {
+        node: Arc::clone(node),
+        call_faults: Arc::clone(&world.call_faults),
+    })
 }
 
 async fn transfer(world: &World, rng: &mut Rng, node: &Arc<SimNode>, other: &SimNode) -> bool {
-    let (Some(up), Some(to)) = (node.up(), other.up()) else { return false };
-    let groups: Vec<u64> = up.internals.groups.list().iter().map(bristlecone_raft::Group::id).collect();
-    let Some(group_id) = rng.pick(&groups).copied() else { return false };
-    let request = TransferLeaderRequest { group_id, node_id: to.internals.control.node().node_id };
+    let (Some(up), Some(to)) = (node.up(), other.up()) else {
+        return false;
+    };
+    let groups: Vec<u64> = up
+        .internals
+        .groups
+        .list()
+        .iter()
+        .map(bristlecone_raft::Group::id)
+        .collect();
+    let Some(group_id) = rng.pick(&groups).copied() else {
+        return false;
+    };
+    let request = TransferLeaderRequest {
+        group_id,
+        node_id: to.internals.control.node().node_id,
+    };
     let mut client = admin(world, node);
-    matches!(timeout(Duration::from_secs(3), client.transfer_leader(request)).await, Ok(Ok(_)))
+    matches!(
+        timeout(Duration::from_secs(3), client.transfer_leader(request)).await,
+        Ok(Ok(_))
+    )
 }
 
 /// Flips a bit in a stopped machine's state store or log, restarts it, and later replaces it. The node or its leader
@@ -388,7 +438,11 @@ async fn flip_bit(world: &Arc<World>, rng: &mut Rng, node: &Arc<SimNode>, other:
     }
     node.corrupted.store(true, Ordering::Relaxed);
     world.crash(node, false);
-    let done = if rng.per_mille(500) { node.flip_row(rng) } else { node.flip_log(rng) };
+    let done = if rng.per_mille(500) {
+        node.flip_row(rng)
+    } else {
+        node.flip_log(rng)
+    };
     let Some(what) = done else {
         node.corrupted.store(false, Ordering::Relaxed);
         world.start(node);
@@ -436,14 +490,23 @@ pub async fn destroy_and_replace(world: &Arc<World>, node: &Arc<SimNode>, other:
     world.drop_node(node.number);
     world.trace.line(&format!("node {} is permanently lost", node.number));
     arm_power_cut(world, &world.add_node());
-    let request = RemoveNodeRequest { node_id, force: true, accept_data_loss: false };
+    let request = RemoveNodeRequest {
+        node_id,
+        force: true,
+        accept_data_loss: false,
+    };
     // The removal is rejected while another fault keeps a second voter unavailable.
     for _ in 0..120 {
-        if matches!(timeout(Duration::from_secs(5), client.remove_node(request)).await, Ok(Ok(_))) {
+        if matches!(
+            timeout(Duration::from_secs(5), client.remove_node(request)).await,
+            Ok(Ok(_))
+        ) {
             return true;
         }
         sleep(Duration::from_secs(1)).await;
-        let Some(another) = world.nodes().into_iter().find(|node| node.up().is_some()) else { continue };
+        let Some(another) = world.nodes().into_iter().find(|node| node.up().is_some()) else {
+            continue;
+        };
         client = admin(world, &another);
     }
     true
@@ -466,12 +529,24 @@ pub fn replication_gap(world: &World) -> Option<String> {
     if let Some(shard) = shards.iter().find(|shard| shard.current_split.is_some()) {
         return Some(format!("{shard:?} is being split"));
     }
-    let mut led: BTreeMap<_, _> = shards.iter().map(|shard| (shard.group_id, Some("no leader".to_string()))).collect();
+    let mut led: BTreeMap<_, _> = shards
+        .iter()
+        .map(|shard| (shard.group_id, Some("no leader".to_string())))
+        .collect();
     for node in world.nodes() {
-        let Some(up) = node.up() else { return Some(format!("node {} is not up", node.number)) };
+        let Some(up) = node.up() else {
+            return Some(format!("node {} is not up", node.number));
+        };
         for group in up.internals.groups.list() {
             let status = group.status();
-            let GroupStatus { group_id, voters, learners, matched, last_index, .. } = &status;
+            let GroupStatus {
+                group_id,
+                voters,
+                learners,
+                matched,
+                last_index,
+                ..
+            } = &status;
             // Every member has a replica of the meta group, but not all are voters.
             let members =
                 (learners.is_empty() || *group_id == bristlecone_engine::metadata::META_GROUP) && voters.len() >= 3;
@@ -490,5 +565,6 @@ pub fn replication_gap(world: &World) -> Option<String> {
     if led.is_empty() {
         return Some("no groups".to_string());
     }
-    led.into_iter().find_map(|(group, what)| what.map(|what| format!("group {group}: {what}")))
+    led.into_iter()
+        .find_map(|(group, what)| what.map(|what| format!("group {group}: {what}")))
 }

@@ -143,7 +143,11 @@ impl SimNode {
         let store = self.store().durable_copy_on(Arc::new(disk.clone()));
         store.set_full(false);
         let store = Mutex::new(Arc::new(store));
-        Self { disk, store, ..Self::new(number, 0, self.capacity, SimClock::new(started_at)) }
+        Self {
+            disk,
+            store,
+            ..Self::new(number, 0, self.capacity, SimClock::new(started_at))
+        }
     }
 
     pub fn fresh_store(disk: &ModelVfs) -> ModelStore {
@@ -206,7 +210,10 @@ impl SimNode {
     pub fn flip_row(&self, rng: &mut Rng) -> Option<String> {
         let store = self.store();
         let all = KeyRange::new(Bytes::new(), Bytes::from_static(&[0xff; 32]));
-        let limit = Limit { rows: usize::MAX, bytes: usize::MAX };
+        let limit = Limit {
+            rows: usize::MAX,
+            bytes: usize::MAX,
+        };
         let rows = store.page(&all, Direction::Forward, limit).ok()?.rows;
         let (key, value) = rng.pick(&rows)?;
         let bit = usize::try_from(rng.below(value.len() as u64 * 8)).ok()?;
@@ -224,7 +231,9 @@ impl SimNode {
         let end = if rng.per_mille(800) { len.min(64 << 10) } else { len };
         let offset = rng.below(end);
         let bit = u8::try_from(rng.below(8)).unwrap_or(0);
-        self.disk.flip(&path, offset, bit).then(|| format!("{} at {offset}", path.display()))
+        self.disk
+            .flip(&path, offset, bit)
+            .then(|| format!("{} at {offset}", path.display()))
     }
 
     pub fn store(&self) -> Arc<ModelStore> {
@@ -244,7 +253,12 @@ impl SimNode {
         world: &World,
         events: mpsc::UnboundedSender<NodeEvent>,
     ) {
-        let World { network, blobs, internet, .. } = world;
+        let World {
+            network,
+            blobs,
+            internet,
+            ..
+        } = world;
         let tasks = Tasks::single_threaded();
         let (stop, stopped) = tokio::sync::oneshot::channel();
         let starts = {
@@ -300,7 +314,11 @@ impl SimNode {
                     return;
                 }
             };
-            let up = Running { service: node.service(), internals: node.internals(), tasks };
+            let up = Running {
+                service: node.service(),
+                internals: node.internals(),
+                tasks,
+            };
             {
                 let mut state = this.state.lock();
                 state.id = Some(up.internals.control.node().node_id);
@@ -374,7 +392,13 @@ impl SimNode {
         if state.ended && self.has_power() {
             return None;
         }
-        let leads = |up: &Running| up.internals.groups.list().iter().any(|group| group.leadership().borrow().is_local);
+        let leads = |up: &Running| {
+            up.internals
+                .groups
+                .list()
+                .iter()
+                .any(|group| group.leadership().borrow().is_local)
+        };
         let part = match &state.up {
             _ if state.stopping.is_none() => "stopping",
             None => "starting",
@@ -415,7 +439,10 @@ impl SimNode {
     fn config(&self, options: &Options, seeds: Vec<String>) -> NodeConfig {
         let first = self.number == 1;
         let role = if first {
-            Role::Bootstrap { shards: options.shards, replication_factor: 3 }
+            Role::Bootstrap {
+                shards: options.shards,
+                replication_factor: 3,
+            }
         } else {
             Role::Join { seeds }
         };
@@ -427,7 +454,10 @@ impl SimNode {
             (limits.chunk_events_max, limits.resident_ids_max) = (2, 3);
         }
         // Short timeouts keep the scenarios with callbacks cheap.
-        limits.callback_addresses = vec![CallbackAddress { pattern: "*.test".into(), insecure: true }];
+        limits.callback_addresses = vec![CallbackAddress {
+            pattern: "*.test".into(),
+            insecure: true,
+        }];
         limits.callbacks.retry_ms_max = 4_000;
         let mut outbound = usual.settings.outbound.clone();
         (outbound.callback_timeout_ms, outbound.breaker.timeout_ms) = (2_000, 5_000);
@@ -442,11 +472,20 @@ impl SimNode {
             limits.history_events_suggest = 8;
             limits.soft_start_ms_max = 100;
         }
-        let deployments =
-            DeploymentSettings { drainage_grace_ms: 6_000, drainage_refresh_ms: 2_000, ..usual.settings.deployments };
+        let deployments = DeploymentSettings {
+            drainage_grace_ms: 6_000,
+            drainage_refresh_ms: 2_000,
+            ..usual.settings.deployments
+        };
         let retention_ms = crate::invariants::retention::GRACE.as_secs().cast_signed() * 1_000;
-        let grace = GraceSettings { retention_ms, ..usual.settings.grace };
-        let quotas = QuotaSettings { open_runs_max: options.open_runs_max, ..usual.settings.quotas };
+        let grace = GraceSettings {
+            retention_ms,
+            ..usual.settings.grace
+        };
+        let quotas = QuotaSettings {
+            open_runs_max: options.open_runs_max,
+            ..usual.settings.quotas
+        };
         let mut repair = usual.settings.repair.clone();
         // Any repair of a sound node is a violation, so this looks for false alarms. With a planted bug, a repair would
         // end the run before the invariant that is meant to find the bug.
@@ -461,7 +500,15 @@ impl SimNode {
             role: self.role.lock().clone().unwrap_or(role),
             standby_of: self.standby_of.get().cloned(),
             replace_after: Some(Duration::from_secs(3)),
-            settings: Settings { core: limits, deployments, repair, outbound, grace, quotas, ..usual.settings.clone() },
+            settings: Settings {
+                core: limits,
+                deployments,
+                repair,
+                outbound,
+                grace,
+                quotas,
+                ..usual.settings.clone()
+            },
             shutdown_delay: Some(Duration::from_millis(100) * u32::from(options.mixed && first)),
             feature_level_max: self.installed_level.load(Ordering::Relaxed),
             memory,
@@ -487,7 +534,11 @@ fn tuning(options: &Options) -> Tuning {
             flush_log_bytes: options.flush_log_kib << 10,
             keep_log_bytes: options.keep_log_kib << 10,
             keep_log_for_slow_bytes: options.keep_log_kib << 12,
-            keep_log_per_stored_byte: if options.long_absences { 2 } else { options.keep_log_kib % 3 },
+            keep_log_per_stored_byte: if options.long_absences {
+                2
+            } else {
+                options.keep_log_kib % 3
+            },
             snapshot_file_bytes_min: 24 << 10,
             snapshot_chunk_bytes: 16 << 10,
             snapshot_pause_per_kib: options.snapshot_pause_per_kib,

@@ -213,7 +213,11 @@ impl Options {
             faults.push(Fault::PowerCut);
         }
         faults.extend(Fault::MORE.into_iter().filter(|_| more.per_mille(400)));
-        faults.extend(Rng::of(seed, "damage at rest").per_mille(300).then_some(Fault::CorruptionAtRest));
+        faults.extend(
+            Rng::of(seed, "damage at rest")
+                .per_mille(300)
+                .then_some(Fault::CorruptionAtRest),
+        );
         let mut waits = Rng::of(seed, "waits");
         faults.extend(waits.per_mille(300).then_some(Fault::DialsDropped));
         let rough = rng.per_mille(600);
@@ -245,9 +249,17 @@ impl Options {
             duplicated,
             cancelled,
             call_ms_max: if rng.per_mille(300) { rng.between(10..=60) } else { 3 },
-            updated: if more.per_mille(500) { more.between(200..=1_000) } else { 0 },
+            updated: if more.per_mille(500) {
+                more.between(200..=1_000)
+            } else {
+                0
+            },
             reset: 400,
-            schedules: if scheduled.per_mille(350) { scheduled.between(1..=2) } else { 0 },
+            schedules: if scheduled.per_mille(350) {
+                scheduled.between(1..=2)
+            } else {
+                0
+            },
             tenants: if Rng::of(seed, "tenants").per_mille(400) { 6 } else { 0 },
             // Some seeds are known to detect planted bugs with this option off. The stream name was chosen so that the
             // option stays off for those seeds.
@@ -306,14 +318,23 @@ impl Options {
             self.waiters = false;
             self.lasting_fault = Rng::of(self.seed, "lasting fault").pick(&LastingFault::ALL).copied();
         }
-        if self.seed % 8 == 6 { self.with_long_absences() } else { self }
+        if self.seed % 8 == 6 {
+            self.with_long_absences()
+        } else {
+            self
+        }
     }
 
     /// Enables the long absences. The log is then kept in proportion to the store, as in production, and a snapshot
     /// takes long enough for the log to grow meanwhile.
     #[must_use]
     pub fn with_long_absences(self) -> Self {
-        Self { long_absences: true, keep_log_kib: 64, snapshot_pause_per_kib: Duration::from_millis(4), ..self }
+        Self {
+            long_absences: true,
+            keep_log_kib: 64,
+            snapshot_pause_per_kib: Duration::from_millis(4),
+            ..self
+        }
     }
 }
 

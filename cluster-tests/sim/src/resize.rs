@@ -31,7 +31,11 @@ pub async fn inject(world: &Arc<World>, rng: &mut Rng) -> bool {
     }
     let new: Vec<_> = (0..joining).map(|_| world.add_node()).collect();
     if until(world, || new.iter().all(|node| node.id().is_some())).await {
-        let (count, is_drain) = if replaces_three { (3, false) } else { (rng.below(4), rng.per_mille(250)) };
+        let (count, is_drain) = if replaces_three {
+            (3, false)
+        } else {
+            (rng.below(4), rng.per_mille(250))
+        };
         for _ in 0..count.min(joining + spare).min(old.len() as u64) {
             let node = old.swap_remove(usize::try_from(rng.below(old.len() as u64)).unwrap_or(0));
             match is_drain {
@@ -55,7 +59,11 @@ pub async fn leave(world: Arc<World>, node: Arc<SimNode>) {
             drop(
                 timeout(
                     CALL_TIMEOUT,
-                    admin(&world, &asked).leave_node(LeaveNodeRequest { node_id, force: true, ..Default::default() }),
+                    admin(&world, &asked).leave_node(LeaveNodeRequest {
+                        node_id,
+                        force: true,
+                        ..Default::default()
+                    }),
                 )
                 .await,
             );
@@ -66,14 +74,28 @@ pub async fn leave(world: Arc<World>, node: Arc<SimNode>) {
 
 /// Drains a node, and undrains it after `time`.
 async fn drain(world: Arc<World>, node: Arc<SimNode>, time: Duration) {
-    let Some((node_id, asked)) = node.id().zip(newest_running(&world)) else { return };
-    drop(timeout(CALL_TIMEOUT, admin(&world, &asked).drain_node(DrainNodeRequest { node_id })).await);
+    let Some((node_id, asked)) = node.id().zip(newest_running(&world)) else {
+        return;
+    };
+    drop(
+        timeout(
+            CALL_TIMEOUT,
+            admin(&world, &asked).drain_node(DrainNodeRequest { node_id }),
+        )
+        .await,
+    );
     sleep(time).await;
     // A delayed copy of the request can drain the node again at any time.
     while world.node(node.number).is_some() {
         let state = node.up().map(|up| up.internals.meta.view().state_of(node_id));
         if state == Some(State::Draining) {
-            drop(timeout(CALL_TIMEOUT, admin(&world, &node).undrain_node(UndrainNodeRequest { node_id })).await);
+            drop(
+                timeout(
+                    CALL_TIMEOUT,
+                    admin(&world, &node).undrain_node(UndrainNodeRequest { node_id }),
+                )
+                .await,
+            );
         }
         sleep(Duration::from_secs(1)).await;
     }

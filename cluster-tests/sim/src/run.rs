@@ -55,7 +55,10 @@ pub struct Outcome {
 /// # Errors
 /// Fails if the trace file or the runtime cannot be created.
 pub fn run(options: Options, trace: Option<&Path>) -> anyhow::Result<Outcome> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()?;
     runtime.block_on(async move {
         let (world, node_events) = World::new(options, trace)?;
         let supervisor = tokio::spawn(nemesis::supervise(Arc::clone(&world), node_events));
@@ -65,7 +68,9 @@ pub fn run(options: Options, trace: Option<&Path>) -> anyhow::Result<Outcome> {
         for panic in panics {
             world.report_violation(format!("panic: {panic}"));
         }
-        let inconclusive = inconclusive.or_else(|| inconclusive_reason(&world)).filter(|_| !world.ledger.has_failed());
+        let inconclusive = inconclusive
+            .or_else(|| inconclusive_reason(&world))
+            .filter(|_| !world.ledger.has_failed());
         Ok(Outcome {
             seed: world.options.seed,
             hash: format!("{:016x}", world.trace.hash()),
@@ -115,7 +120,10 @@ async fn phases(world: &Arc<World>) -> Option<String> {
     let waiters = waiters::begin(world).await;
     let workload = workload(world);
     let tenants = tokio::spawn(tenants::run(Arc::clone(world)));
-    let upgrade = world.options.upgrade.then(|| tokio::spawn(upgrade::run(Arc::clone(world))));
+    let upgrade = world
+        .options
+        .upgrade
+        .then(|| tokio::spawn(upgrade::run(Arc::clone(world))));
     fault_phase(world).await;
     if !world.ledger.has_failed() {
         nemesis::heal(world);
@@ -166,14 +174,18 @@ async fn phases(world: &Arc<World>) -> Option<String> {
 async fn fault_phase(world: &Arc<World>) {
     // Let the workload make progress before the first fault.
     sleep(Duration::from_secs(2)).await;
-    world.counters.add("work before faults", world.counters.get("workflow task done"));
+    world
+        .counters
+        .add("work before faults", world.counters.get("workflow task done"));
     let nemesis = tokio::spawn(nemesis::run(Arc::clone(world)));
     let until = Instant::now() + world.options.fault_phase;
     while Instant::now() < until && !world.ledger.has_failed() {
         sleep(Duration::from_millis(250)).await;
     }
     nemesis.abort();
-    world.counters.add("work under faults", world.counters.get("workflow task done"));
+    world
+        .counters
+        .add("work under faults", world.counters.get("workflow task done"));
 }
 
 /// Spawns the clients and workers.
@@ -185,7 +197,10 @@ fn workload(world: &Arc<World>) -> Vec<tokio::task::JoinHandle<()>> {
         tasks.push(tokio::spawn(clients::start(Arc::clone(world), plan, rng)));
     }
     for reader in 0..5 {
-        tasks.push(tokio::spawn(clients::read(Arc::clone(world), Rng::of(seed, &format!("reader {reader}")))));
+        tasks.push(tokio::spawn(clients::read(
+            Arc::clone(world),
+            Rng::of(seed, &format!("reader {reader}")),
+        )));
     }
     tasks.push(tokio::spawn(lists::watch(Arc::clone(world), Rng::of(seed, "lists"))));
     tasks.push(tokio::spawn(updates::reset(Arc::clone(world), Rng::of(seed, "resets"))));
@@ -194,17 +209,32 @@ fn workload(world: &Arc<World>) -> Vec<tokio::task::JoinHandle<()>> {
         tasks.push(tokio::spawn(schedules::run(Arc::clone(world), number, rng)));
     }
     for reader in 0..2 {
-        tasks.push(tokio::spawn(clients::compare(Arc::clone(world), Rng::of(seed, &format!("comparer {reader}")))));
+        tasks.push(tokio::spawn(clients::compare(
+            Arc::clone(world),
+            Rng::of(seed, &format!("comparer {reader}")),
+        )));
     }
     for worker in 0..world.options.workers {
         let cache = Arc::default();
-        let kinds = [Kind::Workflow, Kind::Workflow, Kind::Activity, Kind::Activity, Kind::Activity, Kind::Sticky];
+        let kinds = [
+            Kind::Workflow,
+            Kind::Workflow,
+            Kind::Activity,
+            Kind::Activity,
+            Kind::Activity,
+            Kind::Sticky,
+        ];
         for (poller, kind) in kinds.into_iter().enumerate() {
             if kind == Kind::Sticky && !world.options.sticky {
                 continue;
             }
             let rng = Rng::of(seed, &format!("worker {worker} poller {poller}"));
-            let poller = Poller { world: Arc::clone(world), worker, rng, cache: Arc::clone(&cache) };
+            let poller = Poller {
+                world: Arc::clone(world),
+                worker,
+                rng,
+                cache: Arc::clone(&cache),
+            };
             tasks.push(tokio::spawn(poller.run(kind)));
         }
     }
@@ -239,8 +269,10 @@ async fn check_power_cut_durability(world: &Arc<World>) {
     for node in world.nodes() {
         world.start(&node);
     }
-    if !until(world, || world.nodes().iter().all(|node| node.up().is_some()) && nemesis::is_fully_replicated(world))
-        .await
+    if !until(world, || {
+        world.nodes().iter().all(|node| node.up().is_some()) && nemesis::is_fully_replicated(world)
+    })
+    .await
     {
         report_timeout(world, "durability: the cluster did not recover from a power cut");
         return;
@@ -249,7 +281,9 @@ async fn check_power_cut_durability(world: &Arc<World>) {
     for (run_id, events) in &before {
         let kept = after.get(run_id).is_some_and(|now| now.starts_with(events));
         if !kept {
-            world.report_violation(format!("durability: the history of {run_id} changed across the power cut"));
+            world.report_violation(format!(
+                "durability: the history of {run_id} changed across the power cut"
+            ));
         }
     }
     durability::check(world, &after);
@@ -274,7 +308,11 @@ async fn histories(world: &Arc<World>) -> BTreeMap<String, Vec<HistoryEvent>> {
     let rng = &mut Rng::of(world.options.seed, "final reads");
     let mut runs: BTreeMap<String, String> = {
         let known = world.ledger.known.lock();
-        known.runs.iter().map(|(run, of)| (run.clone(), of.workflow_id.clone())).collect()
+        known
+            .runs
+            .iter()
+            .map(|(run, of)| (run.clone(), of.workflow_id.clone()))
+            .collect()
     };
     match retry_until_ok(async || clients::list(world, rng).await).await {
         Ok(listed) => runs.extend(listed),
@@ -308,10 +346,10 @@ pub(crate) async fn retry_until_ok<T>(mut call: impl AsyncFnMut() -> Result<T, S
 /// Returns whether every node is ready and knows the default namespace, and every group is fully replicated.
 pub(crate) fn is_formed(world: &World) -> bool {
     let ready = |node: &Arc<super::node::SimNode>| node.up().is_some_and(|up| up.internals.health.is_ready());
-    let named = world
-        .nodes()
-        .iter()
-        .all(|node| node.up().is_some_and(|up| up.internals.meta.view().namespace("default").is_some()));
+    let named = world.nodes().iter().all(|node| {
+        node.up()
+            .is_some_and(|up| up.internals.meta.view().namespace("default").is_some())
+    });
     world.nodes().iter().all(ready) && named && nemesis::is_fully_replicated(world)
 }
 
@@ -335,10 +373,15 @@ pub(crate) async fn until(world: &World, holds: impl Fn() -> bool) -> bool {
             return false;
         }
         if !pause.is_zero() {
-            let groups =
-                world.nodes().into_iter().filter_map(|node| node.up()).flat_map(|up| up.internals.groups.list());
+            let groups = world
+                .nodes()
+                .into_iter()
+                .filter_map(|node| node.up())
+                .flat_map(|up| up.internals.groups.list());
             let snapshots = groups.flat_map(|group| group.status().snapshots.into_values());
-            sent_kib = snapshots.map(|snapshot| (snapshot.sent_bytes >> 10) as u32).fold(sent_kib, u32::max);
+            sent_kib = snapshots
+                .map(|snapshot| (snapshot.sent_bytes >> 10) as u32)
+                .fold(sent_kib, u32::max);
         }
         sleep(Duration::from_millis(50)).await;
     }
@@ -348,8 +391,12 @@ pub(crate) async fn until(world: &World, holds: impl Fn() -> bool) -> bool {
 /// Returns why the run is inconclusive, if it injected no faults or made no progress.
 fn inconclusive_reason(world: &World) -> Option<String> {
     let counters = &world.counters;
-    let faults =
-        counters.all().iter().filter(|(name, _)| name.starts_with("fault ")).map(|(_, times)| *times).sum::<u64>();
+    let faults = counters
+        .all()
+        .iter()
+        .filter(|(name, _)| name.starts_with("fault "))
+        .map(|(_, times)| *times)
+        .sum::<u64>();
     if faults == 0 {
         return Some("no fault was injected".to_string());
     }

@@ -70,10 +70,20 @@ pub async fn run(world: Arc<World>, number: u64, mut rng: Rng) {
     let begin = u64::try_from(world.options.fault_phase.as_millis() / 3).unwrap_or(0);
     let pause = rng.millis(0..=begin);
     sleep(pause).await;
-    let policies = [Policy::AllowAll, Policy::AllowAll, Policy::BufferAll, Policy::BufferOne, Policy::Skip];
+    let policies = [
+        Policy::AllowAll,
+        Policy::AllowAll,
+        Policy::BufferAll,
+        Policy::BufferOne,
+        Policy::Skip,
+    ];
     let policy = rng.pick(&policies).copied().unwrap_or(Policy::AllowAll);
     let every_s = i64::try_from(rng.between(3..=9)).unwrap_or(5);
-    let mut client = Client { world, id: format!("{PREFIX}{number}"), requests: 0 };
+    let mut client = Client {
+        world,
+        id: format!("{PREFIX}{number}"),
+        requests: 0,
+    };
     let script = format!("A T{}", rng.between(10..=every_s.unsigned_abs() * 1_500));
     let schedule = schedule(&client.id, every_s, policy, &script);
     let from = client.now();
@@ -191,8 +201,14 @@ impl Client {
     async fn trigger(&mut self, rng: &mut Rng) -> Result<(), Status> {
         let from = self.now();
         self.change(|requests| requests.triggers.push(Span { from, to: i64::MAX }));
-        let now = TriggerImmediatelyRequest { overlap_policy: Policy::AllowAll.into(), scheduled_time: None };
-        let patch = SchedulePatch { trigger_immediately: Some(now), ..SchedulePatch::default() };
+        let now = TriggerImmediatelyRequest {
+            overlap_policy: Policy::AllowAll.into(),
+            scheduled_time: None,
+        };
+        let patch = SchedulePatch {
+            trigger_immediately: Some(now),
+            ..SchedulePatch::default()
+        };
         self.patch(rng, "trigger", patch).await?;
         let to = self.now();
         self.change(|requests| {
@@ -214,13 +230,21 @@ impl Client {
         if !is_first {
             return Ok(());
         }
-        let at = |seconds: Option<&i64>| seconds.map(|seconds| Timestamp { seconds: *seconds, nanos: 0 });
+        let at = |seconds: Option<&i64>| {
+            seconds.map(|seconds| Timestamp {
+                seconds: *seconds,
+                nanos: 0,
+            })
+        };
         let backfill = BackfillRequest {
             start_time: at(times.first()),
             end_time: at(times.last()),
             overlap_policy: Policy::AllowAll.into(),
         };
-        let patch = SchedulePatch { backfill_request: vec![backfill], ..SchedulePatch::default() };
+        let patch = SchedulePatch {
+            backfill_request: vec![backfill],
+            ..SchedulePatch::default()
+        };
         self.patch(rng, "backfill", patch).await?;
         self.change(|requests| requests.backfill = Some((times, true)));
         Ok(())
@@ -228,14 +252,35 @@ impl Client {
 
     async fn pause(&mut self, rng: &mut Rng) -> Result<(), Status> {
         let sent = self.now();
-        self.change(|requests| requests.possibly_paused.push(Span { from: sent, to: i64::MAX }));
-        self.patch(rng, "pause", SchedulePatch { pause: "a while".into(), ..SchedulePatch::default() }).await?;
+        self.change(|requests| {
+            requests.possibly_paused.push(Span {
+                from: sent,
+                to: i64::MAX,
+            })
+        });
+        self.patch(
+            rng,
+            "pause",
+            SchedulePatch {
+                pause: "a while".into(),
+                ..SchedulePatch::default()
+            },
+        )
+        .await?;
         let from = self.now();
         let length = rng.millis(1_000..=9_000);
         sleep(length).await;
         let to = self.now();
         self.change(|requests| requests.paused.push(Span { from, to }));
-        self.patch(rng, "unpause", SchedulePatch { unpause: "enough".into(), ..SchedulePatch::default() }).await?;
+        self.patch(
+            rng,
+            "unpause",
+            SchedulePatch {
+                unpause: "enough".into(),
+                ..SchedulePatch::default()
+            },
+        )
+        .await?;
         let answered = self.now();
         self.change(|requests| {
             if let Some(last) = requests.possibly_paused.last_mut() {
@@ -247,9 +292,15 @@ impl Client {
 
     /// Records the schedule's progress and deletes it.
     async fn end(&mut self, rng: &mut Rng) {
-        let Ok(description) = self.describe(rng).await else { return };
+        let Ok(description) = self.describe(rng).await else {
+            return;
+        };
         let info = description.info.unwrap_or_default();
-        let decided = info.future_action_times.first().map(|time| time.seconds).filter(|_| info.buffer_size == 0);
+        let decided = info
+            .future_action_times
+            .first()
+            .map(|time| time.seconds)
+            .filter(|_| info.buffer_size == 0);
         let from = self.now();
         self.change(|requests| {
             requests.decided = decided;
@@ -278,7 +329,10 @@ impl Client {
     }
 
     async fn describe(&mut self, rng: &mut Rng) -> Result<DescribeScheduleResponse, Status> {
-        let request = DescribeScheduleRequest { namespace: NAMESPACE.to_string(), schedule_id: self.id.clone() };
+        let request = DescribeScheduleRequest {
+            namespace: NAMESPACE.to_string(),
+            schedule_id: self.id.clone(),
+        };
         let call = |mut service: Service| {
             let request = timed(request.clone());
             async move { service.describe_schedule(request).await }
@@ -294,7 +348,9 @@ impl Client {
         loop {
             let response = call(self.world.service(rng)).await;
             let code = response.as_ref().map_or_else(Status::code, |_| Code::Ok);
-            self.world.trace.line(&format!("schedule {}: {what}: {code:?}", self.id));
+            self.world
+                .trace
+                .line(&format!("schedule {}: {what}: {code:?}", self.id));
             match response {
                 Ok(response) => {
                     self.world.counters.count(&format!("schedule: {what}"));
@@ -315,7 +371,10 @@ impl Client {
 
 /// Builds a schedule that starts a workflow with this script every `every_s` seconds.
 pub fn schedule(id: &str, every_s: i64, policy: Policy, input: &str) -> Schedule {
-    let interval = Some(prost_types::Duration { seconds: every_s, nanos: 0 });
+    let interval = Some(prost_types::Duration {
+        seconds: every_s,
+        nanos: 0,
+    });
     let workflow = NewWorkflowExecutionInfo {
         workflow_id: id.to_string(),
         workflow_type: Some(WorkflowType { name: "sim".into() }),
@@ -325,9 +384,17 @@ pub fn schedule(id: &str, every_s: i64, policy: Policy, input: &str) -> Schedule
         ..NewWorkflowExecutionInfo::default()
     };
     Schedule {
-        spec: Some(ScheduleSpec { interval: vec![IntervalSpec { interval, phase: None }], ..ScheduleSpec::default() }),
-        action: Some(ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(workflow)) }),
-        policies: Some(SchedulePolicies { overlap_policy: policy.into(), ..SchedulePolicies::default() }),
+        spec: Some(ScheduleSpec {
+            interval: vec![IntervalSpec { interval, phase: None }],
+            ..ScheduleSpec::default()
+        }),
+        action: Some(ScheduleAction {
+            action: Some(schedule_action::Action::StartWorkflow(workflow)),
+        }),
+        policies: Some(SchedulePolicies {
+            overlap_policy: policy.into(),
+            ..SchedulePolicies::default()
+        }),
         state: None,
     }
 }

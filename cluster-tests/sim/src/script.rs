@@ -60,17 +60,27 @@ pub fn draw(rng: &mut Rng) -> String {
 }
 
 pub fn payload(text: &str) -> Payloads {
-    let payload = Payload { data: text.to_string().into(), ..Payload::default() };
-    Payloads { payloads: vec![payload] }
+    let payload = Payload {
+        data: text.to_string().into(),
+        ..Payload::default()
+    };
+    Payloads {
+        payloads: vec![payload],
+    }
 }
 
 pub fn text(payloads: Option<&Payloads>) -> String {
-    let data = payloads.and_then(|payloads| payloads.payloads.first()).map(|payload| payload.data.to_vec());
+    let data = payloads
+        .and_then(|payloads| payloads.payloads.first())
+        .map(|payload| payload.data.to_vec());
     String::from_utf8(data.unwrap_or_default()).unwrap_or_default()
 }
 
 pub fn queue() -> TaskQueue {
-    TaskQueue { name: QUEUE.to_string(), ..TaskQueue::default() }
+    TaskQueue {
+        name: QUEUE.to_string(),
+        ..TaskQueue::default()
+    }
 }
 
 pub fn millis(ms: u64) -> Option<prost_types::Duration> {
@@ -99,7 +109,9 @@ pub fn decide(workflow_id: &str, events: &[HistoryEvent]) -> Vec<Command> {
                     continue;
                 }
                 let fresh = ids.iter().filter(|id| !seen.begun.contains(*id));
-                return fresh.map(|id| activity(id, &format!("{workflow_id} {id} {mark:016x}"))).collect();
+                return fresh
+                    .map(|id| activity(id, &format!("{workflow_id} {id} {mark:016x}")))
+                    .collect();
             }
             "T" => {
                 let id = format!("t{step}");
@@ -188,13 +200,18 @@ pub fn event_summary(event: &HistoryEvent) -> Option<(i64, String)> {
 
 /// Returns whether the commands close the run or continue it as new.
 pub fn closes(commands: &[Command]) -> bool {
-    let ends = [CommandType::CompleteWorkflowExecution, CommandType::ContinueAsNewWorkflowExecution];
+    let ends = [
+        CommandType::CompleteWorkflowExecution,
+        CommandType::ContinueAsNewWorkflowExecution,
+    ];
     commands.last().is_some_and(|last| ends.contains(&last.command_type()))
 }
 
 /// Returns whether the commands signal another workflow.
 pub fn signals_external(commands: &[Command]) -> bool {
-    commands.iter().any(|command| command.command_type() == CommandType::SignalExternalWorkflowExecution)
+    commands
+        .iter()
+        .any(|command| command.command_type() == CommandType::SignalExternalWorkflowExecution)
 }
 
 /// Counts the signals in a history.
@@ -292,13 +309,22 @@ pub fn activity_within(id: &str, input: &str, timeout_ms: u64) -> Command {
 }
 
 pub fn timer(id: &str, ms: u64) -> Command {
-    let attributes = StartTimerCommandAttributes { timer_id: id.to_string(), start_to_fire_timeout: millis(ms) };
-    command(CommandType::StartTimer, CommandAttributes::StartTimerCommandAttributes(attributes))
+    let attributes = StartTimerCommandAttributes {
+        timer_id: id.to_string(),
+        start_to_fire_timeout: millis(ms),
+    };
+    command(
+        CommandType::StartTimer,
+        CommandAttributes::StartTimerCommandAttributes(attributes),
+    )
 }
 
 pub fn signal(workflow_id: &str, name: &str) -> Command {
     let attributes = SignalExternalWorkflowExecutionCommandAttributes {
-        execution: Some(WorkflowExecution { workflow_id: workflow_id.to_string(), run_id: String::new() }),
+        execution: Some(WorkflowExecution {
+            workflow_id: workflow_id.to_string(),
+            run_id: String::new(),
+        }),
         signal_name: name.to_string(),
         ..SignalExternalWorkflowExecutionCommandAttributes::default()
     };
@@ -333,11 +359,17 @@ pub fn continue_as_new(script: &str, left: u64) -> Command {
 }
 
 pub fn complete(result: &str) -> Command {
-    let attributes = CompleteWorkflowExecutionCommandAttributes { result: Some(payload(result)) };
+    let attributes = CompleteWorkflowExecutionCommandAttributes {
+        result: Some(payload(result)),
+    };
     let attributes = CommandAttributes::CompleteWorkflowExecutionCommandAttributes(attributes);
     command(CommandType::CompleteWorkflowExecution, attributes)
 }
 
 fn command(kind: CommandType, attributes: CommandAttributes) -> Command {
-    Command { command_type: kind.into(), attributes: Some(attributes), ..Command::default() }
+    Command {
+        command_type: kind.into(),
+        attributes: Some(attributes),
+        ..Command::default()
+    }
 }

@@ -16,7 +16,13 @@ use super::rng::Rng;
 use super::world::World;
 
 /// The faults that any seed may aim at a split, besides its own.
-const FAULTS: [Fault; 5] = [Fault::PowerCut, Fault::PowerCutAll, Fault::Kill, Fault::CutOff, Fault::Pause];
+const FAULTS: [Fault; 5] = [
+    Fault::PowerCut,
+    Fault::PowerCutAll,
+    Fault::Kill,
+    Fault::CutOff,
+    Fault::Pause,
+];
 /// How long a fault waits for its step. An earlier fault or a move can delay a split for longer.
 const STEP_TIMEOUT: Duration = Duration::from_secs(4);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,7 +49,12 @@ impl Step {
     /// Waits until the split of `parent` has reached this step, and returns `false` if it does not in time.
     pub async fn wait(self, world: &World, parent: &Shard) -> bool {
         let end = Instant::now() + STEP_TIMEOUT;
-        while !world.nodes().iter().filter_map(|node| node.up()).any(|up| self.is_reached(&up, parent)) {
+        while !world
+            .nodes()
+            .iter()
+            .filter_map(|node| node.up())
+            .any(|up| self.is_reached(&up, parent))
+        {
             if Instant::now() > end {
                 return false;
             }
@@ -58,7 +69,9 @@ impl Step {
         let is_published = record.is_some_and(|record| record.generation > parent.generation);
         let mut halves = up.internals.groups.list().into_iter().filter(|group| {
             let slots = parent.first_slot..parent.end_slot;
-            group.extent().is_some_and(|held| held.generation > parent.generation && slots.contains(&held.first_slot))
+            group
+                .extent()
+                .is_some_and(|held| held.generation > parent.generation && slots.contains(&held.first_slot))
         });
         match self {
             Self::Decided => is_published || record.is_some_and(|record| record.current_split.is_some()),
@@ -73,18 +86,32 @@ impl Step {
 /// Returns when each of the seed's splits is due, the last one first.
 pub fn schedule(world: &World) -> Vec<Instant> {
     let (mut rng, now) = (Rng::of(world.options.seed, "times of splits"), Instant::now());
-    (0..world.options.splits).rev().map(|number| now + rng.millis(7_000 * number..=7_000 * number + 4_000)).collect()
+    (0..world.options.splits)
+        .rev()
+        .map(|number| now + rng.millis(7_000 * number..=7_000 * number + 4_000))
+        .collect()
 }
 
 /// Splits a random shard, and injects a fault at a random step.
 pub async fn inject(world: &Arc<World>, rng: &mut Rng) {
     let (shards, nodes) = (world.shards(), world.nodes());
-    let (Some(parent), Some(node)) = (rng.pick(&shards), rng.pick(&nodes)) else { return };
-    let fault = if rng.per_mille(500) { rng.pick(&FAULTS) } else { rng.pick(&world.options.faults) }.copied();
+    let (Some(parent), Some(node)) = (rng.pick(&shards), rng.pick(&nodes)) else {
+        return;
+    };
+    let fault = if rng.per_mille(500) {
+        rng.pick(&FAULTS)
+    } else {
+        rng.pick(&world.options.faults)
+    }
+    .copied();
     let repairs = world.options.faults.contains(&Fault::CorruptionAtRest) && rng.per_mille(500);
     // This fault needs a fully replicated cluster, so it goes first. Its lagging replica and its older copy of the
     // files are then from before the split.
-    let delay = if repairs { rng.millis(200..=1_000) } else { Duration::ZERO };
+    let delay = if repairs {
+        rng.millis(200..=1_000)
+    } else {
+        Duration::ZERO
+    };
     let split = request(Arc::clone(world), Arc::clone(parent));
     tokio::spawn(async move {
         sleep(delay).await;
@@ -96,7 +123,9 @@ pub async fn inject(world: &Arc<World>, rng: &mut Rng) {
     if rng.per_mille(400) {
         make_stale(world, rng);
     }
-    let (Some(step), Some(fault)) = (rng.pick(&Step::ALL), fault) else { return };
+    let (Some(step), Some(fault)) = (rng.pick(&Step::ALL), fault) else {
+        return;
+    };
     if !step.wait(world, parent).await {
         return;
     }
@@ -115,8 +144,14 @@ pub async fn inject(world: &Arc<World>, rng: &mut Rng) {
 
 /// Asks one node after another to split this generation of a shard, and returns whether that was acknowledged.
 pub async fn request(world: Arc<World>, parent: Arc<Shard>) -> bool {
-    let request = SplitShardRequest { group_id: parent.group_id, generation: Some(parent.generation) };
-    let mut rng = Rng::of(world.options.seed, &format!("split {} {}", parent.group_id, parent.generation));
+    let request = SplitShardRequest {
+        group_id: parent.group_id,
+        generation: Some(parent.generation),
+    };
+    let mut rng = Rng::of(
+        world.options.seed,
+        &format!("split {} {}", parent.group_id, parent.generation),
+    );
     world.trace.line(&format!("shard {} is to be split", parent.group_id));
     for _ in 0..ATTEMPTS {
         let running: Vec<_> = world.nodes().into_iter().filter(|node| node.up().is_some()).collect();
@@ -133,7 +168,11 @@ pub async fn request(world: Arc<World>, parent: Arc<Shard>) -> bool {
 /// Cuts a node off from the meta group's leader for a while. It keeps serving, with the map from before the split.
 fn make_stale(world: &Arc<World>, rng: &mut Rng) {
     let Some(leader) = world.leader(META_GROUP) else { return };
-    let others: Vec<_> = world.nodes().into_iter().filter(|node| node.number != leader.number).collect();
+    let others: Vec<_> = world
+        .nodes()
+        .into_iter()
+        .filter(|node| node.number != leader.number)
+        .collect();
     let Some(stale) = rng.pick(&others) else { return };
     world.trace.line(&format!("node {} keeps its map", stale.number));
     world.counters.count("split with a stale map");

@@ -33,13 +33,26 @@ impl Site {
         let nodes = Vec::from_iter((0..size).map(|_| world.add_machine()));
         let ((events, received), mut supervisor) = (unbounded_channel(), JoinSet::new());
         supervisor.spawn(supervise(Arc::clone(world), nodes.clone(), events.clone(), received));
-        let site =
-            Self { nodes, world: Arc::clone(world), source_id: source_id.into(), events, _supervisor: supervisor };
+        let site = Self {
+            nodes,
+            world: Arc::clone(world),
+            source_id: source_id.into(),
+            events,
+            _supervisor: supervisor,
+        };
         for node in &site.nodes {
             world.drop_node(node.number);
             let seeds = site.nodes.iter().map(|seed| format!("{}:7234", seed.host)).collect();
-            *node.role.lock() = Some(Role::JoinOrBootstrap { seeds, expect: size, shards: 1, replication_factor: 3 });
-            drop(node.standby_of.set(StandbyOf { uri: URI.parse()?, cluster_id: Some(source_id.into()) }));
+            *node.role.lock() = Some(Role::JoinOrBootstrap {
+                seeds,
+                expect: size,
+                shards: 1,
+                replication_factor: 3,
+            });
+            drop(node.standby_of.set(StandbyOf {
+                uri: URI.parse()?,
+                cluster_id: Some(source_id.into()),
+            }));
             site.start_node(node);
         }
         Ok(site)
@@ -72,9 +85,15 @@ impl Site {
         while node.up().is_none() || !self.nodes.iter().any(|node| node.is_ready()) {
             if Instant::now() > end {
                 let reason = node.up().and_then(|up| up.internals.health.unready_reason());
-                bail!("violated: standby: {last:?}, {reason:?}, {:?}", self.world.ledger.violations());
+                bail!(
+                    "violated: standby: {last:?}, {reason:?}, {:?}",
+                    self.world.ledger.violations()
+                );
             }
-            let request = PromoteStandbyRequest { is_switchover, ..PromoteStandbyRequest::default() };
+            let request = PromoteStandbyRequest {
+                is_switchover,
+                ..PromoteStandbyRequest::default()
+            };
             last = node.call_standby(|standby| standby.promote(request)).await;
             sleep(Duration::from_millis(500)).await;
         }
@@ -83,8 +102,16 @@ impl Site {
 
     /// Resumes the promoted cluster in place of its source.
     pub async fn take_over(&self, force: bool) -> anyhow::Result<ResumeClusterResponse> {
-        let node = self.nodes.iter().find(|node| node.is_ready()).context("no node is ready")?;
-        let request = ResumeClusterRequest { take_over: self.source_id.clone(), force, ..Default::default() };
+        let node = self
+            .nodes
+            .iter()
+            .find(|node| node.is_ready())
+            .context("no node is ready")?;
+        let request = ResumeClusterRequest {
+            take_over: self.source_id.clone(),
+            force,
+            ..Default::default()
+        };
         let mut request = tonic::Request::new(request);
         // As in the CLI.
         request.set_timeout(Duration::from_secs(120));

@@ -15,7 +15,10 @@ pub struct ModelFiles(pub Weak<SimNode>);
 impl ModelFiles {
     /// Returns the machine, unless it has lost power.
     fn machine(&self) -> io::Result<Arc<SimNode>> {
-        self.0.upgrade().filter(|node| node.has_power()).ok_or_else(|| io::Error::other("the power is off"))
+        self.0
+            .upgrade()
+            .filter(|node| node.has_power())
+            .ok_or_else(|| io::Error::other("the power is off"))
     }
 }
 
@@ -34,7 +37,11 @@ impl StoreFiles for ModelFiles {
 
     fn open_replacement(&self) -> state::Result<Arc<dyn StateStore>> {
         let node = self.machine().map_err(io_error)?;
-        let store = node.replacement.lock().get_or_insert_with(|| Arc::new(SimNode::fresh_store(&node.disk))).clone();
+        let store = node
+            .replacement
+            .lock()
+            .get_or_insert_with(|| Arc::new(SimNode::fresh_store(&node.disk)))
+            .clone();
         Ok(store)
     }
 

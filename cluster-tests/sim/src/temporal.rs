@@ -92,15 +92,20 @@ impl Temporal for SimTemporal {
 impl SimTemporal {
     /// `wire` leads to a node that stores the starts of all tasks.
     pub fn new(wire: Wire) -> Self {
-        Self { wire, tokens: Arc::default() }
+        Self {
+            wire,
+            tokens: Arc::default(),
+        }
     }
 
     async fn serve(&self, mut call: Call) -> Result<Bytes, Status> {
         let path = call.path.clone();
         let response = match path.rsplit('/').next().unwrap_or_default() {
-            "GetSystemInfo" => {
-                GetSystemInfoResponse { server_version: "1.31.0".into(), ..Default::default() }.encode_to_vec()
+            "GetSystemInfo" => GetSystemInfoResponse {
+                server_version: "1.31.0".into(),
+                ..Default::default()
             }
+            .encode_to_vec(),
             "DescribeCluster" | "GetClusterInfo" => Vec::new(),
             "DescribeMutableState" => self.describe(decode(&call.request)?).await?.encode_to_vec(),
             "GetWorkflowExecutionRawHistory" => self.history(decode(&call.request)?)?.encode_to_vec(),
@@ -126,7 +131,9 @@ impl SimTemporal {
             .header("grpc-timeout", format!("{}m", call.timeout.as_millis()))
             .body(Body::new(Full::new(frame)))
             .map_err(internal)?;
-        let (parts, body) = tower::Service::call(&mut self.wire.clone(), request).await?.into_parts();
+        let (parts, body) = tower::Service::call(&mut self.wire.clone(), request)
+            .await?
+            .into_parts();
         let body = body.collect().await?;
         match Status::from_header_map(body.trailers().unwrap_or(&parts.headers)) {
             Some(status) if status.code() != Code::Ok => Err(status),
@@ -137,7 +144,9 @@ impl SimTemporal {
     /// Returns the response to a poll with Temporal's form of its token.
     fn hand_out(&self, response: &[u8], convert: fn(&[u8]) -> Result<TaskToken, Status>) -> Result<Vec<u8>, Status> {
         let WithToken { task_token } = decode(response)?;
-        let Some(message) = task_token.get(TOKEN_HEADER_BYTES..) else { return Ok(response.to_vec()) };
+        let Some(message) = task_token.get(TOKEN_HEADER_BYTES..) else {
+            return Ok(response.to_vec());
+        };
         let unsigned = Bytes::from(convert(message)?.encode_to_vec());
         self.tokens.lock().insert(unsigned.clone(), task_token);
         Ok(with_token(response, unsigned))
@@ -147,19 +156,37 @@ impl SimTemporal {
         &self,
         request: wire::DescribeMutableStateRequest,
     ) -> Result<wire::DescribeMutableStateResponse, Status> {
-        let request = DescribeWorkflowExecutionRequest { namespace: request.namespace, execution: request.execution };
-        let described = Service::new(self.wire.clone()).describe_workflow_execution(request).await?.into_inner();
+        let request = DescribeWorkflowExecutionRequest {
+            namespace: request.namespace,
+            execution: request.execution,
+        };
+        let described = Service::new(self.wire.clone())
+            .describe_workflow_execution(request)
+            .await?
+            .into_inner();
         let info = described.workflow_execution_info.unwrap_or_default();
         let execution = info.execution.unwrap_or_default();
-        let view = self.wire.node.up().ok_or_else(|| internal("the node is down"))?.internals.meta.view();
-        let namespace_id = view.namespace(NAMESPACE).map(|entry| entry.record.id.clone()).unwrap_or_default();
+        let view = self
+            .wire
+            .node
+            .up()
+            .ok_or_else(|| internal("the node is down"))?
+            .internals
+            .meta
+            .view();
+        let namespace_id = view
+            .namespace(NAMESPACE)
+            .map(|entry| entry.record.id.clone())
+            .unwrap_or_default();
         let id = EntityId::new(&namespace_id, "", EntityKind::Workflow, &execution.workflow_id);
         let slot = keys::slot_of(&namespace_id, &execution.workflow_id);
         // The store may be behind the node's responses.
         loop {
             let stored = loader::run(&*self.wire.node.store(), slot, &id, &execution.run_id).map_err(internal)?;
             if let Some((run, _)) = stored.filter(|(run, _)| run.head.transitions >= info.state_transition_count) {
-                return Ok(wire::DescribeMutableStateResponse { database_mutable_state: Some(mutable_state(&run)) });
+                return Ok(wire::DescribeMutableStateResponse {
+                    database_mutable_state: Some(mutable_state(&run)),
+                });
             }
             sleep(Duration::from_millis(1)).await;
         }
@@ -170,26 +197,74 @@ impl SimTemporal {
         request: wire::GetWorkflowExecutionRawHistoryRequest,
     ) -> Result<wire::GetWorkflowExecutionRawHistoryResponse, Status> {
         let execution = request.execution.unwrap_or_default();
-        let range = keys::history_rows(keys::slot_of(&request.namespace_id, &execution.workflow_id), &execution.run_id);
-        let all = Limit { rows: usize::MAX, bytes: usize::MAX };
-        let rows = self.wire.node.store().page(&range, Direction::Forward, all).map_err(internal)?.rows;
-        let blob = |(_, data)| DataBlob { encoding_type: EncodingType::Proto3.into(), data };
+        let range = keys::history_rows(
+            keys::slot_of(&request.namespace_id, &execution.workflow_id),
+            &execution.run_id,
+        );
+        let all = Limit {
+            rows: usize::MAX,
+            bytes: usize::MAX,
+        };
+        let rows = self
+            .wire
+            .node
+            .store()
+            .page(&range, Direction::Forward, all)
+            .map_err(internal)?
+            .rows;
+        let blob = |(_, data)| DataBlob {
+            encoding_type: EncodingType::Proto3.into(),
+            data,
+        };
         let history_batches = rows.into_iter().map(blob).collect();
-        Ok(wire::GetWorkflowExecutionRawHistoryResponse { next_page_token: Bytes::new(), history_batches })
+        Ok(wire::GetWorkflowExecutionRawHistoryResponse {
+            next_page_token: Bytes::new(),
+            history_batches,
+        })
     }
 }
 
 fn workflow_token(message: &[u8]) -> Result<TaskToken, Status> {
-    let WorkflowTaskToken { namespace_id, workflow_id, run_id, scheduled_event_id, attempt, started_event, .. } =
-        decode(message)?;
+    let WorkflowTaskToken {
+        namespace_id,
+        workflow_id,
+        run_id,
+        scheduled_event_id,
+        attempt,
+        started_event,
+        ..
+    } = decode(message)?;
     let (activity_id, started_event_id) = (String::new(), started_event.map_or(0, |event| event.event_id));
-    Ok(TaskToken { namespace_id, workflow_id, run_id, scheduled_event_id, attempt, activity_id, started_event_id })
+    Ok(TaskToken {
+        namespace_id,
+        workflow_id,
+        run_id,
+        scheduled_event_id,
+        attempt,
+        activity_id,
+        started_event_id,
+    })
 }
 
 fn activity_token(message: &[u8]) -> Result<TaskToken, Status> {
-    let ActivityTaskToken { namespace_id, workflow_id, run_id, scheduled_event_id, attempt, activity_id, .. } =
-        decode(message)?;
-    Ok(TaskToken { namespace_id, workflow_id, run_id, scheduled_event_id, attempt, activity_id, started_event_id: 0 })
+    let ActivityTaskToken {
+        namespace_id,
+        workflow_id,
+        run_id,
+        scheduled_event_id,
+        attempt,
+        activity_id,
+        ..
+    } = decode(message)?;
+    Ok(TaskToken {
+        namespace_id,
+        workflow_id,
+        run_id,
+        scheduled_event_id,
+        attempt,
+        activity_id,
+        started_event_id: 0,
+    })
 }
 
 /// The last occurrence of a field counts.
@@ -212,17 +287,29 @@ fn mutable_state(run: &Run) -> wire::MutableState {
         workflow_task_scheduled_time: task.scheduled_time,
         workflow_task_request_id: task.request_id,
         first_execution_run_id: run.started.first_execution_run_id.clone(),
-        execution_stats: Some(wire::ExecutionStats { history_size: head.history_size }),
+        execution_stats: Some(wire::ExecutionStats {
+            history_size: head.history_size,
+        }),
         state_transition_count: head.transitions,
         close_time: head.close_time,
         ..wire::ExecutionInfo::default()
     };
     let request_id = |(id, info): (&String, &record::RequestIdInfo)| {
-        (id.clone(), wire::RequestIdInfo { event_type: info.event_type, event_id: info.event_id })
+        (
+            id.clone(),
+            wire::RequestIdInfo {
+                event_type: info.event_type,
+                event_id: info.event_id,
+            },
+        )
     };
     let state = wire::ExecutionState {
         run_id: run.id.clone(),
-        state: if run.is_running() { STATE_RUNNING } else { wire::STATE_COMPLETED },
+        state: if run.is_running() {
+            STATE_RUNNING
+        } else {
+            wire::STATE_COMPLETED
+        },
         status: head.status,
         start_time: Some(timestamp(run.start_time)),
         request_ids: head.request_ids.iter().map(request_id).collect(),
@@ -234,15 +321,26 @@ fn mutable_state(run: &Run) -> wire::MutableState {
         parent_close_policy: child.parent_close_policy,
         namespace_id: child.namespace_id.clone(),
     };
-    let buffered = |event: &HistoryEvent| HistoryEvent { event_id: wire::BUFFERED_EVENT_ID, ..event.clone() };
+    let buffered = |event: &HistoryEvent| HistoryEvent {
+        event_id: wire::BUFFERED_EVENT_ID,
+        ..event.clone()
+    };
     wire::MutableState {
-        activity_infos: run.activities.iter().map(|(id, activity)| (*id, activity_info(activity.clone()))).collect(),
+        activity_infos: run
+            .activities
+            .iter()
+            .map(|(id, activity)| (*id, activity_info(activity.clone())))
+            .collect(),
         child_execution_infos: run.children.iter().map(|(id, pending)| (*id, child(pending))).collect(),
         signal_requested_ids: run.signal_requests.iter().map(|(id, _)| id.clone()).collect(),
         execution_info: Some(info),
         execution_state: Some(state),
         next_event_id: head.next_event_id,
-        buffered_events: run.buffered.iter().map(|(_, event)| buffered(event).encode_to_vec().into()).collect(),
+        buffered_events: run
+            .buffered
+            .iter()
+            .map(|(_, event)| buffered(event).encode_to_vec().into())
+            .collect(),
         ..wire::MutableState::default()
     }
 }
@@ -250,7 +348,11 @@ fn mutable_state(run: &Run) -> wire::MutableState {
 fn activity_info(activity: record::Activity) -> wire::ActivityInfo {
     wire::ActivityInfo {
         scheduled_time: activity.scheduled_time,
-        started_event_id: if activity.started_time.is_some() { TRANSIENT_EVENT_ID } else { 0 },
+        started_event_id: if activity.started_time.is_some() {
+            TRANSIENT_EVENT_ID
+        } else {
+            0
+        },
         started_time: activity.started_time,
         activity_id: activity.activity_id,
         request_id: activity.request_id,

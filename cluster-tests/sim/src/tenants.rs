@@ -42,7 +42,11 @@ pub struct Client {
 macro_rules! call {
     ($client:expr, $invariant:expr, $rpc:ident, $request:expr) => {{
         let request = $request;
-        $client.call($invariant, request, |mut service, request| async move { service.$rpc(request).await }).await
+        $client
+            .call($invariant, request, |mut service, request| async move {
+                service.$rpc(request).await
+            })
+            .await
     }};
 }
 pub(crate) use call;
@@ -68,8 +72,9 @@ impl Client {
             if self.world.call_faults.is_healed()
                 && healed.get_or_insert_with(Instant::now).elapsed() > RESPONSE_TIMEOUT
             {
-                self.world
-                    .report_violation(format!("{invariant}: a tenant's call never gets a definite response: {status}"));
+                self.world.report_violation(format!(
+                    "{invariant}: a tenant's call never gets a definite response: {status}"
+                ));
                 return None;
             }
             sleep(RETRY_PAUSE).await;
@@ -78,13 +83,21 @@ impl Client {
 
     /// Returns the response of a call that must succeed, or reports a violation.
     pub fn succeeded<A>(&self, invariant: &str, what: &str, outcome: Option<Result<A, Status>>) -> Option<A> {
-        outcome?.map_err(|status| self.world.report_violation(format!("{invariant}: {what} failed: {status}"))).ok()
+        outcome?
+            .map_err(|status| {
+                self.world
+                    .report_violation(format!("{invariant}: {what} failed: {status}"))
+            })
+            .ok()
     }
 }
 
 /// Registers one tenant after another. Ends early on a violation.
 pub async fn run(world: Arc<World>) -> Option<()> {
-    let mut client = Client { rng: Rng::of(world.options.seed, "tenants"), world: Arc::clone(&world) };
+    let mut client = Client {
+        rng: Rng::of(world.options.seed, "tenants"),
+        world: Arc::clone(&world),
+    };
     let mut previous: Option<Tenant> = None;
     for number in 0..world.options.tenants {
         sleep(client.rng.millis(0..=6_000)).await;
@@ -111,9 +124,15 @@ pub async fn register(client: &mut Client, name: String) -> Option<Tenant> {
         outcome => drop(client.succeeded("isolation", "registering a namespace", outcome)?),
     }
     isolation::check_namespace_on_all_nodes(&client.world, &name).await;
-    let request = DescribeNamespaceRequest { namespace: name.clone(), ..DescribeNamespaceRequest::default() };
+    let request = DescribeNamespaceRequest {
+        namespace: name.clone(),
+        ..DescribeNamespaceRequest::default()
+    };
     let described = call!(client, "liveness", describe_namespace, request);
-    let id = client.succeeded("isolation", "describing a registered namespace", described)?.namespace_info?.id;
+    let id = client
+        .succeeded("isolation", "describing a registered namespace", described)?
+        .namespace_info?
+        .id;
     Some(Tenant { name, id })
 }
 
@@ -132,7 +151,10 @@ impl Tenant {
 }
 
 pub fn execution(workflow_id: &str, run_id: &str) -> Option<WorkflowExecution> {
-    Some(WorkflowExecution { workflow_id: workflow_id.to_string(), run_id: run_id.to_string() })
+    Some(WorkflowExecution {
+        workflow_id: workflow_id.to_string(),
+        run_id: run_id.to_string(),
+    })
 }
 
 pub fn timed<Q>(message: Q) -> Request<Q> {

@@ -34,8 +34,16 @@ impl std::fmt::Debug for Inner {
 impl Trace {
     pub fn new(started_at: Instant, file: Option<&Path>) -> std::io::Result<Self> {
         let file = file.map(File::create).transpose()?;
-        let inner = Inner { hash: Xxh3::new(), lines: 0, tail: VecDeque::new(), file };
-        Ok(Self { started_at, inner: Mutex::new(inner) })
+        let inner = Inner {
+            hash: Xxh3::new(),
+            lines: 0,
+            tail: VecDeque::new(),
+            file,
+        };
+        Ok(Self {
+            started_at,
+            inner: Mutex::new(inner),
+        })
     }
 
     pub fn line(&self, text: &str) {

@@ -53,13 +53,26 @@ pub async fn update(world: Arc<World>, plan: Plan, mut rng: Rng) {
 
 /// Retries one update until its outcome is known. Returns `false` if no further updates should be sent.
 async fn update_once(world: &Arc<World>, rng: &mut Rng, workflow_id: &str, id: &str) -> bool {
-    let meta = Meta { update_id: id.to_string(), identity: "client".into() };
-    let input = update::Input { name: "note".into(), args: Some(script::payload(id)), ..update::Input::default() };
+    let meta = Meta {
+        update_id: id.to_string(),
+        identity: "client".into(),
+    };
+    let input = update::Input {
+        name: "note".into(),
+        args: Some(script::payload(id)),
+        ..update::Input::default()
+    };
     let request = UpdateWorkflowExecutionRequest {
         namespace: clients::NAMESPACE.to_string(),
         workflow_execution: Some(execution(workflow_id, "")),
-        wait_policy: Some(WaitPolicy { lifecycle_stage: UpdateWorkflowExecutionLifecycleStage::Completed.into() }),
-        request: Some(update::Request { meta: Some(meta), input: Some(input), ..update::Request::default() }),
+        wait_policy: Some(WaitPolicy {
+            lifecycle_stage: UpdateWorkflowExecutionLifecycleStage::Completed.into(),
+        }),
+        request: Some(update::Request {
+            meta: Some(meta),
+            input: Some(input),
+            ..update::Request::default()
+        }),
         ..UpdateWorkflowExecutionRequest::default()
     };
     loop {
@@ -69,7 +82,11 @@ async fn update_once(world: &Arc<World>, rng: &mut Rng, workflow_id: &str, id: &
         let code = response.as_ref().map_or_else(Status::code, |_| Code::Ok);
         world.trace.line(&format!("update {workflow_id} {id}: {code:?}"));
         match response.map(|response| response.into_inner().outcome) {
-            Ok(Some(outcome @ Outcome { value: Some(outcome::Value::Success(_)) })) => {
+            Ok(Some(
+                outcome @ Outcome {
+                    value: Some(outcome::Value::Success(_)),
+                },
+            )) => {
                 world.counters.count("update done");
                 exactly_once::updated(world, workflow_id, id, &outcome_text(Some(&outcome)));
                 return true;
@@ -119,7 +136,11 @@ pub struct UpdateResponses {
 pub fn respond(messages: &[ProtocolMessage], rng: &mut Rng) -> UpdateResponses {
     let mut responses = UpdateResponses::default();
     for message in messages {
-        let Some(request) = message.body.as_ref().and_then(|body| update::Request::decode(&body.value[..]).ok()) else {
+        let Some(request) = message
+            .body
+            .as_ref()
+            .and_then(|body| update::Request::decode(&body.value[..]).ok())
+        else {
             continue;
         };
         let id = message.protocol_instance_id.clone();
@@ -132,7 +153,10 @@ pub fn respond(messages: &[ProtocolMessage], rng: &mut Rng) -> UpdateResponses {
                 rejected_request_message_id: message.id.clone(),
                 rejected_request_sequencing_event_id: event,
                 rejected_request: Some(request),
-                failure: Some(Failure { message: "as the seed has it".into(), ..Failure::default() }),
+                failure: Some(Failure {
+                    message: "as the seed has it".into(),
+                    ..Failure::default()
+                }),
             };
             responses.messages.push(protocol_message(&id, "reject", &rejection));
             continue;
@@ -144,7 +168,9 @@ pub fn respond(messages: &[ProtocolMessage], rng: &mut Rng) -> UpdateResponses {
             accepted_request: Some(request),
         };
         let result = script::payload(&format!("{id} {:x}", rng.next()));
-        let outcome = Some(Outcome { value: Some(outcome::Value::Success(result)) });
+        let outcome = Some(Outcome {
+            value: Some(outcome::Value::Success(result)),
+        });
         for reply in [
             protocol_message(&id, "accept", &acceptance),
             protocol_message(&id, "complete", &Response { meta, outcome }),
@@ -157,8 +183,10 @@ pub fn respond(messages: &[ProtocolMessage], rng: &mut Rng) -> UpdateResponses {
 }
 
 fn protocol_message<M: Name>(update: &str, what: &str, body: &M) -> ProtocolMessage {
-    let body =
-        prost_types::Any { type_url: format!("type.googleapis.com/{}", M::full_name()), value: body.encode_to_vec() };
+    let body = prost_types::Any {
+        type_url: format!("type.googleapis.com/{}", M::full_name()),
+        value: body.encode_to_vec(),
+    };
     ProtocolMessage {
         id: format!("{update}/{what}"),
         protocol_instance_id: update.to_string(),
@@ -168,7 +196,9 @@ fn protocol_message<M: Name>(update: &str, what: &str, body: &M) -> ProtocolMess
 }
 
 fn message_command(message: &str) -> Command {
-    let attributes = ProtocolMessageCommandAttributes { message_id: message.to_string() };
+    let attributes = ProtocolMessageCommandAttributes {
+        message_id: message.to_string(),
+    };
     Command {
         command_type: CommandType::ProtocolMessage.into(),
         attributes: Some(CommandAttributes::ProtocolMessageCommandAttributes(attributes)),
@@ -187,22 +217,37 @@ pub async fn reset(world: Arc<World>, mut rng: Rng) {
         let runs: Vec<(String, String)> = {
             let known = world.ledger.known.lock();
             let counted = |workflow_id: &str| {
-                let is_signal_pair =
-                    [script::SIGNAL_RECEIVER, script::SIGNAL_SENDER].iter().any(|(id, _)| *id == workflow_id);
+                let is_signal_pair = [script::SIGNAL_RECEIVER, script::SIGNAL_SENDER]
+                    .iter()
+                    .any(|(id, _)| *id == workflow_id);
                 known.single_run.contains(workflow_id)
                     || workflow_id.contains('/')
                     || is_scheduled(workflow_id)
                     || is_signal_pair
             };
             let runs = known.runs.iter().filter(|(_, run)| !counted(&run.workflow_id));
-            runs.map(|(run_id, run)| (run.workflow_id.clone(), run_id.clone())).collect()
+            runs.map(|(run_id, run)| (run.workflow_id.clone(), run_id.clone()))
+                .collect()
         };
-        let Some((workflow_id, run_id)) = rng.pick(&runs).cloned() else { continue };
-        let Ok(events) = clients::history(&world, &mut rng, &workflow_id, &run_id).await else { continue };
-        let ends = events.iter().filter(|event| event.event_type() == EventType::WorkflowTaskCompleted);
+        let Some((workflow_id, run_id)) = rng.pick(&runs).cloned() else {
+            continue;
+        };
+        let Ok(events) = clients::history(&world, &mut rng, &workflow_id, &run_id).await else {
+            continue;
+        };
+        let ends = events
+            .iter()
+            .filter(|event| event.event_type() == EventType::WorkflowTaskCompleted);
         let ends: Vec<i64> = ends.map(|event| event.event_id).collect();
         let Some(end) = rng.pick(&ends).copied() else { continue };
-        reset_once(&world, &mut rng, (&workflow_id, &run_id), end, &format!("reset-{number}")).await;
+        reset_once(
+            &world,
+            &mut rng,
+            (&workflow_id, &run_id),
+            end,
+            &format!("reset-{number}"),
+        )
+        .await;
     }
 }
 
@@ -221,7 +266,9 @@ async fn reset_once(world: &Arc<World>, rng: &mut Rng, (workflow_id, run_id): (&
         call.set_timeout(CALL_TIMEOUT);
         let response = world.service(rng).reset_workflow_execution(call).await;
         let code = response.as_ref().map_or_else(Status::code, |_| Code::Ok);
-        world.trace.line(&format!("{request} of {workflow_id} {run_id} to {end}: {code:?}"));
+        world
+            .trace
+            .line(&format!("{request} of {workflow_id} {run_id} to {end}: {code:?}"));
         match response {
             Ok(response) => {
                 world.counters.count("workflow reset");

@@ -39,7 +39,9 @@ pub async fn run(world: Arc<World>) {
     for attempt in 0.. {
         install_everywhere(&world, rng, NEW).await;
         let nodes = world.nodes();
-        let (Some(asked), Some(other)) = (rng.pick(&nodes), rng.pick(&nodes)) else { return };
+        let (Some(asked), Some(other)) = (rng.pick(&nodes), rng.pick(&nodes)) else {
+            return;
+        };
         // Finalizing takes a few round trips, so this hits each of its stages.
         let delay = rng.millis(0..=4 + world.options.call_ms_max);
         let rollback = async {
@@ -79,9 +81,14 @@ pub async fn finalize(world: &World, node: &Arc<SimNode>) -> Result<u32, Status>
     world.counters.count(REQUESTED);
     let mut admin = nemesis::admin(world, node);
     let response = timeout(STEP_TIMEOUT, admin.finalize_upgrade(FinalizeUpgradeRequest {})).await;
-    let level =
-        response.unwrap_or_else(|_| Err(Status::deadline_exceeded(""))).map(|done| done.get_ref().feature_level);
-    world.trace.line(&format!("finalize at node {}: {:?}", node.number, level.as_ref().map_err(Status::message)));
+    let level = response
+        .unwrap_or_else(|_| Err(Status::deadline_exceeded("")))
+        .map(|done| done.get_ref().feature_level);
+    world.trace.line(&format!(
+        "finalize at node {}: {:?}",
+        node.number,
+        level.as_ref().map_err(Status::message)
+    ));
     level
 }
 
@@ -91,7 +98,9 @@ pub async fn install(world: &Arc<World>, node: &Arc<SimNode>, level: u32) {
     if !is_changed || !node.has_process() {
         return;
     }
-    world.trace.line(&format!("node {} gets the binary of level {level}", node.number));
+    world
+        .trace
+        .line(&format!("node {} gets the binary of level {level}", node.number));
     world.crash(node, false);
     nemesis::restart_later(world, Arc::clone(node), Duration::from_millis(50));
     let until = Instant::now() + STEP_TIMEOUT;

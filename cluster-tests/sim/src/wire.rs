@@ -59,7 +59,12 @@ struct Delivery {
 impl CallFaults {
     pub fn new(options: &Options, counters: Arc<Counters>) -> Self {
         let rng = Mutex::new(Rng::of(options.seed, "weather"));
-        Self { rng, options: options.clone(), healed: false.into(), counters }
+        Self {
+            rng,
+            options: options.clone(),
+            healed: false.into(),
+            counters,
+        }
     }
 
     /// Stops injecting faults. This also marks the end of the fault phase.
@@ -121,7 +126,10 @@ async fn send(wire: Wire, request: http::Request<Body>) -> Result<http::Response
         return Err(Status::unavailable("the call was lost"));
     }
     let timeout = timeout_of(&parts).unwrap_or(DEFAULT_TIMEOUT);
-    let up = wire.node.listening().ok_or_else(|| Status::unavailable("connection refused"))?;
+    let up = wire
+        .node
+        .listening()
+        .ok_or_else(|| Status::unavailable("connection refused"))?;
     let first = deliver(&up, parts.clone(), bytes.clone());
     if delivery.duplicated {
         let node = Arc::clone(&wire.node);
@@ -142,7 +150,11 @@ async fn send(wire: Wire, request: http::Request<Body>) -> Result<http::Response
     };
     let response = received.map_err(|_| Status::unavailable("connection lost"))?;
     sleep(delivery.response_delay).await;
-    if delivery.response_lost { Err(Status::unavailable("the response was lost")) } else { Ok(response) }
+    if delivery.response_lost {
+        Err(Status::unavailable("the response was lost"))
+    } else {
+        Ok(response)
+    }
 }
 
 /// Returns how long the caller waits. Like a real client, it waits slightly longer than the timeout it sent.

@@ -24,12 +24,18 @@ impl Wiretap {
 
     /// Wraps a machine's network so that its traffic is inspected.
     pub fn on(&self, network: ModelNetwork) -> Arc<dyn Network> {
-        Arc::new(Tapped { tap: self.clone(), inner: network })
+        Arc::new(Tapped {
+            tap: self.clone(),
+            inner: network,
+        })
     }
 
     fn stream(&self, stream: Box<dyn ByteStream>, other_end: &str) -> Box<dyn ByteStream> {
         let inner = (stream, Decoder::default(), Decoder::default(), other_end.to_string());
-        Box::new(Tapped { tap: self.clone(), inner })
+        Box::new(Tapped {
+            tap: self.clone(),
+            inner,
+        })
     }
 
     fn inspect(&self, other_end: &str, decoder: &mut Decoder, bytes: &[u8]) {
@@ -58,7 +64,13 @@ type Stream = Tapped<(Box<dyn ByteStream>, Decoder, Decoder, String)>;
 impl Network for Tapped<ModelNetwork> {
     fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
         let (tap, listening) = (self.tap.clone(), self.inner.listen(address));
-        async move { Ok(Box::new(Tapped { tap, inner: listening.await? }) as Box<dyn Listener>) }.boxed()
+        async move {
+            Ok(Box::new(Tapped {
+                tap,
+                inner: listening.await?,
+            }) as Box<dyn Listener>)
+        }
+        .boxed()
     }
 
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>> {
@@ -83,7 +95,10 @@ impl Listener for Tapped<Box<dyn Listener>> {
 
 impl AsyncRead for Stream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Self { tap, inner: (stream, read, _, other_end) } = self.get_mut();
+        let Self {
+            tap,
+            inner: (stream, read, _, other_end),
+        } = self.get_mut();
         let before = buf.filled().len();
         ready!(Pin::new(stream).poll_read(cx, buf))?;
         tap.inspect(other_end, read, &buf.filled()[before..]);
@@ -93,7 +108,10 @@ impl AsyncRead for Stream {
 
 impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let Self { tap, inner: (stream, _, written, other_end) } = self.get_mut();
+        let Self {
+            tap,
+            inner: (stream, _, written, other_end),
+        } = self.get_mut();
         let count = ready!(Pin::new(stream).poll_write(cx, bytes))?;
         tap.inspect(other_end, written, &bytes[..count]);
         Poll::Ready(Ok(count))

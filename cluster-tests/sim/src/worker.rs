@@ -87,8 +87,14 @@ impl Poller {
         });
         request.set_timeout(POLL_TIMEOUT);
         let mut service = self.world.service(&mut self.rng);
-        let polled = timeout(POLL_TIMEOUT + Duration::from_secs(1), service.poll_workflow_task_queue(request));
-        let task = polled.await.map_err(|_| Status::deadline_exceeded("poll timed out"))??.into_inner();
+        let polled = timeout(
+            POLL_TIMEOUT + Duration::from_secs(1),
+            service.poll_workflow_task_queue(request),
+        );
+        let task = polled
+            .await
+            .map_err(|_| Status::deadline_exceeded("poll timed out"))??
+            .into_inner();
         if task.task_token.is_empty() {
             return Ok(());
         }
@@ -113,7 +119,11 @@ impl Poller {
                 ..RespondQueryTaskCompletedRequest::default()
             };
             debug_assert!(!query.query_type.is_empty());
-            return world.service(&mut self.rng).respond_query_task_completed(answer).await.map(|_| ());
+            return world
+                .service(&mut self.rng)
+                .respond_query_task_completed(answer)
+                .await
+                .map(|_| ());
         }
         histories::observed(&world, &workflow_id, &run_id, &events);
         replay::check(&world, &workflow_id, &run_id, &events);
@@ -170,7 +180,13 @@ impl Poller {
             ..RespondWorkflowTaskCompletedRequest::default()
         };
         let started = task.started_event_id;
-        world.ledger.known.lock().sent.entry((run_id.clone(), started)).or_insert_with(Instant::now);
+        world
+            .ledger
+            .known
+            .lock()
+            .sent
+            .entry((run_id.clone(), started))
+            .or_insert_with(Instant::now);
         if script::signals_external(&request.commands) {
             world.external_signal.notify_waiters();
         }
@@ -208,13 +224,20 @@ impl Poller {
         workflow_id: &str,
         run_id: &str,
     ) -> Result<(), Status> {
-        let closes = script::closes(&request.commands).then(|| Call::Close { run: run_id.to_string() });
+        let closes = script::closes(&request.commands).then(|| Call::Close {
+            run: run_id.to_string(),
+        });
         let mut last = Status::unavailable("");
         for _ in 0..4 {
             let mut call = Request::new(request.clone());
             call.set_timeout(Duration::from_secs(5));
             let handle = closes.clone().map(|call| self.world.calls.call(workflow_id, call));
-            match self.world.service(&mut self.rng).respond_workflow_task_completed(call).await {
+            match self
+                .world
+                .service(&mut self.rng)
+                .respond_workflow_task_completed(call)
+                .await
+            {
                 Ok(_) => {
                     if let Some(handle) = &handle {
                         self.world.calls.returned(handle, CallResult::Done);
@@ -246,7 +269,12 @@ impl Poller {
                 next_page_token: token,
                 ..GetWorkflowExecutionHistoryRequest::default()
             };
-            let page = self.world.service(&mut self.rng).get_workflow_execution_history(request).await?.into_inner();
+            let page = self
+                .world
+                .service(&mut self.rng)
+                .get_workflow_execution_history(request)
+                .await?
+                .into_inner();
             fresh.extend(page.history.unwrap_or_default().events);
             token = page.next_page_token;
         }
@@ -279,7 +307,12 @@ impl Poller {
                 error_message: "not cached".to_string(),
                 ..RespondQueryTaskCompletedRequest::default()
             };
-            return self.world.service(&mut self.rng).respond_query_task_completed(answer).await.map(|_| ());
+            return self
+                .world
+                .service(&mut self.rng)
+                .respond_query_task_completed(answer)
+                .await
+                .map(|_| ());
         }
         let request = RespondWorkflowTaskFailedRequest {
             namespace: NAMESPACE.to_string(),
@@ -288,7 +321,11 @@ impl Poller {
             identity: format!("worker-{}", self.worker),
             ..RespondWorkflowTaskFailedRequest::default()
         };
-        self.world.service(&mut self.rng).respond_workflow_task_failed(request).await.map(|_| ())
+        self.world
+            .service(&mut self.rng)
+            .respond_workflow_task_failed(request)
+            .await
+            .map(|_| ())
     }
 
     async fn activity_task(&mut self) -> Result<(), Status> {
@@ -300,8 +337,14 @@ impl Poller {
         });
         request.set_timeout(POLL_TIMEOUT);
         let mut service = self.world.service(&mut self.rng);
-        let polled = timeout(POLL_TIMEOUT + Duration::from_secs(1), service.poll_activity_task_queue(request));
-        let task = polled.await.map_err(|_| Status::deadline_exceeded("poll timed out"))??.into_inner();
+        let polled = timeout(
+            POLL_TIMEOUT + Duration::from_secs(1),
+            service.poll_activity_task_queue(request),
+        );
+        let task = polled
+            .await
+            .map_err(|_| Status::deadline_exceeded("poll timed out"))??
+            .into_inner();
         if task.task_token.is_empty() {
             return Ok(());
         }
@@ -319,14 +362,22 @@ impl Poller {
             }
             6..=11 => {
                 counters.count("activity failed");
-                let failure = Failure { message: "as the seed has it".into(), ..Failure::default() };
+                let failure = Failure {
+                    message: "as the seed has it".into(),
+                    ..Failure::default()
+                };
                 let request = RespondActivityTaskFailedRequest {
                     namespace: NAMESPACE.to_string(),
                     task_token: task.task_token,
                     failure: Some(failure),
                     ..RespondActivityTaskFailedRequest::default()
                 };
-                return self.world.service(&mut self.rng).respond_activity_task_failed(request).await.map(|_| ());
+                return self
+                    .world
+                    .service(&mut self.rng)
+                    .respond_activity_task_failed(request)
+                    .await
+                    .map(|_| ());
             }
             12..=16 => {
                 counters.count("activity stalled");
@@ -355,9 +406,16 @@ impl Poller {
                 ..RespondActivityTaskCompletedRequest::default()
             });
             request.set_timeout(Duration::from_secs(5));
-            let status = self.world.service(&mut self.rng).respond_activity_task_completed(request).await;
+            let status = self
+                .world
+                .service(&mut self.rng)
+                .respond_activity_task_completed(request)
+                .await;
             let code = status.as_ref().map_or_else(Status::code, |_| Code::Ok);
-            let line = format!("{} {} attempt {}: {code:?}", execution.workflow_id, task.activity_id, task.attempt);
+            let line = format!(
+                "{} {} attempt {}: {code:?}",
+                execution.workflow_id, task.activity_id, task.attempt
+            );
             self.world.trace.line(&line);
             match status {
                 Ok(_) => {

@@ -111,8 +111,14 @@ impl World {
 
     /// Returns the newest shard map that a running node has.
     pub fn shards(&self) -> Vec<Arc<Shard>> {
-        let views = self.nodes().into_iter().filter_map(|node| Some(node.up()?.internals.meta.view()));
-        views.max_by_key(|view| view.index).map(|view| view.shards().cloned().collect()).unwrap_or_default()
+        let views = self
+            .nodes()
+            .into_iter()
+            .filter_map(|node| Some(node.up()?.internals.meta.view()));
+        views
+            .max_by_key(|view| view.index)
+            .map(|view| view.shards().cloned().collect())
+            .unwrap_or_default()
     }
 
     /// Adds a machine and starts a node on it.
@@ -126,8 +132,17 @@ impl World {
     pub fn add_machine(&self) -> Arc<SimNode> {
         let number = self.machines.fetch_add(1, Ordering::Relaxed) + 1;
         let mebibytes = Rng::of(self.options.seed, &format!("size of disk {number}")).between(56..=160);
-        let capacity = if self.options.unequal_disks { mebibytes << 20 } else { CAPACITY };
-        let node = Arc::new(SimNode::new(number, self.options.seed, capacity, SimClock::new(self.started_at)));
+        let capacity = if self.options.unequal_disks {
+            mebibytes << 20
+        } else {
+            CAPACITY
+        };
+        let node = Arc::new(SimNode::new(
+            number,
+            self.options.seed,
+            capacity,
+            SimClock::new(self.started_at),
+        ));
         if self.options.topology == Topology::Regions {
             for other in self.nodes().iter().filter(|other| zone_of(other) != zone_of(&node)) {
                 self.network.set_latency(&node.host, &other.host, LATENCY);
@@ -162,7 +177,11 @@ impl World {
     }
 
     pub fn crash(&self, node: &SimNode, power: bool) {
-        self.trace.line(&format!("node {} crashes{}", node.number, if power { ", power off" } else { "" }));
+        self.trace.line(&format!(
+            "node {} crashes{}",
+            node.number,
+            if power { ", power off" } else { "" }
+        ));
         if let Some(point) = node.crash_point() {
             self.counters.count(&format!("{CRASH_COUNTER_PREFIX}{point}"));
         }
@@ -177,20 +196,34 @@ impl World {
     /// Returns a random node, usually one that is up. With a balancer, it is a ready one if there is any.
     pub fn pick_node(&self, rng: &mut Rng) -> Arc<SimNode> {
         let (all, has_balancer) = (self.nodes(), self.has_balancer.load(Ordering::Relaxed));
-        let serves = |node: &&Arc<SimNode>| if has_balancer { node.is_ready() } else { node.up().is_some() };
+        let serves = |node: &&Arc<SimNode>| {
+            if has_balancer {
+                node.is_ready()
+            } else {
+                node.up().is_some()
+            }
+        };
         let serving: Vec<_> = all.iter().filter(serves).cloned().collect();
-        let from = if serving.is_empty() || (!has_balancer && rng.per_mille(50)) { &all } else { &serving };
+        let from = if serving.is_empty() || (!has_balancer && rng.per_mille(50)) {
+            &all
+        } else {
+            &serving
+        };
         rng.pick(from).cloned().expect("a cluster has machines")
     }
 
     pub fn service_of(&self, node: Arc<SimNode>) -> Service {
-        Service::new(Wire { node, call_faults: Arc::clone(&self.call_faults) })
+        Service::new(Wire {
+            node,
+            call_faults: Arc::clone(&self.call_faults),
+        })
     }
 
     /// Records an invariant violation, which fails the run.
     pub fn report_violation(&self, what: String) {
         self.trace.line(&format!("VIOLATION {what}"));
-        self.ledger.report_violation(format!("{:.3} s: {what}", self.started_at.elapsed().as_secs_f64()));
+        self.ledger
+            .report_violation(format!("{:.3} s: {what}", self.started_at.elapsed().as_secs_f64()));
     }
 }
 

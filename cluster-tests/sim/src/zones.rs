@@ -71,10 +71,22 @@ pub async fn outage(world: &Arc<World>, rng: &mut Rng, zone: u64) {
 /// Changes the replication factor from three to five, or back. With one replica, other faults would destroy data.
 pub async fn change_factor(world: &World, node: &Arc<SimNode>) -> bool {
     let Some(up) = node.up() else { return false };
-    let factor = if up.internals.meta.view().cluster.replication_factor == 3 { 5 } else { 3 };
-    configure(world, node, ConfigurePlacement { replication_factor: Some(factor), force: true, ..Default::default() })
-        .await
-        .is_ok()
+    let factor = if up.internals.meta.view().cluster.replication_factor == 3 {
+        5
+    } else {
+        3
+    };
+    configure(
+        world,
+        node,
+        ConfigurePlacement {
+            replication_factor: Some(factor),
+            force: true,
+            ..Default::default()
+        },
+    )
+    .await
+    .is_ok()
 }
 
 /// Changes the cluster's placement settings through `node`.
@@ -84,5 +96,7 @@ pub async fn configure(world: &World, node: &Arc<SimNode>, change: ConfigurePlac
     }
     let (mut client, request) = (admin(world, node), ConfigureClusterRequest { change: Some(change) });
     let response = timeout(CALL_TIMEOUT, client.configure_cluster(request)).await;
-    response.map_err(|_| Status::deadline_exceeded("no response"))?.map(drop)
+    response
+        .map_err(|_| Status::deadline_exceeded("no response"))?
+        .map(drop)
 }

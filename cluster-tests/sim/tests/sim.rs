@@ -40,7 +40,10 @@ fn campaign(first: u64, seeds: u64) -> Campaign {
 }
 
 fn seeds(variable: &str, usual: u64) -> u64 {
-    std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(usual)
+    std::env::var(variable)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(usual)
 }
 
 #[tier(quick, background, slow)]
@@ -56,7 +59,12 @@ fn invariants_hold_for_further_seeds() {
 fn assert_invariants_hold(first: u64, seeds: u64) {
     // A short campaign would reach few of the scenarios.
     let runs_scenarios = seeds >= scenarios::ALL.len() as u64;
-    let summary = Campaign { runs_scenarios, ..campaign(first, seeds) }.run().expect("runs");
+    let summary = Campaign {
+        runs_scenarios,
+        ..campaign(first, seeds)
+    }
+    .run()
+    .expect("runs");
     println!("{}", summary.table());
     assert!(summary.passed(), "{}", summary.table());
 }
@@ -65,12 +73,17 @@ fn assert_invariants_hold(first: u64, seeds: u64) {
 #[tier(long, background)]
 fn same_seed_produces_same_trace() {
     let campaign = campaign(7, 1);
-    let hashes: Vec<String> = (0..3).map(|_| campaign::run_seed(&campaign, 7).expect("a run").hash).collect();
+    let hashes: Vec<String> = (0..3)
+        .map(|_| campaign::run_seed(&campaign, 7).expect("a run").hash)
+        .collect();
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
 }
 
 fn run_scenario(name: &str, flags: &[&str]) -> Output {
-    let output = Command::new(PROGRAM).args(["scenario", "--name", name]).args(flags).output();
+    let output = Command::new(PROGRAM)
+        .args(["scenario", "--name", name])
+        .args(flags)
+        .output();
     output.expect("the program runs")
 }
 
@@ -84,7 +97,11 @@ fn scenarios_pass() {
             scope.spawn(|| {
                 while let Some(name) = next() {
                     let output = run_scenario(name, &[]);
-                    assert!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
+                    assert!(
+                        output.status.success(),
+                        "{name}: {}",
+                        String::from_utf8_lossy(&output.stderr)
+                    );
                 }
             });
         }
@@ -104,7 +121,9 @@ fn scenarios_detect_their_planted_bugs() {
 
 #[tier(long, background, slow, no_rotation)]
 fn fifty_nodes_settle() {
-    let status = Command::new(PROGRAM).args(["scenario", "--name", "fifty-nodes"]).status();
+    let status = Command::new(PROGRAM)
+        .args(["scenario", "--name", "fifty-nodes"])
+        .status();
     assert!(status.expect("the program runs").success());
 }
 
@@ -113,8 +132,16 @@ fn fifty_nodes_settle() {
 fn planted_bugs_are_found() {
     let seeds = seeds("BRISTLECONE_SIM_BUG_SEEDS", 100);
     let mut missed = Vec::new();
-    for &bug in Bug::ALL.iter().filter(|bug| scenarios::ALL.iter().all(|(_, detected)| *detected != Some(**bug))) {
-        let search = Campaign { plant: Some(bug.name()), twice_every: 0, quiet: true, ..campaign(1, seeds) };
+    for &bug in Bug::ALL
+        .iter()
+        .filter(|bug| scenarios::ALL.iter().all(|(_, detected)| *detected != Some(**bug)))
+    {
+        let search = Campaign {
+            plant: Some(bug.name()),
+            twice_every: 0,
+            quiet: true,
+            ..campaign(1, seeds)
+        };
         match search.run().expect("runs").found {
             Some((seed, what)) => println!("{bug:?}: found by seed {seed}: {what}"),
             None => missed.push(bug),
@@ -126,15 +153,25 @@ fn planted_bugs_are_found() {
 // Tests of the linearizability checker.
 
 fn op(called: u64, returned: u64, call: Call, result: CallResult) -> Op {
-    Op { called, returned: Some((returned, result)), call }
+    Op {
+        called,
+        returned: Some((returned, result)),
+        call,
+    }
 }
 
 fn runs(started: &[&str]) -> Runs {
-    Runs { next: BTreeMap::new(), started: started.iter().map(ToString::to_string).collect() }
+    Runs {
+        next: BTreeMap::new(),
+        started: started.iter().map(ToString::to_string).collect(),
+    }
 }
 
 fn described(called: u64, returned: u64, run: &str, running: bool) -> Op {
-    let result = CallResult::Described { run: run.into(), running };
+    let result = CallResult::Described {
+        run: run.into(),
+        running,
+    };
     op(called, returned, Call::Describe { run: None }, result)
 }
 
@@ -149,8 +186,17 @@ fn signal() -> Call {
 #[test]
 fn only_a_retried_signal_succeeds_after_close() {
     let started = op(1, 2, Call::Start, CallResult::Started("a".into()));
-    let lost = Op { called: 3, returned: None, call: signal() };
-    let ops = [started.clone(), lost, closed(4, 5, "a"), op(6, 7, signal(), CallResult::Done)];
+    let lost = Op {
+        called: 3,
+        returned: None,
+        call: signal(),
+    };
+    let ops = [
+        started.clone(),
+        lost,
+        closed(4, 5, "a"),
+        op(6, 7, signal(), CallResult::Done),
+    ];
     assert_eq!(find_order(&ops, &runs(&[])).ok(), Some(true));
     let ops = [started, closed(4, 5, "a"), op(6, 7, signal(), CallResult::Done)];
     assert_eq!(find_order(&ops, &runs(&[])).err(), Some(&ops[2]));
@@ -159,7 +205,12 @@ fn only_a_retried_signal_succeeds_after_close() {
 #[test]
 fn overlapping_calls_may_be_reordered() {
     let started = op(1, 4, Call::Start, CallResult::Started("a".into()));
-    let ops = [started, described(2, 3, "a", true), closed(5, 9, "a"), described(6, 7, "a", true)];
+    let ops = [
+        started,
+        described(2, 3, "a", true),
+        closed(5, 9, "a"),
+        described(6, 7, "a", true),
+    ];
     assert_eq!(find_order(&ops, &runs(&[])).ok(), Some(true));
 }
 
@@ -168,7 +219,10 @@ fn stale_read_is_not_linearizable() {
     let started = op(1, 2, Call::Start, CallResult::Started("a".into()));
     let ops = [started, closed(3, 4, "a"), described(5, 6, "a", true)];
     assert_eq!(find_order(&ops, &runs(&[])).err(), Some(&ops[2]));
-    let early = [described(1, 2, "a", true), op(3, 4, Call::Start, CallResult::Started("a".into()))];
+    let early = [
+        described(1, 2, "a", true),
+        op(3, 4, Call::Start, CallResult::Started("a".into())),
+    ];
     assert_eq!(find_order(&early, &runs(&[])).err(), Some(&early[0]));
 }
 
@@ -177,16 +231,33 @@ fn two_open_runs_are_not_linearizable() {
     let start = |called, run: &str| op(called, called + 1, Call::Start, CallResult::Started(run.into()));
     let ops = [start(1, "a"), start(3, "b")];
     assert_eq!(find_order(&ops, &runs(&[])).err(), Some(&ops[1]));
-    let ops = [start(1, "a"), closed(3, 4, "a"), start(5, "b"), op(7, 8, Call::Start, CallResult::Exists)];
+    let ops = [
+        start(1, "a"),
+        closed(3, 4, "a"),
+        start(5, "b"),
+        op(7, 8, Call::Start, CallResult::Exists),
+    ];
     assert_eq!(find_order(&ops, &runs(&[])).ok(), Some(true));
 }
 
 #[test]
 fn start_with_unknown_outcome_may_take_effect_at_any_time() {
-    let lost = Op { called: 1, returned: None, call: Call::Start };
-    let ops = [lost.clone(), described(5, 6, "a", true), op(7, 8, signal(), CallResult::Done)];
+    let lost = Op {
+        called: 1,
+        returned: None,
+        call: Call::Start,
+    };
+    let ops = [
+        lost.clone(),
+        described(5, 6, "a", true),
+        op(7, 8, signal(), CallResult::Done),
+    ];
     assert_eq!(find_order(&ops, &runs(&["a"])).ok(), Some(true));
-    let ops = [lost, op(2, 3, signal(), CallResult::NotFound), op(4, 5, signal(), CallResult::NotFound)];
+    let ops = [
+        lost,
+        op(2, 3, signal(), CallResult::NotFound),
+        op(4, 5, signal(), CallResult::NotFound),
+    ];
     assert_eq!(find_order(&ops, &runs(&["a"])).ok(), Some(true));
 }
 
@@ -195,11 +266,22 @@ fn many_unknown_outcomes_stay_within_search_limits() {
     let mut ops = vec![op(1, 2, Call::Start, CallResult::Started("a".into()))];
     for number in 0..40 {
         let request = format!("s{}", number / 10);
-        ops.push(Op { called: 3 + number, returned: None, call: Call::Signal { request } });
+        ops.push(Op {
+            called: 3 + number,
+            returned: None,
+            call: Call::Signal { request },
+        });
     }
     for number in 0..4 {
         let at = 50 + 2 * number;
-        ops.push(op(at, at + 1, Call::Signal { request: format!("s{number}") }, CallResult::Done));
+        ops.push(op(
+            at,
+            at + 1,
+            Call::Signal {
+                request: format!("s{number}"),
+            },
+            CallResult::Done,
+        ));
     }
     ops.push(closed(70, 71, "a"));
     assert_eq!(find_order(&ops, &runs(&[])).ok(), Some(true));

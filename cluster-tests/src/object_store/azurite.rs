@@ -17,12 +17,21 @@ pub async fn start() -> ObjectStore {
     let (key, port) = (rand::random::<[u8; 32]>(), free_port());
     let (encoded_key, token) = (STANDARD.encode(key), sas_token(&key));
     command.env("AZURITE_ACCOUNTS", format!("{ACCOUNT}:{encoded_key}"));
-    command.args(["--blobHost", "127.0.0.1", "--blobPort", &port.to_string(), "--inMemoryPersistence"]);
+    command.args([
+        "--blobHost",
+        "127.0.0.1",
+        "--blobPort",
+        &port.to_string(),
+        "--inMemoryPersistence",
+    ]);
     command.args(["--disableTelemetry", "--skipApiVersionCheck"]);
     let url = store.serve(command, port, None);
 
     let create = format!("PUT /{ACCOUNT}/{BUCKET}?restype=container&{token}");
-    until("Azurite to create a container", START_TIMEOUT, || send(port, &create, "", &[201, 409])).await;
+    until("Azurite to create a container", START_TIMEOUT, || {
+        send(port, &create, "", &[201, 409])
+    })
+    .await;
     store.root = format!("az://{BUCKET}");
     let endpoint = format!("{url}/{ACCOUNT}");
     store.set_variables(&[

@@ -43,11 +43,18 @@ impl Gateway {
         let (mode, (running, dropped)) = (watch::Sender::new(Mode::Running), oneshot::channel::<()>());
         let shared = mode.clone();
         std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .expect("a runtime");
             runtime.spawn(accept(listener, tls, port, shared));
             runtime.block_on(dropped)
         });
-        Self { url, mode, _running: running }
+        Self {
+            url,
+            mode,
+            _running: running,
+        }
     }
 
     pub fn set(&self, mode: Mode) {
@@ -64,8 +71,14 @@ fn acceptor(host: &str, ca_file: &Path) -> TlsAcceptor {
     std::fs::write(ca_file, identity.cert.pem()).expect("write the certificate");
     let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
     let tls = rustls::ServerConfig::builder_with_provider(crate::secure::tls_provider());
-    let tls = tls.with_safe_default_protocol_versions().expect("supported").with_no_client_auth();
-    TlsAcceptor::from(Arc::new(tls.with_single_cert(vec![identity.cert.der().clone()], key).expect("a matching key")))
+    let tls = tls
+        .with_safe_default_protocol_versions()
+        .expect("supported")
+        .with_no_client_auth();
+    TlsAcceptor::from(Arc::new(
+        tls.with_single_cert(vec![identity.cert.der().clone()], key)
+            .expect("a matching key"),
+    ))
 }
 
 async fn accept(listener: std::net::TcpListener, tls: Option<TlsAcceptor>, port: u16, mode: watch::Sender<Mode>) {

@@ -24,7 +24,9 @@ impl ClockSkew {
     /// Sets the offset from the real time. Positive values put the clock ahead.
     pub fn set(&self, seconds: i64) {
         let nanos = seconds * 1_000_000_000;
-        self.0.write_all_at(&nanos.to_ne_bytes(), 0).expect("write the control file");
+        self.0
+            .write_all_at(&nanos.to_ne_bytes(), 0)
+            .expect("write the control file");
     }
 }
 
@@ -83,7 +85,9 @@ impl FakeDns {
 
     /// Sets the latency and result of the lookup of each name: comma-separated addresses, or `None` to fail.
     pub fn set(&self, names: &[(&str, Duration, Option<&str>)]) {
-        let lines = names.iter().map(|(name, time, ip)| format!("{name} {} {}\n", time.as_millis(), ip.unwrap_or("-")));
+        let lines = names
+            .iter()
+            .map(|(name, time, ip)| format!("{name} {} {}\n", time.as_millis(), ip.unwrap_or("-")));
         let new = self.0.with_extension("new");
         fs::write(&new, lines.collect::<String>())
             .and_then(|()| fs::rename(new, &self.0))
@@ -94,17 +98,30 @@ impl FakeDns {
 /// Makes the node's next processes abort if they run static destructors. RocksDB's own crash only now and then, when
 /// another thread still uses it.
 pub fn forbid_static_destructors(node: &mut Node) {
-    preload(node, "#include <stdlib.h>\n__attribute__((destructor)) static void end(void) { abort(); }\n", "UNUSED");
+    preload(
+        node,
+        "#include <stdlib.h>\n__attribute__((destructor)) static void end(void) { abort(); }\n",
+        "UNUSED",
+    );
 }
 
 /// Compiles `code` and preloads it into `node`, replacing any earlier library. Returns the path of the control file,
 /// which the library reads from the environment variable `variable`.
 fn preload(node: &mut Node, code: &str, variable: &str) -> PathBuf {
     let [source, library, control] = ["preload.c", "preload.so", "order"].map(|name| node.dir.join(name));
-    fs::create_dir_all(&node.dir).and_then(|()| fs::write(&source, code)).expect("write to the temporary directory");
-    let built = Command::new("cc").args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(&source).output();
+    fs::create_dir_all(&node.dir)
+        .and_then(|()| fs::write(&source, code))
+        .expect("write to the temporary directory");
+    let built = Command::new("cc")
+        .args(["-shared", "-fPIC", "-O1", "-o"])
+        .arg(&library)
+        .arg(&source)
+        .output();
     let built = built.expect("run cc");
     assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
-    node.environment = vec![("LD_PRELOAD".to_string(), library), (variable.to_string(), control.clone())];
+    node.environment = vec![
+        ("LD_PRELOAD".to_string(), library),
+        (variable.to_string(), control.clone()),
+    ];
     control
 }

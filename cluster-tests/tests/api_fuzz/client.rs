@@ -39,12 +39,22 @@ pub struct Client {
 
 impl Client {
     pub fn new(addresses: &[String]) -> Self {
-        let connect = |address| Endpoint::from_shared(format!("http://{address}")).expect("valid").connect_lazy();
-        Self { nodes: addresses.iter().map(connect).collect(), token: None }
+        let connect = |address| {
+            Endpoint::from_shared(format!("http://{address}"))
+                .expect("valid")
+                .connect_lazy()
+        };
+        Self {
+            nodes: addresses.iter().map(connect).collect(),
+            token: None,
+        }
     }
 
     pub fn with_token(self, token: String) -> Self {
-        Self { token: Some(token), ..self }
+        Self {
+            token: Some(token),
+            ..self
+        }
     }
 
     pub fn nodes(&self) -> std::ops::Range<usize> {
@@ -56,7 +66,10 @@ impl Client {
         let waits = ["QueryWorkflow", "UpdateWorkflowExecution", "ExecuteMultiOperation"].contains(&method.name());
         let deadline = if waits { UNANSWERED_DEADLINE } else { FUZZED_DEADLINE };
         let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-        let response = match self.retried(node, &path, request.into(), deadline, &[Code::Unavailable]).await {
+        let response = match self
+            .retried(node, &path, request.into(), deadline, &[Code::Unavailable])
+            .await
+        {
             Err(status) if waits && matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled) => return Ok(()),
             outcome => outcome?,
         };
@@ -68,7 +81,10 @@ impl Client {
     /// Calls the RPC whose request type is `Q`. Returns DATA_LOSS if the response cannot be decoded.
     pub async fn call<Q: Name, A: Message + Default>(&self, node: usize, request: &Q) -> Result<A, Status> {
         let name = Q::NAME.trim_end_matches("Request");
-        let path = declared().find(|call| call.name == name).expect("the table has the RPC").path;
+        let path = declared()
+            .find(|call| call.name == name)
+            .expect("the table has the RPC")
+            .path;
         let response = self.fetch(node, path, request.encode_to_vec().into()).await;
         let named = |status: Status| Status::new(status.code(), format!("{}: {}", Q::NAME, status.message()));
         A::decode(response.map_err(named)?).map_err(|error| named(Status::data_loss(error.to_string())))
@@ -76,7 +92,14 @@ impl Client {
 
     /// Returns the encoded response to an encoded request.
     pub async fn fetch(&self, node: usize, path: &str, request: Bytes) -> Result<Bytes, Status> {
-        self.retried(node, path, request, DEADLINE, &[Code::Unavailable, Code::ResourceExhausted]).await
+        self.retried(
+            node,
+            path,
+            request,
+            DEADLINE,
+            &[Code::Unavailable, Code::ResourceExhausted],
+        )
+        .await
     }
 
     async fn retried(
@@ -90,11 +113,15 @@ impl Client {
         let mut attempt = 1;
         loop {
             let mut grpc = Grpc::new(self.nodes[node].clone()).max_decoding_message_size(usize::MAX);
-            grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+            grpc.ready()
+                .await
+                .map_err(|error| Status::unavailable(error.to_string()))?;
             let mut request = Request::new(message.clone());
             request.set_timeout(deadline);
             if let Some(token) = &self.token {
-                request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().expect("a header"));
+                request
+                    .metadata_mut()
+                    .insert("authorization", format!("Bearer {token}").parse().expect("a header"));
             }
             match grpc.unary(request, path.parse().expect("a valid path"), RawCodec).await {
                 Err(status) if transient.contains(&status.code()) && attempt < ATTEMPTS => {

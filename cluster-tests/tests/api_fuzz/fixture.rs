@@ -26,7 +26,10 @@ const TENANT_PREFIX: &str = "fuzz-";
 const TYPE: &str = "fuzzed";
 /// The Nexus endpoint that generated operations call. No worker serves it.
 pub const ENDPOINT: &str = "fuzz-target";
-const DAY: prost_types::Duration = prost_types::Duration { seconds: 86_400, nanos: 0 };
+const DAY: prost_types::Duration = prost_types::Duration {
+    seconds: 86_400,
+    nanos: 0,
+};
 /// The maximum number of workflows per namespace that are read back at the end.
 const LISTED_MAX: i32 = 20;
 
@@ -53,38 +56,80 @@ impl Tenant {
         let attributes = [("Note", IndexedValueType::Text), ("Tag", IndexedValueType::Keyword)];
         let attributes = attributes.into_iter().chain([("Tags", IndexedValueType::KeywordList)]);
         let search_attributes = attributes.map(|(name, kind)| (name.to_owned(), kind.into())).collect();
-        client.call::<_, ()>(0, &AddSearchAttributesRequest { search_attributes, namespace: namespace() }).await?;
+        client
+            .call::<_, ()>(
+                0,
+                &AddSearchAttributesRequest {
+                    search_attributes,
+                    namespace: namespace(),
+                },
+            )
+            .await?;
         Ok(Self { name })
     }
 
     /// Ends a soft deletion of the namespace, if there is one.
     pub async fn restore(&self, client: &Client) -> Result<(), Status> {
-        client.call(0, &RestoreNamespaceRequest { namespace: self.name.clone(), ..Default::default() }).await
+        client
+            .call(
+                0,
+                &RestoreNamespaceRequest {
+                    namespace: self.name.clone(),
+                    ..Default::default()
+                },
+            )
+            .await
     }
 
     /// Lists the namespace's entities and reads some of its workflows through every node, then deletes the namespace.
     pub async fn verify_and_delete(&self, client: &Client) -> anyhow::Result<()> {
         let namespace = || self.name.clone();
         for node in client.nodes() {
-            let describe = DescribeNamespaceRequest { namespace: namespace(), ..Default::default() };
+            let describe = DescribeNamespaceRequest {
+                namespace: namespace(),
+                ..Default::default()
+            };
             readable::<DescribeNamespaceResponse>(client.call(node, &describe).await)?;
-            let schedules = ListSchedulesRequest { namespace: namespace(), ..Default::default() };
+            let schedules = ListSchedulesRequest {
+                namespace: namespace(),
+                ..Default::default()
+            };
             readable::<ListSchedulesResponse>(client.call(node, &schedules).await)?;
-            let activities = ListActivityExecutionsRequest { namespace: namespace(), ..Default::default() };
+            let activities = ListActivityExecutionsRequest {
+                namespace: namespace(),
+                ..Default::default()
+            };
             readable::<ListActivityExecutionsResponse>(client.call(node, &activities).await)?;
-            let operations = ListNexusOperationExecutionsRequest { namespace: namespace(), ..Default::default() };
+            let operations = ListNexusOperationExecutionsRequest {
+                namespace: namespace(),
+                ..Default::default()
+            };
             readable::<ListNexusOperationExecutionsResponse>(client.call(node, &operations).await)?;
-            let deployments = ListWorkerDeploymentsRequest { namespace: namespace(), ..Default::default() };
+            let deployments = ListWorkerDeploymentsRequest {
+                namespace: namespace(),
+                ..Default::default()
+            };
             readable::<ListWorkerDeploymentsResponse>(client.call(node, &deployments).await)?;
-            let list =
-                ListWorkflowExecutionsRequest { namespace: namespace(), page_size: LISTED_MAX, ..Default::default() };
+            let list = ListWorkflowExecutionsRequest {
+                namespace: namespace(),
+                page_size: LISTED_MAX,
+                ..Default::default()
+            };
             let listed = readable::<ListWorkflowExecutionsResponse>(client.call(node, &list).await)?;
-            for execution in listed.unwrap_or_default().executions.into_iter().filter_map(|info| info.execution) {
+            for execution in listed
+                .unwrap_or_default()
+                .executions
+                .into_iter()
+                .filter_map(|info| info.execution)
+            {
                 read_workflow(client, node, &self.name, execution).await?;
             }
         }
         if self.name.starts_with(TENANT_PREFIX) {
-            let delete = DeleteNamespaceRequest { namespace: namespace(), ..Default::default() };
+            let delete = DeleteNamespaceRequest {
+                namespace: namespace(),
+                ..Default::default()
+            };
             readable::<()>(client.call(0, &delete).await)?;
         }
         Ok(())
@@ -93,20 +138,36 @@ impl Tenant {
 
 /// Creates [`ENDPOINT`]. Its target is outside the fuzzed namespaces, which could not be deleted otherwise.
 pub async fn create_endpoint(client: &Client) -> Result<(), Status> {
-    let worker = endpoint_target::Worker { namespace: "default".to_owned(), task_queue: ENDPOINT.to_owned() };
-    let target = Some(EndpointTarget { variant: Some(endpoint_target::Variant::Worker(worker)) });
-    let spec = Some(EndpointSpec { name: ENDPOINT.to_owned(), target, ..Default::default() });
+    let worker = endpoint_target::Worker {
+        namespace: "default".to_owned(),
+        task_queue: ENDPOINT.to_owned(),
+    };
+    let target = Some(EndpointTarget {
+        variant: Some(endpoint_target::Variant::Worker(worker)),
+    });
+    let spec = Some(EndpointSpec {
+        name: ENDPOINT.to_owned(),
+        target,
+        ..Default::default()
+    });
     exists(client.call(0, &CreateNexusEndpointRequest { spec }).await)
 }
 
 /// Returns the names of the fuzzed namespaces that still exist, including those marked as deleted.
 pub async fn tenants_left(client: &Client) -> anyhow::Result<Vec<String>> {
     let namespace_filter = Some(NamespaceFilter { include_deleted: true });
-    let mut request = ListNamespacesRequest { namespace_filter, ..Default::default() };
+    let mut request = ListNamespacesRequest {
+        namespace_filter,
+        ..Default::default()
+    };
     let mut names = Vec::new();
     loop {
         let page: ListNamespacesResponse = client.call(0, &request).await?;
-        names.extend(page.namespaces.into_iter().filter_map(|namespace| Some(namespace.namespace_info?.name)));
+        names.extend(
+            page.namespaces
+                .into_iter()
+                .filter_map(|namespace| Some(namespace.namespace_info?.name)),
+        );
         if page.next_page_token.is_empty() {
             names.retain(|name| name.starts_with(TENANT_PREFIX));
             return Ok(names);
@@ -134,19 +195,33 @@ impl Fixture {
     /// Creates a fixture. Switches to a new namespace if the RPC may have deprecated the current namespace or paused
     /// its activities.
     pub async fn create(client: &Client, tenant: &mut Tenant, method: &MethodDescriptor) -> anyhow::Result<Self> {
-        let changes_namespace = ["Namespace", "Rule", "Batch"].iter().any(|noun| method.name().contains(noun));
+        let changes_namespace = ["Namespace", "Rule", "Batch"]
+            .iter()
+            .any(|noun| method.name().contains(noun));
         if changes_namespace {
-            std::mem::replace(tenant, Tenant::register(client, method).await?).verify_and_delete(client).await?;
+            std::mem::replace(tenant, Tenant::register(client, method).await?)
+                .verify_and_delete(client)
+                .await?;
         }
-        Self::create_in(client, &tenant.name, method).await.context("cannot create a fixture")
+        Self::create_in(client, &tenant.name, method)
+            .await
+            .context("cannot create a fixture")
     }
 
     async fn create_in(client: &Client, namespace: &str, method: &MethodDescriptor) -> anyhow::Result<Self> {
         let rpc = method.name();
         let (id, new_id) = (unique(), unique());
-        let names = [("namespace", namespace), ("id", &id), ("task queue", &id), ("new id", &new_id)];
+        let names = [
+            ("namespace", namespace),
+            ("id", &id),
+            ("task queue", &id),
+            ("new id", &new_id),
+        ];
         let mut fixture = Self {
-            names: names.into_iter().map(|(key, name)| (key, Bytes::from(name.to_owned()))).collect(),
+            names: names
+                .into_iter()
+                .map(|(key, name)| (key, Bytes::from(name.to_owned())))
+                .collect(),
             namespace: namespace.to_owned(),
             id,
             new_id,
@@ -156,7 +231,11 @@ impl Fixture {
         };
         let activity_token = fixture.start_workflow(client).await?;
         if method.input().get_field_by_name("task_token").is_some() {
-            let token = if rpc.contains("Activity") { activity_token } else { fixture.next_task(client).await? };
+            let token = if rpc.contains("Activity") {
+                activity_token
+            } else {
+                fixture.next_task(client).await?
+            };
             fixture.names.insert("task token", token);
         }
         if fixture.has_schedule {
@@ -169,7 +248,9 @@ impl Fixture {
             fixture.start_operation(client).await?;
         }
         if rpc.contains("WorkerDeployment") && rpc != "CreateWorkerDeployment" {
-            fixture.create_deployment(client, rpc != "CreateWorkerDeploymentVersion").await?;
+            fixture
+                .create_deployment(client, rpc != "CreateWorkerDeploymentVersion")
+                .await?;
         }
         Ok(fixture)
     }
@@ -183,10 +264,16 @@ impl Fixture {
         let namespace = || self.namespace.clone();
         for node in client.nodes() {
             for id in [&self.id, &self.new_id] {
-                let execution = WorkflowExecution { workflow_id: id.clone(), run_id: String::new() };
+                let execution = WorkflowExecution {
+                    workflow_id: id.clone(),
+                    run_id: String::new(),
+                };
                 read_workflow(client, node, &self.namespace, execution).await?;
                 if self.has_schedule {
-                    let describe = DescribeScheduleRequest { namespace: namespace(), schedule_id: id.clone() };
+                    let describe = DescribeScheduleRequest {
+                        namespace: namespace(),
+                        schedule_id: id.clone(),
+                    };
                     readable::<DescribeScheduleResponse>(client.call(node, &describe).await)?;
                 }
                 if self.has_operation {
@@ -259,7 +346,10 @@ impl Fixture {
     async fn next_task(&self, client: &Client) -> anyhow::Result<Bytes> {
         let signal = SignalWorkflowExecutionRequest {
             namespace: self.namespace.clone(),
-            workflow_execution: Some(WorkflowExecution { workflow_id: self.id.clone(), run_id: String::new() }),
+            workflow_execution: Some(WorkflowExecution {
+                workflow_id: self.id.clone(),
+                run_id: String::new(),
+            }),
             signal_name: TYPE.to_owned(),
             request_id: unique(),
             ..Default::default()
@@ -287,8 +377,13 @@ impl Fixture {
             ..Default::default()
         };
         let schedule = Schedule {
-            spec: Some(ScheduleSpec { cron_string: vec!["0 * * * *".to_owned()], ..Default::default() }),
-            action: Some(ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(workflow)) }),
+            spec: Some(ScheduleSpec {
+                cron_string: vec!["0 * * * *".to_owned()],
+                ..Default::default()
+            }),
+            action: Some(ScheduleAction {
+                action: Some(schedule_action::Action::StartWorkflow(workflow)),
+            }),
             ..Default::default()
         };
         let create = CreateScheduleRequest {
@@ -330,21 +425,39 @@ impl Fixture {
     /// Creates the namespace's deployment, unless an earlier fixture's still exists.
     async fn create_deployment(&self, client: &Client, has_version: bool) -> Result<(), Status> {
         let (namespace, deployment_name) = (self.namespace.clone(), TYPE.to_owned());
-        let deployment_version =
-            Some(WorkerDeploymentVersion { deployment_name: deployment_name.clone(), build_id: TYPE.to_owned() });
+        let deployment_version = Some(WorkerDeploymentVersion {
+            deployment_name: deployment_name.clone(),
+            build_id: TYPE.to_owned(),
+        });
         let version = CreateWorkerDeploymentVersionRequest {
             namespace: namespace.clone(),
             deployment_version,
             ..Default::default()
         };
         exists(
-            client.call(0, &CreateWorkerDeploymentRequest { namespace, deployment_name, ..Default::default() }).await,
+            client
+                .call(
+                    0,
+                    &CreateWorkerDeploymentRequest {
+                        namespace,
+                        deployment_name,
+                        ..Default::default()
+                    },
+                )
+                .await,
         )?;
-        if has_version { exists(client.call(0, &version).await) } else { Ok(()) }
+        if has_version {
+            exists(client.call(0, &version).await)
+        } else {
+            Ok(())
+        }
     }
 
     fn queue(&self) -> Option<TaskQueue> {
-        Some(TaskQueue { name: self.id.clone(), ..Default::default() })
+        Some(TaskQueue {
+            name: self.id.clone(),
+            ..Default::default()
+        })
     }
 }
 
@@ -356,11 +469,18 @@ async fn read_workflow(
     execution: WorkflowExecution,
 ) -> anyhow::Result<()> {
     let (namespace, execution) = (namespace.to_owned(), Some(execution));
-    let describe = DescribeWorkflowExecutionRequest { namespace: namespace.clone(), execution: execution.clone() };
+    let describe = DescribeWorkflowExecutionRequest {
+        namespace: namespace.clone(),
+        execution: execution.clone(),
+    };
     if readable::<DescribeWorkflowExecutionResponse>(client.call(node, &describe).await)?.is_none() {
         return Ok(());
     }
-    let mut request = GetWorkflowExecutionHistoryRequest { namespace, execution, ..Default::default() };
+    let mut request = GetWorkflowExecutionHistoryRequest {
+        namespace,
+        execution,
+        ..Default::default()
+    };
     while let Some(page) = readable::<GetWorkflowExecutionHistoryResponse>(client.call(node, &request).await)?
         && !page.next_page_token.is_empty()
     {
@@ -380,7 +500,13 @@ fn readable<A>(outcome: Result<A, Status>) -> anyhow::Result<Option<A>> {
 
 /// Treats ALREADY_EXISTS as the success of a creation.
 fn exists(outcome: Result<(), Status>) -> Result<(), Status> {
-    outcome.or_else(|status| if status.code() == Code::AlreadyExists { Ok(()) } else { Err(status) })
+    outcome.or_else(|status| {
+        if status.code() == Code::AlreadyExists {
+            Ok(())
+        } else {
+            Err(status)
+        }
+    })
 }
 
 fn unique() -> String {

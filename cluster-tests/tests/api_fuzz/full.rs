@@ -27,7 +27,10 @@ pub async fn fill(client: &Client, namespace: &str) {
     let create = async |number: usize| {
         let (id, node) = (name(number), number % client.nodes().len());
         let workflow_type = Some(WorkflowType { name: id.clone() });
-        let task_queue = Some(TaskQueue { name: id.clone(), ..Default::default() });
+        let task_queue = Some(TaskQueue {
+            name: id.clone(),
+            ..Default::default()
+        });
         let start = StartWorkflowExecutionRequest {
             namespace: namespace.into(),
             workflow_id: id.clone(),
@@ -47,8 +50,13 @@ pub async fn fill(client: &Client, namespace: &str) {
             client.call::<_, ()>(node, &limit).await.expect("the limit is set");
         }
         if number < SCHEDULES {
-            let payload = Payload { data: vec![0; 20_000].into(), ..Default::default() };
-            let input = (number == 0).then(|| Payloads { payloads: vec![payload] });
+            let payload = Payload {
+                data: vec![0; 20_000].into(),
+                ..Default::default()
+            };
+            let input = (number == 0).then(|| Payloads {
+                payloads: vec![payload],
+            });
             let workflow = NewWorkflowExecutionInfo {
                 workflow_id: "w".into(),
                 workflow_type,
@@ -57,8 +65,14 @@ pub async fn fill(client: &Client, namespace: &str) {
                 ..Default::default()
             };
             let schedule = Schedule {
-                action: Some(ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(workflow)) }),
-                state: Some(ScheduleState { notes: id.clone(), paused: true, ..Default::default() }),
+                action: Some(ScheduleAction {
+                    action: Some(schedule_action::Action::StartWorkflow(workflow)),
+                }),
+                state: Some(ScheduleState {
+                    notes: id.clone(),
+                    paused: true,
+                    ..Default::default()
+                }),
                 ..Default::default()
             };
             let create = CreateScheduleRequest {
@@ -68,13 +82,25 @@ pub async fn fill(client: &Client, namespace: &str) {
                 schedule: Some(schedule),
                 ..Default::default()
             };
-            client.call::<_, ()>(node, &create).await.expect("the schedule is created");
+            client
+                .call::<_, ()>(node, &create)
+                .await
+                .expect("the schedule is created");
         }
     };
     stream::iter(0..QUEUES).for_each_concurrent(CONCURRENCY, create).await;
-    let data = (0..DATA_ENTRIES).map(|key| (format!("{key:x}"), String::new())).collect();
-    let update_info = Some(UpdateNamespaceInfo { data, ..Default::default() });
-    let update = UpdateNamespaceRequest { namespace: namespace.into(), update_info, ..Default::default() };
+    let data = (0..DATA_ENTRIES)
+        .map(|key| (format!("{key:x}"), String::new()))
+        .collect();
+    let update_info = Some(UpdateNamespaceInfo {
+        data,
+        ..Default::default()
+    });
+    let update = UpdateNamespaceRequest {
+        namespace: namespace.into(),
+        update_info,
+        ..Default::default()
+    };
     client.call::<_, ()>(0, &update).await.expect("the data is set");
 }
 

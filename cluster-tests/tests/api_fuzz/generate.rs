@@ -22,7 +22,17 @@ const USUAL: &str = "action activity_id activity_options activity_type arguments
 const PLAUSIBLE_DEPTH: usize = 10;
 
 /// Lengths near the limits for ids, keys, payloads and requests.
-const LENGTHS: [usize; 9] = [0, 255, 1_000, 1_001, 17_000, 70_000, 600_000, (2 << 20) - 100, 3_900_000];
+const LENGTHS: [usize; 9] = [
+    0,
+    255,
+    1_000,
+    1_001,
+    17_000,
+    70_000,
+    600_000,
+    (2 << 20) - 100,
+    3_900_000,
+];
 const COUNTS: [usize; 8] = [2, 11, 101, 1_001, 2_001, 10_001, 50_000, 2_000_000];
 /// Depths near the server's limit on failure causes and the decoder's recursion limit.
 const DEPTHS: [usize; 9] = [20, 62, 63, 64, 90, 96, 98, 100, 1_000];
@@ -42,7 +52,15 @@ const NUMBERS: [i64; 12] = [
     i64::MAX,
     i64::MIN,
 ];
-const FLOATS: [f64; 7] = [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, f64::MAX, f64::MIN_POSITIVE, -1.0, 1e-30];
+const FLOATS: [f64; 7] = [
+    f64::NAN,
+    f64::INFINITY,
+    f64::NEG_INFINITY,
+    f64::MAX,
+    f64::MIN_POSITIVE,
+    -1.0,
+    1e-30,
+];
 const PIECES: [&[u8]; 12] = [
     b"a",
     b"a",
@@ -80,7 +98,9 @@ impl<'a> Generator<'a> {
 
     /// Mutates `parent`, or creates a plausible request. `extreme` is the probability that a mutation is extreme.
     pub fn request(&mut self, message: &MessageDescriptor, parent: Option<Fields>, extreme: f64) -> Fields {
-        let Some(mut fields) = parent else { return self.plausible_message(message, 0) };
+        let Some(mut fields) = parent else {
+            return self.plausible_message(message, 0);
+        };
         for _ in 0..self.rng.random_range(1..=2) {
             let extreme = self.rng.random_bool(extreme);
             self.mutate(message, &mut fields, extreme);
@@ -92,8 +112,14 @@ impl<'a> Generator<'a> {
     fn mutate(&mut self, message: &MessageDescriptor, fields: &mut Fields, extreme: bool) {
         let existing = fields.0.iter().choose(self.rng).map(|(field, _)| field.clone());
         let existing = existing.filter(|_| self.rng.random_bool(0.5));
-        let Some(field) = existing.or_else(|| message.fields().choose(self.rng)) else { return };
-        let old = fields.0.iter().position(|(known, _)| *known == field).map(|at| fields.0.remove(at).1);
+        let Some(field) = existing.or_else(|| message.fields().choose(self.rng)) else {
+            return;
+        };
+        let old = fields
+            .0
+            .iter()
+            .position(|(known, _)| *known == field)
+            .map(|at| fields.0.remove(at).1);
         if old.is_some() && self.rng.random_bool(0.1) {
             return;
         }
@@ -110,13 +136,19 @@ impl<'a> Generator<'a> {
         }
         if field.cardinality() == Cardinality::Repeated && self.rng.random_bool(0.4) {
             let is_emptied = matches!(value, Value::Message(_)) && self.rng.random_bool(0.3);
-            let element = if is_emptied { Value::Message(Fields::default()) } else { distinct(value.clone()) };
+            let element = if is_emptied {
+                Value::Message(Fields::default())
+            } else {
+                distinct(value.clone())
+            };
             *value = Value::Repeated(Box::new(element), self.pick(&COUNTS));
             return;
         }
         match (field.kind(), &mut *value) {
             (Kind::Message(message), Value::Message(fields)) => {
-                let recursive = message.fields().find(|inner| inner.kind().as_message() == Some(&message));
+                let recursive = message
+                    .fields()
+                    .find(|inner| inner.kind().as_message() == Some(&message));
                 match recursive.filter(|_| self.rng.random_bool(0.5)) {
                     Some(inner) => {
                         let level = self.plausible_message(&message, PLAUSIBLE_DEPTH - 3);
@@ -153,7 +185,11 @@ impl<'a> Generator<'a> {
         for oneof in message.oneofs().filter(|oneof| !oneof.is_synthetic()) {
             // Favor the first variant, which is the one that requests usually set.
             let variants = if self.rng.random_bool(0.4) { 1 } else { usize::MAX };
-            let field = oneof.fields().take(variants).choose(self.rng).expect("a oneof has fields");
+            let field = oneof
+                .fields()
+                .take(variants)
+                .choose(self.rng)
+                .expect("a oneof has fields");
             let value = self.plausible(&field, depth + 1);
             set(&mut fields, field, value);
         }
@@ -163,7 +199,9 @@ impl<'a> Generator<'a> {
         {
             for kind in operation.fields() {
                 let value = self.plausible(&kind, depth + 2);
-                fields.0.push((operations.clone(), Value::Message(Fields(vec![(kind, value)]))));
+                fields
+                    .0
+                    .push((operations.clone(), Value::Message(Fields(vec![(kind, value)]))));
             }
         }
         fields
@@ -173,7 +211,10 @@ impl<'a> Generator<'a> {
     fn update_message(&mut self, any: &MessageDescriptor, depth: usize) -> Fields {
         let url = self.pick(&UPDATE_MESSAGES);
         let name = url.rsplit('/').next().expect("the URL has a last segment");
-        let packed = any.parent_pool().get_message_by_name(name).expect("the API defines the message");
+        let packed = any
+            .parent_pool()
+            .get_message_by_name(name)
+            .expect("the API defines the message");
         let values = [text(url), Value::Message(self.plausible_message(&packed, depth))];
         Fields(any.fields().zip(values).collect())
     }
@@ -183,7 +224,12 @@ impl<'a> Generator<'a> {
         match field.kind() {
             Kind::Message(message) => Value::Message(self.plausible_message(&message, depth)),
             Kind::Enum(values) => {
-                let value = values.values().skip(1).take(3).choose(self.rng).map_or(0, |value| value.number());
+                let value = values
+                    .values()
+                    .skip(1)
+                    .take(3)
+                    .choose(self.rng)
+                    .map_or(0, |value| value.number());
                 integer(field, value.into())
             }
             Kind::Bool => Value::Varint(1),
@@ -225,7 +271,9 @@ impl<'a> Generator<'a> {
 /// Sets a field, clears the other variants of its oneof, and keeps a command's type consistent with its attributes.
 fn set(fields: &mut Fields, field: FieldDescriptor, value: Value) {
     let oneof = field.containing_oneof();
-    fields.0.retain(|(known, _)| *known != field && (oneof.is_none() || known.containing_oneof() != oneof));
+    fields
+        .0
+        .retain(|(known, _)| *known != field && (oneof.is_none() || known.containing_oneof() != oneof));
     if let Some(command) = field.name().strip_suffix("_command_attributes")
         && let Some(type_field) = field.parent_message().get_field_by_name("command_type")
         && let Kind::Enum(types) = type_field.kind()
@@ -240,7 +288,11 @@ fn set(fields: &mut Fields, field: FieldDescriptor, value: Value) {
 /// Makes ids and map keys unique across repeated elements, because duplicates would be rejected or merged.
 fn distinct(value: Value) -> Value {
     let Value::Message(fields) = value else {
-        return if matches!(value, Value::Text(..)) { Value::Unique } else { value };
+        return if matches!(value, Value::Text(..)) {
+            Value::Unique
+        } else {
+            value
+        };
     };
     let fields = fields.0.into_iter().map(|(field, value)| {
         let is_id = field.kind() == Kind::String && (field.name() == "key" || field.name().ends_with("_id"));

@@ -88,12 +88,20 @@ async fn hostile_callers_harm_nobody_else() {
     let (mut addresses, mut limits) = (Vec::new(), Vec::new());
     for number in cluster.numbers() {
         let [console, metrics] = [free_port(), free_port()];
-        addresses.extend([(Port::Grpc, cluster.address(number)), (Port::Http, cluster.http_address(number))]);
+        addresses.extend([
+            (Port::Grpc, cluster.address(number)),
+            (Port::Http, cluster.http_address(number)),
+        ]);
         addresses.push((Port::Console, format!("127.0.0.1:{console}")));
         addresses.push((Port::Metrics, format!("127.0.0.1:{metrics}")));
         let flags = &mut cluster.node(number).flags;
         flags.extend([format!("--ui-port={console}"), format!("--metrics-port={metrics}")]);
-        flags.extend(issuer.flags().into_iter().chain([format!("--memory-limit={MEMORY_LIMIT_MIB}MiB")]));
+        flags.extend(
+            issuer
+                .flags()
+                .into_iter()
+                .chain([format!("--memory-limit={MEMORY_LIMIT_MIB}MiB")]),
+        );
         flags.push("--set=history.enableSignalWithStartFromWorkflow=true".to_owned());
         limits.push(Limit::memory(MEMORY_LIMIT_MIB << 20).expect("create a cgroup"));
     }
@@ -104,23 +112,41 @@ async fn hostile_callers_harm_nobody_else() {
     let client =
         |permission: &str| Client::new(&cluster.addresses()).with_token(issuer.token(permission, &[permission]));
     let root = issuer.token("root", &["temporal-system:admin"]);
-    let before = until("balanced leaders", RECOVERY_TIMEOUT, || async { terms(&cluster, &root) }).await;
+    let before = until("balanced leaders", RECOVERY_TIMEOUT, || async {
+        terms(&cluster, &root)
+    })
+    .await;
     for namespace in [ATTACKER, VICTIM] {
-        let workflow_execution_retention_period = Some(prost_types::Duration { seconds: 86_400, nanos: 0 });
+        let workflow_execution_retention_period = Some(prost_types::Duration {
+            seconds: 86_400,
+            nanos: 0,
+        });
         let register = RegisterNamespaceRequest {
             namespace: namespace.into(),
             workflow_execution_retention_period,
             ..Default::default()
         };
-        client("temporal-system:admin").call::<_, ()>(0, &register).await.expect("registered");
+        client("temporal-system:admin")
+            .call::<_, ()>(0, &register)
+            .await
+            .expect("registered");
     }
 
     let (victim, attacker) = (client("victim:write"), client("attacker:admin"));
     full::fill(&attacker, ATTACKER).await;
     let [admin_token, writer_token] = ["attacker:admin", "attacker:write"].map(|role| issuer.token(ATTACKER, &[role]));
-    let targets = Arc::new(Targets { addresses, calls: calls::all(ATTACKER), admin_token, writer_token });
+    let targets = Arc::new(Targets {
+        addresses,
+        calls: calls::all(ATTACKER),
+        admin_token,
+        writer_token,
+    });
     let mut rounds = flood_large_reads(&targets, &attacker, &victim).await;
-    assert_eq!(count_limits(&attacker).await, full::LIMITS, "the pages have every limit");
+    assert_eq!(
+        count_limits(&attacker).await,
+        full::LIMITS,
+        "the pages have every limit"
+    );
 
     let (mut attackers, end) = (JoinSet::new(), Instant::now() + time);
     for number in 0..CONNECTIONS {
@@ -134,10 +160,18 @@ async fn hostile_callers_harm_nobody_else() {
         });
     }
     while Instant::now() < end {
-        run_workflow(&victim, VICTIM, rounds, finish()).await.expect("another tenant's workflow succeeds");
+        run_workflow(&victim, VICTIM, rounds, finish())
+            .await
+            .expect("another tenant's workflow succeeds");
         if rounds % 20 == 0 {
             terms(&cluster, &root).expect("the operator's command succeeds");
-            drop(timeout(HOLD_TIME, run_workflow(&attacker, ATTACKER, rounds, nested_request(rounds % 40 == 0))).await);
+            drop(
+                timeout(
+                    HOLD_TIME,
+                    run_workflow(&attacker, ATTACKER, rounds, nested_request(rounds % 40 == 0)),
+                )
+                .await,
+            );
         }
         rounds += 1;
     }
@@ -157,7 +191,11 @@ fn terms(cluster: &Cluster, token: &str) -> anyhow::Result<Vec<Value>> {
     let output = cluster.cli(1, &["status", "--tls=false", "--api-key", token, "-o", "json"]);
     let status: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     let groups = status["groups"].as_array().cloned().unwrap_or_default();
-    let leads = |node: u64| groups.iter().any(|group| group["kind"] == "shard" && group["leader"] == node);
+    let leads = |node: u64| {
+        groups
+            .iter()
+            .any(|group| group["kind"] == "shard" && group["leader"] == node)
+    };
     ensure!(output.status.success() && (1..=3).all(leads), "{output:?}");
     Ok(groups.iter().map(|group| group["term"].clone()).collect())
 }
@@ -167,19 +205,32 @@ fn terms(cluster: &Cluster, token: &str) -> anyhow::Result<Vec<Value>> {
 async fn flood_large_reads(targets: &Targets, attacker: &Client, victim: &Client) -> usize {
     let (mut flooded, mut rounds) = (BTreeSet::new(), 0);
     for call in &targets.calls[&Port::Grpc] {
-        let (Some(row), Some(input)) = (call.row.filter(|row| !row.may_wait), &call.input) else { continue };
+        let (Some(row), Some(input)) = (call.row.filter(|row| !row.may_wait), &call.input) else {
+            continue;
+        };
         let request = full::largest_read(input, ATTACKER);
         let encoded = prost::Message::encode_to_vec(&request).into();
         if row.requirement != "NamespaceRead"
-            || !attacker.fetch(0, &call.path, encoded).await.is_ok_and(|response| response.len() >= LARGE_BYTES)
+            || !attacker
+                .fetch(0, &call.path, encoded)
+                .await
+                .is_ok_and(|response| response.len() >= LARGE_BYTES)
         {
             continue;
         }
         flooded.insert(row.name);
-        let in_console = targets.calls[&Port::Console].iter().find(|other| other.input == call.input);
+        let in_console = targets.calls[&Port::Console]
+            .iter()
+            .find(|other| other.input == call.input);
         for call in [call, in_console.expect("the console serves every RPC")] {
-            let (_, address) = targets.addresses.iter().find(|(port, _)| *port == call.port).expect("it is served");
-            let head = head(call, address, Some(&targets.writer_token)).body(()).expect("a valid request");
+            let (_, address) = targets
+                .addresses
+                .iter()
+                .find(|(port, _)| *port == call.port)
+                .expect("it is served");
+            let head = head(call, address, Some(&targets.writer_token))
+                .body(())
+                .expect("a valid request");
             let body = body(call, false, &encode(call, &request));
             let (connections, calls) = match call.port {
                 Port::Grpc if row.name == BARRIER_FLOOD.0 => (2, BARRIER_FLOOD.1),
@@ -189,7 +240,14 @@ async fn flood_large_reads(targets: &Targets, attacker: &Client, victim: &Client
             };
             let floods = (0..connections).map(|connection| {
                 let (address, head, body) = (address.clone(), head.clone(), body.clone());
-                let attack = Attack { address, head, body, calls: calls / connections, is_finished: true, window: 0 };
+                let attack = Attack {
+                    address,
+                    head,
+                    body,
+                    calls: calls / connections,
+                    is_finished: true,
+                    window: 0,
+                };
                 attack.send(async move |responses| {
                     let workflow = run_workflow(victim, VICTIM, rounds + connection, finish());
                     let (_unread, outcome) = tokio::join!(join_all(responses), workflow);
@@ -202,16 +260,26 @@ async fn flood_large_reads(targets: &Targets, attacker: &Client, victim: &Client
             rounds += connections;
         }
     }
-    let expected =
-        ["DescribeSchedule", "ListConcurrencyLimits", "ListSchedules", "ListTaskQueues", "ListWorkflowExecutions"];
+    let expected = [
+        "DescribeSchedule",
+        "ListConcurrencyLimits",
+        "ListSchedules",
+        "ListTaskQueues",
+        "ListWorkflowExecutions",
+    ];
     let expected = expected.into_iter().chain([BARRIER_FLOOD.0]).collect();
     assert!(flooded.is_superset(&expected), "only {flooded:?} have large responses");
     rounds
 }
 
 async fn count_limits(client: &Client) -> usize {
-    let (mut request, mut count) =
-        (ListConcurrencyLimitsRequest { namespace: ATTACKER.into(), ..Default::default() }, 0);
+    let (mut request, mut count) = (
+        ListConcurrencyLimitsRequest {
+            namespace: ATTACKER.into(),
+            ..Default::default()
+        },
+        0,
+    );
     loop {
         let page: ListConcurrencyLimitsResponse = client.call(1, &request).await.expect("a page");
         count += page.queues.len();
@@ -235,7 +303,9 @@ impl Attack {
         for _ in 0..self.calls {
             let Ok(ready) = sender.ready().await else { break };
             sender = ready;
-            let Ok((response, mut stream)) = sender.send_request(self.head.clone(), false) else { break };
+            let Ok((response, mut stream)) = sender.send_request(self.head.clone(), false) else {
+                break;
+            };
             drop(stream.send_data(self.body.clone(), self.is_finished));
             responses.push(response);
             streams.push(stream);
@@ -246,22 +316,42 @@ impl Attack {
 }
 
 fn draw_attack(targets: &Targets, rng: &mut StdRng) -> Attack {
-    let port = *[Port::Grpc, Port::Grpc, Port::Http, Port::Console, Port::Metrics].choose(rng).expect("not empty");
+    let port = *[Port::Grpc, Port::Grpc, Port::Http, Port::Console, Port::Metrics]
+        .choose(rng)
+        .expect("not empty");
     let addresses: Vec<_> = targets.addresses.iter().filter(|(served, _)| *served == port).collect();
     let (_, address) = addresses.choose(rng).expect("each node has the port");
     // There are far more RPCs than other calls.
     let wants_rpc = port != Port::Metrics && rng.random_bool(0.6);
-    let calls: Vec<&Call> = targets.calls[&port].iter().filter(|call| call.input.is_some() == wants_rpc).collect();
+    let calls: Vec<&Call> = targets.calls[&port]
+        .iter()
+        .filter(|call| call.input.is_some() == wants_rpc)
+        .collect();
     let call = *calls.choose(rng).expect("there are calls");
     // The namespace must survive its own admin.
     let may_end_namespace = call.row.is_some_and(|row| row.name.ends_with("Namespace"));
-    let token = if may_end_namespace { &targets.writer_token } else { &targets.admin_token };
+    let token = if may_end_namespace {
+        &targets.writer_token
+    } else {
+        &targets.admin_token
+    };
     // Errors quote invalid headers.
-    let timeout = if rng.random_bool(0.3) { "9".repeat(4_000) } else { "9999H".to_owned() };
+    let timeout = if rng.random_bool(0.3) {
+        "9".repeat(4_000)
+    } else {
+        "9999H".to_owned()
+    };
     let mut head = head(call, address, rng.random_bool(0.6).then_some(token)).header("grpc-timeout", timeout);
     let (is_compressed, message) = draw_message(call, rng);
     if is_compressed {
-        head = head.header(if port == Port::Grpc { "grpc-encoding" } else { "content-encoding" }, "gzip");
+        head = head.header(
+            if port == Port::Grpc {
+                "grpc-encoding"
+            } else {
+                "content-encoding"
+            },
+            "gzip",
+        );
     }
     let mut body = body(call, is_compressed, &message);
     if port == Port::Grpc && body.len() < 1 << 16 && rng.random_bool(0.2) {
@@ -283,15 +373,21 @@ fn draw_attack(targets: &Targets, rng: &mut StdRng) -> Attack {
 fn draw_message(call: &Call, rng: &mut StdRng) -> (bool, Vec<u8>) {
     let is_grpc = call.port == Port::Grpc;
     let message = match (rng.random_range(0..6), &call.input) {
-        (0, _) => return (true, empty_gzip_blocks(*[100, 6_400, 700_000].choose(rng).expect("there are sizes"))),
+        (0, _) => {
+            return (
+                true,
+                empty_gzip_blocks(*[100, 6_400, 700_000].choose(rng).expect("there are sizes")),
+            );
+        }
         (1, _) if is_grpc => heavy_request().encode_to_vec(),
         (1, _) => format!(r#"{{"input":[{}0]}}"#, "[],".repeat(600_000)).into_bytes(),
         (2, _) if !is_grpc => "[".repeat(100_000).into_bytes(),
         (3, Some(input)) => encode(call, &full::largest_read(input, ATTACKER)),
         (3, None) if !is_grpc => format!(r#"{{"text":"{}"}}"#, "*a* ".repeat(2_000)).into_bytes(),
         (_, Some(input)) => {
-            let names: Names =
-                ["namespace", "task queue", "id", "new id"].map(|name| (name, Bytes::from(ATTACKER))).into();
+            let names: Names = ["namespace", "task queue", "id", "new id"]
+                .map(|name| (name, Bytes::from(ATTACKER)))
+                .into();
             let encoded = Generator::new(rng).request(input, None, 0.7).encode(&names);
             DynamicMessage::decode(input.clone(), &*encoded).map_or(encoded.clone(), |request| encode(call, &request))
         }
@@ -304,9 +400,18 @@ fn head(call: &Call, address: &str, token: Option<&String>) -> http::request::Bu
     let head = http::Request::builder()
         .method(call.verb)
         .uri(format!("http://{address}{}", call.path))
-        .header("content-type", if call.port == Port::Grpc { "application/grpc" } else { "application/json" })
+        .header(
+            "content-type",
+            if call.port == Port::Grpc {
+                "application/grpc"
+            } else {
+                "application/json"
+            },
+        )
         .header("x-bristlecone-console", "1");
-    token.into_iter().fold(head, |head, token| head.header("authorization", format!("Bearer {token}")))
+    token.into_iter().fold(head, |head, token| {
+        head.header("authorization", format!("Bearer {token}"))
+    })
 }
 
 fn encode(call: &Call, request: &DynamicMessage) -> Vec<u8> {
@@ -318,21 +423,38 @@ fn encode(call: &Call, request: &DynamicMessage) -> Vec<u8> {
 
 fn body(call: &Call, is_compressed: bool, message: &[u8]) -> Bytes {
     let prefix = [&[u8::from(is_compressed)], &(message.len() as u32).to_be_bytes()[..]].concat();
-    [if call.port == Port::Grpc { &prefix[..] } else { &[] }, message].concat().into()
+    [if call.port == Port::Grpc { &prefix[..] } else { &[] }, message]
+        .concat()
+        .into()
 }
 
 /// Returns a gzip stream that has no content, but takes time to decompress.
 fn empty_gzip_blocks(count: usize) -> Vec<u8> {
     // Each five bytes are four blocks with fixed codes.
     let blocks = [0x02, 0x08, 0x20, 0x80, 0x00].repeat(count);
-    [&[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff][..], &blocks, &[0x03, 0x00], &[0; 8]].concat()
+    [
+        &[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff][..],
+        &blocks,
+        &[0x03, 0x00],
+        &[0; 8],
+    ]
+    .concat()
 }
 
 /// Returns a request of under 2 MB that takes a gigabyte once it is decoded.
 fn heavy_request() -> SignalWithStartWorkflowExecutionRequest {
-    let payload = Payload { metadata: [(String::new(), Bytes::new())].into(), ..Default::default() };
-    let signal_input = Some(Payloads { payloads: vec![payload; 480_000] });
-    SignalWithStartWorkflowExecutionRequest { namespace: ATTACKER.into(), signal_input, ..Default::default() }
+    let payload = Payload {
+        metadata: [(String::new(), Bytes::new())].into(),
+        ..Default::default()
+    };
+    let signal_input = Some(Payloads {
+        payloads: vec![payload; 480_000],
+    });
+    SignalWithStartWorkflowExecutionRequest {
+        namespace: ATTACKER.into(),
+        signal_input,
+        ..Default::default()
+    }
 }
 
 /// Returns a command that has such a request inside opaque bytes.
@@ -355,7 +477,10 @@ fn nested_request(is_json: bool) -> Command {
         }),
         ..Default::default()
     };
-    command(CommandType::ScheduleNexusOperation, Attributes::ScheduleNexusOperationCommandAttributes(attributes))
+    command(
+        CommandType::ScheduleNexusOperation,
+        Attributes::ScheduleNexusOperationCommandAttributes(attributes),
+    )
 }
 
 fn finish() -> Command {
@@ -366,12 +491,19 @@ fn finish() -> Command {
 }
 
 fn command(kind: CommandType, attributes: Attributes) -> Command {
-    Command { command_type: kind.into(), attributes: Some(attributes), ..Default::default() }
+    Command {
+        command_type: kind.into(),
+        attributes: Some(attributes),
+        ..Default::default()
+    }
 }
 
 /// Starts a workflow and responds to its first task with `command`, through different nodes. It retries as SDKs do.
 async fn run_workflow(client: &Client, namespace: &str, number: usize, command: Command) -> Result<(), tonic::Status> {
-    let task_queue = Some(TaskQueue { name: number.to_string(), ..Default::default() });
+    let task_queue = Some(TaskQueue {
+        name: number.to_string(),
+        ..Default::default()
+    });
     let start = StartWorkflowExecutionRequest {
         namespace: namespace.into(),
         workflow_id: number.to_string(),
@@ -382,8 +514,16 @@ async fn run_workflow(client: &Client, namespace: &str, number: usize, command: 
         ..Default::default()
     };
     client.call::<_, ()>(number % 3, &start).await?;
-    let poll = PollWorkflowTaskQueueRequest { namespace: namespace.into(), task_queue, ..Default::default() };
+    let poll = PollWorkflowTaskQueueRequest {
+        namespace: namespace.into(),
+        task_queue,
+        ..Default::default()
+    };
     let PollWorkflowTaskQueueResponse { task_token, .. } = client.call((number + 1) % 3, &poll).await?;
-    let complete = RespondWorkflowTaskCompletedRequest { task_token, commands: vec![command], ..Default::default() };
+    let complete = RespondWorkflowTaskCompletedRequest {
+        task_token,
+        commands: vec![command],
+        ..Default::default()
+    };
     client.call((number + 2) % 3, &complete).await
 }

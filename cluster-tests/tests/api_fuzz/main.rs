@@ -78,13 +78,18 @@ async fn no_request_harms_the_cluster() {
     let inputs = setting("BRISTLECONE_FUZZ_INPUTS", if is_full() { 2_000 } else { 10 });
     let mut cluster = start_cluster().await;
     let client = Client::new(&cluster.addresses());
-    fixture::create_endpoint(&client).await.expect("the endpoint is created");
+    fixture::create_endpoint(&client)
+        .await
+        .expect("the endpoint is created");
 
     let done = AtomicBool::new(false);
     let fuzz = async {
         let runs = stream::iter(methods()).map(|method| tokio::spawn(fuzz(client.clone(), method, seed, inputs)));
-        let reports: Vec<Report> =
-            runs.buffer_unordered(CONCURRENCY).map(|report| report.expect("the fuzzer does not panic")).collect().await;
+        let reports: Vec<Report> = runs
+            .buffer_unordered(CONCURRENCY)
+            .map(|report| report.expect("the fuzzer does not panic"))
+            .collect()
+            .await;
         done.store(true, Ordering::Relaxed);
         reports
     };
@@ -95,8 +100,14 @@ async fn no_request_harms_the_cluster() {
     for node in cluster.running_nodes() {
         peak = peak.max(node.peak_memory().expect("the process is running"));
         let log = node.log();
-        let alarming = log.lines().filter(|line| line.contains(" ERROR ") || line.contains("panicked"));
-        findings.extend(alarming.take(5).map(|line| format!("{} logged: {line:.400}", node.name)));
+        let alarming = log
+            .lines()
+            .filter(|line| line.contains(" ERROR ") || line.contains("panicked"));
+        findings.extend(
+            alarming
+                .take(5)
+                .map(|line| format!("{} logged: {line:.400}", node.name)),
+        );
     }
     let served: Vec<&Report> = reports.iter().filter(|report| report.is_served).collect();
     let rejecting: Vec<&Report> = served.iter().copied().filter(|report| report.accepted == 0).collect();
@@ -109,13 +120,25 @@ async fn no_request_harms_the_cluster() {
         reports.iter().map(|report| report.kinds.len()).sum::<usize>(),
     );
     for report in &rejecting {
-        println!("{} accepted nothing; last: {}", report.rpc, report.last_rejection.escape_debug());
+        println!(
+            "{} accepted nothing; last: {}",
+            report.rpc,
+            report.last_rejection.escape_debug()
+        );
     }
-    assert!(findings.is_empty(), "{} findings:\n{}", findings.len(), findings.join("\n"));
+    assert!(
+        findings.is_empty(),
+        "{} findings:\n{}",
+        findings.len(),
+        findings.join("\n")
+    );
     cluster.assert_no_node_exited();
     assert!(peak < MEMORY_LIMIT_MIB, "a node used {peak} MiB");
     let is_enough = rejecting.len() * 100 <= served.len() * (100 - ACCEPTING_PERCENT_MIN);
-    assert!(is_enough || std::env::var_os("BRISTLECONE_FUZZ_RPC").is_some(), "too few RPCs accepted a request");
+    assert!(
+        is_enough || std::env::var_os("BRISTLECONE_FUZZ_RPC").is_some(),
+        "too few RPCs accepted a request"
+    );
 
     until("the removal of all fuzzed namespaces", 4 * RECOVERY_TIMEOUT, || async {
         let left = fixture::tenants_left(&client).await?;
@@ -167,11 +190,18 @@ struct Report {
 }
 
 async fn fuzz(client: Client, method: MethodDescriptor, seed: u64, inputs: usize) -> Report {
-    let mut report = Report { rpc: method.name().to_owned(), ..Report::default() };
+    let mut report = Report {
+        rpc: method.name().to_owned(),
+        ..Report::default()
+    };
     let rng = StdRng::seed_from_u64(xxh3_64_with_seed(method.name().as_bytes(), seed));
     let mut last = Fields::default();
     if let Err(error) = send_requests(&client, &method, rng, inputs, &mut report, &mut last).await {
-        report.findings.push(format!("{}: {:.600}\n    last request: {last:?}", report.rpc, format!("{error:#}")));
+        report.findings.push(format!(
+            "{}: {:.600}\n    last request: {last:?}",
+            report.rpc,
+            format!("{error:#}")
+        ));
     }
     report
 }
@@ -185,7 +215,11 @@ async fn send_requests(
     report: &mut Report,
     request: &mut Fields,
 ) -> anyhow::Result<()> {
-    if client.call_encoded(0, method, Vec::new()).await.is_err_and(|status| status.code() == Code::Unimplemented) {
+    if client
+        .call_encoded(0, method, Vec::new())
+        .await
+        .is_err_and(|status| status.code() == Code::Unimplemented)
+    {
         return Ok(());
     }
     report.is_served = true;
@@ -193,7 +227,11 @@ async fn send_requests(
     let mut fixture = Fixture::create(client, &mut tenant, method).await?;
     let (mut accepted, mut rejected) = (Vec::<Fields>::new(), Vec::<Fields>::new());
     while report.sent < inputs || (report.accepted == 0 && report.sent < ATTEMPTS_MIN) {
-        let parents = if accepted.is_empty() || rng.random_bool(0.15) { &rejected } else { &accepted };
+        let parents = if accepted.is_empty() || rng.random_bool(0.15) {
+            &rejected
+        } else {
+            &accepted
+        };
         // Use fewer extreme values until a request has been accepted, because most such requests would fail the same
         // early validation check.
         let (mutated, extreme) = if accepted.is_empty() { (0.4, 0.3) } else { (0.9, 0.7) };
@@ -219,7 +257,12 @@ async fn send_requests(
             Err(status) => {
                 ensure!(!is_defect(&status), "{status}");
                 report.last_rejection = format!("{:?}: {:.100}", status.code(), status.message());
-                let words: String = status.message().chars().filter(|c| !c.is_ascii_hexdigit()).take(32).collect();
+                let words: String = status
+                    .message()
+                    .chars()
+                    .filter(|c| !c.is_ascii_hexdigit())
+                    .take(32)
+                    .collect();
                 if report.kinds.insert(format!("{:?} {words}", status.code())) && request.is_small() {
                     rejected.push(request.clone());
                 }
@@ -238,7 +281,9 @@ async fn send_requests(
 /// Returns whether the RPC's name suggests that it only reads. To save time, such calls are not followed by
 /// verification. If one does change state, the final read-back still covers it.
 fn is_read_only(method: &MethodDescriptor) -> bool {
-    ["Get", "List", "Describe", "Count", "Scan"].iter().any(|verb| method.name().starts_with(verb))
+    ["Get", "List", "Describe", "Count", "Scan"]
+        .iter()
+        .any(|verb| method.name().starts_with(verb))
 }
 
 /// Starts, signals and reads workflows on each shard through each node, without retries, until `done` is set. Returns
@@ -252,7 +297,9 @@ async fn bystander(cluster: &Cluster, done: &AtomicBool) -> (Vec<String>, Durati
     for round in (0..).take_while(|_| !done.load(Ordering::Relaxed)) {
         let shard = status.shards[round / nodes.len() % status.shards.len()].group_id;
         let mut ids = (0..).map(|number| format!("bystander-{round}-{number}"));
-        let id = ids.find(|id| shard_of(&status, &namespace, id) == shard).expect("the id sequence is infinite");
+        let id = ids
+            .find(|id| shard_of(&status, &namespace, id) == shard)
+            .expect("the id sequence is infinite");
         let (api, begun) = (&nodes[round % nodes.len()], Instant::now());
         let calls = async {
             api.start(&id, "W", "unpolled", &(), &id).await?;

@@ -67,7 +67,11 @@ impl Value {
             }
             Self::Text(text, times) => delimited(number, &text.repeat(*times), out),
             Self::Named(name) => delimited(number, &names.get(name).cloned().unwrap_or_default(), out),
-            Self::Unique => delimited(number, uuid::Uuid::from_u128(rand::random()).to_string().as_bytes(), out),
+            Self::Unique => delimited(
+                number,
+                uuid::Uuid::from_u128(rand::random()).to_string().as_bytes(),
+                out,
+            ),
             Self::Message(fields) => delimited(number, &fields.encode(names), out),
             Self::Repeated(element, count) => {
                 for _ in 0..*count {
@@ -99,7 +103,9 @@ fn delimited(number: u32, content: &[u8], out: &mut Vec<u8>) {
 impl fmt::Debug for Fields {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("{")?;
-        self.0.iter().try_for_each(|(field, value)| write!(f, " {}: {value:?}", field.name()))?;
+        self.0
+            .iter()
+            .try_for_each(|(field, value)| write!(f, " {}: {value:?}", field.name()))?;
         f.write_str(" }")
     }
 }

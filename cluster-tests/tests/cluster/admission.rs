@@ -62,31 +62,62 @@ async fn rejected_calls_do_not_use_up_the_nodes_rate_limit() {
     }
     start(api, "noisy", "w", "q").await.expect("within its burst");
     let token = &poll_workflow(api, "noisy", "q").await.task_token;
-    call!(api, deprecate_namespace, DeprecateNamespaceRequest { namespace: "deprecated".into() }).expect("deprecated");
+    call!(
+        api,
+        deprecate_namespace,
+        DeprecateNamespaceRequest {
+            namespace: "deprecated".into()
+        }
+    )
+    .expect("deprecated");
     let deleted = &delete(&cluster, "deleted").await;
 
     let count = |name: &'static str| {
-        move || outcome!(api, count_workflow_executions, CountWorkflowExecutionsRequest { namespace: name.into() })
+        move || {
+            outcome!(
+                api,
+                count_workflow_executions,
+                CountWorkflowExecutionsRequest { namespace: name.into() }
+            )
+        }
     };
     let poll = |name: String| {
         outcome!(
             api,
             poll_activity_task_queue,
-            PollActivityTaskQueueRequest { namespace: name, task_queue: queue("q") }
+            PollActivityTaskQueueRequest {
+                namespace: name,
+                task_queue: queue("q")
+            }
         )
     };
     let fail = |task_token| {
-        outcome!(api, respond_workflow_task_failed, RespondWorkflowTaskFailedRequest { task_token: task_token })
+        outcome!(
+            api,
+            respond_workflow_task_failed,
+            RespondWorkflowTaskFailedRequest { task_token: task_token }
+        )
     };
     let start_in = |name: &'static str| move || start(api, name, "w", "q").map(|run| run.map(drop)).boxed_local();
 
-    flood(api, "namespace rate limit exceeded (setting: frontend.namespaceRPS)", start_in("noisy")).await;
+    flood(
+        api,
+        "namespace rate limit exceeded (setting: frontend.namespaceRPS)",
+        start_in("noisy"),
+    )
+    .await;
     flood(api, "namespace rate limit exceeded", || fail(token.clone())).await;
-    flood(api, "namespace rate limit exceeded (setting: frontend.globalNamespaceRPS.visibility)", count("listing"))
-        .await;
-    flood(api, "namespace concurrent poller limit exceeded (setting: frontend.namespaceCount)", || {
-        poll("crowded".into())
-    })
+    flood(
+        api,
+        "namespace rate limit exceeded (setting: frontend.globalNamespaceRPS.visibility)",
+        count("listing"),
+    )
+    .await;
+    flood(
+        api,
+        "namespace concurrent poller limit exceeded (setting: frontend.namespaceCount)",
+        || poll("crowded".into()),
+    )
     .await;
     flood(api, "Namespace unknown is not found", start_in("unknown")).await;
     flood(api, "Namespace unknown is not found", count("unknown")).await;
@@ -98,12 +129,23 @@ async fn rejected_calls_do_not_use_up_the_nodes_rate_limit() {
 /// Sends a flood of calls, which must fail with `message` once the rate limit's burst allowance is used up. Then checks
 /// that another namespace is still served.
 async fn flood<'a>(api: &Api, message: &str, send: impl Fn() -> Outcome<'a>) {
-    let outcomes: Vec<_> = stream::repeat_with(send).take(FLOOD).buffer_unordered(50).collect().await;
+    let outcomes: Vec<_> = stream::repeat_with(send)
+        .take(FLOOD)
+        .buffer_unordered(50)
+        .collect()
+        .await;
     let is_other = |outcome: &Result<(), Status>| !outcome.as_ref().is_err_and(|e| e.message().starts_with(message));
     let others: Vec<_> = outcomes.into_iter().filter(is_other).collect();
-    assert!(others.len() <= 4, "{} calls did not fail with {message:?}, such as {:?}", others.len(), others.last());
+    assert!(
+        others.len() <= 4,
+        "{} calls did not fail with {message:?}, such as {:?}",
+        others.len(),
+        others.last()
+    );
     let id = format!("w-{}", rand::random::<u64>());
-    start(api, "quiet", &id, &id).await.expect("the quiet namespace is served");
+    start(api, "quiet", &id, &id)
+        .await
+        .expect("the quiet namespace is served");
 }
 
 #[tier(ci)]
@@ -124,7 +166,11 @@ async fn waiting_calls_end_on_every_node_when_their_namespace_is_deleted() {
         start(any, NAME, id, "unpolled").await.expect("started");
     }
     start_activity(any, NAME, "a").await;
-    let nodes: Vec<Api> = cluster.addresses().iter().map(|address| without_retries(address)).collect();
+    let nodes: Vec<Api> = cluster
+        .addresses()
+        .iter()
+        .map(|address| without_retries(address))
+        .collect();
 
     let readers = join_all(nodes.iter().zip(ids).flat_map(|(api, id)| waiting_calls(api, NAME, id)));
     let polls = join_all(nodes.iter().flat_map(|api| polls(api, NAME)));
@@ -139,14 +185,26 @@ async fn waiting_calls_end_on_every_node_when_their_namespace_is_deleted() {
         delete(&cluster, NAME).await
     };
     let (readers, polls, _) = within("waiting", TIMEOUT, async { tokio::join!(readers, polls, deletion) }).await;
-    assert!(polls.iter().all(Result::is_ok), "polls end with an empty response: {polls:?}");
+    assert!(
+        polls.iter().all(Result::is_ok),
+        "polls end with an empty response: {polls:?}"
+    );
     // A call that arrives late finds the namespace deleted but not yet renamed, or being renamed.
-    let is_gone =
-        |error: &Status| matches!(error.code(), Code::NotFound | Code::FailedPrecondition | Code::Unavailable);
-    assert!(readers.iter().all(|reader| reader.as_ref().is_err_and(is_gone)), "{readers:?}");
+    let is_gone = |error: &Status| {
+        matches!(
+            error.code(),
+            Code::NotFound | Code::FailedPrecondition | Code::Unavailable
+        )
+    };
+    assert!(
+        readers.iter().all(|reader| reader.as_ref().is_err_and(is_gone)),
+        "{readers:?}"
+    );
 
     register(any, NAME).await;
-    start(any, NAME, "w", "q").await.expect("the id is free in the new namespace");
+    start(any, NAME, "w", "q")
+        .await
+        .expect("the id is free in the new namespace");
     poll_workflow(any, NAME, "q").await;
 }
 
@@ -165,7 +223,10 @@ fn polls<'a>(api: &'a Api, name: &'static str) -> [Outcome<'a>; 3] {
 
 fn waiting_calls<'a>(api: &'a Api, name: &'static str, workflow_id: &'static str) -> [Outcome<'a>; 4] {
     let run = move || Some(execution(workflow_id, ""));
-    let query = Some(WorkflowQuery { query_type: "q".into(), ..Default::default() });
+    let query = Some(WorkflowQuery {
+        query_type: "q".into(),
+        ..Default::default()
+    });
     [
         outcome!(
             api,
@@ -177,7 +238,15 @@ fn waiting_calls<'a>(api: &'a Api, name: &'static str, workflow_id: &'static str
                 history_event_filter_type: HistoryEventFilterType::CloseEvent.into(),
             }
         ),
-        outcome!(api, query_workflow, QueryWorkflowRequest { namespace: name.into(), execution: run(), query: query }),
+        outcome!(
+            api,
+            query_workflow,
+            QueryWorkflowRequest {
+                namespace: name.into(),
+                execution: run(),
+                query: query
+            }
+        ),
         outcome!(
             api,
             update_workflow_execution,
@@ -191,7 +260,10 @@ fn waiting_calls<'a>(api: &'a Api, name: &'static str, workflow_id: &'static str
         outcome!(
             api,
             poll_activity_execution,
-            PollActivityExecutionRequest { namespace: name.into(), activity_id: "a".into() }
+            PollActivityExecutionRequest {
+                namespace: name.into(),
+                activity_id: "a".into()
+            }
         ),
     ]
 }
@@ -199,8 +271,17 @@ fn waiting_calls<'a>(api: &'a Api, name: &'static str, workflow_id: &'static str
 /// Deletes a namespace with a delay, so that its data stays for now. Returns its new name.
 async fn delete(cluster: &Cluster, name: &str) -> String {
     let namespace_delete_delay = Duration::from_secs(3_600).try_into().ok();
-    let request = DeleteNamespaceRequest { namespace: name.into(), namespace_delete_delay, ..Default::default() };
-    operator(&cluster.address(1)).delete_namespace(request).await.expect("deleted").into_inner().deleted_namespace
+    let request = DeleteNamespaceRequest {
+        namespace: name.into(),
+        namespace_delete_delay,
+        ..Default::default()
+    };
+    operator(&cluster.address(1))
+        .delete_namespace(request)
+        .await
+        .expect("deleted")
+        .into_inner()
+        .deleted_namespace
 }
 
 fn without_retries(address: &str) -> Api {

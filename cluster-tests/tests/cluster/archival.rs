@@ -39,7 +39,11 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// Calls an RPC through an [`Api`].
 macro_rules! call {
     ($api:expr, $rpc:ident, $request:expr) => {
-        $api.call($request, |mut client, request| async move { client.$rpc(request).await }).await
+        $api.call(
+            $request,
+            |mut client, request| async move { client.$rpc(request).await },
+        )
+        .await
     };
 }
 use call;
@@ -48,7 +52,10 @@ use call;
 async fn every_way_of_closing_archives_the_run_before_its_retention_ends() {
     let mut cluster = Cluster::unstarted("archival-closing", 1);
     archival::configure(&mut cluster, "");
-    cluster.node(1).flags.extend(["--memory-limit", "512MiB"].map(String::from));
+    cluster
+        .node(1)
+        .flags
+        .extend(["--memory-limit", "512MiB"].map(String::from));
     cluster.start_all();
     cluster.wait_healthy().await;
     let api = Api::new(&cluster.addresses());
@@ -58,23 +65,45 @@ async fn every_way_of_closing_archives_the_run_before_its_retention_ends() {
     // Together, these need more memory than the archiver has.
     let input = "x".repeat(1_500_000);
     let mut closed = BTreeSet::from_iter(join_all(["a", "b", "c"].map(|id| close_run(&api, id, &input))).await);
-    closed.insert(api.start_with_run_timeout("timed out", Duration::from_millis(1)).await.expect("start"));
+    closed.insert(
+        api.start_with_run_timeout("timed out", Duration::from_millis(1))
+            .await
+            .expect("start"),
+    );
     closed.extend(close_a_chain(&api).await);
     let activity = close_standalone_activity(&api).await;
     let all_closed = || async {
         let listed = archived_run_ids(&api).await;
         if listed == closed { Ok(()) } else { Err(listed) }
     };
-    until("exactly the runs that closed since enabling", RECOVERY_TIMEOUT, all_closed).await;
-    assert!(cluster.node(1).dir.join("bristlecone-archive").is_dir(), "the default is next to the data directory");
+    until(
+        "exactly the runs that closed since enabling",
+        RECOVERY_TIMEOUT,
+        all_closed,
+    )
+    .await;
+    assert!(
+        cluster.node(1).dir.join("bristlecone-archive").is_dir(),
+        "the default is next to the data directory"
+    );
 
-    let events = api.history("../closed before enabling", &earlier).await.expect("the history");
+    let events = api
+        .history("../closed before enabling", &earlier)
+        .await
+        .expect("the history");
     archival::set_retention(&api, SHORT_RETENTION).await;
     wait_purged(&api, "../closed before enabling", &earlier).await;
-    assert_eq!(archived_history(&api, "../closed before enabling", &earlier).await, events);
+    assert_eq!(
+        archived_history(&api, "../closed before enabling", &earlier).await,
+        events
+    );
     until("the standalone activity to be purged", RECOVERY_TIMEOUT, || async {
         let described = call!(api, describe_activity_execution, activity.clone());
-        if described.is_err_and(|status| status.code() == Code::NotFound) { Ok(()) } else { Err(()) }
+        if described.is_err_and(|status| status.code() == Code::NotFound) {
+            Ok(())
+        } else {
+            Err(())
+        }
     })
     .await;
     closed.insert(earlier);
@@ -86,7 +115,10 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
     let mut cluster = Cluster::unstarted("archival-outage", 1);
     let (root, port) = (archival::shared_directory(&mut cluster), free_port());
     archival::configure(&mut cluster, &root);
-    cluster.node(1).flags.extend(["--metrics-port".into(), port.to_string()]);
+    cluster
+        .node(1)
+        .flags
+        .extend(["--metrics-port".into(), port.to_string()]);
     cluster.start_all();
     cluster.wait_healthy().await;
     let (api, address) = (Api::new(&cluster.addresses()), cluster.address(1));
@@ -96,13 +128,27 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
     wait_temporal_done(&address, create, "already exists").await;
 
     store.stop();
-    let (kept, deleted) = (close_run(&api, "kept", &()).await, close_run(&api, "deleted", &()).await);
-    wait_status(&cluster, 1, "the failure", |status| status["backlog"] == 2 && is_failing(status)).await;
+    let (kept, deleted) = (
+        close_run(&api, "kept", &()).await,
+        close_run(&api, "deleted", &()).await,
+    );
+    wait_status(&cluster, 1, "the failure", |status| {
+        status["backlog"] == 2 && is_failing(status)
+    })
+    .await;
     // A later run of another namespace is archived and purged, so sweeps have passed the two runs.
-    wait_temporal_success(&address, "workflow start -n other -w kept --type W --task-queue q --run-timeout 1ms").await;
+    wait_temporal_success(
+        &address,
+        "workflow start -n other -w kept --type W --task-queue q --run-timeout 1ms",
+    )
+    .await;
     until("the other namespace's run to be purged", RECOVERY_TIMEOUT, || async {
         let listed = stdout(&temporal(&address, "workflow count -n other"));
-        if listed.trim() == "Total: 0" { Ok(()) } else { Err(listed) }
+        if listed.trim() == "Total: 0" {
+            Ok(())
+        } else {
+            Err(listed)
+        }
     })
     .await;
     // A repeated start may have created a second run.
@@ -112,7 +158,11 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
     until("the remedy in the status table", RECOVERY_TIMEOUT, || async {
         let table = cluster.command(1, "archive", &["status"]);
         let has_remedy = stdout(&table).contains("mount the same shared storage");
-        if table.status.code() == Some(2) && has_remedy { Ok(()) } else { Err(table) }
+        if table.status.code() == Some(2) && has_remedy {
+            Ok(())
+        } else {
+            Err(table)
+        }
     })
     .await;
     wait_for_warning(&cluster, "archival of namespace default is failing (backlog: 2").await;
@@ -131,9 +181,16 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
     delete(&api, "deleted", &deleted).await;
     wait_purged(&api, "deleted", &deleted).await;
     wait_status(&cluster, 1, "one run less", |status| status["backlog"] == 1).await;
-    wait_temporal_success(&address, &format!("{update} disabled --visibility-archival-state disabled")).await;
+    wait_temporal_success(
+        &address,
+        &format!("{update} disabled --visibility-archival-state disabled"),
+    )
+    .await;
     wait_purged(&api, "kept", &kept).await;
-    wait_status(&cluster, 1, "no failure", |status| status["backlog"] == 0 && !is_failing(status)).await;
+    wait_status(&cluster, 1, "no failure", |status| {
+        status["backlog"] == 0 && !is_failing(status)
+    })
+    .await;
 
     // Deleting a namespace neither waits for its backlog nor changes its archive.
     store.start();
@@ -165,11 +222,16 @@ async fn a_corrupt_run_is_kept_and_does_not_hold_up_the_others() {
     let api = Api::new(&cluster.addresses());
     archival::enable(&api, "", SHORT_RETENTION).await;
     store.stop();
-    let (bad_head, bad_end) = (close_run(&api, "bad head", &()).await, close_run(&api, "bad end", &()).await);
+    let (bad_head, bad_end) = (
+        close_run(&api, "bad head", &()).await,
+        close_run(&api, "bad end", &()).await,
+    );
     let no_end = close_run(&api, "bad length", &()).await;
     // A corrupt run that is not the current one does not quarantine its workflow, so retention reaches it.
     let earlier = close_run(&api, "bad first run", &()).await;
-    api.start("bad first run", "W", "unpolled", &(), "second").await.expect("start a second run");
+    api.start("bad first run", "W", "unpolled", &(), "second")
+        .await
+        .expect("start a second run");
     let good = close_run(&api, "good", &()).await;
     assert!(cluster.node(1).stop().await.success());
     let corrupted = rewrite_rows(&mut cluster, |key, _| match key {
@@ -190,13 +252,19 @@ async fn a_corrupt_run_is_kept_and_does_not_hold_up_the_others() {
 
     wait_purged(&api, "good", &good).await;
     let names_a_run = |status: &Value| status["errors"].to_string().contains("of workflow bad ");
-    wait_status(&cluster, 1, "the blocked runs", |status| status["backlog"] == 4 && names_a_run(status)).await;
+    wait_status(&cluster, 1, "the blocked runs", |status| {
+        status["backlog"] == 4 && names_a_run(status)
+    })
+    .await;
     assert_eq!(count_histories(&store.path), 1);
     delete(&api, "bad head", &bad_head).await;
     delete(&api, "bad end", &bad_end).await;
     delete(&api, "bad length", &no_end).await;
     delete(&api, "bad first run", &earlier).await;
-    wait_status(&cluster, 1, "no failure", |status| status["backlog"] == 0 && !is_failing(status)).await;
+    wait_status(&cluster, 1, "no failure", |status| {
+        status["backlog"] == 0 && !is_failing(status)
+    })
+    .await;
 }
 
 /// In the `ci` tier, this is covered by the outage test in this file and the simulation scenario
@@ -213,13 +281,17 @@ async fn no_run_is_lost_when_the_store_stops_and_a_leader_is_killed_in_mid_uploa
 /// Archives histories to `store`, and visibility records to a shared directory.
 async fn fail_over(store: &ObjectStore) {
     let mut cluster = Cluster::unstarted("archival-failover", 3);
-    let (histories, records) = (store.uri("histories"), Directory::new(archival::shared_directory(&mut cluster)));
+    let (histories, records) = (
+        store.uri("histories"),
+        Directory::new(archival::shared_directory(&mut cluster)),
+    );
     // As on separate machines, the default URI names a different directory on each node.
     archival::configure(&mut cluster, "file:///proc/self/cwd/local");
     for number in cluster.numbers() {
         let node = cluster.node(number);
         store.configure(node);
-        node.flags.extend(["--archival-allow".into(), format!("{histories},{}", records.uri)]);
+        node.flags
+            .extend(["--archival-allow".into(), format!("{histories},{}", records.uri)]);
         let mut command = node.command();
         command.current_dir(&node.dir);
         node.start_command(command, |_| {}).expect("start the node");
@@ -230,13 +302,22 @@ async fn fail_over(store: &ObjectStore) {
     let update = "operator namespace update -n default --retention 1s --history-archival-state enabled";
     wait_temporal_error(&address, update, "needs shared storage").await;
     let uris = format!("--history-uri {histories} --visibility-uri {}", records.uri);
-    wait_temporal_success(&address, &format!("{update} --visibility-archival-state enabled {uris}")).await;
+    wait_temporal_success(
+        &address,
+        &format!("{update} --visibility-archival-state enabled {uris}"),
+    )
+    .await;
 
     store.stop();
     // All runs are in one shard, so its leader is the only node that uploads. Their inputs do not compress well.
-    let (status, namespace_id) = (status_with_leaders(&cluster).await, api.namespace_id().await.expect("its id"));
+    let (status, namespace_id) = (
+        status_with_leaders(&cluster).await,
+        api.namespace_id().await.expect("its id"),
+    );
     let shard = shard_of(&status, &namespace_id, "w0");
-    let ids = (0..).map(|number| format!("w{number}")).filter(|id| shard_of(&status, &namespace_id, id) == shard);
+    let ids = (0..)
+        .map(|number| format!("w{number}"))
+        .filter(|id| shard_of(&status, &namespace_id, id) == shard);
     let close = async |id: String| {
         let input: Vec<u64> = (0..1_000).map(|_| rand::random()).collect();
         let run_id = close_run(&api, &id, &input).await;
@@ -244,14 +325,23 @@ async fn fail_over(store: &ObjectStore) {
         (id, run_id, events)
     };
     let runs: Vec<_> = join_all(ids.take(40).map(close)).await;
-    wait_status(&cluster, 2, "the backlog", |status| status["backlog"] == runs.len() && is_failing(status)).await;
+    wait_status(&cluster, 2, "the backlog", |status| {
+        status["backlog"] == runs.len() && is_failing(status)
+    })
+    .await;
 
     store.pause_after(100_000);
-    until("an upload", RECOVERY_TIMEOUT, || async { store.is_paused().then_some(()).ok_or("none") }).await;
+    until("an upload", RECOVERY_TIMEOUT, || async {
+        store.is_paused().then_some(()).ok_or("none")
+    })
+    .await;
     let victim = cluster.leader(shard).await;
     cluster.node(victim).kill();
     let survivor = victim % 3 + 1;
-    wait_status(&cluster, survivor, "the remaining backlog", |status| status["backlog"] != 0).await;
+    wait_status(&cluster, survivor, "the remaining backlog", |status| {
+        status["backlog"] != 0
+    })
+    .await;
 
     store.start();
     wait_archived(&cluster, survivor).await;
@@ -259,7 +349,10 @@ async fn fail_over(store: &ObjectStore) {
         wait_purged(&api, id, run_id).await;
         assert_eq!(&archived_history(&api, id, run_id).await, events);
     }
-    assert_eq!(archived_run_ids(&api).await, runs.iter().map(|(_, run_id, _)| run_id.clone()).collect());
+    assert_eq!(
+        archived_run_ids(&api).await,
+        runs.iter().map(|(_, run_id, _)| run_id.clone()).collect()
+    );
     let show = format!("workflow show -w w0 -r {}", runs[0].1);
     let shown = wait_temporal_success(&cluster.address(survivor), &show).await;
     assert!(shown.contains("WorkflowExecutionTerminated"), "{shown}");
@@ -273,7 +366,10 @@ struct Directory {
 
 impl Directory {
     fn new(uri: String) -> Self {
-        Self { path: uri.trim_start_matches("file://").into(), uri }
+        Self {
+            path: uri.trim_start_matches("file://").into(),
+            uri,
+        }
     }
 
     /// Call this only while nothing is uploaded, because an upload would create the directory again.
@@ -287,9 +383,15 @@ impl Directory {
 }
 
 fn count_histories(directory: &Path) -> usize {
-    let paths = std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    let paths = std::fs::read_dir(directory)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
     let is_history = |path: &Path| path.extension().is_some_and(|extension| extension == "history");
-    paths.map(|path| usize::from(is_history(&path)) + count_histories(&path)).sum()
+    paths
+        .map(|path| usize::from(is_history(&path)) + count_histories(&path))
+        .sum()
 }
 
 fn is_failing(status: &Value) -> bool {
@@ -300,7 +402,11 @@ fn is_failing(status: &Value) -> bool {
 async fn wait_for_warning(cluster: &Cluster, text: &str) {
     until(text, RECOVERY_TIMEOUT, || async {
         let output = cluster.cli(1, &["health"]);
-        if output.status.success() && stdout(&output).contains(text) { Ok(()) } else { Err(output) }
+        if output.status.success() && stdout(&output).contains(text) {
+            Ok(())
+        } else {
+            Err(output)
+        }
     })
     .await;
 }
@@ -309,7 +415,11 @@ async fn wait_for_warning(cluster: &Cluster, text: &str) {
 async fn wait_temporal_success(address: &str, arguments: &str) -> String {
     until(arguments, RECOVERY_TIMEOUT, || async {
         let output = temporal(address, arguments);
-        if output.status.success() { Ok(stdout(&output)) } else { Err(output) }
+        if output.status.success() {
+            Ok(stdout(&output))
+        } else {
+            Err(output)
+        }
     })
     .await
 }
@@ -319,7 +429,11 @@ async fn wait_temporal_success(address: &str, arguments: &str) -> String {
 async fn wait_temporal_done(address: &str, arguments: &str, repeated: &str) {
     until(arguments, RECOVERY_TIMEOUT, || async {
         let output = temporal(address, arguments);
-        if output.status.success() || stderr(&output).contains(repeated) { Ok(()) } else { Err(output) }
+        if output.status.success() || stderr(&output).contains(repeated) {
+            Ok(())
+        } else {
+            Err(output)
+        }
     })
     .await;
 }
@@ -330,14 +444,21 @@ async fn wait_temporal_error(address: &str, arguments: &str, message: &str) -> S
     until(message, RECOVERY_TIMEOUT, || async {
         let output = temporal(address, arguments);
         assert_eq!(output.status.code(), Some(1), "{output:?}");
-        if stderr(&output).contains(message) { Ok(stderr(&output)) } else { Err(output) }
+        if stderr(&output).contains(message) {
+            Ok(stderr(&output))
+        } else {
+            Err(output)
+        }
     })
     .await
 }
 
 async fn delete(api: &Api, workflow_id: &str, run_id: &str) {
     let workflow_execution = Some(execution(workflow_id, run_id));
-    let request = DeleteWorkflowExecutionRequest { namespace: NAMESPACE.into(), workflow_execution };
+    let request = DeleteWorkflowExecutionRequest {
+        namespace: NAMESPACE.into(),
+        workflow_execution,
+    };
     // A retry finds the run deleted.
     if let Err(status) = call!(api, delete_workflow_execution, request) {
         assert_eq!(status.code(), Code::NotFound, "{status}");
@@ -345,12 +466,18 @@ async fn delete(api: &Api, workflow_id: &str, run_id: &str) {
 }
 
 async fn archived_run_ids(api: &Api) -> BTreeSet<String> {
-    let mut request = ListArchivedWorkflowExecutionsRequest { namespace: NAMESPACE.into(), ..Default::default() };
+    let mut request = ListArchivedWorkflowExecutionsRequest {
+        namespace: NAMESPACE.into(),
+        ..Default::default()
+    };
     let mut run_ids = BTreeSet::new();
     loop {
         let page = call!(api, list_archived_workflow_executions, request.clone()).expect("list the archive");
         for info in page.executions {
-            assert!(run_ids.insert(info.execution.unwrap_or_default().run_id), "a run is listed twice");
+            assert!(
+                run_ids.insert(info.execution.unwrap_or_default().run_id),
+                "a run is listed twice"
+            );
         }
         if page.next_page_token.is_empty() {
             return run_ids;
@@ -361,7 +488,11 @@ async fn archived_run_ids(api: &Api) -> BTreeSet<String> {
 
 async fn archived_history(api: &Api, workflow_id: &str, run_id: &str) -> Vec<HistoryEvent> {
     let execution = Some(execution(workflow_id, run_id));
-    let request = GetWorkflowExecutionHistoryRequest { namespace: NAMESPACE.into(), execution, ..Default::default() };
+    let request = GetWorkflowExecutionHistoryRequest {
+        namespace: NAMESPACE.into(),
+        execution,
+        ..Default::default()
+    };
     let response = call!(api, get_workflow_execution_history, request).expect("the archived history");
     assert!(response.archived);
     response.history.unwrap_or_default().events
@@ -370,8 +501,14 @@ async fn archived_history(api: &Api, workflow_id: &str, run_id: &str) -> Vec<His
 /// Closes the runs of one workflow by continue-as-new, by a failure that is retried, by a reset and by termination.
 /// Returns their ids.
 async fn close_a_chain(api: &Api) -> Vec<String> {
-    let queue = Some(TaskQueue { name: "chain".into(), ..Default::default() });
-    let retry_policy = RetryPolicy { initial_interval: Duration::from_millis(1).try_into().ok(), ..Default::default() };
+    let queue = Some(TaskQueue {
+        name: "chain".into(),
+        ..Default::default()
+    });
+    let retry_policy = RetryPolicy {
+        initial_interval: Duration::from_millis(1).try_into().ok(),
+        ..Default::default()
+    };
     let start = StartWorkflowExecutionRequest {
         namespace: NAMESPACE.into(),
         workflow_id: "chain".into(),
@@ -381,15 +518,18 @@ async fn close_a_chain(api: &Api) -> Vec<String> {
         ..Default::default()
     };
     call!(api, start_workflow_execution, start).expect("start");
-    let continued =
-        ContinueAsNewWorkflowExecutionCommandAttributes { retry_policy: Some(retry_policy), ..Default::default() };
+    let continued = ContinueAsNewWorkflowExecutionCommandAttributes {
+        retry_policy: Some(retry_policy),
+        ..Default::default()
+    };
     let continued = Attributes::ContinueAsNewWorkflowExecutionCommandAttributes(continued);
     let failure = Some(Default::default());
     let failed = Attributes::FailWorkflowExecutionCommandAttributes(FailWorkflowExecutionCommandAttributes { failure });
     let mut run_ids = Vec::new();
-    for (kind, attributes) in
-        [(CommandType::ContinueAsNewWorkflowExecution, continued), (CommandType::FailWorkflowExecution, failed)]
-    {
+    for (kind, attributes) in [
+        (CommandType::ContinueAsNewWorkflowExecution, continued),
+        (CommandType::FailWorkflowExecution, failed),
+    ] {
         let poll = PollWorkflowTaskQueueRequest {
             namespace: NAMESPACE.into(),
             task_queue: queue.clone(),
@@ -402,13 +542,27 @@ async fn close_a_chain(api: &Api) -> Vec<String> {
         })
         .await;
         run_ids.push(task.workflow_execution.unwrap_or_default().run_id);
-        let commands = vec![Command { command_type: kind.into(), attributes: Some(attributes), ..Default::default() }];
-        let respond =
-            RespondWorkflowTaskCompletedRequest { task_token: task.task_token, commands, ..Default::default() };
+        let commands = vec![Command {
+            command_type: kind.into(),
+            attributes: Some(attributes),
+            ..Default::default()
+        }];
+        let respond = RespondWorkflowTaskCompletedRequest {
+            task_token: task.task_token,
+            commands,
+            ..Default::default()
+        };
         // A retry finds the task completed.
         drop(call!(api, respond_workflow_task_completed, respond));
     }
-    run_ids.push(api.describe("chain").await.expect("the retry").execution.unwrap_or_default().run_id);
+    run_ids.push(
+        api.describe("chain")
+            .await
+            .expect("the retry")
+            .execution
+            .unwrap_or_default()
+            .run_id,
+    );
     let reset = ResetWorkflowExecutionRequest {
         namespace: NAMESPACE.into(),
         workflow_execution: Some(execution("chain", &run_ids[0])),
@@ -428,7 +582,10 @@ async fn close_standalone_activity(api: &Api) -> DescribeActivityExecutionReques
         namespace: NAMESPACE.into(),
         activity_id: "standalone".into(),
         activity_type: Some(ActivityType { name: "A".into() }),
-        task_queue: Some(TaskQueue { name: "unpolled".into(), ..Default::default() }),
+        task_queue: Some(TaskQueue {
+            name: "unpolled".into(),
+            ..Default::default()
+        }),
         schedule_to_close_timeout: Duration::from_millis(1).try_into().ok(),
         request_id: "standalone".into(),
         ..Default::default()

@@ -28,7 +28,11 @@ async fn only_the_owner_can_read_the_data() {
     fn assert_private(path: &Path) {
         let Ok(metadata) = fs::metadata(path) else { return };
         assert_eq!(metadata.permissions().mode() & 0o077, 0, "{}", path.display());
-        fs::read_dir(path).into_iter().flatten().flatten().for_each(|entry| assert_private(&entry.path()));
+        fs::read_dir(path)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .for_each(|entry| assert_private(&entry.path()));
     }
     let mut cluster = Cluster::start("file-modes", 1).await;
     let data = cluster.node(1).data_dir();
@@ -40,16 +44,27 @@ async fn only_the_owner_can_read_the_data() {
 #[tier(ci, idle)]
 async fn the_stored_rows_let_no_node_join_and_reveal_no_other_namespace() {
     let mut cluster = Cluster::unstarted("leaked-rows", 1);
-    let token = Command::new(server_binary()).args(["cluster", "token", "generate"]).output().expect("run the CLI");
+    let token = Command::new(server_binary())
+        .args(["cluster", "token", "generate"])
+        .output()
+        .expect("run the CLI");
     cluster.node(1).flags = vec![format!("--join-token={}", assert_success(&token).trim())];
     cluster.start_all();
     cluster.wait_healthy().await;
     wait_cli_success(&cluster, 1, &["token", "create"]).await;
     let (api, once) = (Api::new(&cluster.addresses()), Api::once(&cluster.address(1)));
-    let (own, other) = (api.namespace_id().await.expect("it exists"), register(&api, "other").await);
-    let victim = StartWorkflowExecutionRequest { namespace: "other".into(), ..start_request("w", "W", "q", &(), "w") };
+    let (own, other) = (
+        api.namespace_id().await.expect("it exists"),
+        register(&api, "other").await,
+    );
+    let victim = StartWorkflowExecutionRequest {
+        namespace: "other".into(),
+        ..start_request("w", "W", "q", &(), "w")
+    };
     let victim = api.start_with(victim).await.expect("started");
-    let id = (0..).map(|number| format!("w{number}")).find(|id| slot_of(&own, id) == slot_of(&other, "w"));
+    let id = (0..)
+        .map(|number| format!("w{number}"))
+        .find(|id| slot_of(&own, id) == slot_of(&other, "w"));
     let id = id.expect("there are endless ids");
     let run_id = api.start(&id, "W", "q", &(), &id).await.expect("started");
     api.signal(&id, "s", &(), "s").await.expect("signaled");
@@ -61,7 +76,10 @@ async fn the_stored_rows_let_no_node_join_and_reveal_no_other_namespace() {
             next_page_token,
             ..Default::default()
         };
-        once.call(request, async |mut client, request| client.get_workflow_execution_history(request).await).await
+        once.call(request, async |mut client, request| {
+            client.get_workflow_execution_history(request).await
+        })
+        .await
     };
     let genuine = read(Bytes::new()).await.expect("the first page").next_page_token;
 
@@ -80,10 +98,28 @@ async fn the_stored_rows_let_no_node_join_and_reveal_no_other_namespace() {
     cluster.wait_healthy().await;
     let forge = |run_id: String| {
         let page = HistoryPageToken::decode(&genuine[18..]).expect("a page token");
-        let body = HistoryPageToken { run_id, next_event_id: 1, end_event_id: 3, ..page }.encode_to_vec();
-        let mac = Hmac::<Sha256>::new_from_slice(&token_key).expect("a key").chain_update(&genuine[..2]);
-        Bytes::from([&genuine[..2], &mac.chain_update(&body).finalize().into_bytes()[..16], &body].concat())
+        let body = HistoryPageToken {
+            run_id,
+            next_event_id: 1,
+            end_event_id: 3,
+            ..page
+        }
+        .encode_to_vec();
+        let mac = Hmac::<Sha256>::new_from_slice(&token_key)
+            .expect("a key")
+            .chain_update(&genuine[..2]);
+        Bytes::from(
+            [
+                &genuine[..2],
+                &mac.chain_update(&body).finalize().into_bytes()[..16],
+                &body,
+            ]
+            .concat(),
+        )
     };
-    until("a signed token to be accepted", RECOVERY_TIMEOUT, || read(forge(run_id.clone()))).await;
+    until("a signed token to be accepted", RECOVERY_TIMEOUT, || {
+        read(forge(run_id.clone()))
+    })
+    .await;
     read(forge(victim)).await.expect_err("the run is in another namespace");
 }

@@ -26,15 +26,25 @@ struct Client(Channel);
 
 impl Client {
     fn new(address: &str) -> Self {
-        Self(Endpoint::from_shared(format!("http://{address}")).expect("host:port").timeout(WAIT).connect_lazy())
+        Self(
+            Endpoint::from_shared(format!("http://{address}"))
+                .expect("host:port")
+                .timeout(WAIT)
+                .connect_lazy(),
+        )
     }
 
     async fn with_header(&self, header: Option<&str>) -> Result<WhoAmIResponse, Status> {
         let mut request = Request::new(WhoAmIRequest {});
         if let Some(header) = header {
-            request.metadata_mut().insert("authorization", header.parse().expect("a valid header"));
+            request
+                .metadata_mut()
+                .insert("authorization", header.parse().expect("a valid header"));
         }
-        AdminServiceClient::new(self.0.clone()).who_am_i(request).await.map(tonic::Response::into_inner)
+        AdminServiceClient::new(self.0.clone())
+            .who_am_i(request)
+            .await
+            .map(tonic::Response::into_inner)
     }
 
     async fn with_token(&self, token: &str) -> Result<WhoAmIResponse, Status> {
@@ -55,12 +65,18 @@ impl Client {
 
     /// Asserts that the first final decision accepts the token, and returns its permissions.
     async fn accepts(&self, token: &str) -> Vec<String> {
-        self.decision(Some(&format!("Bearer {token}"))).await.expect("the token is accepted").permissions
+        self.decision(Some(&format!("Bearer {token}")))
+            .await
+            .expect("the token is accepted")
+            .permissions
     }
 
     /// Asserts that the first final decision denies the token for the `expected` reason.
     async fn denies(&self, token: &str, expected: &str) {
-        let reason = self.decision(Some(&format!("Bearer {token}"))).await.expect_err(expected);
+        let reason = self
+            .decision(Some(&format!("Bearer {token}")))
+            .await
+            .expect_err(expected);
         assert!(reason.contains(expected), "expected {expected:?}: {reason}");
     }
 
@@ -76,7 +92,9 @@ impl Client {
     }
 
     async fn until_accepted(&self, token: &str) -> Vec<String> {
-        until("the token to be accepted", WAIT, || self.with_token(token)).await.permissions
+        until("the token to be accepted", WAIT, || self.with_token(token))
+            .await
+            .permissions
     }
 }
 
@@ -95,7 +113,10 @@ impl Server {
     fn new(name: &str) -> Self {
         let mut cluster = Cluster::unstarted(name, 1);
         std::fs::create_dir_all(&cluster.node(1).dir).expect("created");
-        Self { cluster, metrics_port: free_port() }
+        Self {
+            cluster,
+            metrics_port: free_port(),
+        }
     }
 
     /// Returns the path of a file in the node's directory.
@@ -112,7 +133,10 @@ impl Server {
     }
 
     async fn metric(&self, name: &str) -> f64 {
-        until(name, WAIT, || async { scrape::metric(self.metrics_port, name).await.ok_or("not reported") }).await
+        until(name, WAIT, || async {
+            scrape::metric(self.metrics_port, name).await.ok_or("not reported")
+        })
+        .await
     }
 }
 

@@ -71,7 +71,10 @@ impl Secured {
         let (root, count) = (self.root(), self.cluster.numbers().len());
         until("all nodes to be ready", WAIT, || async {
             let status: ClusterStatusResponse = root.call(&ClusterStatusRequest::default()).await?;
-            let ready = status.nodes.values().filter(|reply| reply.node.as_ref().is_some_and(|node| node.ready));
+            let ready = status
+                .nodes
+                .values()
+                .filter(|reply| reply.node.as_ref().is_some_and(|node| node.ready));
             ensure!(ready.count() == count, "{:?}", status.nodes);
             Ok(())
         })
@@ -89,14 +92,22 @@ impl Secured {
     }
 
     fn client(&self, number: usize, subject: &str, permissions: &[&str]) -> Client {
-        Client { token: Some(self.issuer.token(subject, permissions)), ..self.anonymous(number) }
+        Client {
+            token: Some(self.issuer.token(subject, permissions)),
+            ..self.anonymous(number)
+        }
     }
 
     /// Runs a command of the CLI as the cluster's admin.
     fn cli(&self, command: &str) -> Output {
-        let (token, (name, arguments)) =
-            (self.issuer.token("root", &["temporal-system:admin"]), command.split_once(' ').expect("a subcommand"));
-        let arguments: Vec<&str> = arguments.split(' ').chain(["--tls=false", "--api-key", &token]).collect();
+        let (token, (name, arguments)) = (
+            self.issuer.token("root", &["temporal-system:admin"]),
+            command.split_once(' ').expect("a subcommand"),
+        );
+        let arguments: Vec<&str> = arguments
+            .split(' ')
+            .chain(["--tls=false", "--api-key", &token])
+            .collect();
         self.cluster.command(1, name, &arguments)
     }
 
@@ -114,12 +125,16 @@ struct Client {
 
 impl Client {
     fn new(address: &str) -> Self {
-        let channel = Endpoint::from_shared(format!("http://{address}")).expect("host:port").connect_lazy();
+        let channel = Endpoint::from_shared(format!("http://{address}"))
+            .expect("host:port")
+            .connect_lazy();
         Self { channel, token: None }
     }
 
     async fn call<Q: Name, A: Message + Default>(&self, request: &Q) -> Result<A, Status> {
-        self.send(request).await.map(|response| A::decode(response).expect("the RPC's response"))
+        self.send(request)
+            .await
+            .map(|response| A::decode(response).expect("the RPC's response"))
     }
 
     async fn send<Q: Name>(&self, request: &Q) -> Result<Bytes, Status> {
@@ -133,7 +148,9 @@ impl Client {
     }
 
     async fn code<Q: Name>(&self, request: &Q) -> Code {
-        self.send(request).await.map_or_else(|status| status.code(), |_| Code::Ok)
+        self.send(request)
+            .await
+            .map_or_else(|status| status.code(), |_| Code::Ok)
     }
 
     async fn send_encoded(&self, path: &str, message: Bytes) -> Result<Bytes, Status> {
@@ -164,16 +181,23 @@ impl Client {
         let mut request = Request::new(message);
         request.set_timeout(CALL_TIMEOUT);
         // SDKs send this header for proxies. It must have no effect.
-        request.metadata_mut().insert("temporal-namespace", SHOP.parse().expect("a valid header"));
+        request
+            .metadata_mut()
+            .insert("temporal-namespace", SHOP.parse().expect("a valid header"));
         if let Some(token) = &self.token {
-            request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().expect("a valid header"));
+            request.metadata_mut().insert(
+                "authorization",
+                format!("Bearer {token}").parse().expect("a valid header"),
+            );
         }
         request
     }
 
     async fn grpc(&self) -> Result<Grpc<Channel>, Status> {
         let mut grpc = Grpc::new(self.channel.clone());
-        grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        grpc.ready()
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(grpc)
     }
 
@@ -185,7 +209,11 @@ impl Client {
 
 fn is_transient(status: &Status) -> bool {
     let is_transport = std::error::Error::source(status).is_some();
-    is_transport || matches!(status.code(), Code::Unavailable | Code::ResourceExhausted | Code::DeadlineExceeded)
+    is_transport
+        || matches!(
+            status.code(),
+            Code::Unavailable | Code::ResourceExhausted | Code::DeadlineExceeded
+        )
 }
 
 /// Returns the path of the RPC whose request type is `Q`.
@@ -200,16 +228,33 @@ fn path<Q: Name>() -> String {
 
 /// Returns the reason if authorization denied the call. Some disabled RPCs use the same code with another message.
 fn denial<T: Debug>(outcome: &Result<T, Status>) -> Option<String> {
-    let status = outcome.as_ref().err().filter(|status| status.message() == "Request unauthorized.")?;
+    let status = outcome
+        .as_ref()
+        .err()
+        .filter(|status| status.message() == "Request unauthorized.")?;
     assert_eq!(status.code(), Code::PermissionDenied);
-    let detail = rpc::Status::decode(status.details()).expect("a status").details.pop().expect("a detail");
+    let detail = rpc::Status::decode(status.details())
+        .expect("a status")
+        .details
+        .pop()
+        .expect("a detail");
     assert!(detail.type_url.ends_with(".PermissionDeniedFailure"), "{detail:?}");
-    Some(PermissionDeniedFailure::decode(detail.value.as_slice()).expect("a failure").reason)
+    Some(
+        PermissionDeniedFailure::decode(detail.value.as_slice())
+            .expect("a failure")
+            .reason,
+    )
 }
 
 fn register(name: &str) -> RegisterNamespaceRequest {
-    let retention = prost_types::Duration { seconds: 86_400, nanos: 0 };
-    message!(RegisterNamespaceRequest { namespace: name, workflow_execution_retention_period: retention })
+    let retention = prost_types::Duration {
+        seconds: 86_400,
+        nanos: 0,
+    };
+    message!(RegisterNamespaceRequest {
+        namespace: name,
+        workflow_execution_retention_period: retention
+    })
 }
 
 fn describe(name: &str) -> DescribeNamespaceRequest {

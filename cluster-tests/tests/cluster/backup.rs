@@ -34,39 +34,78 @@ async fn manual_backups_are_incremental_and_encrypted() {
         let node = cluster.node(number);
         let own_dir = node.dir.clone();
         fs::create_dir_all(&own_dir).expect("created");
-        node.start_command(node.command(), |command| _ = command.current_dir(&own_dir)).expect("started");
+        node.start_command(node.command(), |command| _ = command.current_dir(&own_dir))
+            .expect("started");
     }
     cluster.wait_healthy().await;
     wait_error(&cluster, &["run"], "pass --to URI").await;
     // This path names a different directory in each process.
-    wait_error(&cluster, &["run", "--to", "file:///proc/self/cwd/local"], "must be shared storage").await;
+    wait_error(
+        &cluster,
+        &["run", "--to", "file:///proc/self/cwd/local"],
+        "must be shared storage",
+    )
+    .await;
 
     let payloads = fill(&cluster, "first", 40).await;
-    let size = || -> u64 { store.files("backups").iter().flat_map(fs::metadata).map(|file| file.len()).sum() };
+    let size = || -> u64 {
+        store
+            .files("backups")
+            .iter()
+            .flat_map(fs::metadata)
+            .map(|file| file.len())
+            .sum()
+    };
     let (first, full_bytes) = (backups.run(&cluster, &[]).await, size());
     let payloads = [payloads, fill(&cluster, "second", 1).await].concat();
     let incremental = backups.run(&cluster, &[]).await;
-    assert_eq!((&incremental["full"], &incremental["base"]), (&false.into(), &first["base"]));
-    assert!((size() - full_bytes) * 10 < full_bytes, "{full_bytes} grew to {}", size());
+    assert_eq!(
+        (&incremental["full"], &incremental["base"]),
+        (&false.into(), &first["base"])
+    );
+    assert!(
+        (size() - full_bytes) * 10 < full_bytes,
+        "{full_bytes} grew to {}",
+        size()
+    );
     let full = backups.run(&cluster, &["--full"]).await;
     assert_ne!(full["base"], first["base"]);
     assert!(backups.verify_all() >= 3);
 
-    assert!(!Backups { key_file: None, ..backups.clone() }.offline(&["verify"]).status.success());
-    let stored: Vec<u8> = store.files("backups").iter().flat_map(|file| fs::read(file).expect("readable")).collect();
+    assert!(
+        !Backups {
+            key_file: None,
+            ..backups.clone()
+        }
+        .offline(&["verify"])
+        .status
+        .success()
+    );
+    let stored: Vec<u8> = store
+        .files("backups")
+        .iter()
+        .flat_map(|file| fs::read(file).expect("readable"))
+        .collect();
     let stored = String::from_utf8_lossy(&stored);
     assert!(payloads.iter().all(|payload| !stored.contains(&payload[..16])));
 
     // A backup must not build on objects that someone has deleted.
     let is_chunk = |file: &PathBuf| file.extension().is_some_and(|extension| extension == "chunk");
-    store.files("backups").into_iter().filter(is_chunk).for_each(|chunk| fs::remove_file(chunk).expect("removed"));
+    store
+        .files("backups")
+        .into_iter()
+        .filter(is_chunk)
+        .for_each(|chunk| fs::remove_file(chunk).expect("removed"));
     assert_ne!(backups.run(&cluster, &[]).await["base"], full["base"]);
     assert!(backups.offline(&["verify"]).status.success());
 
     // A node that is down does not prevent a backup, but one that has lost its key does.
     cluster.node(3).kill();
     backups.run(&cluster, &[]).await;
-    cluster.node(3).environment.retain(|(name, _)| name != "BRISTLECONE_BACKUP_KEY_FILE");
+    cluster
+        .node(3)
+        .environment
+        .retain(|(name, _)| name != "BRISTLECONE_BACKUP_KEY_FILE");
     cluster.node(3).start().expect("started");
     wait_warning(&cluster, "backup keys differ").await;
     wait_error(&cluster, &["run", "--detach"], "different backup keys").await;
@@ -81,10 +120,17 @@ async fn continuous_backup_survives_failovers_and_an_outage() {
     backups.prepare(&mut cluster);
     // The base cannot finish until the test lifts this limit.
     let config = cluster.node(1).dir.with_file_name("dynamic.yaml");
-    let set_rate =
-        |rate: u64| fs::write(&config, format!("bristlecone.backupBaseBytesPerSecond:\n  - value: {rate}\n"));
+    let set_rate = |rate: u64| {
+        fs::write(
+            &config,
+            format!("bristlecone.backupBaseBytesPerSecond:\n  - value: {rate}\n"),
+        )
+    };
     for number in cluster.numbers() {
-        cluster.node(number).flags.push(format!("--dynamic-config={}", config.display()));
+        cluster
+            .node(number)
+            .flags
+            .push(format!("--dynamic-config={}", config.display()));
     }
     set_rate(20_000).expect("written");
     cluster.start_all();
@@ -92,7 +138,13 @@ async fn continuous_backup_survives_failovers_and_an_outage() {
     fill(&cluster, "filler", 150).await;
     backups.schedule(&cluster, &["--continuous"]).await;
     let mut waiting = backup::command_line(&cluster, &["run"]);
-    let waiting = RefCell::new(waiting.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("run the CLI"));
+    let waiting = RefCell::new(
+        waiting
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("run the CLI"),
+    );
     let has_exited = || waiting.borrow_mut().try_wait().expect("a child").is_some();
 
     let is_begun =
@@ -105,10 +157,15 @@ async fn continuous_backup_survives_failovers_and_an_outage() {
     wait_status(&cluster, "more chunks", is_resumed).await;
     set_rate(0).expect("written");
     cluster.node(coordinator).start().expect("started");
-    let finished = tokio::task::spawn_blocking(move || waiting.into_inner().wait_with_output()).await.expect("joined");
+    let finished = tokio::task::spawn_blocking(move || waiting.into_inner().wait_with_output())
+        .await
+        .expect("joined");
     let finished = finished.expect("the output");
     // An election can fail the request itself, but not the wait that follows it.
-    assert!(finished.status.success() || !stderr(&finished).contains("not encrypted"), "{finished:?}");
+    assert!(
+        finished.status.success() || !stderr(&finished).contains("not encrypted"),
+        "{finished:?}"
+    );
     let base =
         wait_status(&cluster, "the base", |status| status["last_run"].is_object()).await["last_run"]["base"].take();
     assert_eq!(base, begun["upload"]["base"], "the upload continued");
@@ -127,8 +184,14 @@ async fn continuous_backup_survives_failovers_and_an_outage() {
     store.start();
     load.wait_for(2).await;
     wait_current(&cluster).await;
-    let status = wait_status(&cluster, "no warnings", |status| status["warnings"] == Value::Array(Vec::new())).await;
-    assert_eq!((&status["last_gap"], &status["last_run"]["base"]), (&Value::Null, &base));
+    let status = wait_status(&cluster, "no warnings", |status| {
+        status["warnings"] == Value::Array(Vec::new())
+    })
+    .await;
+    assert_eq!(
+        (&status["last_gap"], &status["last_run"]["base"]),
+        (&Value::Null, &base)
+    );
     load.finish(&[cluster.address(1), cluster.address(3)]).await;
     cluster.kill_all();
     assert!(backups.verify_all() >= 2);
@@ -140,17 +203,20 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
     let (store, port) = (ObjectStore::directory(), free_port());
     let backups = Backups::in_store(&store);
     backups.prepare(&mut cluster);
-    cluster
-        .node(1)
-        .flags
-        .extend([format!("--metrics-port={port}"), "--set=bristlecone.backupMaxUnshippedBytes=200000".into()]);
+    cluster.node(1).flags.extend([
+        format!("--metrics-port={port}"),
+        "--set=bristlecone.backupMaxUnshippedBytes=200000".into(),
+    ]);
     cluster.start_all();
     cluster.wait_healthy().await;
     let settings = backups.schedule(&cluster, &["--continuous", "--every", "6h"]).await;
     let repeated = wait_success(&cluster, &["schedule", "--continuous", "--every", "6h"]).await;
     assert!(stderr(&repeated).contains("not encrypted"), "{repeated:?}");
     assert_eq!(
-        [json(&repeated, 0), json(&wait_success(&cluster, &["schedule"]).await, 0)],
+        [
+            json(&repeated, 0),
+            json(&wait_success(&cluster, &["schedule"]).await, 0)
+        ],
         [settings.clone(), settings]
     );
     let elsewhere = format!("{}-elsewhere", backups.uri);
@@ -171,8 +237,16 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
     fill(&cluster, "during", 20).await;
     wait_warning(&cluster, "backup gap").await;
     store.start();
-    let status = wait_status(&cluster, "the end of the gap", |status| status["last_gap"]["until"].is_string()).await;
-    assert!(status["last_gap"]["reason"].to_string().contains("bristlecone.backupMaxUnshippedBytes"), "{status:#}");
+    let status = wait_status(&cluster, "the end of the gap", |status| {
+        status["last_gap"]["until"].is_string()
+    })
+    .await;
+    assert!(
+        status["last_gap"]["reason"]
+            .to_string()
+            .contains("bristlecone.backupMaxUnshippedBytes"),
+        "{status:#}"
+    );
     assert!(backups.verify_all() >= 2);
     until("the metrics", RECOVERY_TIMEOUT, || async {
         for name in ["backup_gaps", "backup_points", "backup_pause_seconds_count"] {
@@ -191,11 +265,16 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
     let is_encrypted = |status: &Value| status["key_id"].is_string() && status["last_gap"]["until"].is_string();
     wait_status(&cluster, "an encrypted base", is_encrypted).await;
 
-    backups.schedule(&cluster, &["--continuous", "--keep", "1s", "--force"]).await;
+    backups
+        .schedule(&cluster, &["--continuous", "--keep", "1s", "--force"])
+        .await;
     let old_base = first["last_run"]["base"].as_str().expect("a base");
     until("the unencrypted backups to be pruned", RECOVERY_TIMEOUT, || async {
         ensure!(
-            store.files("backups").iter().all(|file| !file.to_string_lossy().contains(old_base)),
+            store
+                .files("backups")
+                .iter()
+                .all(|file| !file.to_string_lossy().contains(old_base)),
             "{old_base} remains"
         );
         let verified = backups.offline(&["verify", "--all"]);
@@ -203,7 +282,10 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
         Ok(())
     })
     .await;
-    assert_eq!(json(&wait_success(&cluster, &["schedule", "--off"]).await, 0)["destination"], Value::Null);
+    assert_eq!(
+        json(&wait_success(&cluster, &["schedule", "--off"]).await, 0)["destination"],
+        Value::Null
+    );
     cluster.kill_all();
     assert!(backups.verify_all() >= 1);
 }
@@ -232,10 +314,17 @@ async fn a_copy_of_the_disks_is_reported_and_spoils_no_backup() {
 async fn damage_is_found_reported_and_replaced() {
     let port = free_port();
     let (cluster, store, backups) = single_node("backup-damage", &[&format!("--metrics-port={port}")]).await;
-    assert_eq!(backup::command(&cluster, &["status"]).status.code(), Some(2), "backups are off");
+    assert_eq!(
+        backup::command(&cluster, &["status"]).status.code(),
+        Some(2),
+        "backups are off"
+    );
     wait_metric(port, "backup_scheduled", 0.0).await;
     let first = backups.run(&cluster, &[]).await;
-    wait_status(&cluster, "the new base to be verified", |status| status["last_verified"].is_string()).await;
+    wait_status(&cluster, "the new base to be verified", |status| {
+        status["last_verified"].is_string()
+    })
+    .await;
 
     // A run notices a truncated segment.
     damage_next_run(&cluster, &store, &backups, |bytes| bytes.truncate(bytes.len() - 1)).await;
@@ -243,25 +332,39 @@ async fn damage_is_found_reported_and_replaced() {
     assert_error(&backups.offline(&["prune", "--keep", "0s"]), "backup run --full");
     let second = backups.run(&cluster, &[]).await;
     assert_eq!(second["full"], true);
-    wait_status(&cluster, "the next verification", |it| it["last_verified"].as_str() > second["time"].as_str()).await;
+    wait_status(&cluster, "the next verification", |it| {
+        it["last_verified"].as_str() > second["time"].as_str()
+    })
+    .await;
 
     // Only reading notices a changed bit. The cluster does that, and then does not wait for the next run.
     damage_next_run(&cluster, &store, &backups, |bytes| bytes[40] ^= 1).await;
     assert_error(&backups.offline(&["prune", "--keep", "0s"]), "checksum mismatch");
     backups.schedule(&cluster, &["--verify-every", "1s"]).await;
-    let status = wait_status(&cluster, "a new base", |status| status["last_run"]["base"] != second["base"]).await;
+    let status = wait_status(&cluster, "a new base", |status| {
+        status["last_run"]["base"] != second["base"]
+    })
+    .await;
     let periods = [&first, &second, &status["last_run"]]
         .map(|run| serde_json::json!({ "from": run["time"], "until": run["time"] }));
-    wait_status(&cluster, "the restorable times", |status| status["restorable"] == serde_json::json!(periods)).await;
+    wait_status(&cluster, "the restorable times", |status| {
+        status["restorable"] == serde_json::json!(periods)
+    })
+    .await;
     wait_warning(&cluster, "backup damaged").await;
     wait_metric(port, "backup_damaged", 1.0).await;
     wait_metric(port, "backup_scheduled", 1.0).await;
     assert_success(&backups.offline(&["prune", "--keep", "0s", "--yes"]));
     assert_eq!(backups.verify_all(), 1);
 
-    store.files("backups").iter().for_each(|file| drop(fs::remove_file(file)));
-    wait_status(&cluster, "a base in the emptied store", |it| it["last_run"]["base"] != status["last_run"]["base"])
-        .await;
+    store
+        .files("backups")
+        .iter()
+        .for_each(|file| drop(fs::remove_file(file)));
+    wait_status(&cluster, "a base in the emptied store", |it| {
+        it["last_run"]["base"] != status["last_run"]["base"]
+    })
+    .await;
     assert_eq!(backups.verify_all(), 1);
 }
 
@@ -270,19 +373,34 @@ async fn schedule_changes_are_guarded_and_old_bases_expire() {
     let (cluster, store, backups) = single_node("backup-retention", &[]).await;
     let settings = backups.schedule(&cluster, &["--continuous", "--keep", "7d"]).await;
     wait_error(&cluster, &["schedule", "--keep", "7d"], "end continuous backup").await;
-    wait_error(&cluster, &["schedule", "--continuous", "--keep", "6m"], "for only 6m instead of 7d").await;
+    wait_error(
+        &cluster,
+        &["schedule", "--continuous", "--keep", "6m"],
+        "for only 6m instead of 7d",
+    )
+    .await;
     assert_eq!(json(&wait_success(&cluster, &["schedule"]).await, 0), settings);
     let first =
         wait_status(&cluster, "the first run", |status| status["last_run"].is_object()).await["last_run"].take();
 
-    let changed = wait_success(&cluster, &["schedule", "--every", "1s", "--full-every", "3s", "--force"]).await;
+    let changed = wait_success(
+        &cluster,
+        &["schedule", "--every", "1s", "--full-every", "3s", "--force"],
+    )
+    .await;
     assert!(stderr(&changed).contains("no longer deleted"), "{changed:?}");
-    let status = wait_status(&cluster, "a full backup", |status| status["last_run"]["base"] != first["base"]).await;
+    let status = wait_status(&cluster, "a full backup", |status| {
+        status["last_run"]["base"] != first["base"]
+    })
+    .await;
     assert_eq!(status["restorable"][0]["from"], first["time"]);
     // The last point before the period is kept, so a second one must have left the period.
     let second_time = &status["last_run"]["time"];
     let third = wait_status(&cluster, "another run", |now| now["last_run"]["time"] != *second_time).await;
-    wait_status(&cluster, "another run", |now| now["last_run"]["time"] != third["last_run"]["time"]).await;
+    wait_status(&cluster, "another run", |now| {
+        now["last_run"]["time"] != third["last_run"]["time"]
+    })
+    .await;
     let sample = format!(", from {}", first["time"].as_str().expect("a time"));
     wait_error(&cluster, &["schedule", "--every", "1s", "--keep", "1s"], &sample).await;
 
@@ -292,7 +410,10 @@ async fn schedule_changes_are_guarded_and_old_bases_expire() {
     let base = status["last_run"]["base"].as_str().expect("a base");
     wait_status(&cluster, "the base to be replaced and pruned", |now| {
         now["restorable"][0]["from"].as_str() > status["last_run"]["time"].as_str()
-            && store.files("backups").iter().all(|file| !file.to_string_lossy().contains(base))
+            && store
+                .files("backups")
+                .iter()
+                .all(|file| !file.to_string_lossy().contains(base))
     })
     .await;
 }
@@ -309,32 +430,57 @@ async fn a_node_without_access_stops_no_backup_even_as_the_coordinator() {
     backups.schedule(&cluster, &["--continuous"]).await;
     wait_current(&cluster).await;
     cluster.node(1).stop().await;
-    cluster.node(1).environment.push(("AWS_SECRET_ACCESS_KEY".into(), "wrong".into()));
+    cluster
+        .node(1)
+        .environment
+        .push(("AWS_SECRET_ACCESS_KEY".into(), "wrong".into()));
     cluster.node(1).start().expect("started");
     cluster.wait_healthy().await;
     let id = cluster.id_of(1).await;
     let status = status_with_leaders(&cluster).await;
-    let namespace_id = Api::new(&cluster.addresses()).namespace_id().await.expect("a namespace");
+    let namespace_id = Api::new(&cluster.addresses())
+        .namespace_id()
+        .await
+        .expect("a namespace");
     for group in [shard_of(&status, &namespace_id, "during-0"), META_GROUP] {
-        let request = TransferLeaderRequest { group_id: group, node_id: id };
+        let request = TransferLeaderRequest {
+            group_id: group,
+            node_id: id,
+        };
         until("the transfer", RECOVERY_TIMEOUT, || async {
-            anyhow::Ok(AdminServiceClient::new(connect(&cluster.address(1)).await?).transfer_leader(request).await?)
+            anyhow::Ok(
+                AdminServiceClient::new(connect(&cluster.address(1)).await?)
+                    .transfer_leader(request)
+                    .await?,
+            )
         })
         .await;
     }
     fill(&cluster, "during", 20).await;
     wait_current(&cluster).await;
     let output = wait_success(&cluster, &["run", "--full"]).await;
-    assert!(stderr(&output).contains(&format!("in place of node {id}")), "{output:?}");
-    let status =
-        wait_status(&cluster, "a warning", |it| it["warnings"].to_string().contains(&format!("node {id}"))).await;
-    assert_eq!((&status["last_gap"], status["warnings"].to_string().contains("shared")), (&Value::Null, false));
+    assert!(
+        stderr(&output).contains(&format!("in place of node {id}")),
+        "{output:?}"
+    );
+    let status = wait_status(&cluster, "a warning", |it| {
+        it["warnings"].to_string().contains(&format!("node {id}"))
+    })
+    .await;
+    assert_eq!(
+        (&status["last_gap"], status["warnings"].to_string().contains("shared")),
+        (&Value::Null, false)
+    );
     cluster.kill_all();
 
     // This store keeps the directories of pruned bases.
     assert_success(&backups.offline(&["prune", "--keep", "0s", "--yes"]));
     let listed = json(&backups.offline(&["list", "-o", "json"]), 0);
-    assert_eq!(listed["clusters"][0]["bases"].as_array().map(Vec::len), Some(1), "{listed:#}");
+    assert_eq!(
+        listed["clusters"][0]["bases"].as_array().map(Vec::len),
+        Some(1),
+        "{listed:#}"
+    );
     assert_eq!(backups.verify_all(), 1);
 }
 
@@ -345,7 +491,10 @@ async fn a_clean_stop_stores_a_last_restore_point() {
         let store = ObjectStore::directory();
         let backups = Backups::in_store(&store);
         for number in cluster.numbers() {
-            cluster.node(number).flags.push("--set=bristlecone.backupPointInterval=1h".into());
+            cluster
+                .node(number)
+                .flags
+                .push("--set=bristlecone.backupPointInterval=1h".into());
         }
         cluster.start_all();
         cluster.wait_healthy().await;
@@ -382,9 +531,15 @@ async fn nodes_that_stop_one_by_one_acknowledge_no_write_after_the_last_restore_
         () = stop => cluster.kill_all(),
     }
     let restored = Cluster::restored("backup-staggered-2", 1, &["--from", &backups.uri]).await;
-    let (count, acknowledged) =
-        (Api::new(&restored.addresses()).count("").await.expect("counted"), acknowledged.take());
-    assert!(!acknowledged.is_empty() && count >= acknowledged.len() as i64, "{count} of {}", acknowledged.len());
+    let (count, acknowledged) = (
+        Api::new(&restored.addresses()).count("").await.expect("counted"),
+        acknowledged.take(),
+    );
+    assert!(
+        !acknowledged.is_empty() && count >= acknowledged.len() as i64,
+        "{count} of {}",
+        acknowledged.len()
+    );
 }
 
 async fn single_node(name: &str, flags: &[&str]) -> (Cluster, ObjectStore, Backups) {
@@ -436,7 +591,10 @@ async fn wait_metric(port: u16, name: &str, expected: f64) {
 async fn fill(cluster: &Cluster, prefix: &str, count: usize) -> Vec<String> {
     let api = &Api::new(&cluster.addresses());
     let start = |number| async move {
-        let (id, input) = (format!("{prefix}-{number}"), (0..512).map(|_| format!("{:032x}", rand::random::<u128>())));
+        let (id, input) = (
+            format!("{prefix}-{number}"),
+            (0..512).map(|_| format!("{:032x}", rand::random::<u128>())),
+        );
         let input: String = input.collect();
         api.start(&id, "W", "unpolled", &input, &id).await.expect("started");
         input
@@ -466,7 +624,12 @@ async fn wait_warning(cluster: &Cluster, warning: &str) {
 
 async fn applied_indexes(cluster: &Cluster) -> Vec<u64> {
     let status = status_with_leaders(cluster).await;
-    status.nodes.values().flat_map(|node| &node.groups).map(|group| group.applied_index).collect()
+    status
+        .nodes
+        .values()
+        .flat_map(|node| &node.groups)
+        .map(|group| group.applied_index)
+        .collect()
 }
 
 fn number(value: &Value) -> u64 {

@@ -44,27 +44,50 @@ async fn reset_job_survives_crash(cluster: &mut Cluster, api: &Api, workflows: i
     start(api, "Reset", workflows).await;
     for number in 0..workflows {
         until("the first workflow task", TIMEOUT, || async {
-            let events = api.describe(&format!("Reset-{number}")).await.expect("described").history_length;
+            let events = api
+                .describe(&format!("Reset-{number}"))
+                .await
+                .expect("described")
+                .history_length;
             if events >= 4 { Ok(()) } else { Err(events) }
         })
         .await;
     }
-    let reset = BatchOperationReset { reset_type: ResetType::FirstWorkflowTask.into(), ..Default::default() };
-    start_job(api, job("reset", "WorkflowType = 'Reset' ORDER BY StartTime", Operation::ResetOperation(reset), 30.0))
-        .await;
+    let reset = BatchOperationReset {
+        reset_type: ResetType::FirstWorkflowTask.into(),
+        ..Default::default()
+    };
+    start_job(
+        api,
+        job(
+            "reset",
+            "WorkflowType = 'Reset' ORDER BY StartTime",
+            Operation::ResetOperation(reset),
+            30.0,
+        ),
+    )
+    .await;
     // Crash the node when the job has reset more workflows than it has recorded. After the restart, the job retries
     // workflows that it has already reset and that have since continued as new.
     until("some resets", TIMEOUT, || async {
-        let closed = api.count("WorkflowType = 'Reset' AND ExecutionStatus = 'Completed'").await.expect("counted");
+        let closed = api
+            .count("WorkflowType = 'Reset' AND ExecutionStatus = 'Completed'")
+            .await
+            .expect("counted");
         if closed >= 10 { Ok(()) } else { Err(closed) }
     })
     .await;
     cluster.node(1).kill();
     cluster.node(1).start().expect("spawn the server");
-    api.start("Reset-late", "Reset", "unpolled", &(), "late").await.expect("started");
+    api.start("Reset-late", "Reset", "unpolled", &(), "late")
+        .await
+        .expect("started");
     assert_eq!(wait_for_counts(api, "reset").await, (workflows, 0));
     until("the new runs to close", TIMEOUT, || async {
-        let open = api.count("TaskQueue = 'batch' AND ExecutionStatus = 'Running'").await.expect("counted");
+        let open = api
+            .count("TaskQueue = 'batch' AND ExecutionStatus = 'Running'")
+            .await
+            .expect("counted");
         if open == 0 { Ok(()) } else { Err(open) }
     })
     .await;
@@ -75,10 +98,21 @@ async fn reset_job_survives_crash(cluster: &mut Cluster, api: &Api, workflows: i
         "a workflow started after the job must not be reset"
     );
     let wrong: Vec<_> = runs.iter().filter(|(_, runs)| runs.len() != 3).collect();
-    assert!(wrong.is_empty(), "expected three runs (original, reset, continued): {wrong:?}");
+    assert!(
+        wrong.is_empty(),
+        "expected three runs (original, reset, continued): {wrong:?}"
+    );
 
-    start_job(api, job("delete", "WorkflowType = 'Reset'", Operation::DeletionOperation(Default::default()), 0.0))
-        .await;
+    start_job(
+        api,
+        job(
+            "delete",
+            "WorkflowType = 'Reset'",
+            Operation::DeletionOperation(Default::default()),
+            0.0,
+        ),
+    )
+    .await;
     assert_eq!(wait_for_counts(api, "delete").await, (3 * workflows + 1, 0));
     assert_eq!(api.count("WorkflowType = 'Reset'").await.expect("counted"), 0);
 }
@@ -89,14 +123,33 @@ async fn jobs_follow_continue_as_new(api: &Api) {
     const WORKFLOWS: i64 = 12;
     const QUERY: &str = "WorkflowType = 'Loop' AND ExecutionStatus = 'Running'";
     start(api, "Loop", WORKFLOWS).await;
-    let signal = Operation::SignalOperation(BatchOperationSignal { signal: "hello".into(), ..Default::default() });
+    let signal = Operation::SignalOperation(BatchOperationSignal {
+        signal: "hello".into(),
+        ..Default::default()
+    });
     start_job(api, job("signal", QUERY, signal, 3.0)).await;
     assert_eq!(wait_for_counts(api, "signal").await, (WORKFLOWS, 0));
-    start_job(api, job("cancel", QUERY, Operation::CancellationOperation(Default::default()), 3.0)).await;
+    start_job(
+        api,
+        job(
+            "cancel",
+            QUERY,
+            Operation::CancellationOperation(Default::default()),
+            3.0,
+        ),
+    )
+    .await;
     assert_eq!(wait_for_counts(api, "cancel").await, (WORKFLOWS, 0));
     let executions = ["Loop-0", "Loop-0"].map(|id| execution(id, "")).into();
     let terminate = Operation::TerminationOperation(Default::default());
-    start_job(api, StartBatchOperationRequest { executions, ..job("named", "", terminate.clone(), 0.0) }).await;
+    start_job(
+        api,
+        StartBatchOperationRequest {
+            executions,
+            ..job("named", "", terminate.clone(), 0.0)
+        },
+    )
+    .await;
     assert_eq!(wait_for_counts(api, "named").await, (1, 0));
     start_job(api, job("terminate", QUERY, terminate, 3.0)).await;
     assert_eq!(wait_for_counts(api, "terminate").await, (WORKFLOWS - 1, 0));
@@ -115,7 +168,16 @@ async fn jobs_follow_continue_as_new(api: &Api) {
     }
 
     start(api, "Loop", WORKFLOWS).await;
-    start_job(api, job("delete-open", QUERY, Operation::DeletionOperation(Default::default()), 3.0)).await;
+    start_job(
+        api,
+        job(
+            "delete-open",
+            QUERY,
+            Operation::DeletionOperation(Default::default()),
+            3.0,
+        ),
+    )
+    .await;
     assert_eq!(wait_for_counts(api, "delete-open").await, (WORKFLOWS, 0));
     assert_eq!(api.count(QUERY).await.expect("counted"), 0);
 }
@@ -124,13 +186,27 @@ async fn jobs_follow_continue_as_new(api: &Api) {
 /// new, and then completes.
 async fn work(api: Api) {
     loop {
-        let task_queue = Some(TaskQueue { name: "batch".into(), ..Default::default() });
-        let poll = PollWorkflowTaskQueueRequest { namespace: NAMESPACE.into(), task_queue, ..Default::default() };
-        let polled =
-            api.call(poll, |mut client, poll| async move { client.poll_workflow_task_queue(poll).await }).await;
-        let Some(task) = polled.ok().filter(|task| !task.task_token.is_empty()) else { continue };
+        let task_queue = Some(TaskQueue {
+            name: "batch".into(),
+            ..Default::default()
+        });
+        let poll = PollWorkflowTaskQueueRequest {
+            namespace: NAMESPACE.into(),
+            task_queue,
+            ..Default::default()
+        };
+        let polled = api
+            .call(poll, |mut client, poll| async move {
+                client.poll_workflow_task_queue(poll).await
+            })
+            .await;
+        let Some(task) = polled.ok().filter(|task| !task.task_token.is_empty()) else {
+            continue;
+        };
         let events = task.history.unwrap_or_default().events;
-        let was_reset = events.iter().any(|event| event.event_type() == EventType::WorkflowTaskFailed);
+        let was_reset = events
+            .iter()
+            .any(|event| event.event_type() == EventType::WorkflowTaskFailed);
         let continues_another = events.iter().any(|event| {
             matches!(&event.attributes, Some(Event::WorkflowExecutionStartedEventAttributes(it)) if !it.continued_execution_run_id.is_empty())
         });
@@ -154,7 +230,10 @@ async fn work(api: Api) {
         };
         // A job may have closed the run.
         drop(
-            api.call(complete, |mut client, it| async move { client.respond_workflow_task_completed(it).await }).await,
+            api.call(complete, |mut client, it| async move {
+                client.respond_workflow_task_completed(it).await
+            })
+            .await,
         );
     }
 }
@@ -162,14 +241,20 @@ async fn work(api: Api) {
 async fn start(api: &Api, workflow_type: &str, count: i64) {
     let start = |number| async move {
         let (id, request_id) = (format!("{workflow_type}-{number}"), rand::random::<u64>().to_string());
-        api.start(&id, workflow_type, "batch", &(), &request_id).await.expect("started");
+        api.start(&id, workflow_type, "batch", &(), &request_id)
+            .await
+            .expect("started");
     };
     stream::iter(0..count).for_each_concurrent(16, start).await;
 }
 
 async fn runs_by_workflow(api: &Api, workflow_type: &str) -> BTreeMap<String, Vec<String>> {
     let mut runs: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for info in api.list(&format!("WorkflowType = '{workflow_type}'")).await.expect("listed") {
+    for info in api
+        .list(&format!("WorkflowType = '{workflow_type}'"))
+        .await
+        .expect("listed")
+    {
         let execution = info.execution.expect("an execution");
         runs.entry(execution.workflow_id).or_default().push(execution.run_id);
     }
@@ -189,18 +274,30 @@ fn job(job_id: &str, query: &str, operation: Operation, per_second: f32) -> Star
 }
 
 async fn start_job(api: &Api, job: StartBatchOperationRequest) {
-    api.call(job, |mut client, job| async move { client.start_batch_operation(job).await })
-        .await
-        .expect("start the batch job");
+    api.call(
+        job,
+        |mut client, job| async move { client.start_batch_operation(job).await },
+    )
+    .await
+    .expect("start the batch job");
 }
 
 /// Waits for a job to complete and returns the numbers of successful and failed operations.
 async fn wait_for_counts(api: &Api, job_id: &str) -> (i64, i64) {
-    let describe = DescribeBatchOperationRequest { namespace: NAMESPACE.into(), job_id: job_id.into() };
+    let describe = DescribeBatchOperationRequest {
+        namespace: NAMESPACE.into(),
+        job_id: job_id.into(),
+    };
     let job: DescribeBatchOperationResponse = until("the job to finish", TIMEOUT, || async {
-        let job = api.call(describe.clone(), |mut client, it| async move { client.describe_batch_operation(it).await });
+        let job = api.call(describe.clone(), |mut client, it| async move {
+            client.describe_batch_operation(it).await
+        });
         let job = job.await.expect("described");
-        if job.state() == BatchOperationState::Running { Err(job) } else { Ok(job) }
+        if job.state() == BatchOperationState::Running {
+            Err(job)
+        } else {
+            Ok(job)
+        }
     })
     .await;
     assert_eq!(job.state(), BatchOperationState::Completed, "{job:?}");

@@ -48,7 +48,11 @@ async fn every_scenario_runs_without_errors() {
         let field = |name: &str| report[name].as_u64();
         let wrong = ["wrong", "duplicates", "missing", "overtaken"].map(field);
         assert_eq!(wrong, [Some(0); 4], "{scenario}: {report}");
-        let measured = if field("calls") == Some(0) { field("workflows") } else { field("calls") };
+        let measured = if field("calls") == Some(0) {
+            field("workflows")
+        } else {
+            field("calls")
+        };
         assert_eq!(measured.map(|n| n.to_string()), Some(count), "{scenario}: {report}");
         assert!(scenario != "latency" || field("concurrency") == Some(1), "{report}");
         let verified = report["verified_at_server"].as_u64();

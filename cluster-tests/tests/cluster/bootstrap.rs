@@ -24,15 +24,28 @@ async fn operator(cluster: &Cluster) -> OperatorServiceClient<Channel> {
 async fn delete(cluster: &Cluster, namespace: &str, delay_seconds: i64) {
     let request = DeleteNamespaceRequest {
         namespace: namespace.to_string(),
-        namespace_delete_delay: Some(prost_types::Duration { seconds: delay_seconds, nanos: 0 }),
+        namespace_delete_delay: Some(prost_types::Duration {
+            seconds: delay_seconds,
+            nanos: 0,
+        }),
         ..Default::default()
     };
-    operator(cluster).await.delete_namespace(request).await.expect("deleted");
+    operator(cluster)
+        .await
+        .delete_namespace(request)
+        .await
+        .expect("deleted");
 }
 
 async fn attributes(cluster: &Cluster, namespace: &str) -> BTreeMap<String, i32> {
-    let request = ListSearchAttributesRequest { namespace: namespace.to_string() };
-    let response = operator(cluster).await.list_search_attributes(request).await.expect(namespace);
+    let request = ListSearchAttributesRequest {
+        namespace: namespace.to_string(),
+    };
+    let response = operator(cluster)
+        .await
+        .list_search_attributes(request)
+        .await
+        .expect(namespace);
     response.into_inner().custom_attributes.into_iter().collect()
 }
 
@@ -53,10 +66,18 @@ async fn default_namespace_is_created_once_after_failed_first_start() {
     cluster.kill_all();
     cluster.start_all();
     cluster.wait_healthy().await;
-    assert_eq!(api.namespace_id().await.expect_err("still deleted").code(), Code::NotFound);
+    assert_eq!(
+        api.namespace_id().await.expect_err("still deleted").code(),
+        Code::NotFound
+    );
     assert_success(&cluster.command(1, "namespace", &["undelete", "-n", "default"]));
     assert_eq!(
-        api.describe("kept").await.expect("the namespace is restored").execution.expect("the value is set").run_id,
+        api.describe("kept")
+            .await
+            .expect("the namespace is restored")
+            .execution
+            .expect("the value is set")
+            .run_id,
         run_id
     );
 
@@ -64,7 +85,10 @@ async fn default_namespace_is_created_once_after_failed_first_start() {
     assert!(cluster.node(1).stop().await.success());
     cluster.start_all();
     cluster.wait_healthy().await;
-    assert_eq!(api.namespace_id().await.expect_err("permanently deleted").code(), Code::NotFound);
+    assert_eq!(
+        api.namespace_id().await.expect_err("permanently deleted").code(),
+        Code::NotFound
+    );
 }
 
 #[tier(ci, idle)]
@@ -81,9 +105,15 @@ async fn start_dev_creates_requested_namespaces_without_blocking_undelete() {
     cluster.node(1).flags = flags("-n kept -n gone -n new --search-attribute Color=Text --search-attribute Size=Int");
     start_dev(cluster.node(1)).await;
     let with_color = |kind: IndexedValueType| {
-        BTreeMap::from([("Color".to_string(), kind.into()), ("Size".to_string(), IndexedValueType::Int.into())])
+        BTreeMap::from([
+            ("Color".to_string(), kind.into()),
+            ("Size".to_string(), IndexedValueType::Int.into()),
+        ])
     };
-    assert_eq!(attributes(&cluster, "kept").await, with_color(IndexedValueType::Keyword));
+    assert_eq!(
+        attributes(&cluster, "kept").await,
+        with_color(IndexedValueType::Keyword)
+    );
     assert_eq!(attributes(&cluster, "gone").await, with_color(IndexedValueType::Text));
     assert_eq!(attributes(&cluster, "new").await, with_color(IndexedValueType::Text));
     assert_success(&cluster.command(1, "namespace", &["undelete", "-n", "default"]));

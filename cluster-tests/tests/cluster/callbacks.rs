@@ -67,8 +67,10 @@ async fn callbacks_arrive_or_fail_visibly() {
     for number in cluster.numbers() {
         let node = cluster.node(number);
         node.flags.push(format!("--dynamic-config={}", settings.display()));
-        node.flags.push(format!("--set=bristlecone.outboundCaFile={}", ca_file.display()));
-        node.environment.extend(["http_proxy", "https_proxy"].map(|name| (name.into(), dead_url.clone().into())));
+        node.flags
+            .push(format!("--set=bristlecone.outboundCaFile={}", ca_file.display()));
+        node.environment
+            .extend(["http_proxy", "https_proxy"].map(|name| (name.into(), dead_url.clone().into())));
     }
     cluster.start_all();
     cluster.wait_healthy().await;
@@ -89,29 +91,61 @@ async fn callbacks_arrive_or_fail_visibly() {
     ];
     close_workflow(&api, "w", &urls).await;
     let (headers, body) = receiver.wait_for("/tls").await;
-    assert_eq!([&headers["nexus-operation-state"], &headers["x-token"]], ["failed", SECRET]);
-    assert!(String::from_utf8_lossy(&body).contains("operation terminated"), "{body:?}");
-    assert!(headers["nexus-link"].to_str().is_ok_and(|link| link.contains("/workflows/w/")), "{headers:?}");
-    let failures = ["certificate", "BAD_REQUEST", "port of this cluster", "outboundDeniedNetworks", "UNAVAILABLE"];
+    assert_eq!(
+        [&headers["nexus-operation-state"], &headers["x-token"]],
+        ["failed", SECRET]
+    );
+    assert!(
+        String::from_utf8_lossy(&body).contains("operation terminated"),
+        "{body:?}"
+    );
+    assert!(
+        headers["nexus-link"]
+            .to_str()
+            .is_ok_and(|link| link.contains("/workflows/w/")),
+        "{headers:?}"
+    );
+    let failures = [
+        "certificate",
+        "BAD_REQUEST",
+        "port of this cluster",
+        "outboundDeniedNetworks",
+        "UNAVAILABLE",
+    ];
     for (index, expected) in (1..).zip(failures) {
         let has_failed = |info: &CallbackInfo| {
-            info.last_attempt_failure.as_ref().is_some_and(|failure| failure.message.contains(expected))
+            info.last_attempt_failure
+                .as_ref()
+                .is_some_and(|failure| failure.message.contains(expected))
         };
         let info = wait_for_callback(&api, index, has_failed).await;
-        assert_eq!(info.state() == CallbackState::Failed, expected == "BAD_REQUEST", "{info:?}");
+        assert_eq!(
+            info.state() == CallbackState::Failed,
+            expected == "BAD_REQUEST",
+            "{info:?}"
+        );
     }
     an_activity_reports_its_result(&api, &receiver, &base).await;
     an_operation_reports_to_a_worker(&cluster, &api, &base).await;
 
     let status = until("the status", RECOVERY_TIMEOUT, || cluster.status()).await;
-    let leader = cluster.leader(shard_of(&status, &api.namespace_id().await.expect("described"), "w")).await;
+    let leader = cluster
+        .leader(shard_of(&status, &api.namespace_id().await.expect("described"), "w"))
+        .await;
     cluster.node(leader).kill();
     receiver.respond("/later", StatusCode::OK);
     assert!(receiver.wait_for("/later").await.0.contains_key("authorization"));
     let delivered = wait_for_callback(&api, 5, |info| info.state() == CallbackState::Succeeded).await;
-    assert!(delivered.attempt > 1 && delivered.last_attempt_failure.is_none(), "{delivered:?}");
+    assert!(
+        delivered.attempt > 1 && delivered.last_attempt_failure.is_none(),
+        "{delivered:?}"
+    );
 
-    let logs: String = cluster.numbers().into_iter().map(|number| cluster.node(number).log()).collect();
+    let logs: String = cluster
+        .numbers()
+        .into_iter()
+        .map(|number| cluster.node(number).log())
+        .collect();
     assert!(!logs.contains(SECRET));
 }
 
@@ -126,7 +160,10 @@ async fn a_clone_reaches_nothing_until_it_is_allowed_to_and_its_backups_say_what
     let settings = source.node(1).dir.with_file_name("dynamic.yaml");
     std::fs::write(&settings, SETTINGS).expect("written");
     let mut clone = Cluster::unstarted("clone-isolated", 1);
-    clone.node(1).flags.push(format!("--dynamic-config={}", settings.display()));
+    clone
+        .node(1)
+        .flags
+        .push(format!("--dynamic-config={}", settings.display()));
     assert_success(&clone.restore(1, &["--from", &backups.uri, "--clone"]));
     clone.start_all();
     clone.wait_healthy().await;
@@ -135,9 +172,11 @@ async fn a_clone_reaches_nothing_until_it_is_allowed_to_and_its_backups_say_what
     let api = Api::new(&clone.addresses());
     close_workflow(&api, "w", &[format!("{base}/done")]).await;
     let start = external_operation();
-    api.call(start, |mut client, it| async move { client.start_nexus_operation_execution(it).await })
-        .await
-        .expect("started");
+    api.call(start, |mut client, it| async move {
+        client.start_nexus_operation_execution(it).await
+    })
+    .await
+    .expect("started");
     wait_for_callback(&api, 0, |info| format!("{info:?}").contains("--allow-outbound")).await;
     until("a refused Nexus call", RECOVERY_TIMEOUT, || async {
         let request = DescribeNexusOperationExecutionRequest {
@@ -145,14 +184,18 @@ async fn a_clone_reaches_nothing_until_it_is_allowed_to_and_its_backups_say_what
             operation_id: "o".into(),
             ..Default::default()
         };
-        let found =
-            api.call(request, |mut client, it| async move { client.describe_nexus_operation_execution(it).await });
+        let found = api.call(request, |mut client, it| async move {
+            client.describe_nexus_operation_execution(it).await
+        });
         ensure!(format!("{:?}", found.await?).contains("--allow-outbound"));
         Ok(())
     })
     .await;
     assert!(receiver.0.lock().accepted.is_empty());
-    assert_error(&clone.command(1, "backup", &["run", "--to", &backups.uri]), "the original's backups");
+    assert_error(
+        &clone.command(1, "backup", &["run", "--to", &backups.uri]),
+        "the original's backups",
+    );
 
     wait_cli_error(&source, 1, &["resume", "--allow-outbound"], "--clone").await;
     wait_cli_success(&clone, 1, &["resume", "--allow-outbound"]).await;
@@ -164,8 +207,17 @@ async fn a_clone_reaches_nothing_until_it_is_allowed_to_and_its_backups_say_what
     let (original, copy) = find(false).zip(find(true)).expect("both are listed");
     assert_eq!(copy["restored_from"], original["id"]);
     let dir = clone.node(1).dir.join("new").display().to_string();
-    assert_error(&backups.offline(&["restore", "--data-dir", &dir]), "a clone for testing");
-    let restore = ["restore", "--data-dir", &dir, "--cluster-id", copy["id"].as_str().expect("an id")];
+    assert_error(
+        &backups.offline(&["restore", "--data-dir", &dir]),
+        "a clone for testing",
+    );
+    let restore = [
+        "restore",
+        "--data-dir",
+        &dir,
+        "--cluster-id",
+        copy["id"].as_str().expect("an id"),
+    ];
     assert_error(&backups.offline(&restore), "the backup of a clone");
     assert_success(&backups.offline(&[&restore[..], &["--clone"]].concat()));
 }
@@ -181,25 +233,47 @@ async fn an_activity_reports_its_result(api: &Api, receiver: &Receiver, base: &s
         completion_callbacks: vec![to_url(&format!("{base}/activity"))],
         ..Default::default()
     };
-    api.call(start, |mut client, it| async move { client.start_activity_execution(it).await }).await.expect("started");
-    let poll = PollActivityTaskQueueRequest { namespace: NAMESPACE.into(), task_queue: queue(), ..Default::default() };
+    api.call(start, |mut client, it| async move {
+        client.start_activity_execution(it).await
+    })
+    .await
+    .expect("started");
+    let poll = PollActivityTaskQueueRequest {
+        namespace: NAMESPACE.into(),
+        task_queue: queue(),
+        ..Default::default()
+    };
     let (headers, body) = until("the activity's callback", RECOVERY_TIMEOUT, || async {
         if let Some(request) = receiver.accepted("/activity") {
             return Ok(request);
         }
-        let task = api.call(poll.clone(), |mut client, it| async move { client.poll_activity_task_queue(it).await });
+        let task = api.call(poll.clone(), |mut client, it| async move {
+            client.poll_activity_task_queue(it).await
+        });
         let (task_token, result) = (task.await?.task_token, Some(payloads(&42)));
-        let done = RespondActivityTaskCompletedRequest { task_token, result, ..Default::default() };
-        api.call(done, |mut client, it| async move { client.respond_activity_task_completed(it).await }).await?;
+        let done = RespondActivityTaskCompletedRequest {
+            task_token,
+            result,
+            ..Default::default()
+        };
+        api.call(done, |mut client, it| async move {
+            client.respond_activity_task_completed(it).await
+        })
+        .await?;
         anyhow::Ok(receiver.wait_for("/activity").await)
     })
     .await;
-    assert_eq!([&headers["nexus-operation-state"], &headers["content-type"]], ["succeeded", "application/json"]);
+    assert_eq!(
+        [&headers["nexus-operation-state"], &headers["content-type"]],
+        ["succeeded", "application/json"]
+    );
     assert_eq!(body, "42");
 }
 
 async fn create_endpoint(cluster: &Cluster, base: &str) {
-    let variant = Some(endpoint_target::Variant::External(endpoint_target::External { url: base.into() }));
+    let variant = Some(endpoint_target::Variant::External(endpoint_target::External {
+        url: base.into(),
+    }));
     let spec = nexus::EndpointSpec {
         name: "external".into(),
         target: Some(nexus::EndpointTarget { variant }),
@@ -207,7 +281,12 @@ async fn create_endpoint(cluster: &Cluster, base: &str) {
     };
     until("the endpoint", RECOVERY_TIMEOUT, || async {
         let mut operator = OperatorServiceClient::new(connect(&cluster.address(1)).await?);
-        match operator.create_nexus_endpoint(CreateNexusEndpointRequest { spec: Some(spec.clone()) }).await {
+        match operator
+            .create_nexus_endpoint(CreateNexusEndpointRequest {
+                spec: Some(spec.clone()),
+            })
+            .await
+        {
             Err(status) if status.code() != Code::AlreadyExists => Err(status.into()),
             _ => anyhow::Ok(()),
         }
@@ -242,8 +321,11 @@ async fn an_operation_reports_to_a_worker(cluster: &Cluster, api: &Api, base: &s
         }],
         ..external_operation()
     };
-    let send =
-        || api.call(start.clone(), |mut client, it| async move { client.start_nexus_operation_execution(it).await });
+    let send = || {
+        api.call(start.clone(), |mut client, it| async move {
+            client.start_nexus_operation_execution(it).await
+        })
+    };
     until("the operation", RECOVERY_TIMEOUT, send).await;
     let received = Mutex::new(Vec::new());
     let work = async {
@@ -261,7 +343,10 @@ async fn an_operation_reports_to_a_worker(cluster: &Cluster, api: &Api, base: &s
         never = work => never,
     };
     let start = received.lock().pop().expect("a task");
-    assert_eq!([start.service, start.operation, start.request_id], ["notifications", "done", &info.request_id]);
+    assert_eq!(
+        [start.service, start.operation, start.request_id],
+        ["notifications", "done", &info.request_id]
+    );
     assert!(String::from_utf8_lossy(&start.payload.unwrap_or_default().data).contains("my context"));
 }
 
@@ -271,34 +356,57 @@ async fn operation_callback(api: &Api) -> anyhow::Result<api_callback::CallbackI
         operation_id: "o".into(),
         ..Default::default()
     };
-    let described =
-        api.call(describe, |mut client, it| async move { client.describe_nexus_operation_execution(it).await });
-    described.await?.completion_callbacks.pop().and_then(|callback| callback.info).context("no callback")
+    let described = api.call(describe, |mut client, it| async move {
+        client.describe_nexus_operation_execution(it).await
+    });
+    described
+        .await?
+        .completion_callbacks
+        .pop()
+        .and_then(|callback| callback.info)
+        .context("no callback")
 }
 
 /// Responds to one Nexus task, after adding its request to `received`.
 async fn handle_task(api: &Api, received: &Mutex<Vec<nexus::StartOperationRequest>>) -> anyhow::Result<()> {
-    let poll = PollNexusTaskQueueRequest { namespace: NAMESPACE.into(), task_queue: queue(), ..Default::default() };
-    let task = api.call(poll, |mut client, it| async move { client.poll_nexus_task_queue(it).await }).await?;
+    let poll = PollNexusTaskQueueRequest {
+        namespace: NAMESPACE.into(),
+        task_queue: queue(),
+        ..Default::default()
+    };
+    let task = api
+        .call(
+            poll,
+            |mut client, it| async move { client.poll_nexus_task_queue(it).await },
+        )
+        .await?;
     let Some(nexus::request::Variant::StartOperation(start)) = task.request.and_then(|request| request.variant) else {
         anyhow::bail!("no task");
     };
     received.lock().push(start);
     let variant = Some(start_operation_response::Variant::SyncSuccess(Default::default()));
-    let variant = Some(nexus::response::Variant::StartOperation(nexus::StartOperationResponse { variant }));
+    let variant = Some(nexus::response::Variant::StartOperation(
+        nexus::StartOperationResponse { variant },
+    ));
     let done = RespondNexusTaskCompletedRequest {
         namespace: NAMESPACE.into(),
         task_token: task.task_token,
         response: Some(nexus::Response { variant }),
         ..Default::default()
     };
-    api.call(done, |mut client, it| async move { client.respond_nexus_task_completed(it).await }).await?;
+    api.call(done, |mut client, it| async move {
+        client.respond_nexus_task_completed(it).await
+    })
+    .await?;
     Ok(())
 }
 
 impl Receiver {
     async fn start() -> (Self, u16) {
-        let (receiver, listener) = (Self::default(), TcpListener::bind("127.0.0.1:0").await.expect("a free port"));
+        let (receiver, listener) = (
+            Self::default(),
+            TcpListener::bind("127.0.0.1:0").await.expect("a free port"),
+        );
         let port = listener.local_addr().expect("bound").port();
         let router = axum::Router::new().fallback(Self::receive).with_state(receiver.clone());
         tokio::spawn(async move { axum::serve(listener, router).await });
@@ -307,7 +415,9 @@ impl Receiver {
 
     async fn receive(State(receiver): State<Self>, request: Request) -> StatusCode {
         let (head, body) = request.into_parts();
-        let Ok(body) = axum::body::to_bytes(body, usize::MAX).await else { return StatusCode::INTERNAL_SERVER_ERROR };
+        let Ok(body) = axum::body::to_bytes(body, usize::MAX).await else {
+            return StatusCode::INTERNAL_SERVER_ERROR;
+        };
         let mut paths = receiver.0.lock();
         let status = paths.statuses.get(head.uri.path()).copied().unwrap_or(StatusCode::OK);
         if status == StatusCode::OK {
@@ -325,7 +435,10 @@ impl Receiver {
     }
 
     async fn wait_for(&self, path: &str) -> (HeaderMap, Bytes) {
-        until(path, RECOVERY_TIMEOUT, || async { self.accepted(path).context("no request") }).await
+        until(path, RECOVERY_TIMEOUT, || async {
+            self.accepted(path).context("no request")
+        })
+        .await
     }
 }
 
@@ -335,10 +448,17 @@ async fn terminate_tls(port: u16, ca_file: &Path) -> u16 {
     std::fs::write(ca_file, generated.cert.pem()).expect("written");
     let key = PrivateKeyDer::Pkcs8(generated.signing_key.serialize_der().into());
     let config = rustls::ServerConfig::builder_with_provider(bristlecone_cluster_tests::secure::tls_provider());
-    let config = config.with_safe_default_protocol_versions().expect("supported").with_no_client_auth();
-    let config = config.with_single_cert(vec![generated.cert.der().clone()], key).expect("a valid key");
-    let (acceptor, listener) =
-        (TlsAcceptor::from(Arc::new(config)), TcpListener::bind("127.0.0.1:0").await.expect("a port"));
+    let config = config
+        .with_safe_default_protocol_versions()
+        .expect("supported")
+        .with_no_client_auth();
+    let config = config
+        .with_single_cert(vec![generated.cert.der().clone()], key)
+        .expect("a valid key");
+    let (acceptor, listener) = (
+        TlsAcceptor::from(Arc::new(config)),
+        TcpListener::bind("127.0.0.1:0").await.expect("a port"),
+    );
     let tls_port = listener.local_addr().expect("bound").port();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
@@ -363,15 +483,23 @@ async fn close_workflow(api: &Api, id: &str, urls: &[String]) {
         completion_callbacks: urls.iter().map(String::as_str).map(to_url).collect(),
         ..Default::default()
     };
-    api.call(start, |mut client, it| async move { client.start_workflow_execution(it).await }).await.expect("started");
+    api.call(start, |mut client, it| async move {
+        client.start_workflow_execution(it).await
+    })
+    .await
+    .expect("started");
     terminate(api, id, "").await;
 }
 
 async fn wait_for_callback(api: &Api, index: usize, holds: impl Fn(&CallbackInfo) -> bool) -> CallbackInfo {
-    let request = DescribeWorkflowExecutionRequest { namespace: NAMESPACE.into(), execution: Some(execution("w", "")) };
+    let request = DescribeWorkflowExecutionRequest {
+        namespace: NAMESPACE.into(),
+        execution: Some(execution("w", "")),
+    };
     until(&format!("callback {index}"), RECOVERY_TIMEOUT, || async {
-        let described =
-            api.call(request.clone(), |mut client, it| async move { client.describe_workflow_execution(it).await });
+        let described = api.call(request.clone(), |mut client, it| async move {
+            client.describe_workflow_execution(it).await
+        });
         let info = described.await?.callbacks.swap_remove(index);
         ensure!(holds(&info), "{info:?}");
         Ok(info)
@@ -380,10 +508,19 @@ async fn wait_for_callback(api: &Api, index: usize, holds: impl Fn(&CallbackInfo
 }
 
 fn to_url(url: &str) -> Callback {
-    let nexus = callback::Nexus { url: url.into(), header: [("X-Token".into(), SECRET.into())].into() };
-    Callback { variant: Some(callback::Variant::Nexus(nexus)), links: Vec::new() }
+    let nexus = callback::Nexus {
+        url: url.into(),
+        header: [("X-Token".into(), SECRET.into())].into(),
+    };
+    Callback {
+        variant: Some(callback::Variant::Nexus(nexus)),
+        links: Vec::new(),
+    }
 }
 
 fn queue() -> Option<TaskQueue> {
-    Some(TaskQueue { name: "q".into(), ..TaskQueue::default() })
+    Some(TaskQueue {
+        name: "q".into(),
+        ..TaskQueue::default()
+    })
 }

@@ -91,11 +91,24 @@ async fn history_limit_applies_to_signals(client: &Client) {
     let error = client.signal("w").await.expect_err("the history is over its limit");
     assert_eq!(
         (error.code(), error.message()),
-        (Code::InvalidArgument, "Workflow history count exceeds limit. (setting: limit.historyCount.error)")
+        (
+            Code::InvalidArgument,
+            "Workflow history count exceeds limit. (setting: limit.historyCount.error)"
+        )
     );
     let events = client.history("w").await;
-    let last: Vec<_> = events.iter().skip(20).map(|event| (event.event_id, event.event_type())).collect();
-    assert_eq!(last, [(21, EventType::WorkflowExecutionSignaled), (22, EventType::WorkflowExecutionTerminated)]);
+    let last: Vec<_> = events
+        .iter()
+        .skip(20)
+        .map(|event| (event.event_id, event.event_type()))
+        .collect();
+    assert_eq!(
+        last,
+        [
+            (21, EventType::WorkflowExecutionSignaled),
+            (22, EventType::WorkflowExecutionTerminated)
+        ]
+    );
 }
 
 async fn raw_history_comes_in_batches(client: &Client) {
@@ -115,8 +128,15 @@ async fn raw_history_comes_in_batches(client: &Client) {
         )
         .expect("the history is read");
         assert_eq!(page.history, Some(History::default()));
-        assert!(page.raw_history.iter().all(|blob| blob.encoding_type() == EncodingType::Proto3));
-        let batches = page.raw_history.into_iter().map(|blob| ids(History::decode(blob.data).ok()));
+        assert!(
+            page.raw_history
+                .iter()
+                .all(|blob| blob.encoding_type() == EncodingType::Proto3)
+        );
+        let batches = page
+            .raw_history
+            .into_iter()
+            .map(|blob| ids(History::decode(blob.data).ok()));
         assert_eq!(batches.collect::<Vec<_>>(), expected);
     }
 }
@@ -131,8 +151,18 @@ async fn tasks_come_in_pages(client: &Client) {
     client.respond(task, Vec::new()).await;
 
     let query = async {
-        let query = WorkflowQuery { query_type: "state".into(), ..Default::default() };
-        call!(client, query_workflow, QueryWorkflowRequest { execution: Some(execution("w", "")), query: Some(query) })
+        let query = WorkflowQuery {
+            query_type: "state".into(),
+            ..Default::default()
+        };
+        call!(
+            client,
+            query_workflow,
+            QueryWorkflowRequest {
+                execution: Some(execution("w", "")),
+                query: Some(query)
+            }
+        )
     };
     let worker = async {
         let task = client.poll("w").await;
@@ -141,13 +171,18 @@ async fn tasks_come_in_pages(client: &Client) {
         let failed = call!(
             client,
             respond_workflow_task_failed,
-            RespondWorkflowTaskFailedRequest { task_token: task.task_token.clone() }
+            RespondWorkflowTaskFailedRequest {
+                task_token: task.task_token.clone()
+            }
         );
         assert_eq!(failed.expect_err("it is not a workflow task").code(), Code::NotFound);
         call!(
             client,
             respond_query_task_completed,
-            RespondQueryTaskCompletedRequest { task_token: task.task_token, completed_type: 1 }
+            RespondQueryTaskCompletedRequest {
+                task_token: task.task_token,
+                completed_type: 1
+            }
         )
         .expect("the query is answered");
     };
@@ -161,38 +196,65 @@ async fn counts_are_grouped_in_status_order(client: &Client) {
     let counted = call!(
         client,
         count_workflow_executions,
-        CountWorkflowExecutionsRequest { query: "GROUP BY ExecutionStatus".into() }
+        CountWorkflowExecutionsRequest {
+            query: "GROUP BY ExecutionStatus".into()
+        }
     );
-    let values = counted.expect("counted").groups.into_iter().flat_map(|group| group.group_values);
-    assert_eq!(values.map(|value| value.data).collect::<Vec<_>>(), ["\"Running\"", "\"Completed\""]);
+    let values = counted
+        .expect("counted")
+        .groups
+        .into_iter()
+        .flat_map(|group| group.group_values);
+    assert_eq!(
+        values.map(|value| value.data).collect::<Vec<_>>(),
+        ["\"Running\"", "\"Completed\""]
+    );
 }
 
 async fn workflows_keep_the_type_that_was_sent(client: &Client) {
-    for (id, sent, shown) in
-        [("keyword", Some("Keyword"), "Keyword"), ("wrong", Some("Int"), "Int"), ("none", None, "Text")]
-    {
+    for (id, sent, shown) in [
+        ("keyword", Some("Keyword"), "Keyword"),
+        ("wrong", Some("Int"), "Int"),
+        ("none", None, "Text"),
+    ] {
         let text = |word: &str| note(&format!("{word}{id} and more"), sent);
         let check = async |workflow_id: &str, word: &str| {
-            assert_eq!(type_in(&client.describe(workflow_id).await.search_attributes), Some(shown));
+            assert_eq!(
+                type_in(&client.describe(workflow_id).await.search_attributes),
+                Some(shown)
+            );
             let listed = client.list(&format!("Note = '{word}{id}'")).await;
-            assert_eq!(listed.iter().map(|info| type_in(&info.search_attributes)).collect::<Vec<_>>(), [Some("Text")]);
+            assert_eq!(
+                listed
+                    .iter()
+                    .map(|info| type_in(&info.search_attributes))
+                    .collect::<Vec<_>>(),
+                [Some("Text")]
+            );
         };
         client.start(id, text("started")).await;
         check(id, "started").await;
 
         let child_id = format!("{id}-child");
-        let upsert = command::UpsertWorkflowSearchAttributesCommandAttributes { search_attributes: text("upserted") };
+        let upsert = command::UpsertWorkflowSearchAttributesCommandAttributes {
+            search_attributes: text("upserted"),
+        };
         let upsert = to_command(
             CommandType::UpsertWorkflowSearchAttributes,
             CommandAttributes::UpsertWorkflowSearchAttributesCommandAttributes(upsert),
         );
-        client.work(id, vec![upsert, start_child("", &child_id, text("child"))]).await;
+        client
+            .work(id, vec![upsert, start_child("", &child_id, text("child"))])
+            .await;
         let task = client.poll(id).await;
         check(id, "upserted").await;
         check(&child_id, "child").await;
         assert!(client.list(&format!("Note = 'started{id}'")).await.is_empty());
         let events = task.history.clone().unwrap_or_default().events;
-        assert_eq!(events.iter().filter_map(attributes_of).map(type_in).collect::<Vec<_>>(), [Some(shown); 3]);
+        assert_eq!(
+            events.iter().filter_map(attributes_of).map(type_in).collect::<Vec<_>>(),
+            [Some(shown); 3]
+        );
 
         let next = command::ContinueAsNewWorkflowExecutionCommandAttributes {
             search_attributes: text("next"),
@@ -215,28 +277,61 @@ async fn schedules_keep_the_type_that_was_sent(client: &Client) {
         search_attributes: note("action and more", Some("Keyword")),
         ..Default::default()
     };
-    let action = ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(workflow)) };
-    let patch = SchedulePatch { trigger_immediately: Some(Default::default()), ..Default::default() };
+    let action = ScheduleAction {
+        action: Some(schedule_action::Action::StartWorkflow(workflow)),
+    };
+    let patch = SchedulePatch {
+        trigger_immediately: Some(Default::default()),
+        ..Default::default()
+    };
     call!(
         client,
         create_schedule,
         CreateScheduleRequest {
             schedule_id: "s".into(),
             request_id: "s".into(),
-            schedule: Some(Schedule { action: Some(action), spec: Some(Default::default()), ..Default::default() }),
+            schedule: Some(Schedule {
+                action: Some(action),
+                spec: Some(Default::default()),
+                ..Default::default()
+            }),
             initial_patch: Some(patch),
             search_attributes: note("schedule and more", Some("Keyword")),
         }
     )
     .expect("the schedule is created");
-    let described = call!(client, describe_schedule, DescribeScheduleRequest { schedule_id: "s".into() });
-    assert_eq!(type_in(&described.expect("described").search_attributes), Some("Keyword"));
-    let listed = call!(client, list_schedules, ListSchedulesRequest { query: "Note = 'schedule'".into() });
+    let described = call!(
+        client,
+        describe_schedule,
+        DescribeScheduleRequest {
+            schedule_id: "s".into()
+        }
+    );
+    assert_eq!(
+        type_in(&described.expect("described").search_attributes),
+        Some("Keyword")
+    );
+    let listed = call!(
+        client,
+        list_schedules,
+        ListSchedulesRequest {
+            query: "Note = 'schedule'".into()
+        }
+    );
     let listed = listed.expect("listed").schedules;
-    assert_eq!(listed.iter().map(|entry| type_in(&entry.search_attributes)).collect::<Vec<_>>(), [Some("Text")]);
+    assert_eq!(
+        listed
+            .iter()
+            .map(|entry| type_in(&entry.search_attributes))
+            .collect::<Vec<_>>(),
+        [Some("Text")]
+    );
 
     let started = client.poll("scheduled").await.workflow_execution.unwrap_or_default();
-    assert_eq!(type_in(&client.describe(&started.workflow_id).await.search_attributes), Some("Keyword"));
+    assert_eq!(
+        type_in(&client.describe(&started.workflow_id).await.search_attributes),
+        Some("Keyword")
+    );
     assert_eq!(client.list("Note = 'action'").await.len(), 1);
 }
 
@@ -255,17 +350,36 @@ async fn standalone_activities_are_described_as_sent(client: &Client) {
         }
     )
     .expect("the activity starts");
-    let described =
-        call!(client, describe_activity_execution, DescribeActivityExecutionRequest { activity_id: "a".into() })
-            .expect("described");
+    let described = call!(
+        client,
+        describe_activity_execution,
+        DescribeActivityExecutionRequest {
+            activity_id: "a".into()
+        }
+    )
+    .expect("described");
     assert_eq!(described.info.unwrap_or_default().search_attributes, sent);
-    let listed =
-        call!(client, list_activity_executions, ListActivityExecutionsRequest { query: "Note = 'standalone'".into() });
+    let listed = call!(
+        client,
+        list_activity_executions,
+        ListActivityExecutionsRequest {
+            query: "Note = 'standalone'".into()
+        }
+    );
     let listed = listed.expect("listed").executions;
-    assert_eq!(listed.iter().map(|entry| type_in(&entry.search_attributes)).collect::<Vec<_>>(), [Some("Text")]);
+    assert_eq!(
+        listed
+            .iter()
+            .map(|entry| type_in(&entry.search_attributes))
+            .collect::<Vec<_>>(),
+        [Some("Text")]
+    );
 
     let foreign_token = (described.long_poll_token, Code::NotFound);
-    for (activity_id, (token, code)) in [("missing", foreign_token), ("a", ("garbage".into(), Code::InvalidArgument))] {
+    for (activity_id, (token, code)) in [
+        ("missing", foreign_token),
+        ("a", ("garbage".into(), Code::InvalidArgument)),
+    ] {
         let error = call!(
             client,
             describe_activity_execution,
@@ -282,10 +396,18 @@ async fn standalone_activities_are_described_as_sent(client: &Client) {
 async fn a_reset_parent_gets_the_result_of_a_child_in_another_namespace(parents: &Client, children: &Client) {
     parents.start("parent", None).await;
     // The search attribute is registered only in the child's namespace.
-    parents.work("parent", vec![start_child(children.namespace, "foreign", note("foreign", None))]).await;
+    parents
+        .work(
+            "parent",
+            vec![start_child(children.namespace, "foreign", note("foreign", None))],
+        )
+        .await;
     parents.work("parent", vec![complete(0)]).await;
     children.work("foreign", vec![complete(42)]).await;
-    assert_eq!(type_in(&children.describe("foreign").await.search_attributes), Some("Text"));
+    assert_eq!(
+        type_in(&children.describe("foreign").await.search_attributes),
+        Some("Text")
+    );
     // Start a new run with the child's workflow id, so that the child's run is no longer the current one.
     children.start("foreign", None).await;
 
@@ -308,19 +430,34 @@ async fn a_reset_parent_gets_the_result_of_a_child_in_another_namespace(parents:
         completed.ok_or(events)
     })
     .await;
-    assert_eq!((completed.namespace.as_str(), completed.result), (children.namespace, Some(payloads(&42))));
+    assert_eq!(
+        (completed.namespace.as_str(), completed.result),
+        (children.namespace, Some(payloads(&42)))
+    );
 }
 
 /// Sends failures whose causes are nested close to the decoder's limit of 100 levels. Each is sent through every node,
 /// to cover both the leader and the followers.
 async fn deep_failures_stay_readable(cluster: &Cluster, client: Client) {
-    for (node, levels) in cluster.numbers().into_iter().flat_map(|node| [96, 98, 100, 150].map(|levels| (node, levels)))
+    for (node, levels) in cluster
+        .numbers()
+        .into_iter()
+        .flat_map(|node| [96, 98, 100, 150].map(|levels| (node, levels)))
     {
-        let client = Client { api: Api::once(&cluster.address(node)).with_timeouts(TIMEOUT, TIMEOUT), ..client };
+        let client = Client {
+            api: Api::once(&cluster.address(node)).with_timeouts(TIMEOUT, TIMEOUT),
+            ..client
+        };
         let (parent, child) = (format!("parent-{levels}-{node}"), format!("child-{levels}-{node}"));
         let failure_info = Some(FailureInfo::ApplicationFailureInfo(Default::default()));
-        let level = Failure { failure_info, ..Default::default() };
-        let wrap = |cause: Failure, _| Failure { cause: Some(Box::new(cause)), ..level.clone() };
+        let level = Failure {
+            failure_info,
+            ..Default::default()
+        };
+        let wrap = |cause: Failure, _| Failure {
+            cause: Some(Box::new(cause)),
+            ..level.clone()
+        };
         let failure = Some((1..levels).fold(level.clone(), wrap));
         client.start(&parent, None).await;
         client.work(&parent, vec![start_child("", &child, None)]).await;
@@ -331,7 +468,10 @@ async fn deep_failures_stay_readable(cluster: &Cluster, client: Client) {
             activity_type: Some(ActivityType { name: "A".into() }),
             task_queue: queue(&child),
             start_to_close_timeout: TIMEOUT.try_into().ok(),
-            retry_policy: Some(RetryPolicy { maximum_attempts: 1, ..Default::default() }),
+            retry_policy: Some(RetryPolicy {
+                maximum_attempts: 1,
+                ..Default::default()
+            }),
             ..Default::default()
         };
         let activity = to_command(
@@ -339,11 +479,20 @@ async fn deep_failures_stay_readable(cluster: &Cluster, client: Client) {
             CommandAttributes::ScheduleActivityTaskCommandAttributes(activity),
         );
         client.work(&child, vec![activity]).await;
-        let task = call!(client, poll_activity_task_queue, PollActivityTaskQueueRequest { task_queue: queue(&child) });
+        let task = call!(
+            client,
+            poll_activity_task_queue,
+            PollActivityTaskQueueRequest {
+                task_queue: queue(&child)
+            }
+        );
         call!(
             client,
             respond_activity_task_failed,
-            RespondActivityTaskFailedRequest { task_token: task.expect("polled").task_token, failure: failure.clone() }
+            RespondActivityTaskFailedRequest {
+                task_token: task.expect("polled").task_token,
+                failure: failure.clone()
+            }
         )
         .expect("the failure is accepted");
         let fail = command::FailWorkflowExecutionCommandAttributes { failure };
@@ -376,7 +525,11 @@ async fn graceful_stop_logs_no_errors(cluster: &mut Cluster) {
     }
     let api = Api::new(&cluster.addresses());
     until("some writes", TIMEOUT, || async {
-        api.count("WorkflowType = 'Busy'").await.ok().filter(|count| *count >= 10).ok_or("too few")
+        api.count("WorkflowType = 'Busy'")
+            .await
+            .ok()
+            .filter(|count| *count >= 10)
+            .ok_or("too few")
     })
     .await;
     for number in cluster.numbers() {
@@ -386,7 +539,10 @@ async fn graceful_stop_logs_no_errors(cluster: &mut Cluster) {
         assert!(cluster.node(number).wait_for_exit(TIMEOUT).await.success());
         let log = cluster.node(number).log();
         assert!(log.contains("stopped"), "{log}");
-        assert_eq!(log.lines().filter(|line| line.contains(" ERROR ")).collect::<Vec<_>>(), Vec::<&str>::new());
+        assert_eq!(
+            log.lines().filter(|line| line.contains(" ERROR ")).collect::<Vec<_>>(),
+            Vec::<&str>::new()
+        );
     }
 }
 
@@ -398,7 +554,10 @@ struct Client {
 
 impl Client {
     async fn register(cluster: &Cluster, namespace: &'static str) -> Self {
-        let client = Self { api: Api::new(&cluster.addresses()).with_timeouts(TIMEOUT / 3, TIMEOUT), namespace };
+        let client = Self {
+            api: Api::new(&cluster.addresses()).with_timeouts(TIMEOUT / 3, TIMEOUT),
+            namespace,
+        };
         call!(
             client,
             register_namespace,
@@ -412,7 +571,10 @@ impl Client {
 
     async fn add_text_attribute(&self, cluster: &Cluster) {
         let search_attributes = [("Note".to_owned(), IndexedValueType::Text.into())].into();
-        let request = AddSearchAttributesRequest { namespace: self.namespace.into(), search_attributes };
+        let request = AddSearchAttributesRequest {
+            namespace: self.namespace.into(),
+            search_attributes,
+        };
         until("the search attribute", TIMEOUT, || async {
             let mut operator = OperatorServiceClient::new(connect(&cluster.address(1)).await?);
             anyhow::Ok(operator.add_search_attributes(request.clone()).await?)
@@ -450,7 +612,11 @@ impl Client {
 
     async fn poll(&self, id: &str) -> rpc::PollWorkflowTaskQueueResponse {
         until("a workflow task", TIMEOUT, || async {
-            let task = call!(self, poll_workflow_task_queue, PollWorkflowTaskQueueRequest { task_queue: queue(id) })?;
+            let task = call!(
+                self,
+                poll_workflow_task_queue,
+                PollWorkflowTaskQueueRequest { task_queue: queue(id) }
+            )?;
             anyhow::ensure!(!task.task_token.is_empty(), "no task for {id}");
             Ok(task)
         })
@@ -461,7 +627,10 @@ impl Client {
         call!(
             self,
             respond_workflow_task_completed,
-            RespondWorkflowTaskCompletedRequest { task_token: task.task_token, commands: all }
+            RespondWorkflowTaskCompletedRequest {
+                task_token: task.task_token,
+                commands: all
+            }
         )
         .expect("the task is completed");
     }
@@ -487,7 +656,9 @@ impl Client {
         let page = call!(
             self,
             get_workflow_execution_history,
-            GetWorkflowExecutionHistoryRequest { execution: Some(execution(id, "")) }
+            GetWorkflowExecutionHistoryRequest {
+                execution: Some(execution(id, ""))
+            }
         );
         page.expect("the history is read").history.unwrap_or_default().events
     }
@@ -496,26 +667,44 @@ impl Client {
         let described = call!(
             self,
             describe_workflow_execution,
-            DescribeWorkflowExecutionRequest { execution: Some(execution(id, "")) }
+            DescribeWorkflowExecutionRequest {
+                execution: Some(execution(id, ""))
+            }
         );
-        described.expect("described").workflow_execution_info.unwrap_or_default()
+        described
+            .expect("described")
+            .workflow_execution_info
+            .unwrap_or_default()
     }
 
     async fn list(&self, filter: &str) -> Vec<WorkflowExecutionInfo> {
-        let listed = call!(self, list_workflow_executions, ListWorkflowExecutionsRequest { query: filter.into() });
+        let listed = call!(
+            self,
+            list_workflow_executions,
+            ListWorkflowExecutionsRequest { query: filter.into() }
+        );
         listed.expect("listed").executions
     }
 }
 
 fn ids(history: Option<History>) -> Vec<i64> {
-    history.unwrap_or_default().events.iter().map(|event| event.event_id).collect()
+    history
+        .unwrap_or_default()
+        .events
+        .iter()
+        .map(|event| event.event_id)
+        .collect()
 }
 
 /// Builds the search attribute `Note`, with or without `type` metadata.
 fn note(text: &str, kind: Option<&'static str>) -> Option<SearchAttributes> {
     let mut payload = payloads(&text).payloads.pop()?;
-    payload.metadata.extend(kind.map(|kind| ("type".to_owned(), kind.into())));
-    Some(SearchAttributes { indexed_fields: [("Note".to_owned(), payload)].into() })
+    payload
+        .metadata
+        .extend(kind.map(|kind| ("type".to_owned(), kind.into())));
+    Some(SearchAttributes {
+        indexed_fields: [("Note".to_owned(), payload)].into(),
+    })
 }
 
 /// Returns the `type` metadata of `Note`.
@@ -533,11 +722,17 @@ fn attributes_of(event: &HistoryEvent) -> Option<&Option<SearchAttributes>> {
 }
 
 fn to_command(kind: CommandType, attributes: CommandAttributes) -> Command {
-    Command { command_type: kind.into(), attributes: Some(attributes), ..Default::default() }
+    Command {
+        command_type: kind.into(),
+        attributes: Some(attributes),
+        ..Default::default()
+    }
 }
 
 fn complete(result: i32) -> Command {
-    let attributes = command::CompleteWorkflowExecutionCommandAttributes { result: Some(payloads(&result)) };
+    let attributes = command::CompleteWorkflowExecutionCommandAttributes {
+        result: Some(payloads(&result)),
+    };
     to_command(
         CommandType::CompleteWorkflowExecution,
         CommandAttributes::CompleteWorkflowExecutionCommandAttributes(attributes),

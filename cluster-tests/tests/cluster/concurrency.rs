@@ -32,32 +32,59 @@ async fn limits_hold_when_the_broker_and_a_shard_leader_are_killed() {
     let mut cluster = Cluster::unstarted("concurrency", 3);
     let ports = [free_port(), free_port(), free_port()];
     for (number, port) in (1..).zip(ports) {
-        cluster.node(number).flags.extend(["--metrics-port".to_string(), port.to_string()]);
+        cluster
+            .node(number)
+            .flags
+            .extend(["--metrics-port".to_string(), port.to_string()]);
     }
     cluster.start_all();
     cluster.wait_healthy().await;
     let too_high = cluster.command(1, "task-queue", &["limit", "set", "-t", QUEUE, "--max", "150001"]);
     assert_error(&too_high, "at most 150000");
-    let set = ["set", "-t", QUEUE, "--max", "4", "--per-key", "1", "--key", "big=2", "--reason", "fragile API"];
+    let set = [
+        "set",
+        "-t",
+        QUEUE,
+        "--max",
+        "4",
+        "--per-key",
+        "1",
+        "--key",
+        "big=2",
+        "--reason",
+        "fragile API",
+    ];
     assert_eq!(limit(&cluster, 1, &set).await["limit"]["keys"], json!({ "big": 2 }));
 
     let broker_id = describe(&cluster, 1, |_| true).await["broker"].as_u64();
     let status = status_with_leaders(&cluster).await;
-    let broker = (1..=3).find(|number| Some(cluster.id_in_status(&status, *number)) == broker_id).expect("a member");
+    let broker = (1..=3)
+        .find(|number| Some(cluster.id_in_status(&status, *number)) == broker_id)
+        .expect("a member");
     let survivor = broker % 3 + 1;
     let api = Api::new(&cluster.addresses());
     let namespace_id = api.namespace_id().await.expect("described");
     // Prefer the shards that the broker leads, so that one kill loses both the ledger and the counts behind it.
     let mut ids: Vec<String> = (0..100).map(|number| format!("a{number}")).collect();
     ids.sort_by_key(|id| {
-        leader_of(&status, shard_of(&status, &namespace_id, &EntityKind::Activity.encode(id))).map(|(id, _)| id)
+        leader_of(
+            &status,
+            shard_of(&status, &namespace_id, &EntityKind::Activity.encode(id)),
+        )
+        .map(|(id, _)| id)
             != broker_id
     });
-    let mut open: Open = ids.into_iter().zip(["big", "big", "big", "big", "big", "small", "small", "small"]).collect();
+    let mut open: Open = ids
+        .into_iter()
+        .zip(["big", "big", "big", "big", "big", "small", "small", "small"])
+        .collect();
     for (id, key) in &open {
         schedule(&api, id, key).await;
     }
-    let workers: Vec<_> = Api::per_node(&cluster.addresses()).into_iter().map(|api| tokio::spawn(work(api))).collect();
+    let workers: Vec<_> = Api::per_node(&cluster.addresses())
+        .into_iter()
+        .map(|api| tokio::spawn(work(api)))
+        .collect();
 
     expect_running(&api, &open, [2, 1]).await;
     describe(&cluster, 2, |state| {
@@ -77,7 +104,10 @@ async fn limits_hold_when_the_broker_and_a_shard_leader_are_killed() {
     .await;
 
     cluster.node(broker).kill();
-    describe(&cluster, survivor, |state| state["broker"].as_u64() != broker_id && state["running"] == 3).await;
+    describe(&cluster, survivor, |state| {
+        state["broker"].as_u64() != broker_id && state["running"] == 3
+    })
+    .await;
     for id in expect_running(&api, &open, [2, 1]).await {
         terminate(&api, &id).await;
         open.remove(&id);
@@ -88,7 +118,10 @@ async fn limits_hold_when_the_broker_and_a_shard_leader_are_killed() {
     expect_running(&api, &open, [2, 2]).await;
     describe(&cluster, survivor, |state| state["throttled_by"] == "total-limit").await;
     assert_eq!(limit(&cluster, survivor, &["list"]).await[0]["limit"]["max"], 4);
-    assert_eq!(limit(&cluster, survivor, &["unset", "-t", QUEUE, "--all"]).await["limit"], Value::Null);
+    assert_eq!(
+        limit(&cluster, survivor, &["unset", "-t", QUEUE, "--all"]).await["limit"],
+        Value::Null
+    );
     expect_running(&api, &open, [3, 2]).await;
     assert_eq!(limit(&cluster, survivor, &["list"]).await, json!([]));
     workers.iter().for_each(tokio::task::JoinHandle::abort);
@@ -121,7 +154,10 @@ pub(super) async fn expect_running(api: &Api, open: &Open, expected: [usize; 2])
         let running = started(api, open).await?;
         ensure!(running == started(api, open).await?, "the attempts are changing");
         let counts = ["big", "small"].map(|key| running.iter().filter(|id| open[*id] == key).count());
-        assert!(counts[0] <= expected[0] && counts[1] <= expected[1], "{counts:?} attempts exceed {expected:?}");
+        assert!(
+            counts[0] <= expected[0] && counts[1] <= expected[1],
+            "{counts:?} attempts exceed {expected:?}"
+        );
         ensure!(counts == expected, "{counts:?} attempts are running");
         Ok(running)
     })
@@ -137,9 +173,14 @@ async fn started(api: &Api, open: &Open) -> anyhow::Result<Vec<String>> {
             activity_id: id.clone(),
             ..Default::default()
         };
-        let described =
-            api.call(request, |mut client, request| async move { client.describe_activity_execution(request).await });
-        if described.await?.info.is_some_and(|info| info.last_started_time.is_some()) {
+        let described = api.call(request, |mut client, request| async move {
+            client.describe_activity_execution(request).await
+        });
+        if described
+            .await?
+            .info
+            .is_some_and(|info| info.last_started_time.is_some())
+        {
             started.push(id.clone());
         }
     }
@@ -147,7 +188,10 @@ async fn started(api: &Api, open: &Open) -> anyhow::Result<Vec<String>> {
 }
 
 fn queue() -> Option<TaskQueue> {
-    Some(TaskQueue { name: QUEUE.into(), ..TaskQueue::default() })
+    Some(TaskQueue {
+        name: QUEUE.into(),
+        ..TaskQueue::default()
+    })
 }
 
 pub(super) async fn schedule(api: &Api, id: &str, fairness_key: &str) {
@@ -158,11 +202,15 @@ pub(super) async fn schedule(api: &Api, id: &str, fairness_key: &str) {
         activity_type: Some(ActivityType { name: "Export".into() }),
         task_queue: queue(),
         start_to_close_timeout: Duration::from_secs(3_600).try_into().ok(),
-        priority: Some(Priority { fairness_key: fairness_key.into(), ..Priority::default() }),
+        priority: Some(Priority {
+            fairness_key: fairness_key.into(),
+            ..Priority::default()
+        }),
         ..Default::default()
     };
-    let started =
-        api.call(request, |mut client, request| async move { client.start_activity_execution(request).await });
+    let started = api.call(request, |mut client, request| async move {
+        client.start_activity_execution(request).await
+    });
     started.await.expect("scheduled");
 }
 
@@ -173,17 +221,23 @@ pub(super) async fn terminate(api: &Api, id: &str) {
         request_id: id.into(),
         ..Default::default()
     };
-    let ended =
-        api.call(request, |mut client, request| async move { client.terminate_activity_execution(request).await });
+    let ended = api.call(request, |mut client, request| async move {
+        client.terminate_activity_execution(request).await
+    });
     ended.await.expect("terminated");
 }
 
 /// Takes every task that it is given, and completes none.
 pub(super) async fn work(api: Api) {
-    let request =
-        PollActivityTaskQueueRequest { namespace: NAMESPACE.into(), task_queue: queue(), ..Default::default() };
+    let request = PollActivityTaskQueueRequest {
+        namespace: NAMESPACE.into(),
+        task_queue: queue(),
+        ..Default::default()
+    };
     while api
-        .call(request.clone(), |mut client, request| async move { client.poll_activity_task_queue(request).await })
+        .call(request.clone(), |mut client, request| async move {
+            client.poll_activity_task_queue(request).await
+        })
         .await
         .is_ok()
     {}

@@ -13,7 +13,9 @@ use futures::future::join_all;
 async fn cancelled_calls_do_not_close_the_connection() {
     let mut cluster = Cluster::start("given-up", 1).await;
     let patient = Api::once(&cluster.address(1)).with_timeouts(Duration::from_secs(30), Duration::ZERO);
-    let impatient = patient.clone().with_timeouts(Duration::from_millis(200), Duration::ZERO);
+    let impatient = patient
+        .clone()
+        .with_timeouts(Duration::from_millis(200), Duration::ZERO);
     patient.namespace_id().await.expect("connected");
     cluster.node(1).pause();
     let (answer, ()) = tokio::join!(patient.start("w", "W", "unpolled", &(), "once"), async {

@@ -32,7 +32,11 @@ async fn pause_and_copy(original: &Node, copy: &Node) {
     })
     .await;
     fs::create_dir_all(&copy.dir).expect("created");
-    let copied = Command::new("cp").arg("-R").arg(original.data_dir()).arg(copy.data_dir()).status();
+    let copied = Command::new("cp")
+        .arg("-R")
+        .arg(original.data_dir())
+        .arg(copy.data_dir())
+        .status();
     assert!(copied.expect("cp runs").success());
 }
 
@@ -51,8 +55,16 @@ async fn snapshot(originals: &mut Cluster) -> Cluster {
 async fn assert_copy_exits(copy: &mut Node, original: &Location, message: &str) {
     assert!(!copy.wait_for_exit(RECOVERY_TIMEOUT).await.success());
     let log = copy.log();
-    let last = log.lines().rfind(|line| line.contains("cannot run as node")).unwrap_or_else(|| panic!("{log}"));
-    assert!([&copy.location.internal, &original.internal, message].iter().all(|part| last.contains(part)), "{last}");
+    let last = log
+        .lines()
+        .rfind(|line| line.contains("cannot run as node"))
+        .unwrap_or_else(|| panic!("{log}"));
+    assert!(
+        [&copy.location.internal, &original.internal, message]
+            .iter()
+            .all(|part| last.contains(part)),
+        "{last}"
+    );
 }
 
 /// Starts workflows until `stop` fires, and returns their ids. Every start must succeed.
@@ -60,7 +72,9 @@ async fn write(api: Api, mut stop: oneshot::Receiver<()>) -> Vec<String> {
     let mut ids = Vec::new();
     while stop.try_recv().is_err() {
         let id = format!("kept-{}", ids.len());
-        api.start(&id, "Kept", "unpolled", &(), &id).await.expect("the cluster accepts writes");
+        api.start(&id, "Kept", "unpolled", &(), &id)
+            .await
+            .expect("the cluster accepts writes");
         ids.push(id);
         sleep_for(Duration::from_millis(50)).await;
     }
@@ -72,16 +86,22 @@ async fn assert_workflows_exist(cluster: &mut Cluster, ids: &[String]) {
     for address in cluster.addresses() {
         let api = Api::new(&[address]);
         for id in ids {
-            api.describe(id).await.unwrap_or_else(|status| panic!("{id} is lost: {status}"));
+            api.describe(id)
+                .await
+                .unwrap_or_else(|status| panic!("{id} is lost: {status}"));
         }
     }
 }
 
 /// Configures each node with the addresses of all nodes as seeds.
 fn seed_each_other(cluster: &mut Cluster) {
-    let seeds = NODES.map(|number| cluster.node(number).location.internal.clone()).to_vec();
+    let seeds = NODES
+        .map(|number| cluster.node(number).location.internal.clone())
+        .to_vec();
     for number in NODES {
-        cluster.node(number).set_start_mode(StartMode::Join { seeds: seeds.clone() });
+        cluster
+            .node(number)
+            .set_start_mode(StartMode::Join { seeds: seeds.clone() });
     }
 }
 
@@ -90,7 +110,9 @@ async fn copies_exit_and_originals_lose_nothing() {
     let mut originals = Cluster::start("originals", 3).await;
     let places = NODES.map(|number| originals.node(number).location.clone());
     let api = Api::new(&originals.addresses());
-    api.start("before", "Kept", "unpolled", &(), "before").await.expect("started");
+    api.start("before", "Kept", "unpolled", &(), "before")
+        .await
+        .expect("started");
     let (stop, stopped) = oneshot::channel();
     let writer = tokio::spawn(write(api, stopped));
     let mut copies = snapshot(&mut originals).await;
@@ -149,7 +171,10 @@ async fn a_copy_that_is_ahead_of_the_majority_repairs_itself() {
     let api = Api::new(&[copies.address(1)]);
     let ids: Vec<String> = (0..20).map(|count| format!("after-{count}")).collect();
     for id in &ids {
-        until("a start", RECOVERY_TIMEOUT, || api.start(id, "Kept", "unpolled", &(), id)).await;
+        until("a start", RECOVERY_TIMEOUT, || {
+            api.start(id, "Kept", "unpolled", &(), id)
+        })
+        .await;
     }
     copies.node(3).start().expect("spawn the server");
     copies.node(3).wait_for_log("was repaired").await;
@@ -162,7 +187,10 @@ async fn a_copy_that_is_ahead_of_the_majority_repairs_itself() {
 async fn paused_node_is_not_displaced_and_nodes_can_change_address() {
     let mut cluster = Cluster::start("moves", 3).await;
     let ids = ["before".to_string()];
-    Api::new(&cluster.addresses()).start(&ids[0], "Kept", "unpolled", &(), &ids[0]).await.expect("started");
+    Api::new(&cluster.addresses())
+        .start(&ids[0], "Kept", "unpolled", &(), &ids[0])
+        .await
+        .expect("started");
 
     // This copy is fully up to date, so it looks like a node that has moved. The only difference is that the original
     // still listens at the old address.

@@ -17,7 +17,9 @@ async fn corrupt_log_is_detected() {
     let mut cluster = Cluster::start("log", 3).await;
     let histories = write(&cluster).await;
     cluster.node(3).stop().await;
-    let segment = first_file(&cluster.node(3).data_dir().join("log"), |bytes| bytes.iter().any(|byte| *byte != 0));
+    let segment = first_file(&cluster.node(3).data_dir().join("log"), |bytes| {
+        bytes.iter().any(|byte| *byte != 0)
+    });
     // Corrupt data that was synced long ago. Corruption at the end would look like a torn write.
     flip(&segment, 4_500);
     assert_start_fails(&mut cluster, &segment).await;
@@ -41,7 +43,9 @@ pub(super) async fn write(cluster: &Cluster) -> Vec<(String, Vec<u8>)> {
     let mut histories = Vec::new();
     for number in 0..60 {
         let id = format!("kept-{number}");
-        api.start(&id, "Kept", "unpolled", &format!("{number:02000}"), &id).await.expect("started");
+        api.start(&id, "Kept", "unpolled", &format!("{number:02000}"), &id)
+            .await
+            .expect("started");
         histories.push((id.clone(), history(&api, &id).await));
     }
     histories
@@ -49,7 +53,10 @@ pub(super) async fn write(cluster: &Cluster) -> Vec<(String, Vec<u8>)> {
 
 async fn history(api: &Api, id: &str) -> Vec<u8> {
     let events = api.history(id, "").await.expect("it exists");
-    events.iter().flat_map(bristlecone_proto::Message::encode_to_vec).collect()
+    events
+        .iter()
+        .flat_map(bristlecone_proto::Message::encode_to_vec)
+        .collect()
 }
 
 /// Asserts that node 3 fails to start and names `file` in its error.
@@ -60,7 +67,10 @@ async fn assert_start_fails(cluster: &mut Cluster, file: &Path) {
     assert!(!ended.success());
     let name = file.file_name().expect("a file").to_string_lossy().into_owned();
     let log = node.log();
-    assert!(log.lines().rev().take(5).any(|line| line.contains(&name)), "the error does not name {name}:\n{log}");
+    assert!(
+        log.lines().rev().take(5).any(|line| line.contains(&name)),
+        "the error does not name {name}:\n{log}"
+    );
 }
 
 /// Replaces node 3 with an empty one, and asserts that every node returns the expected histories.
@@ -79,29 +89,44 @@ pub(super) async fn assert_histories(cluster: &Cluster, histories: &[(String, Ve
     for number in cluster.numbers() {
         let api = Api::new(&[cluster.address(number)]);
         for (id, expected) in histories {
-            assert!(history(&api, id).await == *expected, "node {number} returned a different history for {id}");
+            assert!(
+                history(&api, id).await == *expected,
+                "node {number} returned a different history for {id}"
+            );
         }
     }
 }
 
 pub(super) fn flip(file: &Path, offset: u64) {
-    flip_in(&OpenOptions::new().read(true).write(true).open(file).expect("the path exists"), offset);
+    flip_in(
+        &OpenOptions::new()
+            .read(true)
+            .write(true)
+            .open(file)
+            .expect("the path exists"),
+        offset,
+    );
 }
 
 pub(super) fn flip_in(open: &File, offset: u64) {
     let mut byte = [0];
-    open.read_exact_at(&mut byte, offset).expect("the offset is within the file");
+    open.read_exact_at(&mut byte, offset)
+        .expect("the offset is within the file");
     open.write_all_at(&[byte[0] ^ 0x10], offset).expect("writable");
 }
 
 pub(super) fn files(dir: &Path) -> Vec<PathBuf> {
-    let mut files: Vec<PathBuf> =
-        fs::read_dir(dir).expect("the path exists").map(|entry| entry.expect("readable").path()).collect();
+    let mut files: Vec<PathBuf> = fs::read_dir(dir)
+        .expect("the path exists")
+        .map(|entry| entry.expect("readable").path())
+        .collect();
     files.sort();
     files
 }
 
 fn first_file(dir: &Path, wanted: impl Fn(&[u8]) -> bool) -> PathBuf {
-    let found = files(dir).into_iter().find(|path| wanted(&fs::read(path).expect("readable")));
+    let found = files(dir)
+        .into_iter()
+        .find(|path| wanted(&fs::read(path).expect("readable")));
     found.expect("a matching file exists")
 }

@@ -19,7 +19,8 @@ const FOREIGN: &str = "not the node's";
 
 /// Runs the node as `start-dev -f`, and waits until it serves.
 pub(super) async fn start_dev(node: &mut Node) -> Api {
-    node.start_command(node.dev_command(), |_| {}).expect("spawn the server");
+    node.start_command(node.dev_command(), |_| {})
+        .expect("spawn the server");
     until("the API", RECOVERY_TIMEOUT, || {
         assert!(node.is_running(), "{}", node.log());
         let address = node.location.api.clone();
@@ -42,7 +43,12 @@ fn plant(dir: &Path, names: &[&str]) -> Vec<PathBuf> {
 #[track_caller]
 fn assert_intact(paths: &[PathBuf]) {
     for path in paths {
-        assert_eq!(fs::read_to_string(path).ok().as_deref(), Some(FOREIGN), "{}", path.display());
+        assert_eq!(
+            fs::read_to_string(path).ok().as_deref(),
+            Some(FOREIGN),
+            "{}",
+            path.display()
+        );
     }
 }
 
@@ -55,7 +61,10 @@ async fn assert_fails(node: &mut Node, command: Command, path: &Path, cause: &st
     let last = log.lines().last().unwrap_or_default();
     let case = format!("{}: {last}", path.display());
     assert_eq!(status.code(), Some(1), "{case}");
-    assert!(last.contains(&*path.to_string_lossy()) && last.contains(cause), "{case}");
+    assert!(
+        last.contains(&*path.to_string_lossy()) && last.contains(cause),
+        "{case}"
+    );
     for wrong in ["damaged", "orrupt", "another process", "cluster remove"] {
         assert!(!last.contains(wrong), "{case}");
     }
@@ -64,14 +73,20 @@ async fn assert_fails(node: &mut Node, command: Command, path: &Path, cause: &st
 /// Returns a command that runs `command` under `wrapper`.
 fn wrapped(wrapper: &[&str], command: &Command) -> Command {
     let mut outer = Command::new(wrapper[0]);
-    outer.args(&wrapper[1..]).arg(command.get_program()).args(command.get_args());
+    outer
+        .args(&wrapper[1..])
+        .arg(command.get_program())
+        .args(command.get_args());
     outer
 }
 
 fn assert_wrapper_works(need: &str, wrapper: &[&str]) {
     needs::assert_declared(need);
     let output = wrapped(wrapper, &Command::new("true")).output();
-    assert!(output.as_ref().is_ok_and(|output| output.status.success()), "cannot run {wrapper:?}: {output:?}");
+    assert!(
+        output.as_ref().is_ok_and(|output| output.status.success()),
+        "cannot run {wrapper:?}: {output:?}"
+    );
 }
 
 #[tier(ci, idle)]
@@ -80,18 +95,44 @@ async fn foreign_files_survive_every_start() {
     let node = cluster.node(1);
     let data = node.data_dir();
     let mut foreign = plant(&node.dir, &["outside", "volume/lost+found/1"]);
-    foreign
-        .extend(plant(&data, &["lost+found/1", "state/lost+found/1", "state/.snapshot/1", "ballast", "log.mark.new"]));
-    foreign.extend(plant(&data, &["snapshots/monday.tar", "snapshots/in-2024-05/a", "snapshots/cut-2-0/notes"]));
-    let links = [("log", "volume"), ("identity.new", "outside"), ("snapshots/in-2-1", "volume")];
+    foreign.extend(plant(
+        &data,
+        &[
+            "lost+found/1",
+            "state/lost+found/1",
+            "state/.snapshot/1",
+            "ballast",
+            "log.mark.new",
+        ],
+    ));
+    foreign.extend(plant(
+        &data,
+        &[
+            "snapshots/monday.tar",
+            "snapshots/in-2024-05/a",
+            "snapshots/cut-2-0/notes",
+        ],
+    ));
+    let links = [
+        ("log", "volume"),
+        ("identity.new", "outside"),
+        ("snapshots/in-2-1", "volume"),
+    ];
     for (link, target) in links {
         symlink(node.dir.join(target), data.join(link)).expect("linked");
     }
-    start_dev(node).await.start("w", "W", "q", &(), "w").await.expect("started");
+    start_dev(node)
+        .await
+        .start("w", "W", "q", &(), "w")
+        .await
+        .expect("started");
     assert!(node.stop().await.success());
     assert_intact(&foreign);
 
-    foreign.extend(plant(&data, &["log/config.new", "log/2024.new", "log/backup.seg", "state/notes.txt"]));
+    foreign.extend(plant(
+        &data,
+        &["log/config.new", "log/2024.new", "log/backup.seg", "state/notes.txt"],
+    ));
     let markers = plant(&data, &["join", "founding"]);
     let leftovers = plant(&data, &["snapshots/in-2-7/000000.sst", "log/00000099.new"]);
     fs::remove_file(data.join("state/manifest.mark")).expect("removed");
@@ -114,7 +155,15 @@ async fn foreign_files_survive_every_start() {
         fs::remove_file(data.join(name)).expect("removed");
     }
     fs::write(data.join("founding"), "").expect("written");
-    assert_eq!(start_dev(node).await.describe("w").await.expect_err("a new cluster").code(), Code::NotFound);
+    assert_eq!(
+        start_dev(node)
+            .await
+            .describe("w")
+            .await
+            .expect_err("a new cluster")
+            .code(),
+        Code::NotFound
+    );
     assert_intact(&foreign);
     assert!(links.iter().all(|(link, _)| data.join(link).is_symlink()));
 }
@@ -125,7 +174,10 @@ async fn first_start_rejects_conflicting_files() {
     let node = cluster.node(1);
     let cases: [(&[&str], &str); 6] = [
         (&["join"], "not created by a node"),
-        (&["log/notes.txt", "founding", "snapshots/monday.tar"], "not created by a node"),
+        (
+            &["log/notes.txt", "founding", "snapshots/monday.tar"],
+            "not created by a node",
+        ),
         (&["state/terraform.tfstate", "join"], "not created by a node"),
         (&["log"], "Not a directory"),
         (&["state"], "Not a directory"),
@@ -151,7 +203,11 @@ async fn reports_missing_permission() {
     // Drop the capabilities that let root ignore file permissions.
     let capabilities = "-dac_override,-dac_read_search";
     let as_root = ["setpriv", "--bounding-set", capabilities, "--inh-caps", capabilities];
-    let wrapper: &[&str] = if rustix::process::geteuid().is_root() { &as_root } else { &["env"] };
+    let wrapper: &[&str] = if rustix::process::geteuid().is_root() {
+        &as_root
+    } else {
+        &["env"]
+    };
     assert_wrapper_works("file_permissions", wrapper);
     let mut cluster = Cluster::unstarted("permissions", 1);
     let node = cluster.node(1);
@@ -168,12 +224,27 @@ async fn reports_missing_permission() {
     // Without --bootstrap, a node that overlooked its identity would wait to be joined.
     node.set_start_mode(StartMode::Unjoined);
     let in_state = |part: &str| {
-        let mut paths = fs::read_dir(data.join("state")).expect("listed").map(|entry| entry.expect("listed").path());
-        paths.find(|path| path.file_name().is_some_and(|name| name.to_string_lossy().contains(part))).expect(part)
+        let mut paths = fs::read_dir(data.join("state"))
+            .expect("listed")
+            .map(|entry| entry.expect("listed").path());
+        paths
+            .find(|path| {
+                path.file_name()
+                    .is_some_and(|name| name.to_string_lossy().contains(part))
+            })
+            .expect(part)
     };
     let mut paths = vec![data.clone(), in_state("MANIFEST-"), in_state(".sst")];
     paths.extend(
-        ["LOCK", "identity", "state", "state/CURRENT", "state/LOCK", "state/manifest.mark"].map(|n| data.join(n)),
+        [
+            "LOCK",
+            "identity",
+            "state",
+            "state/CURRENT",
+            "state/LOCK",
+            "state/manifest.mark",
+        ]
+        .map(|n| data.join(n)),
     );
     paths.extend(["log", "log/00000001.seg", "log.mark", "snapshots"].map(|name| data.join(name)));
     for path in paths {
@@ -187,7 +258,15 @@ async fn reports_missing_permission() {
 #[tier(ci, idle, needs(root))]
 async fn a_store_that_only_a_capability_reaches_is_left_intact() {
     let capability = "+dac_override";
-    let wrapper = ["setpriv", "--reuid", "1234", "--inh-caps", capability, "--ambient-caps", capability];
+    let wrapper = [
+        "setpriv",
+        "--reuid",
+        "1234",
+        "--inh-caps",
+        capability,
+        "--ambient-caps",
+        capability,
+    ];
     assert_wrapper_works("root", &wrapper);
     let mut cluster = Cluster::unstarted("capability", 1);
     let node = cluster.node(1);
@@ -216,10 +295,16 @@ async fn reports_read_only_file_system() {
 #[tier(ci, idle)]
 async fn counting_rows_changes_no_file() {
     let rows = |dir: &Path| {
-        Command::new(server_binary()).args(["debug", "rows", "--data-dir"]).arg(dir).output().expect("run the command")
+        Command::new(server_binary())
+            .args(["debug", "rows", "--data-dir"])
+            .arg(dir)
+            .output()
+            .expect("run the command")
     };
     let files = |dir: &Path| {
-        let entries = fs::read_dir(dir.join("state")).expect("listed").map(|entry| entry.expect("listed").path());
+        let entries = fs::read_dir(dir.join("state"))
+            .expect("listed")
+            .map(|entry| entry.expect("listed").path());
         let mut files: Vec<_> = entries.map(|path| (fs::read(&path).expect("read"), path)).collect();
         files.sort();
         files
@@ -257,13 +342,24 @@ fn a_local_node_that_is_slow_to_launch_is_not_reported_as_exited() {
     let dir = cluster.node(1).dir.clone();
     fs::create_dir_all(dir.join("n1")).expect("create the node's directory");
     let launcher = dir.join("launcher");
-    fs::write(&launcher, format!("#!/bin/sh\nsleep 1\nexec '{}' \"$@\"\n", server_binary().display()))
-        .expect("write the launcher");
+    fs::write(
+        &launcher,
+        format!("#!/bin/sh\nsleep 1\nexec '{}' \"$@\"\n", server_binary().display()),
+    )
+    .expect("write the launcher");
     fs::set_permissions(&launcher, Permissions::from_mode(0o755)).expect("make the launcher executable");
     let mut start = cluster_script(&dir);
-    start.args(["start", "1"]).env("BRISTLECONE_BIN", &launcher).env("BRISTLECONE_FIRST_PORT", free_port().to_string());
+    start
+        .args(["start", "1"])
+        .env("BRISTLECONE_BIN", &launcher)
+        .env("BRISTLECONE_FIRST_PORT", free_port().to_string());
     let started = start.output().expect("the script runs");
-    assert_success(&cluster_script(&dir).args(["kill", "1"]).output().expect("the script runs"));
+    assert_success(
+        &cluster_script(&dir)
+            .args(["kill", "1"])
+            .output()
+            .expect("the script runs"),
+    );
     assert_success(&started);
 }
 

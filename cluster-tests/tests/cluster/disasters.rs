@@ -18,7 +18,10 @@ use bristlecone_tier::tier;
 use crate::pages::Page;
 use crate::{assert_success, stdout, wait_output};
 
-const PAGE: Page<Step> = Page { text: include_str!("../../../docs/operate/disaster-recovery.md"), parse: steps };
+const PAGE: Page<Step> = Page {
+    text: include_str!("../../../docs/operate/disaster-recovery.md"),
+    parse: steps,
+};
 /// The sections that have commands. A test runs all commands of each.
 const SECTIONS: [&str; 8] = [
     "One disk is lost",
@@ -59,7 +62,10 @@ fn steps(text: &'static str) -> Vec<Step> {
     for block in text.split("```").skip(1).step_by(2) {
         let mut lines: VecDeque<&str> = block.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
         match lines.pop_front() {
-            Some("sh") => steps.push(Step { script: Vec::from(lines).join("\n"), ..Step::default() }),
+            Some("sh") => steps.push(Step {
+                script: Vec::from(lines).join("\n"),
+                ..Step::default()
+            }),
             _ => steps.last_mut().expect("output follows a command").shown = lines.into(),
         }
     }
@@ -74,8 +80,13 @@ impl Operator {
         let binary = server_binary().canonicalize().expect("the binary exists");
         std::os::unix::fs::symlink(binary, programs.join("bristlecone")).expect("writable");
         let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap_or_default());
-        let mut operator = Self { variables: BTreeMap::new() };
-        operator.set("PATH", path).set("SEEDS", seeds(cluster)).set("TEMPORAL_ADDRESS", cluster.address(1));
+        let mut operator = Self {
+            variables: BTreeMap::new(),
+        };
+        operator
+            .set("PATH", path)
+            .set("SEEDS", seeds(cluster))
+            .set("TEMPORAL_ADDRESS", cluster.address(1));
         operator
     }
 
@@ -111,9 +122,14 @@ impl Operator {
     /// Runs a step that starts a node. The node's usual flags come from the environment.
     fn start(&self, step: &Step, node: &mut Node) {
         let mut command = self.shell(&format!("exec {}", step.script));
-        command.env("BRISTLECONE_NODE_NAME", &node.name).env("BRISTLECONE_LISTEN", &node.location.api);
+        command
+            .env("BRISTLECONE_NODE_NAME", &node.name)
+            .env("BRISTLECONE_LISTEN", &node.location.api);
         command.env("BRISTLECONE_INTERNAL_LISTEN", &node.location.internal);
-        command.env("BRISTLECONE_SET", "bristlecone.resumeGracePeriod=2s,bristlecone.backupPointInterval=1s");
+        command.env(
+            "BRISTLECONE_SET",
+            "bristlecone.resumeGracePeriod=2s,bristlecone.backupPointInterval=1s",
+        );
         node.set_data_dir(self.variables["NEW"].clone().into());
         node.start_command(command, |_| {}).expect("bash runs");
     }
@@ -126,13 +142,23 @@ impl Operator {
 
     /// Repeats a command until it succeeds, and returns a string of its JSON output.
     async fn read(&self, command: &str, pointer: &str) -> String {
-        let output = wait_output(|| self.output(&format!("bristlecone {command} --output json")), command, "").await;
+        let output = wait_output(
+            || self.output(&format!("bristlecone {command} --output json")),
+            command,
+            "",
+        )
+        .await;
         let json: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
-        json.pointer(pointer).and_then(|value| value.as_str()).expect("a string").to_owned()
+        json.pointer(pointer)
+            .and_then(|value| value.as_str())
+            .expect("a string")
+            .to_owned()
     }
 
     async fn resume(&mut self) {
-        let old = self.read("cluster status --allow-too-few-nodes", "/restored_from/cluster_id").await;
+        let old = self
+            .read("cluster status --allow-too-few-nodes", "/restored_from/cluster_id")
+            .await;
         self.set("OLD_ID", old);
         for step in section::<2>("Resume") {
             self.repeat(&step).await;
@@ -146,7 +172,11 @@ impl Step {
     fn assert_shown(&self, output: &str) {
         let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
         for line in self.shown.iter().filter(|line| !line.contains("2026-")) {
-            assert!(words(output).contains(&words(line)), "`{}` does not print {line:?}:\n{output}", self.script);
+            assert!(
+                words(output).contains(&words(line)),
+                "`{}` does not print {line:?}:\n{output}",
+                self.script
+            );
         }
     }
 }
@@ -157,5 +187,11 @@ fn scratch(cluster: &mut Cluster, name: &str) -> PathBuf {
 }
 
 fn seeds(cluster: &mut Cluster) -> String {
-    Vec::from_iter(cluster.numbers().into_iter().map(|number| cluster.node(number).location.internal.clone())).join(",")
+    Vec::from_iter(
+        cluster
+            .numbers()
+            .into_iter()
+            .map(|number| cluster.node(number).location.internal.clone()),
+    )
+    .join(",")
 }

@@ -29,7 +29,10 @@ use super::{stdout, wait_cli_done, wait_cli_error, wait_cli_success};
 fn restart(cluster: &mut Cluster, number: usize, flags: &str) -> u16 {
     let (node, port) = (cluster.node(number), free_port());
     node.kill();
-    node.flags = format!("{flags} --metrics-port={port}").split_whitespace().map(String::from).collect();
+    node.flags = format!("{flags} --metrics-port={port}")
+        .split_whitespace()
+        .map(String::from)
+        .collect();
     node.start().expect("spawn the server");
     port
 }
@@ -48,7 +51,10 @@ async fn wait_unready(port: u16, parts: &[&str]) {
     until(&format!("a reason with {parts:?}"), RECOVERY_TIMEOUT, || async {
         get(port, "/healthz").await?;
         let response = get(port, "/readyz").await.unwrap_or_else(|error| error.to_string());
-        ensure!(response.contains(" 503 ") && parts.iter().all(|part| response.contains(part)), "{response}");
+        ensure!(
+            response.contains(" 503 ") && parts.iter().all(|part| response.contains(part)),
+            "{response}"
+        );
         Ok(())
     })
     .await;
@@ -71,7 +77,10 @@ async fn wait_replicated(cluster: &Cluster) {
         let status = cluster.status().await?;
         ensure!(status.nodes.len() == 3, "{} nodes respond", status.nodes.len());
         for (id, reply) in &status.nodes {
-            let votes = reply.groups.iter().filter(|group| group.voters.len() == 3 && group.voters.contains(id));
+            let votes = reply
+                .groups
+                .iter()
+                .filter(|group| group.voters.len() == 3 && group.voters.contains(id));
             let is_ready = reply.node.as_ref().is_some_and(|node| node.ready);
             ensure!(is_ready && votes.count() == status.shards.len() + 1, "{reply:?}");
         }
@@ -88,7 +97,10 @@ async fn cluster_id(cluster: &Cluster, number: usize) -> String {
 async fn assert_kept(cluster: &Cluster, id: &str) {
     for number in cluster.numbers() {
         assert_eq!(cluster_id(cluster, number).await, id);
-        Api::new(&[cluster.address(number)]).describe("kept").await.expect("the workflow exists");
+        Api::new(&[cluster.address(number)])
+            .describe("kept")
+            .await
+            .expect("the workflow exists");
     }
 }
 
@@ -100,8 +112,10 @@ async fn one_command_line_survives_late_dns_a_lost_disk_and_new_addresses() {
     let dns = [1, 2, 3].map(|number| FakeDns::install(cluster.node(number)));
     let move_to = |cluster: &mut Cluster, net: u8| {
         for number in cluster.numbers() {
-            cluster.node(number).location =
-                Location { internal: format!("127.0.{net}.{number}:{port}"), ..Location::local() };
+            cluster.node(number).location = Location {
+                internal: format!("127.0.{net}.{number}:{port}"),
+                ..Location::local()
+            };
         }
     };
     let publish = |net: Option<u8>| {
@@ -126,10 +140,17 @@ async fn one_command_line_survives_late_dns_a_lost_disk_and_new_addresses() {
     .await;
     assert_eq!(checked.status(), ServingStatus::NotServing);
     assert!(metric(third, "join_retries").await > Some(0.0));
-    assert!(cluster.node(3).log().contains("cannot join through this seed"), "{}", cluster.node(3).log());
+    assert!(
+        cluster.node(3).log().contains("cannot join through this seed"),
+        "{}",
+        cluster.node(3).log()
+    );
 
     restart(&mut cluster, 1, &flags);
-    Api::new(&cluster.addresses()).start("kept", "W", "q", &(), "kept").await.expect("started");
+    Api::new(&cluster.addresses())
+        .start("kept", "W", "q", &(), "kept")
+        .await
+        .expect("started");
     let id = cluster_id(&cluster, 1).await;
     assert_kept(&cluster, &id).await;
     assert!(stdout(&wait_cli_success(&cluster, 2, &["members"]).await).contains("zone=a"));
@@ -144,8 +165,20 @@ async fn one_command_line_survives_late_dns_a_lost_disk_and_new_addresses() {
     restart(&mut cluster, 2, &flags);
     until("the replacement", RECOVERY_TIMEOUT, || get(first, "/readyz")).await;
     let status = until("a status", RECOVERY_TIMEOUT, || cluster.status_of(1)).await;
-    let states: Vec<_> = status.members.iter().map(|member| (member.name.as_str(), member.state())).collect();
-    assert_eq!(states, [("n1", State::Removed), ("n2", State::Active), ("n3", State::Active), ("n1", State::Active)]);
+    let states: Vec<_> = status
+        .members
+        .iter()
+        .map(|member| (member.name.as_str(), member.state()))
+        .collect();
+    assert_eq!(
+        states,
+        [
+            ("n1", State::Removed),
+            ("n2", State::Active),
+            ("n3", State::Active),
+            ("n1", State::Active)
+        ]
+    );
 
     cluster.kill_all();
     move_to(&mut cluster, 2);
@@ -164,7 +197,15 @@ async fn inconsistent_command_lines_form_no_cluster() {
     let [a, b, c] = [1, 2, 3].map(|number| cluster.node(number).location.internal.clone());
     let first = restart(&mut cluster, 1, &format!("--bootstrap-expect=2 --join={a},{b}"));
     restart(&mut cluster, 2, &format!("--bootstrap-expect=3 --join={a},{b}"));
-    wait_unready(first, &["n2 at", "has --bootstrap-expect 3", "this node has --bootstrap-expect 2"]).await;
+    wait_unready(
+        first,
+        &[
+            "n2 at",
+            "has --bootstrap-expect 3",
+            "this node has --bootstrap-expect 2",
+        ],
+    )
+    .await;
 
     let api_port = cluster.address(1);
     let third = restart(&mut cluster, 3, &format!("--join={api_port}"));
@@ -177,8 +218,15 @@ async fn inconsistent_command_lines_form_no_cluster() {
 
     // The order and the spelling of the seeds do not matter, and a node need not list itself.
     restart(&mut cluster, 1, &format!("--bootstrap-expect=2 --join={c},{b}"));
-    restart(&mut cluster, 3, &format!("--bootstrap-expect=2 --join={b},{c},{a}").replace("127.0.0.1", "localhost"));
-    Api::new(&cluster.addresses()).start("kept", "W", "q", &(), "kept").await.expect("started");
+    restart(
+        &mut cluster,
+        3,
+        &format!("--bootstrap-expect=2 --join={b},{c},{a}").replace("127.0.0.1", "localhost"),
+    );
+    Api::new(&cluster.addresses())
+        .start("kept", "W", "q", &(), "kept")
+        .await
+        .expect("started");
     assert_kept(&cluster, &cluster_id(&cluster, 1).await).await;
 
     // A running member is never replaced, and with `never` neither is a silent one.
@@ -226,7 +274,11 @@ async fn development_directory_grows_into_an_ipv6_cluster_and_leaves_it() {
     needs::assert_declared("ipv6");
     TcpListener::bind("[::1]:0").expect("listen on the IPv6 loopback address");
     let mut cluster = without_roles("growing", 3);
-    start_dev(cluster.node(1)).await.start("kept", "W", "q", &(), "kept").await.expect("started");
+    start_dev(cluster.node(1))
+        .await
+        .start("kept", "W", "q", &(), "kept")
+        .await
+        .expect("started");
     let id = cluster_id(&cluster, 1).await;
     assert!(cluster.node(1).stop().await.success());
 
@@ -251,7 +303,10 @@ async fn development_directory_grows_into_an_ipv6_cluster_and_leaves_it() {
     cluster.node(1).start().expect("spawn the server");
     assert!(!cluster.node(1).wait_for_exit(RECOVERY_TIMEOUT).await.success());
     let log = cluster.node(1).log();
-    assert!(log.contains("node 1 was removed from the cluster") && log.contains("delete the directory"), "{log}");
+    assert!(
+        log.contains("node 1 was removed from the cluster") && log.contains("delete the directory"),
+        "{log}"
+    );
 }
 
 #[tier(ci, idle)]
@@ -262,7 +317,13 @@ async fn probes_and_signals_work_while_storage_opens() {
     // Opening a named pipe blocks, like a disk that hangs.
     let file = cluster.node(1).data_dir().join("state/CURRENT");
     fs::remove_file(&file).expect("removed");
-    assert!(Command::new("mkfifo").arg(&file).status().expect("run mkfifo").success());
+    assert!(
+        Command::new("mkfifo")
+            .arg(&file)
+            .status()
+            .expect("run mkfifo")
+            .success()
+    );
     let port = restart(&mut cluster, 1, "");
     wait_unready(port, &["opening the state store"]).await;
     wait_cli_error(&cluster, 1, &["status"], "opening the state store").await;

@@ -27,8 +27,10 @@ async fn nodes_connect_despite_dns_failures() {
     let mut cluster = Cluster::unstarted("names", 2);
     let [first, second] = [1, 2].map(|number| {
         let node = cluster.node(number);
-        node.flags =
-            vec!["--internal-advertise".into(), with_host(&format!("n{number}.test"), &node.location.internal)];
+        node.flags = vec![
+            "--internal-advertise".into(),
+            with_host(&format!("n{number}.test"), &node.location.internal),
+        ];
         let names = FakeDns::install(node);
         names.set(&[("n1.test", SLOW, LOCALHOST), ("n2.test", SLOW, LOCALHOST)]);
         names
@@ -37,17 +39,36 @@ async fn nodes_connect_despite_dns_failures() {
     cluster.node(2).set_start_mode(StartMode::Join { seeds });
     cluster.start_all();
     cluster.wait_healthy().await;
-    assert!(cluster.node(1).log().contains("name lookup was slow"), "{}", cluster.node(1).log());
+    assert!(
+        cluster.node(1).log().contains("name lookup was slow"),
+        "{}",
+        cluster.node(1).log()
+    );
 
     let environment = cluster.node(2).environment.clone();
     let run = |arguments: &[&str]| {
-        Command::new(server_binary()).args(arguments).envs(environment.clone()).output().expect("run the command")
+        Command::new(server_binary())
+            .args(arguments)
+            .envs(environment.clone())
+            .output()
+            .expect("run the command")
     };
-    assert_success(&run(&["cluster", "members", "--address", &with_host("n1.test", &cluster.address(1))]));
-    second.set(&[("n1.test", Duration::ZERO, LOCALHOST), ("failing.test", Duration::ZERO, None)]);
+    assert_success(&run(&[
+        "cluster",
+        "members",
+        "--address",
+        &with_host("n1.test", &cluster.address(1)),
+    ]));
+    second.set(&[
+        ("n1.test", Duration::ZERO, LOCALHOST),
+        ("failing.test", Duration::ZERO, None),
+    ]);
     assert_error(&run(&["cluster", "members", "--address", "failing.test:1"]), "lookup");
     let unused = cluster.node(2).dir.join("unused").display().to_string();
-    assert_error(&run(&["start", "--data-dir", &unused, "--listen", "failing.test:1"]), "the name lookup failed");
+    assert_error(
+        &run(&["start", "--data-dir", &unused, "--listen", "failing.test:1"]),
+        "the name lookup failed",
+    );
 
     // Node 2 moves and its DNS record is updated. Later node 1's lookups fail, and it keeps using the last result.
     cluster.node(2).kill();
@@ -68,5 +89,8 @@ async fn nodes_connect_despite_dns_failures() {
         first.set(&[("n2.test", if round == "moved" { Duration::ZERO } else { NEVER }, None)]);
         cluster.node(2).kill();
     }
-    assert!(cluster.node(1).stop().await.success(), "a lookup that hangs does not keep the process alive");
+    assert!(
+        cluster.node(1).stop().await.success(),
+        "a lookup that hangs does not keep the process alive"
+    );
 }

@@ -26,8 +26,11 @@ const LAGGING: usize = 3;
 
 /// Orders in which to start the nodes. The first two are dangerous, because the corrupted and the lagging node hold an
 /// election before the intact node starts.
-const ORDERS: [[usize; 3]; 3] =
-    [[CORRUPTED, LAGGING, INTACT], [LAGGING, CORRUPTED, INTACT], [INTACT, CORRUPTED, LAGGING]];
+const ORDERS: [[usize; 3]; 3] = [
+    [CORRUPTED, LAGGING, INTACT],
+    [LAGGING, CORRUPTED, INTACT],
+    [INTACT, CORRUPTED, LAGGING],
+];
 
 /// A stopped cluster in which the last writes are on two nodes only.
 struct Scenario {
@@ -60,16 +63,25 @@ impl Scenario {
             started.extend(start_workflows(&cluster.addresses(), "large", 70, 1_000_000).await);
         }
         // Retry the copy, because the node may rename a new spare segment in the background.
-        let earlier_log =
-            until("a copy of the log", RECOVERY_TIMEOUT, || async { Image::capture(&RealVfs, &data.join("log")) });
+        let earlier_log = until("a copy of the log", RECOVERY_TIMEOUT, || async {
+            Image::capture(&RealVfs, &data.join("log"))
+        });
         let earlier_log = earlier_log.await;
         cluster.node(LAGGING).kill();
         let majority = [cluster.address(INTACT), cluster.address(CORRUPTED)];
         started.extend(start_workflows(&majority, "last", 100, 1_000).await);
         cluster.node(CORRUPTED).kill();
         cluster.node(INTACT).kill();
-        let images = (1..=3).map(|number| capture(&cluster.node(number).data_dir())).collect();
-        Self { cluster, started, images, earlier_run: earlier_run.expect("at least one run was captured"), earlier_log }
+        let images = (1..=3)
+            .map(|number| capture(&cluster.node(number).data_dir()))
+            .collect();
+        Self {
+            cluster,
+            started,
+            images,
+            earlier_run: earlier_run.expect("at least one run was captured"),
+            earlier_log,
+        }
     }
 
     fn files(&self) -> Vec<PathBuf> {
@@ -77,15 +89,28 @@ impl Scenario {
     }
 
     fn file(&self, name_part: &str) -> PathBuf {
-        self.files().into_iter().rfind(|path| name(path).contains(name_part)).expect("a matching file exists")
+        self.files()
+            .into_iter()
+            .rfind(|path| name(path).contains(name_part))
+            .expect("a matching file exists")
     }
 
     /// Returns the newest log segment, which is the last segment that has changed and that starts with data. The second
     /// condition excludes spare segments, which are blank.
     fn newest_segment(&self) -> PathBuf {
         let changed = self.images[CORRUPTED - 1].changed_since(&self.earlier_log);
-        let is_used = |path: &PathBuf| fs::read(path).expect("readable").iter().take(512).any(|byte| *byte != 0);
-        changed.into_iter().filter(|path| name(path).ends_with(".seg")).rfind(is_used).expect("a segment")
+        let is_used = |path: &PathBuf| {
+            fs::read(path)
+                .expect("readable")
+                .iter()
+                .take(512)
+                .any(|byte| *byte != 0)
+        };
+        changed
+            .into_iter()
+            .filter(|path| name(path).ends_with(".seg"))
+            .rfind(is_used)
+            .expect("a segment")
     }
 
     /// Runs one case from the saved state, and returns whether the corrupted node refused to run.
@@ -93,10 +118,16 @@ impl Scenario {
         let case = format!("{corruption:?} of {}, started in the order {order:?}", name(path));
         let begun = Instant::now();
         for (number, image) in (1..).zip(&self.images) {
-            image.restore(&RealVfs, &self.cluster.node(number).data_dir()).expect("restored");
+            image
+                .restore(&RealVfs, &self.cluster.node(number).data_dir())
+                .expect("restored");
         }
         let node = self.cluster.node(CORRUPTED);
-        let older = if path.starts_with(node.data_dir().join("log")) { &self.earlier_log } else { &self.earlier_run };
+        let older = if path.starts_with(node.data_dir().join("log")) {
+            &self.earlier_log
+        } else {
+            &self.earlier_run
+        };
         corruption.apply(&RealVfs, path, older).expect("corrupt the file");
 
         let [first, second, last] = order;
@@ -107,16 +138,25 @@ impl Scenario {
             // Restart the node, as a process supervisor would. It must fail again: the first start must not have hidden
             // the corruption.
             self.cluster.node(CORRUPTED).start().expect("spawn the server");
-            assert!(!self.wait_serves_or_exits(path, &case).await, "{case}: the second start succeeded");
+            assert!(
+                !self.wait_serves_or_exits(path, &case).await,
+                "{case}: the second start succeeded"
+            );
         }
         self.cluster.node(last).start().expect("spawn the server");
         let api = Api::new(&[self.cluster.address(LAGGING), self.cluster.address(INTACT)]);
         for id in &self.started {
-            api.describe(id).await.unwrap_or_else(|status| panic!("{case}: {id} is lost: {status}"));
+            api.describe(id)
+                .await
+                .unwrap_or_else(|status| panic!("{case}: {id} is lost: {status}"));
         }
         refuses = refuses || !self.wait_serves_or_exits(path, &case).await;
         self.cluster.kill_all();
-        println!("{case}: {} ({:.1?})", if refuses { "refused" } else { "recovered" }, begun.elapsed());
+        println!(
+            "{case}: {} ({:.1?})",
+            if refuses { "refused" } else { "recovered" },
+            begun.elapsed()
+        );
         refuses
     }
 
@@ -130,7 +170,11 @@ impl Scenario {
             loop {
                 if let Some(status) = node.exit_status() {
                     let log = node.log();
-                    let is_named = log.lines().rev().take(5).any(|line| line.contains(&*path.to_string_lossy()));
+                    let is_named = log
+                        .lines()
+                        .rev()
+                        .take(5)
+                        .any(|line| line.contains(&*path.to_string_lossy()));
                     assert!(
                         !status.success() && is_named,
                         "{case}: the node exited ({status}) without naming the file"
@@ -141,7 +185,10 @@ impl Scenario {
                     Ok(_) => break,
                     Err(status) => {
                         assert_ne!(status.code(), Code::NotFound, "{case}: {id} is lost: {status}");
-                        assert!(Instant::now() < deadline, "{case}: the node neither serves nor exits: {status}");
+                        assert!(
+                            Instant::now() < deadline,
+                            "{case}: the node neither serves nor exits: {status}"
+                        );
                         sleep_for(Duration::from_millis(50)).await;
                     }
                 }
@@ -156,14 +203,19 @@ fn capture(dir: &Path) -> Image {
 }
 
 fn name(path: &Path) -> String {
-    path.file_name().expect("the path has a file name").to_string_lossy().into_owned()
+    path.file_name()
+        .expect("the path has a file name")
+        .to_string_lossy()
+        .into_owned()
 }
 
 async fn start_workflows(addresses: &[String], prefix: &str, count: usize, input_bytes: usize) -> Vec<String> {
     let api = Api::new(addresses);
     let ids: Vec<String> = (0..count).map(|number| format!("{prefix}-{number}")).collect();
     for id in &ids {
-        api.start(id, "Kept", "unpolled", &"x".repeat(input_bytes), id).await.expect("started");
+        api.start(id, "Kept", "unpolled", &"x".repeat(input_bytes), id)
+            .await
+            .expect("started");
     }
     ids
 }
@@ -197,7 +249,9 @@ async fn corruption_on_one_node_loses_no_acknowledged_write() {
         let mut orders = ORDERS.into_iter().cycle();
         for path in scenario.files().into_iter().chain([log, state]) {
             for corruption in CorruptionKind::ALL {
-                scenario.run(corruption, &path, orders.next().expect("the cycle is infinite")).await;
+                scenario
+                    .run(corruption, &path, orders.next().expect("the cycle is infinite"))
+                    .await;
             }
         }
     }
@@ -212,27 +266,54 @@ async fn rejects_removal_that_would_break_a_quorum() {
     cluster.wait_healthy().await;
     let started = start_workflows(&cluster.addresses(), "kept", 12, 10).await;
     // Once placement has settled, pick two replicas of one shard.
-    let (shard, down) = until("five meta group voters and balanced replicas", RECOVERY_TIMEOUT, || async {
-        let status = cluster.status().await?;
-        let voters = |group| leader_of(&status, group).map(|(_, group)| group.voters.clone()).unwrap_or_default();
-        let held = |node: &u64| status.shards.iter().filter(|shard| shard.replicas.contains(node)).count();
-        anyhow::ensure!(voters(META_GROUP).len() == 5 && voters(META_GROUP).iter().all(|node| held(node) == 3));
-        anyhow::ensure!(
-            status.shards.iter().all(|shard| shard.replicas.len() == 3 && voters(shard.group_id) == shard.replicas)
-        );
-        let shard = &status.shards[0];
-        let holders = cluster
-            .numbers()
-            .into_iter()
-            .filter(|number| shard.replicas.contains(&cluster.id_in_status(&status, *number)));
-        Ok((shard.group_id, holders.take(2).collect::<Vec<_>>()))
-    })
+    let (shard, down) = until(
+        "five meta group voters and balanced replicas",
+        RECOVERY_TIMEOUT,
+        || async {
+            let status = cluster.status().await?;
+            let voters = |group| {
+                leader_of(&status, group)
+                    .map(|(_, group)| group.voters.clone())
+                    .unwrap_or_default()
+            };
+            let held = |node: &u64| {
+                status
+                    .shards
+                    .iter()
+                    .filter(|shard| shard.replicas.contains(node))
+                    .count()
+            };
+            anyhow::ensure!(voters(META_GROUP).len() == 5 && voters(META_GROUP).iter().all(|node| held(node) == 3));
+            anyhow::ensure!(
+                status
+                    .shards
+                    .iter()
+                    .all(|shard| shard.replicas.len() == 3 && voters(shard.group_id) == shard.replicas)
+            );
+            let shard = &status.shards[0];
+            let holders = cluster
+                .numbers()
+                .into_iter()
+                .filter(|number| shard.replicas.contains(&cluster.id_in_status(&status, *number)));
+            Ok((shard.group_id, holders.take(2).collect::<Vec<_>>()))
+        },
+    )
     .await;
-    let up = cluster.numbers().into_iter().find(|number| !down.contains(number)).expect("three nodes stay up");
+    let up = cluster
+        .numbers()
+        .into_iter()
+        .find(|number| !down.contains(number))
+        .expect("three nodes stay up");
     let names: Vec<String> = down.iter().map(|number| format!("n{number}")).collect();
 
     cluster.node(down[0]).kill();
-    wait_cli_error(&cluster, up, &["remove", &names[1], "--force"], &format!("shard {shard}")).await;
+    wait_cli_error(
+        &cluster,
+        up,
+        &["remove", &names[1], "--force"],
+        &format!("shard {shard}"),
+    )
+    .await;
     cluster.node(down[1]).kill();
     for name in &names {
         wait_cli_error(&cluster, up, &["remove", name], &format!("shard {shard}")).await;
@@ -240,19 +321,31 @@ async fn rejects_removal_that_would_break_a_quorum() {
     // Only three of the five meta group voters are up, so removing one of them would break the quorum. No flag
     // overrides that check.
     let last_voter = format!("n{up}");
-    wait_cli_error(&cluster, up, &["remove", &last_voter, "--force", "--accept-data-loss"], "the metadata group").await;
+    wait_cli_error(
+        &cluster,
+        up,
+        &["remove", &last_voter, "--force", "--accept-data-loss"],
+        "the metadata group",
+    )
+    .await;
 
     cluster.node(down[0]).start().expect("spawn the server");
     let api = Api::new(&[cluster.address(up)]);
     for id in &started {
-        api.describe(id).await.expect("the shard is back with two of its three replicas");
+        api.describe(id)
+            .await
+            .expect("the shard is back with two of its three replicas");
     }
     cluster.node(down[0]).kill();
     until("the removal", RECOVERY_TIMEOUT, || async {
         // The meta group may be electing a leader.
         let output = cluster.cli(up, &["remove", &names[1], "--force", "--accept-data-loss"]);
         let said = super::stdout(&output) + &super::stderr(&output);
-        if said.contains("was removed") { Ok(()) } else { Err(said) }
+        if said.contains("was removed") {
+            Ok(())
+        } else {
+            Err(said)
+        }
     })
     .await;
 }

@@ -29,7 +29,10 @@ fn single(name: &str) -> (Cluster, u16) {
 }
 
 async fn assert_serves(node: &Node, id: &str) {
-    Api::new(std::slice::from_ref(&node.location.api)).start(id, "W", "q", &(), id).await.expect("the node serves");
+    Api::new(std::slice::from_ref(&node.location.api))
+        .start(id, "W", "q", &(), id)
+        .await
+        .expect("the node serves");
 }
 
 async fn wait_metric(port: u16, name: &str, holds: fn(f64) -> bool) {
@@ -41,7 +44,10 @@ async fn wait_metric(port: u16, name: &str, holds: fn(f64) -> bool) {
 }
 
 async fn wait_dropped(port: u16, reason: &str) {
-    wait_metric(port, &format!("log_lines_dropped{{reason=\"{reason}\"}}"), |lines| lines > 0.0).await;
+    wait_metric(port, &format!("log_lines_dropped{{reason=\"{reason}\"}}"), |lines| {
+        lines > 0.0
+    })
+    .await;
 }
 
 /// Returns a full pipe. The next write blocks, as it would on a stopped terminal.
@@ -78,8 +84,10 @@ async fn output_that_fails_or_blocks_stops_neither_a_node_nor_its_exit() {
         let (mut cluster, port) = single("output");
         let node = cluster.node(1);
         // Each of these flags causes some output.
-        node.flags.extend(["--log-level=info", "--log-config", "--ui-asset-path=ui", "--unknown"].map(String::from));
-        node.start_command(node.dev_command(), redirect).expect("spawn the server");
+        node.flags
+            .extend(["--log-level=info", "--log-config", "--ui-asset-path=ui", "--unknown"].map(String::from));
+        node.start_command(node.dev_command(), redirect)
+            .expect("spawn the server");
         assert_serves(node, "w").await;
         if fails {
             wait_dropped(port, "write_failed").await;
@@ -101,18 +109,28 @@ async fn a_stalled_log_drops_lines_and_reports_them_when_it_recovers() {
     let keys: String = (0..10_000).map(|number| format!("k{number}: []\n")).collect();
     let file = node.dir.join("dynamic.yaml");
     fs::write(&file, keys).expect("written");
-    node.flags.extend([format!("--dynamic-config={}", file.display()), "--log-format=json".to_string()]);
+    node.flags.extend([
+        format!("--dynamic-config={}", file.display()),
+        "--log-format=json".to_string(),
+    ]);
     let (reader, writer) = full_pipe();
-    node.start_command(node.command(), |command| _ = command.stderr(writer)).expect("spawn the server");
+    node.start_command(node.command(), |command| _ = command.stderr(writer))
+        .expect("spawn the server");
     assert_serves(node, "w").await;
     wait_dropped(port, "buffer_full").await;
 
     let report = tokio::task::spawn_blocking(move || {
-        let lines = BufReader::new(reader).lines().map_while(Result::ok).filter(|line| !line.is_empty());
+        let lines = BufReader::new(reader)
+            .lines()
+            .map_while(Result::ok)
+            .filter(|line| !line.is_empty());
         let mut lines = lines.map(|line| serde_json::from_str::<serde_json::Value>(&line).expect("whole lines"));
         lines.find(|line| line["message"] == "log lines were dropped")
     });
-    let report = within("the report", RECOVERY_TIMEOUT, report).await.expect("read").expect("logged");
+    let report = within("the report", RECOVERY_TIMEOUT, report)
+        .await
+        .expect("read")
+        .expect("logged");
     assert!(report["buffer_full"].as_u64() > Some(1_000), "{report}");
     assert_serves(node, "after the reader has gone").await;
     assert!(node.stop().await.success());
@@ -125,11 +143,19 @@ async fn bad_connections_cannot_flood_the_log() {
     node.start().expect("spawn the server");
     assert_serves(node, "w").await;
     let before = node.log().lines().count();
-    for address in [node.location.internal.clone(), node.location.api.clone(), format!("127.0.0.1:{port}")] {
+    for address in [
+        node.location.internal.clone(),
+        node.location.api.clone(),
+        format!("127.0.0.1:{port}"),
+    ] {
         for _ in 0..300 {
             let mut stream = TcpStream::connect(&address).await.expect("connected");
             // The node may close the connection at any point.
-            drop(stream.write_all(b"GET /nothing HTTP/1.0\r\nPadding: longer than any preface\r\n\r\n").await);
+            drop(
+                stream
+                    .write_all(b"GET /nothing HTTP/1.0\r\nPadding: longer than any preface\r\n\r\n")
+                    .await,
+            );
             drop(within("the connection", RECOVERY_TIMEOUT, stream.read_to_end(&mut Vec::new())).await);
         }
     }
@@ -145,7 +171,14 @@ async fn dynamic_configuration_reloads_on_content_change_and_survives_bad_files(
     let replacements: [(Replace, &str); 4] = [
         (make_fifo, "not a regular file"),
         (|path| fs::create_dir(path).expect("created"), "Is a directory"),
-        (|path| File::create(path).and_then(|file| file.set_len(1 << 30)).expect("created"), "is larger than"),
+        (
+            |path| {
+                File::create(path)
+                    .and_then(|file| file.set_len(1 << 30))
+                    .expect("created")
+            },
+            "is larger than",
+        ),
         (|_| {}, "No such file"),
     ];
     join_all(replacements.map(|(replace, cause)| async move {
@@ -157,7 +190,9 @@ async fn dynamic_configuration_reloads_on_content_change_and_survives_bad_files(
         let write = |bytes| {
             let fresh = path.with_extension("new");
             fs::write(&fresh, limit(bytes)).expect("written");
-            File::open(&fresh).and_then(|file| file.set_modified(std::time::UNIX_EPOCH)).expect("the value is set");
+            File::open(&fresh)
+                .and_then(|file| file.set_modified(std::time::UNIX_EPOCH))
+                .expect("the value is set");
             fs::rename(fresh, &path).expect("renamed");
         };
         write(90);
@@ -172,7 +207,10 @@ async fn dynamic_configuration_reloads_on_content_change_and_survives_bad_files(
         replace(&path);
         wait_metric(port, "dynamic_config_rejected", |value| value == 1.0).await;
         node.wait_for_log(cause).await;
-        let error = api.start(&id, "W", "q", &(), "again").await.expect_err("the last good limit holds");
+        let error = api
+            .start(&id, "W", "q", &(), "again")
+            .await
+            .expect_err("the last good limit holds");
         assert_eq!(error.code(), tonic::Code::InvalidArgument, "{error}");
         assert!(node.stop().await.success());
     }))
@@ -188,33 +226,68 @@ async fn blocking_or_endless_configuration_file_does_not_hang_the_node() {
     node.flags = vec![format!("--dynamic-config={}", path.display())];
     node.start().expect("spawn the server");
     // Opening succeeds once the node has opened the FIFO. Holding it open keeps the node's read blocked.
-    let open = || async { rustix::fs::open(&path, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()) };
+    let open = || async {
+        rustix::fs::open(
+            &path,
+            OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC,
+            Mode::empty(),
+        )
+    };
     let _writer = until("a reader", RECOVERY_TIMEOUT, open).await;
     assert!(node.stop().await.success());
 
     for flag in ["--config", "--dynamic-config"] {
         node.flags = vec![format!("{flag}=/dev/zero")];
-        assert_error(&node.command().output().expect("run the command"), "/dev/zero: it is larger than");
+        assert_error(
+            &node.command().output().expect("run the command"),
+            "/dev/zero: it is larger than",
+        );
     }
 }
 
 #[tier(ci, idle)]
 async fn service_links_and_empty_variables_count_as_unset() {
     let mut variables = Vec::new();
-    for service in ["BRISTLECONE", "BRISTLECONE_METRICS", "BRISTLECONE_INTERNAL", "TEMPORAL", "TEMPORAL_FRONTEND"] {
+    for service in [
+        "BRISTLECONE",
+        "BRISTLECONE_METRICS",
+        "BRISTLECONE_INTERNAL",
+        "TEMPORAL",
+        "TEMPORAL_FRONTEND",
+    ] {
         let link = "tcp://10.0.0.1:9090";
-        let suffixes =
-            [("PORT", link), ("PORT_9090_TCP", link), ("SERVICE_HOST", "10.0.0.1"), ("SERVICE_PORT", "9090")];
+        let suffixes = [
+            ("PORT", link),
+            ("PORT_9090_TCP", link),
+            ("SERVICE_HOST", "10.0.0.1"),
+            ("SERVICE_PORT", "9090"),
+        ];
         variables.extend(suffixes.map(|(suffix, value)| (format!("{service}_{suffix}"), value)));
     }
-    for name in ["CONFIG", "JOIN", "TEST_SHARDS", "SET", "INSECURE", "LOG_FORMAT", "ADVERTISE", "DYNAMIC_CONFIG"] {
+    for name in [
+        "CONFIG",
+        "JOIN",
+        "TEST_SHARDS",
+        "SET",
+        "INSECURE",
+        "LOG_FORMAT",
+        "ADVERTISE",
+        "DYNAMIC_CONFIG",
+    ] {
         variables.push((format!("BRISTLECONE_{name}"), ""));
     }
-    for name in ["TEMPORAL_CONFIG_FILE", "TEMPORAL_API_KEY", "TEMPORAL_NAMESPACE", "TOKIO_WORKER_THREADS"] {
+    for name in [
+        "TEMPORAL_CONFIG_FILE",
+        "TEMPORAL_API_KEY",
+        "TEMPORAL_NAMESPACE",
+        "TOKIO_WORKER_THREADS",
+    ] {
         variables.push((name.to_string(), ""));
     }
     let set = |command: &mut Command| {
-        command.envs(variables.clone()).env("BRISTLECONE_UNRELATED", OsStr::from_bytes(b"\xff"));
+        command
+            .envs(variables.clone())
+            .env("BRISTLECONE_UNRELATED", OsStr::from_bytes(b"\xff"));
     };
     let (mut cluster, port) = single("environment");
     let node = cluster.node(1);
@@ -227,7 +300,10 @@ async fn service_links_and_empty_variables_count_as_unset() {
     cluster.wait_healthy().await;
     let address = cluster.address(1);
     let status = ["cluster", "status", "--allow-too-few-nodes", "--address", &address];
-    for words in [&status[..], &["config", "validate", "--config", &file.to_string_lossy()]] {
+    for words in [
+        &status[..],
+        &["config", "validate", "--config", &file.to_string_lossy()],
+    ] {
         let mut command = Command::new(server_binary());
         set(command.args(words));
         assert_success(&command.output().expect("run the command"));
@@ -252,9 +328,14 @@ fn error_names_the_invalid_variable() {
     ];
     for (words, name, value) in cases {
         let mut command = Command::new(server_binary());
-        command.args(words.split(' ')).env_clear().env(name, OsStr::from_bytes(value));
+        command
+            .args(words.split(' '))
+            .env_clear()
+            .env(name, OsStr::from_bytes(value));
         // If the node ignores the variable, this directory makes it fail instead of running forever.
-        command.env("BRISTLECONE_DATA_DIR", "/dev/null/data").env("BRISTLECONE_BOOTSTRAP", "true");
+        command
+            .env("BRISTLECONE_DATA_DIR", "/dev/null/data")
+            .env("BRISTLECONE_BOOTSTRAP", "true");
         assert_error(&command.output().expect("run the command"), name);
     }
 }

@@ -23,7 +23,13 @@ async fn activities_share_one_read_of_their_batch() {
     let api = Api::new(&cluster.addresses());
     api.start("wide", "W", "q", &(), "wide").await.expect("started");
     let task = poll_workflow(&api, NAMESPACE, "q").await;
-    complete(&api, NAMESPACE, task.task_token, (0..ACTIVITIES).map(|id| schedule(&id.to_string())).collect()).await;
+    complete(
+        &api,
+        NAMESPACE,
+        task.task_token,
+        (0..ACTIVITIES).map(|id| schedule(&id.to_string())).collect(),
+    )
+    .await;
 
     let mut ids = BTreeSet::new();
     for _ in 0..ACTIVITIES / POLLERS {
@@ -35,7 +41,10 @@ async fn activities_share_one_read_of_their_batch() {
     assert_eq!(ids.len(), ACTIVITIES);
     let metrics = scrape::get(metrics_port, "/metrics").await.expect("metrics");
     let is_reads = |line: &&str| line.starts_with("persistence_requests{") && line.contains("ReadHistoryBranch");
-    let reads: Option<usize> = metrics.lines().find(is_reads).and_then(|line| line.rsplit(' ').next()?.parse().ok());
+    let reads: Option<usize> = metrics
+        .lines()
+        .find(is_reads)
+        .and_then(|line| line.rsplit(' ').next()?.parse().ok());
     // A stall lets the cached batch expire, which costs another read.
     assert!(reads.is_some_and(|reads| (1..10).contains(&reads)), "{reads:?} reads");
 }

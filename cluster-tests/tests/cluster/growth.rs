@@ -33,12 +33,17 @@ async fn three_nodes_join_and_the_first_three_leave_at_once() {
     let api = Api::new(&cluster.addresses());
     for number in 0..WORKFLOWS {
         let input: String = (0..BYTES).map(|_| rand::rng().random_range('#'..='[')).collect();
-        api.start(&number.to_string(), "W", "unpolled", &input, &number.to_string()).await.expect("started");
+        api.start(&number.to_string(), "W", "unpolled", &input, &number.to_string())
+            .await
+            .expect("started");
     }
 
     let before = terms(&cluster).await;
     for number in 4..=6 {
-        cluster.network().limit_bandwidth(number, RATE).expect("limit the bandwidth");
+        cluster
+            .network()
+            .limit_bandwidth(number, RATE)
+            .expect("limit the bandwidth");
         cluster.add();
     }
     wait_until_spread(&cluster, 6, 5).await;
@@ -53,7 +58,10 @@ async fn three_nodes_join_and_the_first_three_leave_at_once() {
     }
     cluster.wait_healthy().await;
     assert_leader_changes(&cluster, &grown, 3).await;
-    assert_eq!(Api::new(&cluster.addresses()).count("").await.expect("counted"), WORKFLOWS as i64);
+    assert_eq!(
+        Api::new(&cluster.addresses()).count("").await.expect("counted"),
+        WORKFLOWS as i64
+    );
     cluster.assert_equal_replicas().await;
 }
 
@@ -67,10 +75,19 @@ async fn wait_until_spread(cluster: &Cluster, nodes: usize, meta_voters: usize) 
         let mut held = BTreeMap::<u64, usize>::new();
         for shard in &status.shards {
             let led = leader_of(&status, shard.group_id).map(|(_, led)| led);
-            ensure!(led.is_some_and(|led| led.voters == shard.replicas && led.learners.is_empty()), "{led:?}");
-            shard.replicas.iter().for_each(|node| *held.entry(*node).or_default() += 1);
+            ensure!(
+                led.is_some_and(|led| led.voters == shard.replicas && led.learners.is_empty()),
+                "{led:?}"
+            );
+            shard
+                .replicas
+                .iter()
+                .for_each(|node| *held.entry(*node).or_default() += 1);
         }
-        ensure!(held.len() == nodes && held.values().all(|count| *count <= (3 * SHARDS).div_ceil(nodes)), "{held:?}");
+        ensure!(
+            held.len() == nodes && held.values().all(|count| *count <= (3 * SHARDS).div_ceil(nodes)),
+            "{held:?}"
+        );
         ensure!(leader_of(&status, META_GROUP).is_some_and(|(_, led)| led.voters.len() == meta_voters));
         Ok(())
     })
@@ -84,9 +101,19 @@ async fn wait_for_disk_space(cluster: &Cluster) {
     until("disk space", RECOVERY_TIMEOUT, || async {
         sleep_for(Duration::from_millis(250)).await;
         let status = cluster.status().await?;
-        let first = (1..=3).map(|id| status.nodes.get(&id).filter(|reply| reply.groups.len() <= SHARDS)?.node.as_ref());
+        let first = (1..=3).map(|id| {
+            status
+                .nodes
+                .get(&id)
+                .filter(|reply| reply.groups.len() <= SHARDS)?
+                .node
+                .as_ref()
+        });
         let sizes: Vec<u64> = first.map(|node| node.map_or(0, |node| node.data_bytes)).collect();
-        ensure!(sizes.iter().all(|bytes| (total / 10..total / 10 * 9).contains(bytes)), "{sizes:?} of {total}");
+        ensure!(
+            sizes.iter().all(|bytes| (total / 10..total / 10 * 9).contains(bytes)),
+            "{sizes:?} of {total}"
+        );
         Ok(())
     })
     .await;

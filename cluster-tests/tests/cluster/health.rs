@@ -21,7 +21,10 @@ async fn an_idle_node_is_unready_until_every_peer_resolves_its_new_address() {
     (1..=3).for_each(|number| resolve(number, "127.0.0.1"));
     let internal = cluster.node(3).location.internal.clone();
     let advertised = internal.replace("127.0.0.1", "n3.test");
-    cluster.node(3).flags = vec![format!("--internal-advertise={advertised}"), format!("--metrics-port={port}")];
+    cluster.node(3).flags = vec![
+        format!("--internal-advertise={advertised}"),
+        format!("--metrics-port={port}"),
+    ];
     cluster.start_all();
     cluster.wait_healthy().await;
     // Node 2 leads nothing, so no replica of node 3 will show that it is stale. Nor will a move of leaders to node 3.
@@ -48,7 +51,12 @@ async fn an_idle_node_is_unready_until_every_peer_resolves_its_new_address() {
 
     resolve(1, "127.0.0.2");
     unready_with(&format!("node {second} does not reach it")).await;
-    wait_unhealthy(&cluster, 1, &format!("(n3) is not ready: node {second} does not reach it")).await;
+    wait_unhealthy(
+        &cluster,
+        1,
+        &format!("(n3) is not ready: node {second} does not reach it"),
+    )
+    .await;
     wait_unhealthy(&cluster, 1, &format!("(n2) cannot connect to node {third} (n3)")).await;
     assert!(!cluster.node(3).log().split_off(logged).contains("ready=true"));
 
@@ -61,9 +69,17 @@ async fn a_file_that_would_stop_a_restart_makes_the_cluster_unhealthy() {
     let mut cluster = Cluster::secured("bad-files", 1);
     let certs = cluster.certs().clone();
     let [config, dynamic, key] = ["node.toml", "dynamic.yaml", "backup.key"].map(|name| certs.path(name));
-    assert_success(&Command::new(server_binary()).args(["backup", "generate-key", &key]).output().expect("run"));
-    fs::write(&config, format!("replication-factor = 1\ndynamic-config = '{dynamic}'\nbackup-key-file = '{key}'"))
-        .expect("written");
+    assert_success(
+        &Command::new(server_binary())
+            .args(["backup", "generate-key", &key])
+            .output()
+            .expect("run"),
+    );
+    fs::write(
+        &config,
+        format!("replication-factor = 1\ndynamic-config = '{dynamic}'\nbackup-key-file = '{key}'"),
+    )
+    .expect("written");
     fs::write(&dynamic, "limit.maxIDLenght: [{value: 9}]").expect("written");
     cluster.node(1).flags.push(format!("--config={config}"));
     cluster.start_all();
@@ -82,16 +98,25 @@ async fn a_file_that_would_stop_a_restart_makes_the_cluster_unhealthy() {
             (key, "no key"),
             (own(&mut cluster, "peer-keys"), "corrupt"),
         ],
-        vec![(config, "archival-uri = hush"), (own(&mut cluster, "identity"), "corrupt")],
+        vec![
+            (config, "archival-uri = hush"),
+            (own(&mut cluster, "identity"), "corrupt"),
+        ],
     ];
     for broken in rounds {
-        let originals: Vec<_> = broken.iter().map(|(path, _)| (path, fs::read(path).expect("read"))).collect();
+        let originals: Vec<_> = broken
+            .iter()
+            .map(|(path, _)| (path, fs::read(path).expect("read")))
+            .collect();
         for (path, content) in &broken {
             fs::write(path, content).expect("written");
         }
         for (path, _) in &broken {
             let report = wait_unhealthy(&cluster, 1, path).await;
-            assert!(report.contains("would fail to restart") && !report.contains("hush"), "{report}");
+            assert!(
+                report.contains("would fail to restart") && !report.contains("hush"),
+                "{report}"
+            );
             assert!(!report.contains("not ready"), "{report}");
         }
         for (path, content) in originals {
@@ -114,7 +139,10 @@ async fn wait_unhealthy(cluster: &Cluster, number: usize, problem: &str) -> Stri
         let output = cluster.cli(number, &["health"]);
         let report = stdout(&output);
         let mut problems = report.lines().filter(|line| !line.starts_with("warning"));
-        ensure!(output.status.code() == Some(2) && problems.any(|line| line.contains(problem)), "{output:?}");
+        ensure!(
+            output.status.code() == Some(2) && problems.any(|line| line.contains(problem)),
+            "{output:?}"
+        );
         Ok(report)
     })
     .await

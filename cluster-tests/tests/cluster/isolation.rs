@@ -83,7 +83,9 @@ async fn a_run_cannot_be_reached_through_a_namespace_that_shares_its_slot() {
 
     intrude(&api, &owned).await;
     // Repeat while the intruder has its own workflow and activity with the same ids.
-    start(&api, INTRUDER, &owned.workflow_id, QUEUE).await.expect("the id is free in this namespace");
+    start(&api, INTRUDER, &owned.workflow_id, QUEUE)
+        .await
+        .expect("the id is free in this namespace");
     start_activity(&api, INTRUDER, &owned.activity_id).await;
     intrude(&api, &owned).await;
     signal_from_a_workflow(&api, &owned).await;
@@ -104,17 +106,27 @@ async fn lagging_node_does_not_reject_new_metadata() {
 
     cluster.node(behind).pause();
     register(&api, "new").await;
-    let request = DeleteNamespaceRequest { namespace: "reused".into(), ..Default::default() };
-    operator(&cluster.address(leader)).delete_namespace(request).await.expect("deleted");
+    let request = DeleteNamespaceRequest {
+        namespace: "reused".into(),
+        ..Default::default()
+    };
+    operator(&cluster.address(leader))
+        .delete_namespace(request)
+        .await
+        .expect("deleted");
     register(&api, "reused").await;
     start(&api, "reused", "w", QUEUE).await.expect("started");
     let request = AddSearchAttributesRequest {
         namespace: "old".into(),
         search_attributes: [("Color".to_string(), IndexedValueType::Keyword.into())].into(),
     };
-    operator(&cluster.address(leader)).add_search_attributes(request).await.expect("added");
-    let color =
-        SearchAttributes { indexed_fields: [("Color".to_string(), payloads(&"red").payloads[0].clone())].into() };
+    operator(&cluster.address(leader))
+        .add_search_attributes(request)
+        .await
+        .expect("added");
+    let color = SearchAttributes {
+        indexed_fields: [("Color".to_string(), payloads(&"red").payloads[0].clone())].into(),
+    };
     let calls = async {
         let mut errors = Vec::new();
         // Enough ids to reach every shard, including one that the stale node believes it leads.
@@ -142,18 +154,31 @@ async fn lagging_node_does_not_reject_new_metadata() {
             call!(
                 stale,
                 count_workflow_executions,
-                CountWorkflowExecutionsRequest { namespace: "old".into(), query: "Color = 'red'".into() }
+                CountWorkflowExecutionsRequest {
+                    namespace: "old".into(),
+                    query: "Color = 'red'".into()
+                }
             )
         };
         let reused = async {
             call!(
                 stale,
                 describe_workflow_execution,
-                DescribeWorkflowExecutionRequest { namespace: "reused".into(), execution: Some(execution("w", "")) }
+                DescribeWorkflowExecutionRequest {
+                    namespace: "reused".into(),
+                    execution: Some(execution("w", ""))
+                }
             )
         };
         let (starts, count, reused) = tokio::join!(futures::future::join_all(starts), count, reused);
-        errors.extend(starts.into_iter().flatten().flatten().chain(count.err()).chain(reused.err()));
+        errors.extend(
+            starts
+                .into_iter()
+                .flatten()
+                .flatten()
+                .chain(count.err())
+                .chain(reused.err()),
+        );
         errors
     };
     // The requests are already in the node's socket when it resumes, so they race with its replica catching up.
@@ -162,11 +187,18 @@ async fn lagging_node_does_not_reject_new_metadata() {
         cluster.node(behind).resume();
     };
     let (errors, ()) = tokio::join!(calls, resume);
-    assert!(errors.iter().all(|error| error.code() == Code::Unavailable), "{errors:?}");
+    assert!(
+        errors.iter().all(|error| error.code() == Code::Unavailable),
+        "{errors:?}"
+    );
 
     let patient = Api::new(&[cluster.address(behind)]);
-    start(&patient, "new", "later", QUEUE).await.expect("the node has caught up");
-    let unknown = start(&patient, "never-registered", "w", QUEUE).await.expect_err("no such namespace");
+    start(&patient, "new", "later", QUEUE)
+        .await
+        .expect("the node has caught up");
+    let unknown = start(&patient, "never-registered", "w", QUEUE)
+        .await
+        .expect_err("no such namespace");
     assert_eq!(unknown.code(), Code::NotFound);
 }
 
@@ -184,7 +216,13 @@ async fn set_up(api: &Api, workflow_id: String, activity_id: String) -> Owned {
     .expect("terminated");
     let open_run = start(api, OWNER, &workflow_id, QUEUE).await.expect("started");
     let activity_run = start_activity(api, OWNER, &activity_id).await;
-    Owned { workflow_id, closed_run, open_run, activity_id, activity_run }
+    Owned {
+        workflow_id,
+        closed_run,
+        open_run,
+        activity_id,
+        activity_run,
+    }
 }
 
 async fn tokens_stay_in_their_namespace(api: &Api, owned: &Owned) {
@@ -202,13 +240,19 @@ async fn tokens_stay_in_their_namespace(api: &Api, owned: &Owned) {
             code,
             api,
             respond_workflow_task_completed,
-            RespondWorkflowTaskCompletedRequest { namespace: namespace.into(), task_token: token.clone() }
+            RespondWorkflowTaskCompletedRequest {
+                namespace: namespace.into(),
+                task_token: token.clone()
+            }
         );
         fails!(
             code,
             api,
             respond_workflow_task_failed,
-            RespondWorkflowTaskFailedRequest { namespace: namespace.into(), task_token: token.clone() }
+            RespondWorkflowTaskFailedRequest {
+                namespace: namespace.into(),
+                task_token: token.clone()
+            }
         );
         // A valid token for another kind of task yields NOT_FOUND in any namespace.
         let code = if namespace == INTRUDER { Code::NotFound } else { code };
@@ -216,7 +260,10 @@ async fn tokens_stay_in_their_namespace(api: &Api, owned: &Owned) {
             code,
             api,
             respond_query_task_completed,
-            RespondQueryTaskCompletedRequest { namespace: namespace.into(), task_token: token.clone() }
+            RespondQueryTaskCompletedRequest {
+                namespace: namespace.into(),
+                task_token: token.clone()
+            }
         );
     }
     complete(api, OWNER, token, vec![schedule_activity("a", QUEUE)]).await;
@@ -253,7 +300,11 @@ async fn tokens_stay_in_their_namespace(api: &Api, owned: &Owned) {
     let page = call!(
         api,
         get_workflow_execution_history,
-        GetWorkflowExecutionHistoryRequest { namespace: OWNER.into(), execution: run(), maximum_page_size: 1 }
+        GetWorkflowExecutionHistoryRequest {
+            namespace: OWNER.into(),
+            execution: run(),
+            maximum_page_size: 1
+        }
     );
     let token = page.expect("read").next_page_token;
     assert!(!token.is_empty());
@@ -278,21 +329,34 @@ async fn tokens_stay_in_their_namespace(api: &Api, owned: &Owned) {
         }
     );
 
-    let page =
-        call!(api, list_workflow_executions, ListWorkflowExecutionsRequest { namespace: OWNER.into(), page_size: 1 });
+    let page = call!(
+        api,
+        list_workflow_executions,
+        ListWorkflowExecutionsRequest {
+            namespace: OWNER.into(),
+            page_size: 1
+        }
+    );
     let token = page.expect("listed").next_page_token;
     assert!(!token.is_empty());
     fails!(
         Code::InvalidArgument,
         api,
         list_workflow_executions,
-        ListWorkflowExecutionsRequest { namespace: INTRUDER.into(), page_size: 1, next_page_token: token }
+        ListWorkflowExecutionsRequest {
+            namespace: INTRUDER.into(),
+            page_size: 1,
+            next_page_token: token
+        }
     );
 
     let described = call!(
         api,
         describe_activity_execution,
-        DescribeActivityExecutionRequest { namespace: OWNER.into(), activity_id: owned.activity_id.clone() }
+        DescribeActivityExecutionRequest {
+            namespace: OWNER.into(),
+            activity_id: owned.activity_id.clone()
+        }
     );
     let foreign = call!(
         api,
@@ -318,7 +382,10 @@ async fn intrude(api: &Api, owned: &Owned) {
     for run_id in [&owned.open_run, &owned.closed_run] {
         let run = || Some(execution(&owned.workflow_id, run_id));
         let close_event = HistoryEventFilterType::CloseEvent.into();
-        not_found!(get_workflow_execution_history, GetWorkflowExecutionHistoryRequest { execution: run() });
+        not_found!(
+            get_workflow_execution_history,
+            GetWorkflowExecutionHistoryRequest { execution: run() }
+        );
         not_found!(
             get_workflow_execution_history,
             GetWorkflowExecutionHistoryRequest {
@@ -331,23 +398,37 @@ async fn intrude(api: &Api, owned: &Owned) {
             get_workflow_execution_history_reverse,
             GetWorkflowExecutionHistoryReverseRequest { execution: run() }
         );
-        not_found!(describe_workflow_execution, DescribeWorkflowExecutionRequest { execution: run() });
+        not_found!(
+            describe_workflow_execution,
+            DescribeWorkflowExecutionRequest { execution: run() }
+        );
         not_found!(
             query_workflow,
             QueryWorkflowRequest {
                 execution: run(),
-                query: Some(WorkflowQuery { query_type: "q".into(), ..Default::default() })
+                query: Some(WorkflowQuery {
+                    query_type: "q".into(),
+                    ..Default::default()
+                })
             }
         );
         not_found!(
             signal_workflow_execution,
-            SignalWorkflowExecutionRequest { workflow_execution: run(), signal_name: "s".into() }
+            SignalWorkflowExecutionRequest {
+                workflow_execution: run(),
+                signal_name: "s".into()
+            }
         );
         not_found!(
             request_cancel_workflow_execution,
-            RequestCancelWorkflowExecutionRequest { workflow_execution: run() }
+            RequestCancelWorkflowExecutionRequest {
+                workflow_execution: run()
+            }
         );
-        not_found!(reset_sticky_task_queue, ResetStickyTaskQueueRequest { execution: run() });
+        not_found!(
+            reset_sticky_task_queue,
+            ResetStickyTaskQueueRequest { execution: run() }
+        );
         not_found!(
             reset_workflow_execution,
             ResetWorkflowExecutionRequest {
@@ -367,7 +448,10 @@ async fn intrude(api: &Api, owned: &Owned) {
         not_found!(
             poll_workflow_execution_update,
             PollWorkflowExecutionUpdateRequest {
-                update_ref: Some(update::v1::UpdateRef { workflow_execution: run(), update_id: "u".into() })
+                update_ref: Some(update::v1::UpdateRef {
+                    workflow_execution: run(),
+                    update_id: "u".into()
+                })
             }
         );
         not_found!(
@@ -375,20 +459,31 @@ async fn intrude(api: &Api, owned: &Owned) {
             UpdateWorkflowExecutionOptionsRequest {
                 workflow_execution: run(),
                 workflow_execution_options: Some(workflow::v1::WorkflowExecutionOptions::default()),
-                update_mask: Some(FieldMask { paths: vec!["priority".into()] }),
+                update_mask: Some(FieldMask {
+                    paths: vec!["priority".into()]
+                }),
             }
         );
         not_found!(
             pause_workflow_execution,
-            PauseWorkflowExecutionRequest { workflow_id: owned.workflow_id.clone(), run_id: run_id.clone() }
+            PauseWorkflowExecutionRequest {
+                workflow_id: owned.workflow_id.clone(),
+                run_id: run_id.clone()
+            }
         );
         not_found!(
             unpause_workflow_execution,
-            UnpauseWorkflowExecutionRequest { workflow_id: owned.workflow_id.clone(), run_id: run_id.clone() }
+            UnpauseWorkflowExecutionRequest {
+                workflow_id: owned.workflow_id.clone(),
+                run_id: run_id.clone()
+            }
         );
         not_found!(
             pause_activity,
-            PauseActivityRequest { execution: run(), activity: Some(pause_activity_request::Activity::Id("a".into())) }
+            PauseActivityRequest {
+                execution: run(),
+                activity: Some(pause_activity_request::Activity::Id("a".into()))
+            }
         );
         not_found!(
             unpause_activity,
@@ -399,7 +494,10 @@ async fn intrude(api: &Api, owned: &Owned) {
         );
         not_found!(
             reset_activity,
-            ResetActivityRequest { execution: run(), activity: Some(reset_activity_request::Activity::Id("a".into())) }
+            ResetActivityRequest {
+                execution: run(),
+                activity: Some(reset_activity_request::Activity::Id("a".into()))
+            }
         );
         not_found!(
             update_activity_options,
@@ -409,12 +507,23 @@ async fn intrude(api: &Api, owned: &Owned) {
                 restore_original: true,
             }
         );
-        not_found!(terminate_workflow_execution, TerminateWorkflowExecutionRequest { workflow_execution: run() });
-        not_found!(delete_workflow_execution, DeleteWorkflowExecutionRequest { workflow_execution: run() });
+        not_found!(
+            terminate_workflow_execution,
+            TerminateWorkflowExecutionRequest {
+                workflow_execution: run()
+            }
+        );
+        not_found!(
+            delete_workflow_execution,
+            DeleteWorkflowExecutionRequest {
+                workflow_execution: run()
+            }
+        );
     }
-    for (workflow_id, activity_id, run_id) in
-        [(owned.workflow_id.as_str(), "a", &owned.open_run), ("", owned.activity_id.as_str(), &owned.activity_run)]
-    {
+    for (workflow_id, activity_id, run_id) in [
+        (owned.workflow_id.as_str(), "a", &owned.open_run),
+        ("", owned.activity_id.as_str(), &owned.activity_run),
+    ] {
         macro_rules! by_id {
             ($($rpc:ident: $request:ident),*) => {$(
                 not_found!($rpc, $request { workflow_id: workflow_id.into(), activity_id: activity_id.into(), run_id: run_id.clone() });
@@ -439,7 +548,9 @@ async fn intrude(api: &Api, owned: &Owned) {
                     heartbeat_timeout: hour(),
                     ..Default::default()
                 }),
-                update_mask: Some(FieldMask { paths: vec!["heartbeat_timeout".into()] }),
+                update_mask: Some(FieldMask {
+                    paths: vec!["heartbeat_timeout".into()]
+                }),
             }
         );
     }
@@ -468,12 +579,28 @@ async fn signal_from_a_workflow(api: &Api, owned: &Owned) {
     };
     let command = Command {
         command_type: CommandType::SignalExternalWorkflowExecution.into(),
-        attributes: Some(command::Attributes::SignalExternalWorkflowExecutionCommandAttributes(signal)),
+        attributes: Some(command::Attributes::SignalExternalWorkflowExecutionCommandAttributes(
+            signal,
+        )),
         ..Default::default()
     };
-    complete(api, INTRUDER, poll_workflow(api, INTRUDER, "senders").await.task_token, vec![command]).await;
-    let events = poll_workflow(api, INTRUDER, "senders").await.history.unwrap_or_default().events;
-    assert!(events.iter().any(|event| event.event_type() == EventType::SignalExternalWorkflowExecutionFailed));
+    complete(
+        api,
+        INTRUDER,
+        poll_workflow(api, INTRUDER, "senders").await.task_token,
+        vec![command],
+    )
+    .await;
+    let events = poll_workflow(api, INTRUDER, "senders")
+        .await
+        .history
+        .unwrap_or_default()
+        .events;
+    assert!(
+        events
+            .iter()
+            .any(|event| event.event_type() == EventType::SignalExternalWorkflowExecutionFailed)
+    );
 }
 
 /// Returns the events of both runs and the standalone activity's state transition count.
@@ -488,7 +615,12 @@ async fn owners_view(api: &Api, owned: &Owned) -> (Vec<HistoryEvent>, i64) {
                 execution: Some(execution(&owned.workflow_id, run_id))
             }
         );
-        events.extend(page.expect("the owner reads its run").history.unwrap_or_default().events);
+        events.extend(
+            page.expect("the owner reads its run")
+                .history
+                .unwrap_or_default()
+                .events,
+        );
     }
     let described = call!(
         api,
@@ -499,7 +631,14 @@ async fn owners_view(api: &Api, owned: &Owned) -> (Vec<HistoryEvent>, i64) {
             run_id: owned.activity_run.clone()
         }
     );
-    (events, described.expect("the owner reads its activity").info.unwrap_or_default().state_transition_count)
+    (
+        events,
+        described
+            .expect("the owner reads its activity")
+            .info
+            .unwrap_or_default()
+            .state_transition_count,
+    )
 }
 
 // ---------------------------------------------------------------- shared with quarantine.rs
@@ -531,15 +670,31 @@ pub fn edit_rows(cluster: &mut Cluster, mut edit: impl FnMut(&mut BatchBuilder, 
 
 /// Registers a namespace and returns its id.
 pub async fn register(api: &Api, name: &str) -> String {
-    let retention = prost_types::Duration { seconds: 3 * 86_400, nanos: 0 };
+    let retention = prost_types::Duration {
+        seconds: 3 * 86_400,
+        nanos: 0,
+    };
     let registered = call!(
         api,
         register_namespace,
-        RegisterNamespaceRequest { namespace: name.into(), workflow_execution_retention_period: Some(retention) }
+        RegisterNamespaceRequest {
+            namespace: name.into(),
+            workflow_execution_retention_period: Some(retention)
+        }
     );
     // A retry returns ALREADY_EXISTS if the first attempt succeeded.
-    assert!(registered.as_ref().err().is_none_or(|error| error.code() == Code::AlreadyExists), "{registered:?}");
-    let described = call!(api, describe_namespace, DescribeNamespaceRequest { namespace: name.into() });
+    assert!(
+        registered
+            .as_ref()
+            .err()
+            .is_none_or(|error| error.code() == Code::AlreadyExists),
+        "{registered:?}"
+    );
+    let described = call!(
+        api,
+        describe_namespace,
+        DescribeNamespaceRequest { namespace: name.into() }
+    );
     described.expect("registered").namespace_info.unwrap_or_default().id
 }
 
@@ -580,9 +735,14 @@ pub async fn poll_workflow(api: &Api, namespace: &str, task_queue: &str) -> Poll
     let task = call!(
         api,
         poll_workflow_task_queue,
-        PollWorkflowTaskQueueRequest { namespace: namespace.into(), task_queue: queue(task_queue) }
+        PollWorkflowTaskQueueRequest {
+            namespace: namespace.into(),
+            task_queue: queue(task_queue)
+        }
     );
-    Some(task.expect("polled")).filter(|task| !task.task_token.is_empty()).expect("a workflow task")
+    Some(task.expect("polled"))
+        .filter(|task| !task.task_token.is_empty())
+        .expect("a workflow task")
 }
 
 pub async fn poll_activity(api: &Api, namespace: &str, task_queue: &str) -> PollActivityTaskQueueResponse {
@@ -590,16 +750,25 @@ pub async fn poll_activity(api: &Api, namespace: &str, task_queue: &str) -> Poll
     let task = call!(
         api,
         poll_activity_task_queue,
-        PollActivityTaskQueueRequest { namespace: namespace.into(), task_queue: queue(task_queue) }
+        PollActivityTaskQueueRequest {
+            namespace: namespace.into(),
+            task_queue: queue(task_queue)
+        }
     );
-    Some(task.expect("polled")).filter(|task| !task.task_token.is_empty()).expect("an activity task")
+    Some(task.expect("polled"))
+        .filter(|task| !task.task_token.is_empty())
+        .expect("an activity task")
 }
 
 pub async fn complete(api: &Api, namespace: &str, task_token: Bytes, commands: Vec<Command>) {
     call!(
         api,
         respond_workflow_task_completed,
-        RespondWorkflowTaskCompletedRequest { namespace: namespace.into(), task_token: task_token, commands: commands }
+        RespondWorkflowTaskCompletedRequest {
+            namespace: namespace.into(),
+            task_token: task_token,
+            commands: commands
+        }
     )
     .expect("completed");
 }
@@ -621,22 +790,36 @@ pub fn schedule_activity(activity_id: &str, task_queue: &str) -> Command {
 
 pub fn update_request() -> update::v1::Request {
     update::v1::Request {
-        meta: Some(update::v1::Meta { update_id: "u".into(), ..Default::default() }),
-        input: Some(update::v1::Input { name: "update".into(), ..Default::default() }),
+        meta: Some(update::v1::Meta {
+            update_id: "u".into(),
+            ..Default::default()
+        }),
+        input: Some(update::v1::Input {
+            name: "update".into(),
+            ..Default::default()
+        }),
         ..Default::default()
     }
 }
 
 pub fn operator(address: &str) -> OperatorServiceClient<Channel> {
-    OperatorServiceClient::new(Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy())
+    OperatorServiceClient::new(
+        Endpoint::from_shared(format!("http://{address}"))
+            .expect("an address")
+            .connect_lazy(),
+    )
 }
 
 pub fn queue(name: &str) -> Option<TaskQueue> {
-    Some(TaskQueue { name: name.into(), ..Default::default() })
+    Some(TaskQueue {
+        name: name.into(),
+        ..Default::default()
+    })
 }
 
 pub fn patient(api: &Api) -> Api {
-    api.clone().with_timeouts(Duration::from_secs(60), Duration::from_secs(60))
+    api.clone()
+        .with_timeouts(Duration::from_secs(60), Duration::from_secs(60))
 }
 
 fn request_id() -> String {
@@ -645,9 +828,14 @@ fn request_id() -> String {
 }
 
 pub fn accepted() -> Option<update::v1::WaitPolicy> {
-    Some(update::v1::WaitPolicy { lifecycle_stage: UpdateWorkflowExecutionLifecycleStage::Accepted.into() })
+    Some(update::v1::WaitPolicy {
+        lifecycle_stage: UpdateWorkflowExecutionLifecycleStage::Accepted.into(),
+    })
 }
 
 pub fn hour() -> Option<prost_types::Duration> {
-    Some(prost_types::Duration { seconds: 3_600, nanos: 0 })
+    Some(prost_types::Duration {
+        seconds: 3_600,
+        nanos: 0,
+    })
 }

@@ -28,12 +28,22 @@ const JOB_READS_MAX: [f64; 2] = [1_000.0, 100_000.0];
 async fn reads_do_not_grow_with_the_store() {
     let (small, large) = tokio::join!(measure(RUNS), measure(10 * RUNS));
     println!("rows and bytes read: {small:?} from the small store, {large:?} from the large one");
-    for (what, small, large) in [("calls", small.calls, large.calls), ("deletion", small.deletion, large.deletion)] {
+    for (what, small, large) in [
+        ("calls", small.calls, large.calls),
+        ("deletion", small.deletion, large.deletion),
+    ] {
         assert!(small.iter().all(|read| *read > 0.0), "{what}");
-        assert!(small.iter().zip(large).all(|(small, large)| large < 2.0 * small), "{what}: {small:?}, {large:?}");
+        assert!(
+            small.iter().zip(large).all(|(small, large)| large < 2.0 * small),
+            "{what}: {small:?}, {large:?}"
+        );
     }
     // Rows that are still in the write buffer are not counted, so the two stores cannot be compared.
-    assert!(large.jobs.iter().zip(JOB_READS_MAX).all(|(read, max)| *read < max), "{:?}", large.jobs);
+    assert!(
+        large.jobs.iter().zip(JOB_READS_MAX).all(|(read, max)| *read < max),
+        "{:?}",
+        large.jobs
+    );
 }
 
 /// Rows and bytes that a node has read.
@@ -49,18 +59,30 @@ struct Reads {
 
 async fn measure(runs: usize) -> Reads {
     let (mut cluster, port) = (Cluster::unstarted(&format!("store-of-{runs}"), 1), free_port());
-    cluster.node(1).flags.extend(["--metrics-port".into(), port.to_string()]);
+    cluster
+        .node(1)
+        .flags
+        .extend(["--metrics-port".into(), port.to_string()]);
     let directory = archival::shared_directory(&mut cluster);
-    let backups = Backups { uri: format!("{directory}/backups"), key_file: None, environment: Vec::new() };
+    let backups = Backups {
+        uri: format!("{directory}/backups"),
+        key_file: None,
+        environment: Vec::new(),
+    };
     backups.prepare(&mut cluster);
     // Frequent retention sweeps would make the reads depend on the time that each step takes.
     let delay = "--set=history.archivalProcessorArchiveDelay=100ms";
-    cluster.node(1).flags.extend([format!("--archival-uri={directory}/archive"), delay.into()]);
+    cluster
+        .node(1)
+        .flags
+        .extend([format!("--archival-uri={directory}/archive"), delay.into()]);
     cluster.start_all();
     cluster.wait_healthy().await;
     let api = &Api::new(&cluster.addresses());
     let start = |number: usize| async move {
-        api.start(&format!("w-{number}"), "W", "unpolled", &number, "once").await.expect("started")
+        api.start(&format!("w-{number}"), "W", "unpolled", &number, "once")
+            .await
+            .expect("started")
     };
     stream::iter(0..runs).map(start).buffer_unordered(16).count().await;
     archival::enable(api, "", Duration::from_secs(86_400)).await;
@@ -110,19 +132,32 @@ async fn read_so_far(cluster: &Cluster, port: u16) -> [f64; 2] {
         })
         .await;
     }
-    [metric("storage_read_rows").await.expect("sampled"), metric("storage_read_bytes").await.expect("sampled")]
+    [
+        metric("storage_read_rows").await.expect("sampled"),
+        metric("storage_read_bytes").await.expect("sampled"),
+    ]
 }
 
 async fn delete_namespace(cluster: &Cluster, api: &Api) {
     let id = api.namespace_id().await.expect("described");
     let mut operator = OperatorServiceClient::new(connect(&cluster.address(1)).await.expect("connected"));
-    let request = DeleteNamespaceRequest { namespace: NAMESPACE.into(), ..Default::default() };
+    let request = DeleteNamespaceRequest {
+        namespace: NAMESPACE.into(),
+        ..Default::default()
+    };
     operator.delete_namespace(request).await.expect("deleted");
     until_costly("the end of the namespace's record", 2 * RECOVERY_TIMEOUT, || async {
-        let request = DescribeNamespaceRequest { id: id.clone(), ..Default::default() };
-        let described =
-            api.call(request, |mut client, request| async move { client.describe_namespace(request).await });
-        ensure!(described.await.is_err_and(|status| status.code() == Code::NotFound), "it still exists");
+        let request = DescribeNamespaceRequest {
+            id: id.clone(),
+            ..Default::default()
+        };
+        let described = api.call(request, |mut client, request| async move {
+            client.describe_namespace(request).await
+        });
+        ensure!(
+            described.await.is_err_and(|status| status.code() == Code::NotFound),
+            "it still exists"
+        );
         Ok(())
     })
     .await;

@@ -29,7 +29,12 @@ const POLL: &str = "/temporal.api.workflowservice.v1.WorkflowService/PollActivit
 /// The lowest open-file limit that a node accepts. It leaves 46 connections for the API, 32 for peers, 16 for metrics.
 const OPEN_FILES: usize = 256;
 /// Initial bytes for a connection, each of which leaves the handshake incomplete on every port.
-const UNFINISHED: [&[u8]; 4] = [b"", b"PRI * HTTP/2.0\r\n", PREFACE, b"GET /metrics HTTP/1.1\r\nHost: a\r\n"];
+const UNFINISHED: [&[u8]; 4] = [
+    b"",
+    b"PRI * HTTP/2.0\r\n",
+    PREFACE,
+    b"GET /metrics HTTP/1.1\r\nHost: a\r\n",
+];
 
 #[tier(ci)]
 async fn unread_resets_take_little_memory() {
@@ -38,14 +43,25 @@ async fn unread_resets_take_little_memory() {
     let flood = |address: String| async move {
         let mut client = Http2::connect(&address).await;
         for stream in (1..400_000).step_by(2) {
-            if tokio::time::timeout(Duration::from_secs(1), client.provoke_reset(stream)).await.is_err() {
+            if tokio::time::timeout(Duration::from_secs(1), client.provoke_reset(stream))
+                .await
+                .is_err()
+            {
                 break;
             }
         }
     };
     // Several connections keep all of the node's threads busy, so that its tasks queue up.
-    (0..4).map(|_| flood(address.clone())).collect::<JoinSet<()>>().join_all().await;
-    let grown = cluster.node(1).peak_memory().zip(before).map(|(after, before)| after - before);
+    (0..4)
+        .map(|_| flood(address.clone()))
+        .collect::<JoinSet<()>>()
+        .join_all()
+        .await;
+    let grown = cluster
+        .node(1)
+        .peak_memory()
+        .zip(before)
+        .map(|(after, before)| after - before);
     assert!(grown.is_some_and(|mib| mib < 100), "the node grew by {grown:?} MiB");
 }
 
@@ -57,11 +73,20 @@ async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
     node.open_files = Some(100);
     node.start().expect("spawn the server");
     assert_eq!(node.wait_for_exit(TIMEOUT).await.code(), Some(1));
-    assert!(node.log().contains("the limit on open files is 100, but a node needs at least 256"), "{}", node.log());
+    assert!(
+        node.log()
+            .contains("the limit on open files is 100, but a node needs at least 256"),
+        "{}",
+        node.log()
+    );
     node.open_files = Some(OPEN_FILES);
     node.start().expect("spawn the server");
     let (pid, started) = (node.pid().expect("the process is running"), Instant::now());
-    let ports = [node.location.api.clone(), node.location.internal.clone(), format!("127.0.0.1:{port}")];
+    let ports = [
+        node.location.api.clone(),
+        node.location.internal.clone(),
+        format!("127.0.0.1:{port}"),
+    ];
     until("readiness", TIMEOUT, || get(port, "/readyz")).await;
     let mut established = Http2::connect(&ports[0]).await;
     assert!(established.is_served(1).await);
@@ -85,8 +110,13 @@ async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
     for round in 0..5 {
         get(port, "/healthz").await.expect("probes are served");
         let id = format!("during-{round}");
-        Api::new(&ports[..1]).start(&id, "W", "q", &(), &id).await.expect("new clients are served");
-        let open = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("the process is running").count();
+        Api::new(&ports[..1])
+            .start(&id, "W", "q", &(), &id)
+            .await
+            .expect("new clients are served");
+        let open = std::fs::read_dir(format!("/proc/{pid}/fd"))
+            .expect("the process is running")
+            .count();
         assert!(open < OPEN_FILES * 3 / 4, "{open} open files leave too few for storage");
     }
     until("cluster health", TIMEOUT, || async {
@@ -94,13 +124,19 @@ async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
         output.status.success().then_some(()).ok_or(output)
     })
     .await;
-    assert!(established.is_served(3).await, "the flood must not evict established connections");
+    assert!(
+        established.is_served(3).await,
+        "the flood must not evict established connections"
+    );
     flood.shutdown().await;
 
     let log = cluster.node(1).log();
     assert!(log.contains("the limit on open files is low"), "{log}");
     let warnings = log.matches("connection limit reached").count() as u64;
-    assert!((3..=3 * (started.elapsed().as_secs() / 10 + 1)).contains(&warnings), "{log}");
+    assert!(
+        (3..=3 * (started.elapsed().as_secs() / 10 + 1)).contains(&warnings),
+        "{log}"
+    );
     assert!(!log.contains("Too many open files"), "{log}");
     assert_eq!(metric(port, "process_max_fds").await, Some(256.0));
     assert_eq!(metric(port, "file_budget{share=\"api\"}").await, Some(46.0));
@@ -120,11 +156,16 @@ async fn operators_are_served_while_every_connection_is_busy() {
     let rejected = until("a full port", TIMEOUT, || {
         let api = Api::once(&address).with_timeouts(Duration::from_secs(70), Duration::ZERO);
         pollers.spawn(async move {
-            api.call(poll(), |mut client, request| async move { client.poll_activity_task_queue(request).await }).await
+            api.call(poll(), |mut client, request| async move {
+                client.poll_activity_task_queue(request).await
+            })
+            .await
         });
         let ended = pollers.try_join_next().and_then(|ended| ended.expect("no panic").err());
         async {
-            ended.filter(|status| status.message().contains("connection limit")).ok_or("no connection was rejected yet")
+            ended
+                .filter(|status| status.message().contains("connection limit"))
+                .ok_or("no connection was rejected yet")
         }
     })
     .await;
@@ -155,11 +196,18 @@ async fn unfinished_handshakes_are_closed_on_every_port() {
     // keep-alive connection idle.
     cases.push(hold(&api, &settings, true));
     cases.push(hold(&metrics, b"GET /readyz HTTP/1.1\r\nX: ", true));
-    cases.push(hold(&metrics, b"GET /readyz HTTP/1.1\r\nHost: a\r\nConnection: keep-alive\r\n\r\n", false));
+    cases.push(hold(
+        &metrics,
+        b"GET /readyz HTTP/1.1\r\nHost: a\r\nConnection: keep-alive\r\n\r\n",
+        false,
+    ));
     within("every unfinished handshake", TIMEOUT, join_all(cases)).await;
     wait_closed(port, "api", "handshake_timeout").await;
     wait_closed(port, "metrics", "handshake_timeout").await;
-    assert!(quiet.is_served(1).await, "a client that completed its handshake may stay silent");
+    assert!(
+        quiet.is_served(1).await,
+        "a client that completed its handshake may stay silent"
+    );
 
     // Open more scrapers than the port allows. None reads its response.
     let mut hung = Vec::new();
@@ -168,29 +216,49 @@ async fn unfinished_handshakes_are_closed_on_every_port() {
         drop(stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n").await);
         hung.push(stream);
     }
-    within("a probe", TIMEOUT, get(port, "/healthz")).await.expect("hung scrapers do not block probes");
+    within("a probe", TIMEOUT, get(port, "/healthz"))
+        .await
+        .expect("hung scrapers do not block probes");
 }
 
 #[tier(ci)]
 async fn accept_errors_cause_no_busy_loop_or_exit() {
     let server = DevServer::start(&[]).await;
     let limit = getrlimit(Resource::Nofile).maximum;
-    let set_limit = |current| prlimit(Some(server.pid), Resource::Nofile, Rlimit { current, maximum: limit });
+    let set_limit = |current| {
+        prlimit(
+            Some(server.pid),
+            Resource::Nofile,
+            Rlimit {
+                current,
+                maximum: limit,
+            },
+        )
+    };
     let started = Instant::now();
     set_limit(Some(3)).expect("the test owns the process");
     let (mut client, probe, ()) = within("recovery", TIMEOUT, async {
-        tokio::join!(Http2::connect(&server.address), get(server.metrics_port, "/healthz"), async {
-            sleep_for(Duration::from_secs(1)).await;
-            set_limit(limit).expect("the test owns the process");
-        })
+        tokio::join!(
+            Http2::connect(&server.address),
+            get(server.metrics_port, "/healthz"),
+            async {
+                sleep_for(Duration::from_secs(1)).await;
+                set_limit(limit).expect("the test owns the process");
+            }
+        )
     })
     .await;
     probe.expect("served once descriptors are available");
     assert!(client.is_served(1).await);
     // The metric may be absent, because on a slow machine the server may not have tried to accept a connection while
     // it was out of file descriptors.
-    let errors = metric(server.metrics_port, "listener_accept_errors{port=\"api\"}").await.unwrap_or_default();
-    assert!(errors <= 10.0 * started.elapsed().as_secs_f64() + 1.0, "{errors} attempts");
+    let errors = metric(server.metrics_port, "listener_accept_errors{port=\"api\"}")
+        .await
+        .unwrap_or_default();
+    assert!(
+        errors <= 10.0 * started.elapsed().as_secs_f64() + 1.0,
+        "{errors} attempts"
+    );
 }
 
 #[tier(ci)]
@@ -200,12 +268,18 @@ async fn old_connection_gets_goaway_and_its_calls_finish() {
     let set_age = |age: &str| {
         let grace = "frontend.keepAliveMaxConnectionAgeGrace: [{value: 5s}]";
         let next = file.with_extension("next");
-        std::fs::write(&next, format!("frontend.keepAliveMaxConnectionAge: [{{value: {age}}}]\n{grace}\n"))
-            .and_then(|()| std::fs::rename(&next, &file))
-            .expect("temporary files can be written");
+        std::fs::write(
+            &next,
+            format!("frontend.keepAliveMaxConnectionAge: [{{value: {age}}}]\n{grace}\n"),
+        )
+        .and_then(|()| std::fs::rename(&next, &file))
+        .expect("temporary files can be written");
     };
     set_age("0");
-    cluster.node(1).flags.extend([format!("--dynamic-config={}", file.display()), format!("--metrics-port={port}")]);
+    cluster.node(1).flags.extend([
+        format!("--dynamic-config={}", file.display()),
+        format!("--metrics-port={port}"),
+    ]);
     cluster.start_all();
     cluster.wait_healthy().await;
     let address = cluster.address(1);
@@ -229,7 +303,10 @@ async fn old_connection_gets_goaway_and_its_calls_finish() {
         client.await_close().await;
     };
     let late = async { finishes_calls_after_goaway(begin_late_call(&address).await).await };
-    within("every case", TIMEOUT, async { tokio::join!(long_poll, never_finished, late) }).await;
+    within("every case", TIMEOUT, async {
+        tokio::join!(long_poll, never_finished, late)
+    })
+    .await;
     wait_closed(port, "api", "grace_timeout").await;
     assert!(metric(port, "listener_goaways{reason=\"age\"}").await >= Some(4.0));
 }
@@ -277,7 +354,9 @@ async fn a_stopping_node_finishes_calls_within_the_drain_time() {
 /// Returns a connection on which the server has received the headers of stream 1 and is waiting for its message.
 async fn begin_late_call(address: &str) -> Http2 {
     let mut client = Http2::connect(address).await;
-    client.begin(1, "/temporal.api.workflowservice.v1.WorkflowService/ListNamespaces").await;
+    client
+        .begin(1, "/temporal.api.workflowservice.v1.WorkflowService/ListNamespaces")
+        .await;
     assert!(client.is_served(3).await);
     client
 }
@@ -315,12 +394,22 @@ async fn hold(address: &str, opening: &[u8], drips: bool) {
 
 async fn wait_closed(metrics_port: u16, port: &str, reason: &str) {
     let series = format!("listener_connections_closed{{port=\"{port}\",reason=\"{reason}\"}}");
-    until(&series, TIMEOUT, || async { metric(metrics_port, &series).await.ok_or("not counted") }).await;
+    until(&series, TIMEOUT, || async {
+        metric(metrics_port, &series).await.ok_or("not counted")
+    })
+    .await;
 }
 
 fn poll() -> PollActivityTaskQueueRequest {
-    let task_queue = Some(TaskQueue { name: "empty".to_owned(), ..Default::default() });
-    PollActivityTaskQueueRequest { namespace: NAMESPACE.to_owned(), task_queue, ..Default::default() }
+    let task_queue = Some(TaskQueue {
+        name: "empty".to_owned(),
+        ..Default::default()
+    });
+    PollActivityTaskQueueRequest {
+        namespace: NAMESPACE.to_owned(),
+        task_queue,
+        ..Default::default()
+    }
 }
 
 /// An in-memory node, which starts quickly and opens no files.
@@ -335,13 +424,37 @@ impl DevServer {
     async fn start(settings: &[&str]) -> Self {
         let (port, metrics_port) = (free_port(), free_port());
         let mut command = Command::new(server_binary());
-        command.args(["start-dev", "--headless", &format!("--port={port}"), &format!("--metrics-port={metrics_port}")]);
-        command.args(settings.iter().map(|setting| format!("--dynamic-config-value={setting}")));
-        let process = command.stdout(Stdio::null()).kill_on_drop(true).spawn().expect("spawn the server");
-        let pid = process.id().and_then(|id| Pid::from_raw(id.cast_signed())).expect("the process is running");
+        command.args([
+            "start-dev",
+            "--headless",
+            &format!("--port={port}"),
+            &format!("--metrics-port={metrics_port}"),
+        ]);
+        command.args(
+            settings
+                .iter()
+                .map(|setting| format!("--dynamic-config-value={setting}")),
+        );
+        let process = command
+            .stdout(Stdio::null())
+            .kill_on_drop(true)
+            .spawn()
+            .expect("spawn the server");
+        let pid = process
+            .id()
+            .and_then(|id| Pid::from_raw(id.cast_signed()))
+            .expect("the process is running");
         let address = format!("127.0.0.1:{port}");
-        Api::new(std::slice::from_ref(&address)).namespace_id().await.expect("the node serves requests");
-        Self { process, pid, address, metrics_port }
+        Api::new(std::slice::from_ref(&address))
+            .namespace_id()
+            .await
+            .expect("the node serves requests");
+        Self {
+            process,
+            pid,
+            address,
+            metrics_port,
+        }
     }
 
     fn terminate(&self) {

@@ -31,7 +31,10 @@ async fn waiting_clients_outlast_leader_changes_a_lost_quorum_and_their_node() {
     cluster.wait_healthy().await;
     let created =
         assert_success(&cluster.command(1, "auth", &["key", "create", "app", "--cluster", "--role", "admin"]));
-    let key = created.split_whitespace().find(|word| word.starts_with("bck_")).expect("a key");
+    let key = created
+        .split_whitespace()
+        .find(|word| word.starts_with("bck_"))
+        .expect("a key");
     let address = forward_to_first_available(cluster.addresses()).await;
     certs.anonymous().register(&address);
     let mut python = Program::python("waiters", &address, &[key, "awaited"]);
@@ -50,8 +53,15 @@ async fn waiting_clients_outlast_leader_changes_a_lost_quorum_and_their_node() {
     cluster.node(2).pause();
     cluster.node(3).kill();
     python.ask("wait").await;
-    let outage = if mode::is_full() { Duration::from_secs(75) } else { BEYOND_RETRIES };
-    tokio::join!(sleep_for(outage), unconfirmed_key_is_only_told_to_poll_again(&cluster, key));
+    let outage = if mode::is_full() {
+        Duration::from_secs(75)
+    } else {
+        BEYOND_RETRIES
+    };
+    tokio::join!(
+        sleep_for(outage),
+        unconfirmed_key_is_only_told_to_poll_again(&cluster, key)
+    );
     cluster.node(2).resume();
     cluster.node(3).start().expect("spawn the server");
     wait_cli_success(&cluster, 1, &["health"]).await;
@@ -71,29 +81,53 @@ async fn unconfirmed_key_is_only_told_to_poll_again(cluster: &Cluster, key: &str
     let client = || WorkflowServiceClient::new(cluster.certs().anonymous().channel(&cluster.address(1)));
     let namespace = || "default".to_owned();
     until("an unconfirmed key", RECOVERY_TIMEOUT, || async {
-        let read = GetWorkflowExecutionHistoryRequest { namespace: namespace(), ..Default::default() };
-        let status = client().get_workflow_execution_history(with_key(read, key)).await.expect_err("invalid");
+        let read = GetWorkflowExecutionHistoryRequest {
+            namespace: namespace(),
+            ..Default::default()
+        };
+        let status = client()
+            .get_workflow_execution_history(with_key(read, key))
+            .await
+            .expect_err("invalid");
         ensure!(status.message().contains("cannot confirm"), "{status}");
         Ok(())
     })
     .await;
-    let query = QueryWorkflowRequest { namespace: namespace(), ..Default::default() };
-    let status = client().query_workflow(with_key(query, key)).await.expect_err("not a long poll");
+    let query = QueryWorkflowRequest {
+        namespace: namespace(),
+        ..Default::default()
+    };
+    let status = client()
+        .query_workflow(with_key(query, key))
+        .await
+        .expect_err("not a long poll");
     assert!(status.message().contains("cannot confirm"), "{status}");
 
     let task_queue = Some(TaskQueue::default());
-    let poll = PollActivityTaskQueueRequest { namespace: namespace(), task_queue, ..Default::default() };
-    let task = client().poll_activity_task_queue(with_key(poll.clone(), key)).await.expect("an empty response");
+    let poll = PollActivityTaskQueueRequest {
+        namespace: namespace(),
+        task_queue,
+        ..Default::default()
+    };
+    let task = client()
+        .poll_activity_task_queue(with_key(poll.clone(), key))
+        .await
+        .expect("an empty response");
     assert!(task.get_ref().task_token.is_empty());
     let unknown = format!("bck_{}_{}", "0".repeat(16), "0".repeat(64));
-    let status = client().poll_activity_task_queue(with_key(poll, &unknown)).await.expect_err("an unknown key");
+    let status = client()
+        .poll_activity_task_queue(with_key(poll, &unknown))
+        .await
+        .expect_err("an unknown key");
     assert!(status.message().contains("cannot confirm"), "{status}");
 }
 
 fn with_key<Q>(message: Q, key: &str) -> Request<Q> {
     let mut request = Request::new(message);
     request.set_timeout(Duration::from_secs(70));
-    request.metadata_mut().insert("authorization", format!("Bearer {key}").parse().expect("ASCII"));
+    request
+        .metadata_mut()
+        .insert("authorization", format!("Bearer {key}").parse().expect("ASCII"));
     request
 }
 

@@ -85,7 +85,11 @@ async fn status_with_leaders(cluster: &Cluster) -> ClusterStatusResponse {
 /// Waits until every group has a leader, and returns the terms of the shards.
 async fn terms(cluster: &Cluster) -> Vec<u64> {
     let status = status_with_leaders(cluster).await;
-    status.shards.iter().filter_map(|shard| Some(leader_of(&status, shard.group_id)?.1.term)).collect()
+    status
+        .shards
+        .iter()
+        .filter_map(|shard| Some(leader_of(&status, shard.group_id)?.1.term))
+        .collect()
 }
 
 /// Retries a read-only `bristlecone cluster` command until it succeeds, and returns its output.
@@ -97,7 +101,11 @@ async fn wait_cli_success(cluster: &Cluster, number: usize, arguments: &[&str]) 
 async fn wait_output(run: impl Fn() -> Output, what: &str, expected: &str) -> Output {
     until_costly(what, RECOVERY_TIMEOUT, || async {
         let output = run();
-        if output.status.success() && stdout(&output).contains(expected) { Ok(output) } else { Err(output) }
+        if output.status.success() && stdout(&output).contains(expected) {
+            Ok(output)
+        } else {
+            Err(output)
+        }
     })
     .await
 }
@@ -112,7 +120,11 @@ async fn wait_cli_done(cluster: &Cluster, number: usize, arguments: &[&str], rep
 async fn wait_done(run: impl Fn() -> Output, repeated: &str) {
     until_costly(&format!("success or {repeated:?}"), RECOVERY_TIMEOUT, || async {
         let output = run();
-        if output.status.success() || stderr(&output).contains(repeated) { Ok(()) } else { Err(output) }
+        if output.status.success() || stderr(&output).contains(repeated) {
+            Ok(())
+        } else {
+            Err(output)
+        }
     })
     .await;
 }
@@ -128,7 +140,11 @@ async fn wait_error(run: impl Fn() -> Output, message: &str) {
     until(message, RECOVERY_TIMEOUT, || async {
         let output = run();
         assert_eq!(output.status.code(), Some(1), "{output:?}");
-        if stderr(&output).contains(message) { Ok(()) } else { Err(output) }
+        if stderr(&output).contains(message) {
+            Ok(())
+        } else {
+            Err(output)
+        }
     })
     .await;
 }

@@ -28,7 +28,10 @@ async fn each_operation_has_one_outcome_while_nodes_are_killed() {
             "history.defaultWorkflowTaskTimeout=3s",
             r#"history.outboundQueue.circuitBreakerSettings={"Timeout":"1s"}"#,
         ];
-        cluster.node(number).flags.extend(settings.map(|setting| format!("--set={setting}")));
+        cluster
+            .node(number)
+            .flags
+            .extend(settings.map(|setting| format!("--set={setting}")));
     }
     cluster.start_all();
     cluster.wait_healthy().await;
@@ -42,7 +45,12 @@ async fn each_operation_has_one_outcome_while_nodes_are_killed() {
     let mut orders = Vec::new();
     start_batch(&api, &mut orders).await;
     api.closed(&orders[0], "").await.expect("both workers are running");
-    for number in cluster.numbers().into_iter().cycle().take(if is_full() { 12 } else { 2 }) {
+    for number in cluster
+        .numbers()
+        .into_iter()
+        .cycle()
+        .take(if is_full() { 12 } else { 2 })
+    {
         start_batch(&api, &mut orders).await;
         cluster.node(number).kill();
         start_batch(&api, &mut orders).await;
@@ -52,18 +60,33 @@ async fn each_operation_has_one_outcome_while_nodes_are_killed() {
 
     for order in &orders {
         let outcomes: Vec<String> = result(&api.closed(order, "").await.expect("the order closes")).expect(order);
-        assert_eq!(outcomes, ["quoted", "shipped", "declined"].map(|outcome| format!("{outcome} {order}")));
+        assert_eq!(
+            outcomes,
+            ["quoted", "shipped", "declined"].map(|outcome| format!("{outcome} {order}"))
+        );
         let events = api.history(order, "").await.expect("the history is readable");
         check_history(&events).expect(order);
-        assert_eq!(outcome_counts(&events).into_values().collect::<Vec<_>>(), [1, 1, 1], "{order}");
+        assert_eq!(
+            outcome_counts(&events).into_values().collect::<Vec<_>>(),
+            [1, 1, 1],
+            "{order}"
+        );
     }
     // However often a start was retried, the handler ran one workflow for each asynchronous operation.
-    let request = CountWorkflowExecutionsRequest { namespace: "warehouse".into(), query: String::new() };
+    let request = CountWorkflowExecutionsRequest {
+        namespace: "warehouse".into(),
+        query: String::new(),
+    };
     until("the handler's workflows", TIMEOUT, || async {
-        let count =
-            api.call(request.clone(), async |mut client, request| client.count_workflow_executions(request).await);
+        let count = api.call(request.clone(), async |mut client, request| {
+            client.count_workflow_executions(request).await
+        });
         let count = count.await?.count;
-        ensure!(count == 2 * orders.len() as i64, "{count} workflows for {} orders", orders.len());
+        ensure!(
+            count == 2 * orders.len() as i64,
+            "{count} workflows for {} orders",
+            orders.len()
+        );
         Ok(())
     })
     .await;
@@ -74,7 +97,10 @@ async fn each_operation_has_one_outcome_while_nodes_are_killed() {
 async fn wait_ready(cluster: &Cluster, number: usize) {
     until("the restarted node", TIMEOUT, || async {
         let status = cluster.status_of(number).await?;
-        let ready = status.nodes.values().filter(|reply| reply.node.as_ref().is_some_and(|node| node.ready));
+        let ready = status
+            .nodes
+            .values()
+            .filter(|reply| reply.node.as_ref().is_some_and(|node| node.ready));
         ensure!(ready.count() == cluster.numbers().len(), "not all nodes are ready");
         Ok(())
     })
@@ -82,8 +108,12 @@ async fn wait_ready(cluster: &Cluster, number: usize) {
 }
 
 async fn start_batch(api: &Api, orders: &mut Vec<String>) {
-    let batch: Vec<String> = (0..ORDERS_PER_BATCH).map(|index| format!("order-{}", orders.len() + index)).collect();
-    let starts = batch.iter().map(|order| api.start(order, "Order", "nexus-caller", order, order));
+    let batch: Vec<String> = (0..ORDERS_PER_BATCH)
+        .map(|index| format!("order-{}", orders.len() + index))
+        .collect();
+    let starts = batch
+        .iter()
+        .map(|order| api.start(order, "Order", "nexus-caller", order, order));
     futures::future::try_join_all(starts).await.expect("the orders start");
     orders.extend(batch);
 }

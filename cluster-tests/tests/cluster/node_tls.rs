@@ -29,7 +29,11 @@ const WRONG_TOKEN: &str = "the join token is wrong, expired or revoked";
 
 #[tier(ci)]
 async fn intruders_learn_nothing_and_change_nothing() {
-    let (mut cluster, token, metrics) = (Cluster::unstarted("node-tls-intruders", 1), generate_token(), free_port());
+    let (mut cluster, token, metrics) = (
+        Cluster::unstarted("node-tls-intruders", 1),
+        generate_token(),
+        free_port(),
+    );
     cluster.node(1).flags = vec![token_flag(&token), format!("--metrics-port={metrics}")];
     cluster.start_all();
     cluster.wait_healthy().await;
@@ -44,9 +48,17 @@ async fn intruders_learn_nothing_and_change_nothing() {
     let answer = answer.await;
     assert_eq!(
         answer,
-        Hello { protocol: 3, refused: answer.refused.clone(), refusal: answer.refusal, ..Hello::default() }
+        Hello {
+            protocol: 3,
+            refused: answer.refused.clone(),
+            refusal: answer.refusal,
+            ..Hello::default()
+        }
     );
-    let (stream, given) = until("a verdict", RECOVERY_TIMEOUT, || intruder::dial(&address, ANONYMOUS, None)).await;
+    let (stream, given) = until("a verdict", RECOVERY_TIMEOUT, || {
+        intruder::dial(&address, ANONYMOUS, None)
+    })
+    .await;
     let shown = stream.get_ref().1.peer_certificates().expect("a certificate")[0].to_vec();
     assert_eq!(given, verdict::NO_CREDENTIALS);
     assert!(!String::from_utf8_lossy(&shown).to_lowercase().contains("bristlecone"));
@@ -54,15 +66,31 @@ async fn intruders_learn_nothing_and_change_nothing() {
     // Knowing the CA's id or even its key is not enough to pose as another node.
     let name = stolen.server_name();
     assert_verdict(&address, &name, None, verdict::NO_CREDENTIALS).await;
-    assert_verdict(&address, &name, Some(&Certified::self_signed(&stolen.params(2))), verdict::UNKNOWN_CA).await;
+    assert_verdict(
+        &address,
+        &name,
+        Some(&Certified::self_signed(&stolen.params(2))),
+        verdict::UNKNOWN_CA,
+    )
+    .await;
     assert_verdict(&address, &name, Some(&stolen.forge(1, |_| {})), verdict::WRONG_KEY).await;
     let expired = stolen.forge(2, |params| params.not_after = rcgen::date_time_ymd(2020, 1, 1));
     assert_verdict(&address, &name, Some(&expired), verdict::EXPIRED).await;
     let for_node_9 = stolen.forge(9, |_| {});
     for claimed in [0, 2] {
-        assert_hello_refused(&address, &name, &for_node_9, &stolen.hello(claimed), "a certificate for node 9").await;
+        assert_hello_refused(
+            &address,
+            &name,
+            &for_node_9,
+            &stolen.hello(claimed),
+            "a certificate for node 9",
+        )
+        .await;
     }
-    let foreign = Hello { cluster_id: "another".into(), ..stolen.hello(9) };
+    let foreign = Hello {
+        cluster_id: "another".into(),
+        ..stolen.hello(9)
+    };
     assert_hello_refused(&address, &name, &for_node_9, &foreign, "is for another cluster").await;
 
     // Nodes in plaintext, with a wrong token, or behind a man in the middle are told why they cannot join.
@@ -70,25 +98,58 @@ async fn intruders_learn_nothing_and_change_nothing() {
     let plaintext = add(&mut cluster, &address, None);
     let guessing = add(&mut cluster, &address, Some(&generate_token()));
     let relayed = add(&mut cluster, &relay, Some(&token));
-    cluster.node(plaintext).wait_for_log("this node does not use node TLS, but the peer requires it").await;
+    cluster
+        .node(plaintext)
+        .wait_for_log("this node does not use node TLS, but the peer requires it")
+        .await;
     for number in [1, guessing, relayed] {
         cluster.node(number).wait_for_log(WRONG_TOKEN).await;
     }
-    cluster.node(1).wait_for_log("the peer does not use node TLS, but this node requires it").await;
-    cluster.node(1).wait_for_log("the certificate of the peer has expired").await;
-    for reason in ["plaintext", "no_credentials", "token", "unknown_ca", "expired", "wrong_key", "wrong_node"] {
+    cluster
+        .node(1)
+        .wait_for_log("the peer does not use node TLS, but this node requires it")
+        .await;
+    cluster
+        .node(1)
+        .wait_for_log("the certificate of the peer has expired")
+        .await;
+    for reason in [
+        "plaintext",
+        "no_credentials",
+        "token",
+        "unknown_ca",
+        "expired",
+        "wrong_key",
+        "wrong_node",
+    ] {
         let series = format!("peer_tls_handshake_failures{{reason=\"{reason}\"}}");
         assert!(scrape::metric(metrics, &series).await >= Some(1.0), "{series}");
     }
-    assert!(scrape::metric(metrics, "peer_certificate_expiry_timestamp_seconds").await.is_some());
+    assert!(
+        scrape::metric(metrics, "peer_certificate_expiry_timestamp_seconds")
+            .await
+            .is_some()
+    );
     let misdirected = cluster.node(plaintext).location.internal.clone();
     let secured = add(&mut cluster, &misdirected, Some(&token));
-    cluster.node(secured).wait_for_log("the peer does not use node TLS, but this node requires it").await;
-    cluster.node(plaintext).wait_for_log("the peer requires node TLS, but this node does not use it").await;
+    cluster
+        .node(secured)
+        .wait_for_log("the peer does not use node TLS, but this node requires it")
+        .await;
+    cluster
+        .node(plaintext)
+        .wait_for_log("the peer requires node TLS, but this node does not use it")
+        .await;
     for number in [plaintext, guessing, relayed, secured] {
         cluster.forget(number);
     }
-    assert_eq!(until("a status", RECOVERY_TIMEOUT, || cluster.status()).await.members.len(), 1);
+    assert_eq!(
+        until("a status", RECOVERY_TIMEOUT, || cluster.status())
+            .await
+            .members
+            .len(),
+        1
+    );
 
     // The real node 2 joins with an expiring token, past connections that never speak.
     let _silent = futures::future::join_all((0..50).map(|_| TcpStream::connect(&address))).await;
@@ -98,15 +159,32 @@ async fn intruders_learn_nothing_and_change_nothing() {
     wait_members(&cluster, 2, "built-in").await;
 
     // Revoked tokens are refused by every member, including the ones that were started with them.
-    let listed = json(&wait_cli_success(&cluster, 1, &["token", "list", "-o", "json"]).await, 0);
-    let ids: Vec<&str> = listed.as_array().expect("a list").iter().filter_map(|token| token["id"].as_str()).collect();
+    let listed = json(
+        &wait_cli_success(&cluster, 1, &["token", "list", "-o", "json"]).await,
+        0,
+    );
+    let ids: Vec<&str> = listed
+        .as_array()
+        .expect("a list")
+        .iter()
+        .filter_map(|token| token["id"].as_str())
+        .collect();
     assert_eq!((ids.len(), ids[1]), (2, created["id"].as_str().expect("an id")));
-    wait_cli_error(&cluster, 1, &["token", "revoke", "ini-0"], "no valid join token has this id").await;
+    wait_cli_error(
+        &cluster,
+        1,
+        &["token", "revoke", "ini-0"],
+        "no valid join token has this id",
+    )
+    .await;
     for id in ids {
         wait_cli_done(&cluster, 1, &["token", "revoke", id], "no valid join token has this id").await;
     }
     let other_address = cluster.node(second).location.internal.clone();
-    for number in [add(&mut cluster, &address, Some(&token)), add(&mut cluster, &other_address, Some(expiring))] {
+    for number in [
+        add(&mut cluster, &address, Some(&token)),
+        add(&mut cluster, &other_address, Some(expiring)),
+    ] {
         // A member whose metadata lags accepts the handshake. The leader then refuses the join, with another message.
         cluster.node(number).wait_for_log("revoked").await;
     }
@@ -129,11 +207,17 @@ async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
     let (_worker, load) = start_load(&cluster).await;
 
     let nodes = wait_nodes(&cluster, "certificates", |node| node["certificate_expires"].is_string()).await;
-    let latest = nodes.iter().filter_map(|node| node["certificate_expires"].as_str()).max();
+    let latest = nodes
+        .iter()
+        .filter_map(|node| node["certificate_expires"].as_str())
+        .max();
     for clock in &clocks {
         clock.set(2 * 3_600);
     }
-    wait_nodes(&cluster, "renewal", |node| node["certificate_expires"].as_str() > latest).await;
+    wait_nodes(&cluster, "renewal", |node| {
+        node["certificate_expires"].as_str() > latest
+    })
+    .await;
     let first_ca = Stolen::from(cluster.node(1)).server_name();
     start_rotation(&cluster, &["--keep-tokens"]).await;
     wait_rotated(&cluster, &first_ca).await;
@@ -148,11 +232,23 @@ async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
     let is_pinned = |node: &Value| node["name"] == "n3" || node["rotation_stage"] == "pinned";
     wait_nodes(&cluster, "pinned keys", is_pinned).await;
     for node_id in [victim, 9] {
-        assert_verdict(&address, &name, Some(&stolen.forge(node_id, |_| {})), verdict::WRONG_KEY).await;
+        assert_verdict(
+            &address,
+            &name,
+            Some(&stolen.forge(node_id, |_| {})),
+            verdict::WRONG_KEY,
+        )
+        .await;
     }
     wait_cli_done(&cluster, 1, &["remove", "n3", "--force"], "no node named n3").await;
     wait_rotated(&cluster, &name).await;
-    assert_verdict(&address, &name, Some(&stolen.forge(victim, |_| {})), verdict::NO_CREDENTIALS).await;
+    assert_verdict(
+        &address,
+        &name,
+        Some(&stolen.forge(victim, |_| {})),
+        verdict::NO_CREDENTIALS,
+    )
+    .await;
     cluster.node(3).wipe();
     cluster.node(3).start().expect("spawned");
     cluster.node(3).wait_for_log(WRONG_TOKEN).await;
@@ -188,7 +284,9 @@ async fn a_plaintext_cluster_turns_tls_on_and_off() {
     wait_members(&cluster, 3, "built-in").await;
     // A node reports this kind of TLS before it has created or fetched the CA.
     wait_status(&cluster, "the same CA on every node", |nodes| {
-        nodes.iter().all(|node| node["cas"][0].is_string() && node["cas"] == nodes[0]["cas"])
+        nodes
+            .iter()
+            .all(|node| node["cas"][0].is_string() && node["cas"] == nodes[0]["cas"])
     })
     .await;
     api.describe("before").await.expect("the workflow is still there");
@@ -196,7 +294,11 @@ async fn a_plaintext_cluster_turns_tls_on_and_off() {
     // Once all members have a key, the CA is no longer given out for an unused node id.
     let (address, stolen) = (cluster.node(1).location.internal.clone(), Stolen::from(cluster.node(1)));
     let (forged, cluster_id) = (stolen.forge(9, |_| {}), stolen.0.cluster_id.clone());
-    let fetch = FetchAuthority { cluster_id, node_id: 9, authority_id: String::new() };
+    let fetch = FetchAuthority {
+        cluster_id,
+        node_id: 9,
+        authority_id: String::new(),
+    };
     until("a refusal", RECOVERY_TIMEOUT, || async {
         let (mut stream, _) = intruder::dial(&address, &stolen.server_name(), Some(&forged)).await?;
         intruder::greet(&mut stream, &stolen.hello(9)).await?;
@@ -221,12 +323,19 @@ async fn a_plaintext_cluster_turns_tls_on_and_off() {
 #[tier(ci)]
 async fn a_development_directory_grows_into_a_cluster_with_tls() {
     let (mut cluster, token) = (Cluster::unstarted("node-tls-dev", 2), generate_token());
-    start_dev(cluster.node(1)).await.start("before", "W", QUEUE, &(), "first").await.expect("started");
+    start_dev(cluster.node(1))
+        .await
+        .start("before", "W", QUEUE, &(), "first")
+        .await
+        .expect("started");
     cluster.node(1).stop().await;
     set_flags(&mut cluster, &token_flag(&token));
     cluster.start_all();
     wait_members(&cluster, 2, "built-in").await;
-    Api::new(&[cluster.address(2)]).describe("before").await.expect("the workflow is still there");
+    Api::new(&[cluster.address(2)])
+        .describe("before")
+        .await
+        .expect("the workflow is still there");
     let first_ca = Stolen::from(cluster.node(1)).server_name();
     start_rotation(&cluster, &["--keep-tokens"]).await;
     wait_rotated(&cluster, &first_ca).await;
@@ -234,7 +343,14 @@ async fn a_development_directory_grows_into_a_cluster_with_tls() {
     // A copy of a data directory holds all of its keys, and is still recognized as a copy.
     let (original, copy) = (cluster.node(2).data_dir(), cluster.node(2).dir.join("copy"));
     cluster.node(2).kill();
-    assert!(Command::new("cp").arg("-a").args([&original, &copy]).status().expect("run cp").success());
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .args([&original, &copy])
+            .status()
+            .expect("run cp")
+            .success()
+    );
     cluster.node(2).start().expect("spawned");
     wait_members(&cluster, 2, "built-in").await;
     let third = cluster.create(Location::local(), StartMode::Unjoined);
@@ -251,7 +367,10 @@ async fn a_development_directory_grows_into_a_cluster_with_tls() {
 }
 
 fn generate_token() -> String {
-    let output = Command::new(server_binary()).args(["cluster", "token", "generate"]).output().expect("run the CLI");
+    let output = Command::new(server_binary())
+        .args(["cluster", "token", "generate"])
+        .output()
+        .expect("run the CLI");
     assert_success(&output).trim().to_string()
 }
 
@@ -268,7 +387,12 @@ fn set_flags(cluster: &mut Cluster, flag: &str) {
 
 /// Starts a node that tries to join through `seed`, and returns its number.
 fn add(cluster: &mut Cluster, seed: &str, token: Option<&str>) -> usize {
-    let number = cluster.create(Location::local(), StartMode::Join { seeds: vec![seed.to_string()] });
+    let number = cluster.create(
+        Location::local(),
+        StartMode::Join {
+            seeds: vec![seed.to_string()],
+        },
+    );
     cluster.node(number).flags.extend(token.map(token_flag));
     cluster.node(number).start().expect("spawned");
     number
@@ -301,7 +425,10 @@ async fn wait_rotated(cluster: &Cluster, old_server_name: &str) {
 
 /// Waits until `count` members respond to node 1, all with this kind of `tls`.
 async fn wait_members(cluster: &Cluster, count: usize, tls: &str) {
-    wait_status(cluster, tls, |nodes| nodes.len() == count && nodes.iter().all(|node| node["tls"] == tls)).await;
+    wait_status(cluster, tls, |nodes| {
+        nodes.len() == count && nodes.iter().all(|node| node["tls"] == tls)
+    })
+    .await;
 }
 
 /// Waits until every member satisfies `condition`, and returns their status.
@@ -320,7 +447,10 @@ async fn wait_status(cluster: &Cluster, what: &str, condition: impl Fn(&[Value])
 }
 
 async fn assert_verdict(address: &str, server_name: &str, own: Option<&Certified>, expected: u8) {
-    let (_, given) = until("a verdict", RECOVERY_TIMEOUT, || intruder::dial(address, server_name, own)).await;
+    let (_, given) = until("a verdict", RECOVERY_TIMEOUT, || {
+        intruder::dial(address, server_name, own)
+    })
+    .await;
     assert_eq!(given, expected);
 }
 
@@ -332,5 +462,8 @@ async fn assert_hello_refused(address: &str, server_name: &str, own: &Certified,
         intruder::greet(&mut stream, hello).await
     })
     .await;
-    assert!(answer.refused.contains(message) && answer.cluster_id.is_empty(), "{answer:?}");
+    assert!(
+        answer.refused.contains(message) && answer.cluster_id.is_empty(),
+        "{answer:?}"
+    );
 }

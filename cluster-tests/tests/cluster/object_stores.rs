@@ -19,11 +19,16 @@ use super::{assert_error, assert_success, stderr};
 #[tier(ci, needs(seaweedfs))]
 async fn s3_holds_archives_and_backups() {
     let store = ObjectStore::s3().await;
-    let wrong = Mistake { variable: "AWS_SECRET_ACCESS_KEY", value: "d3Jvbmc=", error: "SignatureDoesNotMatch" };
+    let wrong = Mistake {
+        variable: "AWS_SECRET_ACCESS_KEY",
+        value: "d3Jvbmc=",
+        error: "SignatureDoesNotMatch",
+    };
     exercise(&store, &store.uri("backups"), wrong).await;
 
-    let untrusted =
-        offline(&store, &["backup", "list", "--from", &store.uri("backups")]).env_remove("AWS_CA_BUNDLE").output();
+    let untrusted = offline(&store, &["backup", "list", "--from", &store.uri("backups")])
+        .env_remove("AWS_CA_BUNDLE")
+        .output();
     assert_error(&untrusted.expect("run the CLI"), "name its CA in AWS_CA_BUNDLE");
 }
 
@@ -31,7 +36,11 @@ async fn s3_holds_archives_and_backups() {
 #[tier(long, needs(azurite))]
 async fn azure_holds_archives_and_backups() {
     let store = ObjectStore::azure().await;
-    let wrong = Mistake { variable: "AZURE_STORAGE_ACCOUNT_KEY", value: "d3Jvbmc=", error: "check the credentials" };
+    let wrong = Mistake {
+        variable: "AZURE_STORAGE_ACCOUNT_KEY",
+        value: "d3Jvbmc=",
+        error: "check the credentials",
+    };
     exercise(&store, &store.uri("backups?env=sas"), wrong).await;
 }
 
@@ -39,7 +48,11 @@ async fn azure_holds_archives_and_backups() {
 #[tier(long, needs(seaweedfs))]
 async fn gcs_holds_archives_and_backups() {
     let store = ObjectStore::gcs().await;
-    let wrong = Mistake { variable: "GOOGLE_SKIP_SIGNATURE", value: "false", error: "found no credentials" };
+    let wrong = Mistake {
+        variable: "GOOGLE_SKIP_SIGNATURE",
+        value: "false",
+        error: "found no credentials",
+    };
     exercise(&store, &store.uri("backups"), wrong).await;
 }
 
@@ -53,19 +66,30 @@ struct Mistake {
 /// Archives a run and reads it back, and restores a backup from `backups` into a new cluster.
 async fn exercise(store: &ObjectStore, backups: &str, mistake: Mistake) {
     let (archive, port) = (store.uri("an archive"), free_port());
-    let (mistaken, missing) = (store.uri("backups?env=wrong"), store.uri("backups").replace(BUCKET, "missing"));
+    let (mistaken, missing) = (
+        store.uri("backups?env=wrong"),
+        store.uri("backups").replace(BUCKET, "missing"),
+    );
     let mut cluster = Cluster::unstarted("object-store", 1);
     archival::configure(&mut cluster, &archive);
     let node = cluster.node(1);
-    node.flags.extend([format!("--metrics-port={port}"), format!("--archival-allow={mistaken},{missing}")]);
+    node.flags.extend([
+        format!("--metrics-port={port}"),
+        format!("--archival-allow={mistaken},{missing}"),
+    ]);
     store.configure(node);
     for (name, value) in store.env() {
-        let value = if name == mistake.variable { mistake.value.to_string() } else { value };
+        let value = if name == mistake.variable {
+            mistake.value.to_string()
+        } else {
+            value
+        };
         node.environment.push((format!("WRONG_{name}"), value.into()));
     }
     // Nothing listens there, and the home directory has no credentials.
     let metadata = format!("127.0.0.1:{}", free_port());
-    node.environment.extend(["GCE_METADATA_HOST", "GCE_METADATA_IP"].map(|name| (name.into(), (&metadata).into())));
+    node.environment
+        .extend(["GCE_METADATA_HOST", "GCE_METADATA_IP"].map(|name| (name.into(), (&metadata).into())));
     node.environment.push(("HOME".into(), node.dir.clone()));
     cluster.start_all();
     cluster.wait_healthy().await;
@@ -82,7 +106,9 @@ async fn exercise(store: &ObjectStore, backups: &str, mistake: Mistake) {
 
     // The second backup adds only log segments, which a restore finds by listing.
     for workflow_id in ["in the base", "in the log"] {
-        api.start(workflow_id, "W", "unpolled", &"x".repeat(100_000), workflow_id).await.expect("start a workflow");
+        api.start(workflow_id, "W", "unpolled", &"x".repeat(100_000), workflow_id)
+            .await
+            .expect("start a workflow");
         until("a backup", RECOVERY_TIMEOUT, || async {
             let output = cluster.command(1, "backup", &["run", "--to", backups]);
             if output.status.success() { Ok(()) } else { Err(output) }
@@ -92,7 +118,10 @@ async fn exercise(store: &ObjectStore, backups: &str, mistake: Mistake) {
     assert_success(&run(store, &["backup", "verify", "--from", backups]));
     let scheme = archive.split(':').next().expect("a scheme");
     let written = format!("object_store_bytes{{scheme=\"{scheme}\",operation=\"put\"}}");
-    until("the metric", RECOVERY_TIMEOUT, || async { scrape::metric(port, &written).await.ok_or(&written) }).await;
+    until("the metric", RECOVERY_TIMEOUT, || async {
+        scrape::metric(port, &written).await.ok_or(&written)
+    })
+    .await;
 
     store.stop();
     let unreachable = run(store, &["backup", "list", "--from", backups, "--retry-for", "1s"]);
@@ -100,9 +129,15 @@ async fn exercise(store: &ObjectStore, backups: &str, mistake: Mistake) {
     store.start();
     cluster.kill_all();
     let printed = stderr(&unreachable) + &cluster.node(1).log();
-    for (name, value) in store.env().into_iter().filter(|(name, _)| name.ends_with("_KEY") || name.ends_with("_TOKEN"))
+    for (name, value) in store
+        .env()
+        .into_iter()
+        .filter(|(name, _)| name.ends_with("_KEY") || name.ends_with("_TOKEN"))
     {
-        assert!(!printed.contains(&value) && !printed.contains("sig="), "{name} was printed");
+        assert!(
+            !printed.contains(&value) && !printed.contains("sig="),
+            "{name} was printed"
+        );
     }
 
     let mut restored = Cluster::unstarted("object-store-restored", 1);
@@ -132,14 +167,28 @@ async fn wait_rejected(cluster: &Cluster, api: &Api, uri: &str, error: &str) {
 
 async fn assert_archived(api: &Api, run_id: &str) {
     let execution = Some(execution("closed/ü", run_id));
-    let request = GetWorkflowExecutionHistoryRequest { namespace: NAMESPACE.into(), execution, ..Default::default() };
-    let read =
-        api.call(request, |mut client, request| async move { client.get_workflow_execution_history(request).await });
-    let events = read.await.expect("the archived history").history.unwrap_or_default().events;
+    let request = GetWorkflowExecutionHistoryRequest {
+        namespace: NAMESPACE.into(),
+        execution,
+        ..Default::default()
+    };
+    let read = api.call(request, |mut client, request| async move {
+        client.get_workflow_execution_history(request).await
+    });
+    let events = read
+        .await
+        .expect("the archived history")
+        .history
+        .unwrap_or_default()
+        .events;
     assert!(events.last().is_some_and(closes), "{events:?}");
-    let request = ListArchivedWorkflowExecutionsRequest { namespace: NAMESPACE.into(), ..Default::default() };
-    let listed =
-        api.call(request, |mut client, request| async move { client.list_archived_workflow_executions(request).await });
+    let request = ListArchivedWorkflowExecutionsRequest {
+        namespace: NAMESPACE.into(),
+        ..Default::default()
+    };
+    let listed = api.call(request, |mut client, request| async move {
+        client.list_archived_workflow_executions(request).await
+    });
     assert_eq!(listed.await.expect("list the archive").executions.len(), 1);
 }
 

@@ -25,45 +25,78 @@ async fn cli_prints_tables_json_and_exit_codes() {
     for address in cluster.addresses() {
         assert!(table.contains(&address), "{table}");
     }
-    assert!(table.contains("LAST SUCCESS") && table.contains("namespace_deletion"), "{table}");
+    assert!(
+        table.contains("LAST SUCCESS") && table.contains("namespace_deletion"),
+        "{table}"
+    );
     until("a success of every job, whichever node is asked", TIMEOUT, || async {
         for node in 1..=3 {
             let status: serde_json::Value =
                 serde_json::from_slice(&cluster.cli(node, &["status", "-o", "json"]).stdout)?;
             let is_ok = |job: &serde_json::Value| job["state"] == "ok" && job["last_success_seconds"].is_u64();
             let jobs = status["jobs"].as_array();
-            ensure!(jobs.is_some_and(|jobs| jobs.len() == 8 && jobs.iter().all(is_ok)), "{}", status["jobs"]);
+            ensure!(
+                jobs.is_some_and(|jobs| jobs.len() == 8 && jobs.iter().all(is_ok)),
+                "{}",
+                status["jobs"]
+            );
         }
         Ok(())
     })
     .await;
     let status = json(&wait_cli_success(&cluster, 2, &["status", "-o", "json"]).await, 0);
     assert_eq!(status["healthy"], true);
-    let version = Command::new(server_binary()).args(["version", "-o", "json"]).output().expect("run the binary");
+    let version = Command::new(server_binary())
+        .args(["version", "-o", "json"])
+        .output()
+        .expect("run the binary");
     let version = json(&version, 0);
     assert_eq!(version["version"], status["nodes"][0]["version"]);
-    assert!(version["commit"].as_str().is_some_and(|commit| !commit.is_empty()), "{version}");
-    assert!(status["nodes"].as_array().expect("a list").iter().all(|node| node["last_seen_seconds"].is_u64()));
+    assert!(
+        version["commit"].as_str().is_some_and(|commit| !commit.is_empty()),
+        "{version}"
+    );
+    assert!(
+        status["nodes"]
+            .as_array()
+            .expect("a list")
+            .iter()
+            .all(|node| node["last_seen_seconds"].is_u64())
+    );
     assert_eq!(status["nodes"].as_array().map(Vec::len), Some(3));
     // The meta group, and one shard per node.
     assert_eq!(status["groups"].as_array().map(Vec::len), Some(4));
-    assert_eq!(json(&cluster.cli(1, &["members", "-o", "json"]), 0).as_array().map(Vec::len), Some(3));
+    assert_eq!(
+        json(&cluster.cli(1, &["members", "-o", "json"]), 0)
+            .as_array()
+            .map(Vec::len),
+        Some(3)
+    );
     let health = assert_success(&wait_cli_success(&cluster, 3, &["health"]).await);
     // A warning may follow, if the disk of the test machine is nearly full.
-    assert!(health.starts_with("healthy\nfurther node failures tolerated: 1\n"), "{health}");
+    assert!(
+        health.starts_with("healthy\nfurther node failures tolerated: 1\n"),
+        "{health}"
+    );
 
     assert_error(&cluster.cli(1, &["drain", "n9"]), "no node named n9");
     assert_error(&cluster.cli(1, &["drain", "9"]), "no node 9");
     assert_error(&cluster.cli(1, &["remove", "n3"]), "is still running");
     super::wait_cli_error(&cluster, 1, &["leave", "n3"], "2 of the 3 running nodes").await;
-    assert_error(&cluster.cli(1, &["transfer-leader", "--group", "99", "--to", "n1"]), "no group 99");
+    assert_error(
+        &cluster.cli(1, &["transfer-leader", "--group", "99", "--to", "n1"]),
+        "no group 99",
+    );
 
     let lost = cluster.id_of(3).await;
     cluster.node(3).kill();
     until("an unhealthy status", TIMEOUT, || async {
         let health = cluster.cli(1, &["health", "-o", "json"]);
         ensure!(health.status.code() == Some(2), "still healthy");
-        ensure!(super::stdout(&health).contains(&format!("node {lost} (n3) is unreachable")), "{health:?}");
+        ensure!(
+            super::stdout(&health).contains(&format!("node {lost} (n3) is unreachable")),
+            "{health:?}"
+        );
         Ok(())
     })
     .await;
@@ -78,7 +111,11 @@ async fn cli_prints_tables_json_and_exit_codes() {
     cluster.node(3).start().expect("spawn the server");
     let ended = cluster.node(3).wait_for_exit(TIMEOUT).await;
     assert!(!ended.success());
-    assert!(cluster.node(3).log().contains("was removed"), "{}", cluster.node(3).log());
+    assert!(
+        cluster.node(3).log().contains("was removed"),
+        "{}",
+        cluster.node(3).log()
+    );
     cluster.replace(3);
     cluster.node(3).start().expect("spawn the server");
     cluster.wait_healthy().await;
@@ -92,9 +129,16 @@ async fn leaders_are_transferred_and_drained() {
     for group in status.shards.iter().map(|shard| shard.group_id).chain([META_GROUP]) {
         let to = cluster.leader(group).await % 3 + 1;
         let id = cluster.id_of(to).await;
-        let moved = assert_success(
-            &cluster.cli(1, &["transfer-leader", "--group", &group.to_string(), "--to", &format!("n{to}")]),
-        );
+        let moved = assert_success(&cluster.cli(
+            1,
+            &[
+                "transfer-leader",
+                "--group",
+                &group.to_string(),
+                "--to",
+                &format!("n{to}"),
+            ],
+        ));
         // Check the command's output, not the status: leaders are rebalanced soon afterwards.
         assert!(moved.contains(&format!("node {id} leads group {group}")), "{moved}");
     }
@@ -103,7 +147,10 @@ async fn leaders_are_transferred_and_drained() {
     cluster.wait_healthy().await;
     let node = cluster.id_of(2).await;
     let drained = json(&cluster.cli(1, &["drain", "n2", "-o", "json"]), 0);
-    assert_eq!((drained["node_id"].as_u64(), drained["left"].as_u64()), (Some(node), Some(0)));
+    assert_eq!(
+        (drained["node_id"].as_u64(), drained["left"].as_u64()),
+        (Some(node), Some(0))
+    );
     let status = status_with_leaders(&cluster).await;
     for group in status.shards.iter().map(|shard| shard.group_id).chain([META_GROUP]) {
         let (leader, _) = leader_of(&status, group).expect("a leader");
@@ -118,7 +165,11 @@ async fn leaders_are_transferred_and_drained() {
     super::wait_cli_error(&cluster, 1, &["leave", "n2"], "1 of the 3 running nodes").await;
     until("the progress of a leave", RECOVERY_TIMEOUT, || async {
         let output = cluster.cli(1, &["leave", "n2", "--force", "--timeout", "3s"]);
-        if output.status.code() == Some(2) { Ok(()) } else { Err(output) }
+        if output.status.code() == Some(2) {
+            Ok(())
+        } else {
+            Err(output)
+        }
     })
     .await;
 }
@@ -133,7 +184,10 @@ async fn dynamic_configuration_is_reloaded() {
     cluster.node(1).start().expect("spawn the server");
     assert_eq!(cluster.node(1).wait_for_exit(TIMEOUT).await.code(), Some(1));
     assert!(
-        cluster.node(1).log().contains("line 1: limit.blobSize.error: expected a list"),
+        cluster
+            .node(1)
+            .log()
+            .contains("line 1: limit.blobSize.error: expected a list"),
         "{}",
         cluster.node(1).log()
     );
@@ -145,17 +199,34 @@ async fn dynamic_configuration_is_reloaded() {
     cluster.wait_healthy().await;
     let api = Api::new(&[cluster.address(1)]);
     let input = "more than ten bytes";
-    let error = api.start("large", "W", "q", &input, "large").await.expect_err("it is too large");
-    assert_eq!(error.message(), "Blob data size exceeds limit. (setting: limit.blobSize.error)");
+    let error = api
+        .start("large", "W", "q", &input, "large")
+        .await
+        .expect_err("it is too large");
+    assert_eq!(
+        error.message(),
+        "Blob data size exceeds limit. (setting: limit.blobSize.error)"
+    );
     std::fs::write(&file, limited(1_000_000)).expect("written");
-    until("the new limit", TIMEOUT, || api.start("large", "W", "q", &input, "large")).await;
+    until("the new limit", TIMEOUT, || {
+        api.start("large", "W", "q", &input, "large")
+    })
+    .await;
     // After an invalid edit, the node keeps its previous configuration.
     std::fs::write(&file, "limit.blobSize.error: 10\n").expect("written");
-    cluster.node(1).wait_for_log("failed to reload the dynamic configuration").await;
-    api.start("large-too", "W", "q", &input, "large-too").await.expect("the previous limit still applies");
+    cluster
+        .node(1)
+        .wait_for_log("failed to reload the dynamic configuration")
+        .await;
+    api.start("large-too", "W", "q", &input, "large-too")
+        .await
+        .expect("the previous limit still applies");
     // Rate limits can be set per namespace.
-    std::fs::write(&file, "frontend.namespaceRPS:\n- value: 1\n  constraints: {namespace: default}\n")
-        .expect("written");
+    std::fs::write(
+        &file,
+        "frontend.namespaceRPS:\n- value: 1\n  constraints: {namespace: default}\n",
+    )
+    .expect("written");
     let once = Api::once(&cluster.address(1));
     until("a rate limit error", TIMEOUT, || async {
         match once.describe("large").await {
@@ -177,7 +248,10 @@ async fn nodes_join_and_leave_by_command() {
     cluster.node(fourth).start().expect("spawn the server");
     until("the unjoined node to respond", TIMEOUT, || async {
         let output = cluster.cli(fourth, &["status"]);
-        ensure!(super::stderr(&output).contains("belongs to no cluster yet"), "{output:?}");
+        ensure!(
+            super::stderr(&output).contains("belongs to no cluster yet"),
+            "{output:?}"
+        );
         Ok(())
     })
     .await;
@@ -196,13 +270,27 @@ async fn nodes_join_and_leave_by_command() {
     cluster.wait_healthy().await;
     // A command that has seen its leave begin must not begin it again after `undrain`.
     let mut admin = AdminServiceClient::new(connect(&cluster.address(2)).await.expect("connected"));
-    let retry = admin.leave_node(LeaveNodeRequest { node_id: node, force: false, step: Step::Wait.into() }).await;
-    assert!(retry.expect_err("the node is active").message().contains("was cancelled"));
+    let retry = admin
+        .leave_node(LeaveNodeRequest {
+            node_id: node,
+            force: false,
+            step: Step::Wait.into(),
+        })
+        .await;
+    assert!(
+        retry
+            .expect_err("the node is active")
+            .message()
+            .contains("was cancelled")
+    );
     assert_success(&cluster.cli(2, &["leave", "n1"]));
     let ended = cluster.node(1).wait_for_exit(TIMEOUT).await;
     assert!(ended.success(), "{ended}");
     let members = json(&cluster.cli(2, &["members", "-o", "json"]), 0);
-    let gone = members.as_array().and_then(|all| all.iter().find(|member| member["id"] == node)).expect("listed");
+    let gone = members
+        .as_array()
+        .and_then(|all| all.iter().find(|member| member["id"] == node))
+        .expect("listed");
     assert_eq!(gone["state"], "removed");
     cluster.forget(1);
     cluster.wait_healthy().await;

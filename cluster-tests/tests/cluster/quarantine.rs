@@ -55,19 +55,34 @@ async fn a_step_over_a_storage_limit_affects_only_its_own_workflow() {
     let long = "x".repeat(TOO_LONG);
 
     let attributes = [(long.clone(), IndexedValueType::Keyword.into())].into();
-    let request = AddSearchAttributesRequest { namespace: NAMESPACE.into(), search_attributes: attributes };
-    let error = operator(&cluster.address(1)).add_search_attributes(request).await.expect_err("the name is too long");
+    let request = AddSearchAttributesRequest {
+        namespace: NAMESPACE.into(),
+        search_attributes: attributes,
+    };
+    let error = operator(&cluster.address(1))
+        .add_search_attributes(request)
+        .await
+        .expect_err("the name is too long");
     assert_eq!(error.code(), Code::InvalidArgument, "{error}");
     fails!(
         Code::InvalidArgument,
         api,
         register_namespace,
-        RegisterNamespaceRequest { namespace: long.clone(), workflow_execution_retention_period: seconds(3 * 86_400) }
+        RegisterNamespaceRequest {
+            namespace: long.clone(),
+            workflow_execution_retention_period: seconds(3 * 86_400)
+        }
     );
 
     // An oversized step caused by a client is rejected.
-    let error = api.start("typed", &long, "queue", &(), "once").await.expect_err("its index key is too long");
-    assert!(error.code() == Code::InvalidArgument && error.message().contains("storage limit"), "{error}");
+    let error = api
+        .start("typed", &long, "queue", &(), "once")
+        .await
+        .expect_err("its index key is too long");
+    assert!(
+        error.code() == Code::InvalidArgument && error.message().contains("storage limit"),
+        "{error}"
+    );
 
     // If an outbox message causes an oversized step, the message's sender records the rejection.
     create_schedule(&api, "poison", &long, true).await;
@@ -75,26 +90,41 @@ async fn a_step_over_a_storage_limit_affects_only_its_own_workflow() {
         let described = call!(
             api,
             describe_schedule,
-            DescribeScheduleRequest { namespace: NAMESPACE.into(), schedule_id: "poison".into() }
+            DescribeScheduleRequest {
+                namespace: NAMESPACE.into(),
+                schedule_id: "poison".into()
+            }
         );
         let info = described?.info.unwrap_or_default();
         ensure!(info.buffer_size == 0 && info.action_count == 0, "{info:?}");
         Ok(())
     })
     .await;
-    call!(api, delete_schedule, DeleteScheduleRequest { namespace: NAMESPACE.into(), schedule_id: "poison".into() })
-        .expect("deleted");
+    call!(
+        api,
+        delete_schedule,
+        DeleteScheduleRequest {
+            namespace: NAMESPACE.into(),
+            schedule_id: "poison".into()
+        }
+    )
+    .expect("deleted");
 
     // If a timer causes an oversized step, the workflow is quarantined. If it is released, it is quarantined again.
     start_quarantined(&api, "delayed").await;
     expect_quarantined(&cluster, &["delayed"]).await;
     let health = assert_success(&cluster.cli(1, &["health"]));
-    assert!(health.starts_with("healthy\n") && health.contains("quarantined workflows: 1"), "{health}");
+    assert!(
+        health.starts_with("healthy\n") && health.contains("quarantined workflows: 1"),
+        "{health}"
+    );
     assert_success(&cluster.command(1, "quarantine", &["release", "-w", "delayed"]));
     wait_for_quarantine(&api, "delayed").await;
     delete(&api, "delayed", "").await;
     expect_quarantined(&cluster, &[]).await;
-    start(&api, NAMESPACE, "delayed", "queue").await.expect("the id is free again");
+    start(&api, NAMESPACE, "delayed", "queue")
+        .await
+        .expect("the id is free again");
 
     a_deep_failure_in_an_update_stays_readable(&api).await;
     let log = cluster.node(1).log();
@@ -103,7 +133,13 @@ async fn a_step_over_a_storage_limit_affects_only_its_own_workflow() {
 
 #[tier(ci)]
 async fn corrupt_entities_are_quarantined_and_can_be_deleted() {
-    const WORKFLOWS: [&str; 5] = ["bad-record", "bad-head", "bad-first-event", "bad-listing-and-head", "bad-outbox"];
+    const WORKFLOWS: [&str; 5] = [
+        "bad-record",
+        "bad-head",
+        "bad-first-event",
+        "bad-listing-and-head",
+        "bad-outbox",
+    ];
     let mut cluster = start_with_long_ids("corrupt").await;
     let api = patient(&Api::new(&cluster.addresses()));
     let mut runs = Vec::new();
@@ -112,8 +148,13 @@ async fn corrupt_entities_are_quarantined_and_can_be_deleted() {
     }
     // The signal stays in the sender's outbox, because the receiver is quarantined.
     start_quarantined(&api, "receiver").await;
-    complete(&api, NAMESPACE, poll_workflow(&api, NAMESPACE, "bad-outbox").await.task_token, vec![signal("receiver")])
-        .await;
+    complete(
+        &api,
+        NAMESPACE,
+        poll_workflow(&api, NAMESPACE, "bad-outbox").await.task_token,
+        vec![signal("receiver")],
+    )
+    .await;
     let old_run = start(&api, NAMESPACE, "bad-old-run", "queue").await.expect("started");
     call!(
         api,
@@ -125,7 +166,9 @@ async fn corrupt_entities_are_quarantined_and_can_be_deleted() {
     )
     .expect("terminated");
     start(&api, NAMESPACE, "bad-old-run", "queue").await.expect("started");
-    let later_run = start(&api, NAMESPACE, "bad-later-event", "later").await.expect("started");
+    let later_run = start(&api, NAMESPACE, "bad-later-event", "later")
+        .await
+        .expect("started");
     api.signal("bad-later-event", "s", &1, "once").await.expect("signaled");
     let activity_run = start_activity(&api, NAMESPACE, "bad-activity").await;
     create_schedule(&api, "bad-schedule", "W", false).await;
@@ -136,12 +179,29 @@ async fn corrupt_entities_are_quarantined_and_can_be_deleted() {
     assert!(cluster.node(1).stop().await.success());
     let bad_heads = [&runs[1], &runs[3], &old_run, &activity_run, &doomed_run];
     let corrupted = rewrite_rows(&mut cluster, |key, value| match key {
-        Key::Entity { workflow, row: EntityRow::Record, .. } if workflow == "bad-record" => Some(GARBAGE.into()),
-        Key::Entity { workflow, row: EntityRow::Record, .. } if workflow == "hoarder" => {
+        Key::Entity {
+            workflow,
+            row: EntityRow::Record,
+            ..
+        } if workflow == "bad-record" => Some(GARBAGE.into()),
+        Key::Entity {
+            workflow,
+            row: EntityRow::Record,
+            ..
+        } if workflow == "hoarder" => {
             let record = record::Entity::decode(value).expect("a record");
-            Some(record::Entity { quarantined: "a step failed".into(), ..record }.encode_to_vec())
+            Some(
+                record::Entity {
+                    quarantined: "a step failed".into(),
+                    ..record
+                }
+                .encode_to_vec(),
+            )
         }
-        Key::Entity { row: EntityRow::ScheduleHead, .. } => Some(GARBAGE.into()),
+        Key::Entity {
+            row: EntityRow::ScheduleHead,
+            ..
+        } => Some(GARBAGE.into()),
         Key::Run { run, row: RunRow::Head } if bad_heads.contains(&&run.to_string()) => Some(GARBAGE.into()),
         Key::History { run, first_event: 1 } if run.to_string() == runs[2] => Some(GARBAGE.into()),
         // A batch of one event, which cannot be decoded.
@@ -161,24 +221,38 @@ async fn corrupt_entities_are_quarantined_and_can_be_deleted() {
     assert_eq!(task.workflow_execution.unwrap_or_default().workflow_id, bystander);
     assert_success(&cluster.command(1, "quarantine", &["release", "-w", "hoarder"]));
     let task = poll_activity(&api, NAMESPACE, "shared").await;
-    assert_eq!(task.workflow_execution.unwrap_or_default().workflow_id, "hoarder", "a release restores its tasks");
+    assert_eq!(
+        task.workflow_execution.unwrap_or_default().workflow_id,
+        "hoarder",
+        "a release restores its tasks"
+    );
 
     for (number, (workflow_id, run_id)) in WORKFLOWS.iter().zip(&runs).enumerate() {
         wait_for_quarantine(&api, workflow_id).await;
-        assert_error(&cluster.command(1, "quarantine", &["release", "-w", workflow_id]), "only deleted");
+        assert_error(
+            &cluster.command(1, "quarantine", &["release", "-w", workflow_id]),
+            "only deleted",
+        );
         delete(&api, workflow_id, if number % 2 == 0 { run_id } else { "" }).await;
-        start(&api, NAMESPACE, workflow_id, "queue").await.expect("the id is free again");
+        start(&api, NAMESPACE, workflow_id, "queue")
+            .await
+            .expect("the id is free again");
     }
 
     let error = api.history("bad-old-run", &old_run).await.expect_err("it is corrupt");
     assert_eq!(error.code(), Code::FailedPrecondition);
     delete(&api, "bad-old-run", &old_run).await;
-    api.signal("bad-old-run", "s", &1, "once").await.expect("the current run is not affected");
+    api.signal("bad-old-run", "s", &1, "once")
+        .await
+        .expect("the current run is not affected");
 
     let task = call!(
         api,
         poll_workflow_task_queue,
-        PollWorkflowTaskQueueRequest { namespace: NAMESPACE.into(), task_queue: queue("later") }
+        PollWorkflowTaskQueueRequest {
+            namespace: NAMESPACE.into(),
+            task_queue: queue("later")
+        }
     );
     assert!(task.expect("the worker sees no error").task_token.is_empty());
     wait_for_quarantine(&api, "bad-later-event").await;
@@ -188,42 +262,78 @@ async fn corrupt_entities_are_quarantined_and_can_be_deleted() {
         Code::FailedPrecondition,
         api,
         describe_schedule,
-        DescribeScheduleRequest { namespace: NAMESPACE.into(), schedule_id: "bad-schedule".into() }
+        DescribeScheduleRequest {
+            namespace: NAMESPACE.into(),
+            schedule_id: "bad-schedule".into()
+        }
     );
     fails!(
         Code::FailedPrecondition,
         api,
         describe_activity_execution,
-        DescribeActivityExecutionRequest { namespace: NAMESPACE.into(), activity_id: "bad-activity".into() }
+        DescribeActivityExecutionRequest {
+            namespace: NAMESPACE.into(),
+            activity_id: "bad-activity".into()
+        }
     );
     let activity = format!("{ACTIVITY_PREFIX}bad-activity");
-    expect_quarantined(&cluster, &["receiver", &activity, "temporal-sys-scheduler:bad-schedule"]).await;
+    expect_quarantined(
+        &cluster,
+        &["receiver", &activity, "temporal-sys-scheduler:bad-schedule"],
+    )
+    .await;
     call!(
         api,
         delete_schedule,
-        DeleteScheduleRequest { namespace: NAMESPACE.into(), schedule_id: "bad-schedule".into() }
+        DeleteScheduleRequest {
+            namespace: NAMESPACE.into(),
+            schedule_id: "bad-schedule".into()
+        }
     )
     .expect("deleted");
     call!(
         api,
         delete_activity_execution,
-        DeleteActivityExecutionRequest { namespace: NAMESPACE.into(), activity_id: "bad-activity".into() }
+        DeleteActivityExecutionRequest {
+            namespace: NAMESPACE.into(),
+            activity_id: "bad-activity".into()
+        }
     )
     .expect("deleted");
     delete(&api, "receiver", "").await;
 
-    let request = DeleteNamespaceRequest { namespace: "doomed".into(), ..Default::default() };
-    operator(&cluster.address(1)).delete_namespace(request).await.expect("deleted");
+    let request = DeleteNamespaceRequest {
+        namespace: "doomed".into(),
+        ..Default::default()
+    };
+    operator(&cluster.address(1))
+        .delete_namespace(request)
+        .await
+        .expect("deleted");
     until("the removal of the namespace", TIMEOUT, || async {
-        let described = call!(api, describe_namespace, DescribeNamespaceRequest { id: doomed_id.clone() });
-        ensure!(described.is_err_and(|error| error.code() == Code::NotFound), "the namespace still exists");
+        let described = call!(
+            api,
+            describe_namespace,
+            DescribeNamespaceRequest { id: doomed_id.clone() }
+        );
+        ensure!(
+            described.is_err_and(|error| error.code() == Code::NotFound),
+            "the namespace still exists"
+        );
         Ok(())
     })
     .await;
     expect_quarantined(&cluster, &[]).await;
     // The only remaining mismatch is the counter for the run whose visibility record was corrupt.
     let found = json(&cluster.command(1, "visibility", &["verify", "-o", "json"]), 2)["found"].take();
-    for fault in ["missing", "different", "superfluous", "unindexed", "misindexed", "unreadable"] {
+    for fault in [
+        "missing",
+        "different",
+        "superfluous",
+        "unindexed",
+        "misindexed",
+        "unreadable",
+    ] {
         assert_eq!(found[fault], 0, "{found}");
     }
 
@@ -248,21 +358,32 @@ async fn node_exits_when_history_read_finds_corrupt_file() {
     start(&api, NAMESPACE, "large", "queue").await.expect("started");
     for number in 0..3_u64 {
         // Use incompressible input, so that the signals go to a blob file. Only a history read needs that file.
-        let input: Vec<u64> = (0..20_000_u64).map(|at| xxh3_64_with_seed(&at.to_le_bytes(), number)).collect();
-        api.signal("large", "s", &input, &number.to_string()).await.expect("signaled");
+        let input: Vec<u64> = (0..20_000_u64)
+            .map(|at| xxh3_64_with_seed(&at.to_le_bytes(), number))
+            .collect();
+        api.signal("large", "s", &input, &number.to_string())
+            .await
+            .expect("signaled");
     }
     assert!(cluster.node(1).stop().await.success());
     cluster.start_all();
     cluster.wait_healthy().await;
 
-    let files = fs::read_dir(cluster.node(1).data_dir().join("state")).expect("the path exists").flatten();
-    let blobs = files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|found| found == "blob"));
+    let files = fs::read_dir(cluster.node(1).data_dir().join("state"))
+        .expect("the path exists")
+        .flatten();
+    let blobs = files
+        .map(|file| file.path())
+        .filter(|path| path.extension().is_some_and(|found| found == "blob"));
     let size = |path: &PathBuf| fs::metadata(path).expect("the path exists").len();
     let blob = blobs.max_by_key(size).expect("the stop flushed a blob file");
     let file = OpenOptions::new().write(true).open(&blob).expect("writable");
     file.write_all_at(&[0; 64], size(&blob) / 2).expect("written");
 
-    Api::once(&cluster.address(1)).history("large", "").await.expect_err("a blob is corrupt");
+    Api::once(&cluster.address(1))
+        .history("large", "")
+        .await
+        .expect_err("a blob is corrupt");
     assert_eq!(cluster.node(1).wait_for_exit(TIMEOUT).await.code(), Some(3));
     assert!(cluster.node(1).log().contains("is corrupt"));
 }
@@ -283,10 +404,19 @@ async fn a_deep_failure_in_an_update_stays_readable(api: &Api) {
         accepted_request_sequencing_event_id: 2,
         accepted_request: Some(update_request()),
     };
-    let outcome = update::v1::Outcome { value: Some(update::v1::outcome::Value::Failure(failure(98))) };
-    let response = update::v1::Response { meta: update_request().meta, outcome: Some(outcome) };
+    let outcome = update::v1::Outcome {
+        value: Some(update::v1::outcome::Value::Failure(failure(98))),
+    };
+    let response = update::v1::Response {
+        meta: update_request().meta,
+        outcome: Some(outcome),
+    };
     let bodies = [Any::from_msg(&acceptance), Any::from_msg(&response)].map(|body| body.expect("encoded"));
-    let messages = ["accepted", "failed"].into_iter().zip(bodies).map(|(id, body)| message(id, body)).collect();
+    let messages = ["accepted", "failed"]
+        .into_iter()
+        .zip(bodies)
+        .map(|(id, body)| message(id, body))
+        .collect();
     call!(
         api,
         respond_workflow_task_completed,
@@ -297,8 +427,19 @@ async fn a_deep_failure_in_an_update_stays_readable(api: &Api) {
         }
     )
     .expect("completed");
-    let last = api.history("updated", "").await.expect("it can be decoded").pop().and_then(|event| event.attributes);
-    assert!(matches!(last, Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(_))), "{last:?}");
+    let last = api
+        .history("updated", "")
+        .await
+        .expect("it can be decoded")
+        .pop()
+        .and_then(|event| event.attributes);
+    assert!(
+        matches!(
+            last,
+            Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(_))
+        ),
+        "{last:?}"
+    );
 }
 
 /// Schedules more activities for the workflow "hoarder" than a shard offers at one time. Then queues one activity
@@ -306,12 +447,22 @@ async fn a_deep_failure_in_an_update_stays_readable(api: &Api) {
 async fn fill_offer_window(api: &Api) -> String {
     let namespace_id = api.namespace_id().await.expect("look up the namespace id");
     let shares_slot = |id: &String| slot_of(&namespace_id, id) == slot_of(&namespace_id, "hoarder");
-    let bystander =
-        (0_u32..).map(|number| format!("bystander-{number}")).find(shares_slot).expect("a matching id exists");
+    let bystander = (0_u32..)
+        .map(|number| format!("bystander-{number}"))
+        .find(shares_slot)
+        .expect("a matching id exists");
     for (workflow_id, activities) in [("hoarder", 600), (bystander.as_str(), 1)] {
         start(api, NAMESPACE, workflow_id, "shared").await.expect("started");
-        let commands = (0..activities).map(|number: u32| schedule_activity(&number.to_string(), "shared")).collect();
-        complete(api, NAMESPACE, poll_workflow(api, NAMESPACE, "shared").await.task_token, commands).await;
+        let commands = (0..activities)
+            .map(|number: u32| schedule_activity(&number.to_string(), "shared"))
+            .collect();
+        complete(
+            api,
+            NAMESPACE,
+            poll_workflow(api, NAMESPACE, "shared").await.task_token,
+            commands,
+        )
+        .await;
     }
     bystander
 }
@@ -358,8 +509,13 @@ async fn expect_quarantined(cluster: &Cluster, expected: &[&str]) {
     until("the list of quarantined workflows", TIMEOUT, || async {
         let listed = json(&cluster.command(1, "quarantine", &["list", "-o", "json"]), 0);
         let workflows = listed["workflows"].as_array().into_iter().flatten();
-        let ids: BTreeSet<&str> = workflows.filter_map(|workflow| workflow["workflow_id"].as_str()).collect();
-        ensure!(ids == expected.iter().copied().collect() && listed["count"] == expected.len(), "{listed}");
+        let ids: BTreeSet<&str> = workflows
+            .filter_map(|workflow| workflow["workflow_id"].as_str())
+            .collect();
+        ensure!(
+            ids == expected.iter().copied().collect() && listed["count"] == expected.len(),
+            "{listed}"
+        );
         Ok(())
     })
     .await;
@@ -370,14 +526,20 @@ async fn delete(api: &Api, workflow_id: &str, run_id: &str) {
     let deleted = call!(
         api,
         delete_workflow_execution,
-        DeleteWorkflowExecutionRequest { namespace: NAMESPACE.into(), workflow_execution: run() }
+        DeleteWorkflowExecutionRequest {
+            namespace: NAMESPACE.into(),
+            workflow_execution: run()
+        }
     );
     assert!(deleted.is_ok(), "{workflow_id}: {deleted:?}");
     fails!(
         Code::NotFound,
         api,
         describe_workflow_execution,
-        DescribeWorkflowExecutionRequest { namespace: NAMESPACE.into(), execution: run() }
+        DescribeWorkflowExecutionRequest {
+            namespace: NAMESPACE.into(),
+            execution: run()
+        }
     );
 }
 
@@ -385,17 +547,27 @@ async fn delete(api: &Api, workflow_id: &str, run_id: &str) {
 async fn create_schedule(api: &Api, schedule_id: &str, workflow_type: &str, backfills: bool) {
     let action = NewWorkflowExecutionInfo {
         workflow_id: "scheduled".into(),
-        workflow_type: Some(WorkflowType { name: workflow_type.into() }),
+        workflow_type: Some(WorkflowType {
+            name: workflow_type.into(),
+        }),
         task_queue: queue("queue"),
         ..Default::default()
     };
     let schedule = Schedule {
         spec: Some(ScheduleSpec {
-            interval: vec![IntervalSpec { interval: seconds(60), phase: None }],
+            interval: vec![IntervalSpec {
+                interval: seconds(60),
+                phase: None,
+            }],
             ..Default::default()
         }),
-        action: Some(ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(action)) }),
-        state: Some(ScheduleState { paused: true, ..Default::default() }),
+        action: Some(ScheduleAction {
+            action: Some(schedule_action::Action::StartWorkflow(action)),
+        }),
+        state: Some(ScheduleState {
+            paused: true,
+            ..Default::default()
+        }),
         ..Default::default()
     };
     let at = |seconds| Some(Timestamp { seconds, nanos: 0 });
@@ -411,7 +583,10 @@ async fn create_schedule(api: &Api, schedule_id: &str, workflow_type: &str, back
             namespace: NAMESPACE.into(),
             schedule_id: schedule_id.into(),
             schedule: Some(schedule),
-            initial_patch: backfills.then(|| SchedulePatch { backfill_request: vec![backfill], ..Default::default() }),
+            initial_patch: backfills.then(|| SchedulePatch {
+                backfill_request: vec![backfill],
+                ..Default::default()
+            }),
             request_id: "once".into(),
         }
     )
@@ -426,24 +601,45 @@ fn signal(workflow_id: &str) -> Command {
     };
     Command {
         command_type: CommandType::SignalExternalWorkflowExecution.into(),
-        attributes: Some(command::Attributes::SignalExternalWorkflowExecutionCommandAttributes(attributes)),
+        attributes: Some(command::Attributes::SignalExternalWorkflowExecutionCommandAttributes(
+            attributes,
+        )),
         ..Default::default()
     }
 }
 
 /// Returns an outbox row that cannot be decoded, for a child that failed with 98 nested causes.
 fn nested_too_deeply(send: Send) -> Vec<u8> {
-    let failed = WorkflowExecutionFailedEventAttributes { failure: Some(failure(99)), ..Default::default() };
-    let attributes = Some(Attributes::WorkflowExecutionFailedEventAttributes(failed));
-    let closed = ChildClosed {
-        close_event: Some(HistoryEvent { attributes, ..Default::default() }.into()),
+    let failed = WorkflowExecutionFailedEventAttributes {
+        failure: Some(failure(99)),
         ..Default::default()
     };
-    Send { input: Some(Input { kind: Some(input::Kind::ChildClosed(closed)), origin: None }), ..send }.encode_to_vec()
+    let attributes = Some(Attributes::WorkflowExecutionFailedEventAttributes(failed));
+    let closed = ChildClosed {
+        close_event: Some(
+            HistoryEvent {
+                attributes,
+                ..Default::default()
+            }
+            .into(),
+        ),
+        ..Default::default()
+    };
+    Send {
+        input: Some(Input {
+            kind: Some(input::Kind::ChildClosed(closed)),
+            origin: None,
+        }),
+        ..send
+    }
+    .encode_to_vec()
 }
 
 fn failure(levels: usize) -> Failure {
-    (1..levels).fold(Failure::default(), |cause, _| Failure { cause: Some(cause.into()), ..Default::default() })
+    (1..levels).fold(Failure::default(), |cause, _| Failure {
+        cause: Some(cause.into()),
+        ..Default::default()
+    })
 }
 
 fn seconds(seconds: i64) -> Option<prost_types::Duration> {

@@ -23,15 +23,28 @@ async fn under_replication_is_reported_until_the_factor_is_met() {
     let (mut cluster, port) = unstarted_with_metrics("under-replicated");
     cluster.node(1).start().expect("spawn the server");
     let alone = ["under-replicated: the cluster has 1 of the 3 nodes that it needs; add nodes"];
-    let health = wait_for(&cluster, &["health"], 2, |health| health["problems"] == Value::from(alone)).await;
+    let health = wait_for(&cluster, &["health"], 2, |health| {
+        health["problems"] == Value::from(alone)
+    })
+    .await;
     assert_eq!(summary(&health), (false, true, 0));
-    wait_for(&cluster, &["health", "--allow-too-few-nodes"], 0, |health| health["under_replicated"] == true).await;
+    wait_for(&cluster, &["health", "--allow-too-few-nodes"], 0, |health| {
+        health["under_replicated"] == true
+    })
+    .await;
 
     for number in [2, 3] {
         cluster.node(number).start().expect("spawn the server");
     }
     wait_for(&cluster, &["health"], 0, |health| summary(health) == (false, false, 1)).await;
-    wait_for_metrics(port, &[("cluster_failures_tolerated", 1.0), ("cluster_under_replicated_groups", 0.0)]).await;
+    wait_for_metrics(
+        port,
+        &[
+            ("cluster_failures_tolerated", 1.0),
+            ("cluster_under_replicated_groups", 0.0),
+        ],
+    )
+    .await;
 
     // One failure uses up the tolerance, but the cluster keeps serving.
     cluster.node(3).kill();
@@ -39,14 +52,27 @@ async fn under_replication_is_reported_until_the_factor_is_met() {
     for id in ["a", "b", "c", "d", "e", "f"] {
         api.start(id, "W", "q", &(), id).await.expect("two of three are enough");
     }
-    wait_for(&cluster, &["health", "--allow-too-few-nodes"], 2, |health| summary(health) == (false, true, 0)).await;
+    wait_for(&cluster, &["health", "--allow-too-few-nodes"], 2, |health| {
+        summary(health) == (false, true, 0)
+    })
+    .await;
 
     // Removing the dead node does not bring its replicas back.
     wait_cli_done(&cluster, 1, &["remove", "n3", "--force"], "no node named n3").await;
     let two = ["under-replicated: the cluster has 2 of the 3 nodes that it needs; add nodes"];
-    let status = wait_for(&cluster, &["status"], 2, |status| status["problems"] == Value::from(two)).await;
+    let status = wait_for(&cluster, &["status"], 2, |status| {
+        status["problems"] == Value::from(two)
+    })
+    .await;
     assert_eq!(summary(&status), (false, true, 0));
-    wait_for_metrics(port, &[("cluster_failures_tolerated", 0.0), ("cluster_under_replicated_groups", 4.0)]).await;
+    wait_for_metrics(
+        port,
+        &[
+            ("cluster_failures_tolerated", 0.0),
+            ("cluster_under_replicated_groups", 4.0),
+        ],
+    )
+    .await;
 }
 
 #[tier(ci, idle)]
@@ -55,7 +81,12 @@ async fn a_lost_quorum_is_reported_everywhere() {
     cluster.start_all();
     wait_for(&cluster, &["health"], 0, |_| true).await;
     // The hard case is a survivor that was a leader.
-    super::wait_cli_success(&cluster, 1, &["transfer-leader", "--group", &META_GROUP.to_string(), "--to", "n1"]).await;
+    super::wait_cli_success(
+        &cluster,
+        1,
+        &["transfer-leader", "--group", &META_GROUP.to_string(), "--to", "n1"],
+    )
+    .await;
     until("the idle leader to sleep", RECOVERY_TIMEOUT, || async {
         let sleeping = metric(port, "raft_sleeping_groups").await;
         if sleeping >= Some(1.0) { Ok(()) } else { Err(sleeping) }
@@ -65,9 +96,16 @@ async fn a_lost_quorum_is_reported_everywhere() {
     cluster.node(2).kill();
     cluster.node(3).pause();
 
-    let mut expected = vec![("cluster_quorum_lost".to_string(), 1.0), ("cluster_unreachable_nodes".to_string(), 2.0)];
+    let mut expected = vec![
+        ("cluster_quorum_lost".to_string(), 1.0),
+        ("cluster_unreachable_nodes".to_string(), 2.0),
+    ];
     for group in META_GROUP..=4 {
-        for (name, value) in [("raft_quorum_lost", 1.0), ("raft_is_leader", 0.0), ("raft_voters_live", 1.0)] {
+        for (name, value) in [
+            ("raft_quorum_lost", 1.0),
+            ("raft_is_leader", 0.0),
+            ("raft_voters_live", 1.0),
+        ] {
             expected.push((format!("{name}{{group=\"{group}\"}}"), value));
         }
     }
@@ -75,18 +113,29 @@ async fn a_lost_quorum_is_reported_everywhere() {
     until("the reason in /readyz", RECOVERY_TIMEOUT, || async {
         // Another task updates readiness, so it can lag behind the metrics.
         let response = get(port, "/readyz").await;
-        ensure!(response.as_ref().is_err_and(|error| error.to_string().contains("quorum lost")), "{response:?}");
+        ensure!(
+            response
+                .as_ref()
+                .is_err_and(|error| error.to_string().contains("quorum lost")),
+            "{response:?}"
+        );
         Ok(())
     })
     .await;
     cluster.node(1).wait_for_log("quorum lost").await;
 
     let status = wait_for(&cluster, &["status"], 4, |status| summary(status) == (true, true, 0)).await;
-    assert_eq!((&status["nodes"][0]["health"], &status["nodes"][0]["leads"]), (&"no-quorum".into(), &0.into()));
+    assert_eq!(
+        (&status["nodes"][0]["health"], &status["nodes"][0]["leads"]),
+        (&"no-quorum".into(), &0.into())
+    );
     for command in ["status", "health"] {
         let output = cluster.cli(1, &[command]);
         assert_eq!(output.status.code(), Some(4), "{output:?}");
-        assert!(stdout(&output).contains("quorum lost: the metadata group has 1 of 3 voters"), "{output:?}");
+        assert!(
+            stdout(&output).contains("quorum lost: the metadata group has 1 of 3 voters"),
+            "{output:?}"
+        );
     }
     assert_error(&cluster.cli(1, &["remove", "n2"]), "quorum lost");
     assert_error(&cluster.cli(1, &["drain", "n2"]), "quorum lost");
@@ -94,9 +143,14 @@ async fn a_lost_quorum_is_reported_everywhere() {
     let api = Api::once(&cluster.address(1)).with_timeouts(CALL_TIMEOUT, Duration::ZERO);
     assert_quorum_lost(api.start("w", "W", "q", &(), "w").await, Code::Unavailable);
     assert_quorum_lost(api.list("").await, Code::Unavailable);
-    let request = ListWorkflowExecutionsRequest { namespace: NAMESPACE.to_string(), ..Default::default() };
+    let request = ListWorkflowExecutionsRequest {
+        namespace: NAMESPACE.to_string(),
+        ..Default::default()
+    };
     let from_cli = api.call(request, |mut client, mut request| async move {
-        request.metadata_mut().insert("client-name", "temporal-cli".parse().expect("a header value"));
+        request
+            .metadata_mut()
+            .insert("client-name", "temporal-cli".parse().expect("a header value"));
         client.list_workflow_executions(request).await
     });
     assert_quorum_lost(from_cli.await, Code::FailedPrecondition);
@@ -106,7 +160,10 @@ async fn a_lost_quorum_is_reported_everywhere() {
     cluster.forget(joiner);
 
     cluster.node(3).resume();
-    Api::new(&[cluster.address(1)]).start("w", "W", "q", &(), "w").await.expect("the quorum is back");
+    Api::new(&[cluster.address(1)])
+        .start("w", "W", "q", &(), "w")
+        .await
+        .expect("the quorum is back");
     until("readiness", RECOVERY_TIMEOUT, || get(port, "/readyz")).await;
 }
 
@@ -114,9 +171,14 @@ async fn a_lost_quorum_is_reported_everywhere() {
 async fn a_development_server_is_healthy_alone() {
     let (mut cluster, port) = unstarted_with_metrics("alone");
     let node = cluster.node(1);
-    node.start_command(node.dev_command(), |_| {}).expect("spawn the server");
+    node.start_command(node.dev_command(), |_| {})
+        .expect("spawn the server");
     wait_for(&cluster, &["health"], 0, |health| summary(health) == (false, false, 0)).await;
-    wait_for_metrics(port, &[("cluster_under_replicated_groups", 0.0), ("cluster_quorum_lost", 0.0)]).await;
+    wait_for_metrics(
+        port,
+        &[("cluster_under_replicated_groups", 0.0), ("cluster_quorum_lost", 0.0)],
+    )
+    .await;
 }
 
 /// Creates three nodes, and returns the metrics port of the first.
@@ -128,27 +190,43 @@ fn unstarted_with_metrics(name: &str) -> (Cluster, u16) {
 
 /// Repeats a `cluster` command on node 1 until it exits with `code` and its JSON output is as expected.
 async fn wait_for(cluster: &Cluster, command: &[&str], code: i32, is_expected: impl Fn(&Value) -> bool) -> Value {
-    until(&format!("{command:?} to exit with {code}"), RECOVERY_TIMEOUT, || async {
-        let output = cluster.cli(1, &[command, &["-o", "json"]].concat());
-        let report = serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
-        ensure!(output.status.code() == Some(code) && is_expected(&report), "{}: {report}", output.status);
-        Ok(report)
-    })
+    until(
+        &format!("{command:?} to exit with {code}"),
+        RECOVERY_TIMEOUT,
+        || async {
+            let output = cluster.cli(1, &[command, &["-o", "json"]].concat());
+            let report = serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
+            ensure!(
+                output.status.code() == Some(code) && is_expected(&report),
+                "{}: {report}",
+                output.status
+            );
+            Ok(report)
+        },
+    )
     .await
 }
 
 /// Returns whether the quorum is lost, whether the cluster is under-replicated, and the failures that it tolerates.
 fn summary(report: &Value) -> (bool, bool, u64) {
     let flag = |name: &str| report[name].as_bool().expect("a boolean");
-    (flag("quorum_lost"), flag("under_replicated"), report["failures_tolerated"].as_u64().expect("a number"))
+    (
+        flag("quorum_lost"),
+        flag("under_replicated"),
+        report["failures_tolerated"].as_u64().expect("a number"),
+    )
 }
 
 async fn wait_for_metrics(port: u16, expected: &[(impl AsRef<str>, f64)]) {
     for (name, value) in expected {
-        until(&format!("{} to be {value}", name.as_ref()), RECOVERY_TIMEOUT, || async {
-            let found = metric(port, name.as_ref()).await;
-            if found == Some(*value) { Ok(()) } else { Err(found) }
-        })
+        until(
+            &format!("{} to be {value}", name.as_ref()),
+            RECOVERY_TIMEOUT,
+            || async {
+                let found = metric(port, name.as_ref()).await;
+                if found == Some(*value) { Ok(()) } else { Err(found) }
+            },
+        )
         .await;
     }
 }
@@ -156,5 +234,8 @@ async fn wait_for_metrics(port: u16, expected: &[(impl AsRef<str>, f64)]) {
 #[track_caller]
 fn assert_quorum_lost<T: std::fmt::Debug>(outcome: Result<T, Status>, code: Code) {
     let status = outcome.expect_err("there is no quorum");
-    assert!(status.code() == code && status.message().starts_with("quorum lost"), "{status:?}");
+    assert!(
+        status.code() == code && status.message().starts_with("quorum lost"),
+        "{status:?}"
+    );
 }

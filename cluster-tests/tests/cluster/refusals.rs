@@ -20,14 +20,20 @@ async fn a_recovery_refuses_wrong_disks_and_destinations() {
     cluster.kill_all();
     other.kill_all();
 
-    assert_error(&recover(&[&format!("--data-dir={}", other.node(1).data_dir().display())]), "of one cluster");
+    assert_error(
+        &recover(&[&format!("--data-dir={}", other.node(1).data_dir().display())]),
+        "of one cluster",
+    );
     assert_error(&recover(&["--data-dir=data/."]), "both belong to node 1");
     assert_error(&recover(&["--to=data/out", "--confirm"]), "--to is inside");
     assert_success(&recover(&["--to=out"]));
     assert!(!dir.join("out").exists(), "written without --confirm");
     assert_success(&recover(&["--to=out", "--confirm"]));
     assert_error(&recover(&["--to=out", "--confirm"]), "already has restore point");
-    assert_error(&recover(&[&format!("--from=file://{}/out", dir.display())]), "is itself recovered");
+    assert_error(
+        &recover(&[&format!("--from=file://{}/out", dir.display())]),
+        "is itself recovered",
+    );
 }
 
 #[tier(ci)]
@@ -44,5 +50,9 @@ async fn a_clone_moves_no_namespace() {
 }
 
 fn run_in(dir: &Path, arguments: &[&str]) -> Output {
-    Command::new(server_binary()).current_dir(dir).args(arguments).output().expect("run the CLI")
+    Command::new(server_binary())
+        .current_dir(dir)
+        .args(arguments)
+        .output()
+        .expect("run the CLI")
 }

@@ -32,7 +32,11 @@ async fn rejects_node_of_another_cluster() {
     other.node(1).start().expect("spawn the server");
     let ended = other.node(1).wait_for_exit(TIMEOUT).await;
     assert_eq!(ended.code(), Some(1), "{ended}");
-    assert!(other.node(1).log().contains("cluster ID mismatch"), "{}", other.node(1).log());
+    assert!(
+        other.node(1).log().contains("cluster ID mismatch"),
+        "{}",
+        other.node(1).log()
+    );
     ours.wait_healthy().await;
 }
 
@@ -46,7 +50,11 @@ async fn rejects_another_cluster_at_a_members_address() {
     let mut other = Cluster::empty("taken");
     other.add_at(location.clone());
     assert_eq!(other.node(1).wait_for_exit(TIMEOUT).await.code(), Some(1));
-    assert!(other.node(1).log().contains("is expected at this address"), "{}", other.node(1).log());
+    assert!(
+        other.node(1).log().contains("is expected at this address"),
+        "{}",
+        other.node(1).log()
+    );
     // A cluster that was bootstrapped elsewhere may move to the address.
     other.node(1).location = Location::local();
     other.node(1).start().expect("spawn the server");
@@ -59,12 +67,17 @@ async fn rejects_another_cluster_at_a_members_address() {
     other.node(1).wait_for_log("cluster ID mismatch").await;
     until("the mismatch in the status", TIMEOUT, || async {
         let status = super::stdout(&ours.cli(1, &["status"]));
-        ensure!(status.contains("wrong-cluster") && status.contains("cluster ID mismatch"), "{status}");
+        ensure!(
+            status.contains("wrong-cluster") && status.contains("cluster ID mismatch"),
+            "{status}"
+        );
         Ok(())
     })
     .await;
     let api = Api::new(&[ours.address(1)]);
-    api.start("goes-on", "W", "q", &(), "goes-on").await.expect("two of three are enough");
+    api.start("goes-on", "W", "q", &(), "goes-on")
+        .await
+        .expect("two of three are enough");
 }
 
 #[tier(ci, idle)]
@@ -77,7 +90,11 @@ async fn rejects_foreign_data_directories() {
     cluster.node(twin).set_data_dir(taken.clone());
     cluster.node(twin).start().expect("spawn the server");
     assert_eq!(cluster.node(twin).wait_for_exit(TIMEOUT).await.code(), Some(1));
-    assert!(cluster.node(twin).log().contains("another process uses"), "{}", cluster.node(twin).log());
+    assert!(
+        cluster.node(twin).log().contains("another process uses"),
+        "{}",
+        cluster.node(twin).log()
+    );
 
     // Run a copy alongside the original. The cluster talks to only one of them.
     cluster.node(2).stop().await;
@@ -106,7 +123,11 @@ async fn rejects_foreign_data_directories() {
     cluster.node(twin).set_start_mode(StartMode::Bootstrap);
     cluster.node(twin).start().expect("spawn the server");
     assert_eq!(cluster.node(twin).wait_for_exit(TIMEOUT).await.code(), Some(1));
-    assert!(cluster.node(twin).log().contains("no identity file"), "{}", cluster.node(twin).log());
+    assert!(
+        cluster.node(twin).log().contains("no identity file"),
+        "{}",
+        cluster.node(twin).log()
+    );
     assert!(stranger.join("log").join("notes.txt").exists());
     cluster.forget(twin);
 }
@@ -136,7 +157,10 @@ async fn survives_garbage_on_every_port() {
     cluster.wait_healthy().await;
     for number in cluster.numbers() {
         let id = format!("after-garbage-{number}");
-        Api::new(&[cluster.address(number)]).start(&id, "W", "q", &(), &id).await.expect("the node serves requests");
+        Api::new(&[cluster.address(number)])
+            .start(&id, "W", "q", &(), &id)
+            .await
+            .expect("the node serves requests");
         let log = cluster.node(number).log();
         assert!(!log.contains("panic"), "{log}");
     }
@@ -160,7 +184,10 @@ fn cli_exits_quietly_on_broken_pipe() {
     // `bristlecone … | head` must exit without an error.
     let mut command = std::process::Command::new(bristlecone_cluster_tests::node::server_binary());
     let command = command.args(["debug", "rpcs"]).stdout(std::process::Stdio::piped());
-    let mut process = command.stderr(std::process::Stdio::piped()).spawn().expect("start succeeds");
+    let mut process = command
+        .stderr(std::process::Stdio::piped())
+        .spawn()
+        .expect("start succeeds");
     drop(process.stdout.take());
     let output = process.wait_with_output().expect("wait for completion");
     assert_eq!(super::assert_success(&output), "");

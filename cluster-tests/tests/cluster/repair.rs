@@ -32,7 +32,10 @@ const REPAIRED: &str = "the state store was repaired";
 async fn damage_is_found_and_repaired_under_load() {
     let mut cluster = Cluster::secured("repair", 3);
     for number in cluster.numbers() {
-        cluster.node(number).flags.extend(["--set".into(), "bristlecone.replicaCheckInterval=2s".into()]);
+        cluster
+            .node(number)
+            .flags
+            .extend(["--set".into(), "bristlecone.replicaCheckInterval=2s".into()]);
     }
     cluster.start_all();
     cluster.wait_healthy().await;
@@ -55,7 +58,10 @@ async fn damage_is_found_and_repaired_under_load() {
         // Open the tables first, so that those of the repaired store are never flipped.
         let tables = open_tables(node);
         let is_found = node.log().matches(DAMAGED).count() == 2;
-        for (_, table) in tables.into_iter().filter(|(path, _)| !is_found && flipped.insert(path.clone())) {
+        for (_, table) in tables
+            .into_iter()
+            .filter(|(path, _)| !is_found && flipped.insert(path.clone()))
+        {
             flip_in(&table, FLIPPED_BYTE);
         }
         async move { if is_found { Ok(()) } else { Err("not yet") } }
@@ -68,18 +74,32 @@ async fn damage_is_found_and_repaired_under_load() {
     remove_history_row(cluster.node(2));
     cluster.node(2).start().expect("spawn the server");
     wait_repaired(&mut cluster, 2, 1).await;
-    assert!(cluster.node(2).log().contains("differ from those of the other replicas"));
+    assert!(
+        cluster
+            .node(2)
+            .log()
+            .contains("differ from those of the other replicas")
+    );
 
     wait_cli_success(&cluster, 1, &["verify"]).await;
     stop.store(true, Ordering::Relaxed);
     let api = Api::new(&cluster.addresses());
     for id in load.await.expect("the load does not fail") {
-        api.describe(&id).await.unwrap_or_else(|status| panic!("{id} is lost: {status}"));
+        api.describe(&id)
+            .await
+            .unwrap_or_else(|status| panic!("{id} is lost: {status}"));
     }
     assert_histories(&cluster, &histories).await;
     // Comparisons ran throughout, under load and across restarts, and raised no false alarm.
-    assert_eq!([1, 2, 3].map(|number| cluster.node(number).log().matches(DAMAGED).count()), [0, 1, 2]);
-    assert!(cluster.running_nodes().all(|node| !node.log().contains("no majority agrees")));
+    assert_eq!(
+        [1, 2, 3].map(|number| cluster.node(number).log().matches(DAMAGED).count()),
+        [0, 1, 2]
+    );
+    assert!(
+        cluster
+            .running_nodes()
+            .all(|node| !node.log().contains("no majority agrees"))
+    );
     let members = until("the status", RECOVERY_TIMEOUT, || cluster.status()).await.members;
     assert_eq!(members.len(), 3, "a node got a new id");
 }
@@ -90,7 +110,10 @@ async fn damage_is_found_and_repaired_under_load() {
 async fn repair_is_reported_and_survives_a_kill() {
     let mut cluster = Cluster::unstarted("repair-kill", 3);
     let port = free_port();
-    cluster.node(3).flags.extend(["--metrics-port".into(), port.to_string()]);
+    cluster
+        .node(3)
+        .flags
+        .extend(["--metrics-port".into(), port.to_string()]);
     cluster.start_all();
     cluster.wait_healthy().await;
     let (histories, id) = (write(&cluster).await, cluster.id_of(3).await);
@@ -102,8 +125,14 @@ async fn repair_is_reported_and_survives_a_kill() {
     .await;
 
     cluster.node(3).stop().await;
-    let (code, groups) = until("a check without node 3", RECOVERY_TIMEOUT, || async { check(&cluster, &[]) }).await;
-    assert!(code == 2 && groups.iter().all(|group| group["result"] == "incomplete"), "{groups:?}");
+    let (code, groups) = until("a check without node 3", RECOVERY_TIMEOUT, || async {
+        check(&cluster, &[])
+    })
+    .await;
+    assert!(
+        code == 2 && groups.iter().all(|group| group["result"] == "incomplete"),
+        "{groups:?}"
+    );
     remove_history_row(cluster.node(3));
     let first_shard = groups[1]["group"].to_string();
     cluster.node(3).start().expect("spawn the server");
@@ -111,7 +140,9 @@ async fn repair_is_reported_and_survives_a_kill() {
     // Hold the repair up: the other nodes cannot export a snapshot while a file is in place of their staging directory.
     let staging = [1, 2].map(|number| cluster.node(number).data_dir().join("snapshots"));
     for dir in &staging {
-        fs::remove_dir_all(dir).and_then(|()| fs::write(dir, "")).expect("writable");
+        fs::remove_dir_all(dir)
+            .and_then(|()| fs::write(dir, ""))
+            .expect("writable");
     }
     until("the check to find the difference", RECOVERY_TIMEOUT, || async {
         // The difference is reported only once, and the repair's elections could fail the check of a later shard.
@@ -122,7 +153,10 @@ async fn repair_is_reported_and_survives_a_kill() {
     })
     .await;
     wait_reported_as_waiting(&cluster, port).await;
-    Api::new(&cluster.addresses()).start("during", "Kept", "unpolled", &"", "during").await.expect("started");
+    Api::new(&cluster.addresses())
+        .start("during", "Kept", "unpolled", &"", "during")
+        .await
+        .expect("started");
 
     let copies = |cluster: &mut Cluster| cluster.node(3).log().matches("copying the metadata group").count();
     assert_eq!(copies(&mut cluster), 1);
@@ -131,7 +165,9 @@ async fn repair_is_reported_and_survives_a_kill() {
     wait_reported_as_waiting(&cluster, port).await;
     assert_eq!(copies(&mut cluster), 1, "the repair started over");
     for dir in &staging {
-        fs::remove_file(dir).and_then(|()| fs::create_dir(dir)).expect("writable");
+        fs::remove_file(dir)
+            .and_then(|()| fs::create_dir(dir))
+            .expect("writable");
     }
     wait_repaired(&mut cluster, 3, 1).await;
     assert!(!cluster.node(3).data_dir().join("state/replacement").exists());
@@ -160,7 +196,9 @@ async fn single_node_keeps_its_data_and_stops() {
 
     // A node that is killed while it gives up leaves its replacement store behind.
     let leftover = node.data_dir().join("state/replacement");
-    fs::create_dir(&leftover).and_then(|()| fs::write(leftover.join("000010.sst"), "rows")).expect("writable");
+    fs::create_dir(&leftover)
+        .and_then(|()| fs::write(leftover.join("000010.sst"), "rows"))
+        .expect("writable");
     flip(&manifest, FLIPPED_BYTE);
     node.start().expect("spawn the server");
     assert_histories(&cluster, &histories).await;
@@ -181,7 +219,13 @@ async fn nothing_is_repaired_without_a_majority_or_another_replica() {
     // Only the metadata group has two replicas.
     cluster.node(2).stop().await;
     alter_store(cluster.node(2), |_, batch| {
-        batch.put(&Key::NodeRequest { request: "stray".into() }.encode(META_SLOT), &9_u64.to_be_bytes());
+        batch.put(
+            &Key::NodeRequest {
+                request: "stray".into(),
+            }
+            .encode(META_SLOT),
+            &9_u64.to_be_bytes(),
+        );
     });
     cluster.node(2).start().expect("spawn the server");
     until("a dispute", RECOVERY_TIMEOUT, || async {
@@ -198,7 +242,9 @@ async fn nothing_is_repaired_without_a_majority_or_another_replica() {
     node.stop().await;
     let (before, manifest) = flip_manifest(node);
     let huge = node.data_dir().join("state/999999.blob");
-    File::create(&huge).and_then(|file| file.set_len(15 << 40)).expect("writable");
+    File::create(&huge)
+        .and_then(|file| file.set_len(15 << 40))
+        .expect("writable");
     node.start().expect("spawn the server");
     wait_health_mentions(&cluster, "MiB more free disk space").await;
     // Unlike a removal, this cannot make the node's listing of its files fail.
@@ -216,7 +262,11 @@ async fn nothing_is_repaired_without_a_majority_or_another_replica() {
 /// Corrupts the manifest of a stopped node. Returns the files of its store, and the manifest's path.
 pub fn flip_manifest(node: &Node) -> (Vec<PathBuf>, PathBuf) {
     let files = files(&node.data_dir().join("state"));
-    let manifest = files.iter().rfind(|path| path.to_string_lossy().contains("MANIFEST-")).expect("a manifest").clone();
+    let manifest = files
+        .iter()
+        .rfind(|path| path.to_string_lossy().contains("MANIFEST-"))
+        .expect("a manifest")
+        .clone();
     flip(&manifest, FLIPPED_BYTE);
     (files, manifest)
 }
@@ -225,8 +275,15 @@ pub fn flip_manifest(node: &Node) -> (Vec<PathBuf>, PathBuf) {
 async fn assert_gives_up(node: &mut Node, file: &Path, reason: &str) {
     assert!(!node.wait_for_exit(RECOVERY_TIMEOUT).await.success());
     let log = node.log();
-    assert!(log.lines().any(|line| line.contains(&*file.to_string_lossy()) && line.contains(reason)), "{log}");
-    assert!(log.contains("keep this directory") && !log.contains("to replace this node"), "{log}");
+    assert!(
+        log.lines()
+            .any(|line| line.contains(&*file.to_string_lossy()) && line.contains(reason)),
+        "{log}"
+    );
+    assert!(
+        log.contains("keep this directory") && !log.contains("to replace this node"),
+        "{log}"
+    );
 }
 
 /// Starts workflows until `stop` is set, and returns the ids of those that were acknowledged.
@@ -258,11 +315,21 @@ async fn wait_reported_as_waiting(cluster: &Cluster, metrics_port: u16) {
     const WAITING: &str = "repairing its state store: waiting for a sound replica of shard";
     until("reports of the repair", RECOVERY_TIMEOUT, || async {
         let readiness = scrape::get(metrics_port, "/readyz").await;
-        ensure!(readiness.as_ref().is_err_and(|error| error.to_string().contains(WAITING)), "{readiness:?}");
+        ensure!(
+            readiness
+                .as_ref()
+                .is_err_and(|error| error.to_string().contains(WAITING)),
+            "{readiness:?}"
+        );
         scrape::get(metrics_port, "/healthz").await?;
         ensure!(scrape::metric(metrics_port, "repair_in_progress").await == Some(1.0));
         let status = stdout(&cluster.cli(1, &["status"]));
-        let is_listed = |line: &str| line.split_whitespace().skip(1).take(3).eq(["n3", "active", "repairing"]);
+        let is_listed = |line: &str| {
+            line.split_whitespace()
+                .skip(1)
+                .take(3)
+                .eq(["n3", "active", "repairing"])
+        };
         ensure!(status.lines().any(is_listed) && status.contains(WAITING), "{status}");
         Ok(())
     })
@@ -282,12 +349,18 @@ async fn wait_health_mentions(cluster: &Cluster, text: &str) {
 fn check(cluster: &Cluster, flags: &[&str]) -> anyhow::Result<(i32, Vec<Value>)> {
     let output = cluster.cli(1, &[&["verify", "--output", "json"], flags].concat());
     ensure!(!output.stdout.is_empty(), "{output:?}");
-    Ok((output.status.code().unwrap_or(-1), serde_json::from_slice(&output.stdout)?))
+    Ok((
+        output.status.code().unwrap_or(-1),
+        serde_json::from_slice(&output.stdout)?,
+    ))
 }
 
 async fn last_indexes(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
     let nodes = cluster.status().await?.nodes.into_values();
-    Ok(nodes.flat_map(|node| node.groups).map(|group| group.last_index).collect())
+    Ok(nodes
+        .flat_map(|node| node.groups)
+        .map(|group| group.last_index)
+        .collect())
 }
 
 /// Opens the tables of a node's store. A compaction may create or remove one at any time.
@@ -295,7 +368,8 @@ fn open_tables(node: &Node) -> Vec<(PathBuf, File)> {
     let paths = files(&node.data_dir().join("state")).into_iter();
     let tables = paths.filter(|path| path.extension().is_some_and(|extension| extension == "sst"));
     let open = tables.filter_map(|path| Some((path.clone(), File::options().read(true).write(true).open(path).ok()?)));
-    open.filter(|(_, file)| file.metadata().is_ok_and(|file| file.len() > FLIPPED_BYTE)).collect()
+    open.filter(|(_, file)| file.metadata().is_ok_and(|file| file.len() > FLIPPED_BYTE))
+        .collect()
 }
 
 /// Removes the first batch of history events, which belongs to the first shard, from a stopped node's store.
@@ -308,7 +382,9 @@ fn remove_history_row(node: &Node) {
             }
             _ => ControlFlow::Continue(()),
         };
-        store.scan(&KeyRange::all(), Direction::Forward, remove).expect("the rows are readable");
+        store
+            .scan(&KeyRange::all(), Direction::Forward, remove)
+            .expect("the rows are readable");
     });
 }
 
@@ -319,5 +395,8 @@ fn alter_store(node: &Node, alter: impl FnOnce(&RocksStore, &mut BatchBuilder)) 
     alter(&store, &mut batch);
     let batch = batch.finish().expect("the batch is small");
     assert_eq!(batch.len(), 1);
-    store.write(&[batch]).and_then(|()| store.flush()).expect("the store is writable");
+    store
+        .write(&[batch])
+        .and_then(|()| store.flush())
+        .expect("the store is writable");
 }

@@ -33,7 +33,18 @@ async fn one_node_is_restored_to_three_that_must_agree_on_the_point() {
     back_up(&source, &uri).await;
     source.kill_all();
 
-    let share = |member| ["--from", uri.as_str(), "--member", member, "--replication-factor", "2", "-o", "json"];
+    let share = |member| {
+        [
+            "--from",
+            uri.as_str(),
+            "--member",
+            member,
+            "--replication-factor",
+            "2",
+            "-o",
+            "json",
+        ]
+    };
     assert_success(&cluster.restore(1, &["--from", &uri]));
     assert_eq!(json(&cluster.restore(2, &share("2/3")), 0)["shards_restored"], 2);
     for number in cluster.numbers() {
@@ -58,16 +69,25 @@ async fn one_node_is_restored_to_three_that_must_agree_on_the_point() {
     assert_success(&cluster.restore(3, &share("3/3")));
     cluster.node(3).start().expect("start the node");
     cluster.wait_healthy().await;
-    assert_eq!(Api::new(&cluster.addresses()).count("").await.expect("counted"), WORKFLOWS);
+    assert_eq!(
+        Api::new(&cluster.addresses()).count("").await.expect("counted"),
+        WORKFLOWS
+    );
 
     // Node 1 restored all shards, and has deleted the one that it did not get.
     let status = until("the status", RECOVERY_TIMEOUT, || cluster.status()).await;
     let id = cluster.id_in_status(&status, 1);
-    let foreign = status.shards.iter().find(|shard| !shard.replicas.contains(&id)).expect("two of three replicas");
+    let foreign = status
+        .shards
+        .iter()
+        .find(|shard| !shard.replicas.contains(&id))
+        .expect("two of three replicas");
     cluster.kill_all();
     let store = RocksStore::open_read_only(&cluster.node(1).data_dir().join("state"), RocksOptions::small());
     let slots = keys::slot_range(foreign.first_slot as u16, foreign.end_slot as u16);
-    let page = store.expect("a store").page(&slots, Direction::Forward, Limit { rows: 1, bytes: 1 });
+    let page = store
+        .expect("a store")
+        .page(&slots, Direction::Forward, Limit { rows: 1, bytes: 1 });
     assert_eq!(page.expect("readable").rows, []);
 }
 
@@ -85,7 +105,11 @@ async fn a_doubtful_restore_is_refused_and_can_be_repeated() {
         let output = source.command(1, "auth", &["key", "create", "kept", "--role", "read", "--cluster"]);
         // An attempt that times out may still take effect.
         let is_listed = || stdout(&source.command(1, "auth", &["key", "list"])).contains("kept");
-        if output.status.success() || is_listed() { Ok(()) } else { Err(output) }
+        if output.status.success() || is_listed() {
+            Ok(())
+        } else {
+            Err(output)
+        }
     })
     .await;
     back_up(&source, &uri).await;
@@ -96,8 +120,14 @@ async fn a_doubtful_restore_is_refused_and_can_be_repeated() {
     assert_error(&source.restore(1, &from), "is not empty: it holds a node of cluster");
     assert_error(&cluster.restore(1, &["--from", &uri]), "--key-file");
     assert_error(&cluster.restore(1, &["--from", &uri, "--key-file", &other_key]), "key");
-    assert_error(&cluster.restore(1, &with(&["--at", "2001-01-01T00:00:00Z"])), "the oldest is from");
-    assert_error(&cluster.restore(1, &with(&["--at", "2201-01-01T00:00:00Z"])), "the backups end at");
+    assert_error(
+        &cluster.restore(1, &with(&["--at", "2001-01-01T00:00:00Z"])),
+        "the oldest is from",
+    );
+    assert_error(
+        &cluster.restore(1, &with(&["--at", "2201-01-01T00:00:00Z"])),
+        "the backups end at",
+    );
     assert_error(&cluster.restore(1, &with(&["--at", "2201-01-01 00:00"])), "zone offset");
     assert_error(&cluster.restore(1, &with(&["--member", "0/3"])), "from 1 to N");
     fs::create_dir(data_dir.join("lost+found")).expect("writable");
@@ -115,9 +145,17 @@ async fn a_doubtful_restore_is_refused_and_can_be_repeated() {
     }
     assert_error(&cluster.restore(1, &from), "is corrupt");
     assert_start_fails(cluster.node(1), "did not finish").await;
-    chunks.iter().zip(originals).try_for_each(|(chunk, bytes)| fs::write(chunk, bytes)).expect("writable");
+    chunks
+        .iter()
+        .zip(originals)
+        .try_for_each(|(chunk, bytes)| fs::write(chunk, bytes))
+        .expect("writable");
     let report = assert_success(&cluster.restore(1, &with(&["--if-empty"])));
-    for part in ["shards: 3 of 3", "revoked after the point", "bristlecone cluster resume"] {
+    for part in [
+        "shards: 3 of 3",
+        "revoked after the point",
+        "bristlecone cluster resume",
+    ] {
         assert!(report.contains(part), "{report}");
     }
 
@@ -131,7 +169,13 @@ async fn a_doubtful_restore_is_refused_and_can_be_repeated() {
     assert_start_fails(node, "holds a restored backup").await;
     node.set_start_mode(StartMode::Join { seeds });
     assert_start_fails(node, "was not created from that").await;
-    assert_eq!(until("the status", RECOVERY_TIMEOUT, || source.status()).await.members.len(), 1);
+    assert_eq!(
+        until("the status", RECOVERY_TIMEOUT, || source.status())
+            .await
+            .members
+            .len(),
+        1
+    );
     node.set_start_mode(StartMode::Bootstrap);
     // This interrupts the first start after it has created the Raft groups.
     fs::create_dir(data_dir.join("identity.new")).expect("writable");
@@ -139,7 +183,10 @@ async fn a_doubtful_restore_is_refused_and_can_be_repeated() {
     fs::remove_dir(data_dir.join("identity.new")).expect("still there");
     cluster.start_all();
     cluster.wait_healthy().await;
-    assert_eq!(Api::new(&cluster.addresses()).count("").await.expect("counted"), WORKFLOWS);
+    assert_eq!(
+        Api::new(&cluster.addresses()).count("").await.expect("counted"),
+        WORKFLOWS
+    );
     until("the API key, and no backup settings", RECOVERY_TIMEOUT, || async {
         ensure!(stdout(&cluster.command(1, "auth", &["key", "list"])).contains("kept"));
         let status = backup::status(&cluster)?;
@@ -161,7 +208,13 @@ fn backup_uri(cluster: &mut Cluster) -> String {
 }
 
 async fn back_up(cluster: &Cluster, uri: &str) {
-    Backups { uri: uri.to_string(), key_file: None, environment: Vec::new() }.run(cluster, &[]).await;
+    Backups {
+        uri: uri.to_string(),
+        key_file: None,
+        environment: Vec::new(),
+    }
+    .run(cluster, &[])
+    .await;
 }
 
 async fn start_workflows(api: &Api) {
@@ -194,14 +247,21 @@ async fn wait_for_reason(cluster: &Cluster, number: usize, reason: &str) {
 
 async fn assert_start_fails(node: &mut Node, message: &str) {
     node.start().expect("start the node");
-    assert_eq!(node.wait_for_exit(RECOVERY_TIMEOUT).await.code(), Some(1), "{}", node.log());
+    assert_eq!(
+        node.wait_for_exit(RECOVERY_TIMEOUT).await.code(),
+        Some(1),
+        "{}",
+        node.log()
+    );
     assert!(node.log().contains(message), "{}", node.log());
 }
 
 fn generate_key(dir: &Path, name: &str) -> String {
     fs::create_dir_all(dir).expect("writable");
     let path = dir.join(name).display().to_string();
-    let output = std::process::Command::new(server_binary()).args(["backup", "generate-key", &path]).output();
+    let output = std::process::Command::new(server_binary())
+        .args(["backup", "generate-key", &path])
+        .output();
     assert_success(&output.expect("run the CLI"));
     path
 }
@@ -209,7 +269,10 @@ fn generate_key(dir: &Path, name: &str) -> String {
 /// Returns the files below `dir` that have this extension.
 pub(super) fn files_with_extension(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for path in fs::read_dir(dir).expect("readable").map(|entry| entry.expect("readable").path()) {
+    for path in fs::read_dir(dir)
+        .expect("readable")
+        .map(|entry| entry.expect("readable").path())
+    {
         if path.is_dir() {
             found.extend(files_with_extension(&path, extension));
         } else if path.extension().is_some_and(|own| own == extension) {

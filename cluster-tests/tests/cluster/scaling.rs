@@ -17,7 +17,10 @@ use super::{
 };
 
 const PAGES: Page<&str> = Page {
-    text: concat!(include_str!("../../../docs/operate/scaling.md"), include_str!("../../../docs/operate/regions.md")),
+    text: concat!(
+        include_str!("../../../docs/operate/scaling.md"),
+        include_str!("../../../docs/operate/regions.md")
+    ),
     parse: commands,
 };
 /// The sections that have commands. The test runs all commands of each.
@@ -58,7 +61,9 @@ async fn a_cluster_over_three_regions_grows_as_documented() {
     wait_for_members(&cluster).await;
     let api = Api::new(&cluster.addresses());
     for number in 0..WORKFLOWS {
-        api.start(&number.to_string(), "W", "unpolled", &"", &number.to_string()).await.expect("started");
+        api.start(&number.to_string(), "W", "unpolled", &"", &number.to_string())
+            .await
+            .expect("started");
     }
     let [health] = PAGES.section("What the cluster survives");
     wait_for(&cluster, health, "survives: any one region").await;
@@ -76,12 +81,19 @@ async fn a_cluster_over_three_regions_grows_as_documented() {
     until("a frozen cluster to stay unbalanced", RECOVERY_TIMEOUT, || async {
         let output = run(&cluster, rebalance);
         assert!(!output.status.success(), "{output:?}");
-        if output.status.code() == Some(2) && stdout(&output).contains("--unfreeze") { Ok(()) } else { Err(output) }
+        if output.status.code() == Some(2) && stdout(&output).contains("--unfreeze") {
+            Ok(())
+        } else {
+            Err(output)
+        }
     })
     .await;
     wait_for(&cluster, unfreeze, "placement: automatic").await;
     wait_for(&cluster, rebalance, "the cluster is balanced").await;
-    let count = json(&run(&cluster, "shard list -o json"), 0).as_array().expect("a list").len();
+    let count = json(&run(&cluster, "shard list -o json"), 0)
+        .as_array()
+        .expect("a list")
+        .len();
     assert!(count >= PLACES.len(), "{count} shards");
     assert_eq!(assert_success(&run(&cluster, list)).lines().count(), 1 + count);
     wait_for(&cluster, health, "survives: any one region").await;
@@ -96,7 +108,11 @@ async fn a_cluster_over_three_regions_grows_as_documented() {
     wait_for(&cluster, show, "preferred region: west\nrebuild after: 30m").await;
     lose_the_quorum_and_restart(&mut cluster, dry_run).await;
     wait_for_leaders(&cluster, west, true).await;
-    assert_eq!(cluster.wait_status().await.shards.len(), count, "a refused split took effect");
+    assert_eq!(
+        cluster.wait_status().await.shards.len(),
+        count,
+        "a refused split took effect"
+    );
     let ended = wait_cli_success(&cluster, 2, &["configure", "--preferred-region", ""]).await;
     assert!(stdout(&ended).contains("preferred region: none"), "{ended:?}");
     wait_for_leaders(&cluster, west, false).await;
@@ -128,12 +144,20 @@ async fn lose_the_preferred_region(cluster: &mut Cluster, dry_run: &str, west: [
     for number in WEST {
         cluster.node(number).kill();
     }
-    wait_for(cluster, dry_run, "2 of 5 nodes are silent, which is more than a third, so no replica is rebuilt").await;
+    wait_for(
+        cluster,
+        dry_run,
+        "2 of 5 nodes are silent, which is more than a third, so no replica is rebuilt",
+    )
+    .await;
     if is_full() {
         sleep_for(OUTAGE).await;
     }
     for shard in status_with_leaders(cluster).await.shards {
-        assert!(shard.replicas.iter().any(|node| west.contains(node)), "{shard:?} was rebuilt");
+        assert!(
+            shard.replicas.iter().any(|node| west.contains(node)),
+            "{shard:?} was rebuilt"
+        );
     }
 }
 
@@ -157,7 +181,10 @@ async fn wait_for_leaders(cluster: &Cluster, west: [u64; 2], is_preferred: bool)
         for shard in &status.shards {
             leaders.push(leader_of(&status, shard.group_id).context("a shard has no leader")?.0);
         }
-        ensure!(leaders.iter().all(|leader| west.contains(leader)) == is_preferred, "the leaders are {leaders:?}");
+        ensure!(
+            leaders.iter().all(|leader| west.contains(leader)) == is_preferred,
+            "the leaders are {leaders:?}"
+        );
         Ok(())
     })
     .await;
@@ -185,5 +212,7 @@ fn run(cluster: &Cluster, command: &str) -> Output {
 }
 
 fn commands(text: &'static str) -> Vec<&'static str> {
-    text.lines().filter_map(|line| line.strip_prefix("bristlecone ")).collect()
+    text.lines()
+        .filter_map(|line| line.strip_prefix("bristlecone "))
+        .collect()
 }

@@ -66,14 +66,22 @@ async fn assert_clean_exit(node: &mut Node) {
     let log = node.log();
     assert!(status.success(), "{status}: {log}");
     let (_, stop) = log.rsplit_once("stop requested").expect("the stop is logged");
-    let has_warning = stop.lines().any(|line| line.contains(" WARN ") && !line.contains("stalled"));
+    let has_warning = stop
+        .lines()
+        .any(|line| line.contains(" WARN ") && !line.contains("stalled"));
     assert!(!has_warning && !stop.contains(" ERROR "), "{stop}");
 }
 
 /// Asserts that no node has ever logged an error, or a warning other than those that a busy machine can cause.
 fn assert_no_warnings(cluster: &mut Cluster) {
-    const CAUSED_BY_THE_MACHINE: [&str; 6] =
-        ["timeout", "timed out", "stalled", "wall clock", "memory pressure", "limit on open files"];
+    const CAUSED_BY_THE_MACHINE: [&str; 6] = [
+        "timeout",
+        "timed out",
+        "stalled",
+        "wall clock",
+        "memory pressure",
+        "limit on open files",
+    ];
     let is_tolerated = |line: &str| CAUSED_BY_THE_MACHINE.iter().any(|text| line.contains(text));
     for number in cluster.numbers() {
         let log = cluster.node(number).log();
@@ -106,31 +114,50 @@ impl Backlog {
                 request_id: format!("a{number}"),
                 activity_type: Some(ActivityType { name: "A".into() }),
                 task_queue: queue(&format!("q{}", number % QUEUES)),
-                start_to_close_timeout: Some(prost_types::Duration { seconds: 3_600, nanos: 0 }),
-                retry_policy: Some(RetryPolicy { maximum_attempts: 1, ..RetryPolicy::default() }),
+                start_to_close_timeout: Some(prost_types::Duration {
+                    seconds: 3_600,
+                    nanos: 0,
+                }),
+                retry_policy: Some(RetryPolicy {
+                    maximum_attempts: 1,
+                    ..RetryPolicy::default()
+                }),
                 ..Default::default()
             };
-            api.call(request, |mut client, request| async move { client.start_activity_execution(request).await })
+            api.call(request, |mut client, request| async move {
+                client.start_activity_execution(request).await
+            })
         };
-        let starts = stream::iter(self.started..self.started + BACKLOG).map(start).buffer_unordered(32);
-        starts.for_each(|started| async { drop(started.expect("started")) }).await;
+        let starts = stream::iter(self.started..self.started + BACKLOG)
+            .map(start)
+            .buffer_unordered(32);
+        starts
+            .for_each(|started| async { drop(started.expect("started")) })
+            .await;
         let underway = self.started + BACKLOG / 10;
         self.started += BACKLOG;
 
         let apis = Api::per_node(&self.addresses);
         let reached = Arc::new(Semaphore::new(0));
         for poller in 0..POLLERS {
-            let api = apis[first[poller / QUEUES % first.len()] - 1].clone().with_timeouts(TIMEOUT, TIMEOUT);
+            let api = apis[first[poller / QUEUES % first.len()] - 1]
+                .clone()
+                .with_timeouts(TIMEOUT, TIMEOUT);
             let (received, reached) = (Arc::clone(&self.received), Arc::clone(&reached));
             self.pollers.spawn(async move {
                 let task_queue = queue(&format!("q{}", poller % QUEUES));
-                let poll =
-                    PollActivityTaskQueueRequest { namespace: NAMESPACE.into(), task_queue, ..Default::default() };
+                let poll = PollActivityTaskQueueRequest {
+                    namespace: NAMESPACE.into(),
+                    task_queue,
+                    ..Default::default()
+                };
                 loop {
                     let polled = api.call(poll.clone(), |mut client, request| async move {
                         client.poll_activity_task_queue(request).await
                     });
-                    let Some(task) = polled.await.ok().filter(|task| !task.task_token.is_empty()) else { continue };
+                    let Some(task) = polled.await.ok().filter(|task| !task.task_token.is_empty()) else {
+                        continue;
+                    };
                     let mut received = received.lock();
                     *received.entry(task.activity_id).or_default() += 1;
                     reached.add_permits(usize::from(received.len() >= underway));
@@ -144,17 +171,30 @@ impl Backlog {
     async fn finish(&mut self, cluster: &Cluster) {
         until("every activity at a worker", TIMEOUT, || async {
             let received = self.received.lock().len();
-            ensure!(received == self.started, "{} activities are stranded", self.started - received);
+            ensure!(
+                received == self.started,
+                "{} activities are stranded",
+                self.started - received
+            );
             Ok(())
         })
         .await;
-        assert!(self.received.lock().values().all(|times| *times == 1), "an attempt was delivered twice");
+        assert!(
+            self.received.lock().values().all(|times| *times == 1),
+            "an attempt was delivered twice"
+        );
         self.pollers.shutdown().await;
         // Wait for the polls to end. Otherwise a task could be dispatched to a cancelled poll and be lost, and the test
         // would wrongly attribute that loss to the next shutdown.
         until("all polls to end", TIMEOUT, || async {
             let status = cluster.status().await?;
-            ensure!(status.nodes.values().flat_map(|reply| &reply.node).all(|node| node.polls == 0));
+            ensure!(
+                status
+                    .nodes
+                    .values()
+                    .flat_map(|reply| &reply.node)
+                    .all(|node| node.polls == 0)
+            );
             Ok(())
         })
         .await;
@@ -164,8 +204,12 @@ impl Backlog {
 #[tier(ci, in_memory)]
 async fn stops_never_strand_an_activity() {
     let (mut cluster, _) = start_with_probes("strand", 3, &[]).await;
-    let mut backlog =
-        Backlog { addresses: cluster.addresses(), started: 0, received: Arc::default(), pollers: JoinSet::new() };
+    let mut backlog = Backlog {
+        addresses: cluster.addresses(),
+        started: 0,
+        received: Arc::default(),
+        pollers: JoinSet::new(),
+    };
 
     // Pause the other nodes briefly, so that the stopping node's claims for its polls are still in flight when it
     // stops. The node is drained first, so that these claims are its only reason to wait for its peers.
@@ -194,14 +238,19 @@ async fn stops_never_strand_an_activity() {
         cluster.node(victim).start().expect("spawn the server");
         cluster.wait_healthy().await;
         let log = cluster.node(other).log().split_off(logged);
-        assert!(!log.contains("ready=false"), "the readiness of another node flapped: {log}");
+        assert!(
+            !log.contains("ready=false"),
+            "the readiness of another node flapped: {log}"
+        );
     }
 
     // Stop all nodes simultaneously, and then sequentially so that the last one has no quorum.
     for simultaneous in [true, false] {
         backlog.begin(&[1, 2, 3]).await;
         for number in 1..=3 {
-            cluster.node(number).signal(if simultaneous { Signal::INT } else { Signal::TERM });
+            cluster
+                .node(number)
+                .signal(if simultaneous { Signal::INT } else { Signal::TERM });
             if !simultaneous {
                 assert!(cluster.node(number).wait_for_exit(TIMEOUT).await.success());
             }
@@ -220,7 +269,10 @@ async fn stops_never_strand_an_activity() {
     }
 
     // Remove one node through a peer, and have another leave by itself.
-    for (victim, through, command) in [(3, 1, &["remove", "n3", "--force"][..]), (2, 2, &["leave", "n2", "--force"])] {
+    for (victim, through, command) in [
+        (3, 1, &["remove", "n3", "--force"][..]),
+        (2, 2, &["leave", "n2", "--force"]),
+    ] {
         backlog.begin(&[victim]).await;
         assert_success(&tokio::task::block_in_place(|| cluster.cli(through, command)));
         assert!(cluster.node(victim).wait_for_exit(TIMEOUT).await.success());
@@ -243,10 +295,15 @@ async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
     let address = cluster.address(1);
     let api = Api::once(&address).with_timeouts(TIMEOUT, Duration::ZERO);
     api.start("w", "W", "unpolled", &(), "w").await.expect("started");
-    let channel = Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy();
+    let channel = Endpoint::from_shared(format!("http://{address}"))
+        .expect("an address")
+        .connect_lazy();
 
     let path = PathAndQuery::from_static("/grpc.health.v1.Health/Watch");
-    let watch = raw(&channel).await.server_streaming(Request::new(Bytes::new()), path, RawCodec).await;
+    let watch = raw(&channel)
+        .await
+        .server_streaming(Request::new(Bytes::new()), path, RawCodec)
+        .await;
     let mut watch = watch.expect("a stream").into_inner();
     assert_eq!(watch.message().await.expect("a status").as_deref(), Some(SERVING));
 
@@ -283,17 +340,19 @@ async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
         ..Default::default()
     };
     let change = tokio::spawn(async move { updater.update_workflow_execution(change).await });
-    let update_ref = update::v1::UpdateRef { workflow_execution: Some(execution("w", "")), update_id: "u".into() };
+    let update_ref = update::v1::UpdateRef {
+        workflow_execution: Some(execution("w", "")),
+        update_id: "u".into(),
+    };
     let admitted = PollWorkflowExecutionUpdateRequest {
         namespace: NAMESPACE.into(),
         update_ref: Some(update_ref),
         ..Default::default()
     };
     until("the update's admission", TIMEOUT, || {
-        api.call(
-            admitted.clone(),
-            |mut client, request| async move { client.poll_workflow_execution_update(request).await },
-        )
+        api.call(admitted.clone(), |mut client, request| async move {
+            client.poll_workflow_execution_update(request).await
+        })
     })
     .await;
 
@@ -301,23 +360,60 @@ async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
     cluster.node(1).signal(Signal::TERM);
     assert_eq!(watch.message().await.expect("a status").as_deref(), Some(NOT_SERVING));
     let unready = get(ports[0], "/readyz").await.expect_err("unready").to_string();
-    assert!(unready.contains("503") && unready.ends_with("the node is stopping"), "{unready}");
+    assert!(
+        unready.contains("503") && unready.ends_with("the node is stopping"),
+        "{unready}"
+    );
     get(ports[0], "/healthz").await.expect("alive");
-    Api::once(&address).start("late", "W", "q", &(), "late").await.expect("it serves new connections during the delay");
+    Api::once(&address)
+        .start("late", "W", "q", &(), "late")
+        .await
+        .expect("it serves new connections during the delay");
     // Supervisors may send the signal again.
     cluster.node(1).signal(Signal::TERM);
 
     until("a closed port", TIMEOUT, || async {
-        TcpStream::connect(&address).await.err().ok_or("the target is still open")
+        TcpStream::connect(&address)
+            .await
+            .err()
+            .ok_or("the target is still open")
     })
     .await;
     assert!(signalled.elapsed() >= Duration::from_secs(10));
-    assert!(poll.await.expect("no panic").expect("an empty response").get_ref().task_token.is_empty());
-    assert!(!read.await.expect("no panic").expect("an empty page").get_ref().next_page_token.is_empty());
-    let describe = DescribeNamespaceRequest { namespace: NAMESPACE.into(), ..Default::default() };
-    send_message.send(describe.encode_to_vec().into()).expect("the call waits");
+    assert!(
+        poll.await
+            .expect("no panic")
+            .expect("an empty response")
+            .get_ref()
+            .task_token
+            .is_empty()
+    );
+    assert!(
+        !read
+            .await
+            .expect("no panic")
+            .expect("an empty page")
+            .get_ref()
+            .next_page_token
+            .is_empty()
+    );
+    let describe = DescribeNamespaceRequest {
+        namespace: NAMESPACE.into(),
+        ..Default::default()
+    };
+    send_message
+        .send(describe.encode_to_vec().into())
+        .expect("the call waits");
     slow.await.expect("no panic").expect("the call is finished");
-    assert_eq!(change.await.expect("no panic").expect("the stage so far").get_ref().stage(), Stage::Admitted);
+    assert_eq!(
+        change
+            .await
+            .expect("no panic")
+            .expect("the stage so far")
+            .get_ref()
+            .stage(),
+        Stage::Admitted
+    );
     let ended = loop {
         match watch.message().await {
             Ok(status) => assert_eq!(status.as_deref(), Some(NOT_SERVING)),
@@ -346,12 +442,20 @@ async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
     // Neither readiness nor cluster health may be reported early.
     until("readiness or health", RECOVERY_TIMEOUT, || async {
         let is_ready = get(ports[2], "/readyz").await.is_ok();
-        if is_ready || cluster.cli(1, &["health"]).status.success() { Ok(()) } else { Err("neither") }
+        if is_ready || cluster.cli(1, &["health"]).status.success() {
+            Ok(())
+        } else {
+            Err("neither")
+        }
     })
     .await;
     let status = until("the node's status", TIMEOUT, || cluster.status_of(3)).await;
     for group in &status.nodes[&id].groups {
-        assert!(group.applied_index >= applied(group.group_id), "{group:?} is behind {}", applied(group.group_id));
+        assert!(
+            group.applied_index >= applied(group.group_id),
+            "{group:?} is behind {}",
+            applied(group.group_id)
+        );
     }
 
     // Without a quorum, the node reports why it is not ready and still stops cleanly.
@@ -359,7 +463,11 @@ async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
     cluster.node(2).kill();
     until("the reason for not being ready", TIMEOUT, || async {
         let answer = format!("{:?}", get(ports[2], "/readyz").await);
-        if answer.contains("quorum lost") { Ok(()) } else { Err(answer) }
+        if answer.contains("quorum lost") {
+            Ok(())
+        } else {
+            Err(answer)
+        }
     })
     .await;
     assert!(cluster.node(3).stop().await.success());
@@ -387,7 +495,12 @@ async fn signals_neither_kill_nor_suspend_a_node() {
     let file = cluster.node(1).dir.with_file_name("dynamic.yaml");
     std::fs::write(&file, "").expect("written");
     cluster.node(1).flags = vec!["--dynamic-config".into(), file.display().to_string()];
-    let joining = cluster.create(Location::local(), StartMode::Join { seeds: vec![Location::local().internal] });
+    let joining = cluster.create(
+        Location::local(),
+        StartMode::Join {
+            seeds: vec![Location::local().internal],
+        },
+    );
     let unjoined = cluster.create(Location::local(), StartMode::Unjoined);
     cluster.start_all();
 
@@ -398,7 +511,9 @@ async fn signals_neither_kill_nor_suspend_a_node() {
         for signal in HARMLESS {
             cluster.node(number).signal(signal);
         }
-        cluster.node(number).signal(if number == joining { Signal::TERM } else { Signal::QUIT });
+        cluster
+            .node(number)
+            .signal(if number == joining { Signal::TERM } else { Signal::QUIT });
         assert!(cluster.node(number).wait_for_exit(TIMEOUT).await.success());
         cluster.forget(number);
     }
@@ -409,15 +524,25 @@ async fn signals_neither_kill_nor_suspend_a_node() {
         cluster.node(1).signal(signal);
     }
     cluster.node(1).wait_for_log("SIGHUP: reloading").await;
-    cluster.node(1).wait_for_log("the dynamic configuration has changed").await;
-    Api::new(&[cluster.address(1)]).start("w", "W", "q", &(), "w").await.expect("the node serves requests");
+    cluster
+        .node(1)
+        .wait_for_log("the dynamic configuration has changed")
+        .await;
+    Api::new(&[cluster.address(1)])
+        .start("w", "W", "q", &(), "w")
+        .await
+        .expect("the node serves requests");
 
     // The stop would take an hour. Ctrl-C forces an immediate exit.
     cluster.node(1).signal(Signal::QUIT);
     cluster.node(1).wait_for_log("delay=3600s").await;
     until("a stopping node", TIMEOUT, || async {
         let health = stdout(&cluster.cli(1, &["health"]));
-        if health.contains("node 1 (n1) is stopping") { Ok(()) } else { Err(health) }
+        if health.contains("node 1 (n1) is stopping") {
+            Ok(())
+        } else {
+            Err(health)
+        }
     })
     .await;
     cluster.node(1).signal(Signal::INT);

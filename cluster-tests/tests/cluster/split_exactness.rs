@@ -37,17 +37,31 @@ async fn lists_and_counts_are_complete_during_splits() {
     let reads = async {
         for api in apis.iter().cycle().take_while(|_| is_splitting.get()) {
             assert_eq!(api.count("").await.expect("counted"), RUNS as i64);
-            assert_eq!(api.count("WorkflowId STARTS_WITH 'w-'").await.expect("counted"), RUNS as i64);
+            assert_eq!(
+                api.count("WorkflowId STARTS_WITH 'w-'").await.expect("counted"),
+                RUNS as i64
+            );
             assert_eq!(list_rest(api, Vec::new(), Bytes::new()).await, ids);
         }
     };
     tokio::join!(splits, reads);
 
-    assert_eq!(list_rest(&apis[1], first_page, token).await, ids, "a page token from before the splits");
+    assert_eq!(
+        list_rest(&apis[1], first_page, token).await,
+        ids,
+        "a page token from before the splits"
+    );
     for id in &ids {
-        assert_eq!(apis[2].count(&format!("WorkflowId = '{id}'")).await.expect("counted"), 1, "{id}");
+        assert_eq!(
+            apis[2].count(&format!("WorkflowId = '{id}'")).await.expect("counted"),
+            1,
+            "{id}"
+        );
     }
-    let verified = json(&cluster.command(1, "visibility", &["verify", "--namespace", NAMESPACE, "-o", "json"]), 0);
+    let verified = json(
+        &cluster.command(1, "visibility", &["verify", "--namespace", NAMESPACE, "-o", "json"]),
+        0,
+    );
     assert_eq!(verified["checked"], RUNS);
 }
 
@@ -56,11 +70,16 @@ async fn a_concurrency_limit_holds_across_splits() {
     let cluster = Cluster::start("split-limit", 3).await;
     limit(&cluster, 1, &["set", "-t", QUEUE, "--per-key", "4"]).await;
     let api = Api::new(&cluster.addresses());
-    let mut open: Open = (0..24).map(|number| (format!("a{number}"), ["big", "small"][number % 2])).collect();
+    let mut open: Open = (0..24)
+        .map(|number| (format!("a{number}"), ["big", "small"][number % 2]))
+        .collect();
     for (id, key) in &open {
         schedule(&api, id, key).await;
     }
-    let workers: Vec<_> = Api::per_node(&cluster.addresses()).into_iter().map(|api| tokio::spawn(work(api))).collect();
+    let workers: Vec<_> = Api::per_node(&cluster.addresses())
+        .into_iter()
+        .map(|api| tokio::spawn(work(api)))
+        .collect();
     let running = expect_running(&api, &open, [4, 4]).await;
 
     split_every_shard(&cluster).await;
@@ -83,8 +102,14 @@ async fn a_namespace_that_is_deleted_during_splits_leaves_no_runs() {
     start_runs(&api).await;
 
     let deletion = until("the deletion", RECOVERY_TIMEOUT, || async {
-        let request = DeleteNamespaceRequest { namespace: NAMESPACE.into(), ..Default::default() };
-        match OperatorServiceClient::new(connect(&cluster.address(1)).await?).delete_namespace(request).await {
+        let request = DeleteNamespaceRequest {
+            namespace: NAMESPACE.into(),
+            ..Default::default()
+        };
+        match OperatorServiceClient::new(connect(&cluster.address(1)).await?)
+            .delete_namespace(request)
+            .await
+        {
             Err(status) if status.code() != Code::NotFound => Err(anyhow::Error::from(status)),
             _ => Ok(()),
         }
@@ -95,10 +120,17 @@ async fn a_namespace_that_is_deleted_during_splits_leaves_no_runs() {
     };
     tokio::join!(deletion, splits);
     until("the end of the namespace's record", RECOVERY_TIMEOUT, || async {
-        let request = DescribeNamespaceRequest { id: namespace_id.clone(), ..Default::default() };
-        let described =
-            api.call(request, |mut client, request| async move { client.describe_namespace(request).await });
-        ensure!(described.await.is_err_and(|status| status.code() == Code::NotFound), "it still exists");
+        let request = DescribeNamespaceRequest {
+            id: namespace_id.clone(),
+            ..Default::default()
+        };
+        let described = api.call(request, |mut client, request| async move {
+            client.describe_namespace(request).await
+        });
+        ensure!(
+            described.await.is_err_and(|status| status.code() == Code::NotFound),
+            "it still exists"
+        );
         Ok(())
     })
     .await;
@@ -107,7 +139,10 @@ async fn a_namespace_that_is_deleted_during_splits_leaves_no_runs() {
     let store = RocksStore::open(&cluster.node(1).data_dir().join("state"), RocksOptions::small()).expect("stopped");
     let scanned = store.scan(&keys::slot_range(0, SLOTS), Direction::Forward, &mut |key, _| {
         let parsed = Key::parse(key);
-        let is_left = matches!(parsed, Ok((_, Key::Visibility { .. } | Key::Entity { .. } | Key::History { .. })));
+        let is_left = matches!(
+            parsed,
+            Ok((_, Key::Visibility { .. } | Key::Entity { .. } | Key::History { .. }))
+        );
         assert!(!is_left, "{parsed:?} is left");
         ControlFlow::Continue(())
     });
@@ -144,9 +179,20 @@ async fn list_rest(api: &Api, mut found: Vec<String>, mut token: Bytes) -> Vec<S
 /// Returns the workflow ids of one page, and the token of the next.
 async fn page(api: &Api, next_page_token: Bytes) -> (Vec<String>, Bytes) {
     let namespace = NAMESPACE.to_string();
-    let request = ListWorkflowExecutionsRequest { namespace, page_size: 25, next_page_token, ..Default::default() };
-    let listed = api.call(request, |mut client, request| async move { client.list_workflow_executions(request).await });
+    let request = ListWorkflowExecutionsRequest {
+        namespace,
+        page_size: 25,
+        next_page_token,
+        ..Default::default()
+    };
+    let listed = api.call(request, |mut client, request| async move {
+        client.list_workflow_executions(request).await
+    });
     let listed = listed.await.expect("listed");
-    let ids = listed.executions.into_iter().filter_map(|info| info.execution).map(|run| run.workflow_id);
+    let ids = listed
+        .executions
+        .into_iter()
+        .filter_map(|info| info.execution)
+        .map(|run| run.workflow_id);
     (ids.collect(), listed.next_page_token)
 }

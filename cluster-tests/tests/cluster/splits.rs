@@ -38,8 +38,14 @@ async fn splits_under_load_fail_no_call_and_survive_a_kill() {
         is_split.set(true);
     };
     let signal = async {
-        for (number, node) in (0..ids.len()).cycle().zip(nodes.iter().cycle()).take_while(|_| !is_split.get()) {
-            node.signal(&ids[number], "beat", &(), "").await.expect("signalled during a split");
+        for (number, node) in (0..ids.len())
+            .cycle()
+            .zip(nodes.iter().cycle())
+            .take_while(|_| !is_split.get())
+        {
+            node.signal(&ids[number], "beat", &(), "")
+                .await
+                .expect("signalled during a split");
             signals[number] += 1;
         }
     };
@@ -106,7 +112,10 @@ async fn start_workflows(cluster: &Cluster) -> Vec<String> {
 }
 
 async fn ids_in_parent(cluster: &Cluster, api: &Api, prefix: &'static str) -> impl Iterator<Item = String> + use<> {
-    let (status, namespace) = (status_with_leaders(cluster).await, api.namespace_id().await.expect("a namespace"));
+    let (status, namespace) = (
+        status_with_leaders(cluster).await,
+        api.namespace_id().await.expect("a namespace"),
+    );
     (0u64..)
         .map(move |number| format!("{prefix}-{number}"))
         .filter(move |id| shard_of(&status, &namespace, id) == PARENT)
@@ -114,13 +123,20 @@ async fn ids_in_parent(cluster: &Cluster, api: &Api, prefix: &'static str) -> im
 
 /// Writes to the parent until no running replica has the entry of its split.
 async fn purge_parent(cluster: &Cluster, api: &Api) {
-    let split = leader_of(&status_with_leaders(cluster).await, PARENT).expect("a leader").1.applied_index;
+    let split = leader_of(&status_with_leaders(cluster).await, PARENT)
+        .expect("a leader")
+        .1
+        .applied_index;
     let input = "x".repeat(1 << 20);
     for id in ids_in_parent(cluster, api, "large").await.take(1_000) {
         api.start(&id, "W", "unpolled", &input, &id).await.expect("started");
         let status = status_with_leaders(cluster).await;
         let replicas = status.nodes.values().flat_map(|reply| &reply.groups);
-        if replicas.filter(|group| group.group_id == PARENT && group.purged_index >= split).count() == 2 {
+        if replicas
+            .filter(|group| group.group_id == PARENT && group.purged_index >= split)
+            .count()
+            == 2
+        {
             return;
         }
     }
@@ -131,7 +147,10 @@ async fn purge_parent(cluster: &Cluster, api: &Api) {
 async fn wait_for_replicas(cluster: &Cluster, shards: &[Shard]) {
     until("three replicas of every shard", RECOVERY_TIMEOUT, || async {
         let status = cluster.status().await?;
-        let ready = status.nodes.values().filter(|reply| reply.node.as_ref().is_some_and(|node| node.ready));
+        let ready = status
+            .nodes
+            .values()
+            .filter(|reply| reply.node.as_ref().is_some_and(|node| node.ready));
         ensure!(ready.count() == 3, "a node is not ready");
         for shard in shards {
             let replicas = status.nodes.values().flat_map(|reply| &reply.groups);

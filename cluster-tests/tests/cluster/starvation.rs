@@ -25,11 +25,25 @@ async fn overloaded_nodes_with_a_cpu_quota_keep_their_leaders() {
         limit.apply_to(node.pid().expect("it runs")).expect("it runs");
     }
     let mut bench = Command::new(server_binary());
-    bench.args(["bench", "activity", "--quiet", "--warmup=0", "--count=100000", "--concurrency=1000", "--pollers=200"]);
-    let mut bench =
-        bench.args(["--address", &cluster.addresses().join(",")]).stdout(Stdio::null()).spawn().expect("runs");
+    bench.args([
+        "bench",
+        "activity",
+        "--quiet",
+        "--warmup=0",
+        "--count=100000",
+        "--concurrency=1000",
+        "--pollers=200",
+    ]);
+    let mut bench = bench
+        .args(["--address", &cluster.addresses().join(",")])
+        .stdout(Stdio::null())
+        .spawn()
+        .expect("runs");
     sleep_for(Duration::from_secs(seconds)).await;
-    bench.kill().and_then(|()| bench.wait()).expect("the test owns the process");
+    bench
+        .kill()
+        .and_then(|()| bench.wait())
+        .expect("the test owns the process");
     drop(limits);
     // The nodes take a few seconds to notice that they are starved. A leader that is lost until then moves back.
     assert_leader_changes(&cluster, &before, 2).await;

@@ -27,7 +27,11 @@ async fn nodes_and_commands_sync_what_they_write() {
     let mut cluster = Cluster::unstarted("syncs", 3);
     let trace = Trace::new(cluster.node(1).dir.with_file_name(""));
     let uri = format!("file://{}", trace.root.join("backups").display());
-    let backups = Backups { uri, key_file: None, environment: Vec::new() };
+    let backups = Backups {
+        uri,
+        key_file: None,
+        environment: Vec::new(),
+    };
     let archive = archival::shared_directory(&mut cluster);
     archival::configure(&mut cluster, &archive);
     for number in cluster.numbers() {
@@ -46,26 +50,60 @@ async fn nodes_and_commands_sync_what_they_write() {
     wait_repaired(&mut cluster, 3, 1).await;
     futures::future::join_all(cluster.running_nodes().map(Node::stop)).await;
 
-    trace.run(&restore_command(&trace.root.join("restored"), &["--from", &backups.uri]));
-    trace.run(Command::new(server_binary()).args(["cert", "init", "--dir"]).arg(trace.root.join("certs")));
-    trace.run(Command::new(server_binary()).args(["backup", "generate-key"]).arg(trace.root.join("backup.key")));
+    trace.run(&restore_command(
+        &trace.root.join("restored"),
+        &["--from", &backups.uri],
+    ));
+    trace.run(
+        Command::new(server_binary())
+            .args(["cert", "init", "--dir"])
+            .arg(trace.root.join("certs")),
+    );
+    trace.run(
+        Command::new(server_binary())
+            .args(["backup", "generate-key"])
+            .arg(trace.root.join("backup.key")),
+    );
     // This reaches no node, so it fails after it has written the bundle.
     let mut doctor = trace.traced(Command::new(server_binary()).args(["doctor", "--address=127.0.0.1:1", "--bundle"]));
-    doctor.arg(trace.root.join("bundle.tar.gz")).output().expect("run the CLI");
+    doctor
+        .arg(trace.root.join("bundle.tar.gz"))
+        .output()
+        .expect("run the CLI");
 
     let threads = trace.threads();
     let missing: BTreeSet<String> = threads.iter().flat_map(|calls| missing_syncs(calls)).collect();
     assert!(missing.is_empty(), "{missing:#?}");
     let is_received = |call: &&Call| call.path.contains("/snapshots/in-") && !call.path.ends_with(".sst");
-    assert!(threads.iter().flatten().filter(is_received).any(|call| call.kind == Kind::Sync), "no snapshot is synced");
+    assert!(
+        threads
+            .iter()
+            .flatten()
+            .filter(is_received)
+            .any(|call| call.kind == Kind::Sync),
+        "no snapshot is synced"
+    );
     // The first watermark of a manifest must not outlast the manifest's name.
     let follows_directory = |calls: &[Call]| calls[1].path == format!("{}/manifest.mark", calls[0].path);
-    assert!(threads.iter().any(|calls| calls.windows(2).any(follows_directory)), "the store's directory is not synced");
-    for part in
-        ["/data/log/", "/snapshots/in-", "/archive/", "/backups/", "/restored/", "/certs/", "/backup.key", "/bundle"]
-    {
+    assert!(
+        threads.iter().any(|calls| calls.windows(2).any(follows_directory)),
+        "the store's directory is not synced"
+    );
+    for part in [
+        "/data/log/",
+        "/snapshots/in-",
+        "/archive/",
+        "/backups/",
+        "/restored/",
+        "/certs/",
+        "/backup.key",
+        "/bundle",
+    ] {
         let is_written = |call: &Call| call.kind == Kind::Write && call.path.contains(part);
-        assert!(threads.iter().flatten().any(is_written), "the trace has no write to {part}");
+        assert!(
+            threads.iter().flatten().any(is_written),
+            "the trace has no write to {part}"
+        );
     }
 }
 
@@ -78,8 +116,14 @@ async fn the_audit_log_is_synced_when_it_is_created_before_a_call_and_when_it_is
     cluster.node(1).flags.push(format!("--audit-log={}", current.display()));
     trace.start(&mut cluster, 1);
     cluster.wait_healthy().await;
-    let syncs =
-        |path: &Path| trace.threads().iter().flatten().filter(|call| call.syncs(&path.display().to_string())).count();
+    let syncs = |path: &Path| {
+        trace
+            .threads()
+            .iter()
+            .flatten()
+            .filter(|call| call.syncs(&path.display().to_string()))
+            .count()
+    };
     assert!(syncs(&dir) > 0, "the new file's directory was not synced");
 
     let before = syncs(&current);
@@ -96,22 +140,33 @@ async fn the_audit_log_is_synced_when_it_is_created_before_a_call_and_when_it_is
 fn missing_syncs(calls: &[Call]) -> Vec<String> {
     let is_synced = |call: &Call, earlier: &[Call], later: &[Call]| match call.kind {
         // This watermark must never be ahead of the manifest.
-        Kind::Write if call.path.ends_with("/manifest.mark") => {
-            earlier.iter().rev().take(2).any(|before| before.kind == Kind::Sync && before.path.contains("/MANIFEST-"))
-        }
+        Kind::Write if call.path.ends_with("/manifest.mark") => earlier
+            .iter()
+            .rev()
+            .take(2)
+            .any(|before| before.kind == Kind::Sync && before.path.contains("/MANIFEST-")),
         _ if call.is_exempt() => true,
         Kind::Sync => true,
         // A process can exit at any step of preparing a spare log segment, which holds no data yet.
         _ if call.prepares_segment() && later.iter().all(|next| next.path == call.path) => true,
         // A temporary file gets its durable name from a rename.
-        Kind::Create => later.iter().any(|next| next.syncs(call.target()) || next.kind == Kind::Rename),
+        Kind::Create => later
+            .iter()
+            .any(|next| next.syncs(call.target()) || next.kind == Kind::Rename),
         Kind::Write | Kind::Rename | Kind::Delete | Kind::MakeDirectory => {
-            let next = later.iter().find(|next| (next.kind, next.target()) != (call.kind, call.target()));
+            let next = later
+                .iter()
+                .find(|next| (next.kind, next.target()) != (call.kind, call.target()));
             next.is_some_and(|next| next.syncs(call.target()))
         }
     };
-    let missing = calls.iter().enumerate().filter(|(at, call)| !is_synced(call, &calls[..*at], &calls[at + 1..]));
-    missing.map(|(at, call)| format!("{call:?}, followed by {:?}", calls.get(at + 1))).collect()
+    let missing = calls
+        .iter()
+        .enumerate()
+        .filter(|(at, call)| !is_synced(call, &calls[..*at], &calls[at + 1..]));
+    missing
+        .map(|(at, call)| format!("{call:?}, followed by {:?}", calls.get(at + 1)))
+        .collect()
 }
 
 /// A successful system call.
@@ -147,8 +202,15 @@ impl Call {
             _ => return None,
         };
         // An absolute part replaces the parts before it.
-        let parts = arguments.split(['<', '>', '"']).skip(1).step_by(2).filter(|part| !part.is_empty());
-        Some(Self { kind, path: parts.collect::<PathBuf>().display().to_string() })
+        let parts = arguments
+            .split(['<', '>', '"'])
+            .skip(1)
+            .step_by(2)
+            .filter(|part| !part.is_empty());
+        Some(Self {
+            kind,
+            path: parts.collect::<PathBuf>().display().to_string(),
+        })
     }
 
     /// Returns the file or directory whose sync makes this call durable.
@@ -190,7 +252,10 @@ struct Trace {
 
 impl Trace {
     fn new(root: PathBuf) -> Self {
-        let traced = needs::program("strace", "strace").arg("true").output().expect("run strace");
+        let traced = needs::program("strace", "strace")
+            .arg("true")
+            .output()
+            .expect("run strace");
         assert!(traced.status.success(), "strace is not permitted: {traced:?}");
         fs::create_dir(root.join("trace")).expect("write to the temporary directory");
         Self { root }
@@ -198,7 +263,8 @@ impl Trace {
 
     fn start(&self, cluster: &mut Cluster, number: usize) {
         let node = cluster.node(number);
-        node.start_command(self.traced(&node.command()), |_| {}).expect("start the node");
+        node.start_command(self.traced(&node.command()), |_| {})
+            .expect("start the node");
     }
 
     fn run(&self, command: &Command) {
@@ -207,8 +273,16 @@ impl Trace {
 
     fn traced(&self, command: &Command) -> Command {
         let mut strace = Command::new("strace");
-        strace.args(["--daemonize", "--follow-forks", "--output-separately", "--seccomp-bpf", "--successful-only"]);
-        strace.args(["--decode-fds=path", "--string-limit=0", "-e", CALLS, "-o"]).arg(self.root.join("trace/thread"));
+        strace.args([
+            "--daemonize",
+            "--follow-forks",
+            "--output-separately",
+            "--seccomp-bpf",
+            "--successful-only",
+        ]);
+        strace
+            .args(["--decode-fds=path", "--string-limit=0", "-e", CALLS, "-o"])
+            .arg(self.root.join("trace/thread"));
         strace.arg(command.get_program()).args(command.get_args());
         strace
     }

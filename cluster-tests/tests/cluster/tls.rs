@@ -33,9 +33,21 @@ impl Server {
         let certs = Certs::init(cluster.node(1).dir.join("certs"));
         let (address, metrics_port) = (cluster.address(1), free_port());
         certs.client("admin").register(&address);
-        let flags = ["--tls-dir", &certs.path(""), "--metrics-port", &metrics_port.to_string(), "--log-level", "info"];
+        let flags = [
+            "--tls-dir",
+            &certs.path(""),
+            "--metrics-port",
+            &metrics_port.to_string(),
+            "--log-level",
+            "info",
+        ];
         cluster.node(1).flags.extend(flags.map(String::from));
-        Self { cluster, certs, address, metrics_port }
+        Self {
+            cluster,
+            certs,
+            address,
+            metrics_port,
+        }
     }
 
     async fn start(name: &str, flags: &[&str]) -> Self {
@@ -63,7 +75,9 @@ impl Server {
     async fn wait_for_metric(&self, name: &str, accept: impl Fn(f64) -> bool) {
         until(name, RECOVERY_TIMEOUT, || async {
             let (_, text) = self.certs.anonymous().get(self.metrics_port, "/metrics").await?;
-            let value = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+            let value = text
+                .lines()
+                .find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
             ensure!(value.is_some_and(&accept), "it is {value:?}");
             Ok(())
         })
@@ -93,13 +107,20 @@ fn issue(certs: &Certs, ca: &str, usage: ExtendedKeyUsagePurpose, (start, end): 
     (params.not_before, params.not_after) = (now + Duration::seconds(start), now + Duration::seconds(end));
     params.extended_key_usages = vec![usage];
     let key = KeyPair::generate().expect("a key");
-    (params.signed_by(&key, &issuer).expect("signed").pem(), key.serialize_pem())
+    (
+        params.signed_by(&key, &issuer).expect("signed").pem(),
+        key.serialize_pem(),
+    )
 }
 
 /// Returns a command that runs our binary in `certs`, with the words of `line` and no inherited settings.
 fn bristlecone(certs: &Certs, line: &str) -> Command {
     let mut command = Command::new(server_binary());
-    command.env_clear().env("XDG_CONFIG_HOME", &certs.dir).current_dir(&certs.dir).args(line.split_whitespace());
+    command
+        .env_clear()
+        .env("XDG_CONFIG_HOME", &certs.dir)
+        .current_dir(&certs.dir)
+        .args(line.split_whitespace());
     command
 }
 
@@ -110,5 +131,9 @@ fn run(certs: &Certs, line: &str) -> Output {
 /// Runs OpenSSL in `certs`.
 fn openssl(certs: &Certs, line: &str) -> Output {
     let mut command = needs::program("openssl", "openssl");
-    command.current_dir(&certs.dir).args(line.split_whitespace()).output().expect("run openssl")
+    command
+        .current_dir(&certs.dir)
+        .args(line.split_whitespace())
+        .output()
+        .expect("run openssl")
 }

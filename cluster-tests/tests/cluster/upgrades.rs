@@ -103,7 +103,10 @@ async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
     assert_eq!(usize::try_from(count), Ok(5 * WORKFLOWS));
     assert!(cluster.node(3).stop().await.success());
     let records = count_records(cluster.node(3));
-    assert!(records.in_test_format > 0 && records.in_test_format < records.all, "{records:?}");
+    assert!(
+        records.in_test_format > 0 && records.in_test_format < records.all,
+        "{records:?}"
+    );
 }
 
 #[tier(ci)]
@@ -118,13 +121,19 @@ async fn a_new_cluster_has_the_highest_level_and_stops_on_unknown_metadata() {
     assert!(node.stop().await.success());
     let before = contents(&node.data_dir());
     assert_refused(node, &format!("data is at feature level {NEW}")).await;
-    assert!(contents(&node.data_dir()) == before, "the old version changed the data directory");
+    assert!(
+        contents(&node.data_dir()) == before,
+        "the old version changed the data directory"
+    );
 
     let store = RocksStore::open(&node.data_dir().join("state"), RocksOptions::small()).expect("the node is stopped");
     let mut rows = BatchBuilder::new();
     let unknown_table = [META_SLOT.to_be_bytes().as_slice(), &[0xEE]].concat();
     rows.put(&unknown_table, b"");
-    store.write(&[rows.finish().expect("small")]).and_then(|()| store.flush()).expect("written");
+    store
+        .write(&[rows.finish().expect("small")])
+        .and_then(|()| store.flush())
+        .expect("written");
     drop(store);
     node.install(NEW);
     assert_start_fails(node, &["written by a newer version"]).await;
@@ -168,7 +177,11 @@ fn set_locked_level(dir: &Path, feature_level: u32) {
     let path = dir.join("identity");
     let file = fs::read(&path).expect("readable");
     let identity = record::NodeIdentity::decode(&file[12..]).expect("an identity");
-    let body = record::NodeIdentity { feature_level, ..identity }.encode_to_vec();
+    let body = record::NodeIdentity {
+        feature_level,
+        ..identity
+    }
+    .encode_to_vec();
     fs::write(path, [&file[..8], &crc32c::crc32c(&body).to_le_bytes(), &body].concat()).expect("writable");
 }
 
@@ -200,7 +213,13 @@ fn count_records(node: &Node) -> Records {
     let store = RocksStore::open_read_only(&node.data_dir().join("state"), RocksOptions::small()).expect("a store");
     let mut records = Records::default();
     let scanned = store.scan(&KeyRange::all(), Direction::Forward, &mut |key, value| {
-        if let Ok((_, Key::Entity { row: EntityRow::Record, .. })) = Key::parse(key) {
+        if let Ok((
+            _,
+            Key::Entity {
+                row: EntityRow::Record, ..
+            },
+        )) = Key::parse(key)
+        {
             records.all += 1;
             records.in_test_format += usize::from(record::Entity::decode(value).expect("a record").is_test_format);
         }
@@ -220,7 +239,10 @@ async fn restart(cluster: &mut Cluster, number: usize, level: u32) {
     node.start().expect("spawn the server");
     until("the restarted node", RECOVERY_TIMEOUT, || async {
         let status = cluster.status_of(number).await?;
-        let own = status.nodes.get(&status.answered_by).and_then(|reply| reply.node.as_ref());
+        let own = status
+            .nodes
+            .get(&status.answered_by)
+            .and_then(|reply| reply.node.as_ref());
         ensure!(own.is_some_and(|node| node.ready), "it is not ready");
         Ok(())
     })
@@ -238,7 +260,10 @@ async fn assert_start_fails(node: &mut Node, messages: &[&str]) {
     node.start().expect("spawn the server");
     let status = node.wait_for_exit(RECOVERY_TIMEOUT).await;
     let log = node.log().split_off(earlier);
-    assert!(!status.success() && messages.iter().all(|message| log.contains(message)), "{status}: {log}");
+    assert!(
+        !status.success() && messages.iter().all(|message| log.contains(message)),
+        "{status}: {log}"
+    );
 }
 
 async fn start_workflows(cluster: &Cluster, prefix: &str) {
@@ -254,9 +279,14 @@ async fn wait_status(cluster: &Cluster, state: &str, level: u32) {
         let output = cluster.cli(1, &["upgrade", "status", "-o", "json"]);
         let status: Value = serde_json::from_slice(&output.stdout)?;
         let is_locked = |node: &Value| node["feature_level_locked"] == level && node["feature_level_max"] == NEW;
-        let nodes = status["nodes"].as_array().filter(|nodes| nodes.len() == cluster.numbers().len());
+        let nodes = status["nodes"]
+            .as_array()
+            .filter(|nodes| nodes.len() == cluster.numbers().len());
         ensure!(nodes.is_some_and(|nodes| nodes.iter().all(is_locked)), "{status}");
-        ensure!(output.status.success() && status["state"] == state && status["feature_level"] == level, "{status}");
+        ensure!(
+            output.status.success() && status["state"] == state && status["feature_level"] == level,
+            "{status}"
+        );
         Ok(())
     })
     .await;
@@ -284,7 +314,11 @@ async fn wait_gauges(port: u16) {
     for (name, level) in gauges.into_iter().chain([(meta_group, NEW)]) {
         until(name, RECOVERY_TIMEOUT, || async {
             let value = metric(port, name).await;
-            if value == Some(level.into()) { Ok(()) } else { Err(value) }
+            if value == Some(level.into()) {
+                Ok(())
+            } else {
+                Err(value)
+            }
         })
         .await;
     }

@@ -19,12 +19,17 @@ async fn index_is_verified_and_rebuilt() {
     let mut cluster = Cluster::start("listings", 1).await;
     let api = Api::new(&cluster.addresses());
     for number in 0..RUNS {
-        api.start(&format!("w-{number}"), "Listed", "unpolled", &number, "once").await.expect("started");
+        api.start(&format!("w-{number}"), "Listed", "unpolled", &number, "once")
+            .await
+            .expect("started");
     }
     let verified = json(&cluster.command(1, "visibility", &["verify", "-o", "json"]), 0);
     assert!(verified["checked"].as_i64() >= Some(RUNS), "{verified}");
     assert_eq!(verified["found"]["missing"], 0);
-    assert_error(&cluster.command(1, "visibility", &["verify", "--namespace", "no-such-namespace"]), "no namespace");
+    assert_error(
+        &cluster.command(1, "visibility", &["verify", "--namespace", "no-such-namespace"]),
+        "no namespace",
+    );
 
     assert!(cluster.node(1).stop().await.success());
     let lost = delete_visibility_rows(&cluster.node(1).dir.join("data").join("state"));
@@ -33,14 +38,26 @@ async fn index_is_verified_and_rebuilt() {
     cluster.wait_healthy().await;
     let api = Api::new(&cluster.addresses());
     let listed = api.list("WorkflowType = 'Listed'").await.expect("listed").len();
-    assert!(i64::try_from(listed).expect("the count fits") < RUNS, "{listed} are listed");
+    assert!(
+        i64::try_from(listed).expect("the count fits") < RUNS,
+        "{listed} are listed"
+    );
 
     let verified = json(&cluster.command(1, "visibility", &["verify", "-o", "json"]), 2);
     assert_eq!(verified["found"]["missing"], lost.records);
-    let rebuilt = json(&cluster.command(1, "visibility", &["rebuild", "--namespace", "default", "-o", "json"]), 0);
-    assert_eq!((&rebuilt["found"]["missing"], &rebuilt["left"]["missing"]), (&lost.records.into(), &0.into()));
+    let rebuilt = json(
+        &cluster.command(1, "visibility", &["rebuild", "--namespace", "default", "-o", "json"]),
+        0,
+    );
+    assert_eq!(
+        (&rebuilt["found"]["missing"], &rebuilt["left"]["missing"]),
+        (&lost.records.into(), &0.into())
+    );
     let table = assert_success(&cluster.command(1, "visibility", &["verify"]));
-    assert!(table.lines().any(|line| line.split_whitespace().eq(["missing", "0"])), "{table}");
+    assert!(
+        table.lines().any(|line| line.split_whitespace().eq(["missing", "0"])),
+        "{table}"
+    );
     assert_eq!(
         api.list("WorkflowType = 'Listed'").await.expect("listed").len(),
         usize::try_from(RUNS).expect("the count fits")
@@ -55,7 +72,9 @@ async fn new_indexes_are_built_in_the_background_and_used_only_when_complete() {
     let api = Api::new(&cluster.addresses());
     for number in 0..RUNS {
         let queue = if number % 3 == 0 { "reports" } else { "main" };
-        api.start(&format!("w-{number}"), "Listed", queue, &number, "once").await.expect("started");
+        api.start(&format!("w-{number}"), "Listed", queue, &number, "once")
+            .await
+            .expect("started");
     }
     // The hold keeps the job from finishing before the searches.
     assert_success(&cluster.cli(1, &["hold"]));
@@ -64,7 +83,10 @@ async fn new_indexes_are_built_in_the_background_and_used_only_when_complete() {
     cluster.node(1).start().expect("spawn the server");
     let assert_searches = async |cluster: &Cluster| {
         let api = Api::new(&cluster.addresses());
-        assert_eq!(api.count("TaskQueue = 'reports'").await.ok(), i64::try_from(RUNS / 3).ok());
+        assert_eq!(
+            api.count("TaskQueue = 'reports'").await.ok(),
+            i64::try_from(RUNS / 3).ok()
+        );
         assert_eq!(api.list("TaskQueue = 'reports'").await.expect("listed").len(), RUNS / 3);
         assert_eq!(api.list("ORDER BY TaskQueue DESC").await.expect("listed").len(), RUNS);
         assert_success(&cluster.command(1, "visibility", &["verify"]));
@@ -72,7 +94,12 @@ async fn new_indexes_are_built_in_the_background_and_used_only_when_complete() {
     let wait_for_version = async |cluster: &Cluster, version: u32| {
         until("the version of the indexes", RECOVERY_TIMEOUT, || async {
             let status = cluster.status().await?;
-            ensure!(status.nodes.values().all(|reply| reply.node.as_ref().is_some_and(|node| node.ready)));
+            ensure!(
+                status
+                    .nodes
+                    .values()
+                    .all(|reply| reply.node.as_ref().is_some_and(|node| node.ready))
+            );
             ensure!(status.cluster.is_some_and(|cluster| cluster.index_version == version));
             Ok(())
         })
@@ -94,20 +121,36 @@ fn remove_task_queue_index(state: &std::path::Path) -> usize {
     let (mut batch, mut rows) = (BatchBuilder::new(), 0);
     let scanned = store.scan(&KeyRange::all(), Direction::Forward, &mut |key, value| {
         match Key::parse(key) {
-            Ok((_, Key::Index { attribute: Attribute::TaskQueue, .. })) => {
+            Ok((
+                _,
+                Key::Index {
+                    attribute: Attribute::TaskQueue,
+                    ..
+                },
+            )) => {
                 batch.single_delete(key);
                 rows += 1;
             }
             Ok((META_SLOT, Key::Cluster)) => {
                 let cluster = record::Cluster::decode(value).expect("a cluster record");
-                batch.put(key, &record::Cluster { index_version: 0, ..cluster }.encode_to_vec());
+                batch.put(
+                    key,
+                    &record::Cluster {
+                        index_version: 0,
+                        ..cluster
+                    }
+                    .encode_to_vec(),
+                );
             }
             _ => {}
         }
         ControlFlow::Continue(())
     });
     scanned.expect("scan the store");
-    store.write(&[batch.finish().expect("small")]).and_then(|()| store.flush()).expect("written");
+    store
+        .write(&[batch.finish().expect("small")])
+        .and_then(|()| store.flush())
+        .expect("written");
     rows
 }
 
@@ -124,17 +167,30 @@ fn delete_visibility_rows(state: &std::path::Path) -> Lost {
     let scanned = store.scan(&everything, Direction::Forward, &mut |key, _| {
         match Key::parse(key) {
             Ok((_, Key::Visibility { .. })) => records.push(key.to_vec()),
-            Ok((_, Key::Index { attribute: Attribute::WorkflowType, .. })) => index_rows.push(key.to_vec()),
+            Ok((
+                _,
+                Key::Index {
+                    attribute: Attribute::WorkflowType,
+                    ..
+                },
+            )) => index_rows.push(key.to_vec()),
             _ => {}
         }
         ControlFlow::Continue(())
     });
     scanned.expect("scan the store");
-    let (records, index_rows): (Vec<_>, Vec<_>) =
-        (records.into_iter().step_by(3).collect(), index_rows.into_iter().step_by(5).collect());
+    let (records, index_rows): (Vec<_>, Vec<_>) = (
+        records.into_iter().step_by(3).collect(),
+        index_rows.into_iter().step_by(5).collect(),
+    );
     let mut batch = BatchBuilder::new();
     records.iter().chain(&index_rows).for_each(|key| batch.delete(key));
-    store.write(&[batch.finish().expect("a small batch")]).expect("delete the rows");
+    store
+        .write(&[batch.finish().expect("a small batch")])
+        .expect("delete the rows");
     store.flush().expect("flush the store");
-    Lost { records: records.len() as u64, index_rows: index_rows.len() as u64 }
+    Lost {
+        records: records.len() as u64,
+        index_rows: index_rows.len() as u64,
+    }
 }

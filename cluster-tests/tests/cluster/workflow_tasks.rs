@@ -28,7 +28,16 @@ async fn local_activities_run_once_across_transfers_and_graceful_stops() {
         for shard in status_with_leaders(cluster).await.shards {
             let to = cluster.id_of(cluster.leader(shard.group_id).await % 3 + 1).await;
             // This fails if the reconciler is transferring the shard, which serves just as well.
-            cluster.cli(2, &["transfer-leader", "--group", &shard.group_id.to_string(), "--to", &to.to_string()]);
+            cluster.cli(
+                2,
+                &[
+                    "transfer-leader",
+                    "--group",
+                    &shard.group_id.to_string(),
+                    "--to",
+                    &to.to_string(),
+                ],
+            );
         }
     })
     .await;
@@ -38,7 +47,10 @@ async fn local_activities_run_once_across_transfers_and_graceful_stops() {
 async fn with_durable_starts_local_activities_run_once_across_a_crash() {
     let mut cluster = Cluster::unstarted("durable-starts", 3);
     for number in cluster.numbers() {
-        cluster.node(number).flags.extend(["--set", "bristlecone.durableWorkflowTaskStarts=true"].map(String::from));
+        cluster
+            .node(number)
+            .flags
+            .extend(["--set", "bristlecone.durableWorkflowTaskStarts=true"].map(String::from));
     }
     cluster.start_all();
     cluster.wait_healthy().await;
@@ -55,16 +67,27 @@ async fn with_durable_starts_local_activities_run_once_across_a_crash() {
 async fn a_sticky_queue_that_was_never_polled_keeps_a_task_only_just_after_a_completion() {
     let cluster = SharedCluster::with_namespace("unpolled-sticky").await;
     let (api, namespace) = (patient(&cluster.api()), cluster.namespace.as_str());
-    let sticky =
-        |id: &str| Some(TaskQueue { name: id.into(), kind: TaskQueueKind::Sticky.into(), normal_name: "q".into() });
+    let sticky = |id: &str| {
+        Some(TaskQueue {
+            name: id.into(),
+            kind: TaskQueueKind::Sticky.into(),
+            normal_name: "q".into(),
+        })
+    };
     for (id, idle_seconds) in [("gone", 11), ("new", 0)] {
         start(&api, namespace, id, "q").await.expect("started");
         let token = poll_workflow(&api, namespace, "q").await.task_token;
-        let attributes = StickyExecutionAttributes { worker_task_queue: sticky(id), schedule_to_start_timeout: hour() };
+        let attributes = StickyExecutionAttributes {
+            worker_task_queue: sticky(id),
+            schedule_to_start_timeout: hour(),
+        };
         call!(
             api,
             respond_workflow_task_completed,
-            RespondWorkflowTaskCompletedRequest { task_token: token, sticky_attributes: Some(attributes) }
+            RespondWorkflowTaskCompletedRequest {
+                task_token: token,
+                sticky_attributes: Some(attributes)
+            }
         )
         .expect("completed");
         sleep_for(Duration::from_secs(idle_seconds)).await;
@@ -77,14 +100,24 @@ async fn a_sticky_queue_that_was_never_polled_keeps_a_task_only_just_after_a_com
     let kept = call!(
         api,
         poll_workflow_task_queue,
-        PollWorkflowTaskQueueRequest { namespace: namespace.into(), task_queue: sticky("new") }
+        PollWorkflowTaskQueueRequest {
+            namespace: namespace.into(),
+            task_queue: sticky("new")
+        }
     );
-    assert_eq!(kept.expect("polled").workflow_execution.unwrap_or_default().workflow_id, "new");
+    assert_eq!(
+        kept.expect("polled").workflow_execution.unwrap_or_default().workflow_id,
+        "new"
+    );
 }
 
 /// Starts a client on node 2, and a worker on each of the nodes 1 and 2.
 fn workers(cluster: &Cluster) -> Program {
-    Program::python("local_activities", &cluster.address(2), &[&cluster.address(1), &cluster.address(2)])
+    Program::python(
+        "local_activities",
+        &cluster.address(2),
+        &[&cluster.address(1), &cluster.address(2)],
+    )
 }
 
 /// Checks that `disturb` repeats no local activity. On a busy machine a leader can stall and be deposed, which may
@@ -92,7 +125,9 @@ fn workers(cluster: &Cluster) -> Program {
 async fn assert_once(cluster: &mut Cluster, program: &mut Program, disturb: impl AsyncFn(&mut Cluster)) {
     let failed_epochs = |cluster: &mut Cluster| {
         let log: String = cluster.running_nodes().map(|node| node.log()).collect();
-        log.lines().filter(|line| line.contains("shard epoch ended") && !line.contains("transfer")).count()
+        log.lines()
+            .filter(|line| line.contains("shard epoch ended") && !line.contains("transfer"))
+            .count()
     };
     for retries_left in (0..3).rev() {
         let before = failed_epochs(cluster);

@@ -33,7 +33,11 @@ async fn timers(addresses: Vec<String>, round: usize) -> Vec<Duration> {
             let run_id = api.start_with_run_timeout(&id, TIMER).await.expect("started");
             let started = Instant::now();
             api.closed(&id, &run_id).await.expect("it times out");
-            assert!(begun.elapsed() >= TIMER, "{id} timed out after {:?} of {TIMER:?}", begun.elapsed());
+            assert!(
+                begun.elapsed() >= TIMER,
+                "{id} timed out after {:?} of {TIMER:?}",
+                begun.elapsed()
+            );
             started.elapsed().saturating_sub(TIMER)
         });
     }
@@ -80,6 +84,8 @@ async fn clock_skew() {
         }
         harness.recover().await;
     }
-    harness.remarks.push(format!("none of {} timers was early", rounds * TIMERS));
+    harness
+        .remarks
+        .push(format!("none of {} timers was early", rounds * TIMERS));
     harness.finish("a clock is an hour off, then jumps", rounds).await;
 }

@@ -32,7 +32,11 @@ fn end_of_log(data_dir: &Path) -> (PathBuf, u64) {
         .filter(|path| path.extension().is_some_and(|extension| extension == "seg"))
         .collect();
     files.sort();
-    files.into_iter().filter_map(written).next_back().expect("a log has data")
+    files
+        .into_iter()
+        .filter_map(written)
+        .next_back()
+        .expect("a log has data")
 }
 
 /// In the `ci` tier, this is covered by `damage_is_found_and_repaired_under_load` and `power_failure_on_all_nodes`.
@@ -87,27 +91,40 @@ async fn bit_flip_in_log_or_table() {
             harness.replace(victim, id).await;
         } else {
             let node = &*node;
-            let is_repaired = || async { (node.log().matches(REPAIRED).count() > repairs).then_some(()).ok_or("none") };
+            let is_repaired = || async {
+                (node.log().matches(REPAIRED).count() > repairs)
+                    .then_some(())
+                    .ok_or("none")
+            };
             until(&format!("the repair of {flip}"), RECOVERY_TIMEOUT, is_repaired).await;
             harness.recover().await;
         }
     }
-    harness.finish("a bit flip in the log or a table, all detected", rounds).await;
+    harness
+        .finish("a bit flip in the log or a table, all detected", rounds)
+        .await;
 }
 
 /// Flips a random bit in the first `bytes` bytes of `file`, and returns its position.
 pub(super) fn flip_a_bit(file: &Path, bytes: u64) -> u64 {
     let at = rand::rng().random_range(0..bytes * 8);
-    let open = OpenOptions::new().read(true).write(true).open(file).expect("the path exists");
+    let open = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .open(file)
+        .expect("the path exists");
     let mut byte = [0];
-    open.read_exact_at(&mut byte, at / 8).expect("the offset is within the file");
-    open.write_all_at(&[byte[0] ^ (1 << (at % 8))], at / 8).expect("writable");
+    open.read_exact_at(&mut byte, at / 8)
+        .expect("the offset is within the file");
+    open.write_all_at(&[byte[0] ^ (1 << (at % 8))], at / 8)
+        .expect("writable");
     at
 }
 
 fn largest_table(data_dir: &Path) -> (PathBuf, u64) {
-    let tables =
-        fs::read_dir(data_dir.join("state")).expect("the path exists").map(|entry| entry.expect("readable").path());
+    let tables = fs::read_dir(data_dir.join("state"))
+        .expect("the path exists")
+        .map(|entry| entry.expect("readable").path());
     let tables = tables.filter(|path| path.extension().is_some_and(|extension| extension == "sst"));
     let sized = tables.map(|path| (fs::metadata(&path).expect("the path exists").len(), path));
     let (length, path) = sized.max().expect("a graceful stop flushes a table");

@@ -40,7 +40,10 @@ async fn each_node_is_killed_in_turn() {
         harness.recover().await;
     }
     let warnings = harness.cluster.node(1).log().matches(" WARN ").count();
-    assert!(warnings < kills * WARNINGS_MAX, "{warnings} warnings: a dead node floods its peers' logs");
+    assert!(
+        warnings < kills * WARNINGS_MAX,
+        "{warnings} warnings: a dead node floods its peers' logs"
+    );
     harness.target_outage(FAILOVER_TARGET);
     harness.finish("kill -9 of a leader", kills).await;
 }
@@ -62,7 +65,9 @@ async fn all_nodes_are_killed() {
     }
     harness.assert_open(OPEN).await;
     harness.target_outage(Duration::from_secs(5));
-    harness.finish("kill -9 of all nodes, with 10,000 open workflows", rounds).await;
+    harness
+        .finish("kill -9 of all nodes, with 10,000 open workflows", rounds)
+        .await;
 }
 
 #[tier(ci, needs(go_sdk, python_sdk))]
@@ -84,7 +89,10 @@ async fn a_leader_hangs() {
                 let hung = harness.cluster.id_in_status(&status, victim);
                 for group in &led {
                     let leader = leader_of(&status, *group).map(|(leader, _)| leader);
-                    ensure!(leader.is_some_and(|leader| leader != hung), "shard {group} is led by {leader:?}");
+                    ensure!(
+                        leader.is_some_and(|leader| leader != hung),
+                        "shard {group} is led by {leader:?}"
+                    );
                 }
                 Ok(())
             })

@@ -35,7 +35,11 @@ async fn disks_fill_up() {
     let rounds = rounds(2);
     for round in 0..rounds {
         let victim = 3 - round % 3;
-        let full = if round % 2 == 0 { vec![victim] } else { harness.cluster.numbers() };
+        let full = if round % 2 == 0 {
+            vec![victim]
+        } else {
+            harness.cluster.numbers()
+        };
         let led = harness.led_by(victim).await;
         harness.begin_outage();
         for number in &full {
@@ -44,7 +48,9 @@ async fn disks_fill_up() {
         until("shedding", SETTLE_TIMEOUT, || async {
             let health = harness.cluster.cli(victim, &["health"]);
             ensure!(health.status.code() == Some(2), "still healthy");
-            let shedding = String::from_utf8_lossy(&health.stdout).matches("is shedding load: the disk").count();
+            let shedding = String::from_utf8_lossy(&health.stdout)
+                .matches("is shedding load: the disk")
+                .count();
             ensure!(shedding == full.len(), "{health:?}");
             Ok(())
         })
@@ -56,14 +62,22 @@ async fn disks_fill_up() {
         }
         let (api, id) = (Api::once(&harness.cluster.address(victim)), format!("round-{round}"));
         if full.len() == 1 {
-            api.start(&id, "W", "q", &(), &id).await.expect("the other disks have room");
+            api.start(&id, "W", "q", &(), &id)
+                .await
+                .expect("the other disks have room");
         } else {
-            let rejected = api.start(&id, "W", "q", &(), &id).await.expect_err("the disks are full");
+            let rejected = api
+                .start(&id, "W", "q", &(), &id)
+                .await
+                .expect_err("the disks are full");
             assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected:?}");
         }
         // Leaders may still be moving, so these calls retry.
         let retrying = Api::new(&[harness.cluster.address(victim)]);
-        retrying.signal("before", "s", &1, &id).await.expect("existing workflows accept small signals");
+        retrying
+            .signal("before", "s", &1, &id)
+            .await
+            .expect("existing workflows accept small signals");
         assert_eq!(retrying.history("before", "").await.expect("readable").len(), 3 + round);
         harness.cluster.assert_no_node_exited();
 
@@ -76,7 +90,10 @@ async fn disks_fill_up() {
         harness.recover().await;
     }
     let slowest = harness.times.percentile("time until starts succeed again", 100);
-    harness.target(&format!("starts succeed again within {RECOVERY_TARGET:?}"), slowest < RECOVERY_TARGET);
+    harness.target(
+        &format!("starts succeed again within {RECOVERY_TARGET:?}"),
+        slowest < RECOVERY_TARGET,
+    );
     harness.finish("full disks", rounds).await;
 }
 
@@ -89,15 +106,20 @@ async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
     cluster.start_all();
     cluster.wait_healthy().await;
     let api = &Api::new(&cluster.addresses());
-    let day = Some(prost_types::Duration { seconds: 86_400, nanos: 0 });
+    let day = Some(prost_types::Duration {
+        seconds: 86_400,
+        nanos: 0,
+    });
     let register = RegisterNamespaceRequest {
         namespace: "other".into(),
         workflow_execution_retention_period: day,
         ..Default::default()
     };
-    api.call(register, |mut client, request| async move { client.register_namespace(request).await })
-        .await
-        .expect("registered");
+    api.call(register, |mut client, request| async move {
+        client.register_namespace(request).await
+    })
+    .await
+    .expect("registered");
     let start_other = |id: &str, bytes: usize| {
         let input = Alphanumeric.sample_string(&mut rand::rng(), bytes);
         api.start_with(StartWorkflowExecutionRequest {
@@ -124,9 +146,14 @@ async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
         }
     };
     futures::future::join_all((0..20).map(flood)).await;
-    start_other("during", 100).await.expect("another namespace is not affected");
+    start_other("during", 100)
+        .await
+        .expect("another namespace is not affected");
     for node in cluster.running_nodes() {
-        assert_eq!(node.log().lines().find(|line| line.contains("restarting the node")), None);
+        assert_eq!(
+            node.log().lines().find(|line| line.contains("restarting the node")),
+            None
+        );
     }
 
     // Something else takes all the rest, including the ballast that the nodes give up.
@@ -136,7 +163,10 @@ async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
     for node in cluster.running_nodes() {
         until("the ballast to shrink", SETTLE_TIMEOUT, || async {
             // A flush that fails frees the space of its files.
-            node.log().find("the ballast file").ok_or("not logged").inspect_err(|_| node.disk().fill())
+            node.log()
+                .find("the ballast file")
+                .ok_or("not logged")
+                .inspect_err(|_| node.disk().fill())
         })
         .await;
     }
@@ -154,7 +184,10 @@ async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
     until("the deletion", SETTLE_TIMEOUT, || async {
         let mut operator = OperatorServiceClient::connect(format!("http://{}", cluster.address(1))).await?;
         match operator
-            .delete_namespace(DeleteNamespaceRequest { namespace: NAMESPACE.into(), ..Default::default() })
+            .delete_namespace(DeleteNamespaceRequest {
+                namespace: NAMESPACE.into(),
+                ..Default::default()
+            })
             .await
         {
             Err(status) if status.code() != Code::NotFound => Err(anyhow::Error::from(status)),
@@ -184,15 +217,24 @@ async fn a_compaction_that_meets_a_full_disk_does_not_stop_the_store() {
             rand::fill(&mut value);
             batch.put(&key.to_be_bytes(), &value);
         }
-        store.write(&[batch.finish().expect("valid")]).and_then(|()| store.flush())
+        store
+            .write(&[batch.finish().expect("valid")])
+            .and_then(|()| store.flush())
     };
     let tables = || {
-        let paths = fs::read_dir(node.data_dir()).expect("listed").flatten().map(|entry| entry.path());
-        paths.filter(|path| path.extension().is_some_and(|it| it == "sst")).collect::<BTreeSet<_>>()
+        let paths = fs::read_dir(node.data_dir())
+            .expect("listed")
+            .flatten()
+            .map(|entry| entry.path());
+        paths
+            .filter(|path| path.extension().is_some_and(|it| it == "sst"))
+            .collect::<BTreeSet<_>>()
     };
     // A compaction may finish before the disk is full.
     until("a compaction to fail", SETTLE_TIMEOUT, || async {
-        write_and_flush(20_000).and_then(|()| write_and_flush(20_000)).expect("flushed");
+        write_and_flush(20_000)
+            .and_then(|()| write_and_flush(20_000))
+            .expect("flushed");
         let (inputs, began) = (tables(), Instant::now());
         store.compact().expect("requested");
         while tables() == inputs && began.elapsed() < SETTLE_TIMEOUT {}
@@ -233,5 +275,8 @@ async fn a_node_starts_on_a_disk_that_cannot_take_the_rows_of_its_log() {
     sleep_for(Duration::from_secs(3)).await;
     node.disk().free_space();
     until("a start", SETTLE_TIMEOUT, || api.start("after", "W", "q", &(), "after")).await;
-    assert_eq!(node.log().lines().find(|line| line.contains("restarting the node")), None);
+    assert_eq!(
+        node.log().lines().find(|line| line.contains("restarting the node")),
+        None
+    );
 }

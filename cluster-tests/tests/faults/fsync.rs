@@ -24,7 +24,10 @@ async fn a_sync_fails_once() {
         harness.begin_outage();
         let (node, fault) = (harness.cluster.node(victim), &faults[victim - 1]);
         fault.fail_next(file);
-        until("a sync", SYNCED_WITHIN, || async { if fault.is_pending() { Err(file) } else { Ok(()) } }).await;
+        until("a sync", SYNCED_WITHIN, || async {
+            if fault.is_pending() { Err(file) } else { Ok(()) }
+        })
+        .await;
         let failed = Instant::now();
         assert!(
             !node.wait_for_exit(SETTLE_TIMEOUT).await.success(),
@@ -36,7 +39,10 @@ async fn a_sync_fails_once() {
             .lines()
             .rfind(|line| line.contains("stopped because of a fatal error"))
             .expect("the node logs why it stopped");
-        assert!(why.contains(file) && why.contains("Input/output error"), "the log line lacks the cause: {why}");
+        assert!(
+            why.contains(file) && why.contains("Input/output error"),
+            "the log line lacks the cause: {why}"
+        );
         assert!(!log.contains(SyncFault::RETRIED), "a failed sync was retried");
         harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
         harness.record_outage(&led);

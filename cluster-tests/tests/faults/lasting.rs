@@ -26,7 +26,11 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 async fn a_broken_link_stops_nothing() {
     let mut cluster = Cluster::on_machines("link", 3);
     let uri = archival::shared_directory(&mut cluster);
-    let backups = Backups { uri, key_file: None, environment: Vec::new() };
+    let backups = Backups {
+        uri,
+        key_file: None,
+        environment: Vec::new(),
+    };
     backups.prepare(&mut cluster);
     let mut harness = Harness::start_with("link", cluster).await;
     backups.schedule(&harness.cluster, &["--continuous"]).await;
@@ -62,14 +66,33 @@ async fn an_isolated_node_sends_workers_and_commands_elsewhere() {
     cluster.start_all();
     cluster.wait_healthy().await;
     let api = Api::once(&cluster.address(1)).with_timeouts(POLL_TIMEOUT, Duration::ZERO);
-    let task_queue = Some(TaskQueue { name: "q".into(), ..Default::default() });
-    let poll = PollWorkflowTaskQueueRequest { namespace: NAMESPACE.into(), task_queue, ..Default::default() };
-    let poll = api.call(poll, async |mut client, poll| client.poll_workflow_task_queue(poll).await);
+    let task_queue = Some(TaskQueue {
+        name: "q".into(),
+        ..Default::default()
+    });
+    let poll = PollWorkflowTaskQueueRequest {
+        namespace: NAMESPACE.into(),
+        task_queue,
+        ..Default::default()
+    };
+    let poll = api.call(poll, async |mut client, poll| {
+        client.poll_workflow_task_queue(poll).await
+    });
     cluster.network().mute(1);
-    let response = within("the end of the poll", POLL_TIMEOUT / 2, poll).await.expect("no error");
+    let response = within("the end of the poll", POLL_TIMEOUT / 2, poll)
+        .await
+        .expect("no error");
     assert!(response.task_token.is_empty());
 
-    let configured = cluster.cli(1, &["configure", "--rebuild-after=1h", "--address", &cluster.addresses().join(",")]);
+    let configured = cluster.cli(
+        1,
+        &[
+            "configure",
+            "--rebuild-after=1h",
+            "--address",
+            &cluster.addresses().join(","),
+        ],
+    );
     assert!(configured.status.success(), "{configured:?}");
 }
 
@@ -78,10 +101,16 @@ async fn a_hung_disk_is_no_redundancy_and_its_replicas_are_rebuilt() {
     let mut cluster = start_on_disks("hung", 4).await;
     let (api, id) = (Api::new(&cluster.addresses()[..2]), cluster.id_of(4).await);
     let _frozen = cluster.node(4).disk().freeze();
-    assert_eq!(wait_for_finding(&cluster, 1, "disk-hung").await["survives"], "no failure");
+    assert_eq!(
+        wait_for_finding(&cluster, 1, "disk-hung").await["survives"],
+        "no failure"
+    );
     start_workflows(&api, "hung", 24, 0).await;
     let refused = cluster.cli(1, &["remove", &cluster.id_of(3).await.to_string(), "--force"]);
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("without a quorum"), "{refused:?}");
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("without a quorum"),
+        "{refused:?}"
+    );
 
     assert!(cluster.cli(1, &["configure", "--rebuild-after", "5s"]).status.success());
     wait_relieved(&cluster, id).await;
@@ -101,7 +130,10 @@ async fn a_leave_must_fit_and_a_full_disk_gives_up_small_replicas() {
     }
     wait_for_free_space(&cluster, 3, 50 << 20).await;
     let refused = cluster.cli(1, &["leave", &id.to_string()]);
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("MiB of disk space are missing"), "{refused:?}");
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("MiB of disk space are missing"),
+        "{refused:?}"
+    );
     for number in 1..=3 {
         cluster.node(number).disk().free_space();
     }
@@ -122,12 +154,21 @@ async fn new_nodes_rescue_a_cluster_whose_disks_are_full() {
         cluster.node(number).disk().fill_but(15 << 20);
     }
     let rejected = until("a rejection", SETTLE_TIMEOUT, || async {
-        let started = Api::once(&cluster.address(1)).start("full", "W", "q", &(), "full").await;
-        started.err().filter(|status| status.code() == Code::ResourceExhausted).ok_or("accepted")
+        let started = Api::once(&cluster.address(1))
+            .start("full", "W", "q", &(), "full")
+            .await;
+        started
+            .err()
+            .filter(|status| status.code() == Code::ResourceExhausted)
+            .ok_or("accepted")
     })
     .await;
     // The message must ask for more than is free.
-    let numbers: Vec<u64> = rejected.message().split(' ').filter_map(|word| word.parse().ok()).collect();
+    let numbers: Vec<u64> = rejected
+        .message()
+        .split(' ')
+        .filter_map(|word| word.parse().ok())
+        .collect();
     assert!(numbers.is_sorted_by(|free, needed| free < needed), "{rejected:?}");
     until("the dry run", SETTLE_TIMEOUT, || async {
         let obstacle = cluster.dry_run().await?.obstacle;
@@ -155,26 +196,41 @@ async fn start_on_disks(name: &str, nodes: usize) -> Cluster {
     }
     cluster.start_all();
     cluster.wait_healthy().await;
-    until("the end of all moves", RECOVERY_TIMEOUT, || cluster.check_no_step_left()).await;
+    until("the end of all moves", RECOVERY_TIMEOUT, || {
+        cluster.check_no_step_left()
+    })
+    .await;
     cluster
 }
 
 async fn start_workflows(api: &Api, prefix: &str, count: usize, bytes: usize) {
     for id in (0..count).map(|number| format!("{prefix}-{number}")) {
-        api.start(&id, "W", "q", &Alphanumeric.sample_string(&mut rand::rng(), bytes), &id).await.expect("started");
+        api.start(&id, "W", "q", &Alphanumeric.sample_string(&mut rand::rng(), bytes), &id)
+            .await
+            .expect("started");
     }
 }
 
 fn status(cluster: &Cluster, number: usize) -> anyhow::Result<Value> {
-    Ok(serde_json::from_slice(&cluster.cli(number, &["status", "--output", "json"]).stdout)?)
+    Ok(serde_json::from_slice(
+        &cluster.cli(number, &["status", "--output", "json"]).stdout,
+    )?)
 }
 
 /// Returns the first status that has a finding of `kind`.
 async fn wait_for_finding(cluster: &Cluster, number: usize, kind: &str) -> Value {
     until_costly(kind, SETTLE_TIMEOUT, || async {
         let status = status(cluster, number)?;
-        let findings = status.get("findings").and_then(Value::as_array).context("no findings")?;
-        ensure!(findings.iter().any(|finding| finding.get("kind").is_some_and(|it| it == kind)), "{findings:?}");
+        let findings = status
+            .get("findings")
+            .and_then(Value::as_array)
+            .context("no findings")?;
+        ensure!(
+            findings
+                .iter()
+                .any(|finding| finding.get("kind").is_some_and(|it| it == kind)),
+            "{findings:?}"
+        );
         Ok(status)
     })
     .await
@@ -183,7 +239,11 @@ async fn wait_for_finding(cluster: &Cluster, number: usize, kind: &str) -> Value
 async fn wait_survives_a_node(cluster: &Cluster) {
     until_costly("redundancy", RECOVERY_TIMEOUT, || async {
         let status = status(cluster, 1)?;
-        ensure!(status.get("survives").is_some_and(|it| it == "any one node"), "{:?}", status.get("findings"));
+        ensure!(
+            status.get("survives").is_some_and(|it| it == "any one node"),
+            "{:?}",
+            status.get("findings")
+        );
         Ok(())
     })
     .await;
@@ -192,7 +252,12 @@ async fn wait_survives_a_node(cluster: &Cluster) {
 /// Waits until `count` nodes report no more than `bytes` of free space.
 async fn wait_for_free_space(cluster: &Cluster, count: usize, bytes: u64) {
     until("the nodes to measure their disks", SETTLE_TIMEOUT, || async {
-        let reports = cluster.status().await?.nodes.into_values().filter_map(|reply| reply.node);
+        let reports = cluster
+            .status()
+            .await?
+            .nodes
+            .into_values()
+            .filter_map(|reply| reply.node);
         ensure!(reports.filter(|node| node.free_bytes <= bytes + (8 << 20)).count() == count);
         Ok(())
     })
@@ -212,7 +277,10 @@ async fn wait_ready(cluster: &Cluster, numbers: &[usize]) {
     until("readiness", SETTLE_TIMEOUT, || async {
         let status = cluster.status_of(1).await?;
         for number in numbers {
-            let node = status.nodes.get(&cluster.id_in_status(&status, *number)).and_then(|reply| reply.node.as_ref());
+            let node = status
+                .nodes
+                .get(&cluster.id_in_status(&status, *number))
+                .and_then(|reply| reply.node.as_ref());
             ensure!(node.is_some_and(|node| node.ready), "{node:?}");
         }
         Ok(())

@@ -110,7 +110,12 @@ impl Harness {
             times: Timings::default(),
             remarks: Vec::new(),
             targets: Vec::new(),
-            last_group: status.shards.iter().map(|shard| shard.group_id).max().unwrap_or_default(),
+            last_group: status
+                .shards
+                .iter()
+                .map(|shard| shard.group_id)
+                .max()
+                .unwrap_or_default(),
             workers: started,
             load,
             probes,
@@ -220,18 +225,40 @@ impl Harness {
         for (target, is_met) in &self.targets {
             println!("    target: {target}: {}", if *is_met { "met" } else { "missed" });
         }
-        assert!(!is_full() || self.targets.iter().all(|(_, is_met)| *is_met), "a target was missed");
+        assert!(
+            !is_full() || self.targets.iter().all(|(_, is_met)| *is_met),
+            "a target was missed"
+        );
         self.times
     }
 
     /// Starts `count` workflows that stay open, each with a timer that is due in a day.
     async fn open_workflows(&self, count: usize) {
         let mut bench = Command::new(server_binary());
-        bench.args(["bench", "open", "--quiet", "--warmup", "0", "--concurrency", "256", "--pollers", "200"]);
-        bench.args(["--count", &count.to_string(), "--address", &self.cluster.addresses().join(",")]);
+        bench.args([
+            "bench",
+            "open",
+            "--quiet",
+            "--warmup",
+            "0",
+            "--concurrency",
+            "256",
+            "--pollers",
+            "200",
+        ]);
+        bench.args([
+            "--count",
+            &count.to_string(),
+            "--address",
+            &self.cluster.addresses().join(","),
+        ]);
         let filled = tokio::task::spawn_blocking(move || bench.stdout(Stdio::null()).status());
         assert!(
-            filled.await.expect("wait for completion").expect("run the command").success(),
+            filled
+                .await
+                .expect("wait for completion")
+                .expect("run the command")
+                .success(),
             "failed to start the open workflows"
         );
     }
@@ -239,7 +266,10 @@ impl Harness {
     /// Asserts that the workflows started by [`Self::open_workflows`] are still open.
     async fn assert_open(&self, count: usize) {
         let api = Api::new(&self.cluster.addresses());
-        let open = api.count("WorkflowType = 'bench' AND ExecutionStatus = 'Running'").await.expect("counted");
+        let open = api
+            .count("WorkflowType = 'bench' AND ExecutionStatus = 'Running'")
+            .await
+            .expect("counted");
         assert_eq!(open, count as i64, "open workflows are lost");
     }
 
@@ -247,7 +277,9 @@ impl Harness {
     /// shards for a while even after the cluster was healthy.
     async fn wait_leads_shards(&self, number: usize) -> Vec<u64> {
         until("a shard led by the node", RECOVERY_TIMEOUT, || async {
-            Some(self.led_by(number).await).filter(|led| !led.is_empty()).ok_or(number)
+            Some(self.led_by(number).await)
+                .filter(|led| !led.is_empty())
+                .ok_or(number)
         })
         .await
     }
@@ -269,7 +301,9 @@ impl Harness {
 
     /// Like [`Self::replace`], without waiting for recovery.
     fn begin_replace(&mut self, number: usize, id: u64) {
-        let removed = self.cluster.cli(number % 3 + 1, &["remove", &id.to_string(), "--force"]);
+        let removed = self
+            .cluster
+            .cli(number % 3 + 1, &["remove", &id.to_string(), "--force"]);
         assert!(removed.status.success(), "{removed:?}");
         self.cluster.replace(number);
         self.cluster.node(number).start().expect("spawn the server");
@@ -280,7 +314,9 @@ impl Harness {
         let node = self.cluster.id_of(number).await;
         let status = self.status().await;
         let shards = status.shards.iter().map(|shard| shard.group_id);
-        shards.filter(|group| leader_of(&status, *group).is_some_and(|(leader, _)| leader == node)).collect()
+        shards
+            .filter(|group| leader_of(&status, *group).is_some_and(|(leader, _)| leader == node))
+            .collect()
     }
 }
 
@@ -318,8 +354,16 @@ struct Throughput {
 
 impl fmt::Display for Throughput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { workflows, signals, p50, p99 } = self;
-        write!(f, "{workflows:.1} workflows/s, {signals:.0} signals/s at p50 {p50:.1?}, p99 {p99:.1?}")
+        let Self {
+            workflows,
+            signals,
+            p50,
+            p99,
+        } = self;
+        write!(
+            f,
+            "{workflows:.1} workflows/s, {signals:.0} signals/s at p50 {p50:.1?}, p99 {p99:.1?}"
+        )
     }
 }
 

@@ -34,7 +34,9 @@ async fn two_nodes_join_and_two_leave() {
         harness.record_outage(&shards);
     }
     let p99 = percentile(&harness.probes.take_latencies(), 99);
-    harness.remarks.push(format!("before: {before}; p99 during the moves {p99:.1?}"));
+    harness
+        .remarks
+        .push(format!("before: {before}; p99 during the moves {p99:.1?}"));
     harness.target("p99 under three times the baseline", p99 < 3 * before.p99);
     harness.finish("from three nodes to five, and back", rounds).await;
 }
@@ -53,36 +55,55 @@ async fn leaders_crash_while_shards_move() {
         let mut command = harness.cluster.spawn_cli(1, &["leave", &id.to_string(), "--force"]);
         until("a leaving node", SETTLE_TIMEOUT, || async {
             let mut members = harness.status().await.members.into_iter();
-            members.find(|member| member.state() == State::Leaving).ok_or("none yet")
+            members
+                .find(|member| member.state() == State::Leaving)
+                .ok_or("none yet")
         })
         .await;
-        command.kill().and_then(|()| command.wait()).expect("the test owns the process");
+        command
+            .kill()
+            .and_then(|()| command.wait())
+            .expect("the test owns the process");
         kill_during_move(&mut harness, round % 2 == 1).await;
         leave(&mut harness, temporary, id).await;
     }
     until("the removal of former replicas", RECOVERY_TIMEOUT, || async {
         let status = harness.status().await;
-        if replicas_follow_map(&status) { Ok(()) } else { Err(status) }
+        if replicas_follow_map(&status) {
+            Ok(())
+        } else {
+            Err(status)
+        }
     })
     .await;
-    harness.finish("the meta or shard leader crashes while a shard moves", rounds).await;
+    harness
+        .finish("the meta or shard leader crashes while a shard moves", rounds)
+        .await;
 }
 
 async fn kill_during_move(harness: &mut Harness, of_metadata: bool) {
     let shard = wait_for_move(harness).await;
-    let victim = harness.cluster.leader(if of_metadata { META_GROUP } else { shard }).await;
+    let victim = harness
+        .cluster
+        .leader(if of_metadata { META_GROUP } else { shard })
+        .await;
     let led = harness.led_by(victim).await;
     harness.begin_outage();
     harness.cluster.node(victim).kill();
     harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
     harness.record_outage(&led);
     harness.cluster.node(victim).start().expect("spawn the server");
-    until("the node to restart", SETTLE_TIMEOUT, || harness.cluster.status_of(victim)).await;
+    until("the node to restart", SETTLE_TIMEOUT, || {
+        harness.cluster.status_of(victim)
+    })
+    .await;
 }
 
 async fn leave(harness: &mut Harness, number: usize, id: u64) {
     let begun = Instant::now();
-    let left = harness.cluster.cli(1, &["leave", &id.to_string(), "--force", "--timeout", "60s"]);
+    let left = harness
+        .cluster
+        .cli(1, &["leave", &id.to_string(), "--force", "--timeout", "60s"]);
     assert!(left.status.success(), "{left:?}");
     harness.times.add("time for a node to leave", begun.elapsed());
     harness.cluster.forget(number);
@@ -90,7 +111,10 @@ async fn leave(harness: &mut Harness, number: usize, id: u64) {
 }
 
 async fn wait_for_move(harness: &Harness) -> u64 {
-    until("a moving shard", SETTLE_TIMEOUT, || async { moving(&harness.status().await).ok_or("none yet") }).await
+    until("a moving shard", SETTLE_TIMEOUT, || async {
+        moving(&harness.status().await).ok_or("none yet")
+    })
+    .await
 }
 
 /// Waits until every node has a replica and no shard has yet to split or move.
@@ -118,9 +142,20 @@ fn replicas_follow_map(status: &ClusterStatusResponse) -> bool {
 /// Returns a shard whose voters are changing. Panics if a group has two leaders in one term.
 fn moving(status: &ClusterStatusResponse) -> Option<u64> {
     let mut leaders = BTreeMap::new();
-    for replica in status.nodes.values().flat_map(|reply| &reply.groups).filter(|replica| replica.leader != 0) {
-        let first = *leaders.entry((replica.group_id, replica.term)).or_insert(replica.leader);
-        assert_eq!(first, replica.leader, "group {} has two leaders in one term: {status:?}", replica.group_id);
+    for replica in status
+        .nodes
+        .values()
+        .flat_map(|reply| &reply.groups)
+        .filter(|replica| replica.leader != 0)
+    {
+        let first = *leaders
+            .entry((replica.group_id, replica.term))
+            .or_insert(replica.leader);
+        assert_eq!(
+            first, replica.leader,
+            "group {} has two leaders in one term: {status:?}",
+            replica.group_id
+        );
     }
     let mut shards = status.shards.iter();
     let moves = shards.find(|shard| {

@@ -46,8 +46,9 @@ async fn leader_is_partitioned() {
         // Start a workflow on a shard that the victim leads.
         let led = harness.wait_leads_shards(victim).await;
         let group = *led.first().expect("the node leads a shard");
-        let mut ids =
-            (0..).map(|n| format!("cut-off-{round}-{n}")).filter(|id| shard_of(&status, &namespace, id) == group);
+        let mut ids = (0..)
+            .map(|n| format!("cut-off-{round}-{n}"))
+            .filter(|id| shard_of(&status, &namespace, id) == group);
         let id = ids.next().expect("the id sequence is infinite");
         api.start(&id, "W", "unpolled", &(), &id).await.expect("started");
 
@@ -56,7 +57,9 @@ async fn leader_is_partitioned() {
         harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
         harness.record_outage(&led);
         harness.load.wait_for(PROGRESS).await;
-        api.signal(&id, "s", &1, "after-the-cut").await.expect("the majority accepts the signal");
+        api.signal(&id, "s", &1, "after-the-cut")
+            .await
+            .expect("the majority accepts the signal");
         // The minority must fail fast instead of hanging or serving stale data.
         let minority = Api::once(&harness.cluster.address(victim)).with_timeouts(REJECTED_WITHIN, Duration::ZERO);
         for writes in [false, true] {
@@ -67,12 +70,20 @@ async fn leader_is_partitioned() {
                 minority.describe(&id).await.map(drop)
             };
             let rejection = stale.expect_err("the minority has no quorum");
-            assert!(matches!(rejection.code(), Code::Unavailable | Code::ResourceExhausted), "{rejection:?}");
-            harness.times.add("time for the minority to reject a call", begun.elapsed());
+            assert!(
+                matches!(rejection.code(), Code::Unavailable | Code::ResourceExhausted),
+                "{rejection:?}"
+            );
+            harness
+                .times
+                .add("time for the minority to reject a call", begun.elapsed());
         }
         harness.cluster.network().heal(victim);
         let healed = Instant::now();
-        until("a response from the former minority", SETTLE_TIMEOUT, || minority.describe(&id)).await;
+        until("a response from the former minority", SETTLE_TIMEOUT, || {
+            minority.describe(&id)
+        })
+        .await;
         harness.times.add("time to respond after healing", healed.elapsed());
         harness.recover().await;
 
@@ -81,8 +92,9 @@ async fn leader_is_partitioned() {
             let events = within("a history", SETTLE_TIMEOUT, Api::new(&[address]).history(&id, ""))
                 .await
                 .expect("the path exists");
-            let signals =
-                events.iter().filter(|event| format!("{:?}", event.event_type()) == "WorkflowExecutionSignaled");
+            let signals = events
+                .iter()
+                .filter(|event| format!("{:?}", event.event_type()) == "WorkflowExecutionSignaled");
             assert_eq!(signals.count(), 1);
         }
     }
@@ -111,7 +123,10 @@ async fn leader_cannot_send() {
         harness.cluster.network().unmute(victim);
         harness.recover().await;
         let most = |from: &BTreeMap<u64, u64>, to: &BTreeMap<u64, u64>| {
-            to.iter().map(|(group, term)| term - from[group]).max().unwrap_or_default()
+            to.iter()
+                .map(|(group, term)| term - from[group])
+                .max()
+                .unwrap_or_default()
         };
         assert!(
             most(&elected, &muted) <= LEADER_CHANGES_MAX,
@@ -119,8 +134,13 @@ async fn leader_cannot_send() {
         );
         changes = changes.max(most(&before, &muted));
     }
-    harness.remarks.push(format!("a group advanced at most {changes} terms while a node was muted"));
-    assert!(changes <= LEADER_CHANGES_MAX, "a group advanced {changes} terms in one round");
+    harness.remarks.push(format!(
+        "a group advanced at most {changes} terms while a node was muted"
+    ));
+    assert!(
+        changes <= LEADER_CHANGES_MAX,
+        "a group advanced {changes} terms in one round"
+    );
     harness.target_outage(FAILOVER_TARGET);
     harness.finish("a leader can receive but not send", rounds).await;
 }
@@ -174,7 +194,10 @@ async fn flapping_partition() {
     harness.remarks.push(format_open_loop(offered_before, offered));
     assert!(during > 0.0, "no workflow completed");
     harness.target("progress in every connected phase", idle == 0);
-    harness.target("at least half of the baseline throughput", offered * 2.0 >= offered_before);
+    harness.target(
+        "at least half of the baseline throughput",
+        offered * 2.0 >= offered_before,
+    );
     harness.finish("a flapping partition", rounds).await;
 }
 
@@ -187,8 +210,11 @@ async fn packet_loss_duplication_and_delay() {
     let before = harness.measure_throughput(BASELINE).await;
     let offered_before = offer.end();
     let terms = harness.terms().await;
-    let lossy =
-        harness.cluster.network().make_lossy(LOST, DUPLICATED, 0..=DELAY_MS_MAX).expect("make the network lossy");
+    let lossy = harness
+        .cluster
+        .network()
+        .make_lossy(LOST, DUPLICATED, 0..=DELAY_MS_MAX)
+        .expect("make the network lossy");
     harness.begin_outage();
     let offer = harness.load.offer(OFFERED);
     let during = harness.measure_throughput(LOSSY_DURATION * rounds as u32).await;
@@ -201,9 +227,16 @@ async fn packet_loss_duplication_and_delay() {
     let passed = lossy.end();
     harness.recover().await;
     harness.remarks.push(format!("before: {before}"));
-    harness.remarks.push(format!("during: {during}, {elections} elections; {passed}"));
+    harness
+        .remarks
+        .push(format!("during: {during}, {elections} elections; {passed}"));
     harness.remarks.push(format_open_loop(offered_before, offered));
     assert!(elections <= 1, "{elections} elections");
-    harness.target("at least half of the baseline throughput", offered * 2.0 >= offered_before);
-    harness.finish("5 % packet loss, 1 % duplication, up to 20 ms delay", rounds).await;
+    harness.target(
+        "at least half of the baseline throughput",
+        offered * 2.0 >= offered_before,
+    );
+    harness
+        .finish("5 % packet loss, 1 % duplication, up to 20 ms delay", rounds)
+        .await;
 }

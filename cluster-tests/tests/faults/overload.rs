@@ -63,7 +63,9 @@ impl Outcomes {
                 self.shed_after.lock().push(begun.elapsed());
             }
             Err(Code::Unavailable) => {
-                self.unavailable.lock().extend(answer.err().map(|status| status.message().into()));
+                self.unavailable
+                    .lock()
+                    .extend(answer.err().map(|status| status.message().into()));
             }
             Err(Code::DeadlineExceeded | Code::Cancelled) => drop(self.unanswered.fetch_add(1, Ordering::Relaxed)),
             Err(_) => self.wrong.lock().extend(answer.err()),
@@ -140,7 +142,10 @@ async fn tenfold_overload() {
     let rounds = rounds(1);
     let mut cluster = three_nodes("overload");
     for number in cluster.numbers() {
-        cluster.node(number).flags.push(format!("--memory-limit={MEMORY_LIMIT_MIB}MiB"));
+        cluster
+            .node(number)
+            .flags
+            .push(format!("--memory-limit={MEMORY_LIMIT_MIB}MiB"));
     }
     let mut harness = Harness::start_with("overload", cluster).await;
     let apis = connections(&harness.cluster.addresses());
@@ -176,21 +181,49 @@ async fn tenfold_overload() {
         "{elections} elections; node memory {memory} MiB before, {memory_after} MiB after; recovered in {back:.1?}"
     ));
     let wrong = std::mem::take(&mut *storm.wrong.lock());
-    assert!(wrong.is_empty(), "{} unexpected errors, such as {:?}", wrong.len(), wrong.first());
+    assert!(
+        wrong.is_empty(),
+        "{} unexpected errors, such as {:?}",
+        wrong.len(),
+        wrong.first()
+    );
     harness.target("goodput of at least 80 % of the peak", done >= peak_rate * 0.8);
     harness.target("recovery within 10 s", back < Duration::from_secs(10));
     let api = &Api::new(&harness.cluster.addresses());
-    let acknowledged = [&calm, &storm].map(|outcomes| std::mem::take(&mut *outcomes.acknowledged.lock())).concat();
+    let acknowledged = [&calm, &storm]
+        .map(|outcomes| std::mem::take(&mut *outcomes.acknowledged.lock()))
+        .concat();
     let verify = |id| async move {
-        api.describe(id).await.unwrap_or_else(|status| panic!("{id} was acknowledged and is lost: {status}"));
+        api.describe(id)
+            .await
+            .unwrap_or_else(|status| panic!("{id} was acknowledged and is lost: {status}"));
     };
-    stream::iter(acknowledged.iter().map(String::as_str)).for_each_concurrent(CONCURRENCY, verify).await;
-    let peaks: Vec<u64> = harness.cluster.running_nodes().filter_map(|node| node.peak_memory()).collect();
-    assert!(peaks.len() == 3 && peaks.iter().all(|peak| *peak < MEMORY_LIMIT_MIB), "peaks of {peaks:?} MiB");
-    harness.remarks.push(format!("all {} acknowledged starts were found; peaks of {peaks:?} MiB", acknowledged.len()));
+    stream::iter(acknowledged.iter().map(String::as_str))
+        .for_each_concurrent(CONCURRENCY, verify)
+        .await;
+    let peaks: Vec<u64> = harness
+        .cluster
+        .running_nodes()
+        .filter_map(|node| node.peak_memory())
+        .collect();
+    assert!(
+        peaks.len() == 3 && peaks.iter().all(|peak| *peak < MEMORY_LIMIT_MIB),
+        "peaks of {peaks:?} MiB"
+    );
+    harness.remarks.push(format!(
+        "all {} acknowledged starts were found; peaks of {peaks:?} MiB",
+        acknowledged.len()
+    ));
     harness.finish("tenfold overload", rounds).await;
     // Assert these last, so that a failure still prints the measurements.
-    assert_eq!(unavailable.first(), None, "load is shed with RESOURCE_EXHAUSTED, not UNAVAILABLE");
+    assert_eq!(
+        unavailable.first(),
+        None,
+        "load is shed with RESOURCE_EXHAUSTED, not UNAVAILABLE"
+    );
     assert_eq!(elections, 0, "overload causes no election");
-    assert!(done >= peak_rate / 10.0, "goodput has collapsed from {peak_rate:.0}/s to {done:.0}/s");
+    assert!(
+        done >= peak_rate / 10.0,
+        "goodput has collapsed from {peak_rate:.0}/s to {done:.0}/s"
+    );
 }

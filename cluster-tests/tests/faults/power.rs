@@ -23,7 +23,9 @@ async fn power_failure_on_all_nodes() {
         harness.recover().await;
     }
     let signals = flood.finish(&harness.cluster.addresses()).await;
-    harness.remarks.push(format!("{signals} flood signals, each recorded once"));
+    harness
+        .remarks
+        .push(format!("{signals} flood signals, each recorded once"));
     harness.finish("power failure on all nodes", rounds).await;
 }
 
@@ -42,8 +44,13 @@ async fn leader_loses_power_and_restarts_immediately() {
         harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
         harness.record_outage(&led);
         let after = harness.terms_by_group().await;
-        assert!(led.iter().all(|group| after[group] > before[group]), "a shard of {led:?} kept its term: {after:?}");
+        assert!(
+            led.iter().all(|group| after[group] > before[group]),
+            "a shard of {led:?} kept its term: {after:?}"
+        );
         harness.recover().await;
     }
-    harness.finish("power failure and immediate restart of a leader", rounds).await;
+    harness
+        .finish("power failure and immediate restart of a leader", rounds)
+        .await;
 }

@@ -32,17 +32,25 @@ async fn distant_regions_are_stable_and_one_can_be_lost() {
     for number in cluster.numbers() {
         cluster.node(number).flags.push(format!("--locality=region=r{number}"));
     }
-    let distance = cluster.network().make_lossy(0.0, 0.0, DELAY_MS).expect("delay the packets");
+    let distance = cluster
+        .network()
+        .make_lossy(0.0, 0.0, DELAY_MS)
+        .expect("delay the packets");
     let store = ObjectStore::directory();
     let backups = Backups::in_store(&store);
     let mut harness = Harness::start_with("regions", cluster).await;
     backups.schedule(&harness.cluster, &["--continuous"]).await;
     backup::wait_current(&harness.cluster).await;
 
-    let (terms, time) = (harness.terms_by_group().await, Duration::from_secs(if is_full() { 600 } else { 10 }));
+    let (terms, time) = (
+        harness.terms_by_group().await,
+        Duration::from_secs(if is_full() { 600 } else { 10 }),
+    );
     let (throughput, ()) = tokio::join!(harness.measure_throughput(time), watch_backups(&harness.cluster, time));
     assert_eq!(harness.terms_by_group().await, terms, "there was an election");
-    harness.remarks.push(format!("no election and no failed restore point in {time:?}: {throughput}"));
+    harness.remarks.push(format!(
+        "no election and no failed restore point in {time:?}: {throughput}"
+    ));
 
     let (id, led) = (harness.cluster.id_of(LOST).await, harness.wait_leads_shards(LOST).await);
     harness.begin_outage();
@@ -54,7 +62,9 @@ async fn distant_regions_are_stable_and_one_can_be_lost() {
     harness.cluster.node(LOST).kill();
     harness.load.wait_for(PROGRESS).await;
     harness.replace(LOST, id).await;
-    harness.remarks.push(format!("{} intact restore points", backups.verify_all()));
+    harness
+        .remarks
+        .push(format!("{} intact restore points", backups.verify_all()));
     // Reading everything back would take a round trip for each workflow.
     harness.remarks.push(distance.end());
     harness.finish("three regions at 80 ms", 1).await;
@@ -64,7 +74,11 @@ async fn watch_backups(cluster: &Cluster, time: Duration) {
     let mut admin = AdminServiceClient::new(connect(&cluster.address(1)).await.expect("the node runs"));
     let begun = Instant::now();
     while begun.elapsed() < time {
-        let status = admin.backup_status(BackupStatusRequest {}).await.expect("the status").into_inner();
+        let status = admin
+            .backup_status(BackupStatusRequest {})
+            .await
+            .expect("the status")
+            .into_inner();
         let reports = status.nodes.into_values().filter_map(|report| report.coordinator);
         let failures: Vec<_> = reports.flat_map(|report| report.failures).collect();
         assert!(failures.is_empty(), "a step of the backup failed: {failures:?}");

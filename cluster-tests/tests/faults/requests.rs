@@ -40,7 +40,9 @@ async fn duplicated_and_reordered_requests() {
     }
     let signals = flood.finish(&harness.cluster.addresses()).await;
     let copies: u64 = relays.iter().map(Relay::copies).sum();
-    harness.remarks.push(format!("{signals} flood signals, each recorded once; {copies} duplicated requests"));
+    harness.remarks.push(format!(
+        "{signals} flood signals, each recorded once; {copies} duplicated requests"
+    ));
     assert!(copies > 100, "too few requests were duplicated");
     harness.finish("duplicated and reordered requests", rounds).await;
 }
@@ -61,7 +63,11 @@ async fn a_worker_hangs_beyond_its_timeouts() {
         harness.load.wait_for(PROGRESS).await;
         relay.release();
         until("a late completion", SETTLE_TIMEOUT, || async {
-            if relay.rejected_completions() > rejected { Ok(()) } else { Err("none was rejected yet") }
+            if relay.rejected_completions() > rejected {
+                Ok(())
+            } else {
+                Err("none was rejected yet")
+            }
         })
         .await;
         harness.load.wait_for(PROGRESS).await;

@@ -35,7 +35,9 @@ async fn start_due(api: &Api, round: usize, due: Instant) {
         starters.spawn(async move {
             for number in (starter..DUE).step_by(STARTERS) {
                 let time = (due - Instant::now()).max(Duration::from_secs(1));
-                api.start_with_run_timeout(&format!("due-{round}-{number}"), time).await.expect("started");
+                api.start_with_run_timeout(&format!("due-{round}-{number}"), time)
+                    .await
+                    .expect("started");
             }
         });
     }
@@ -67,16 +69,29 @@ async fn a_restart_with_many_open_workflows() {
             Ok(())
         })
         .await;
-        harness.times.add("time until all overdue timers fired", begun.elapsed());
+        harness
+            .times
+            .add("time until all overdue timers fired", begun.elapsed());
         harness.recover().await;
-        assert_eq!(api.count(FIRED).await.expect("counted"), all, "more timers fired than were due");
+        assert_eq!(
+            api.count(FIRED).await.expect("counted"),
+            all,
+            "more timers fired than were due"
+        );
         memory = memory.max(harness.memory());
     }
     harness.assert_open(open).await;
     assert!(memory < MEMORY_MIB_MAX, "a node used {memory} MiB");
     let longest = |what| harness.times.percentile(what, 100).as_secs();
-    let (serving, fired) = (longest("time until serving"), longest("time until all overdue timers fired"));
+    let (serving, fired) = (
+        longest("time until serving"),
+        longest("time until all overdue timers fired"),
+    );
     harness.target("serving in 10 s, all fired in 30 s", serving < 10 && fired < 30);
-    harness.remarks.push(format!("{due_meanwhile} timers came due during the outage; at most {memory} MiB per node"));
-    harness.finish(&format!("a restart with {open} open workflows"), rounds).await;
+    harness.remarks.push(format!(
+        "{due_meanwhile} timers came due during the outage; at most {memory} MiB per node"
+    ));
+    harness
+        .finish(&format!("a restart with {open} open workflows"), rounds)
+        .await;
 }

@@ -50,7 +50,11 @@ async fn random_fault_sequence() {
     for round in 0..rounds {
         let (kind, victim, length) = {
             let mut rng = rand::rng();
-            (rng.random_range(0..FAULTS.len()), rng.random_range(1..=3), rng.random_range(300..=6_000))
+            (
+                rng.random_range(0..FAULTS.len()),
+                rng.random_range(1..=3),
+                rng.random_range(300..=6_000),
+            )
         };
         let length = Duration::from_millis(length);
         drawn[kind] += 1;
@@ -110,7 +114,14 @@ async fn random_fault_sequence() {
     }
     let last = harness.memory();
     assert!(last < first + GROWTH_MIB_MAX, "a node grew from {first} to {last} MiB");
-    let drawn: Vec<String> = FAULTS.iter().zip(drawn).map(|(fault, times)| format!("{fault:?} {times}")).collect();
-    harness.remarks.push(format!("{}; node memory {first} MiB at the start, {last} MiB at the end", drawn.join(", ")));
+    let drawn: Vec<String> = FAULTS
+        .iter()
+        .zip(drawn)
+        .map(|(fault, times)| format!("{fault:?} {times}"))
+        .collect();
+    harness.remarks.push(format!(
+        "{}; node memory {first} MiB at the start, {last} MiB at the end",
+        drawn.join(", ")
+    ));
     harness.finish("a random sequence of faults", rounds).await;
 }

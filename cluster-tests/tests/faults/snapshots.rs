@@ -35,12 +35,22 @@ async fn wait_for_part(data_dir: &Path) -> PathBuf {
 
 /// Returns the files of snapshot transfers in progress. They may disappear at any time.
 fn received(data_dir: &Path) -> Vec<PathBuf> {
-    let within = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let within = |dir: PathBuf| {
+        fs::read_dir(dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+    };
     within(data_dir.join("snapshots")).flat_map(within).collect()
 }
 
 fn received_bytes(data_dir: &Path) -> u64 {
-    received(data_dir).iter().filter_map(|file| fs::metadata(file).ok()).map(|file| file.len()).sum()
+    received(data_dir)
+        .iter()
+        .filter_map(|file| fs::metadata(file).ok())
+        .map(|file| file.len())
+        .sum()
 }
 
 /// Starts a cluster under load whose snapshots are large.
@@ -50,7 +60,9 @@ async fn start_with_large_state(name: &str) -> Harness {
     for number in 0..WORKFLOWS {
         let bytes: Vec<u8> = (0..BYTES).map(|_| rand::rng().random_range(b'!'..=b'~')).collect();
         let id = format!("large-{number}");
-        api.start(&id, "W", "unpolled", &String::from_utf8_lossy(&bytes), &id).await.expect("started");
+        api.start(&id, "W", "unpolled", &String::from_utf8_lossy(&bytes), &id)
+            .await
+            .expect("started");
     }
     harness
 }
@@ -59,7 +71,11 @@ async fn start_with_large_state(name: &str) -> Harness {
 async fn begin_snapshots(harness: &mut Harness, victim: usize) -> PathBuf {
     let lost = harness.cluster.id_of(victim).await;
     harness.cluster.node(victim).kill();
-    harness.cluster.network().limit_bandwidth(victim, RATE).expect("limit the bandwidth");
+    harness
+        .cluster
+        .network()
+        .limit_bandwidth(victim, RATE)
+        .expect("limit the bandwidth");
     harness.begin_replace(victim, lost);
     wait_for_part(&harness.cluster.node(victim).data_dir()).await
 }
@@ -71,7 +87,9 @@ async fn end_snapshots(harness: &mut Harness, victim: usize) {
     let api = Api::new(&[harness.cluster.address(victim)]);
     for number in 0..WORKFLOWS {
         let id = format!("large-{number}");
-        api.history(&id, "").await.unwrap_or_else(|status| panic!("{id} is lost: {status}"));
+        api.history(&id, "")
+            .await
+            .unwrap_or_else(|status| panic!("{id} is lost: {status}"));
     }
 }
 
@@ -97,7 +115,11 @@ async fn snapshot_transfer_is_interrupted_twice() {
         harness.cluster.network().heal(victim);
         until("a transfer to continue", SETTLE_TIMEOUT, || async {
             let bytes = received_bytes(&data_dir);
-            if bytes == cut_off || bytes == 0 { Err(bytes) } else { Ok(()) }
+            if bytes == cut_off || bytes == 0 {
+                Err(bytes)
+            } else {
+                Ok(())
+            }
         })
         .await;
         harness.cluster.node(victim).kill();

@@ -31,7 +31,13 @@ async fn a_disk_is_slow() {
 #[tier(long, alone, slow, needs(cgroups, go_sdk, python_sdk))]
 async fn a_node_is_starved() {
     let limit = |_: &Node| Limit::cpu(CPU_PERCENT);
-    slowed(Harness::start("starved").await, "a node with 5 % of a core", limit, CPU_SETTLES).await;
+    slowed(
+        Harness::start("starved").await,
+        "a node with 5 % of a core",
+        limit,
+        CPU_SETTLES,
+    )
+    .await;
 }
 
 /// Throttles one node per round, and measures latency before the fault and after the cluster has adapted.
@@ -51,14 +57,24 @@ async fn slowed(mut harness: Harness, title: &str, limit: impl Fn(&Node) -> anyh
         harness.record_outage(&led);
         let during = until("signals during the fault", SETTLE_TIMEOUT, || async {
             let measured = harness.measure_throughput(WINDOW).await;
-            if measured.signals > 0.0 { Ok(measured) } else { Err(measured) }
+            if measured.signals > 0.0 {
+                Ok(measured)
+            } else {
+                Err(measured)
+            }
         })
         .await;
         // The probes talk to node 1.
-        let what = if victim == 1 { "signal p99 through the slow node" } else { "signal p99 through another node" };
+        let what = if victim == 1 {
+            "signal p99 through the slow node"
+        } else {
+            "signal p99 through another node"
+        };
         harness.times.add(what, during.p99);
         harness.wait_leads_nothing(victim).await;
-        harness.remarks.push(format!("the limit of node {victim}: {}", limit.summary()));
+        harness
+            .remarks
+            .push(format!("the limit of node {victim}: {}", limit.summary()));
         drop(limit);
         // A stalled node declines leadership for a minute, and each further stall doubles that cooldown. Only the
         // second round waits for the cooldown to end. The other rounds clear it by restarting the node.

@@ -29,10 +29,23 @@ impl Soak {
     /// Returns every action in a random order. A short round lacks the slowest, which have tests of their own.
     pub fn draw_round(&mut self, is_short: bool) -> Vec<Action> {
         use Action::*;
-        let mut actions = [Resize, Resize, Replace, RollingRestart, Kill, Stall, Idle, LastingFault, LastingFault];
+        let mut actions = [
+            Resize,
+            Resize,
+            Replace,
+            RollingRestart,
+            Kill,
+            Stall,
+            Idle,
+            LastingFault,
+            LastingFault,
+        ];
         actions.shuffle(&mut self.random);
         let is_slow = |action: &Action| matches!(action, Replace | RollingRestart | LastingFault);
-        actions.into_iter().filter(|action| !(is_short && is_slow(action))).collect()
+        actions
+            .into_iter()
+            .filter(|action| !(is_short && is_slow(action)))
+            .collect()
     }
 
     pub async fn perform(&mut self, action: Action) {
@@ -72,7 +85,10 @@ impl Soak {
         let (server, timeout) = (staying.pop().expect("nodes stay"), self.timeout());
         let mut commands = Vec::new();
         for &number in &leaving {
-            let (id, seconds) = (self.cluster.id_of(number).await.to_string(), format!("{}s", timeout.as_secs()));
+            let (id, seconds) = (
+                self.cluster.id_of(number).await.to_string(),
+                format!("{}s", timeout.as_secs()),
+            );
             commands.push(self.cluster.spawn_cli(server, &["leave", &id, "--timeout", &seconds]));
         }
         // A fault before this would rightly get the commands refused.

@@ -15,7 +15,10 @@ impl Applications {
     /// Starts the applications, which continue after the `earlier` transfers, and waits for their first results.
     pub async fn start(address: &str, earlier: Transfers) -> Self {
         let [go, python] = earlier.map(|count| count.to_string());
-        let mut this = Self([Program::go("soak", address, &[&go]), Program::python("soak", address, &[&python])]);
+        let mut this = Self([
+            Program::go("soak", address, &[&go]),
+            Program::python("soak", address, &[&python]),
+        ]);
         this.resume().await;
         this.wait_for_progress().await;
         this

@@ -21,12 +21,14 @@ impl Soak {
         match self.random.random_range(0..4) {
             0 => {
                 self.cluster.network().cut_link(number, peer);
-                self.work_through(&format!("a broken link between nodes {number} and {peer}")).await;
+                self.work_through(&format!("a broken link between nodes {number} and {peer}"))
+                    .await;
                 self.cluster.network().heal_link(number, peer);
             }
             1 => {
                 self.cluster.network().mute(number);
-                self.work_through(&format!("the loss of all packets from node {number}")).await;
+                self.work_through(&format!("the loss of all packets from node {number}"))
+                    .await;
                 self.cluster.network().unmute(number);
             }
             2 => {

@@ -66,7 +66,11 @@ async fn applications_see_nothing_of_operations_and_faults() {
             count += 1;
         }
     }
-    soak.log(format_args!("{count} actions in {:.0?}; peak memory {} MiB", begun.elapsed(), soak.peak_mib));
+    soak.log(format_args!(
+        "{count} actions in {:.0?}; peak memory {} MiB",
+        begun.elapsed(),
+        soak.peak_mib
+    ));
     soak.restore(None).await;
 }
 
@@ -87,7 +91,10 @@ impl Soak {
         configure(&mut cluster, &store, &backups);
         let balancer = Balancer::start(&mut cluster);
         for number in cluster.numbers().into_iter().filter(|_| has_zones) {
-            cluster.node(number).flags.push(format!("--locality=zone=z{}", zones::zone_of(number)));
+            cluster
+                .node(number)
+                .flags
+                .push(format!("--locality=zone=z{}", zones::zone_of(number)));
         }
         (NODES_MIN + 1..=nodes_max).for_each(|number| cluster.forget(number));
         cluster.start_all();
@@ -99,9 +106,14 @@ impl Soak {
         // Each period has a full backup, and the object store has room for only a few large ones.
         // The test with zones restores one of its first points.
         let keep_minutes = if has_zones { 24 * 60 } else { 10 + megabytes / 200 };
-        backups.schedule(&cluster, &["--continuous", "--keep", &format!("{keep_minutes}m")]).await;
+        backups
+            .schedule(&cluster, &["--continuous", "--keep", &format!("{keep_minutes}m")])
+            .await;
         let applications = Applications::start(&balancer.address, Transfers::default()).await;
-        let (random, pause_ms_max) = (StdRng::seed_from_u64(seed), if duration.is_zero() { 5_000 } else { 60_000 });
+        let (random, pause_ms_max) = (
+            StdRng::seed_from_u64(seed),
+            if duration.is_zero() { 5_000 } else { 60_000 },
+        );
         Self {
             applications,
             balancer,
@@ -122,14 +134,22 @@ impl Soak {
         until("the end of all moves", self.timeout(), || async {
             let (status, count) = (cluster.status().await?, cluster.numbers().len());
             let members = status.members.iter().filter(|member| member.state() != State::Removed);
-            let is_ready =
-                |id| status.nodes.get(id).and_then(|reply| reply.node.as_ref()).is_some_and(|node| node.ready);
+            let is_ready = |id| {
+                status
+                    .nodes
+                    .get(id)
+                    .and_then(|reply| reply.node.as_ref())
+                    .is_some_and(|node| node.ready)
+            };
             let ready: Vec<bool> = members.map(|member| is_ready(&member.node_id)).collect();
             ensure!(ready == vec![true; count], "the readiness of the members is {ready:?}");
             for shard in &status.shards {
                 let (_, group) = leader_of(&status, shard.group_id).context("a shard has no leader")?;
                 let is_in_place = group.voters == shard.replicas && group.learners.is_empty();
-                ensure!(is_in_place && group.voters.iter().filter(|id| is_ready(id)).count() == NODES_MIN, "{group:?}");
+                ensure!(
+                    is_in_place && group.voters.iter().filter(|id| is_ready(id)).count() == NODES_MIN,
+                    "{group:?}"
+                );
             }
             let used: BTreeSet<_> = status.shards.iter().flat_map(|shard| &shard.replicas).collect();
             ensure!(used.len() == count, "only the nodes {used:?} have replicas");
@@ -152,7 +172,10 @@ impl Soak {
         self.check_memory();
         drop(self.applications);
         self.cluster.assert_equal_replicas().await;
-        self.cluster.numbers().into_iter().for_each(|number| self.cluster.node(number).wipe());
+        self.cluster
+            .numbers()
+            .into_iter()
+            .for_each(|number| self.cluster.node(number).wipe());
 
         let restore = |flags: &[&str]| {
             let mut restored = Cluster::first_members("soak-restored", NODES_MIN);
@@ -191,7 +214,10 @@ impl Soak {
 
     /// Prints an event, with the time in the form of the nodes' logs.
     fn log(&self, event: impl Display) {
-        let time = prost_types::Timestamp { nanos: 0, ..SystemTime::now().into() };
+        let time = prost_types::Timestamp {
+            nanos: 0,
+            ..SystemTime::now().into()
+        };
         println!("{time} {:?}: {event}", self.cluster.numbers());
     }
 }
@@ -201,9 +227,17 @@ async fn continue_on(restored: &mut Cluster, transfers: Transfers, megabytes: u6
     restored.start_all();
     restored.wait_healthy().await;
     restored.resume().await;
-    let transfers = Applications::start(&restored.address(1), transfers).await.finish().await;
+    let transfers = Applications::start(&restored.address(1), transfers)
+        .await
+        .finish()
+        .await;
     let api = Api::new(&restored.addresses());
-    assert_eq!(api.list("ExecutionStatus = 'Running' AND WorkflowType != 'Data'").await.expect("listed"), []);
+    assert_eq!(
+        api.list("ExecutionStatus = 'Running' AND WorkflowType != 'Data'")
+            .await
+            .expect("listed"),
+        []
+    );
     data::verify(&api, megabytes).await;
     transfers
 }
@@ -225,21 +259,31 @@ fn configure(cluster: &mut Cluster, store: &ObjectStore, backups: &Backups) {
 
 /// Returns the highest peak of any running node, in MiB. Panics if that is above the limit.
 fn peak_memory(cluster: &mut Cluster) -> u64 {
-    let peaks: Vec<u64> =
-        cluster.numbers().into_iter().filter_map(|number| cluster.node(number).peak_memory()).collect();
-    assert!(peaks.iter().all(|peak| *peak <= MEMORY_LIMIT_MIB), "the nodes have used {peaks:?} MiB");
+    let peaks: Vec<u64> = cluster
+        .numbers()
+        .into_iter()
+        .filter_map(|number| cluster.node(number).peak_memory())
+        .collect();
+    assert!(
+        peaks.iter().all(|peak| *peak <= MEMORY_LIMIT_MIB),
+        "the nodes have used {peaks:?} MiB"
+    );
     peaks.into_iter().max().unwrap_or_default()
 }
 
 /// Checks that the archive lists one run of every transfer, with a complete history, and that retention purges.
 async fn verify_archive(api: &Api, transfers: u64) {
     let query = "WorkflowType = 'Transfer'".to_owned();
-    let mut request =
-        ListArchivedWorkflowExecutionsRequest { namespace: NAMESPACE.into(), query, ..Default::default() };
+    let mut request = ListArchivedWorkflowExecutionsRequest {
+        namespace: NAMESPACE.into(),
+        query,
+        ..Default::default()
+    };
     let mut ids = BTreeSet::new();
     loop {
-        let page = api
-            .call(request.clone(), async |mut client, request| client.list_archived_workflow_executions(request).await);
+        let page = api.call(request.clone(), async |mut client, request| {
+            client.list_archived_workflow_executions(request).await
+        });
         let page = page.await.expect("the archive is listed");
         for run in page.executions.into_iter().filter_map(|info| info.execution) {
             let id = run.workflow_id.clone();
@@ -251,7 +295,9 @@ async fn verify_archive(api: &Api, transfers: u64) {
                 execution: Some(run),
                 ..Default::default()
             };
-            let read = api.call(read, async |mut client, read| client.get_workflow_execution_history(read).await);
+            let read = api.call(read, async |mut client, read| {
+                client.get_workflow_execution_history(read).await
+            });
             let history = read.await.unwrap_or_else(|status| panic!("{id}: {status}")).history;
             let events = history.unwrap_or_default().events;
             let received = check_history(&events).and_then(|()| result::<u32>(events.last().context("no events")?));

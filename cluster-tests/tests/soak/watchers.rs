@@ -47,9 +47,18 @@ struct Counts {
 impl Watchers {
     pub async fn start(address: &str, megabytes: u64) -> Self {
         let (namespace, task_queue) = (NAMESPACE.into(), QUEUE.into());
-        let limit = SetConcurrencyLimitRequest { namespace, task_queue, queue_max: Some(LIMIT), ..Default::default() };
+        let limit = SetConcurrencyLimitRequest {
+            namespace,
+            task_queue,
+            queue_max: Some(LIMIT),
+            ..Default::default()
+        };
         until("the limit", RECOVERY_TIMEOUT, || async {
-            anyhow::Ok(AdminServiceClient::new(connect(address).await?).set_concurrency_limit(limit.clone()).await?)
+            anyhow::Ok(
+                AdminServiceClient::new(connect(address).await?)
+                    .set_concurrency_limit(limit.clone())
+                    .await?,
+            )
         })
         .await;
         let api = Api::new(&[address.to_owned()]).with_timeouts(Duration::from_secs(10), RECOVERY_TIMEOUT);
@@ -64,7 +73,12 @@ impl Watchers {
 
     /// Waits for another list and more activities. Panics if a check has failed.
     pub async fn wait_for_progress(&self) {
-        let read = || (self.counts.lists.load(Ordering::SeqCst), self.counts.started.load(Ordering::SeqCst));
+        let read = || {
+            (
+                self.counts.lists.load(Ordering::SeqCst),
+                self.counts.started.load(Ordering::SeqCst),
+            )
+        };
         let (lists, started) = read();
         until("lists and limited activities", RECOVERY_TIMEOUT, || async {
             assert!(self.tasks.iter().all(|task| !task.is_finished()), "a check has failed");
@@ -80,8 +94,17 @@ impl Watchers {
         for task in self.tasks {
             task.await.expect("the check passes");
         }
-        let Counts { lists, started, running_max, .. } = &*self.counts;
-        assert_eq!(running_max.load(Ordering::SeqCst), LIMIT, "the most attempts that ran at once");
+        let Counts {
+            lists,
+            started,
+            running_max,
+            ..
+        } = &*self.counts;
+        assert_eq!(
+            running_max.load(Ordering::SeqCst),
+            LIMIT,
+            "the most attempts that ran at once"
+        );
         println!("{lists:?} complete lists and counts; {started:?} activities within their limit");
     }
 }
@@ -96,10 +119,15 @@ async fn list(api: Api, megabytes: u64, counts: Arc<Counts>) {
 
 /// Runs activities, and starts another for each one.
 async fn work(api: Api, counts: Arc<Counts>) {
-    let poll = PollActivityTaskQueueRequest { namespace: NAMESPACE.into(), task_queue: queue(), ..Default::default() };
+    let poll = PollActivityTaskQueueRequest {
+        namespace: NAMESPACE.into(),
+        task_queue: queue(),
+        ..Default::default()
+    };
     while !counts.is_stopped.load(Ordering::SeqCst) {
-        let task =
-            api.call(poll.clone(), |mut client, poll| async move { client.poll_activity_task_queue(poll).await });
+        let task = api.call(poll.clone(), |mut client, poll| async move {
+            client.poll_activity_task_queue(poll).await
+        });
         let task_token = task.await.expect("a poll succeeds").task_token;
         if task_token.is_empty() {
             continue;
@@ -109,9 +137,14 @@ async fn work(api: Api, counts: Arc<Counts>) {
         assert!(running <= LIMIT, "{running} attempts run under a limit of {LIMIT}");
         sleep_for(WORK_TIME).await;
         counts.running.fetch_sub(1, Ordering::SeqCst);
-        let done =
-            RespondActivityTaskCompletedRequest { namespace: NAMESPACE.into(), task_token, ..Default::default() };
-        let done = api.call(done, |mut client, done| async move { client.respond_activity_task_completed(done).await });
+        let done = RespondActivityTaskCompletedRequest {
+            namespace: NAMESPACE.into(),
+            task_token,
+            ..Default::default()
+        };
+        let done = api.call(done, |mut client, done| async move {
+            client.respond_activity_task_completed(done).await
+        });
         if let Err(status) = done.await {
             // An earlier attempt of the call has succeeded.
             assert_eq!(status.code(), Code::NotFound, "{status}");
@@ -131,10 +164,15 @@ async fn start_activity(api: &Api, counts: &Counts) {
         start_to_close_timeout: ATTEMPT_TIMEOUT.try_into().ok(),
         ..Default::default()
     };
-    let started = api.call(start, |mut client, start| async move { client.start_activity_execution(start).await });
+    let started = api.call(start, |mut client, start| async move {
+        client.start_activity_execution(start).await
+    });
     started.await.expect("the activity starts");
 }
 
 fn queue() -> Option<TaskQueue> {
-    Some(TaskQueue { name: QUEUE.into(), ..Default::default() })
+    Some(TaskQueue {
+        name: QUEUE.into(),
+        ..Default::default()
+    })
 }

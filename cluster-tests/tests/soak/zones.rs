@@ -35,7 +35,8 @@ async fn applications_see_nothing_of_growth_and_a_lost_zone() {
     soak.wait_for_all(&watchers).await;
     soak.lose_zone(&watchers).await;
     soak.wait_for_all(&watchers).await;
-    soak.retire((NODES_MIN + 1..=NODES).collect(), (1..=NODES_MIN).collect()).await;
+    soak.retire((NODES_MIN + 1..=NODES).collect(), (1..=NODES_MIN).collect())
+        .await;
     soak.wait_for_all(&watchers).await;
     watchers.finish().await;
     soak.restore(Some(before_splits)).await;
@@ -66,11 +67,20 @@ impl Soak {
     /// Splits the widest shard, and meanwhile kills its leader or that of the metadata.
     async fn split_with_kill(&mut self, kills_meta_leader: bool) {
         let shards = self.cluster.wait_status().await.shards;
-        let parent = shards.iter().max_by_key(|shard| shard.end_slot - shard.first_slot).expect("there are shards");
-        let victim = self.cluster.leader(if kills_meta_leader { META_GROUP } else { parent.group_id }).await;
+        let parent = shards
+            .iter()
+            .max_by_key(|shard| shard.end_slot - shard.first_slot)
+            .expect("there are shards");
+        let victim = self
+            .cluster
+            .leader(if kills_meta_leader { META_GROUP } else { parent.group_id })
+            .await;
         let survivor = [self.cluster.address(victim % NODES + 1)];
         let split = split_through(&survivor, parent, self.timeout());
-        self.log(format_args!("shard {} splits, and node {victim} is killed", parent.group_id));
+        self.log(format_args!(
+            "shard {} splits, and node {victim} is killed",
+            parent.group_id
+        ));
         let kill = async {
             sleep_for(self.draw_time(SPLIT_MS)).await;
             self.crash(victim);

@@ -62,22 +62,52 @@ const CRATES: [&str; 25] = [
 const LAYERS: [(&str, &[&str]); 2] = [
     (
         "src/engine/",
-        &["put_row", "nexus", "metadata", "loader", "visibility", "matching", "shard", "routing", "migration"],
+        &[
+            "put_row",
+            "nexus",
+            "metadata",
+            "loader",
+            "visibility",
+            "matching",
+            "shard",
+            "routing",
+            "migration",
+        ],
     ),
-    ("src/api/", &["auth", "connection", "frontend", "grpc", "http", "console"]),
+    (
+        "src/api/",
+        &["auth", "connection", "frontend", "grpc", "http", "console"],
+    ),
 ];
 
 /// External libraries, and the directory of the one crate that may depend on each.
-const TECHNOLOGIES: [(&str, &str); 3] = [("rocksdb", "storage"), ("openraft", "raft"), ("object_store", "src/objects")];
+const TECHNOLOGIES: [(&str, &str); 3] = [
+    ("rocksdb", "storage"),
+    ("openraft", "raft"),
+    ("object_store", "src/objects"),
+];
 
 /// The state machine's allowed dependencies. None gives it a clock, files, threads or randomness.
-const MACHINE: [&str; 9] =
-    ["bristlecone-proto", "bytes", "jiff", "prost", "prost-types", "serde", "serde_json", "url", "farmhash"];
+const MACHINE: [&str; 9] = [
+    "bristlecone-proto",
+    "bytes",
+    "jiff",
+    "prost",
+    "prost-types",
+    "serde",
+    "serde_json",
+    "url",
+    "farmhash",
+];
 
 const GUARDS: &str = include_str!("../../guards.txt");
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("a member of the workspace").to_path_buf()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .ancestors()
+        .nth(2)
+        .expect("a member of the workspace")
+        .to_path_buf()
 }
 
 /// Returns the relative and absolute path of every file in the tree.
@@ -94,8 +124,11 @@ fn files() -> Vec<(String, PathBuf)> {
             if path.is_dir() {
                 dirs.push(path);
             } else {
-                let relative =
-                    path.strip_prefix(root()).expect("the path is under the root").to_string_lossy().into_owned();
+                let relative = path
+                    .strip_prefix(root())
+                    .expect("the path is under the root")
+                    .to_string_lossy()
+                    .into_owned();
                 found.push((relative, path));
             }
         }
@@ -107,7 +140,9 @@ fn files() -> Vec<(String, PathBuf)> {
 
 /// Returns the relative path and content of every text file.
 fn texts() -> Vec<(String, String)> {
-    let texts = files().into_iter().filter_map(|(name, path)| Some((name, fs::read_to_string(path).ok()?)));
+    let texts = files()
+        .into_iter()
+        .filter_map(|(name, path)| Some((name, fs::read_to_string(path).ok()?)));
     texts.collect()
 }
 
@@ -127,7 +162,13 @@ fn assert_none(found: Vec<String>) {
 
 #[test]
 fn every_file_has_a_module_doc() {
-    assert_none(sources().into_iter().filter(|(_, text)| !text.starts_with("//! ")).map(|(name, _)| name).collect());
+    assert_none(
+        sources()
+            .into_iter()
+            .filter(|(_, text)| !text.starts_with("//! "))
+            .map(|(name, _)| name)
+            .collect(),
+    );
 }
 
 /// Support bundles hold each warning's message up to its first placeholder (`src/control/doctor/warnings.rs`).
@@ -137,9 +178,14 @@ fn warnings_begin_with_literal_text() {
         let arguments = call.split(");").next().unwrap_or_default();
         arguments.starts_with("\"{") || arguments.contains(" \"{")
     };
-    let has_one =
-        |text: &str| ["warn!(", "error!("].iter().any(|name| text.split(name).skip(1).any(begins_with_placeholder));
-    let server = sources().into_iter().filter(|(name, _)| !name.starts_with("cluster-tests/"));
+    let has_one = |text: &str| {
+        ["warn!(", "error!("]
+            .iter()
+            .any(|name| text.split(name).skip(1).any(begins_with_placeholder))
+    };
+    let server = sources()
+        .into_iter()
+        .filter(|(name, _)| !name.starts_with("cluster-tests/"));
     assert_none(server.filter(|(_, text)| has_one(text)).map(|(name, _)| name).collect());
 }
 
@@ -153,19 +199,37 @@ fn scripts_call_only_defined_functions() {
         if !text.starts_with("#!/usr/bin/env bash") {
             continue;
         }
-        let needs = if text.contains("/needs.sh\"") { read("scripts/needs.sh") } else { String::new() };
+        let needs = if text.contains("/needs.sh\"") {
+            read("scripts/needs.sh")
+        } else {
+            String::new()
+        };
         let known = [text.clone(), read("scripts/lib.sh"), needs].concat();
-        let commands = text.lines().flat_map(|line| line.split(" && ")).flat_map(|part| part.split(" || "));
-        let called = commands.filter_map(|command| command.split_whitespace().next()).filter(is_function);
-        undefined.extend(called.filter(|it| !known.contains(&format!("{it}() "))).map(|it| format!("{name}: {it}")));
+        let commands = text
+            .lines()
+            .flat_map(|line| line.split(" && "))
+            .flat_map(|part| part.split(" || "));
+        let called = commands
+            .filter_map(|command| command.split_whitespace().next())
+            .filter(is_function);
+        undefined.extend(
+            called
+                .filter(|it| !known.contains(&format!("{it}() ")))
+                .map(|it| format!("{name}: {it}")),
+        );
     }
     assert_none(undefined);
 }
 
 #[test]
 fn no_file_exceeds_the_line_limit() {
-    let long = sources().into_iter().filter(|(_, text)| text.lines().count() > LINES_MAX);
-    assert_none(long.map(|(name, text)| format!("{name}: {} lines", text.lines().count())).collect());
+    let long = sources()
+        .into_iter()
+        .filter(|(_, text)| text.lines().count() > LINES_MAX);
+    assert_none(
+        long.map(|(name, text)| format!("{name}: {} lines", text.lines().count()))
+            .collect(),
+    );
 }
 
 #[test]
@@ -204,7 +268,9 @@ fn dependencies_point_one_way() {
     };
     let (names, mut wrong): (Vec<String>, _) = (CRATES.iter().map(name_of).collect(), Vec::new());
     for (position, dir) in CRATES.iter().enumerate() {
-        let later = dependencies(dir, true).into_iter().filter(|used| names[position..].contains(used));
+        let later = dependencies(dir, true)
+            .into_iter()
+            .filter(|used| names[position..].contains(used));
         wrong.extend(later.map(|used| format!("{dir} depends on {used}")));
     }
     assert_none(wrong);
@@ -215,7 +281,9 @@ fn libraries_are_confined_to_their_crates() {
     let mut wrong = Vec::new();
     for (technology, allowed) in TECHNOLOGIES {
         for dir in CRATES.iter().filter(|dir| **dir != allowed) {
-            let used = dependencies(dir, true).into_iter().filter(|used| used.split('-').next() == Some(technology));
+            let used = dependencies(dir, true)
+                .into_iter()
+                .filter(|used| used.split('-').next() == Some(technology));
             wrong.extend(used.map(|used| format!("{dir} depends on {used}")));
         }
     }
@@ -224,7 +292,9 @@ fn libraries_are_confined_to_their_crates() {
 
 #[test]
 fn state_machine_is_pure() {
-    let used = dependencies("src/machine", false).into_iter().filter(|used| !MACHINE.contains(&used.as_str()));
+    let used = dependencies("src/machine", false)
+        .into_iter()
+        .filter(|used| !MACHINE.contains(&used.as_str()));
     assert_none(used.map(|used| format!("the core depends on {used}")).collect());
     let core = fs::read_to_string(root().join("src/machine/lib.rs")).expect("the core");
     assert!(core.contains("#![no_std]"));
@@ -253,25 +323,46 @@ fn http_routes_are_those_of_the_api() {
             }
         }
     }
-    assert_eq!(bodies, expected.matches(" POST ").count(), "the server assumes that each POST has the whole request");
+    assert_eq!(
+        bodies,
+        expected.matches(" POST ").count(),
+        "the server assumes that each POST has the whole request"
+    );
     let path = root().join("src/api/http/routes.txt");
     if std::env::var_os("BRISTLECONE_REWRITE").is_some() {
         fs::write(&path, &expected).expect("the list is writable");
     }
-    assert!(fs::read_to_string(path).is_ok_and(|list| list == expected), "out of date; set BRISTLECONE_REWRITE=1");
+    assert!(
+        fs::read_to_string(path).is_ok_and(|list| list == expected),
+        "out of date; set BRISTLECONE_REWRITE=1"
+    );
 }
 
 /// Returns the directory to which Cargo has unpacked the locked version of a package from a registry.
 fn source_of(package: &str) -> PathBuf {
     let lock = fs::read_to_string(root().join("Cargo.lock")).expect("Cargo.lock is readable");
-    let entry = lock.split_once(&format!("name = \"{package}\"\nversion = \"")).expect("a locked package").1;
+    let entry = lock
+        .split_once(&format!("name = \"{package}\"\nversion = \""))
+        .expect("a locked package")
+        .1;
     let name = format!("{package}-{}", entry.split('"').next().unwrap_or_default());
-    let home = std::env::var_os("CARGO_HOME").map(PathBuf::from).or_else(|| Some(std::env::home_dir()?.join(".cargo")));
+    let home = std::env::var_os("CARGO_HOME")
+        .map(PathBuf::from)
+        .or_else(|| Some(std::env::home_dir()?.join(".cargo")));
     let registries = home.expect("a home directory").join("registry/src");
-    let find = || fs::read_dir(&registries).ok()?.flatten().map(|it| it.path().join(&name)).find(|path| path.is_dir());
+    let find = || {
+        fs::read_dir(&registries)
+            .ok()?
+            .flatten()
+            .map(|it| it.path().join(&name))
+            .find(|path| path.is_dir())
+    };
     find().unwrap_or_else(|| {
         // Building this test downloads nothing, so the package is missing until the server has been built.
-        let fetched = Command::new(env!("CARGO")).args(["fetch", "--locked"]).current_dir(root()).status();
+        let fetched = Command::new(env!("CARGO"))
+            .args(["fetch", "--locked"])
+            .current_dir(root())
+            .status();
         assert!(fetched.expect("run cargo").success(), "cannot download {name}");
         find().expect("it is unpacked")
     })
@@ -283,14 +374,20 @@ fn calls_are_declared_only_in_the_table() {
     let is_exempt = |name: &str| name.starts_with("src/api/frontend/rpcs") || name.ends_with("tests.rs");
     let declares =
         |text: &str| text.contains(concat!("Method {", " service")) || text.contains(concat!("= Method", " {"));
-    let found =
-        sources().into_iter().filter(|(name, text)| name.starts_with("src/") && !is_exempt(name) && declares(text));
+    let found = sources()
+        .into_iter()
+        .filter(|(name, text)| name.starts_with("src/") && !is_exempt(name) && declares(text));
     assert_none(found.map(|(name, _)| name).collect());
 }
 
 #[test]
 fn no_placeholders_or_disabled_tests() {
-    let marks = [concat!("to", "do!("), concat!("unimple", "mented!("), concat!("FIX", "ME"), concat!("XX", "X")];
+    let marks = [
+        concat!("to", "do!("),
+        concat!("unimple", "mented!("),
+        concat!("FIX", "ME"),
+        concat!("XX", "X"),
+    ];
     let skips = [concat!("#[ig", "nore"), concat!("pytest.mark.", "skip")];
     let mut found = Vec::new();
     for (name, text) in texts().into_iter().filter(|(name, _)| !is_lock(name)) {
@@ -304,9 +401,20 @@ fn no_placeholders_or_disabled_tests() {
 #[test]
 fn process_tests_declare_their_tier() {
     let mut found = Vec::new();
-    for (name, text) in sources().into_iter().filter(|(name, _)| name.starts_with("cluster-tests/tests/")) {
-        let is_plain = |line: &&str| ["#[test]", "#[tokio::test"].iter().any(|it| line.trim_start().starts_with(it));
-        found.extend(text.lines().filter(is_plain).map(|line| format!("{name}: use #[tier] instead of {line}")));
+    for (name, text) in sources()
+        .into_iter()
+        .filter(|(name, _)| name.starts_with("cluster-tests/tests/"))
+    {
+        let is_plain = |line: &&str| {
+            ["#[test]", "#[tokio::test"]
+                .iter()
+                .any(|it| line.trim_start().starts_with(it))
+        };
+        found.extend(
+            text.lines()
+                .filter(is_plain)
+                .map(|line| format!("{name}: use #[tier] instead of {line}")),
+        );
     }
     assert_none(found);
 }
@@ -315,7 +423,10 @@ fn process_tests_declare_their_tier() {
 fn guards_name_existing_functions_and_tests() {
     let (mut tests, mut found) = (BTreeSet::new(), Vec::new());
     let texts = texts();
-    for (_, text) in texts.iter().filter(|(name, _)| name.ends_with(".rs") || name.ends_with(".py")) {
+    for (_, text) in texts
+        .iter()
+        .filter(|(name, _)| name.ends_with(".rs") || name.ends_with(".py"))
+    {
         let pairs = text.lines().zip(text.lines().skip(1));
         tests.extend(pairs.filter_map(|(above, line)| test_in_ci(above.trim(), line.trim())));
     }
@@ -324,11 +435,16 @@ fn guards_name_existing_functions_and_tests() {
         let [file, function, _, test] = line.split(" | ").collect::<Vec<_>>()[..] else {
             panic!("not four columns: {line}")
         };
-        if !["(", "<"].iter().any(|next| read(file).contains(&format!("fn {function}{next}"))) {
+        if !["(", "<"]
+            .iter()
+            .any(|next| read(file).contains(&format!("fn {function}{next}")))
+        {
             found.push(format!("guards.txt: {file} has no function {function}"));
         }
         if !(test.starts_with("redundant: ") || tests.contains(test) || scenarios.contains(&format!("(\"{test}\", "))) {
-            found.push(format!("guards.txt: {test} is not a test or scenario of the quick or ci tier"));
+            found.push(format!(
+                "guards.txt: {test} is not a test or scenario of the quick or ci tier"
+            ));
         }
     }
     assert_none(found);
@@ -339,7 +455,9 @@ fn test_in_ci<'a>(above: &str, line: &'a str) -> Option<&'a str> {
     let mut words = line.trim_start_matches("async ").split([' ', '(', ',']);
     let (keyword, name) = (words.next()?, words.next()?);
     let is_test = match keyword {
-        "fn" => ["#[test]", "#[tokio::test", "#[tier(quick", "#[tier(ci"].iter().any(|it| above.starts_with(it)),
+        "fn" => ["#[test]", "#[tokio::test", "#[tier(quick", "#[tier(ci"]
+            .iter()
+            .any(|it| above.starts_with(it)),
         "def" => name.starts_with("test_") && above != "@pytest.mark.long",
         _ => keyword == "over_both!",
     };
@@ -350,10 +468,14 @@ fn test_in_ci<'a>(above: &str, line: &'a str) -> Option<&'a str> {
 fn files_that_sync_are_in_the_list_of_guards() {
     let test_code = ["tests", "/conformance", "/model", "vfs/corruption.rs"];
     let mut found = Vec::new();
-    for (name, text) in sources().into_iter().filter(|(name, _)| !test_code.iter().any(|part| name.contains(part))) {
+    for (name, text) in sources()
+        .into_iter()
+        .filter(|(name, _)| !test_code.iter().any(|part| name.contains(part)))
+    {
         let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-        let syncs =
-            [".sync_all(", ".sync_data(", ".sync_dir(", "::fsync(", "fdatasync("].iter().any(|it| code.contains(it));
+        let syncs = [".sync_all(", ".sync_data(", ".sync_dir(", "::fsync(", "fdatasync("]
+            .iter()
+            .any(|it| code.contains(it));
         if syncs && !GUARDS.contains(&format!("\n{name} | ")) {
             found.push(format!("{name}: add its syncs to cluster-tests/guards.txt"));
         }
@@ -366,25 +488,49 @@ fn files_that_sync_are_in_the_list_of_guards() {
 fn process_test_programs_are_in_the_manifest() {
     let manifest = fs::read_to_string(root().join("cluster-tests/Cargo.toml")).unwrap();
     let is_unlisted = |name: &String| {
-        let program = name.strip_prefix("cluster-tests/tests/").and_then(|rest| rest.split(['/', '.']).next());
+        let program = name
+            .strip_prefix("cluster-tests/tests/")
+            .and_then(|rest| rest.split(['/', '.']).next());
         program.is_some_and(|program| !manifest.contains(&format!("[[test]]\nname = \"{program}\"\n")))
     };
-    assert_none(sources().into_iter().map(|(name, _)| name).filter(is_unlisted).collect());
+    assert_none(
+        sources()
+            .into_iter()
+            .map(|(name, _)| name)
+            .filter(is_unlisted)
+            .collect(),
+    );
 }
 
 /// The runner would take a module or test for part of a `#[tier]` declaration if it had the name of a segment.
 #[test]
 fn no_test_path_looks_like_a_tier_declaration() {
-    let words = ["idle", "alone", "background", "shared", "in_memory", "slow", "no_rotation"];
+    let words = [
+        "idle",
+        "alone",
+        "background",
+        "shared",
+        "in_memory",
+        "slow",
+        "no_rotation",
+    ];
     let is_segment = |name: &str| words.contains(&name) || name.starts_with("tier_") || name.starts_with("needs_");
     let dirs = ["cluster-tests/tests/", "cluster-tests/sim/tests/"];
     let mut found = Vec::new();
-    for (name, text) in sources().into_iter().filter(|(name, _)| dirs.iter().any(|dir| name.starts_with(dir))) {
+    for (name, text) in sources()
+        .into_iter()
+        .filter(|(name, _)| dirs.iter().any(|dir| name.starts_with(dir)))
+    {
         for (previous, line) in text.lines().zip(text.lines().skip(1)) {
             let is_test = previous.starts_with("#[tier") || previous.starts_with("#[test");
             let keyword = if is_test { "fn" } else { "mod" };
             let mut words = line.split([' ', ';', '(']).skip_while(|word| *word != keyword);
-            found.extend(words.nth(1).filter(|item| is_segment(item)).map(|item| format!("{name}: {item}")));
+            found.extend(
+                words
+                    .nth(1)
+                    .filter(|item| is_segment(item))
+                    .map(|item| format!("{name}: {item}")),
+            );
         }
     }
     assert_none(found);
@@ -445,11 +591,23 @@ fn no_machine_specific_paths_or_hosts() {
 /// Every path that the documentation names or links to exists.
 #[test]
 fn documented_paths_exist() {
-    let tops = ["src/", "storage/", "raft/", "proto/", "cluster-tests/", "scripts/", "docs/"];
+    let tops = [
+        "src/",
+        "storage/",
+        "raft/",
+        "proto/",
+        "cluster-tests/",
+        "scripts/",
+        "docs/",
+    ];
     let mut found = Vec::new();
     for (guide, text) in texts().into_iter().filter(|(name, _)| name.ends_with(".md")) {
         let dir = root().join(&guide).with_file_name("");
-        for link in text.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next()) {
+        for link in text
+            .split("](")
+            .skip(1)
+            .filter_map(|rest| rest.split([')', '#']).next())
+        {
             if !link.contains("://") && !dir.join(link).exists() {
                 found.push(format!("{guide} links to {link}"));
             }
@@ -470,10 +628,21 @@ fn documentation_anchors_exist() {
     let mut found = Vec::new();
     for (page, text) in texts().into_iter().filter(|(name, _)| name.ends_with(".md")) {
         let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-        for (file, anchor) in links.filter(|link| !link.contains("://")).filter_map(|link| link.split_once('#')) {
-            let target = if file.is_empty() { root().join(&page) } else { root().join(&page).with_file_name(file) };
+        for (file, anchor) in links
+            .filter(|link| !link.contains("://"))
+            .filter_map(|link| link.split_once('#'))
+        {
+            let target = if file.is_empty() {
+                root().join(&page)
+            } else {
+                root().join(&page).with_file_name(file)
+            };
             let target = fs::read_to_string(target).unwrap_or_default();
-            if !target.lines().filter(|line| line.starts_with('#')).any(|heading| anchor_of(heading) == anchor) {
+            if !target
+                .lines()
+                .filter(|line| line.starts_with('#'))
+                .any(|heading| anchor_of(heading) == anchor)
+            {
                 found.push(format!("{page} links to {file}#{anchor}"));
             }
         }
@@ -486,8 +655,15 @@ fn documentation_anchors_exist() {
 fn summary_lists_every_page() {
     let summary = fs::read_to_string(root().join("docs/SUMMARY.md")).expect("readable");
     let is_missing = |page: &str| page != "SUMMARY.md" && !summary.contains(&format!("]({page})"));
-    let pages = files().into_iter().map(|(name, _)| name).filter(|name| name.ends_with(".md"));
-    assert_none(pages.filter(|name| name.strip_prefix("docs/").is_some_and(is_missing)).collect());
+    let pages = files()
+        .into_iter()
+        .map(|(name, _)| name)
+        .filter(|name| name.ends_with(".md"));
+    assert_none(
+        pages
+            .filter(|name| name.strip_prefix("docs/").is_some_and(is_missing))
+            .collect(),
+    );
 }
 
 /// Every page and section that code or configuration refers to exists, such as in an error message or an alert.
@@ -495,9 +671,17 @@ fn summary_lists_every_page() {
 fn pages_named_outside_the_documentation_exist() {
     let is_in_path = |c: char| c.is_ascii_alphanumeric() || "/-_.#".contains(c);
     let mut found = Vec::new();
-    for (name, text) in texts().into_iter().filter(|(name, _)| !name.ends_with(".md") && !name.ends_with(".proto")) {
-        for word in text.split(|c: char| !is_in_path(c)).filter(|word| word.starts_with("docs/")) {
-            let Some((stem, rest)) = word.split_once(".md") else { continue };
+    for (name, text) in texts()
+        .into_iter()
+        .filter(|(name, _)| !name.ends_with(".md") && !name.ends_with(".proto"))
+    {
+        for word in text
+            .split(|c: char| !is_in_path(c))
+            .filter(|word| word.starts_with("docs/"))
+        {
+            let Some((stem, rest)) = word.split_once(".md") else {
+                continue;
+            };
             let page = fs::read_to_string(root().join(format!("{stem}.md"))).unwrap_or_default();
             let anchor = rest.trim_matches(['#', '.']);
             let mut headings = page.lines().filter(|line| line.starts_with('#'));
@@ -512,7 +696,10 @@ fn pages_named_outside_the_documentation_exist() {
 /// Returns the anchor that GitHub generates for a Markdown heading.
 fn anchor_of(heading: &str) -> String {
     let title = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-    title.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect()
+    title
+        .chars()
+        .filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_'))
+        .collect()
 }
 
 /// A code block marked with `<!-- example: FILE -->` equals that file in `docs/examples`, which other tests run.
@@ -523,7 +710,11 @@ fn quoted_examples_match_their_files() {
         for marked in text.split("\n<!-- example: ").skip(1) {
             let (file, block) = marked.split_once(" -->\n").expect("the marker ends its line");
             let quoted = block.split_once('\n').and_then(|(_, body)| body.split("```").next());
-            if quoted != fs::read_to_string(root().join("docs/examples").join(file)).ok().as_deref() {
+            if quoted
+                != fs::read_to_string(root().join("docs/examples").join(file))
+                    .ok()
+                    .as_deref()
+            {
                 found.push(format!("{page} differs from docs/examples/{file}"));
             }
         }
@@ -552,20 +743,35 @@ fn errors_name_the_settings_of_limits() {
         "worker.schedulerNamespaceStartWorkflowRPS",
     ];
     let table = fs::read_to_string(root().join("src/base/config/keys.rs")).expect("the table of keys");
-    let keys: Vec<_> = table.lines().filter_map(|line| line.strip_prefix("    \"")?.split_once("\": ")).collect();
+    let keys: Vec<_> = table
+        .lines()
+        .filter_map(|line| line.strip_prefix("    \"")?.split_once("\": "))
+        .collect();
     let is_server = |name: &str| name.starts_with("src/") && !name.starts_with("src/base/") && !name.contains("tests");
     let sources = sources();
-    let code = sources.iter().filter(|(name, _)| is_server(name)).flat_map(|(_, text)| text.lines());
+    let code = sources
+        .iter()
+        .filter(|(name, _)| is_server(name))
+        .flat_map(|(_, text)| text.lines());
     let code: Vec<&str> = code.filter(|line| !line.trim_start().starts_with("//")).collect();
 
-    let limits = keys.iter().filter(|(_, row)| ["_max;", "_min;", " rate,"].iter().any(|part| row.contains(part)));
-    let limits: Vec<&str> = limits.filter(|(_, row)| !row.contains(" flag,")).map(|(key, _)| *key).collect();
+    let limits = keys
+        .iter()
+        .filter(|(_, row)| ["_max;", "_min;", " rate,"].iter().any(|part| row.contains(part)));
+    let limits: Vec<&str> = limits
+        .filter(|(_, row)| !row.contains(" flag,"))
+        .map(|(key, _)| *key)
+        .collect();
     assert!(limits.len() > 50, "the table was not understood");
     let is_named = |key: &str| code.iter().any(|line| line.contains(key));
-    let unnamed = limits.into_iter().filter(|key| !silent.iter().any(|part| key.contains(part)) && !is_named(key));
+    let unnamed = limits
+        .into_iter()
+        .filter(|key| !silent.iter().any(|part| key.contains(part)) && !is_named(key));
     assert_none(unnamed.map(|key| format!("no error names {key}")).collect());
 
-    let named = code.iter().filter_map(|line| Some(line.split_once("(setting: ")?.1.split_once(')')?.0));
+    let named = code
+        .iter()
+        .filter_map(|line| Some(line.split_once("(setting: ")?.1.split_once(')')?.0));
     let unknown = named.filter(|name| name.contains('.') && keys.iter().all(|(key, _)| key != name));
     assert_none(unknown.map(|name| format!("{name} is not a key")).collect());
 }
@@ -575,8 +781,14 @@ fn errors_name_the_settings_of_limits() {
 fn entity_id_prefixes_appear_in_one_source_file() {
     let is_test = |name: &str| name.starts_with("cluster-tests/") || name.contains("/tests");
     for prefix in ["temporal-sys-activity:", "temporal-sys-scheduler:"] {
-        let found = sources().into_iter().filter(|(name, text)| !is_test(name) && text.contains(prefix));
-        assert_eq!(found.map(|(name, _)| name).collect::<Vec<_>>(), ["proto/src/entity_id.rs"], "{prefix}");
+        let found = sources()
+            .into_iter()
+            .filter(|(name, text)| !is_test(name) && text.contains(prefix));
+        assert_eq!(
+            found.map(|(name, _)| name).collect::<Vec<_>>(),
+            ["proto/src/entity_id.rs"],
+            "{prefix}"
+        );
     }
 }
 
@@ -595,20 +807,51 @@ fn no_decision_depends_on_the_text_of_an_error() {
         "src/cli/environment.rs",
         "src/api/console/assets/pages/list/search.js",
     ];
-    let subjects = ["message", "message()", "reason", "detail", "error.to_string()", "error.to_string().lines()"];
-    let tests = [".contains(\"", ".contains(&", ".starts_with(", ".ends_with(", ".strip_prefix(", ".strip_suffix("];
-    let tests = [&tests[..], &[".to_lowercase()", ".includes(", ".startsWith(", ".endsWith(", ".match("]].concat();
-    let mut patterns: Vec<String> =
-        subjects.iter().flat_map(|text| tests.iter().map(move |test| [*text, *test].concat())).collect();
+    let subjects = [
+        "message",
+        "message()",
+        "reason",
+        "detail",
+        "error.to_string()",
+        "error.to_string().lines()",
+    ];
+    let tests = [
+        ".contains(\"",
+        ".contains(&",
+        ".starts_with(",
+        ".ends_with(",
+        ".strip_prefix(",
+        ".strip_suffix(",
+    ];
+    let tests = [
+        &tests[..],
+        &[".to_lowercase()", ".includes(", ".startsWith(", ".endsWith(", ".match("],
+    ]
+    .concat();
+    let mut patterns: Vec<String> = subjects
+        .iter()
+        .flat_map(|text| tests.iter().map(move |test| [*text, *test].concat()))
+        .collect();
     patterns.extend(
-        [".message == ", ".message != ", ".message() == ", ".message === ", ".message.contains("].map(String::from),
+        [
+            ".message == ",
+            ".message != ",
+            ".message() == ",
+            ".message === ",
+            ".message.contains(",
+        ]
+        .map(String::from),
     );
     let is_regex_match = |line: &str| {
-        let mut arguments = [".test(", ".exec("].iter().filter_map(|call| line.split_once(call)?.1.split(')').next());
+        let mut arguments = [".test(", ".exec("]
+            .iter()
+            .filter_map(|call| line.split_once(call)?.1.split(')').next());
         arguments.any(|argument| argument.ends_with("message"))
     };
     let is_checked = |name: &str| {
-        let is_server = ["src/", "raft/src/", "storage/src/"].iter().any(|dir| name.starts_with(dir));
+        let is_server = ["src/", "raft/src/", "storage/src/"]
+            .iter()
+            .any(|dir| name.starts_with(dir));
         let is_code = (name.ends_with(".rs") || name.ends_with(".js")) && !name.contains("tests");
         // The state machine's stuck reasons are values of a search attribute.
         is_server && is_code && name != "src/machine/stuck.rs" && !allowed.iter().any(|it| name.starts_with(it))
@@ -617,7 +860,11 @@ fn no_decision_depends_on_the_text_of_an_error() {
     for (name, text) in texts().into_iter().filter(|(name, _)| is_checked(name)) {
         let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
         let matches = |line: &&str| is_regex_match(line) || patterns.iter().any(|pattern| line.contains(pattern));
-        found.extend(code.lines().filter(matches).map(|line| format!("{name}: {}", line.trim())));
+        found.extend(
+            code.lines()
+                .filter(matches)
+                .map(|line| format!("{name}: {}", line.trim())),
+        );
     }
     assert_none(found);
 }
@@ -648,7 +895,10 @@ fn is_lock(name: &str) -> bool {
 /// Returns the first segment of each path at the start of `text`: `a` for `a::b`, and `a` and `c` for `{a::b, c}`.
 fn first_segments(text: &str) -> Vec<&str> {
     fn word(text: &str) -> &str {
-        text.trim_start().split(|c: char| !c.is_alphanumeric() && c != '_' && c != '*').next().unwrap_or_default()
+        text.trim_start()
+            .split(|c: char| !c.is_alphanumeric() && c != '_' && c != '*')
+            .next()
+            .unwrap_or_default()
     }
     if !text.starts_with('{') {
         return vec![word(text)];
@@ -671,7 +921,10 @@ fn first_segments(text: &str) -> Vec<&str> {
 /// Inline modules are not tracked. A `super::` path inside an inline module is resolved as if it were written at the
 /// top level of the file.
 fn root_references(source: &str, depth: usize) -> Vec<String> {
-    let code: Vec<&str> = source.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+    let code: Vec<&str> = source
+        .lines()
+        .filter(|line| !line.trim_start().starts_with("//"))
+        .collect();
     let code = code.join("\n");
     let mut names = Vec::new();
     for rest in code.split("crate::").skip(1) {
@@ -697,7 +950,9 @@ fn modules_use_only_lower_layers() {
     let sources = sources();
     let mut wrong = Vec::new();
     for (name, text) in &sources {
-        let Some((path, layers)) = LAYERS.iter().find_map(|(dir, layers)| Some((name.strip_prefix(dir)?, layers)))
+        let Some((path, layers)) = LAYERS
+            .iter()
+            .find_map(|(dir, layers)| Some((name.strip_prefix(dir)?, layers)))
         else {
             continue;
         };

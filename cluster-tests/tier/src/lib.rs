@@ -11,7 +11,10 @@ const TIERS: [&str; 3] = ["quick", "ci", "long"];
 const CLASSES: [&str; 4] = ["idle", "alone", "background", "shared"];
 const FLAGS: [&str; 3] = ["in_memory", "slow", "no_rotation"];
 /// Has a function `need_WORD` for each word that `needs(…)` may list.
-const NEEDS: [&str; 2] = [include_str!("../../../scripts/needs.sh"), include_str!("../../../scripts/lib.sh")];
+const NEEDS: [&str; 2] = [
+    include_str!("../../../scripts/needs.sh"),
+    include_str!("../../../scripts/lib.sh"),
+];
 
 /// Declares a test, in place of `#[test]` or `#[tokio::test]`. A test without this attribute is in the quick tier.
 ///
@@ -75,9 +78,15 @@ impl Declaration {
         let (mut options, mut needs) = (Vec::new(), BTreeSet::new());
         for word in rest {
             if word.path().is_ident("needs") {
-                for need in word.require_list()?.parse_args_with(Punctuated::<Ident, Token![,]>::parse_terminated)? {
+                for need in word
+                    .require_list()?
+                    .parse_args_with(Punctuated::<Ident, Token![,]>::parse_terminated)?
+                {
                     if !NEEDS.iter().any(|script| script.contains(&format!("\nneed_{need}() "))) {
-                        return Err(Error::new(need.span(), format!("scripts/needs.sh has no function need_{need}")));
+                        return Err(Error::new(
+                            need.span(),
+                            format!("scripts/needs.sh has no function need_{need}"),
+                        ));
                     }
                     needs.insert(need.to_string());
                 }
@@ -98,9 +107,18 @@ impl Declaration {
         }
 
         let mut segments = vec![format!("tier_{tier}")];
-        segments.extend(CLASSES.into_iter().chain(FLAGS).filter(|word| options.contains(word)).map(String::from));
+        segments.extend(
+            CLASSES
+                .into_iter()
+                .chain(FLAGS)
+                .filter(|word| options.contains(word))
+                .map(String::from),
+        );
         segments.extend(needs.iter().map(|need| format!("needs_{need}")));
-        Ok(Self { segments, is_current_thread })
+        Ok(Self {
+            segments,
+            is_current_thread,
+        })
     }
 
     /// Returns the function, and a module of the same name in which a nested test calls it.
@@ -110,13 +128,20 @@ impl Declaration {
         let call = quote!(#(#parents)* #name());
         let mut inner_first = self.segments.iter().rev().map(|segment| format_ident!("{segment}"));
         let leaf = inner_first.next();
-        let flavor = if self.is_current_thread { "current_thread" } else { "multi_thread" };
+        let flavor = if self.is_current_thread {
+            "current_thread"
+        } else {
+            "multi_thread"
+        };
         let test = match function.sig.asyncness {
             Some(_) => quote!(#[::tokio::test(flavor = #flavor)] async fn #leaf() #output { #call.await }),
             None => quote!(#[test] fn #leaf() #output { #call }),
         };
         let nested = inner_first.fold(test, |inner, module| quote!(mod #module { #inner }));
-        let conditions = function.attrs.iter().filter(|attribute| attribute.path().is_ident("cfg"));
+        let conditions = function
+            .attrs
+            .iter()
+            .filter(|attribute| attribute.path().is_ident("cfg"));
         // `cfg(test)` makes clippy apply its exceptions for tests to the function.
         quote!(#[cfg(test)] #function #(#conditions)* mod #name { #nested }).into()
     }

@@ -84,7 +84,12 @@ impl Entropy for Seeded {
 }
 
 pub(crate) fn extent(first_slot: u32, end_slot: u32) -> record::Extent {
-    record::Extent { group_id: 0, generation: 1, first_slot, end_slot }
+    record::Extent {
+        group_id: 0,
+        generation: 1,
+        first_slot,
+        end_slot,
+    }
 }
 
 pub(crate) fn members(ids: &[NodeId]) -> Members {
@@ -94,18 +99,32 @@ pub(crate) fn members(ids: &[NodeId]) -> Members {
 impl Cluster {
     /// Starts nodes 1 to `nodes`, without any groups.
     pub async fn new(seed: u64, nodes: NodeId) -> Self {
-        let config = RaftConfig { staging_dir: PathBuf::from("/data/snapshots"), ..RaftConfig::default() };
+        let config = RaftConfig {
+            staging_dir: PathBuf::from("/data/snapshots"),
+            ..RaftConfig::default()
+        };
         Self::with_config(seed, nodes, config).await
     }
 
     /// Starts nodes whose groups never sleep, so that a test can count on their heartbeats.
     pub async fn with_config(seed: u64, nodes: NodeId, config: RaftConfig) -> Self {
-        Self::launch(seed, nodes, RaftConfig { sleep_after: Duration::MAX, ..config }).await
+        Self::launch(
+            seed,
+            nodes,
+            RaftConfig {
+                sleep_after: Duration::MAX,
+                ..config
+            },
+        )
+        .await
     }
 
     /// Starts nodes whose idle groups sleep.
     pub async fn with_sleep(seed: u64, nodes: NodeId) -> Self {
-        let config = RaftConfig { staging_dir: PathBuf::from("/data/snapshots"), ..RaftConfig::default() };
+        let config = RaftConfig {
+            staging_dir: PathBuf::from("/data/snapshots"),
+            ..RaftConfig::default()
+        };
         Self::launch(seed, nodes, config).await
     }
 
@@ -118,7 +137,13 @@ impl Cluster {
 
     async fn launch(seed: u64, nodes: NodeId, config: RaftConfig) -> Self {
         let network = Network::new(seed);
-        let mut cluster = Self { network, nodes: BTreeMap::new(), config, recorder: Arc::default(), seed };
+        let mut cluster = Self {
+            network,
+            nodes: BTreeMap::new(),
+            config,
+            recorder: Arc::default(),
+            seed,
+        };
         for id in 1..=nodes {
             cluster.add_node(id).await;
         }
@@ -135,13 +160,25 @@ impl Cluster {
     pub async fn add_node(&mut self, id: NodeId) {
         let vfs = ModelVfs::new(self.seed ^ id);
         let store = Arc::new(ModelStore::new(Arc::new(vfs.clone()), ModelOptions::default()));
-        self.nodes.insert(id, Node { id, vfs, store, up: None, starts: 0 });
+        self.nodes.insert(
+            id,
+            Node {
+                id,
+                vfs,
+                store,
+                up: None,
+                starts: 0,
+            },
+        );
         self.start(id).await;
     }
 
     pub async fn create(&self, group: GroupId, extent: record::Extent, voters: &[NodeId]) {
         for node in voters {
-            let created = self.groups(*node).create(group, extent, members(voters), Members::new()).await;
+            let created = self
+                .groups(*node)
+                .create(group, extent, members(voters), Members::new())
+                .await;
             created.expect("created");
         }
     }
@@ -155,9 +192,14 @@ impl Cluster {
         node.starts += 1;
         let tasks = Tasks::single_threaded();
         let entropy = Arc::new(Seeded(Mutex::new(self.seed ^ (id << 32) ^ (node.starts << 48))));
-        let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
+        let options = LogOptions {
+            segment_bytes: 1 << 20,
+            ..LogOptions::default()
+        };
         let vfs = Arc::new(node.vfs.clone());
-        let log = Log::open(vfs.clone(), PathBuf::from("/data/log"), options, &tasks, &*entropy).await.expect("log");
+        let log = Log::open(vfs.clone(), PathBuf::from("/data/log"), options, &tasks, &*entropy)
+            .await
+            .expect("log");
         let groups = Groups::new(Env {
             node_id: id,
             log: log.clone(),
@@ -216,7 +258,10 @@ impl Cluster {
 
     /// Returns the group's replicas on running nodes.
     pub fn replicas(&self, group: GroupId) -> Vec<Group> {
-        self.nodes.values().filter_map(|node| node.up.as_ref()?.groups.group(group)).collect()
+        self.nodes
+            .values()
+            .filter_map(|node| node.up.as_ref()?.groups.group(group))
+            .collect()
     }
 
     pub fn installs(&self) -> Vec<(GroupId, u64)> {
@@ -241,10 +286,18 @@ impl Cluster {
                 if replica.leadership().borrow().is_local
                     && let Ok(Ok(epoch)) = tokio::time::timeout(Duration::from_secs(2), replica.begin()).await
                 {
-                    return Driver { group: replica, epoch, number: 0 };
+                    return Driver {
+                        group: replica,
+                        epoch,
+                        number: 0,
+                    };
                 }
             }
-            assert!(since.elapsed() < WAIT_TIMEOUT, "no leader of group {group}: {:?}", self.statuses(group));
+            assert!(
+                since.elapsed() < WAIT_TIMEOUT,
+                "no leader of group {group}: {:?}",
+                self.statuses(group)
+            );
             sleep(Duration::from_millis(20)).await;
         }
     }
@@ -260,7 +313,10 @@ impl Cluster {
                 self.assert_equal(group);
                 return last;
             }
-            assert!(since.elapsed() < WAIT_TIMEOUT, "group {group} does not converge: {statuses:#?}");
+            assert!(
+                since.elapsed() < WAIT_TIMEOUT,
+                "group {group} does not converge: {statuses:#?}"
+            );
             sleep(Duration::from_millis(20)).await;
         }
     }
@@ -275,7 +331,11 @@ impl Cluster {
             let status = replica.status();
             let found = (status.state_hash, self.rows_hash(node.id, group));
             let first = *seen.entry(status.applied_index).or_insert(found);
-            assert_eq!(first, found, "node {} differs at index {}", node.id, status.applied_index);
+            assert_eq!(
+                first, found,
+                "node {} differs at index {}",
+                node.id, status.applied_index
+            );
         }
     }
 
@@ -283,8 +343,15 @@ impl Cluster {
         let Some(extent) = self.group(node, group).extent() else {
             return 0;
         };
-        let limit = Limit { rows: usize::MAX, bytes: usize::MAX };
-        let page = self.node(node).store.page(&slots(&extent), Direction::Forward, limit).expect("rows");
+        let limit = Limit {
+            rows: usize::MAX,
+            bytes: usize::MAX,
+        };
+        let page = self
+            .node(node)
+            .store
+            .page(&slots(&extent), Direction::Forward, limit)
+            .expect("rows");
         let mut bytes = Vec::new();
         for (key, value) in page.rows {
             bytes.extend_from_slice(&(key.len() as u32).to_le_bytes());
@@ -309,7 +376,11 @@ impl Cluster {
     }
 
     pub fn value(&self, node: NodeId, slot: u16, name: &str) -> Option<Vec<u8>> {
-        self.node(node).store.get(&key(slot, name)).expect("read").map(|value| value.to_vec())
+        self.node(node)
+            .store
+            .get(&key(slot, name))
+            .expect("read")
+            .map(|value| value.to_vec())
     }
 }
 
@@ -329,7 +400,13 @@ impl Driver {
 
     pub async fn propose(&self, number: u64, mutations: Batch) -> Result<Applied, ProposeError> {
         let time = self.epoch.time + number as i64;
-        let decision = Decision { number, time, meta_index: 0, feature_level: 1, mutations };
+        let decision = Decision {
+            number,
+            time,
+            meta_index: 0,
+            feature_level: 1,
+            mutations,
+        };
         self.group.propose(&self.epoch, decision).await
     }
 }
@@ -351,7 +428,9 @@ pub(crate) fn put(slot: u16, name: &str, value: &[u8]) -> Batch {
 /// Returns the applied index that would survive a crash now.
 pub(crate) fn persisted_index(store: &dyn StateStore, group: GroupId) -> u64 {
     use prost::Message;
-    let row = store.persisted(&bristlecone_storage::state::keys::group_state(group)).expect("read");
+    let row = store
+        .persisted(&bristlecone_storage::state::keys::group_state(group))
+        .expect("read");
     let state = row.map(|row| record::GroupState::decode(row).expect("a group's state"));
     state.and_then(|state| state.applied).map_or(0, |id| id.index)
 }

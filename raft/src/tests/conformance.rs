@@ -46,12 +46,24 @@ impl Entropy for Counter {
 
 async fn stores(vfs: Arc<dyn Vfs>, state: Arc<dyn StateStore>, dir: &Path, tasks: Tasks) -> (LogStore, StateMachine) {
     let entropy = Arc::new(Counter(1.into()));
-    let config = RaftConfig { staging_dir: dir.join("snapshots"), ..RaftConfig::default() };
-    let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
-    let log = Log::open(vfs.clone(), dir.join("log"), options, &tasks, &*entropy).await.expect("log");
+    let config = RaftConfig {
+        staging_dir: dir.join("snapshots"),
+        ..RaftConfig::default()
+    };
+    let options = LogOptions {
+        segment_bytes: 1 << 20,
+        ..LogOptions::default()
+    };
+    let log = Log::open(vfs.clone(), dir.join("log"), options, &tasks, &*entropy)
+        .await
+        .expect("log");
     let snapshots = Snapshots::new(vfs, tasks.clone(), entropy, &config).expect("staging");
-    state.write(&[group_rows(GROUP, &AppliedState::default())]).expect("rows");
-    let shared = Shared::load(GROUP, state, Arc::new(NoopObserver)).expect("rows").expect("just written");
+    state
+        .write(&[group_rows(GROUP, &AppliedState::default())])
+        .expect("rows");
+    let shared = Shared::load(GROUP, state, Arc::new(NoopObserver))
+        .expect("rows")
+        .expect("just written");
     let shared = Arc::new(shared);
     let log_store = LogStore::new(shared.clone(), log, LogGrowth::new(u64::MAX), config.append_bytes_max);
     let machine = StateMachine::new(shared, Arc::new(snapshots), tasks, &config);
@@ -88,7 +100,12 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Real {
 
 #[tokio::test(start_paused = true)]
 async fn passes_with_simulated_storage() {
-    Suite::test_all(Model { vfs: ModelVfs::new(1), built: AtomicU64::new(0) }).await.expect("conformance");
+    Suite::test_all(Model {
+        vfs: ModelVfs::new(1),
+        built: AtomicU64::new(0),
+    })
+    .await
+    .expect("conformance");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,7 +12,10 @@ async fn acknowledged_writes_survive_a_crash_of_all_nodes() {
     let mut cluster = Cluster::of_three(21).await;
     let mut shard = cluster.lead(1).await;
     for number in 0..40u32 {
-        shard.put(1, &format!("row-{number}"), &number.to_le_bytes()).await.expect("a decision");
+        shard
+            .put(1, &format!("row-{number}"), &number.to_le_bytes())
+            .await
+            .expect("a decision");
         if number == 20 {
             cluster.node(2).store.flush_some(usize::MAX).expect("flushed");
         }
@@ -28,10 +31,17 @@ async fn acknowledged_writes_survive_a_crash_of_all_nodes() {
     cluster.converge(1).await;
     for node in 1..=3 {
         for number in 0..40u32 {
-            assert_eq!(cluster.value(node, 1, &format!("row-{number}")), Some(number.to_le_bytes().to_vec()));
+            assert_eq!(
+                cluster.value(node, 1, &format!("row-{number}")),
+                Some(number.to_le_bytes().to_vec())
+            );
         }
     }
-    assert_ne!(shard.group.cursor().hash_chain, hash, "the new epoch's begin entry changes the hash");
+    assert_ne!(
+        shard.group.cursor().hash_chain,
+        hash,
+        "the new epoch's begin entry changes the hash"
+    );
     cluster.assert_healthy();
 }
 
@@ -40,10 +50,15 @@ async fn replay_restores_the_same_state() {
     let mut cluster = Cluster::of_three(22).await;
     let mut shard = cluster.lead(1).await;
     for number in 0..30u32 {
-        shard.put(1, &format!("row-{}", number % 7), &number.to_le_bytes()).await.expect("a decision");
+        shard
+            .put(1, &format!("row-{}", number % 7), &number.to_le_bytes())
+            .await
+            .expect("a decision");
     }
     cluster.converge(1).await;
-    let follower = (1..=3).find(|node| *node != shard.group.status().leader).expect("a follower");
+    let follower = (1..=3)
+        .find(|node| *node != shard.group.status().leader)
+        .expect("a follower");
     let before = cluster.group(follower, 1).status();
     cluster.crash(follower);
     // Isolate the follower, so that its state comes only from its own disk.
@@ -92,14 +107,18 @@ async fn resets_a_log_that_is_behind_the_rows() {
     let mut shard = cluster.lead(1).await;
     shard.put(1, "a", b"1").await.expect("a decision");
     cluster.converge(1).await;
-    let follower = (1..=3).find(|node| *node != shard.group.status().leader).expect("a follower");
+    let follower = (1..=3)
+        .find(|node| *node != shard.group.status().leader)
+        .expect("a follower");
     // From now on, the follower's rows can reach the disk but its log cannot.
     cluster.node(follower).vfs.set_sync_delay(Duration::from_secs(1000));
     for number in 0..10u32 {
         shard.put(1, "b", &number.to_le_bytes()).await.expect("a decision");
     }
     cluster
-        .until("the follower to apply", |cluster| cluster.group(follower, 1).applied() == shard.group.applied())
+        .until("the follower to apply", |cluster| {
+            cluster.group(follower, 1).applied() == shard.group.applied()
+        })
         .await;
     cluster.node(follower).store.flush_some(usize::MAX).expect("flushed");
     let applied = cluster.group(follower, 1).applied();
@@ -133,10 +152,21 @@ async fn suspends_a_replica_that_lost_acknowledged_entries() {
     cluster.crash(victim);
     cluster.nodes.get_mut(&victim).expect("a node").vfs = old;
     cluster.start(victim).await;
-    cluster.until("a suspension", |cluster| cluster.group(leader, 1).status().suspended == [victim]).await;
-    cluster.until("the suspension notice", |cluster| cluster.group(victim, 1).is_suspended()).await;
+    cluster
+        .until("a suspension", |cluster| {
+            cluster.group(leader, 1).status().suspended == [victim]
+        })
+        .await;
+    cluster
+        .until("the suspension notice", |cluster| {
+            cluster.group(victim, 1).is_suspended()
+        })
+        .await;
     for number in 10..20u32 {
-        shard.put(1, "a", &number.to_le_bytes()).await.expect("the leader still commits");
+        shard
+            .put(1, "a", &number.to_le_bytes())
+            .await
+            .expect("the leader still commits");
     }
     sleep(Duration::from_secs(5)).await;
     assert_eq!(cluster.group(leader, 1).status().role, "leader");
@@ -144,8 +174,16 @@ async fn suspends_a_replica_that_lost_acknowledged_entries() {
     // Replacing the replica under a new node id restores the group.
     cluster.add_node(4).await;
     cluster.groups(4).create_empty(1).await.expect("created");
-    shard.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
-    shard.group.wait_caught_up(4, 0, Duration::from_secs(10)).await.expect("caught up");
+    shard
+        .group
+        .add_learner(4, "node-4:7234".to_string())
+        .await
+        .expect("a learner");
+    shard
+        .group
+        .wait_caught_up(4, 0, Duration::from_secs(10))
+        .await
+        .expect("caught up");
     let voters = (1..=4).filter(|node| *node != victim).collect();
     shard.group.change_voters(voters).await.expect("voters");
     shard.group.remove_member(victim).await.expect("removed");
@@ -164,7 +202,9 @@ async fn a_failed_sync_is_fatal_and_acknowledges_nothing() {
     shard.put(1, "a", b"1").await.expect("a decision");
     cluster.node(1).vfs.fail_next_sync();
     assert_eq!(shard.put(1, "b", b"2").await, Err(ProposeError::Unknown));
-    cluster.until("a fatal error", |cluster| !cluster.fatal().is_empty()).await;
+    cluster
+        .until("a fatal error", |cluster| !cluster.fatal().is_empty())
+        .await;
     assert!(!cluster.fatal()[0].is_disk_full);
 }
 
@@ -175,8 +215,14 @@ async fn a_full_state_store_is_reported_as_a_full_disk() {
     let mut shard = cluster.lead(1).await;
     cluster.node(1).store.set_full(true);
     assert!(shard.put(1, "a", b"1").await.is_err());
-    cluster.until("a fatal error", |cluster| !cluster.fatal().is_empty()).await;
-    assert!(cluster.fatal().iter().all(|error| error.is_disk_full), "{:?}", cluster.fatal());
+    cluster
+        .until("a fatal error", |cluster| !cluster.fatal().is_empty())
+        .await;
+    assert!(
+        cluster.fatal().iter().all(|error| error.is_disk_full),
+        "{:?}",
+        cluster.fatal()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -196,11 +242,20 @@ async fn node_with_a_log_but_no_rows_fails_to_start() {
     let mut shard = cluster.lead(1).await;
     shard.put(1, "a", b"1").await.expect("a decision");
     cluster.converge(1).await;
-    let victim = (1..=3).find(|node| *node != shard.group.status().leader).expect("a follower");
+    let victim = (1..=3)
+        .find(|node| *node != shard.group.status().leader)
+        .expect("a follower");
     cluster.crash(victim);
     cluster.lose_rows(victim);
-    let error = cluster.try_start(victim).await.expect_err("the rows are missing").to_string();
-    assert!(error.contains("entries of groups [1], but their rows are missing"), "{error}");
+    let error = cluster
+        .try_start(victim)
+        .await
+        .expect_err("the rows are missing")
+        .to_string();
+    assert!(
+        error.contains("entries of groups [1], but their rows are missing"),
+        "{error}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -210,11 +265,16 @@ async fn replica_removal_is_crash_safe() {
         let mut shard = cluster.lead(1).await;
         shard.put(1, "a", b"1").await.expect("a decision");
         cluster.converge(1).await;
-        let victim = (1..=3).find(|node| *node != shard.group.status().leader).expect("a follower");
+        let victim = (1..=3)
+            .find(|node| *node != shard.group.status().leader)
+            .expect("a follower");
         cluster.node(victim).vfs.cut_power_after(changes);
         let removed = cluster.groups(victim).remove(1).await.is_ok();
         cluster.crash(victim);
         cluster.start(victim).await;
-        assert!(!(removed && cluster.groups(victim).group(1).is_some()), "the replica reappeared ({changes} changes)");
+        assert!(
+            !(removed && cluster.groups(victim).group(1).is_some()),
+            "the replica reappeared ({changes} changes)"
+        );
     }
 }

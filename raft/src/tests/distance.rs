@@ -33,7 +33,11 @@ async fn a_distant_leader_is_replaced_within_two_seconds() {
         cluster.crash(shard.group.status().leader);
         let began = Instant::now();
         cluster.lead(1).await;
-        assert!(began.elapsed() < Duration::from_secs(2), "seed {seed}: {:?}", began.elapsed());
+        assert!(
+            began.elapsed() < Duration::from_secs(2),
+            "seed {seed}: {:?}",
+            began.elapsed()
+        );
     }
 }
 

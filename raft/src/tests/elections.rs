@@ -68,7 +68,10 @@ async fn transfers_leadership_to_the_target() {
     let since = Instant::now();
     shard.group.transfer_leader(to).await.expect("a transfer");
     assert!(since.elapsed() < Duration::from_millis(300), "{:?}", since.elapsed());
-    assert!(matches!(shard.put(1, "b", b"2").await, Err(ProposeError::NotLeader { .. })));
+    assert!(matches!(
+        shard.put(1, "b", b"2").await,
+        Err(ProposeError::NotLeader { .. })
+    ));
     let mut shard = cluster.lead(1).await;
     assert_eq!(shard.group.status().leader, to);
     shard.put(1, "b", b"3").await.expect("a decision");
@@ -84,8 +87,14 @@ async fn a_transfer_that_never_reaches_its_target_ends_in_an_election() {
     let before = shard.group.status();
     let to = before.leader % 3 + 1;
     cluster.network.isolate(to, &[before.leader, to % 3 + 1]);
-    shard.group.transfer_leader(to).await.expect_err("the target is cut off");
-    cluster.until("an election", |_| shard.group.status().term > before.term).await;
+    shard
+        .group
+        .transfer_leader(to)
+        .await
+        .expect_err("the target is cut off");
+    cluster
+        .until("an election", |_| shard.group.status().term > before.term)
+        .await;
     cluster.lead(1).await.put(1, "a", b"1").await.expect("a decision");
 }
 
@@ -106,8 +115,15 @@ async fn leadership_is_not_transferred_to_a_learner() {
     let cluster = Cluster::of_three(8).await;
     let mut shard = cluster.lead(1).await;
     let learner = shard.group.status().leader % 3 + 1;
-    shard.group.change_voters((1..=3).filter(|node| *node != learner).collect()).await.expect("two voters");
-    assert!(matches!(shard.group.transfer_leader(learner).await, Err(crate::Error::Rejected(_))));
+    shard
+        .group
+        .change_voters((1..=3).filter(|node| *node != learner).collect())
+        .await
+        .expect("two voters");
+    assert!(matches!(
+        shard.group.transfer_leader(learner).await,
+        Err(crate::Error::Rejected(_))
+    ));
     shard.put(1, "a", b"1").await.expect("the epoch continues");
 }
 
@@ -149,7 +165,10 @@ async fn regaining_leadership_does_not_revive_an_epoch() {
     second.group.transfer_leader(home).await.expect("a transfer");
     let third = cluster.lead(1).await;
     assert_eq!(third.group.status().leader, home);
-    assert_eq!(first.group.confirm(&first.epoch).await, Err(ReadError::NotLeader { hint: None }));
+    assert_eq!(
+        first.group.confirm(&first.epoch).await,
+        Err(ReadError::NotLeader { hint: None })
+    );
     third.group.confirm(&third.epoch).await.expect("the epoch is current");
     cluster.assert_healthy();
 }
@@ -163,7 +182,10 @@ async fn a_leader_on_the_minority_side_neither_writes_nor_reads() {
     let others: Vec<u64> = (1..=3).filter(|node| *node != cut).collect();
     cluster.network.isolate(cut, &others);
     assert_eq!(shard.put(1, "b", b"2").await, Err(ProposeError::Unknown));
-    assert!(matches!(shard.group.read_barrier().await, Err(ReadError::NoQuorum | ReadError::NotLeader { .. })));
+    assert!(matches!(
+        shard.group.read_barrier().await,
+        Err(ReadError::NoQuorum | ReadError::NotLeader { .. })
+    ));
     cluster
         .until("another leader", |cluster| {
             cluster.replicas(1).iter().any(|group| {
@@ -185,8 +207,12 @@ async fn election_timers_stop_while_heartbeats_arrive() {
     let mut shard = cluster.lead(1).await;
     shard.put(1, "a", b"1").await.expect("a decision");
     cluster.converge(1).await;
-    let timers_stopped =
-        |cluster: &Cluster| cluster.replicas(1).iter().all(|group| !group.inner.leader_contact.timer_enabled());
+    let timers_stopped = |cluster: &Cluster| {
+        cluster
+            .replicas(1)
+            .iter()
+            .all(|group| !group.inner.leader_contact.timer_enabled())
+    };
     cluster.until("all timers to stop", timers_stopped).await;
     let heartbeats = cluster.network.calls(crate::Lane::Control);
     for _ in 0..300 {
@@ -201,7 +227,10 @@ async fn election_timers_stop_while_heartbeats_arrive() {
     cluster.crash(leader);
     cluster
         .until("timers to run", |cluster| {
-            cluster.replicas(1).iter().any(|group| group.inner.leader_contact.timer_enabled())
+            cluster
+                .replicas(1)
+                .iter()
+                .any(|group| group.inner.leader_contact.timer_enabled())
         })
         .await;
     assert_ne!(cluster.lead(1).await.group.status().leader, leader);

@@ -32,9 +32,15 @@ async fn stale_epoch_decision_only_advances_the_applied_index() {
 async fn rejects_duplicate_and_skipped_sequence_numbers() {
     let cluster = Cluster::of_three(12).await;
     let shard = cluster.lead(1).await;
-    assert_eq!(shard.propose(2, put(1, "a", b"early")).await, Err(ProposeError::Rejected));
+    assert_eq!(
+        shard.propose(2, put(1, "a", b"early")).await,
+        Err(ProposeError::Rejected)
+    );
     shard.propose(1, put(1, "a", b"1")).await.expect("the first");
-    assert_eq!(shard.propose(1, put(1, "a", b"again")).await, Err(ProposeError::Rejected));
+    assert_eq!(
+        shard.propose(1, put(1, "a", b"again")).await,
+        Err(ProposeError::Rejected)
+    );
     shard.propose(2, put(1, "b", b"2")).await.expect("the second");
     cluster.converge(1).await;
     assert_eq!(cluster.value(3, 1, "a"), Some(b"1".to_vec()));
@@ -54,7 +60,10 @@ async fn rejects_a_decision_after_a_gap_from_an_expired_lease() {
     }
     cluster.network.isolate(leader, &others);
     sleep(Duration::from_secs(2)).await;
-    assert_eq!(shard.put(1, "b", b"lost").await, Err(ProposeError::NotLeader { hint: None }));
+    assert_eq!(
+        shard.put(1, "b", b"lost").await,
+        Err(ProposeError::NotLeader { hint: None })
+    );
     cluster.network.heal();
     sleep(Duration::from_secs(2)).await;
     assert_eq!(shard.group.status().leader, leader);
@@ -72,7 +81,10 @@ async fn rejects_keys_outside_the_extent() {
     cluster.create(1, super::cluster::extent(10, 20), &[1, 2, 3]).await;
     let shard = cluster.lead(1).await;
     for slot in [9, 20, 0xFFFE] {
-        assert_eq!(shard.propose(1, put(slot, "a", b"1")).await, Err(ProposeError::Rejected));
+        assert_eq!(
+            shard.propose(1, put(slot, "a", b"1")).await,
+            Err(ProposeError::Rejected)
+        );
     }
     shard.propose(1, put(19, "a", b"1")).await.expect("inside");
     cluster.converge(1).await;
@@ -93,7 +105,10 @@ async fn shard_time_does_not_run_backwards() {
         feature_level: 1,
         mutations: put(1, "b", b"2"),
     };
-    assert_eq!(shard.group.propose(&shard.epoch, decision).await, Err(ProposeError::Rejected));
+    assert_eq!(
+        shard.group.propose(&shard.epoch, decision).await,
+        Err(ProposeError::Rejected)
+    );
     let next = cluster.lead(1).await;
     assert_eq!(next.epoch.time, cursor.time);
     cluster.assert_healthy();
@@ -107,7 +122,10 @@ async fn a_large_proposal_has_more_time() {
         cluster.node(node).vfs.set_sync_delay(Duration::from_secs(30));
     }
     let began = tokio::time::Instant::now();
-    assert_eq!(shard.put(1, "large", &vec![1; 400_000]).await, Err(ProposeError::Unknown));
+    assert_eq!(
+        shard.put(1, "large", &vec![1; 400_000]).await,
+        Err(ProposeError::Unknown)
+    );
     let extra = began.elapsed() - cluster.config.lease() * 2;
     assert!((100..=102).contains(&extra.as_millis()), "{extra:?}");
 }

@@ -41,14 +41,25 @@ impl Run {
         cluster.network.set_loss_and_delay(0, 2);
         cluster.create(1, extent(0, 1024), &[1, 2, 3]).await;
         let rng = SmallRng::seed_from_u64(seed);
-        Self { rng, cluster, rows: BTreeMap::new(), next: 0, acknowledged: 0, leaders: Vec::new() }
+        Self {
+            rng,
+            cluster,
+            rows: BTreeMap::new(),
+            next: 0,
+            acknowledged: 0,
+            leaders: Vec::new(),
+        }
     }
 
     /// Proposes decisions on the current leader for `span`.
     async fn load(&mut self, span: Duration) {
         let since = Instant::now();
         while since.elapsed() < span {
-            let leads = self.cluster.replicas(1).into_iter().find(|group| group.leadership().borrow().is_local);
+            let leads = self
+                .cluster
+                .replicas(1)
+                .into_iter()
+                .find(|group| group.leadership().borrow().is_local);
             let Some(group) = leads else {
                 sleep(Duration::from_millis(30)).await;
                 continue;
@@ -57,7 +68,11 @@ impl Run {
                 continue;
             };
             self.leaders.push(group.inner.me);
-            let mut shard = super::Driver { group, epoch, number: 0 };
+            let mut shard = super::Driver {
+                group,
+                epoch,
+                number: 0,
+            };
             while since.elapsed() < span && self.decide(&mut shard).await {}
         }
     }
@@ -72,7 +87,10 @@ impl Run {
         match outcome {
             Ok(_) => {
                 // The log is totally ordered, so this write supersedes all earlier ones with an unknown outcome.
-                *row = Row { acknowledged: value, unknown: Vec::new() };
+                *row = Row {
+                    acknowledged: value,
+                    unknown: Vec::new(),
+                };
                 self.acknowledged += 1;
             }
             Err(ProposeError::Unknown) => row.unknown.push(value),
@@ -174,14 +192,21 @@ async fn run(seed: u64) -> usize {
     drop(run.cluster.lead(1).await);
     run.cluster.converge(1).await;
     run.check();
-    assert!(run.acknowledged > 100, "seed {seed}: only {} writes were acknowledged", run.acknowledged);
+    assert!(
+        run.acknowledged > 100,
+        "seed {seed}: only {} writes were acknowledged",
+        run.acknowledged
+    );
     run.leaders.dedup();
     run.leaders.len() - 1
 }
 
 #[tokio::test(start_paused = true)]
 async fn acknowledged_rows_survive_random_faults() {
-    let seeds = std::env::var("BRISTLECONE_RAFT_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(4);
+    let seeds = std::env::var("BRISTLECONE_RAFT_SEEDS")
+        .ok()
+        .and_then(|seeds| seeds.parse().ok())
+        .unwrap_or(4);
     let mut changes = 0;
     for seed in 0..seeds {
         changes += run(6000 + seed).await;

@@ -10,12 +10,22 @@ use crate::{Applied, Decision, Error, ProposeError};
 
 async fn propose_at(shard: &Driver, number: u64, feature_level: u32) -> Result<Applied, ProposeError> {
     let mutations = put(1, "level", &feature_level.to_be_bytes());
-    let decision = Decision { number, time: shard.epoch.time, meta_index: 0, feature_level, mutations };
+    let decision = Decision {
+        number,
+        time: shard.epoch.time,
+        meta_index: 0,
+        feature_level,
+        mutations,
+    };
     shard.group.propose(&shard.epoch, decision).await
 }
 
 async fn wait_fatal(cluster: &Cluster, expected: &str) {
-    cluster.until(expected, |cluster| cluster.fatal().iter().any(|error| error.message.contains(expected))).await;
+    cluster
+        .until(expected, |cluster| {
+            cluster.fatal().iter().any(|error| error.message.contains(expected))
+        })
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -34,7 +44,9 @@ async fn rejects_a_decision_below_the_applied_level_even_in_a_later_epoch() {
 async fn stops_at_an_entry_above_its_level_and_resumes_after_an_upgrade() {
     let mut cluster = Cluster::of_three(72).await;
     let shard = cluster.lead(1).await;
-    let old = (1..=3).find(|node| *node != shard.group.status().leader).expect("a follower");
+    let old = (1..=3)
+        .find(|node| *node != shard.group.status().leader)
+        .expect("a follower");
     cluster.config.feature_level_max = 1;
     cluster.restart(old).await;
     let applied = propose_at(&shard, 1, 2).await.expect("the other two apply it");
@@ -60,7 +72,13 @@ async fn refuses_a_cursor_or_snapshot_above_its_level() {
 
     cluster.add_node(4).await;
     cluster.groups(4).create_empty(1).await.expect("created");
-    cluster.lead(1).await.group.add_learner(4, "node-4:7234".into()).await.expect("added");
+    cluster
+        .lead(1)
+        .await
+        .group
+        .add_learner(4, "node-4:7234".into())
+        .await
+        .expect("added");
     wait_fatal(&cluster, "snapshot of group 1: it was written at feature level 2").await;
     assert_eq!(cluster.value(4, 1, "level"), None);
 }
@@ -78,7 +96,18 @@ async fn stops_at_an_unknown_operation_instead_of_skipping_it() {
         meta_index: 0,
         mutations: Bytes::from_static(b"\x7f\x01k"),
     };
-    shard.group.inner.core.write(Proposal::new(&envelope)).await.expect("submitted");
+    shard
+        .group
+        .inner
+        .core
+        .write(Proposal::new(&envelope))
+        .await
+        .expect("submitted");
     wait_fatal(&cluster, "has an unknown kind").await;
-    assert!(cluster.replicas(1).iter().all(|replica| replica.applied() <= shard.epoch.index));
+    assert!(
+        cluster
+            .replicas(1)
+            .iter()
+            .all(|replica| replica.applied() <= shard.epoch.index)
+    );
 }

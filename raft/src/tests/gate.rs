@@ -68,7 +68,11 @@ async fn a_deposed_leader_has_no_position() {
     let others: Vec<u64> = (1..=3).filter(|other| *other != node).collect();
     old.close_gate(7, Duration::from_secs(60)).expect("held");
     cluster.network.isolate(node, &others);
-    let leads = |cluster: &Cluster| others.iter().any(|other| cluster.group(*other, 1).leadership().borrow().is_local);
+    let leads = |cluster: &Cluster| {
+        others
+            .iter()
+            .any(|other| cluster.group(*other, 1).leadership().borrow().is_local)
+    };
     cluster.until("another leader", leads).await;
     old.open_gate(7);
     assert!(old.gated_position(7).await.is_err());
@@ -93,10 +97,19 @@ async fn entries_are_kept_for_a_backup_until_it_lets_them_go() {
         shard.put(1, "a", &[0; 100]).await.expect("applied");
         sleep(Duration::from_millis(100)).await;
     }
-    let entries = group.applied_entries(start, u64::MAX, usize::MAX).await.expect("readable");
+    let entries = group
+        .applied_entries(start, u64::MAX, usize::MAX)
+        .await
+        .expect("readable");
     assert_eq!(entries.map(|entries| entries.len()), Some(100));
     assert!(group.entry_bytes_after(start) > 10_000);
     group.keep_entries_after(None);
     cluster.until("a purge", |_| group.status().purged_index > start).await;
-    assert_eq!(group.applied_entries(start, u64::MAX, usize::MAX).await.expect("readable"), None);
+    assert_eq!(
+        group
+            .applied_entries(start, u64::MAX, usize::MAX)
+            .await
+            .expect("readable"),
+        None
+    );
 }

@@ -66,21 +66,32 @@ fn mutate(bytes: &[u8], changes: &[Mutation]) -> Bytes {
 }
 
 fn envelope() -> impl Strategy<Value = Envelope> {
-    (any::<bool>(), any::<u16>(), any::<[u64; 4]>(), any::<i64>(), vec(any::<u8>(), 0..200)).prop_map(
-        |(begin, feature_level, [term, restart, number, meta_index], time, mutations)| Envelope {
-            kind: if begin { EntryKind::Begin } else { EntryKind::Decision },
-            feature_level,
-            epoch: EpochId { term, restart },
-            number,
-            time,
-            meta_index,
-            mutations: mutations.into(),
-        },
+    (
+        any::<bool>(),
+        any::<u16>(),
+        any::<[u64; 4]>(),
+        any::<i64>(),
+        vec(any::<u8>(), 0..200),
     )
+        .prop_map(
+            |(begin, feature_level, [term, restart, number, meta_index], time, mutations)| Envelope {
+                kind: if begin { EntryKind::Begin } else { EntryKind::Decision },
+                feature_level,
+                epoch: EpochId { term, restart },
+                number,
+                time,
+                meta_index,
+                mutations: mutations.into(),
+            },
+        )
 }
 
 fn entry(envelope: &Envelope, index: u64) -> Entry {
-    let id = types::log_id_from(&record::LogId { term: 7, node_id: 2, index });
+    let id = types::log_id_from(&record::LogId {
+        term: 7,
+        node_id: 2,
+        index,
+    });
     Entry::new(id, NewPayload::Normal(Proposal::new(envelope)))
 }
 

@@ -56,11 +56,16 @@ impl Network {
             pipes: BTreeMap::new(),
             calls: BTreeMap::new(),
         };
-        Self { inner: Arc::new(Mutex::new(inner)) }
+        Self {
+            inner: Arc::new(Mutex::new(inner)),
+        }
     }
 
     pub fn transport(&self, me: NodeId) -> Arc<dyn Transport> {
-        Arc::new(Port { me, network: self.clone() })
+        Arc::new(Port {
+            me,
+            network: self.clone(),
+        })
     }
 
     pub fn connect(&self, node: NodeId, groups: Groups) {
@@ -101,7 +106,10 @@ impl Network {
 
     /// Sets the round trip between two nodes, which both then know.
     pub fn set_distance(&self, one: NodeId, other: NodeId, round_trip: Duration) {
-        self.inner.lock().distances.extend([((one, other), round_trip), ((other, one), round_trip)]);
+        self.inner
+            .lock()
+            .distances
+            .extend([((one, other), round_trip), ((other, one), round_trip)]);
     }
 
     /// Returns the number of calls made on a lane.
@@ -116,7 +124,12 @@ impl Network {
     }
 
     fn distance(&self, from: NodeId, to: NodeId) -> Duration {
-        self.inner.lock().distances.get(&(from, to)).copied().unwrap_or_default()
+        self.inner
+            .lock()
+            .distances
+            .get(&(from, to))
+            .copied()
+            .unwrap_or_default()
     }
 
     fn delay(&self) -> Duration {
@@ -127,7 +140,11 @@ impl Network {
 
     fn send(&self, from: NodeId, to: NodeId, lane: Lane, payload: Bytes) -> oneshot::Receiver<Bytes> {
         let (response, receiver) = oneshot::channel();
-        let frame = Frame { due: Instant::now() + self.delay() + self.distance(from, to) / 2, payload, response };
+        let frame = Frame {
+            due: Instant::now() + self.delay() + self.distance(from, to) / 2,
+            payload,
+            response,
+        };
         let mut inner = self.inner.lock();
         *inner.calls.entry(lane).or_default() += 1;
         let pipe = inner.pipes.entry((from, to, lane)).or_insert_with(|| {
@@ -154,7 +171,13 @@ async fn deliver(network: Network, from: NodeId, to: NodeId, lane: Lane, mut fra
         let network = network.clone();
         tokio::spawn(async move {
             let response = response.await;
-            let extra = network.inner.lock().response_delays.get(&to).copied().unwrap_or_default();
+            let extra = network
+                .inner
+                .lock()
+                .response_delays
+                .get(&to)
+                .copied()
+                .unwrap_or_default();
             sleep(network.delay() + network.distance(to, from) / 2 + extra).await;
             if network.passes(to, from) {
                 drop(frame.response.send(response));

@@ -16,7 +16,11 @@ async fn the_slower_follower_syncs_many_entries_at_once() {
     let cluster = Cluster::of_three(71).await;
     let (mut shard, [fast, slow]) = lead(&cluster).await;
     let syncs = |node| cluster.log(node).stats().syncs;
-    let before = (syncs(fast), syncs(slow), cluster.network.calls(Lane::Append { group: 1 }));
+    let before = (
+        syncs(fast),
+        syncs(slow),
+        cluster.network.calls(Lane::Append { group: 1 }),
+    );
     write(&mut shard, WRITES).await;
     cluster.converge(1).await;
     assert!(syncs(fast) - before.0 >= WRITES);
@@ -57,7 +61,11 @@ async fn the_deferred_follower_takes_over_from_one_that_fails_or_slows_down() {
         let began = Instant::now();
         shard.group.read_barrier().await.expect("a barrier");
         write(&mut shard, 1).await;
-        assert!(began.elapsed() < cluster.config.deferral_delay * 2 + 10 * MILLI, "{:?}", began.elapsed());
+        assert!(
+            began.elapsed() < cluster.config.deferral_delay * 2 + 10 * MILLI,
+            "{:?}",
+            began.elapsed()
+        );
         write(&mut shard, 50).await;
         let began = Instant::now();
         write(&mut shard, 50).await;
@@ -77,7 +85,11 @@ async fn only_the_first_of_repeated_stalls_delays_a_commit() {
         let began = Instant::now();
         write(&mut shard, 1).await;
         shard.group.read_barrier().await.expect("a barrier");
-        assert!(stall == 0 || began.elapsed() < 15 * MILLI, "stall {stall}: {:?}", began.elapsed());
+        assert!(
+            stall == 0 || began.elapsed() < 15 * MILLI,
+            "stall {stall}: {:?}",
+            began.elapsed()
+        );
         write(&mut shard, 20).await;
         cluster.network.delay_responses(fast, MILLI);
     }
@@ -92,7 +104,11 @@ async fn only_the_first_of_repeated_stalls_delays_a_commit() {
 
 #[tokio::test(start_paused = true)]
 async fn a_transfer_does_not_wait_for_the_end_of_a_deferral() {
-    let cluster = cluster_with(RaftConfig { deferral_delay: 150 * MILLI, ..RaftConfig::default() }).await;
+    let cluster = cluster_with(RaftConfig {
+        deferral_delay: 150 * MILLI,
+        ..RaftConfig::default()
+    })
+    .await;
     let (mut shard, [_, slow]) = lead(&cluster).await;
     write(&mut shard, 10).await;
     assert!(cluster.group(slow, 1).status().last_index < shard.group.applied());
@@ -110,12 +126,19 @@ async fn the_deferred_follower_takes_over_from_one_that_is_removed() {
     shard.group.remove_member(fast).await.expect("removed");
     write(&mut shard, 10).await;
     assert!(began.elapsed() < cluster.config.heartbeat, "{:?}", began.elapsed());
-    assert_eq!(cluster.log(slow).state(1).last.map(|id| id.index), Some(shard.group.applied()));
+    assert_eq!(
+        cluster.log(slow).state(1).last.map(|id| id.index),
+        Some(shard.group.applied())
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_write_that_the_deferred_follower_lacks_survives_the_leader() {
-    let mut cluster = cluster_with(RaftConfig { deferral_delay: 150 * MILLI, ..RaftConfig::default() }).await;
+    let mut cluster = cluster_with(RaftConfig {
+        deferral_delay: 150 * MILLI,
+        ..RaftConfig::default()
+    })
+    .await;
     let (mut shard, [_, slow]) = lead(&cluster).await;
     write(&mut shard, 10).await;
     let last = shard.put(1, "last", b"1").await.expect("a decision");
@@ -128,7 +151,11 @@ async fn a_write_that_the_deferred_follower_lacks_survives_the_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn every_replica_of_the_prompt_group_follows_closely() {
-    let cluster = cluster_with(RaftConfig { prompt_group: Some(1), ..RaftConfig::default() }).await;
+    let cluster = cluster_with(RaftConfig {
+        prompt_group: Some(1),
+        ..RaftConfig::default()
+    })
+    .await;
     let (mut shard, followers) = lead(&cluster).await;
     for _ in 0..50 {
         write(&mut shard, 1).await;
@@ -155,11 +182,22 @@ async fn responses_from_before_a_read_barrier_do_not_confirm_it() {
         group.read_barrier().await
     };
     let ((), barrier) = tokio::join!(write(&mut shard, 1), barrier);
-    assert!(matches!(barrier, Err(ReadError::NoQuorum | ReadError::NotLeader { .. })), "{barrier:?}");
+    assert!(
+        matches!(barrier, Err(ReadError::NoQuorum | ReadError::NotLeader { .. })),
+        "{barrier:?}"
+    );
 }
 
 async fn cluster_with(config: RaftConfig) -> Cluster {
-    let cluster = Cluster::with_config(74, 3, RaftConfig { staging_dir: "/data/snapshots".into(), ..config }).await;
+    let cluster = Cluster::with_config(
+        74,
+        3,
+        RaftConfig {
+            staging_dir: "/data/snapshots".into(),
+            ..config
+        },
+    )
+    .await;
     cluster.create(1, extent(0, 1024), &[1, 2, 3]).await;
     cluster
 }

@@ -67,11 +67,16 @@ async fn retains_the_log_for_a_slow_replica_but_not_a_dead_one() {
 
 #[tokio::test(start_paused = true)]
 async fn a_short_absence_needs_no_snapshot() {
-    let config = RaftConfig { keep_log_bytes: 64 << 20, ..config() };
+    let config = RaftConfig {
+        keep_log_bytes: 64 << 20,
+        ..config()
+    };
     let mut cluster = Cluster::with_config(53, 3, config).await;
     cluster.create(1, extent(0, 1024), &[1, 2, 3]).await;
     let mut shard = cluster.lead(1).await;
-    let away = (1..=3).find(|node| *node != shard.group.status().leader).expect("a follower");
+    let away = (1..=3)
+        .find(|node| *node != shard.group.status().leader)
+        .expect("a follower");
     cluster.converge(1).await;
     cluster.crash(away);
     for number in 0..60u32 {
@@ -88,7 +93,11 @@ async fn a_short_absence_needs_no_snapshot() {
 async fn a_long_absence_needs_a_snapshot_only_if_the_log_is_larger_than_the_rows_or_the_limit() {
     let cases = [(100, 1 << 30, false), (50_000, 1 << 30, true), (100, 1 << 10, true)];
     for (missed_bytes, keep_log_total_bytes, needs_snapshot) in cases {
-        let config = RaftConfig { keep_log_per_stored_byte: 2, keep_log_total_bytes, ..config() };
+        let config = RaftConfig {
+            keep_log_per_stored_byte: 2,
+            keep_log_total_bytes,
+            ..config()
+        };
         let mut cluster = Cluster::with_config(55, 3, config).await;
         cluster.create(1, extent(0, 1024), &[1, 2, 3]).await;
         let mut shard = cluster.lead(1).await;
@@ -110,7 +119,11 @@ async fn a_long_absence_needs_a_snapshot_only_if_the_log_is_larger_than_the_rows
         }
         cluster.start(away).await;
         let last = cluster.converge(1).await;
-        assert_eq!(!cluster.installs().is_empty(), needs_snapshot, "{missed_bytes}, {keep_log_total_bytes}");
+        assert_eq!(
+            !cluster.installs().is_empty(),
+            needs_snapshot,
+            "{missed_bytes}, {keep_log_total_bytes}"
+        );
         sleep(Duration::from_secs(30)).await;
         for node in 1..=3 {
             let purged = cluster.log(node).state(1).purged.map_or(0, |id| id.index);
@@ -123,13 +136,27 @@ async fn a_long_absence_needs_a_snapshot_only_if_the_log_is_larger_than_the_rows
 #[tokio::test(start_paused = true)]
 async fn retains_more_of_the_log_after_a_snapshot() {
     for (allowance, is_purged) in [(0, true), (1 << 20, false)] {
-        let cluster = Cluster::with_config(54, 3, RaftConfig { keep_log_for_slow_bytes: 1, ..config() }).await;
+        let cluster = Cluster::with_config(
+            54,
+            3,
+            RaftConfig {
+                keep_log_for_slow_bytes: 1,
+                ..config()
+            },
+        )
+        .await;
         cluster.create(1, extent(0, 1024), &[1, 2, 3]).await;
         let mut shard = cluster.lead(1).await;
         let had = cluster.converge(1).await;
-        let slow = (1..=3).find(|node| *node != shard.group.status().leader).expect("a follower");
+        let slow = (1..=3)
+            .find(|node| *node != shard.group.status().leader)
+            .expect("a follower");
         cluster.node(slow).vfs.set_sync_delay(Duration::from_secs(30));
-        shard.group.inner.shared.allow_catch_up(allowance, tokio::time::Instant::now() + Duration::from_secs(60));
+        shard
+            .group
+            .inner
+            .shared
+            .allow_catch_up(allowance, tokio::time::Instant::now() + Duration::from_secs(60));
         for number in 0..80u32 {
             shard.put(1, "a", &number.to_le_bytes()).await.expect("a decision");
             sleep(Duration::from_millis(100)).await;

@@ -16,7 +16,10 @@ fn rebuild(cluster: &Cluster, staging_dir: &str) -> (Rebuild, Arc<dyn StateStore
 }
 
 fn rebuild_in(cluster: &Cluster, staging_dir: &str, store: &Arc<dyn StateStore>) -> Rebuild {
-    let mut env = Env { state: store.clone(), ..cluster.groups(1).node.env.clone() };
+    let mut env = Env {
+        state: store.clone(),
+        ..cluster.groups(1).node.env.clone()
+    };
     env.config.staging_dir = staging_dir.into();
     Rebuild::new(env).expect("a staging directory")
 }
@@ -33,9 +36,21 @@ async fn a_parent_from_before_a_split_gives_way_to_its_child() {
     early.copy(1, &current).await.expect("copied");
 
     let (number, time, mutations) = (shard.number + 1, shard.epoch.time + 1_000, put(600, "upper", b"2"));
-    let decision = Decision { number, time, meta_index: 0, feature_level: 1, mutations };
-    shard.group.split(&shard.epoch, decision, Split { child: 2, cut: 512 }).await.expect("split");
-    cluster.until("the child", |cluster| cluster.groups(1).group(2).is_some()).await;
+    let decision = Decision {
+        number,
+        time,
+        meta_index: 0,
+        feature_level: 1,
+        mutations,
+    };
+    shard
+        .group
+        .split(&shard.epoch, decision, Split { child: 2, cut: 512 })
+        .await
+        .expect("split");
+    cluster
+        .until("the child", |cluster| cluster.groups(1).group(2).is_some())
+        .await;
 
     let (late, store) = rebuild(&cluster, "/data/late");
     late.copy(1, &stale).await.expect("copied");
@@ -43,11 +58,17 @@ async fn a_parent_from_before_a_split_gives_way_to_its_child() {
     let late = rebuild_in(&cluster, "/data/restarted", &store);
     assert_eq!(late.missing(), [2]);
     late.copy(2, &current).await.expect("copied");
-    assert_eq!((late.missing(), store.get(&key(1, "lower")).expect("readable")), (vec![1], None));
+    assert_eq!(
+        (late.missing(), store.get(&key(1, "lower")).expect("readable")),
+        (vec![1], None)
+    );
     assert!(matches!(late.copy(1, &stale).await, Err(Error::Rejected(_))));
     late.copy(1, &current).await.expect("copied");
     assert!(late.missing().is_empty());
     for (slot, name, value) in [(1, "lower", b"1"), (600, "upper", b"2")] {
-        assert_eq!(store.get(&key(slot, name)).expect("readable").as_deref(), Some(&value[..]));
+        assert_eq!(
+            store.get(&key(slot, name)).expect("readable").as_deref(),
+            Some(&value[..])
+        );
     }
 }

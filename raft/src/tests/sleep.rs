@@ -14,12 +14,20 @@ const SECOND: Duration = Duration::from_secs(1);
 async fn sleeping_groups_share_one_pulse_per_peer_and_run_no_timers() {
     let cluster = Cluster::with_sleep(101, 3).await;
     for group in 1..=20_u32 {
-        cluster.create(group.into(), extent(group * 10, group * 10 + 10), &[1, 2, 3]).await;
+        cluster
+            .create(group.into(), extent(group * 10, group * 10 + 10), &[1, 2, 3])
+            .await;
     }
     let all = || (1..=20).flat_map(|group| cluster.replicas(group));
-    cluster.until("all groups to sleep", |_| all().filter(Group::is_asleep).count() == 20).await;
+    cluster
+        .until("all groups to sleep", |_| all().filter(Group::is_asleep).count() == 20)
+        .await;
     sleep(SECOND).await;
-    let appends = || (1..=20).map(|group| cluster.network.calls(Lane::Append { group })).sum::<u64>();
+    let appends = || {
+        (1..=20)
+            .map(|group| cluster.network.calls(Lane::Append { group }))
+            .sum::<u64>()
+    };
     let before = (cluster.network.calls(Lane::Control), appends());
     for _ in 0..300 {
         sleep(SECOND / 10).await;
@@ -61,11 +69,17 @@ async fn a_barrier_whose_heartbeats_are_lost_wakes_the_group() {
 #[tokio::test(start_paused = true)]
 async fn a_sleeping_group_changes_its_members_and_its_leader() {
     let (cluster, shard, [leader, one, other]) = asleep(104).await;
-    shard.group.change_voters([leader, one].into()).await.expect("two voters");
+    shard
+        .group
+        .change_voters([leader, one].into())
+        .await
+        .expect("two voters");
     cluster.until("sleep with a learner", |_| shard.group.is_asleep()).await;
     sleep(SECOND * 2).await;
     shard.group.transfer_leader(one).await.expect("a transfer");
-    cluster.until("the new leader to sleep", |cluster| cluster.group(one, 1).is_asleep()).await;
+    cluster
+        .until("the new leader to sleep", |cluster| cluster.group(one, 1).is_asleep())
+        .await;
     assert_eq!(cluster.group(other, 1).status().leader, one);
     cluster.assert_healthy();
 }
@@ -111,7 +125,9 @@ async fn a_group_is_awake_until_its_follower_is_back() {
             assert!(!shard.group.is_asleep() && !shard.group.has_contact_with(one, SECOND * 2));
         }
         cluster.start(one).await;
-        cluster.until("contact", |cluster| cluster.group(one, 1).has_quorum_contact(SECOND)).await;
+        cluster
+            .until("contact", |cluster| cluster.group(one, 1).has_quorum_contact(SECOND))
+            .await;
         cluster.converge(1).await;
         cluster.until("sleep", |_| shard.group.is_asleep()).await;
     }
@@ -130,7 +146,11 @@ async fn a_sleeping_leader_that_is_cut_off_serves_no_read_and_learns_of_its_succ
     successor.put(1, "a", b"2").await.expect("a decision");
     assert!(shard.group.confirm(&shard.epoch).await.is_err() && shard.put(1, "a", b"3").await.is_err());
     cluster.network.heal();
-    cluster.until("the old leader to follow", |_| !shard.group.leadership().borrow().is_local).await;
+    cluster
+        .until("the old leader to follow", |_| {
+            !shard.group.leadership().borrow().is_local
+        })
+        .await;
     cluster.converge(1).await;
     assert_eq!(cluster.value(leader, 1, "a"), Some(b"2".to_vec()));
 }
@@ -160,8 +180,14 @@ async fn a_leader_that_loses_its_followers_one_by_one_is_replaced_by_the_one_wit
     sleep(SECOND * 10).await;
     cluster.network.isolate(leader, &[current]);
     // No request wakes the followers.
-    cluster.until("an election", |cluster| cluster.group(current, 1).leadership().borrow().is_local).await;
-    cluster.until("the write", |cluster| cluster.value(behind, 1, "b").is_some()).await;
+    cluster
+        .until("an election", |cluster| {
+            cluster.group(current, 1).leadership().borrow().is_local
+        })
+        .await;
+    cluster
+        .until("the write", |cluster| cluster.value(behind, 1, "b").is_some())
+        .await;
     cluster.assert_healthy();
 }
 

@@ -44,32 +44,63 @@ async fn loaded(seed: u64, nodes: u64, rounds: u32) -> Cluster {
     cluster.create(1, extent(0, 1024), &[1, 2, 3]).await;
     let shard = cluster.lead(1).await;
     for round in 1..=rounds {
-        shard.propose(u64::from(round), rows(3, round)).await.expect("a decision");
+        shard
+            .propose(u64::from(round), rows(3, round))
+            .await
+            .expect("a decision");
     }
     cluster.converge(1).await;
-    cluster.until("purging", |cluster| cluster.statuses(1).iter().all(|status| status.purged_index > 5)).await;
+    cluster
+        .until("purging", |cluster| {
+            cluster.statuses(1).iter().all(|status| status.purged_index > 5)
+        })
+        .await;
     cluster
 }
 
 fn staged(cluster: &Cluster, node: u64) -> Vec<String> {
-    cluster.node(node).vfs.list(Path::new("/data/snapshots")).expect("a directory")
+    cluster
+        .node(node)
+        .vfs
+        .list(Path::new("/data/snapshots"))
+        .expect("a directory")
 }
 
 fn installs_of(cluster: &Cluster, group: GroupId) -> usize {
-    cluster.installs().iter().filter(|(installed, _)| *installed == group).count()
+    cluster
+        .installs()
+        .iter()
+        .filter(|(installed, _)| *installed == group)
+        .count()
 }
 
 /// Returns the request that opens transfer 7 of group 1.
 fn stream_open(cluster: &Cluster) -> SnapshotOpen {
-    let (vote, state) = (Some(Default::default()), Some(cluster.group(1, 1).inner.shared.applied().to_record()));
-    SnapshotOpen { transfer: 7, vote, state, extent: None, estimated_bytes: 0 }
+    let (vote, state) = (
+        Some(Default::default()),
+        Some(cluster.group(1, 1).inner.shared.applied().to_record()),
+    );
+    SnapshotOpen {
+        transfer: 7,
+        vote,
+        state,
+        extent: None,
+        estimated_bytes: 0,
+    }
 }
 
 /// Delivers a file of one chunk to that transfer.
 async fn send_file(snapshots: &Snapshots, file: u32, is_last_file: bool) -> Result<(), String> {
     let crc = crc32c::crc32c(b"rows");
     let head = Some(SnapshotFileHead { bytes: 4, crc });
-    let chunk = SnapshotChunk { transfer: 7, file, offset: 0, crc, head, is_last_file };
+    let chunk = SnapshotChunk {
+        transfer: 7,
+        file,
+        offset: 0,
+        crc,
+        head,
+        is_last_file,
+    };
     snapshots.chunk(1, chunk, Bytes::from_static(b"rows")).await
 }
 
@@ -79,8 +110,16 @@ async fn new_replica_receives_a_snapshot() {
     let mut shard = cluster.lead(1).await;
     cluster.groups(4).create_empty(1).await.expect("created");
     assert_eq!(cluster.group(4, 1).extent(), None);
-    shard.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
-    shard.group.wait_caught_up(4, 0, Duration::from_secs(30)).await.expect("caught up");
+    shard
+        .group
+        .add_learner(4, "node-4:7234".to_string())
+        .await
+        .expect("a learner");
+    shard
+        .group
+        .wait_caught_up(4, 0, Duration::from_secs(30))
+        .await
+        .expect("caught up");
     assert_eq!(installs_of(&cluster, 1), 1);
     assert_eq!(cluster.group(4, 1).extent(), cluster.group(1, 1).extent());
     shard.put(3, "after", b"1").await.expect("a decision");
@@ -95,7 +134,9 @@ async fn new_replica_receives_a_snapshot() {
 async fn snapshot_replaces_the_rows_of_a_lagging_replica() {
     let mut cluster = loaded(42, 3, 3).await;
     let shard = cluster.lead(1).await;
-    let away = (1..=3).find(|node| *node != shard.group.status().leader).expect("a follower");
+    let away = (1..=3)
+        .find(|node| *node != shard.group.status().leader)
+        .expect("a follower");
     cluster.crash(away);
     let mut number = 0;
     for round in 100..110u32 {
@@ -104,8 +145,15 @@ async fn snapshot_replaces_the_rows_of_a_lagging_replica() {
     }
     let mut batch = BatchBuilder::new();
     batch.delete(&key(3, "0001-0001"));
-    shard.propose(number + 1, batch.finish().expect("small")).await.expect("a decision");
-    cluster.until("purging", |_| shard.group.status().purged_index + 3 > shard.group.applied()).await;
+    shard
+        .propose(number + 1, batch.finish().expect("small"))
+        .await
+        .expect("a decision");
+    cluster
+        .until("purging", |_| {
+            shard.group.status().purged_index + 3 > shard.group.applied()
+        })
+        .await;
     cluster.start(away).await;
     cluster.converge(1).await;
     assert_eq!(installs_of(&cluster, 1), 1);
@@ -126,12 +174,22 @@ async fn partial_snapshot_is_discarded_on_restart() {
     for _ in 0..2 {
         let before = cluster.network.calls(Lane::Snapshot);
         if shard.group.members().len() == 3 {
-            shard.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
+            shard
+                .group
+                .add_learner(4, "node-4:7234".to_string())
+                .await
+                .expect("a learner");
         }
-        cluster.until("chunks", |cluster| cluster.network.calls(Lane::Snapshot) > before + 20).await;
+        cluster
+            .until("chunks", |cluster| cluster.network.calls(Lane::Snapshot) > before + 20)
+            .await;
         assert_ne!(staged(&cluster, 4), Vec::<String>::new());
         cluster.restart(4).await;
-        assert_eq!(cluster.group(4, 1).applied(), 0, "a partial snapshot must not be installed");
+        assert_eq!(
+            cluster.group(4, 1).applied(),
+            0,
+            "a partial snapshot must not be installed"
+        );
         assert_eq!(cluster.value(4, 3, "0001-0001"), None);
     }
     assert_eq!(installs_of(&cluster, 1), 0);
@@ -148,12 +206,20 @@ async fn rejects_a_snapshot_that_overlaps_another_group() {
     let shard = cluster.lead(1).await;
     cluster.create(2, extent(1000, 1024), &[4]).await;
     cluster.groups(4).create_empty(1).await.expect("created");
-    shard.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
+    shard
+        .group
+        .add_learner(4, "node-4:7234".to_string())
+        .await
+        .expect("a learner");
     sleep(Duration::from_secs(20)).await;
     assert_eq!(installs_of(&cluster, 1), 0);
     assert_eq!(cluster.group(4, 1).applied(), 0);
     cluster.groups(4).remove(2).await.expect("removed");
-    shard.group.wait_caught_up(4, 0, Duration::from_secs(30)).await.expect("caught up");
+    shard
+        .group
+        .wait_caught_up(4, 0, Duration::from_secs(30))
+        .await
+        .expect("caught up");
     cluster.assert_healthy();
 }
 
@@ -164,12 +230,21 @@ async fn transfer_resumes_after_lost_requests_and_lost_responses() {
     let leader = shard.group.status().leader;
     cluster.groups(4).create_empty(1).await.expect("created");
     cluster.network.set_loss_and_delay(0, 20);
-    shard.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
+    shard
+        .group
+        .add_learner(4, "node-4:7234".to_string())
+        .await
+        .expect("a learner");
     let mut transfer = None;
     for (from, to) in [(leader, 4), (4, leader)] {
         let before = cluster.network.calls(Lane::Snapshot);
-        cluster.until("chunks", |cluster| cluster.network.calls(Lane::Snapshot) > before + 30).await;
-        assert_eq!(*transfer.get_or_insert_with(|| staged(&cluster, 4)), staged(&cluster, 4));
+        cluster
+            .until("chunks", |cluster| cluster.network.calls(Lane::Snapshot) > before + 30)
+            .await;
+        assert_eq!(
+            *transfer.get_or_insert_with(|| staged(&cluster, 4)),
+            staged(&cluster, 4)
+        );
         cluster.network.cut(from, to);
         sleep(Duration::from_secs(25)).await;
         let exported = Path::new("/data/snapshots").join(&staged(&cluster, leader)[0]);
@@ -188,7 +263,9 @@ async fn transfer_resumes_after_lost_requests_and_lost_responses() {
 async fn distant_receiver_gets_several_chunks_per_round_trip() {
     let (chunks, round_trip) = (144, Duration::from_millis(80));
     let (cluster, began) = (distant_learner().await, Instant::now());
-    cluster.until("the installation", |cluster| installs_of(cluster, 1) == 1).await;
+    cluster
+        .until("the installation", |cluster| installs_of(cluster, 1) == 1)
+        .await;
     assert!(began.elapsed() < round_trip * chunks / 3, "{:?}", began.elapsed());
     cluster.converge(1).await;
 }
@@ -196,12 +273,16 @@ async fn distant_receiver_gets_several_chunks_per_round_trip() {
 #[tokio::test(start_paused = true)]
 async fn transfer_resumes_after_a_loss_within_a_window() {
     let cluster = distant_learner().await;
-    cluster.until("chunks", |cluster| cluster.network.calls(Lane::Snapshot) > 30).await;
+    cluster
+        .until("chunks", |cluster| cluster.network.calls(Lane::Snapshot) > 30)
+        .await;
     let transfer = staged(&cluster, 4);
     cluster.network.isolate(4, &[1, 2, 3]);
     sleep(Duration::from_millis(200)).await;
     cluster.network.heal();
-    cluster.until("more chunks", |cluster| cluster.network.calls(Lane::Snapshot) > 80).await;
+    cluster
+        .until("more chunks", |cluster| cluster.network.calls(Lane::Snapshot) > 80)
+        .await;
     assert_eq!(staged(&cluster, 4), transfer);
     cluster.converge(1).await;
     assert_eq!(installs_of(&cluster, 1), 1);
@@ -215,7 +296,13 @@ async fn distant_learner() -> Cluster {
         cluster.network.set_distance(node, 4, Duration::from_millis(80));
     }
     cluster.groups(4).create_empty(1).await.expect("created");
-    cluster.lead(1).await.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
+    cluster
+        .lead(1)
+        .await
+        .group
+        .add_learner(4, "node-4:7234".to_string())
+        .await
+        .expect("a learner");
     cluster
 }
 
@@ -226,8 +313,14 @@ async fn sender_gives_up_on_a_dead_receiver() {
     let leader = shard.group.status().leader;
     cluster.groups(4).create_empty(1).await.expect("created");
     cluster.network.set_loss_and_delay(0, 20);
-    shard.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
-    cluster.until("chunks", |cluster| cluster.network.calls(Lane::Snapshot) > 20).await;
+    shard
+        .group
+        .add_learner(4, "node-4:7234".to_string())
+        .await
+        .expect("a learner");
+    cluster
+        .until("chunks", |cluster| cluster.network.calls(Lane::Snapshot) > 20)
+        .await;
     cluster.crash(4);
     sleep(Duration::from_secs(90)).await;
     assert_eq!(staged(&cluster, leader), Vec::<String>::new());
@@ -267,7 +360,12 @@ async fn transfer_pauses_only_while_the_group_is_busy_and_the_log_is_short() {
     let link = cluster.group(1, 1).inner.link.clone();
     let _permit = link.snapshots.sends.acquire().await.expect("a permit");
     let (mut throttle, took) = (Throttle::new(&link), Duration::from_secs(1));
-    for (appended, expected) in [(0, Duration::ZERO), (1, took), (0, Duration::ZERO), (1 << 30, Duration::ZERO)] {
+    for (appended, expected) in [
+        (0, Duration::ZERO),
+        (1, took),
+        (0, Duration::ZERO),
+        (1 << 30, Duration::ZERO),
+    ] {
         link.shared.count_appended(appended);
         let began = Instant::now();
         throttle.pause(took).await;
@@ -283,20 +381,34 @@ async fn transfer_pauses_only_while_the_group_is_busy_and_the_log_is_short() {
 async fn receiver_abandons_a_transfer_before_its_disk_is_full() {
     let cluster = loaded(51, 4, 5).await;
     let (snapshots, vfs) = (&cluster.groups(4).node.snapshots, &cluster.node(4).vfs);
-    let refused = snapshots.open(1, &SnapshotOpen { estimated_bytes: 1 << 50, ..stream_open(&cluster) });
+    let refused = snapshots.open(
+        1,
+        &SnapshotOpen {
+            estimated_bytes: 1 << 50,
+            ..stream_open(&cluster)
+        },
+    );
     assert!(refused.is_err_and(|reason| reason.contains("more free disk space")));
     snapshots.open(1, &stream_open(&cluster)).expect("opened");
     send_file(snapshots, 0, false).await.expect("the first file");
     let space = vfs.space(Path::new("/data/snapshots")).expect("a directory");
     vfs.set_capacity(space.total - space.free + 100);
-    assert_eq!(send_file(snapshots, 1, true).await, Err("not enough disk space to receive a snapshot".to_string()));
+    assert_eq!(
+        send_file(snapshots, 1, true).await,
+        Err("not enough disk space to receive a snapshot".to_string())
+    );
     assert_eq!(staged(&cluster, 4), Vec::<String>::new());
 }
 
 #[tokio::test(start_paused = true)]
 async fn replicas_are_created_and_removed_only_if_the_disk_can_take_a_flush() {
     let cluster = Cluster::of_three(54).await;
-    cluster.lead(1).await.put(3, "unflushed", &[1; ROW]).await.expect("a decision");
+    cluster
+        .lead(1)
+        .await
+        .put(3, "unflushed", &[1; ROW])
+        .await
+        .expect("a decision");
     cluster.converge(1).await;
     let (groups, vfs) = (cluster.groups(3), &cluster.node(3).vfs);
     let space = vfs.space(Path::new("/data")).expect("a directory");
@@ -315,13 +427,23 @@ async fn lost_response_to_an_installation_costs_no_second_transfer() {
     let shard = cluster.lead(1).await;
     cluster.groups(4).create_empty(1).await.expect("created");
     cluster.network.delay_responses(4, Duration::from_millis(100));
-    shard.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
-    cluster.until("the installation", |cluster| installs_of(cluster, 1) == 1).await;
+    shard
+        .group
+        .add_learner(4, "node-4:7234".to_string())
+        .await
+        .expect("a learner");
+    cluster
+        .until("the installation", |cluster| installs_of(cluster, 1) == 1)
+        .await;
     let before = cluster.network.calls(Lane::Snapshot);
     cluster.network.cut(4, shard.group.status().leader);
     sleep(Duration::from_secs(1)).await;
     cluster.network.heal();
-    shard.group.wait_caught_up(4, 0, cluster.config.snapshot_install_timeout * 2).await.expect("caught up");
+    shard
+        .group
+        .wait_caught_up(4, 0, cluster.config.snapshot_install_timeout * 2)
+        .await
+        .expect("caught up");
     assert_eq!(cluster.network.calls(Lane::Snapshot), before + 1);
     cluster.assert_healthy();
 }
@@ -333,10 +455,18 @@ async fn snapshot_that_waits_for_its_turn_does_not_retain_the_log() {
     let link = shard.group.inner.link.clone();
     let permits = link.snapshots.sends.acquire_many(2).await.expect("all permits");
     cluster.groups(4).create_empty(1).await.expect("created");
-    shard.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
-    cluster.until("an attempt", |_| link.shared.kept_after().is_some()).await;
+    shard
+        .group
+        .add_learner(4, "node-4:7234".to_string())
+        .await
+        .expect("a learner");
+    cluster
+        .until("an attempt", |_| link.shared.kept_after().is_some())
+        .await;
     let index = shard.put(3, "later", b"1").await.expect("a decision").index;
-    cluster.until("a later attempt", |_| link.shared.kept_after() >= Some(index)).await;
+    cluster
+        .until("a later attempt", |_| link.shared.kept_after() >= Some(index))
+        .await;
     drop(permits);
     cluster.converge(1).await;
     cluster.assert_healthy();

@@ -18,19 +18,33 @@ const HALF: Split = Split { child: 2, cut: 512 };
 /// Splits with a decision that writes one row to the child's first slot.
 async fn split(shard: &Driver, split: Split) -> Result<Applied, ProposeError> {
     let (number, mutations) = (shard.number + 1, put(512, "copied", b"1"));
-    let decision = Decision { number, time: shard.epoch.time + 1_000, meta_index: 7, feature_level: 1, mutations };
+    let decision = Decision {
+        number,
+        time: shard.epoch.time + 1_000,
+        meta_index: 7,
+        feature_level: 1,
+        mutations,
+    };
     shard.group.split(&shard.epoch, decision, split).await
 }
 
 fn slots_of(cluster: &Cluster, node: NodeId, group: GroupId) -> Option<(u32, u32)> {
-    cluster.groups(node).group(group)?.extent().map(|extent| (extent.first_slot, extent.end_slot))
+    cluster
+        .groups(node)
+        .group(group)?
+        .extent()
+        .map(|extent| (extent.first_slot, extent.end_slot))
 }
 
 async fn wait_for_halves(cluster: &Cluster, nodes: &[NodeId]) {
     let has_both = |cluster: &Cluster, node: NodeId| {
         slots_of(cluster, node, 1) == Some((0, 512)) && slots_of(cluster, node, 2) == Some((512, 1024))
     };
-    cluster.until("both halves", |cluster| nodes.iter().all(|node| has_both(cluster, *node))).await;
+    cluster
+        .until("both halves", |cluster| {
+            nodes.iter().all(|node| has_both(cluster, *node))
+        })
+        .await;
 }
 
 fn follower(shard: &Driver) -> NodeId {
@@ -43,7 +57,14 @@ async fn a_proposal_waits_for_a_slow_apply_but_not_for_a_hung_one() {
     for (seconds, outcome) in [(20, Ok(())), (40, Err(ProposeError::Unknown))] {
         let cluster = Cluster::of_three(200).await;
         let shard = cluster.lead(1).await;
-        let lock = cluster.groups(shard.group.status().leader).node.snapshots.splits.group_rows.lock().await;
+        let lock = cluster
+            .groups(shard.group.status().leader)
+            .node
+            .snapshots
+            .splits
+            .group_rows
+            .lock()
+            .await;
         let release = async move {
             sleep(Duration::from_secs(seconds)).await;
             drop(lock);
@@ -61,14 +82,29 @@ async fn each_half_writes_only_its_own_slots() {
     let began = Instant::now();
     split(&shard, HALF).await.expect("split");
     let mut child = cluster.lead(2).await;
-    assert!(began.elapsed() < Duration::from_millis(250), "the child waited for an election timeout");
+    assert!(
+        began.elapsed() < Duration::from_millis(250),
+        "the child waited for an election timeout"
+    );
     assert_eq!(child.group.status().leader, leader);
     assert_eq!((child.epoch.time, child.group.cursor().meta_index), (1_000, 7));
-    assert_eq!((shard.group.status().generation, child.group.status().generation), (2, 2));
+    assert_eq!(
+        (shard.group.status().generation, child.group.status().generation),
+        (2, 2)
+    );
 
     assert!(shard.group.confirm(&shard.epoch).await.is_err());
-    let late = Decision { number: 3, time: 2_000, meta_index: 0, feature_level: 1, mutations: put(1, "a", b"2") };
-    assert_eq!(shard.group.propose(&shard.epoch, late).await, Err(ProposeError::Rejected));
+    let late = Decision {
+        number: 3,
+        time: 2_000,
+        meta_index: 0,
+        feature_level: 1,
+        mutations: put(1, "a", b"2"),
+    };
+    assert_eq!(
+        shard.group.propose(&shard.epoch, late).await,
+        Err(ProposeError::Rejected)
+    );
     let mut parent = cluster.lead(1).await;
     parent.put(511, "a", b"3").await.expect("its own slot");
     assert_eq!(parent.put(512, "a", b"4").await, Err(ProposeError::Rejected));
@@ -87,13 +123,19 @@ async fn a_child_needs_only_one_election_although_votes_sync_slowly() {
     let cluster = Cluster::of_three(234).await;
     let shard = cluster.lead(1).await;
     for node in 1..=3 {
-        cluster.network.set_distance(node, node % 3 + 1, Duration::from_millis(2));
+        cluster
+            .network
+            .set_distance(node, node % 3 + 1, Duration::from_millis(2));
         cluster.node(node).vfs.set_sync_delay(Duration::from_millis(20));
     }
     split(&shard, HALF).await.expect("split");
     cluster.lead(2).await;
     sleep(Duration::from_secs(1)).await;
-    assert!(cluster.statuses(2).iter().all(|status| status.term == 2), "{:?}", cluster.statuses(2));
+    assert!(
+        cluster.statuses(2).iter().all(|status| status.term == 2),
+        "{:?}",
+        cluster.statuses(2)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -103,7 +145,10 @@ async fn an_invalid_split_changes_nothing() {
     for (child, cut) in [(2, 0), (2, 1024), (1, 512)] {
         assert_eq!(split(&shard, Split { child, cut }).await, Err(ProposeError::Rejected));
     }
-    shard.put(1023, "a", b"1").await.expect("the epoch and the slots are unchanged");
+    shard
+        .put(1023, "a", b"1")
+        .await
+        .expect("the epoch and the slots are unchanged");
     assert!(cluster.replicas(2).is_empty());
 }
 
@@ -112,24 +157,53 @@ async fn a_replay_narrows_its_extent_and_names_the_start_of_the_child() {
     let cluster = Cluster::of_three(203).await;
     let shard = cluster.lead(1).await;
     let at = split(&shard, HALF).await.expect("split").index;
-    cluster.lead(1).await.put(600, "a", b"1").await.expect_err("the child's slot");
+    cluster
+        .lead(1)
+        .await
+        .put(600, "a", b"1")
+        .await
+        .expect_err("the child's slot");
     let mut child = cluster.lead(2).await;
     child.put(600, "a", b"2").await.expect("applied");
 
-    let whole = record::Extent { group_id: 1, ..extent(0, 1024) };
+    let whole = record::Extent {
+        group_id: 1,
+        ..extent(0, 1024)
+    };
     let (mut replay, mut start) = (Replay::new(&whole, 1, record::Cursor::default(), 1), None);
-    for entry in shard.group.applied_entries(1, u64::MAX, usize::MAX).await.expect("read").expect("kept") {
+    for entry in shard
+        .group
+        .applied_entries(1, u64::MAX, usize::MAX)
+        .await
+        .expect("read")
+        .expect("kept")
+    {
         let rows = replay.apply(entry).expect("readable").len();
-        assert_eq!((rows == 1, replay.child().is_some()), (replay.index() == at, replay.index() == at));
+        assert_eq!(
+            (rows == 1, replay.child().is_some()),
+            (replay.index() == at, replay.index() == at)
+        );
         start = start.or(replay.child());
     }
-    assert_eq!((Some(replay.extent()), replay.cursor()), (shard.group.extent(), shard.group.cursor()));
+    assert_eq!(
+        (Some(replay.extent()), replay.cursor()),
+        (shard.group.extent(), shard.group.cursor())
+    );
     let start = start.expect("a child");
     let mut replay = Replay::new(&start.extent, start.index, start.cursor, 1);
-    for entry in child.group.applied_entries(start.index, u64::MAX, usize::MAX).await.expect("read").expect("kept") {
+    for entry in child
+        .group
+        .applied_entries(start.index, u64::MAX, usize::MAX)
+        .await
+        .expect("read")
+        .expect("kept")
+    {
         replay.apply(entry).expect("readable");
     }
-    assert_eq!((Some(replay.extent()), replay.cursor()), (child.group.extent(), child.group.cursor()));
+    assert_eq!(
+        (Some(replay.extent()), replay.cursor()),
+        (child.group.extent(), child.group.cursor())
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -161,7 +235,10 @@ async fn survives_a_crash_of_all_nodes_at_any_time() {
         cluster.lead(2).await;
         cluster.converge(2).await;
         for (slot, name) in [(512, "copied"), (600, "a"), (600, "b")] {
-            assert!(cluster.value(1, slot, name).is_some(), "row {name} after a crash at {millis} ms");
+            assert!(
+                cluster.value(1, slot, name).is_some(),
+                "row {name} after a crash at {millis} ms"
+            );
         }
         cluster.assert_healthy();
     }
@@ -172,9 +249,15 @@ async fn an_empty_child_is_adopted_and_keeps_its_vote() {
     let cluster = Cluster::of_three(204).await;
     let shard = cluster.lead(1).await;
     let node = follower(&shard);
-    let promised = record::Vote { term: 9, node_id: 3, committed: false };
+    let promised = record::Vote {
+        term: 9,
+        node_id: 3,
+        committed: false,
+    };
     let bytes = prost::Message::encode_to_vec(&promised).into();
-    crate::groups::wait_for(|done| cluster.log(node).save_vote(2, bytes, done)).await.expect("saved");
+    crate::groups::wait_for(|done| cluster.log(node).save_vote(2, bytes, done))
+        .await
+        .expect("saved");
     let empty = cluster.groups(node).create_empty(2).await.expect("created");
     split(&shard, HALF).await.expect("split");
     wait_for_halves(&cluster, &[1, 2, 3]).await;
@@ -205,7 +288,10 @@ async fn a_start_that_replays_a_split_into_an_empty_child_waits_for_room_to_flus
 
     cluster.restart(1).await;
     cluster.lead(1).await;
-    assert_eq!((slots_of(&cluster, 1, 1), slots_of(&cluster, 1, 2)), (Some((0, 512)), None));
+    assert_eq!(
+        (slots_of(&cluster, 1, 1), slots_of(&cluster, 1, 2)),
+        (Some((0, 512)), None)
+    );
     vfs.set_capacity(space.total);
     wait_for_halves(&cluster, &[1]).await;
     cluster.assert_healthy();
@@ -222,7 +308,10 @@ async fn a_removed_child_does_not_return_after_a_restart() {
     cluster.groups(node).remove(2).await.expect("removed");
     cluster.restart(node).await;
     cluster.converge(1).await;
-    assert_eq!((slots_of(&cluster, node, 1), slots_of(&cluster, node, 2)), (Some((0, 512)), None));
+    assert_eq!(
+        (slots_of(&cluster, node, 1), slots_of(&cluster, node, 2)),
+        (Some((0, 512)), None)
+    );
     assert_eq!(cluster.value(node, 512, "copied"), None);
     cluster.assert_healthy();
 }
@@ -246,7 +335,10 @@ async fn a_late_child_on_a_node_that_it_has_left_disturbs_neither_half() {
     cluster.groups(away).remove(2).await.expect("removed");
     cluster.lead(1).await.put(1, "a", b"2").await.expect("applied");
     cluster.converge(1).await;
-    assert_eq!((cluster.value(away, 1, "a"), cluster.value(away, 512, "copied")), (Some(b"2".to_vec()), None));
+    assert_eq!(
+        (cluster.value(away, 1, "a"), cluster.value(away, 512, "copied")),
+        (Some(b"2".to_vec()), None)
+    );
     cluster.assert_healthy();
 }
 
@@ -294,9 +386,14 @@ async fn a_snapshot_of_the_parent_releases_and_clears_the_slots_of_the_child() {
     }
 
     cluster.start(away).await;
-    cluster.until("a snapshot", |cluster| slots_of(cluster, away, 1) == Some((0, 512))).await;
+    cluster
+        .until("a snapshot", |cluster| slots_of(cluster, away, 1) == Some((0, 512)))
+        .await;
     cluster.restart(away).await;
-    assert_eq!((slots_of(&cluster, away, 2), cluster.value(away, 600, "a")), (None, None));
+    assert_eq!(
+        (slots_of(&cluster, away, 2), cluster.value(away, 600, "a")),
+        (None, None)
+    );
     cluster.groups(away).create_empty(2).await.expect("created");
     wait_for_halves(&cluster, &[away]).await;
     assert_eq!(cluster.value(away, 600, "a"), Some(b"new".to_vec()));
@@ -314,7 +411,10 @@ async fn a_snapshot_of_the_child_waits_for_the_parent() {
     split(&shard, HALF).await.expect("split");
     cluster.lead(2).await.put(600, "a", b"1").await.expect("applied");
     sleep(Duration::from_secs(5)).await;
-    assert_eq!((slots_of(&cluster, lagging, 1), slots_of(&cluster, lagging, 2)), (Some((0, 1024)), None));
+    assert_eq!(
+        (slots_of(&cluster, lagging, 1), slots_of(&cluster, lagging, 2)),
+        (Some((0, 1024)), None)
+    );
 
     cluster.group(lagging, 1).refuse_entries(false);
     wait_for_halves(&cluster, &[lagging]).await;
@@ -330,7 +430,11 @@ async fn a_split_waits_for_the_gate_and_a_cut_that_includes_it_lacks_the_slots_o
     let group = shard.group.clone();
     group.close_gate(7, Duration::from_secs(1)).expect("closed");
     let mut proposal = Box::pin(split(&shard, HALF));
-    assert!(tokio::time::timeout(Duration::from_millis(200), &mut proposal).await.is_err());
+    assert!(
+        tokio::time::timeout(Duration::from_millis(200), &mut proposal)
+            .await
+            .is_err()
+    );
     group.open_gate(7).expect("a known pause");
     assert!((&mut proposal).now_or_never().is_none());
     group.close_gate(8, Duration::from_secs(1)).expect("closed");
@@ -348,7 +452,14 @@ async fn a_sleeping_group_splits_at_once_and_both_halves_sleep() {
     let began = Instant::now();
     split(&shard, HALF).await.expect("split");
     let child = cluster.lead(2).await;
-    assert!(began.elapsed() < Duration::from_millis(250), "the child waited for an election timeout");
-    cluster.until("both halves to sleep", |_| shard.group.is_asleep() && child.group.is_asleep()).await;
+    assert!(
+        began.elapsed() < Duration::from_millis(250),
+        "the child waited for an election timeout"
+    );
+    cluster
+        .until("both halves to sleep", |_| {
+            shard.group.is_asleep() && child.group.is_asleep()
+        })
+        .await;
     cluster.assert_healthy();
 }

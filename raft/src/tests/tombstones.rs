@@ -17,14 +17,21 @@ fn followers(leader: NodeId) -> (NodeId, NodeId) {
 }
 
 fn vote(cluster: &Cluster, node: NodeId) -> Option<Vote> {
-    cluster.log(node).state(1).vote.map(|bytes| decode_vote(bytes).expect("a vote"))
+    cluster
+        .log(node)
+        .state(1)
+        .vote
+        .map(|bytes| decode_vote(bytes).expect("a vote"))
 }
 
 /// Asserts that the running nodes elect no leader, then starts `intact`, which has all entries.
 async fn assert_no_leader_until(cluster: &mut Cluster, intact: NodeId) {
     let since = Instant::now();
     while since.elapsed() < ELECTIONS {
-        let leads = cluster.replicas(1).iter().any(|replica| replica.leadership().borrow().is_local);
+        let leads = cluster
+            .replicas(1)
+            .iter()
+            .any(|replica| replica.leadership().borrow().is_local);
         assert!(!leads, "a leader was elected without the committed entries");
         sleep(Duration::from_millis(100)).await;
     }
@@ -40,11 +47,22 @@ async fn a_re_added_replica_elects_no_leader_that_lacks_what_it_acknowledged() {
         let leader = shard.group.status().leader;
         let (lagging, moved) = followers(leader);
         cluster.crash(lagging);
-        shard.put(1, "a", b"1").await.expect("committed by the leader and the replica that moves");
+        shard
+            .put(1, "a", b"1")
+            .await
+            .expect("committed by the leader and the replica that moves");
         cluster.add_node(4).await;
         cluster.groups(4).create_empty(1).await.expect("created");
-        shard.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
-        shard.group.wait_caught_up(4, 0, Duration::from_secs(10)).await.expect("caught up");
+        shard
+            .group
+            .add_learner(4, "node-4:7234".to_string())
+            .await
+            .expect("a learner");
+        shard
+            .group
+            .wait_caught_up(4, 0, Duration::from_secs(10))
+            .await
+            .expect("caught up");
         shard.group.change_voters((1..=4).collect()).await.expect("four voters");
         shard.group.remove_member(moved).await.expect("removed");
         let promised = vote(&cluster, moved).expect("it followed the leader").leader_id;
@@ -65,7 +83,11 @@ async fn a_re_added_replica_elects_no_leader_that_lacks_what_it_acknowledged() {
 
         cluster.start(4).await;
         let shard = cluster.lead(1).await;
-        shard.group.add_learner(moved, format!("node-{moved}:7234")).await.expect("a learner");
+        shard
+            .group
+            .add_learner(moved, format!("node-{moved}:7234"))
+            .await
+            .expect("a learner");
         cluster.converge(1).await;
         for node in 1..=4 {
             assert_eq!(cluster.value(node, 1, "a"), Some(b"1".to_vec()), "node {node}");
@@ -84,11 +106,16 @@ async fn a_replica_that_lost_entries_neither_votes_nor_campaigns_without_them_af
     cluster.crash(lagging);
     let older = cluster.node(victim).vfs.fork(1);
     older.crash();
-    shard.put(1, "a", b"1").await.expect("committed by the leader and the victim");
+    shard
+        .put(1, "a", b"1")
+        .await
+        .expect("committed by the leader and the victim");
     cluster.crash(victim);
     cluster.nodes.get_mut(&victim).expect("a node").vfs = older;
     cluster.start(victim).await;
-    cluster.until("a suspension", |cluster| cluster.group(victim, 1).is_suspended()).await;
+    cluster
+        .until("a suspension", |cluster| cluster.group(victim, 1).is_suspended())
+        .await;
     sleep(Duration::from_secs(1)).await;
 
     drop(shard);

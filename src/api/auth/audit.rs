@@ -160,8 +160,13 @@ impl AuditLog {
     /// The file cannot be opened.
     pub fn open(destination: Option<&AuditDestination>, clock: Arc<dyn Clock>) -> anyhow::Result<Self> {
         let dropped = Arc::<Dropped>::default();
-        let file = destination.map(|it| AuditFile::open(&it.path, it.bytes_max, Arc::clone(&dropped))).transpose()?;
-        let (is_logged, removals) = (destination.is_none_or(|it| it.is_also_logged), removals::State::default());
+        let file = destination
+            .map(|it| AuditFile::open(&it.path, it.bytes_max, Arc::clone(&dropped)))
+            .transpose()?;
+        let (is_logged, removals) = (
+            destination.is_none_or(|it| it.is_also_logged),
+            removals::State::default(),
+        );
         let rates = [
             (Lane::SignIn, SIGN_INS_PER_SECOND),
             (Lane::DeniedAuthenticated, DENIALS_PER_SECOND),
@@ -226,10 +231,16 @@ impl AuditLog {
         }
         let call = self.next_calls(1);
         let records = self.describe_whole(&Event { call, ..event });
-        self.write_synced(&records, tenant.is_none()).await.map(|()| call).map_err(|reason| {
-            metrics::counter!("audit_calls_refused", "reason" => "write_failed").increment(1);
-            reply::plain(code::UNAVAILABLE, format!("this node cannot write its audit log: {reason}"))
-        })
+        self.write_synced(&records, tenant.is_none())
+            .await
+            .map(|()| call)
+            .map_err(|reason| {
+                metrics::counter!("audit_calls_refused", "reason" => "write_failed").increment(1);
+                reply::plain(
+                    code::UNAVAILABLE,
+                    format!("this node cannot write its audit log: {reason}"),
+                )
+            })
     }
 
     async fn throttle(&self, tenant: u64) -> Result<(), Rejection> {
@@ -239,12 +250,20 @@ impl AuditLog {
             if tenants.len() > TENANTS_MAX {
                 tenants.retain(|_, rate| rate.delay(now).is_some());
             }
-            Arc::clone(tenants.entry(tenant).or_insert_with(|| Arc::new(new(now).with_burst(BURST_RECORDS))))
+            Arc::clone(
+                tenants
+                    .entry(tenant)
+                    .or_insert_with(|| Arc::new(new(now).with_burst(BURST_RECORDS))),
+            )
         };
         if rate.delay(now).is_some_and(|delay| delay > THROTTLE_TIME_MAX) {
             metrics::counter!("audit_calls_refused", "reason" => "rate_limited").increment(1);
             let message = format!("a node takes {TENANT_CALLS_PER_SECOND} audited calls per second from each tenant");
-            return Err(reply::exhausted(ResourceExhaustedCause::RpsLimit, ResourceExhaustedScope::Namespace, message));
+            return Err(reply::exhausted(
+                ResourceExhaustedCause::RpsLimit,
+                ResourceExhaustedScope::Namespace,
+                message,
+            ));
         }
         rate.acquire().await;
         Ok(())
@@ -252,7 +271,11 @@ impl AuditLog {
 
     pub(super) fn record(&self, event: &Event<'_>) {
         let lane = Lane::of(event);
-        if self.rates.get(&lane).is_some_and(|rate| rate.take(Instant::now()).is_err()) {
+        if self
+            .rates
+            .get(&lane)
+            .is_some_and(|rate| rate.take(Instant::now()).is_err())
+        {
             return self.dropped.count(lane, "rate_limited", 0);
         }
         self.write(lane, &self.describe(event));
@@ -279,9 +302,14 @@ impl AuditLog {
             }
             Ok(())
         };
-        let written = timeout(WRITE_TIMEOUT, write).await.unwrap_or_else(|_| Err("it is too slow".to_owned()));
+        let written = timeout(WRITE_TIMEOUT, write)
+            .await
+            .unwrap_or_else(|_| Err("it is too slow".to_owned()));
         written.inspect_err(|reason| self.set_failing(reason))?;
-        records.iter().filter(|_| self.is_logged).for_each(|record| record.log(Lane::Calls));
+        records
+            .iter()
+            .filter(|_| self.is_logged)
+            .for_each(|record| record.log(Lane::Calls));
         Ok(())
     }
 
@@ -296,8 +324,15 @@ impl AuditLog {
         for (field, text) in event.whole_fields() {
             let mut parts = parts(text).map(|part| (*field, part.to_owned()));
             first.ids.extend(parts.next());
-            let continued = Event { outcome: Outcome::Continued, ids: &[], ..*event };
-            rest.extend(parts.map(|part| Record { ids: [part].into(), ..self.describe(&continued) }));
+            let continued = Event {
+                outcome: Outcome::Continued,
+                ids: &[],
+                ..*event
+            };
+            rest.extend(parts.map(|part| Record {
+                ids: [part].into(),
+                ..self.describe(&continued)
+            }));
         }
         std::iter::once(first).chain(rest).collect()
     }
@@ -317,7 +352,10 @@ impl AuditLog {
                 .iter()
                 .map(|(field, id)| (*field, bounded(id, ID_BYTES_MAX).replace(char::is_control, "?")))
                 .collect(),
-            caller: event.claims.map(|claims| bounded(&claims.subject, NAME_BYTES_MAX)).unwrap_or_default(),
+            caller: event
+                .claims
+                .map(|claims| bounded(&claims.subject, NAME_BYTES_MAX))
+                .unwrap_or_default(),
             auth: event.claims.map_or("none", |claims| claims.method),
             remote: event.remote.map(|address| address.to_string()).unwrap_or_default(),
             reason: event.reason.to_owned(),
@@ -339,7 +377,10 @@ pub(super) fn bounded(text: &str, bytes_max: usize) -> String {
 fn parts(mut text: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         let (head, tail) = text.split_at(text.floor_char_boundary(PART_BYTES_MAX));
-        let find = |separator: char| head.rfind(separator).filter(|at| !tail.is_empty() && *at > PART_BYTES_MAX / 2);
+        let find = |separator: char| {
+            head.rfind(separator)
+                .filter(|at| !tail.is_empty() && *at > PART_BYTES_MAX / 2)
+        };
         let (part, rest) = text.split_at(find(',').or_else(|| find(' ')).map_or(head.len(), |at| at + 1));
         text = rest;
         (!part.is_empty()).then_some(part)
@@ -413,6 +454,10 @@ impl Record {
                 )
             };
         }
-        if lane.is_denial() { log!(warn, "call denied") } else { log!(info, "administrative call") }
+        if lane.is_denial() {
+            log!(warn, "call denied")
+        } else {
+            log!(info, "administrative call")
+        }
     }
 }

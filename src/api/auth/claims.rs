@@ -24,9 +24,11 @@ impl Roles {
 
     /// Returns these roles, and all that they include.
     pub fn with_included(mut self) -> Self {
-        for (role, included) in
-            [(Self::ADMIN, Self::WRITE), (Self::WRITE, Self::READ | Self::TASKS), (Self::READ, Self::METRICS)]
-        {
+        for (role, included) in [
+            (Self::ADMIN, Self::WRITE),
+            (Self::WRITE, Self::READ | Self::TASKS),
+            (Self::READ, Self::METRICS),
+        ] {
             if self.contains(role) {
                 self = self | included;
             }
@@ -37,7 +39,11 @@ impl Roles {
     /// Returns as much of these roles as `cap` allows.
     pub fn within(self, cap: Self) -> Self {
         let cap = cap.with_included();
-        if cap.contains(self) { self } else { Self(self.with_included().0 & cap.0) }
+        if cap.contains(self) {
+            self
+        } else {
+            Self(self.with_included().0 & cap.0)
+        }
     }
 
     /// Returns whether every role in `other` is in this set.

@@ -27,7 +27,9 @@ impl Authorizer for DefaultAuthorizer {
 }
 
 fn decide(claims: Option<&Claims>, target: CallTarget<'_>) -> Decision {
-    let Some(claims) = claims else { return Decision::Deny(NO_CREDENTIALS.to_owned()) };
+    let Some(claims) = claims else {
+        return Decision::Deny(NO_CREDENTIALS.to_owned());
+    };
     let (needed, role) = match target.permission.access {
         Access::Read => (Roles::READ, "read"),
         Access::Write => (Roles::WRITE, "write"),
@@ -35,7 +37,11 @@ fn decide(claims: Option<&Claims>, target: CallTarget<'_>) -> Decision {
     };
     let namespace =
         Some(target.namespace).filter(|name| target.permission.scope == Scope::Namespace && !name.is_empty());
-    let held = claims.system | namespace.and_then(|name| claims.namespaces.get(name)).copied().unwrap_or_default();
+    let held = claims.system
+        | namespace
+            .and_then(|name| claims.namespaces.get(name))
+            .copied()
+            .unwrap_or_default();
     if held.with_included().contains(needed) || target.narrow_role.is_some_and(|role| held.contains(role)) {
         return Decision::Allow;
     }
@@ -44,7 +50,11 @@ fn decide(claims: Option<&Claims>, target: CallTarget<'_>) -> Decision {
         (None, Scope::Namespace) => "in the namespace, and the request names none".to_owned(),
         (None, Scope::Cluster) => format!("for the whole cluster ({SYSTEM_NAMESPACE}:{role})"),
     };
-    let hint = if held.contains(Roles::WORKER) { "; as in Temporal, the worker role allows nothing" } else { "" };
+    let hint = if held.contains(Roles::WORKER) {
+        "; as in Temporal, the worker role allows nothing"
+    } else {
+        ""
+    };
     Decision::Deny(format!("{} needs the {role} role {place}{hint}", target.method))
 }
 
@@ -55,14 +65,26 @@ mod tests {
 
     fn allows(claims: &Claims, requirement: Requirement, namespace: &str) -> bool {
         let permission = requirement.permission().expect("it needs a role");
-        decide(Some(claims), CallTarget { service: "S", method: "M", namespace, permission, narrow_role: None })
-            == Decision::Allow
+        decide(
+            Some(claims),
+            CallTarget {
+                service: "S",
+                method: "M",
+                namespace,
+                permission,
+                narrow_role: None,
+            },
+        ) == Decision::Allow
     }
 
     #[test]
     fn lower_roles_do_not_add_up_to_a_higher_one() {
         let namespaces = [("shop".to_owned(), Roles::WORKER | Roles::WRITE)].into();
-        let claims = Claims { system: Roles::READ, namespaces, ..Claims::default() };
+        let claims = Claims {
+            system: Roles::READ,
+            namespaces,
+            ..Claims::default()
+        };
         assert!(allows(&claims, Requirement::NamespaceWrite, "shop"));
         assert!(allows(&claims, Requirement::NamespaceRead, "bank"));
         assert!(!allows(&claims, Requirement::NamespaceWrite, "bank"));
@@ -71,8 +93,13 @@ mod tests {
 
     #[test]
     fn namespace_roles_never_apply_to_the_cluster() {
-        let namespaces = ["", "shop", SYSTEM_NAMESPACE].map(|name| (name.to_owned(), Roles::ADMIN)).into();
-        let claims = Claims { namespaces, ..Claims::default() };
+        let namespaces = ["", "shop", SYSTEM_NAMESPACE]
+            .map(|name| (name.to_owned(), Roles::ADMIN))
+            .into();
+        let claims = Claims {
+            namespaces,
+            ..Claims::default()
+        };
         for name in ["", "shop", SYSTEM_NAMESPACE] {
             assert!(!allows(&claims, Requirement::ClusterRead, name));
         }

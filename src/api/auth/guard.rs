@@ -133,7 +133,11 @@ impl Guard {
             Ok(claims) => caller.claims = claims,
             Err(_) if method.requirement == Requirement::Open => {}
             Err(AuthError::Invalid(reason)) => {
-                return Err(Refusal::Unauthenticated(caller.record_denial("invalid_credentials", "", &reason)));
+                return Err(Refusal::Unauthenticated(caller.record_denial(
+                    "invalid_credentials",
+                    "",
+                    &reason,
+                )));
             }
             Err(AuthError::Unavailable(reason)) => {
                 metrics::counter!("service_errors_authorize_failed", "operation" => method.name).increment(1);
@@ -152,7 +156,9 @@ impl Guard {
     /// # Errors
     /// As for [`Guard::authenticate`] and [`Caller::authorize`].
     pub async fn admit(self: &Arc<Self>, method: Method, origin: Origin<'_>) -> Result<Option<Arc<Caller>>, Refusal> {
-        let Some(caller) = self.authenticate(method, origin).await? else { return Ok(None) };
+        let Some(caller) = self.authenticate(method, origin).await? else {
+            return Ok(None);
+        };
         if !method.requirement.needs_namespace() {
             caller.authorize("").await?;
         }
@@ -161,13 +167,20 @@ impl Guard {
 
     /// Counts and records a call that failed before it had credentials that the claim mapper could check.
     pub fn reject(self: &Arc<Self>, method: Method, remote: Option<SocketAddr>, reason: &str) -> Refusal {
-        Refusal::Unauthenticated(self.anonymous(method, remote).record_denial("invalid_credentials", "", reason))
+        Refusal::Unauthenticated(
+            self.anonymous(method, remote)
+                .record_denial("invalid_credentials", "", reason),
+        )
     }
 
     /// Returns the caller of an operation that another node has authenticated for, so that it can be recorded.
     pub fn peer(self: &Arc<Self>, method: Method, name: String) -> Caller {
         let mut caller = self.anonymous(method, None);
-        caller.claims = Some(Arc::new(Claims { method: "node", subject: name, ..Claims::default() }));
+        caller.claims = Some(Arc::new(Claims {
+            method: "node",
+            subject: name,
+            ..Claims::default()
+        }));
         caller
     }
 
@@ -178,11 +191,22 @@ impl Guard {
     pub async fn claims(&self, credentials: Credentials<'_>) -> Result<Option<Arc<Claims>>, AuthError> {
         let Some(mapper) = &self.mapper else { return Ok(None) };
         let claims = tokio::time::timeout(AUTHENTICATION_TIMEOUT, mapper.claims(credentials)).await;
-        claims.unwrap_or_else(|_| Err(AuthError::Unavailable("checking the credentials timed out; retry".to_owned())))
+        claims.unwrap_or_else(|_| {
+            Err(AuthError::Unavailable(
+                "checking the credentials timed out; retry".to_owned(),
+            ))
+        })
     }
 
     fn anonymous(self: &Arc<Self>, method: Method, remote: Option<SocketAddr>) -> Caller {
-        Caller { guard: Arc::clone(self), method, claims: None, presented: None, remote, running: Mutex::default() }
+        Caller {
+            guard: Arc::clone(self),
+            method,
+            claims: None,
+            presented: None,
+            remote,
+            running: Mutex::default(),
+        }
     }
 
     /// Returns whether calls of `method` are authorized or recorded.
@@ -209,7 +233,11 @@ impl<'a> Origin<'a> {
             certificate: certificate.map(Arc::as_ref),
             allows_stale_key: extensions.get::<StaleKeyAllowed>().is_some(),
         };
-        Self { credentials, certificate, remote: extensions.get::<RemoteAddress>().map(|remote| remote.0) }
+        Self {
+            credentials,
+            certificate,
+            remote: extensions.get::<RemoteAddress>().map(|remote| remote.0),
+        }
     }
 }
 
@@ -235,7 +263,11 @@ impl Caller {
         let (anonymous, mut hasher) = (Claims::default(), DefaultHasher::new());
         let claims = self.claims.as_deref().unwrap_or(&anonymous);
         claims.namespaces.keys().for_each(|name| name.hash(&mut hasher));
-        claims.namespaces.is_empty().then_some(&claims.subject).hash(&mut hasher);
+        claims
+            .namespaces
+            .is_empty()
+            .then_some(&claims.subject)
+            .hash(&mut hasher);
         (self.guard.is_enforcing() && !claims.system.contains(Roles::ADMIN)).then(|| hasher.finish())
     }
 
@@ -244,7 +276,10 @@ impl Caller {
     /// # Errors
     /// They are no longer valid, have other roles now, or cannot be checked.
     pub async fn confirm(&self) -> Result<(), Refusal> {
-        let is_due = self.presented.as_ref().is_some_and(|it| it.at.elapsed() > CONFIRMED_FOR);
+        let is_due = self
+            .presented
+            .as_ref()
+            .is_some_and(|it| it.at.elapsed() > CONFIRMED_FOR);
         if is_due { self.confirm_now().await } else { Ok(()) }
     }
 
@@ -253,21 +288,29 @@ impl Caller {
     /// # Errors
     /// As [`Caller::confirm`].
     pub async fn confirm_now(&self) -> Result<(), Refusal> {
-        let Some(presented) = &self.presented else { return Ok(()) };
+        let Some(presented) = &self.presented else {
+            return Ok(());
+        };
         match self.guard.claims(presented.credentials()).await {
             Ok(claims) if claims == self.claims => Ok(()),
-            Ok(_) => Err(Refusal::Unavailable("the caller's roles have changed during the call; retry".to_owned())),
+            Ok(_) => Err(Refusal::Unavailable(
+                "the caller's roles have changed during the call; retry".to_owned(),
+            )),
             Err(_) if self.method.requirement == Requirement::Open => Ok(()),
-            Err(AuthError::Invalid(reason)) => {
-                Err(Refusal::Unauthenticated(self.record_denial("invalid_credentials", "", &reason)))
-            }
+            Err(AuthError::Invalid(reason)) => Err(Refusal::Unauthenticated(self.record_denial(
+                "invalid_credentials",
+                "",
+                &reason,
+            ))),
             Err(AuthError::Unavailable(reason)) => Err(Refusal::Unavailable(reason)),
         }
     }
 
     /// Completes a few seconds after the credentials have become invalid, or their roles have changed.
     pub async fn revoked(&self) {
-        let Some(presented) = &self.presented else { return std::future::pending().await };
+        let Some(presented) = &self.presented else {
+            return std::future::pending().await;
+        };
         loop {
             sleep(WAITING_CHECK_INTERVAL).await;
             match self.guard.claims(presented.credentials()).await {
@@ -301,7 +344,13 @@ impl Caller {
         };
         let is_own = method == self.method.name && requirement == self.method.requirement;
         let narrow_role = self.method.narrow_role.filter(|_| is_own);
-        let target = CallTarget { service: self.method.service, method, namespace, permission, narrow_role };
+        let target = CallTarget {
+            service: self.method.service,
+            method,
+            namespace,
+            permission,
+            narrow_role,
+        };
         authorizer.authorize(self.claims.as_deref(), target).await
     }
 
@@ -324,10 +373,24 @@ impl Caller {
             Audit::IfTargeted => !ids.is_empty(),
             Audit::Always => true,
         };
-        let Some(audit) = self.guard.audit.as_ref().filter(|_| is_audited) else { return Ok(()) };
-        let tenant = self.tenant().map(|own| if namespace.is_empty() { own } else { xxh3_64(namespace.as_bytes()) });
-        let call = audit.begin(self.event(Outcome::Started, namespace, &ids, ""), tenant).await?;
-        *self.running.lock() = Some(Running { call, namespace: namespace.to_owned(), ids });
+        let Some(audit) = self.guard.audit.as_ref().filter(|_| is_audited) else {
+            return Ok(());
+        };
+        let tenant = self.tenant().map(|own| {
+            if namespace.is_empty() {
+                own
+            } else {
+                xxh3_64(namespace.as_bytes())
+            }
+        });
+        let call = audit
+            .begin(self.event(Outcome::Started, namespace, &ids, ""), tenant)
+            .await?;
+        *self.running.lock() = Some(Running {
+            call,
+            namespace: namespace.to_owned(),
+            ids,
+        });
         Ok(())
     }
 
@@ -341,7 +404,9 @@ impl Caller {
     /// Records the outcome of a call that has [begun](Self::begin). `failure` returns its `google.rpc.Code` if it
     /// failed. The error message is not recorded, because it may quote the request.
     pub fn finish(&self, failure: impl FnOnce() -> Option<i32>) {
-        let Some(running) = self.running.lock().take() else { return };
+        let Some(running) = self.running.lock().take() else {
+            return;
+        };
         match failure() {
             None => self.record_outcome(Outcome::Ok, &running, ""),
             Some(code) => self.record_outcome(Outcome::Failed, &running, &format!("{:?}", tonic::Code::from_i32(code))),
@@ -363,7 +428,10 @@ impl Caller {
     }
 
     fn record_outcome(&self, outcome: Outcome, running: &Running, reason: &str) {
-        self.record(&Event { call: running.call, ..self.event(outcome, &running.namespace, &running.ids, reason) });
+        self.record(&Event {
+            call: running.call,
+            ..self.event(outcome, &running.namespace, &running.ids, reason)
+        });
     }
 
     fn record(&self, event: &Event<'_>) {
@@ -381,12 +449,28 @@ impl Caller {
     ) -> Event<'a> {
         let (service, method) = (self.method.service, self.method.name);
         let (claims, remote) = (self.claims.as_deref(), self.remote);
-        Event { outcome, call: 0, service, method, claims, remote, namespace, ids, reason }
+        Event {
+            outcome,
+            call: 0,
+            service,
+            method,
+            claims,
+            remote,
+            namespace,
+            ids,
+            reason,
+        }
     }
 }
 
 impl Presented {
-    fn of(Origin { credentials, certificate, .. }: Origin<'_>) -> Self {
+    fn of(
+        Origin {
+            credentials,
+            certificate,
+            ..
+        }: Origin<'_>,
+    ) -> Self {
         Self {
             authorization: credentials.authorization.map(str::to_owned),
             extras: credentials.extras.map(str::to_owned),

@@ -70,7 +70,8 @@ impl Requirement {
 
     /// Returns whether a call can be authorized only once its namespace is known.
     pub fn needs_namespace(self) -> bool {
-        self.permission().is_some_and(|permission| permission.scope == Scope::Namespace)
+        self.permission()
+            .is_some_and(|permission| permission.scope == Scope::Namespace)
     }
 }
 

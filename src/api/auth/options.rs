@@ -52,10 +52,21 @@ impl AuthOptions {
     pub fn audit_destination(&self, data_dir: Option<&Path>) -> Option<AuditDestination> {
         if let Some(path) = self.audit_log.clone() {
             let bytes_max = self.audit_log_bytes.filter(|bytes| *bytes > 0);
-            return Some(AuditDestination { path, bytes_max, is_also_logged: false });
+            return Some(AuditDestination {
+                path,
+                bytes_max,
+                is_also_logged: false,
+            });
         }
-        let (path, bytes) = (data_dir?.join(AUDIT_FILE), self.audit_log_bytes.unwrap_or(AUDIT_BYTES_DEFAULT));
-        let destination = AuditDestination { path, bytes_max: Some(bytes), is_also_logged: true };
+        let (path, bytes) = (
+            data_dir?.join(AUDIT_FILE),
+            self.audit_log_bytes.unwrap_or(AUDIT_BYTES_DEFAULT),
+        );
+        let destination = AuditDestination {
+            path,
+            bytes_max: Some(bytes),
+            is_also_logged: true,
+        };
         (self.is_audited() && bytes > 0).then_some(destination)
     }
 }

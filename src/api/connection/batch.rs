@@ -43,7 +43,11 @@ pub(super) struct Turn {
 
 impl<S: AsyncWrite + Unpin> WriteBatch<S> {
     pub fn new(stream: S) -> Self {
-        Self(Mutex::new(State { stream, batch: BytesMut::new(), turn: None }))
+        Self(Mutex::new(State {
+            stream,
+            batch: BytesMut::new(),
+            turn: None,
+        }))
     }
 
     /// Runs `connection`, which uses this stream, and sends what it writes. Cancel-safe.
@@ -150,9 +154,15 @@ impl<S: AsyncWrite + Unpin> State<S> {
 impl Turn {
     /// Returns a turn that comes when the task would resume, had it yielded now.
     pub fn request(cx: &Context<'_>) -> Arc<Self> {
-        let turn = Arc::new(Self { has_come: AtomicBool::new(false), task: cx.waker().clone() });
+        let turn = Arc::new(Self {
+            has_come: AtomicBool::new(false),
+            task: cx.waker().clone(),
+        });
         let waker = Waker::from(Arc::clone(&turn));
-        if pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&waker)).is_ready() {
+        if pin!(tokio::task::yield_now())
+            .poll(&mut Context::from_waker(&waker))
+            .is_ready()
+        {
             waker.wake();
         }
         turn
@@ -183,7 +193,12 @@ mod tests {
 
     impl AsyncWrite for Recorded {
         fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-            Poll::Ready(self.0.send(bytes.to_vec()).map(|()| bytes.len()).map_err(io::Error::other))
+            Poll::Ready(
+                self.0
+                    .send(bytes.to_vec())
+                    .map(|()| bytes.len())
+                    .map_err(io::Error::other),
+            )
         }
 
         fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -220,7 +235,9 @@ mod tests {
             tokio::spawn(async move {
                 for call in 0..calls {
                     let respond = respond.clone();
-                    tokio::spawn(async move { respond.send(vec![call]).unwrap() }).await.unwrap();
+                    tokio::spawn(async move { respond.send(vec![call]).unwrap() })
+                        .await
+                        .unwrap();
                 }
             });
             assert_eq!(writes.recv().await, Some((0..calls).collect()));
@@ -230,7 +247,17 @@ mod tests {
 
     #[tokio::test]
     async fn a_slow_reader_gets_writes_of_all_sizes_in_order() {
-        let sizes = [1, 300, BATCH_BYTES_MAX - 1, 2, BATCH_BYTES_MAX, BATCH_BYTES_MAX + 1, 9, 5 * BATCH_BYTES_MAX, 7];
+        let sizes = [
+            1,
+            300,
+            BATCH_BYTES_MAX - 1,
+            2,
+            BATCH_BYTES_MAX,
+            BATCH_BYTES_MAX + 1,
+            9,
+            5 * BATCH_BYTES_MAX,
+            7,
+        ];
         let sent: Vec<Vec<u8>> = (0..).zip(sizes).map(|(byte, size)| vec![byte; size]).collect();
         let ((respond, responses), (server, mut client)) = (mpsc::unbounded_channel(), duplex(1_000));
         // Like TLS, this stream keeps what it is given until it is flushed.
@@ -255,7 +282,9 @@ mod tests {
         let (server, _client) = duplex(1_000);
         let batch = WriteBatch::new(server);
         let mut stream = &batch;
-        let accepted: usize = std::iter::from_fn(|| stream.write(&[0; 100]).now_or_never()?.ok()).take(10_000).sum();
+        let accepted: usize = std::iter::from_fn(|| stream.write(&[0; 100]).now_or_never()?.ok())
+            .take(10_000)
+            .sum();
         assert!(accepted <= BATCH_BYTES_MAX + 1_000, "{accepted}");
     }
 

@@ -120,7 +120,12 @@ impl Sender {
 
 impl Client {
     pub fn new(usage: Usage, is_reserved: bool) -> Self {
-        Self(Arc::new(Shared { usage, is_reserved, is_blocked: AtomicBool::new(false), activity: Mutex::default() }))
+        Self(Arc::new(Shared {
+            usage,
+            is_reserved,
+            is_blocked: AtomicBool::new(false),
+            activity: Mutex::default(),
+        }))
     }
 
     /// Returns whether the connection was accepted above the limit, for health checks and operators only.
@@ -137,7 +142,10 @@ impl Client {
         progress.has_handshake = true;
         progress.requests += 1;
         progress.admin_requests += usize::from(is_admin);
-        Pending { client: self.clone(), is_admin }
+        Pending {
+            client: self.clone(),
+            is_admin,
+        }
     }
 
     pub fn begin_call(self, sender: Sender) -> Running {
@@ -157,7 +165,12 @@ impl Client {
             activity.running.insert(call, None);
             (call, activity.running.len() == 1)
         };
-        Running { client: self, call, is_guest, began_alone }
+        Running {
+            client: self,
+            call,
+            is_guest,
+            began_alone,
+        }
     }
 
     /// Returns whether the client has stopped reading its socket.
@@ -171,7 +184,10 @@ impl Client {
 
     pub(super) fn progress(&self) -> ConnectionState {
         let activity = self.0.activity.lock();
-        ConnectionState { unread_since: activity.running.values().flatten().min().copied(), ..activity.progress }
+        ConnectionState {
+            unread_since: activity.running.values().flatten().min().copied(),
+            ..activity.progress
+        }
     }
 
     /// Returns when long polls must return, because the connection closes shortly afterward.
@@ -215,7 +231,9 @@ impl Unsent {
         if let Some(Running { client, call, .. }) = &running {
             client.0.activity.lock().running.insert(*call, Some(Instant::now()));
         }
-        Self { _held: Arc::new((charge, running)) }
+        Self {
+            _held: Arc::new((charge, running)),
+        }
     }
 
     /// Returns `data`, which now keeps the response charged. The HTTP library retains the bytes until it has written
@@ -268,7 +286,11 @@ struct Handshake {
 
 impl Socket {
     pub fn new(stream: Stream, client: &Client, is_http2: bool) -> Self {
-        let handshake = is_http2.then(|| Handshake { client: client.clone(), head: Vec::new(), received: 0 });
+        let handshake = is_http2.then(|| Handshake {
+            client: client.clone(),
+            head: Vec::new(),
+            received: 0,
+        });
         Self {
             stream,
             client: client.clone(),
@@ -287,7 +309,9 @@ impl Socket {
         let mut discarded = [0; 512];
         while Instant::now() < deadline {
             let until = deadline.min(Instant::now() + LINGER_TIME);
-            let Ok(Ok(1..)) = timeout_at(until, self.stream.read(&mut discarded)).await else { return };
+            let Ok(Ok(1..)) = timeout_at(until, self.stream.read(&mut discarded)).await else {
+                return;
+            };
         }
     }
 }
@@ -297,7 +321,9 @@ impl Handshake {
     fn advance(&mut self, bytes: &[u8]) -> bool {
         self.received += bytes.len();
         self.head.extend(bytes.iter().take(PREFACE_BYTES + 3 - self.head.len()));
-        let Some(&[high, middle, low]) = self.head.get(PREFACE_BYTES..) else { return false };
+        let Some(&[high, middle, low]) = self.head.get(PREFACE_BYTES..) else {
+            return false;
+        };
         let length = u32::from_be_bytes([0, high, middle, low]) as usize;
         let is_complete = self.received >= PREFACE_BYTES + FRAME_HEADER_BYTES + length;
         self.client.0.activity.lock().progress.has_handshake = is_complete;
@@ -409,7 +435,11 @@ mod tests {
         let bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x06\x04\0\0\0\0\0\0\x02\0\0\0\0";
         for size in 1..=bytes.len() {
             let client = Client::new(slot.usage().clone(), false);
-            let mut handshake = Handshake { client: client.clone(), head: Vec::new(), received: 0 };
+            let mut handshake = Handshake {
+                client: client.clone(),
+                head: Vec::new(),
+                received: 0,
+            };
             let last = bytes.chunks(size).position(|chunk| handshake.advance(chunk));
             assert_eq!(last, Some(bytes.len().div_ceil(size) - 1));
             assert!(client.progress().has_handshake);

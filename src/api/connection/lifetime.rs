@@ -51,7 +51,13 @@ pub(super) enum Step {
 impl Lifetime {
     /// Starts the timers. `jitter` multiplies the maximum age.
     pub fn new(accepted: Instant, jitter: f64) -> Self {
-        Self { accepted, jitter, goaway: None, trusted_until: None, reconnect_at: None }
+        Self {
+            accepted,
+            jitter,
+            goaway: None,
+            trusted_until: None,
+            reconnect_at: None,
+        }
     }
 
     /// Closes the connection `time_left` after `now`, whatever calls are in flight.
@@ -77,25 +83,48 @@ impl Lifetime {
         // During shutdown, a client that ignores GOAWAY keeps its connection only while it may still have a response to
         // read. For an idle connection, the drain time therefore counts from the end of its last call.
         let drained = stopping.map(|since| {
-            let last_use = if is_idle { progress.last_call.map(|at| at.min(since)) } else { Some(since) };
-            last_use.map_or(since, |at| at + drain_time(settings)).max(since + DRAIN_TIME_MIN)
+            let last_use = if is_idle {
+                progress.last_call.map(|at| at.min(since))
+            } else {
+                Some(since)
+            };
+            last_use
+                .map_or(since, |at| at + drain_time(settings))
+                .max(since + DRAIN_TIME_MIN)
         });
         let idle_since = progress.last_call.unwrap_or(self.accepted);
         // An admin call, such as a drain, may run longer than the grace period.
         let graced = self.goaway.filter(|_| progress.admin_requests == 0);
         // The minimum age keeps a client that has not renewed its certificate from reconnecting in a tight loop.
-        let notice = self.trusted_until.map(|at| before(at, CERTIFICATE_NOTICE).max(self.accepted + DRAIN_TIME_MIN));
+        let notice = self
+            .trusted_until
+            .map(|at| before(at, CERTIFICATE_NOTICE).max(self.accepted + DRAIN_TIME_MIN));
         let timers = [
             (self.trusted_until, Step::Close("client_certificate")),
             (notice.filter(|_| is_open), Step::GoAway("client_certificate")),
-            ((!progress.has_handshake).then_some(self.accepted + HANDSHAKE_TIME), Step::Close("handshake_timeout")),
-            (progress.unread_since.map(|since| since + UNREAD_TIME_MAX), Step::Close("unread_response")),
+            (
+                (!progress.has_handshake).then_some(self.accepted + HANDSHAKE_TIME),
+                Step::Close("handshake_timeout"),
+            ),
+            (
+                progress.unread_since.map(|since| since + UNREAD_TIME_MAX),
+                Step::Close("unread_response"),
+            ),
             (stopping.filter(|_| is_open), Step::GoAway("shutdown")),
             (drained, Step::Close("drain_timeout")),
-            (self.reconnect_at.filter(|_| is_open && progress.has_handshake), Step::GoAway("unready")),
+            (
+                self.reconnect_at.filter(|_| is_open && progress.has_handshake),
+                Step::GoAway("unready"),
+            ),
             (is_open.then(|| self.expiry(settings)), Step::GoAway("age")),
-            ((is_open && is_idle).then(|| idle_since + limit(settings.idle_ms)), Step::GoAway("idle")),
-            (graced.map(|at| at + limit(settings.grace_ms)), Step::Close("grace_timeout")),
+            (
+                (is_open && is_idle).then(|| idle_since + limit(settings.idle_ms)),
+                Step::GoAway("idle"),
+            ),
+            (
+                graced.map(|at| at + limit(settings.grace_ms)),
+                Step::Close("grace_timeout"),
+            ),
         ];
         // A busy connection can become idle at any time, so check again within the idle timeout.
         let mut next = now + CHECK_INTERVAL.min(limit(settings.idle_ms).max(DRAIN_TIME_MIN));
@@ -127,12 +156,20 @@ impl Lifetime {
 
 /// Returns how long calls may continue after a stopping node has sent GOAWAY.
 pub(super) fn drain_time(settings: &ConnectionSettings) -> Duration {
-    if settings.drain_ms == 0 { DRAIN_TIME } else { limit(settings.drain_ms).max(DRAIN_TIME_MIN) }
+    if settings.drain_ms == 0 {
+        DRAIN_TIME
+    } else {
+        limit(settings.drain_ms).max(DRAIN_TIME_MIN)
+    }
 }
 
 /// Converts a setting in milliseconds, where zero means no limit.
 pub(super) fn limit(milliseconds: i64) -> Duration {
-    if milliseconds == 0 { NEVER } else { Duration::from_millis(milliseconds.unsigned_abs()).min(NEVER) }
+    if milliseconds == 0 {
+        NEVER
+    } else {
+        Duration::from_millis(milliseconds.unsigned_abs()).min(NEVER)
+    }
 }
 
 fn before(at: Instant, time: Duration) -> Instant {
@@ -143,8 +180,13 @@ fn before(at: Instant, time: Duration) -> Instant {
 mod tests {
     use super::*;
 
-    const IDLE: ConnectionState =
-        ConnectionState { has_handshake: true, requests: 0, admin_requests: 0, last_call: None, unread_since: None };
+    const IDLE: ConnectionState = ConnectionState {
+        has_handshake: true,
+        requests: 0,
+        admin_requests: 0,
+        last_call: None,
+        unread_since: None,
+    };
     const BUSY: ConnectionState = ConnectionState { requests: 1, ..IDLE };
 
     /// Simulates a connection's first hour and returns each step with its time in seconds.
@@ -168,20 +210,51 @@ mod tests {
     #[test]
     fn default_settings_limit_connection_lifetime() {
         let of = |progress: ConnectionState| steps(ConnectionSettings::default(), |_| progress, None);
-        assert_eq!(of(ConnectionState { has_handshake: false, ..IDLE }), [(5, Step::Close("handshake_timeout"))]);
-        assert_eq!(of(IDLE), [(120, Step::GoAway("idle")), (250, Step::Close("grace_timeout"))]);
-        assert_eq!(of(BUSY), [(300, Step::GoAway("age")), (430, Step::Close("grace_timeout"))]);
-        assert_eq!(of(ConnectionState { admin_requests: 1, ..BUSY }), [(300, Step::GoAway("age"))]);
-        let unread = |start| ConnectionState { unread_since: Some(start), ..IDLE };
-        assert_eq!(steps(ConnectionSettings::default(), unread, None), [(30, Step::Close("unread_response"))]);
+        assert_eq!(
+            of(ConnectionState {
+                has_handshake: false,
+                ..IDLE
+            }),
+            [(5, Step::Close("handshake_timeout"))]
+        );
+        assert_eq!(
+            of(IDLE),
+            [(120, Step::GoAway("idle")), (250, Step::Close("grace_timeout"))]
+        );
+        assert_eq!(
+            of(BUSY),
+            [(300, Step::GoAway("age")), (430, Step::Close("grace_timeout"))]
+        );
+        assert_eq!(
+            of(ConnectionState {
+                admin_requests: 1,
+                ..BUSY
+            }),
+            [(300, Step::GoAway("age"))]
+        );
+        let unread = |start| ConnectionState {
+            unread_since: Some(start),
+            ..IDLE
+        };
+        assert_eq!(
+            steps(ConnectionSettings::default(), unread, None),
+            [(30, Step::Close("unread_response"))]
+        );
     }
 
     #[test]
     fn zero_and_huge_values_mean_no_limit() {
         for value in [0, i64::MAX] {
-            let settings = ConnectionSettings { age_ms: value, idle_ms: value, ..Default::default() };
+            let settings = ConnectionSettings {
+                age_ms: value,
+                idle_ms: value,
+                ..Default::default()
+            };
             assert_eq!(steps(settings, |_| IDLE, None), []);
-            let settings = ConnectionSettings { grace_ms: value, ..Default::default() };
+            let settings = ConnectionSettings {
+                grace_ms: value,
+                ..Default::default()
+            };
             assert_eq!(steps(settings, |_| BUSY, None), [(300, Step::GoAway("age"))]);
         }
     }
@@ -190,10 +263,24 @@ mod tests {
     fn shutdown_waits_only_for_calls_and_recent_responses() {
         let default = ConnectionSettings::default();
         let closed_at = |second| [(20, Step::GoAway("shutdown")), (second, Step::Close("drain_timeout"))];
-        let called_at =
-            |second| move |start| ConnectionState { last_call: Some(start + Duration::from_secs(second)), ..IDLE };
+        let called_at = |second| {
+            move |start| ConnectionState {
+                last_call: Some(start + Duration::from_secs(second)),
+                ..IDLE
+            }
+        };
         assert_eq!(steps(default, |_| BUSY, Some(20)), closed_at(30));
-        assert_eq!(steps(ConnectionSettings { drain_ms: 45_000, ..default }, |_| BUSY, Some(20)), closed_at(65));
+        assert_eq!(
+            steps(
+                ConnectionSettings {
+                    drain_ms: 45_000,
+                    ..default
+                },
+                |_| BUSY,
+                Some(20)
+            ),
+            closed_at(65)
+        );
         assert_eq!(steps(default, called_at(17), Some(20)), closed_at(27));
         assert_eq!(steps(default, called_at(2), Some(20)), closed_at(21));
         assert_eq!(steps(default, |_| IDLE, Some(20)), closed_at(21));
@@ -217,19 +304,35 @@ mod tests {
         let at = |second| start + Duration::from_secs(second);
         let mut lifetime = Lifetime::new(start, 1.0);
         lifetime.trust_for(start, Duration::from_secs(20));
-        let admin = ConnectionState { admin_requests: 1, ..BUSY };
+        let admin = ConnectionState {
+            admin_requests: 1,
+            ..BUSY
+        };
         assert_eq!(lifetime.step(at(14), &settings, &admin, None), Step::ServeUntil(at(15)));
-        assert_eq!(lifetime.step(at(15), &settings, &admin, None), Step::GoAway("client_certificate"));
+        assert_eq!(
+            lifetime.step(at(15), &settings, &admin, None),
+            Step::GoAway("client_certificate")
+        );
         assert_eq!(lifetime.polls_end(&settings), at(19));
-        assert_eq!(lifetime.step(at(20), &settings, &admin, None), Step::Close("client_certificate"));
+        assert_eq!(
+            lifetime.step(at(20), &settings, &admin, None),
+            Step::Close("client_certificate")
+        );
     }
 
     #[test]
     fn polls_end_between_goaway_and_the_end_of_the_grace() {
         let start = Instant::now();
         for (grace_ms, end_ms) in [(3_000, 6_000), (500, 4_250)] {
-            let settings = ConnectionSettings { age_ms: 4_000, grace_ms, ..Default::default() };
-            assert_eq!(Lifetime::new(start, 1.0).polls_end(&settings) - start, Duration::from_millis(end_ms));
+            let settings = ConnectionSettings {
+                age_ms: 4_000,
+                grace_ms,
+                ..Default::default()
+            };
+            assert_eq!(
+                Lifetime::new(start, 1.0).polls_end(&settings) - start,
+                Duration::from_millis(end_ms)
+            );
         }
     }
 }

@@ -47,7 +47,12 @@ pub(super) struct ProbeDelay {
 
 impl ProbeDelay {
     pub fn new() -> Self {
-        Self { payload_left: PREFACE_BYTES, header: Vec::new(), is_in_header_block: false, held: None }
+        Self {
+            payload_left: PREFACE_BYTES,
+            header: Vec::new(),
+            is_in_header_block: false,
+            held: None,
+        }
     }
 
     /// Reads from `stream`, as [`AsyncRead::poll_read`] does.
@@ -129,7 +134,11 @@ mod tests {
     impl Connection {
         async fn open() -> Self {
             let (client, server) = duplex(1 << 10);
-            let mut connection = Self { client, server, delay: ProbeDelay::new() };
+            let mut connection = Self {
+                client,
+                server,
+                delay: ProbeDelay::new(),
+            };
             let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
             assert_eq!(connection.send(preface, BRIEFLY).await, preface);
             connection
@@ -152,7 +161,11 @@ mod tests {
     }
 
     fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
-        [&[0, 0, u8::try_from(payload.len()).unwrap(), kind, flags, 0, 0, 0, 0], payload].concat()
+        [
+            &[0, 0, u8::try_from(payload.len()).unwrap(), kind, flags, 0, 0, 0, 0],
+            payload,
+        ]
+        .concat()
     }
 
     #[tokio::test(start_paused = true)]
@@ -160,7 +173,10 @@ mod tests {
         let mut connection = Connection::open().await;
         let (keepalive, lookalike) = (frame(PING, 0, &[0; 8]), frame(DATA, 0, &PROBE));
         let sent = [&lookalike[..], &PROBE, &keepalive, &PROBE].concat();
-        assert_eq!(connection.send(&sent, BRIEFLY).await, [&lookalike[..], &keepalive, &PROBE].concat());
+        assert_eq!(
+            connection.send(&sent, BRIEFLY).await,
+            [&lookalike[..], &keepalive, &PROBE].concat()
+        );
         assert_eq!(connection.send(&[], 2 * PROBE_DELAY).await, PROBE);
         assert!(connection.send(&PROBE, BRIEFLY).await.is_empty());
         assert_eq!(connection.send(&[], 2 * PROBE_DELAY).await, PROBE);
@@ -168,7 +184,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_probe_never_returns_within_a_frame_or_a_header_block() {
-        let block = [frame(HEADERS, 0, b"ab"), frame(CONTINUATION, 0, b""), frame(CONTINUATION, END_HEADERS, b"c")];
+        let block = [
+            frame(HEADERS, 0, b"ab"),
+            frame(CONTINUATION, 0, b""),
+            frame(CONTINUATION, END_HEADERS, b"c"),
+        ];
         for unit in [block.concat(), frame(DATA, 0, &PROBE)] {
             for cut in 1..unit.len() {
                 let (mut connection, (first, second)) = (Connection::open().await, unit.split_at(cut));

@@ -110,7 +110,11 @@ impl Pools {
             return Some((slot, false));
         }
         metrics::counter!("service_connections_refused").increment(1);
-        if port == Port::Api { Some((self.reserved.admit().await?, true)) } else { None }
+        if port == Port::Api {
+            Some((self.reserved.admit().await?, true))
+        } else {
+            None
+        }
     }
 }
 
@@ -129,7 +133,13 @@ impl Options {
     /// Returns the options for a port of a running node.
     pub fn of(port: Port, pools: Pools, dynamic: &Arc<DynamicConfig>, health: &Health) -> Self {
         let (dynamic, reconnect_requests) = (Arc::clone(dynamic), health.watch_reconnect_requests());
-        Self { port, pools, streams_max: STREAMS_MAX, dynamic, reconnect_requests }
+        Self {
+            port,
+            pools,
+            streams_max: STREAMS_MAX,
+            dynamic,
+            reconnect_requests,
+        }
     }
 }
 
@@ -175,7 +185,9 @@ pub fn serve<'a>(
         // Accept the connections that are still in the kernel's accept queue. Closing the port would reset them, and their
         // clients may already have sent calls.
         for _ in 0..LAST_ACCEPTS_MAX {
-            let Some(Ok((stream, _))) = listener.accept().now_or_never() else { break };
+            let Some(Ok((stream, _))) = listener.accept().now_or_never() else {
+                break;
+            };
             admit(stream).now_or_never();
         }
         drop(listener);
@@ -204,7 +216,14 @@ impl Connection {
     }
 
     async fn serve(&mut self, stream: TcpStream, slot: &Slot) {
-        let Some(Accepted { stream, client: verified, is_http2 }) = self.handshake(stream, slot).await else { return };
+        let Some(Accepted {
+            stream,
+            client: verified,
+            is_http2,
+        }) = self.handshake(stream, slot).await
+        else {
+            return;
+        };
         let is_http2 = is_http2 || self.options.port == Port::Api;
         let client = Client::new(slot.usage().clone(), self.is_reserved);
         let mut socket = Socket::new(stream, &client, is_http2);
@@ -313,7 +332,14 @@ impl Connection {
 
     fn settings(&self) -> ConnectionSettings {
         let settings = self.options.dynamic.global().frontend.connections;
-        if self.is_reserved { ConnectionSettings { age_ms: RESERVED_AGE_MS, ..settings } } else { settings }
+        if self.is_reserved {
+            ConnectionSettings {
+                age_ms: RESERVED_AGE_MS,
+                ..settings
+            }
+        } else {
+            settings
+        }
     }
 }
 

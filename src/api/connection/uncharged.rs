@@ -48,7 +48,10 @@ struct Counted {
 
 impl Uncharged {
     pub fn new(all: ByteCount) -> Self {
-        Self { own: ByteCount::default(), all }
+        Self {
+            own: ByteCount::default(),
+            all,
+        }
     }
 
     /// Counts `response` until it is written.
@@ -59,7 +62,10 @@ impl Uncharged {
             None => usize::try_from(response.body().size_hint().lower()).unwrap_or(BYTES_MAX),
         };
         let header_bytes: usize = response.headers().values().map(HeaderValue::len).sum();
-        let (bytes, has_body) = (STREAM_BYTES + header_bytes + body_bytes, !response.body().is_end_stream());
+        let (bytes, has_body) = (
+            STREAM_BYTES + header_bytes + body_bytes,
+            !response.body().is_end_stream(),
+        );
         let [own, all] = [&self.own, &self.all].map(|count| count.0.fetch_add(bytes, Ordering::Relaxed));
         // Flow control does not apply to headers, so they wait only for this node, unless the socket is full.
         if own > CONNECTION_BYTES_MAX && all > BYTES_MAX && (has_body || client.is_blocked()) {
@@ -70,7 +76,10 @@ impl Uncharged {
             let size = response.body().size_hint().exact();
             if let Some(size) = size {
                 // The mapped body no longer knows its size.
-                response.headers_mut().entry(http::header::CONTENT_LENGTH).or_insert(size.into());
+                response
+                    .headers_mut()
+                    .entry(http::header::CONTENT_LENGTH)
+                    .or_insert(size.into());
             }
             let tie_frame =
                 move |frame: http_body::Frame<Bytes>| frame.map_data(|data| tie(data, Arc::clone(&counted)));

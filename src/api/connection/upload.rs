@@ -69,7 +69,10 @@ pub(crate) struct Upload<'a> {
 impl Uploads {
     /// Creates an empty table whose uploads are charged to `account`.
     pub fn new(account: Account) -> Self {
-        Self { account, table: Mutex::default() }
+        Self {
+            account,
+            table: Mutex::default(),
+        }
     }
 
     /// Reads a whole body of at most `bytes_max` bytes. Its length need not be declared.
@@ -103,12 +106,21 @@ impl Uploads {
     pub fn begin(&self, connection: Tenant) -> Upload<'_> {
         let (alive, evicted) = oneshot::channel();
         let since = Instant::now();
-        let running = Running { since, charge: self.account.charge(connection, 0), _alive: alive };
+        let running = Running {
+            since,
+            charge: self.account.charge(connection, 0),
+            _alive: alive,
+        };
         let mut table = self.table.lock();
         table.last_id += 1;
         let id = table.last_id;
         table.running.insert(id, running);
-        Upload { uploads: self, id, evicted, deadline: since + UPLOAD_TIME_MAX }
+        Upload {
+            uploads: self,
+            id,
+            evicted,
+            deadline: since + UPLOAD_TIME_MAX,
+        }
     }
 }
 
@@ -122,7 +134,9 @@ impl Upload<'_> {
         let mut table = self.uploads.table.lock();
         // The loop ends if this upload has itself been evicted. Its next read then reports the eviction.
         while let Some(own) = table.running.get_mut(&self.id) {
-            let Err(exhausted) = own.charge.try_resize(bytes, Priority::Normal) else { break };
+            let Err(exhausted) = own.charge.try_resize(bytes, Priority::Normal) else {
+                break;
+            };
             let tenant = own.charge.tenant();
             // A connection that already holds a large share may evict only its own uploads.
             let is_heavy = account.held(tenant).0 > account.capacity() / 8;
@@ -206,10 +220,16 @@ mod tests {
             Body::new(StreamBody::new(stream::iter((0..bytes).map(chunk))))
         };
         for body in [declared(100), chunked(100)] {
-            assert_eq!(uploads.receive(Tenant::NONE, body, 100).await.expect("it fits").len(), 100);
+            assert_eq!(
+                uploads.receive(Tenant::NONE, body, 100).await.expect("it fits").len(),
+                100
+            );
         }
         for body in [declared(101), chunked(101)] {
-            assert!(matches!(uploads.receive(Tenant::NONE, body, 100).await, Err(UploadError::TooLarge)));
+            assert!(matches!(
+                uploads.receive(Tenant::NONE, body, 100).await,
+                Err(UploadError::TooLarge)
+            ));
         }
         assert_eq!(account.used(), 0);
     }

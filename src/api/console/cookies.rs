@@ -48,15 +48,26 @@ pub(super) struct Cookies<'a> {
 impl Jar {
     /// Creates a jar whose key and names are derived from the current token key and from `purpose`.
     pub fn new(tokens: &Tokens, purpose: &str, path: String, same_site: SameSite) -> Self {
-        Self { tokens: tokens.clone(), purpose: purpose.to_owned(), path, same_site }
+        Self {
+            tokens: tokens.clone(),
+            purpose: purpose.to_owned(),
+            path,
+            same_site,
+        }
     }
 
     /// Finds this jar's cookies in the headers of a request.
     pub fn open(&self, request: &HeaderMap, is_secure: bool) -> Cookies<'_> {
         let Self { tokens, purpose, .. } = self;
-        let key = UnboundKey::new(&CHACHA20_POLY1305, &tokens.derive_key(&format!("console {purpose} key")));
+        let key = UnboundKey::new(
+            &CHACHA20_POLY1305,
+            &tokens.derive_key(&format!("console {purpose} key")),
+        );
         let key = LessSafeKey::new(key.expect("a derived key has the cipher's length"));
-        let prefix = format!("bristlecone-{purpose}-{:08x}", xxh3_64(&tokens.derive_key("console cookie name")) as u32);
+        let prefix = format!(
+            "bristlecone-{purpose}-{:08x}",
+            xxh3_64(&tokens.derive_key("console cookie name")) as u32
+        );
         let mut sent = BTreeMap::new();
         for header in request.get_all(COOKIE) {
             // Another application on this host may have set a cookie that is not valid text.
@@ -67,7 +78,13 @@ impl Jar {
                 }
             }
         }
-        Cookies { jar: self, key, prefix, sent, is_secure }
+        Cookies {
+            jar: self,
+            key,
+            prefix,
+            sent,
+            is_secure,
+        }
     }
 }
 
@@ -86,7 +103,9 @@ impl Cookies<'_> {
         }
         let mut sealed = URL_SAFE_NO_PAD.decode(encoded).ok()?;
         let (nonce, ciphertext) = sealed.split_first_chunk_mut::<NONCE_LEN>()?;
-        let opened = self.key.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(name), ciphertext);
+        let opened = self
+            .key
+            .open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(name), ciphertext);
         let (issued, content) = opened.ok()?.split_first_chunk()?;
         let expires = i64::from_be_bytes(*issued).saturating_add_unsigned(age_max.as_secs());
         String::from_utf8(content.to_vec()).ok().filter(|_| now < expires)
@@ -100,7 +119,11 @@ impl Cookies<'_> {
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(name), &mut sealed)
             .expect("the content is far below the cipher's limit");
         let encoded = URL_SAFE_NO_PAD.encode([nonce.as_slice(), sealed.as_slice()].concat());
-        let parts: Vec<_> = encoded.as_bytes().chunks(PART_BYTES_MAX).map(String::from_utf8_lossy).collect();
+        let parts: Vec<_> = encoded
+            .as_bytes()
+            .chunks(PART_BYTES_MAX)
+            .map(String::from_utf8_lossy)
+            .collect();
         for (index, part) in parts.iter().enumerate() {
             match index {
                 0 => self.write(name, &format!("{}.{part}", parts.len()), age_max, response),
@@ -117,7 +140,12 @@ impl Cookies<'_> {
     pub fn remove(&self, prefix: &str, response: &mut HeaderMap) {
         /// Keeps a request with thousands of cookies from causing a larger response.
         const REMOVALS_MAX: usize = 32;
-        for name in self.sent.keys().filter(|name| name.starts_with(prefix)).take(REMOVALS_MAX) {
+        for name in self
+            .sent
+            .keys()
+            .filter(|name| name.starts_with(prefix))
+            .take(REMOVALS_MAX)
+        {
             self.write(name, "", Duration::ZERO, response);
         }
     }
@@ -148,10 +176,17 @@ mod tests {
     /// Returns the `name=value` of each cookie that stores `content`.
     fn issue(jar: &Jar, content: &str) -> Vec<String> {
         let mut response = HeaderMap::new();
-        jar.open(&HeaderMap::new(), true).set("", content, 1_000, MINUTE, &mut response);
-        let headers = response.get_all(SET_COOKIE).iter().map(|header| header.to_str().expect("ASCII"));
+        jar.open(&HeaderMap::new(), true)
+            .set("", content, 1_000, MINUTE, &mut response);
+        let headers = response
+            .get_all(SET_COOKIE)
+            .iter()
+            .map(|header| header.to_str().expect("ASCII"));
         let pair = |header: &str| Cookie::parse(header).expect("valid").stripped().to_string();
-        headers.inspect(|header| assert!(header.len() < 4_096)).map(pair).collect()
+        headers
+            .inspect(|header| assert!(header.len() < 4_096))
+            .map(pair)
+            .collect()
     }
 
     fn read(jar: &Jar, cookies: &[String], now: i64) -> Option<String> {
@@ -177,7 +212,11 @@ mod tests {
         let own = jar(&Tokens::new(b"key"), "session");
         let cookie = issue(&own, "secret").remove(0);
         let restored = Tokens::new(b"key").on_timeline(7);
-        for other in [jar(&Tokens::new(b"other"), "session"), jar(&restored, "session"), jar(&restored, "sso")] {
+        for other in [
+            jar(&Tokens::new(b"other"), "session"),
+            jar(&restored, "session"),
+            jar(&restored, "sso"),
+        ] {
             let [old, new] = [&own, &other].map(|jar| jar.open(&HeaderMap::new(), false).prefix);
             assert_ne!(old, new);
             assert_eq!(read(&other, &[cookie.replace(&old, &new)], 1_000), None);
@@ -189,7 +228,12 @@ mod tests {
         let jar = jar(&Tokens::new(b"key"), "session");
         let cookie = issue(&jar, "secret").remove(0);
         for (index, old) in cookie.char_indices() {
-            let forged = format!("{}{}{}", &cookie[..index], if old == 'A' { 'B' } else { 'A' }, &cookie[index + 1..]);
+            let forged = format!(
+                "{}{}{}",
+                &cookie[..index],
+                if old == 'A' { 'B' } else { 'A' },
+                &cookie[index + 1..]
+            );
             assert_eq!(read(&jar, &[forged], 1_000), None, "{index}");
         }
     }

@@ -45,12 +45,21 @@ impl Files {
     pub fn new(base: &str) -> Self {
         let file = |&(path, content): &(&'static str, &'static [u8])| {
             let content = if path == INDEX {
-                String::from_utf8_lossy(content).replace(BASE_ELEMENT, &format!(r#"<base href="{base}">"#)).into()
+                String::from_utf8_lossy(content)
+                    .replace(BASE_ELEMENT, &format!(r#"<base href="{base}">"#))
+                    .into()
             } else {
                 Bytes::from_static(content)
             };
             let tag = format!("\"{:016x}\"", xxh3_64(&content));
-            Some((path, File { content, media_type: media_type(path)?, tag }))
+            Some((
+                path,
+                File {
+                    content,
+                    media_type: media_type(path)?,
+                    tag,
+                },
+            ))
         };
         Self(EMBEDDED.iter().filter_map(file).collect())
     }
@@ -65,14 +74,19 @@ impl Files {
         } else {
             response::of(StatusCode::OK, file.media_type, file.content.clone())
         };
-        response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+        response
+            .headers_mut()
+            .insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
         response.headers_mut().insert(ETAG, file.tag.parse().ok()?);
         Some(response)
     }
 }
 
 fn media_type(path: &str) -> Option<&'static str> {
-    MEDIA_TYPES.iter().find(|(extension, _)| path.ends_with(extension)).map(|(_, media_type)| *media_type)
+    MEDIA_TYPES
+        .iter()
+        .find(|(extension, _)| path.ends_with(extension))
+        .map(|(_, media_type)| *media_type)
 }
 
 #[cfg(test)]
@@ -88,7 +102,11 @@ mod tests {
 
     #[test]
     fn the_public_path_is_part_of_the_index_and_of_its_tag() {
-        let index = |base| Files::new(base).respond(INDEX, &HeaderMap::new()).expect("it is embedded");
+        let index = |base| {
+            Files::new(base)
+                .respond(INDEX, &HeaderMap::new())
+                .expect("it is embedded")
+        };
         assert!(String::from_utf8_lossy(index("/ui/").body()).contains(r#"<base href="/ui/">"#));
         assert_ne!(index("/ui/").headers()[ETAG], index("/").headers()[ETAG]);
     }

@@ -83,7 +83,10 @@ fn parse(text: &str) -> Option<Element> {
             Event::End(_) => Node::Element(open.pop()?),
             Event::Code(code) => {
                 bytes += code.len();
-                Node::Element(Element { children: vec![Node::Text(code.into_string())], ..element("code") })
+                Node::Element(Element {
+                    children: vec![Node::Text(code.into_string())],
+                    ..element("code")
+                })
             }
             Event::Text(text)
             | Event::Html(text)
@@ -111,9 +114,16 @@ fn parse(text: &str) -> Option<Element> {
 
 fn opened_by(tag: &Tag<'_>) -> Element {
     match tag {
-        Tag::Link { link_type: LinkType::Email, dest_url, .. } => link(&format!("mailto:{dest_url}")),
+        Tag::Link {
+            link_type: LinkType::Email,
+            dest_url,
+            ..
+        } => link(&format!("mailto:{dest_url}")),
         Tag::Link { dest_url, .. } | Tag::Image { dest_url, .. } => link(dest_url),
-        Tag::List(Some(start)) => Element { start: Some(*start), ..element("ol") },
+        Tag::List(Some(start)) => Element {
+            start: Some(*start),
+            ..element("ol")
+        },
         Tag::List(None) => element("ul"),
         Tag::Item => element("li"),
         Tag::Paragraph | Tag::HtmlBlock => element("p"),
@@ -134,13 +144,17 @@ fn opened_by(tag: &Tag<'_>) -> Element {
 
 fn link(address: &str) -> Element {
     match Url::parse(address) {
-        Ok(url) if matches!(url.scheme(), "http" | "https" | "mailto") => {
-            Element { href: Some(url.into()), ..element("a") }
-        }
+        Ok(url) if matches!(url.scheme(), "http" | "https" | "mailto") => Element {
+            href: Some(url.into()),
+            ..element("a")
+        },
         _ => element("span"),
     }
 }
 
 fn element(tag: &'static str) -> Element {
-    Element { tag, ..Element::default() }
+    Element {
+        tag,
+        ..Element::default()
+    }
 }

@@ -37,7 +37,13 @@ impl ConsoleOptions {
     pub fn new(listen: SocketAddr, public_path: Option<&str>, codec_endpoint: Option<&str>) -> anyhow::Result<Self> {
         let base = base(public_path.unwrap_or_default()).context("--ui-public-path")?;
         let codec = codec_endpoint.map(codec).transpose().context("--ui-codec-endpoint")?;
-        Ok(Self { listen, may_use_free_port: false, base, codec, codec_auth: CodecAuth::default() })
+        Ok(Self {
+            listen,
+            may_use_free_port: false,
+            base,
+            codec,
+            codec_auth: CodecAuth::default(),
+        })
     }
 
     /// Applies the value of `--ui-codec-auth`: `cookies`, `token`, or both with a comma between them.
@@ -45,8 +51,13 @@ impl ConsoleOptions {
     /// # Errors
     /// The value is invalid, there is no codec server, or a credential would cross the network unencrypted.
     pub fn with_codec_auth(mut self, methods: &str) -> anyhow::Result<Self> {
-        let origin = self.codec_origin().context("--ui-codec-auth needs --ui-codec-endpoint")?;
-        ensure!(is_confidential(origin), "--ui-codec-auth needs a codec server with https://, or on loopback");
+        let origin = self
+            .codec_origin()
+            .context("--ui-codec-auth needs --ui-codec-endpoint")?;
+        ensure!(
+            is_confidential(origin),
+            "--ui-codec-auth needs a codec server with https://, or on loopback"
+        );
         for method in methods.split(',') {
             match method.trim() {
                 "cookies" => self.codec_auth.cookies = true,
@@ -60,8 +71,11 @@ impl ConsoleOptions {
     /// Returns the URL at which a browser on this machine opens the console, once it is bound to `address`.
     pub fn url(&self, address: SocketAddr, has_tls: bool) -> String {
         let scheme = if has_tls { "https" } else { "http" };
-        let host =
-            if address.ip().is_unspecified() { format!("localhost:{}", address.port()) } else { address.to_string() };
+        let host = if address.ip().is_unspecified() {
+            format!("localhost:{}", address.port())
+        } else {
+            address.to_string()
+        };
         format!("{scheme}://{host}{}", self.base.trim_end_matches('/'))
     }
 
@@ -97,7 +111,9 @@ fn base(path: &str) -> anyhow::Result<String> {
 }
 
 fn codec(endpoint: &str) -> anyhow::Result<(String, String)> {
-    let url = Url::parse(endpoint).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+    let url = Url::parse(endpoint)
+        .ok()
+        .filter(|url| matches!(url.scheme(), "http" | "https"));
     let url = url.context("it is not a URL that starts with http:// or https://")?;
     ensure!(
         url.username().is_empty() && url.password().is_none() && url.query().is_none() && url.fragment().is_none(),
@@ -108,8 +124,14 @@ fn codec(endpoint: &str) -> anyhow::Result<(String, String)> {
         Some(Host::Ipv4(_)) => true,
         Some(Host::Ipv6(_)) | None => false,
     };
-    ensure!(fits_policy, "a content security policy can only allow a host that is a DNS name or an IPv4 address");
-    Ok((endpoint.trim().trim_end_matches('/').to_owned(), url.origin().ascii_serialization()))
+    ensure!(
+        fits_policy,
+        "a content security policy can only allow a host that is a DNS name or an IPv4 address"
+    );
+    Ok((
+        endpoint.trim().trim_end_matches('/').to_owned(),
+        url.origin().ascii_serialization(),
+    ))
 }
 
 fn is_confidential(origin: &str) -> bool {
@@ -122,7 +144,8 @@ fn is_confidential(origin: &str) -> bool {
 }
 
 fn is_plain(text: &str, punctuation: &str) -> bool {
-    text.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
+    text.chars()
+        .all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
 }
 
 #[cfg(test)]
@@ -134,7 +157,15 @@ mod tests {
         for (path, expected) in [("", "/"), ("/", "/"), ("ui", "/ui/"), ("//a/b.c/", "/a/b.c/")] {
             assert_eq!(base(path).expect(path), expected);
         }
-        for path in ["/a/..", "/\"><script>", "/a b", "/a;b", "/a?b", "/\\evil.example", "https://a.example/ui"] {
+        for path in [
+            "/a/..",
+            "/\"><script>",
+            "/a b",
+            "/a;b",
+            "/a?b",
+            "/\\evil.example",
+            "https://a.example/ui",
+        ] {
             assert!(base(path).is_err(), "{path}");
         }
     }
@@ -144,7 +175,13 @@ mod tests {
         let (endpoint, origin) = codec("https://codec.example:8081/{namespace}/").expect("valid");
         assert_eq!(endpoint, "https://codec.example:8081/{namespace}");
         assert_eq!(origin, "https://codec.example:8081");
-        for endpoint in ["codec:1", "https://*.example", "https://a;script-src", "http://me:pw@a", "http://[::1]"] {
+        for endpoint in [
+            "codec:1",
+            "https://*.example",
+            "https://a;script-src",
+            "http://me:pw@a",
+            "http://[::1]",
+        ] {
             assert!(codec(endpoint).is_err(), "{endpoint}");
         }
     }

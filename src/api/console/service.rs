@@ -62,7 +62,11 @@ impl ConsolePort {
     /// are closed.
     pub fn serve<'a>(self, grpc: &'a ApiService, pools: Pools, shutdown: BoxFuture<'a, ()>) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let Self { listener, options, mapper } = self;
+            let Self {
+                listener,
+                options,
+                mapper,
+            } = self;
             let (frontend, site) = (grpc.frontend(), Arc::new(Site::new(options)));
             let console = Arc::new(Console {
                 grpc: grpc.clone(),
@@ -73,7 +77,10 @@ impl ConsolePort {
                 is_local_only: browsers::is_local_only(&listener, frontend.guard()),
             });
             let options = Options::of(Port::Http, pools, frontend.dynamic(), frontend.health());
-            let options = Options { streams_max: STREAMS_MAX, ..options };
+            let options = Options {
+                streams_max: STREAMS_MAX,
+                ..options
+            };
             let handler: Handler =
                 Arc::new(move |request: http::Request<Body>| Arc::clone(&console).serve(request).boxed());
             connection::serve(listener, handler, options, frontend.tasks(), shutdown).await;
@@ -87,7 +94,17 @@ impl ConsolePort {
             let response = site.protect(site.while_starting(&request.into_parts().0, &node.reason()));
             ready(Ok::<_, Infallible>(response.map(|body| Body::new(Full::new(body))))).boxed()
         });
-        connection::serve(self.listener, handler, Options { port: Port::Http, ..options }, tasks, shutdown).await;
+        connection::serve(
+            self.listener,
+            handler,
+            Options {
+                port: Port::Http,
+                ..options
+            },
+            tasks,
+            shutdown,
+        )
+        .await;
     }
 }
 
@@ -101,14 +118,20 @@ impl Console {
         let response = self.respond(&mut head, &mut transfer).await;
         let mut response = response.unwrap_or_else(|rejection| response::error(rejection, Format::DEFAULT));
         if response.status() == StatusCode::UNAUTHORIZED {
-            response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+            response
+                .headers_mut()
+                .insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
         Ok(transfer.send(self.site.protect(response), &self.grpc.frontend().memory().responses))
     }
 
     async fn respond(&self, head: &mut Parts, transfer: &mut Transfer) -> Result<Response> {
         // These come before the session is attached, because a bearer token exempts a request from the origin check.
-        browsers::check(head, &self.grpc.frontend().settings().http.allowed_hosts, self.is_local_only)?;
+        browsers::check(
+            head,
+            &self.grpc.frontend().settings().http.allowed_hosts,
+            self.is_local_only,
+        )?;
         check_sent_by_script(head)?;
         let uri = head.uri.clone();
         match self.site.target(uri.path()) {
@@ -117,7 +140,9 @@ impl Console {
             Target::Page => Ok(embedded(self.site.page(head), transfer)),
             Target::Console(path) => self.endpoint(path, head, transfer).await,
             Target::Api => {
-                let target = uri.path_and_query().and_then(|target| self.without_public_path(target.as_str()));
+                let target = uri
+                    .path_and_query()
+                    .and_then(|target| self.without_public_path(target.as_str()));
                 head.uri = target.unwrap_or_default();
                 self.sessions.attach(head);
                 let response = self.api.handle(head, transfer).await;
@@ -132,7 +157,9 @@ impl Console {
             return self.rpc(name, head, transfer).await;
         }
         let is_declared = |route: &Route| {
-            let Entrance::Console(_, declared) = route.entrance else { return false };
+            let Entrance::Console(_, declared) = route.entrance else {
+                return false;
+            };
             declared.strip_prefix("/console/") == Some(path)
         };
         if !routes::all().any(is_declared) {
@@ -165,7 +192,8 @@ impl Console {
         if STATUS_RPCS.contains(&name) {
             head.extensions.insert(StaleKeyAllowed);
         }
-        head.headers.insert("client-name", HeaderValue::from_static(CONSOLE_CLIENT));
+        head.headers
+            .insert("client-name", HeaderValue::from_static(CONSOLE_CLIENT));
         let response = self.api.handle_named(name, head, transfer).await;
         self.explain_denial(head, response).await
     }
@@ -177,14 +205,20 @@ impl Console {
             return Ok(response);
         }
         match self.sessions.identify(head).await {
-            Ok(None) => Err(plain(UNAUTHENTICATED, "you are not signed in, or your session has expired")),
+            Ok(None) => Err(plain(
+                UNAUTHENTICATED,
+                "you are not signed in, or your session has expired",
+            )),
             Err(AuthError::Invalid(reason)) => Err(plain(UNAUTHENTICATED, reason)),
             Ok(Some(_)) | Err(AuthError::Unavailable(_)) => Ok(response),
         }
     }
 
     fn without_public_path(&self, target: &str) -> Option<http::Uri> {
-        target.strip_prefix(self.site.options.base().trim_end_matches('/'))?.parse().ok()
+        target
+            .strip_prefix(self.site.options.base().trim_end_matches('/'))?
+            .parse()
+            .ok()
     }
 }
 
@@ -195,7 +229,10 @@ fn embedded(file: Response, transfer: &mut Transfer) -> Response {
 
 /// Rejects a write that a form, or a script without the server's consent, could have sent.
 fn check_sent_by_script(head: &Parts) -> Result<()> {
-    let media_type = head.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()?.parse::<mime::Mime>().ok());
+    let media_type = head
+        .headers
+        .get(CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok()?.parse::<mime::Mime>().ok());
     let is_json = media_type.is_some_and(|found| found.type_() == mime::APPLICATION && found.subtype() == mime::JSON);
     let is_marked = head.headers.get(CONSOLE_HEADER).is_some_and(|value| value == "1");
     if head.method.is_safe() || (is_marked && (is_json || head.method == Method::DELETE)) {

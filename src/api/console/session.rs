@@ -53,13 +53,28 @@ struct SignInRequest {
 impl Sessions {
     pub fn new(frontend: Frontend, site: Arc<Site>, mapper: Option<Arc<BuiltinClaimMapper>>, has_tls: bool) -> Self {
         // A link from another site still works, because a page needs no session until its script makes a call.
-        let jar = Jar::new(frontend.tokens(), "session", site.options.base().to_owned(), SameSite::Strict);
-        Self { frontend, site, mapper, jar, limit: SignInLimit::new(), has_tls }
+        let jar = Jar::new(
+            frontend.tokens(),
+            "session",
+            site.options.base().to_owned(),
+            SameSite::Strict,
+        );
+        Self {
+            frontend,
+            site,
+            mapper,
+            jar,
+            limit: SignInLimit::new(),
+            has_tls,
+        }
     }
 
     /// Returns the console's part of the auth configuration that is in effect.
     pub fn settings(&self) -> ConsoleSettings {
-        self.mapper.as_ref().map(|mapper| mapper.console_settings()).unwrap_or_default()
+        self.mapper
+            .as_ref()
+            .map(|mapper| mapper.console_settings())
+            .unwrap_or_default()
     }
 
     /// Gives a request its session's credential as an `Authorization` header, unless it has a bearer token of its own.
@@ -89,7 +104,10 @@ impl Sessions {
         if !self.frontend.guard().is_enforcing() || matches!(self.admit(head).await, Ok(Some(_))) {
             return self.frontend.admit_route(route, status_origin(head)).await;
         }
-        Err(plain(UNAUTHENTICATED, "you are not signed in, or your session has expired"))
+        Err(plain(
+            UNAUTHENTICATED,
+            "you are not signed in, or your session has expired",
+        ))
     }
 
     /// Serves `GET`. It succeeds even without a session, so that the script can offer to sign in.
@@ -110,14 +128,22 @@ impl Sessions {
     /// The body is malformed, authorization is off, or [`Self::verify`] fails.
     pub async fn sign_in(&self, head: &Parts, transfer: &mut Transfer) -> Result<Response> {
         if !self.frontend.guard().is_enforcing() {
-            return Err(plain(code::FAILED_PRECONDITION, "authorization is off, so the console needs no sign-in"));
+            return Err(plain(
+                code::FAILED_PRECONDITION,
+                "authorization is off, so the console needs no sign-in",
+            ));
         }
         let body = transfer.read_json(BODY_BYTES_MAX, Sender::Guest).await?;
         // The parser's own message could quote the credential.
         let SignInRequest { credential } = serde_json::from_slice(&body)
             .map_err(|_| invalid_argument(r#"the body must be {"credential": "an API key, admin key or JWT"}"#))?;
-        let credential = without_scheme(credential.trim()).unwrap_or(&credential).trim().to_owned();
-        let verified = self.verify(head, "credential", std::future::ready(Ok(credential))).await?;
+        let credential = without_scheme(credential.trim())
+            .unwrap_or(&credential)
+            .trim()
+            .to_owned();
+        let verified = self
+            .verify(head, "credential", std::future::ready(Ok(credential)))
+            .await?;
         let mut response = self.description(verified.claims.as_deref(), "", None);
         self.begin(head, &verified, false, &mut response);
         Ok(response)
@@ -173,7 +199,13 @@ impl Sessions {
     /// Makes `response` begin a session. `is_secure` is set if the browser is known to use HTTPS.
     pub fn begin(&self, head: &Parts, verified: &Verified, is_secure: bool, response: &mut Response) {
         let cookies = self.cookies(head, is_secure);
-        cookies.set("", &verified.credential, unix_now(), self.lifetime(), response.headers_mut());
+        cookies.set(
+            "",
+            &verified.credential,
+            unix_now(),
+            self.lifetime(),
+            response.headers_mut(),
+        );
     }
 
     /// Attaches the session to a request, and returns its claims.
@@ -183,7 +215,9 @@ impl Sessions {
         let claims = self.identify(head).await;
         // Otherwise keys could be tried here without leaving a record. A session's credential is not a guess.
         if has_own_token && let Err(AuthError::Invalid(reason)) = &claims {
-            self.frontend.guard().reject(SIGN_IN.method, status_origin(head).remote, reason);
+            self.frontend
+                .guard()
+                .reject(SIGN_IN.method, status_origin(head).remote, reason);
         }
         claims
     }
@@ -207,12 +241,20 @@ impl Sessions {
             Err(AuthError::Unavailable(reason)) => return Err(Refusal::Unavailable(reason)),
         };
         let header = format!("{BEARER}{credential}");
-        let credentials = Credentials { authorization: Some(&header), ..origin.credentials };
-        let caller = guard.authenticate(SIGN_IN.method, Origin { credentials, ..origin }).await?;
+        let credentials = Credentials {
+            authorization: Some(&header),
+            ..origin.credentials
+        };
+        let caller = guard
+            .authenticate(SIGN_IN.method, Origin { credentials, ..origin })
+            .await?;
         if let Some(caller) = &caller {
             caller.record_sign_in();
         }
-        Ok(Verified { credential, claims: caller.and_then(|caller| caller.claims().cloned()) })
+        Ok(Verified {
+            credential,
+            claims: caller.and_then(|caller| caller.claims().cloned()),
+        })
     }
 
     /// `reason` says why the request's credential was not accepted, if it had one.
@@ -241,7 +283,10 @@ impl Sessions {
 
     fn cookies(&self, head: &Parts, is_secure: bool) -> Cookies<'_> {
         // Behind a proxy that terminates TLS, only the origin shows that the browser uses HTTPS.
-        let is_https = head.headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https://"));
+        let is_https = head
+            .headers
+            .get(ORIGIN)
+            .is_some_and(|origin| origin.as_bytes().starts_with(b"https://"));
         self.jar.open(&head.headers, is_secure || is_https || self.has_tls)
     }
 
@@ -253,16 +298,28 @@ impl Sessions {
 /// Returns the origin of a request that must also work without a quorum.
 fn status_origin(head: &Parts) -> Origin<'_> {
     let origin = Origin::of(&head.headers, &head.extensions);
-    Origin { credentials: Credentials { allows_stale_key: true, ..origin.credentials }, ..origin }
+    Origin {
+        credentials: Credentials {
+            allows_stale_key: true,
+            ..origin.credentials
+        },
+        ..origin
+    }
 }
 
 fn has_bearer_token(head: &Parts) -> bool {
-    head.headers.get(AUTHORIZATION).and_then(|header| without_scheme(header.to_str().ok()?)).is_some()
+    head.headers
+        .get(AUTHORIZATION)
+        .and_then(|header| without_scheme(header.to_str().ok()?))
+        .is_some()
 }
 
 /// Returns the token of a header with the bearer scheme.
 fn without_scheme(header: &str) -> Option<&str> {
-    header.split_at_checked(BEARER.len()).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(BEARER)).map(|parts| parts.1)
+    header
+        .split_at_checked(BEARER.len())
+        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case(BEARER))
+        .map(|parts| parts.1)
 }
 
 /// Checks that a credential fits into a cookie and into a header.
@@ -272,7 +329,9 @@ fn storable(credential: String) -> std::result::Result<String, AuthError> {
             "the credential is longer than the {CONTENT_BYTES_MAX} bytes that a session holds"
         )))
     } else if credential.is_empty() || !credential.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
-        Err(AuthError::Invalid("the credential is empty, or has a character that no key or token has".to_owned()))
+        Err(AuthError::Invalid(
+            "the credential is empty, or has a character that no key or token has".to_owned(),
+        ))
     } else {
         Ok(credential)
     }

@@ -23,13 +23,18 @@ pub(super) struct SignInLimit {
 impl SignInLimit {
     pub fn new() -> Self {
         let bucket = |_| RateLimiter::new(FAILURES_PER_SECOND, Instant::now()).with_burst(FAILURES_BURST);
-        Self { buckets: (0..BUCKETS).map(bucket).collect(), hasher: RandomState::new() }
+        Self {
+            buckets: (0..BUCKETS).map(bucket).collect(),
+            hasher: RandomState::new(),
+        }
     }
 
     /// Counts an attempt as failed, or returns `None` if the address is over its limit. The caller refunds the token to
     /// the returned limiter if the attempt turns out not to be the client's failure.
     pub fn take(&self, address: Option<IpAddr>) -> Option<&RateLimiter> {
-        let bucket = self.buckets.get(self.hasher.hash_one(address.map(network)) as usize % BUCKETS)?;
+        let bucket = self
+            .buckets
+            .get(self.hasher.hash_one(address.map(network)) as usize % BUCKETS)?;
         bucket.take(Instant::now()).is_ok().then_some(bucket)
     }
 }

@@ -45,7 +45,10 @@ pub(super) enum Target<'a> {
 
 impl Site {
     pub fn new(options: ConsoleOptions) -> Self {
-        let codec = options.codec_origin().map(|origin| format!(" {origin}")).unwrap_or_default();
+        let codec = options
+            .codec_origin()
+            .map(|origin| format!(" {origin}"))
+            .unwrap_or_default();
         let policy = format!(
             "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
              connect-src 'self'{codec}; base-uri 'self'; form-action 'self'; frame-ancestors 'none'; \
@@ -53,8 +56,15 @@ impl Site {
         );
         let fixed = FIXED_HEADERS.map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
         let mut headers = HeaderMap::from_iter(fixed);
-        headers.insert(CONTENT_SECURITY_POLICY, policy.parse().expect("the options validate the codec's origin"));
-        Self { files: Files::new(options.base()), options, headers }
+        headers.insert(
+            CONTENT_SECURITY_POLICY,
+            policy.parse().expect("the options validate the codec's origin"),
+        );
+        Self {
+            files: Files::new(options.base()),
+            options,
+            headers,
+        }
     }
 
     /// Returns the destination of a request for `path`, which includes the public path.
@@ -64,7 +74,11 @@ impl Site {
             return Target::Outside(if path == "/" || path == base.trim_end_matches('/') {
                 redirect(base)
             } else {
-                self.notice(StatusCode::NOT_FOUND, "Page not found", &format!("The console is at {base}."))
+                self.notice(
+                    StatusCode::NOT_FOUND,
+                    "Page not found",
+                    &format!("The console is at {base}."),
+                )
             });
         };
         match inner.split_once('/') {
@@ -125,7 +139,12 @@ impl Site {
 /// Returns a redirect that browsers follow with `GET`. `location` must be a serialized URL or a part of one.
 pub(super) fn redirect(location: &str) -> Response {
     let mut response = response::of(StatusCode::SEE_OTHER, "text/plain", Bytes::new());
-    response.headers_mut().extend(location.parse::<HeaderValue>().ok().map(|location| (LOCATION, location)));
+    response.headers_mut().extend(
+        location
+            .parse::<HeaderValue>()
+            .ok()
+            .map(|location| (LOCATION, location)),
+    );
     response
 }
 

@@ -43,32 +43,52 @@ pub(super) struct Sso {
 impl Sso {
     pub fn new(tokens: &Tokens, site: Arc<Site>) -> Self {
         // The provider's redirect comes from another site, so a strict cookie would not be sent with it.
-        let jar = Jar::new(tokens, "sso", format!("{}console/sso", site.options.base()), SameSite::Lax);
+        let jar = Jar::new(
+            tokens,
+            "sso",
+            format!("{}console/sso", site.options.base()),
+            SameSite::Lax,
+        );
         Self { site, jar }
     }
 
     /// Sends the browser to the provider.
     pub async fn start(&self, sessions: &Sessions, head: &Parts) -> Response {
-        self.try_start(sessions, head).await.unwrap_or_else(|rejection| self.failure(&rejection))
+        self.try_start(sessions, head)
+            .await
+            .unwrap_or_else(|rejection| self.failure(&rejection))
     }
 
     /// Serves the provider's redirect: begins a session, and sends the browser back to where it started.
     pub async fn finish(&self, sessions: &Sessions, head: &Parts) -> Response {
-        self.try_finish(sessions, head).await.unwrap_or_else(|rejection| self.failure(&rejection))
+        self.try_finish(sessions, head)
+            .await
+            .unwrap_or_else(|rejection| self.failure(&rejection))
     }
 
     async fn try_start(&self, sessions: &Sessions, head: &Parts) -> Result<Response> {
         let client = client(sessions)?;
         let (state, verifier) = (random_text(), random_text());
-        let url = client.authorization_url(&state, &URL_SAFE_NO_PAD.encode(Sha256::digest(&verifier))).await;
-        let mut response = redirect(url.map_err(|error| plain(code::UNAVAILABLE, error.to_string()))?.as_str());
+        let url = client
+            .authorization_url(&state, &URL_SAFE_NO_PAD.encode(Sha256::digest(&verifier)))
+            .await;
+        let mut response = redirect(
+            url.map_err(|error| plain(code::UNAVAILABLE, error.to_string()))?
+                .as_str(),
+        );
         let cookies = self.jar.open(&head.headers, client.is_redirect_secure());
         if cookies.count() >= ATTEMPTS_MAX {
             cookies.remove("", response.headers_mut());
         }
         let page = return_path(&self.site, &parameter(head, "return").unwrap_or_default());
         let attempt = format!("{verifier} {page}");
-        cookies.set(&format!("-{state}"), &attempt, unix_now(), ATTEMPT_TIME_MAX, response.headers_mut());
+        cookies.set(
+            &format!("-{state}"),
+            &attempt,
+            unix_now(),
+            ATTEMPT_TIME_MAX,
+            response.headers_mut(),
+        );
         Ok(response)
     }
 
@@ -94,7 +114,11 @@ impl Sso {
     }
 
     fn failure(&self, rejection: &Rejection) -> Response {
-        self.site.notice(response::http_status(rejection.code.into()), "Sign-in failed", &rejection.message)
+        self.site.notice(
+            response::http_status(rejection.code.into()),
+            "Sign-in failed",
+            &rejection.message,
+        )
     }
 }
 
@@ -106,8 +130,14 @@ fn client(sessions: &Sessions) -> Result<Arc<SsoClient>> {
 /// Exchanges the code in the provider's redirect for a token.
 async fn redeem(client: &SsoClient, head: &Parts, verifier: &str) -> std::result::Result<String, AuthError> {
     let Some(code) = parameter(head, "code") else {
-        let reason: Vec<_> = ["error", "error_description"].iter().filter_map(|name| parameter(head, name)).collect();
-        return Err(AuthError::Invalid(format!("the identity provider denied the sign-in: {}", reason.join(": "))));
+        let reason: Vec<_> = ["error", "error_description"]
+            .iter()
+            .filter_map(|name| parameter(head, name))
+            .collect();
+        return Err(AuthError::Invalid(format!(
+            "the identity provider denied the sign-in: {}",
+            reason.join(": ")
+        )));
     };
     client.exchange(&code, verifier).await
 }
@@ -116,7 +146,9 @@ async fn redeem(client: &SsoClient, head: &Parts, verifier: &str) -> std::result
 fn return_path(site: &Site, wanted: &str) -> String {
     let base = site.options.base();
     let resolve = || {
-        let own = Url::parse("https://console.invalid").and_then(|root| root.join(base)).ok()?;
+        let own = Url::parse("https://console.invalid")
+            .and_then(|root| root.join(base))
+            .ok()?;
         let url = own.join(wanted).ok().filter(|url| url.origin() == own.origin())?;
         let path = url.as_str().strip_prefix(url.origin().ascii_serialization().as_str())?;
         // A path can start with two slashes once its dot segments are resolved, and would then name a host.
@@ -149,7 +181,10 @@ mod tests {
     #[test]
     fn a_sign_in_returns_only_to_a_page_of_the_console() {
         let (root, nested) = (site("/"), site("/ui"));
-        assert_eq!(return_path(&root, "/namespaces/a/workflows?query=a b"), "/namespaces/a/workflows?query=a%20b");
+        assert_eq!(
+            return_path(&root, "/namespaces/a/workflows?query=a b"),
+            "/namespaces/a/workflows?query=a%20b"
+        );
         assert_eq!(return_path(&nested, "/ui/cluster"), "/ui/cluster");
         assert_eq!(return_path(&nested, "cluster"), "/ui/cluster");
         assert_eq!(return_path(&nested, "/ui/../other"), "/ui/");

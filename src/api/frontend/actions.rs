@@ -22,7 +22,9 @@ pub(super) fn of(rpc: &str, request: &dyn Any) -> Option<&'static str> {
             }
         };
     }
-    let query = request.downcast_ref::<QueryWorkflowRequest>().and_then(|request| request.query.as_ref());
+    let query = request
+        .downcast_ref::<QueryWorkflowRequest>()
+        .and_then(|request| request.query.as_ref());
     if query.is_some_and(|query| query.query_type == METADATA_QUERY) {
         return None;
     }
@@ -53,6 +55,8 @@ pub(super) fn is_confirmed_by(response: &dyn Any) -> bool {
         let first = both.responses.first().and_then(|first| first.response.as_ref());
         matches!(first, Some(Response::StartWorkflow(start)) if start.started)
     } else {
-        response.downcast_ref::<PollActivityTaskQueueResponse>().is_none_or(|task| task.attempt > 1)
+        response
+            .downcast_ref::<PollActivityTaskQueueResponse>()
+            .is_none_or(|task| task.attempt > 1)
     }
 }

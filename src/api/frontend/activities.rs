@@ -32,9 +32,15 @@ pub(super) fn entity(namespace: &record::Namespace, activity_id: &str) -> Entity
 /// Returns the execution that contains an activity: the named workflow, or the standalone activity itself if
 /// `workflow_id` is empty.
 pub(super) fn execution(workflow_id: &str, activity_id: &str, run_id: &str) -> WorkflowExecution {
-    let workflow_id =
-        if workflow_id.is_empty() { EntityKind::Activity.encode(activity_id) } else { workflow_id.to_owned() };
-    WorkflowExecution { workflow_id, run_id: run_id.to_owned() }
+    let workflow_id = if workflow_id.is_empty() {
+        EntityKind::Activity.encode(activity_id)
+    } else {
+        workflow_id.to_owned()
+    };
+    WorkflowExecution {
+        workflow_id,
+        run_id: run_id.to_owned(),
+    }
 }
 
 impl Frontend {
@@ -73,7 +79,10 @@ impl Frontend {
         }
         let execution = execution(workflow_id, command.activity_id, command.run_id);
         let entity = entity_id(&namespace.record, &execution.workflow_id);
-        Ok(CommandTarget { entity, execution: (!is_standalone).then_some(execution) })
+        Ok(CommandTarget {
+            entity,
+            execution: (!is_standalone).then_some(execution),
+        })
     }
 
     /// Describes a standalone activity and adds the token for long polling its next change.
@@ -98,9 +107,14 @@ pub(super) fn list_entry(run: WorkflowExecutionInfo) -> ActivityExecutionListInf
     attributes.indexed_fields.remove(NAMESPACE_DIVISION);
     let took = run.close_time.as_ref().zip(run.start_time.as_ref());
     ActivityExecutionListInfo {
-        activity_id: EntityKind::Activity.business_id_in(&execution.workflow_id).unwrap_or_default().to_owned(),
+        activity_id: EntityKind::Activity
+            .business_id_in(&execution.workflow_id)
+            .unwrap_or_default()
+            .to_owned(),
         run_id: execution.run_id,
-        activity_type: Some(ActivityType { name: run.r#type.map(|t| t.name).unwrap_or_default() }),
+        activity_type: Some(ActivityType {
+            name: run.r#type.map(|t| t.name).unwrap_or_default(),
+        }),
         schedule_time: run.start_time,
         close_time: run.close_time,
         status: status.into(),
@@ -131,19 +145,29 @@ mod tests {
             execution_time: at(15),
             close_time: at(40),
             status: WorkflowExecutionStatus::TimedOut.into(),
-            search_attributes: Some(SearchAttributes { indexed_fields: fields.into() }),
+            search_attributes: Some(SearchAttributes {
+                indexed_fields: fields.into(),
+            }),
             ..WorkflowExecutionInfo::default()
         });
         assert_eq!((shown.activity_id.as_str(), shown.run_id.as_str()), ("a", "r"));
         assert_eq!(shown.status(), ActivityExecutionStatus::TimedOut);
         assert_eq!(shown.execution_duration.map(|d| d.seconds), Some(30));
-        let names: Vec<_> = shown.search_attributes.expect("some").indexed_fields.into_keys().collect();
+        let names: Vec<_> = shown
+            .search_attributes
+            .expect("some")
+            .indexed_fields
+            .into_keys()
+            .collect();
         assert_eq!(names, ["Mine"]);
     }
 
     #[test]
     fn empty_workflow_id_means_standalone_activity() {
         assert_eq!(execution("w", "a", "").workflow_id, "w");
-        assert_eq!(EntityKind::Activity.business_id_in(&execution("", "a", "").workflow_id), Some("a"));
+        assert_eq!(
+            EntityKind::Activity.business_id_in(&execution("", "a", "").workflow_id),
+            Some("a")
+        );
     }
 }

@@ -112,7 +112,10 @@ enum Steps {
 impl Endpoint {
     /// Creates the endpoint of an RPC.
     pub fn new(rpc: &'static Rpc) -> Self {
-        Self { rpc, meter: Meter::new(operation(rpc)) }
+        Self {
+            rpc,
+            meter: Meter::new(operation(rpc)),
+        }
     }
 
     /// Returns its RPC.
@@ -134,8 +137,16 @@ impl Endpoint {
         {
             // A key that was valid when this node last had a quorum is enough to be told to poll again.
             call.unconfirmed_key = Some(Box::new(refusal.clone().into()));
-            let credentials = Credentials { allows_stale_key: true, ..origin.credentials };
-            caller = Box::pin(frontend.guard().admit(self.rpc.method(), Origin { credentials, ..origin })).await;
+            let credentials = Credentials {
+                allows_stale_key: true,
+                ..origin.credentials
+            };
+            caller = Box::pin(
+                frontend
+                    .guard()
+                    .admit(self.rpc.method(), Origin { credentials, ..origin }),
+            )
+            .await;
         }
         // Anonymous callers must not be able to write to the trace collector, or to use up the limit on spans.
         let trace = match &caller {
@@ -146,7 +157,13 @@ impl Endpoint {
         };
         let check = |caller| self.check(frontend, metadata, &call, caller, trace.clone());
         let verdict = caller.map_err(Into::into).and_then(check);
-        Admission { endpoint: self, call, trace, verdict, record }
+        Admission {
+            endpoint: self,
+            call,
+            trace,
+            verdict,
+            record,
+        }
     }
 
     fn check(
@@ -160,13 +177,17 @@ impl Endpoint {
         let rpc = self.rpc;
         let (policy, encoded_handler): (_, EncodedHandler) = match &rpc.action {
             Action::Handle(policy, handler) => (policy, *handler),
-            Action::Reject(_) if caller.is_some() => {
-                (&UNHANDLED, |call, bytes| encoded::handle(bytes, (), |(), request| call.reject(request)))
-            }
+            Action::Reject(_) if caller.is_some() => (&UNHANDLED, |call, bytes| {
+                encoded::handle(bytes, (), |(), request| call.reject(request))
+            }),
             Action::Reject(rejection) => return Err(rejection(rpc.name)),
         };
         version::check(metadata)?;
-        if let Some(reason) = frontend.health().not_serving_reason().filter(|_| !rpc.is_for_operators()) {
+        if let Some(reason) = frontend
+            .health()
+            .not_serving_reason()
+            .filter(|_| !rpc.is_for_operators())
+        {
             return Err(errors::not_serving(reason));
         }
         // The caller has already timed out and may retry, so starting the work now could duplicate it.
@@ -195,7 +216,13 @@ impl Admission<'_> {
     /// Runs `exchange`, in which the transport reads the request, passes it to the [`AdmittedCall`] and builds the
     /// response. If the call was rejected, returns the rejection without running `exchange`.
     pub async fn run<R: Outcome, F: Future<Output = R>>(self, exchange: impl FnOnce(AdmittedCall) -> F) -> R {
-        let Self { endpoint, call, trace, verdict, record } = self;
+        let Self {
+            endpoint,
+            call,
+            trace,
+            verdict,
+            record,
+        } = self;
         let caller = verdict.as_ref().ok().and_then(|admitted| admitted.caller.clone());
         let work = async {
             match verdict {
@@ -230,7 +257,11 @@ impl AdmittedCall {
     /// Returns the maximum size of the request in bytes, or `None` if that of Temporal's API applies.
     pub(crate) fn request_bytes_max(&self) -> Option<usize> {
         let is_guest = self.caller.as_deref().is_some_and(Caller::is_guest);
-        if is_guest { Some(GUEST_REQUEST_BYTES_MAX) } else { self.rpc.request_bytes_max() }
+        if is_guest {
+            Some(GUEST_REQUEST_BYTES_MAX)
+        } else {
+            self.rpc.request_bytes_max()
+        }
     }
 
     /// Notes a parameter of an HTTP request that sets no field.
@@ -265,7 +296,11 @@ impl AdmittedCall {
 
     /// Runs the handler for a request that has passed [`Self::check_only`].
     pub(super) fn handle_checked(self, request: Bytes) -> EncodedResponse {
-        Self { steps: Steps::Handler, ..self }.run_encoded(request)
+        Self {
+            steps: Steps::Handler,
+            ..self
+        }
+        .run_encoded(request)
     }
 
     fn run_encoded(self, request: Bytes) -> EncodedResponse {
@@ -308,7 +343,17 @@ impl AdmittedCall {
     /// Makes the checks that precede the handler. `message` is the request's package and name. Returns `None` if only
     /// the checks were asked for.
     async fn check(self, request: &dyn Targeted, message: (&str, &str)) -> Result<Option<(CheckedCall, Call)>> {
-        let Self { rpc, caller, policy, frontend, call, trace, findings, steps, .. } = self;
+        let Self {
+            rpc,
+            caller,
+            policy,
+            frontend,
+            call,
+            trace,
+            findings,
+            steps,
+            ..
+        } = self;
         if let Some(caller) = caller.as_ref().filter(|_| steps != Steps::Handler) {
             // Boxed, so that it does not enlarge every call while authorization is off.
             let authorized = Box::pin(authorize(&frontend, caller, request.target(frontend.tokens()))).await;
@@ -316,7 +361,11 @@ impl AdmittedCall {
             authorized.map_err(|denial| call.unconfirmed_key.as_deref().cloned().unwrap_or(denial))?;
         }
         call.attribution.set(|| labels(&frontend, rpc, request));
-        let action = call.attribution.is_set().then(|| actions::of(rpc.name, request)).flatten();
+        let action = call
+            .attribution
+            .is_set()
+            .then(|| actions::of(rpc.name, request))
+            .flatten();
         let action = action.map(|action_type| (call.attribution.clone(), action_type));
         let name = request.target_namespace();
         if name.is_none() {
@@ -326,13 +375,20 @@ impl AdmittedCall {
             // A newer CLI must not change something while one of its fields is ignored.
             let is_strict = rpc.is_admin() && !rpc.requirement.is_read();
             let (namespace, client) = (name.unwrap_or_default(), &call.client_name);
-            let screened = Screened { operation: rpc.name, namespace, client, is_strict };
+            let screened = Screened {
+                operation: rpc.name,
+                namespace,
+                client,
+                is_strict,
+            };
             frontend.screen(findings, message, screened)?;
         }
         let is_cli = call.is_cli();
         let adapt = |rejection| adapt(&frontend, rpc, is_cli, rejection);
         if hold::applies(&frontend, rpc) {
-            Box::pin(hold::check(&frontend, rpc.while_held, &call, is_cli)).await.map_err(adapt)?;
+            Box::pin(hold::check(&frontend, rpc.while_held, &call, is_cli))
+                .await
+                .map_err(adapt)?;
             // The call may have waited for the hold to end.
             if let Some(caller) = &caller {
                 Box::pin(caller.confirm_now()).await?;
@@ -341,7 +397,9 @@ impl AdmittedCall {
         if steps == Steps::Checks {
             return Ok(None);
         }
-        let freshness = Freshness::before(policy.metadata, &frontend, name).await.map_err(adapt)?;
+        let freshness = Freshness::before(policy.metadata, &frontend, name)
+            .await
+            .map_err(adapt)?;
         let waits_in = name
             .filter(|_| policy.long_poll != LongPoll::Never)
             .and_then(|name| frontend.meta().namespace(name).cloned())
@@ -369,10 +427,20 @@ impl AdmittedCall {
 
     /// Authorizes a call of an RPC that has no handler, and then rejects it.
     async fn reject(self, request: UnhandledRequest) -> Result<()> {
-        let Self { rpc, caller, frontend, .. } = self;
+        let Self {
+            rpc, caller, frontend, ..
+        } = self;
         if let Some(caller) = &caller {
             let name = (rpc.requirement != Requirement::ClusterAdmin).then_some(request.namespace.as_str());
-            authorize(&frontend, caller, Target { name, ..Target::default() }).await?;
+            authorize(
+                &frontend,
+                caller,
+                Target {
+                    name,
+                    ..Target::default()
+                },
+            )
+            .await?;
         }
         Err(match rpc.action {
             Action::Reject(rejection) => rejection(rpc.name),
@@ -402,9 +470,18 @@ impl CheckedCall {
     /// Runs the handler. A task poll that has to end early succeeds without it, and gets an empty response.
     async fn run(&mut self, handler: Pin<&mut (dyn Future<Output = Result<()>> + Send)>) -> Result<()> {
         let principal = self.principal.take();
-        let Self { rpc, policy, caller, frontend, waits_in, .. } = &*self;
+        let Self {
+            rpc,
+            policy,
+            caller,
+            frontend,
+            waits_in,
+            ..
+        } = &*self;
         let deleted = async {
-            let Some(namespace) = waits_in else { return std::future::pending().await };
+            let Some(namespace) = waits_in else {
+                return std::future::pending().await;
+            };
             departure(frontend, rpc, policy, &namespace.record).await
         };
         let revoked = async {
@@ -421,12 +498,21 @@ impl CheckedCall {
             rejection = deleted => rejection,
             rejection = revoked => rejection,
         };
-        if policy.long_poll == LongPoll::Task { Ok(()) } else { Err(interruption) }
+        if policy.long_poll == LongPoll::Task {
+            Ok(())
+        } else {
+            Err(interruption)
+        }
     }
 
     /// Returns the rejection for the client, once it is known not to rest on stale metadata.
     async fn confirm(self, rejection: Rejection) -> Rejection {
-        adapt(&self.frontend, self.rpc, self.is_cli, self.freshness.confirm(&self.frontend, rejection).await)
+        adapt(
+            &self.frontend,
+            self.rpc,
+            self.is_cli,
+            self.freshness.confirm(&self.frontend, rejection).await,
+        )
     }
 
     fn note_response(self, response: &dyn Any) {
@@ -463,7 +549,10 @@ impl Frontend {
         let caller = self.guard().admit(route.method, origin).await?;
         let frontend = self.for_call(route.method.name, route.quota, route.response);
         let memory = CallMemory::new(self.memory(), route.priority);
-        memory::within(Some(memory.clone()), async { frontend.admit_to_node(caller.as_deref()) }).await?;
+        memory::within(Some(memory.clone()), async {
+            frontend.admit_to_node(caller.as_deref())
+        })
+        .await?;
         Ok(memory)
     }
 }
@@ -495,28 +584,46 @@ fn operation(rpc: &Rpc) -> Cow<'static, str> {
 /// Returns the namespace and the operation that a call counts for.
 fn labels(frontend: &Frontend, rpc: &Rpc, request: &dyn Targeted) -> (Arc<prometheus::Namespace>, Cow<'static, str>) {
     let namespace = match request.target_namespace() {
-        Some("") => request.target(frontend.tokens()).id.map(|id| prometheus::namespace(&id)),
+        Some("") => request
+            .target(frontend.tokens())
+            .id
+            .map(|id| prometheus::namespace(&id)),
         Some(name) => frontend.meta().namespace(name).map(|entry| Arc::clone(&entry.metrics)),
         None => None,
     };
     // A long poll has its own name, so that it does not distort the latency of plain reads.
     let history = (request as &dyn Any).downcast_ref::<GetWorkflowExecutionHistoryRequest>();
     let waits = history.is_some_and(|history| history.wait_new_event);
-    let operation = if waits { "PollWorkflowExecutionHistory".into() } else { operation(rpc) };
+    let operation = if waits {
+        "PollWorkflowExecutionHistory".into()
+    } else {
+        operation(rpc)
+    };
     (namespace.unwrap_or_else(prometheus::unknown_namespace), operation)
 }
 
 /// Adapts a rejection to the RPC and to the client.
 fn adapt(frontend: &Frontend, rpc: &Rpc, is_cli: bool, rejection: Rejection) -> Rejection {
-    let rejection = if rpc.requirement.is_read() { quorum::for_read(rejection) } else { rejection };
-    if is_cli { final_if_quorum_lost(frontend, rejection) } else { rejection }
+    let rejection = if rpc.requirement.is_read() {
+        quorum::for_read(rejection)
+    } else {
+        rejection
+    };
+    if is_cli {
+        final_if_quorum_lost(frontend, rejection)
+    } else {
+        rejection
+    }
 }
 
 /// Makes the error for a lost quorum non-retryable. The `temporal` CLI retries `UNAVAILABLE` until its deadline, and
 /// then reports only "context deadline exceeded".
 fn final_if_quorum_lost(frontend: &Frontend, rejection: Rejection) -> Rejection {
     if frontend.metadata().lost_quorums().is_cause_of(&rejection) {
-        Rejection { code: code::FAILED_PRECONDITION, ..rejection }
+        Rejection {
+            code: code::FAILED_PRECONDITION,
+            ..rejection
+        }
     } else {
         rejection
     }

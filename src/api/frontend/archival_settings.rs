@@ -33,7 +33,12 @@ impl Frontend {
     pub async fn set_default_archival(&self, namespace: &mut record::Namespace, deadline: Instant) -> Result<()> {
         let defaults = self.archive_locations().default_parts();
         let setting = |is_enabled| Setting::new(ArchivalState::Unspecified, "").or_default(is_enabled);
-        self.set_archival(namespace, [setting(defaults.history), setting(defaults.visibility)], deadline).await
+        self.set_archival(
+            namespace,
+            [setting(defaults.history), setting(defaults.visibility)],
+            deadline,
+        )
+        .await
     }
 
     /// Applies the requested archival settings to a namespace's record, which the caller then stores.
@@ -46,7 +51,10 @@ impl Frontend {
         let (default_uri, mut unchecked) = (self.archive_locations().default_uri(), BTreeSet::new());
         let current = Setting::new(namespace.history_archival_state(), &namespace.history_archival_uri);
         let history = current.next(history, default_uri, &mut unchecked)?;
-        let current = Setting::new(namespace.visibility_archival_state(), &namespace.visibility_archival_uri);
+        let current = Setting::new(
+            namespace.visibility_archival_state(),
+            &namespace.visibility_archival_uri,
+        );
         let visibility = current.next(visibility, default_uri, &mut unchecked)?;
         for uri in unchecked {
             self.check_cluster_archives()?;
@@ -71,21 +79,34 @@ impl Frontend {
 
 impl Setting {
     pub(super) fn new(state: ArchivalState, uri: &str) -> Self {
-        Self { state, uri: uri.to_owned() }
+        Self {
+            state,
+            uri: uri.to_owned(),
+        }
     }
 
     /// Fills in an unset state, for a new namespace.
     pub(super) fn or_default(self, is_enabled: bool) -> Self {
         match self.state {
-            ArchivalState::Unspecified if is_enabled => Self { state: ArchivalState::Enabled, ..self },
-            ArchivalState::Unspecified => Self { state: ArchivalState::Disabled, ..self },
+            ArchivalState::Unspecified if is_enabled => Self {
+                state: ArchivalState::Enabled,
+                ..self
+            },
+            ArchivalState::Unspecified => Self {
+                state: ArchivalState::Disabled,
+                ..self
+            },
             ArchivalState::Disabled | ArchivalState::Enabled => self,
         }
     }
 
     /// Returns the setting that results from a request, and adds its URI to `unchecked` if that must be checked.
     fn next(self, requested: Self, default_uri: Option<&BlobUri>, unchecked: &mut BTreeSet<BlobUri>) -> Result<Self> {
-        let state = if requested.state == ArchivalState::Unspecified { self.state } else { requested.state };
+        let state = if requested.state == ArchivalState::Unspecified {
+            self.state
+        } else {
+            requested.state
+        };
         let uri = match (self.uri.as_str(), requested.uri.as_str()) {
             ("", "") if state == ArchivalState::Enabled => default_uri.map(BlobUri::to_string).ok_or_else(|| {
                 reply::invalid_argument("the cluster has no default archival URI; start its nodes with --archival-uri")
@@ -102,7 +123,8 @@ impl Setting {
 }
 
 pub(super) fn parse(uri: &str) -> Result<BlobUri> {
-    uri.parse().map_err(|error: bristlecone_objects::Error| reply::invalid_argument(error.to_string()))
+    uri.parse()
+        .map_err(|error: bristlecone_objects::Error| reply::invalid_argument(error.to_string()))
 }
 
 #[cfg(test)]
@@ -120,18 +142,31 @@ mod tests {
             ((Unspecified, ""), (Disabled, ""), Some((Disabled, "", false))),
             ((Disabled, ""), (Enabled, ""), Some((Enabled, "s3://default", true))),
             ((Disabled, ""), (Enabled, "s3://a"), Some((Enabled, "s3://a", true))),
-            ((Disabled, ""), (Unspecified, "s3://a"), Some((Disabled, "s3://a", true))),
+            (
+                (Disabled, ""),
+                (Unspecified, "s3://a"),
+                Some((Disabled, "s3://a", true)),
+            ),
             ((Disabled, ""), (Disabled, "nonsense"), None),
             ((Disabled, "s3://a"), (Enabled, ""), Some((Enabled, "s3://a", true))),
-            ((Enabled, "s3://a"), (Enabled, "s3://a/"), Some((Enabled, "s3://a", false))),
+            (
+                (Enabled, "s3://a"),
+                (Enabled, "s3://a/"),
+                Some((Enabled, "s3://a", false)),
+            ),
             ((Enabled, "s3://a"), (Disabled, ""), Some((Disabled, "s3://a", false))),
             ((Enabled, "s3://a"), (Disabled, "s3://b"), None),
             ((Disabled, "s3://a"), (Enabled, "s3://b"), None),
         ] {
             let mut unchecked = BTreeSet::new();
-            let (before, request) = (Setting::new(current.0, current.1), Setting::new(requested.0, requested.1));
+            let (before, request) = (
+                Setting::new(current.0, current.1),
+                Setting::new(requested.0, requested.1),
+            );
             let next = before.next(request, default_uri.as_ref(), &mut unchecked).ok();
-            let found = next.as_ref().map(|next| (next.state, next.uri.as_str(), !unchecked.is_empty()));
+            let found = next
+                .as_ref()
+                .map(|next| (next.state, next.uri.as_str(), !unchecked.is_empty()));
             assert_eq!(found, expected, "{current:?} and {requested:?}");
         }
     }

@@ -43,8 +43,14 @@ struct Operation {
     concurrent_max: u32,
 }
 
-const HISTORY: Operation = Operation { name: "history", concurrent_max: 64 };
-const LIST: Operation = Operation { name: "list", concurrent_max: 8 };
+const HISTORY: Operation = Operation {
+    name: "history",
+    concurrent_max: 64,
+};
+const LIST: Operation = Operation {
+    name: "list",
+    concurrent_max: 8,
+};
 
 impl Frontend {
     /// Reads a page of a history from the cluster, or from the archive if the cluster no longer has the run.
@@ -81,7 +87,12 @@ impl Frontend {
             token => Some(decode_position(&self.open_page_token(namespace, query_hash, token)?)?),
         };
         let until = call.started + (time_limit(call) / 2).min(SEARCH_TIME_MAX);
-        let search = Search { filter: Arc::new(filter), after, rows_max, until };
+        let search = Search {
+            filter: Arc::new(filter),
+            after,
+            rows_max,
+            until,
+        };
         let read = async {
             let archive = self.open_archive(namespace, &namespace.visibility_archival_uri).await?;
             archive.search(search).await.map_err(rejection)
@@ -94,11 +105,19 @@ impl Frontend {
         }
         let seal = |next: Position| {
             let (after, namespace_id) = (encode_position(&next), namespace.id.clone());
-            self.tokens().seal(&ListPageToken { after, namespace_id, query_hash, now })
+            self.tokens().seal(&ListPageToken {
+                after,
+                namespace_id,
+                query_hash,
+                now,
+            })
         };
         let info = |hit: archive::Hit| Some(visibility::info(hit.record.visibility?, &hit.search_attributes));
         let executions = page.hits.into_iter().filter_map(info).collect();
-        Ok(Page { executions, next_page_token: page.next.map(seal).unwrap_or_default() })
+        Ok(Page {
+            executions,
+            next_page_token: page.next.map(seal).unwrap_or_default(),
+        })
     }
 
     fn may_read_archived_history(&self, call: &Call, namespace: &Namespace, reading: &HistoryRead) -> bool {
@@ -126,12 +145,22 @@ impl Frontend {
             let archive = self.open_archive(namespace, &namespace.history_archival_uri).await?;
             let (workflow_id, run_id) = (&reading.entity.encoded_id, reading.run_id());
             let run = match close_time {
-                Some(close_time) => Some(Run { workflow_id: workflow_id.clone(), run_id: run_id.into(), close_time }),
+                Some(close_time) => Some(Run {
+                    workflow_id: workflow_id.clone(),
+                    run_id: run_id.into(),
+                    close_time,
+                }),
                 None => archive.find_run(workflow_id, run_id).await.map_err(rejection)?,
             };
             let not_found = || reply::workflow_not_found(workflow_id, run_id);
-            let history = archive.open_history(&run.ok_or_else(not_found)?).await.map_err(rejection)?;
-            reading.clone().page(order, &history.ok_or_else(not_found)?, call, self.tokens()).await
+            let history = archive
+                .open_history(&run.ok_or_else(not_found)?)
+                .await
+                .map_err(rejection)?;
+            reading
+                .clone()
+                .page(order, &history.ok_or_else(not_found)?, call, self.tokens())
+                .await
         };
         self.within_limits(&HISTORY, call, namespace, read).await
     }
@@ -139,17 +168,24 @@ impl Frontend {
     /// Checks that the namespace's archive may be listed, and returns the size of a page.
     fn archived_page_rows(&self, namespace: &Namespace, page_size: i32) -> Result<usize> {
         let settings = self.settings_of(&namespace.name);
-        let (asked, max) = (u32::try_from(page_size).unwrap_or(0), settings.frontend.archived_page_max);
+        let (asked, max) = (
+            u32::try_from(page_size).unwrap_or(0),
+            settings.frontend.archived_page_max,
+        );
         if asked > max {
             return Err(reply::invalid_argument(format!(
                 "PageSize is larger than allowed {max}. (setting: frontend.visibilityArchivalQueryMaxPageSize)"
             )));
         }
         if !settings.frontend.read_archived_records {
-            return Err(reply::invalid_argument("Cluster is not configured for reading archived visibility records."));
+            return Err(reply::invalid_argument(
+                "Cluster is not configured for reading archived visibility records.",
+            ));
         }
         if namespace.visibility_archival_uri.is_empty() {
-            return Err(reply::invalid_argument("Namespace is not configured for visibility archival."));
+            return Err(reply::invalid_argument(
+                "Namespace is not configured for visibility archival.",
+            ));
         }
         if self.meta().is_clone() {
             let message = "this cluster was restored with --clone, so it uses no archive; ask the original cluster";
@@ -160,8 +196,11 @@ impl Frontend {
 
     async fn open_archive(&self, namespace: &Namespace, uri: &str) -> Result<Archive> {
         let store = self.archive_locations().open(uri, &namespace.id).await;
-        let archive =
-            Archive::new(store.map_err(|error| rejection(error.into()))?, self.tasks().clone(), &namespace.id);
+        let archive = Archive::new(
+            store.map_err(|error| rejection(error.into()))?,
+            self.tasks().clone(),
+            &namespace.id,
+        );
         Ok(archive.with_keys(self.archive_locations().keys()))
     }
 
@@ -174,8 +213,16 @@ impl Frontend {
         read: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         let _permit = self.acquire_archive_permit(operation.name, &namespace.name, operation.concurrent_max)?;
-        let timed_out = || reply::plain(code::UNAVAILABLE, "the archive's object store did not respond in time; retry");
-        let outcome = match self.unless_draining(timeout_at(call.started + time_limit(call), read)).await {
+        let timed_out = || {
+            reply::plain(
+                code::UNAVAILABLE,
+                "the archive's object store did not respond in time; retry",
+            )
+        };
+        let outcome = match self
+            .unless_draining(timeout_at(call.started + time_limit(call), read))
+            .await
+        {
             Some(outcome) => outcome.unwrap_or_else(|_| Err(timed_out())),
             None => return Err(errors::stopping()),
         };
@@ -193,7 +240,12 @@ impl Frontend {
 
 impl HistorySource for History {
     async fn end(&self, _: &EntityId, _: HistoryHead, _: Option<i64>, _: Instant) -> Result<HistoryEnd> {
-        let first = self.page(1..self.next_event_id, 1, false).await.map_err(rejection)?.into_iter().next();
+        let first = self
+            .page(1..self.next_event_id, 1, false)
+            .await
+            .map_err(rejection)?
+            .into_iter()
+            .next();
         let first = first.and_then(|batch| history::History::decode(batch.events).ok()?.events.into_iter().next());
         let serialization_context = match first.and_then(|event| event.attributes) {
             Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) => {
@@ -226,7 +278,9 @@ impl HistorySource for History {
         }
         let ids = token.next_event_id..token.end_event_id;
         let batches = self.page(ids.clone(), events_max, reverse).await.map_err(rejection)?;
-        let next = batches.last().map(|last| if reverse { last.ids.start } else { last.ids.end });
+        let next = batches
+            .last()
+            .map(|last| if reverse { last.ids.start } else { last.ids.end });
         Ok(EventPage {
             next_event_id: next.filter(|next| ids.start < *next && *next < ids.end).unwrap_or(0),
             batches: batches.into_iter().map(|batch| batch.events).collect(),
@@ -245,7 +299,10 @@ fn time_limit(call: &Call) -> Duration {
 
 /// Returns whether the run is missing, rather than its namespace.
 fn is_missing_run(rejection: &Rejection) -> bool {
-    rejection.detail.as_ref().is_some_and(|detail| detail.type_url.ends_with(&NotFoundFailure::full_name()))
+    rejection
+        .detail
+        .as_ref()
+        .is_some_and(|detail| detail.type_url.ends_with(&NotFoundFailure::full_name()))
 }
 
 fn rejection(error: archive::Error) -> Rejection {
@@ -264,10 +321,15 @@ fn rejection(error: archive::Error) -> Rejection {
 }
 
 fn encode_position(position: &Position) -> Bytes {
-    [position.close_time.to_be_bytes().as_slice(), position.run_id.as_bytes()].concat().into()
+    [position.close_time.to_be_bytes().as_slice(), position.run_id.as_bytes()]
+        .concat()
+        .into()
 }
 
 fn decode_position(encoded: &[u8]) -> Result<Position> {
     let (close_time, run_id) = encoded.split_first_chunk().ok_or_else(errors::bad_list_token)?;
-    Ok(Position { close_time: i64::from_be_bytes(*close_time), run_id: String::from_utf8_lossy(run_id).into_owned() })
+    Ok(Position {
+        close_time: i64::from_be_bytes(*close_time),
+        run_id: String::from_utf8_lossy(run_id).into_owned(),
+    })
 }

@@ -35,7 +35,10 @@ pub struct Target<'a> {
 impl Target<'_> {
     /// Adds ids for the audit log, before those that it has.
     pub(super) fn with_ids(self, ids: impl IntoIterator<Item = (&'static str, String)>) -> Self {
-        Self { audit_ids: ids.into_iter().chain(self.audit_ids).collect(), ..self }
+        Self {
+            audit_ids: ids.into_iter().chain(self.audit_ids).collect(),
+            ..self
+        }
     }
 }
 
@@ -65,7 +68,13 @@ impl Confinement {
 /// - `UNAVAILABLE` or `RESOURCE_EXHAUSTED`: the node could not confirm which namespace has the id, or could not
 ///   write the audit record.
 pub(super) async fn authorize(frontend: &Frontend, caller: &Caller, target: Target<'_>) -> Result<()> {
-    let Target { name, id, commands, limited_queue, mut audit_ids } = target;
+    let Target {
+        name,
+        id,
+        commands,
+        limited_queue,
+        mut audit_ids,
+    } = target;
     let given = name.unwrap_or_default();
     caller.confirm().await?;
     // A cluster-wide call was authorized before its request was read.
@@ -79,21 +88,28 @@ pub(super) async fn authorize(frontend: &Frontend, caller: &Caller, target: Targ
     // This applies even if cross-namespace commands are disabled, because their errors differ for unknown namespaces.
     for (other, rpc) in commands.into_iter().filter(|(other, _)| *other != own) {
         if let Decision::Deny(reason) = caller.decide(rpc, other).await {
-            return Err(caller.deny(other, &format!("a command targets another namespace: {reason}")).into());
+            return Err(caller
+                .deny(other, &format!("a command targets another namespace: {reason}"))
+                .into());
         }
     }
     if let Some(queue) = limited_queue {
         authorize_limit(frontend, caller, &own, queue).await?;
     }
     // A cluster-wide call is recorded under the namespace that it names.
-    let named = audit_ids.iter().position(|(field, _)| *field == "namespace").map(|index| audit_ids.remove(index).1);
+    let named = audit_ids
+        .iter()
+        .position(|(field, _)| *field == "namespace")
+        .map(|index| audit_ids.remove(index).1);
     caller.begin(named.as_deref().unwrap_or(&own), audit_ids).await?;
     if name.is_some() && frontend.guard().is_enforcing() {
-        frontend.confine(match (caller.claims().and_then(|claims| claims.namespace_ids.get(&own)), id) {
-            (Some(granted), _) => Confinement::Granted(granted.clone()),
-            (None, Some(id)) if given.is_empty() => Confinement::Id(id),
-            (None, _) => Confinement::Name(given.into()),
-        });
+        frontend.confine(
+            match (caller.claims().and_then(|claims| claims.namespace_ids.get(&own)), id) {
+                (Some(granted), _) => Confinement::Granted(granted.clone()),
+                (None, Some(id)) if given.is_empty() => Confinement::Id(id),
+                (None, _) => Confinement::Name(given.into()),
+            },
+        );
     }
     Ok(())
 }
@@ -102,7 +118,12 @@ pub(super) async fn authorize(frontend: &Frontend, caller: &Caller, target: Targ
 pub(super) fn principal(frontend: &Frontend, caller: &Caller, namespace: Option<&str>) -> Option<Box<Principal>> {
     let claims = caller.claims()?;
     let is_enabled = frontend.settings_of(namespace?).protocol.principals;
-    is_enabled.then(|| Box::new(Principal { r#type: claims.method.into(), name: claims.subject.clone() }))
+    is_enabled.then(|| {
+        Box::new(Principal {
+            r#type: claims.method.into(),
+            name: claims.subject.clone(),
+        })
+    })
 }
 
 /// Returns the authority of a call's metadata changes.
@@ -124,15 +145,24 @@ pub(super) async fn authority(frontend: &Frontend, caller: &Caller, access: Meta
 
 /// Keeps an application from lifting a concurrency limit that an admin has set.
 async fn authorize_limit(frontend: &Frontend, caller: &Caller, namespace: &str, queue: &str) -> Result<()> {
-    if caller.decide_with(Requirement::NamespaceAdmin, caller.method().name, namespace).await == Decision::Allow {
+    if caller
+        .decide_with(Requirement::NamespaceAdmin, caller.method().name, namespace)
+        .await
+        == Decision::Allow
+    {
         return Ok(());
     }
     frontend.catch_up_unadmitted().await?;
     let view = frontend.meta();
-    let limit = view.namespace(namespace).and_then(|entry| view.concurrency_limits().get(&entry.record.id, queue));
+    let limit = view
+        .namespace(namespace)
+        .and_then(|entry| view.concurrency_limits().get(&entry.record.id, queue));
     if limit.is_some_and(|limit| limit.queue_max.is_some() && !limit.is_writable) {
         return Err(caller
-            .deny(namespace, "an admin set this concurrency limit, so changing it needs that role")
+            .deny(
+                namespace,
+                "an admin set this concurrency limit, so changing it needs that role",
+            )
             .into());
     }
     Ok(())
@@ -142,7 +172,12 @@ async fn authorize_limit(frontend: &Frontend, caller: &Caller, namespace: &str, 
 /// namespace, unless that name is empty.
 async fn authorize_id(frontend: &Frontend, caller: &Caller, id: &str, authorized: &str) -> Result<String> {
     let method = caller.method();
-    let look_up = || frontend.meta().namespace_by_id(id).map(|entry| entry.record.name.clone());
+    let look_up = || {
+        frontend
+            .meta()
+            .namespace_by_id(id)
+            .map(|entry| entry.record.name.clone())
+    };
     if let Some(name) = look_up()
         && (name == authorized || caller.decide(method.name, &name).await == Decision::Allow)
     {

@@ -81,7 +81,11 @@ impl Frontend {
     pub fn for_batch_job(&self, job: EntityId, job_run_id: &str) -> Self {
         let router = self.router().for_batch_job(job_run_id).initiated_by(job);
         let workflows = self.workflows().with_router(router.clone());
-        Self::new(Backends { router, workflows, ..self.backends().clone() })
+        Self::new(Backends {
+            router,
+            workflows,
+            ..self.backends().clone()
+        })
     }
 
     /// Returns the components of the admin service.

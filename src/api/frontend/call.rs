@@ -85,7 +85,10 @@ impl Call {
             polls_end: metadata.polls_end,
             client_name: metadata.client_name.to_owned(),
             client_version: metadata.client_version.to_owned(),
-            follows_runs: metadata.supported_features.split(',').any(|feature| feature == "follows-next-run-id"),
+            follows_runs: metadata
+                .supported_features
+                .split(',')
+                .any(|feature| feature == "follows-next-run-id"),
             supports_eager_activities: version::supports_eager_activities(
                 metadata.client_name,
                 metadata.client_version,
@@ -131,7 +134,9 @@ impl Call {
     /// Returns when an admin call must stop waiting, shortly before its deadline. [`TIMEOUT_MAX`] does not apply.
     pub(super) fn admin_deadline(&self) -> Instant {
         let deadline = self.deadline.unwrap_or(self.started + TIMEOUT_DEFAULT);
-        deadline.checked_sub(ADMIN_MARGIN).map_or(self.started, |deadline| deadline.max(self.started))
+        deadline
+            .checked_sub(ADMIN_MARGIN)
+            .map_or(self.started, |deadline| deadline.max(self.started))
     }
 
     /// Returns when the call is canceled, whatever its handler is doing.
@@ -173,13 +178,19 @@ impl Call {
 
     /// Returns whether the caller uses the client of Temporal's Core SDK, which retries no call that is 10 s old.
     pub(super) fn is_core_sdk(&self) -> bool {
-        matches!(self.client_name.as_str(), "temporal-python" | "temporal-dotnet" | "temporal-ruby" | "temporal-rust")
+        matches!(
+            self.client_name.as_str(),
+            "temporal-python" | "temporal-dotnet" | "temporal-ruby" | "temporal-rust"
+        )
     }
 
     /// Returns whether the caller is one of Temporal's SDKs, which repeat a wait that returns early.
     pub(super) fn is_sdk(&self) -> bool {
         self.is_core_sdk()
-            || matches!(self.client_name.as_str(), "temporal-go" | "temporal-java" | "temporal-typescript")
+            || matches!(
+                self.client_name.as_str(),
+                "temporal-go" | "temporal-java" | "temporal-typescript"
+            )
     }
 
     /// Returns whether the caller is the web console.
@@ -190,7 +201,10 @@ impl Call {
     /// Returns whether histories include events that are not persisted yet. Workers and their test tools need them. The
     /// CLI and the UI show histories to people, who should see only persisted events.
     pub fn wants_virtual_events(&self) -> bool {
-        !matches!(self.client_name.as_str(), "temporal-cli" | "temporal-ui" | CONSOLE_CLIENT)
+        !matches!(
+            self.client_name.as_str(),
+            "temporal-cli" | "temporal-ui" | CONSOLE_CLIENT
+        )
     }
 }
 
@@ -202,7 +216,13 @@ mod tests {
 
     fn call(timeout_ms: Option<u64>) -> Call {
         let timeout = timeout_ms.map(Duration::from_millis);
-        Call::new(&CallMetadata { timeout, ..CallMetadata::default() }, Instant::now())
+        Call::new(
+            &CallMetadata {
+                timeout,
+                ..CallMetadata::default()
+            },
+            Instant::now(),
+        )
     }
 
     fn left(call: &Call, until: Instant) -> Duration {
@@ -224,7 +244,11 @@ mod tests {
     fn work_deadline_has_default_and_cap() {
         for (timeout_ms, seconds) in [(None, 30), (Some(5_000), 5), (Some(3_600_000), 120)] {
             let call = call(timeout_ms);
-            assert_eq!(left(&call, call.work_deadline()), Duration::from_secs(seconds), "{timeout_ms:?}");
+            assert_eq!(
+                left(&call, call.work_deadline()),
+                Duration::from_secs(seconds),
+                "{timeout_ms:?}"
+            );
         }
     }
 
@@ -232,7 +256,11 @@ mod tests {
     fn long_polls_end_before_the_deadline() {
         for (timeout_ms, seconds) in [(None, 20), (Some(5_000), 4), (Some(60_000), 20), (Some(500), 0)] {
             let call = call(timeout_ms);
-            assert_eq!(left(&call, call.wait_until(WAIT)), Duration::from_secs(seconds), "{timeout_ms:?}");
+            assert_eq!(
+                left(&call, call.wait_until(WAIT)),
+                Duration::from_secs(seconds),
+                "{timeout_ms:?}"
+            );
         }
     }
 }

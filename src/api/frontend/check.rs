@@ -26,7 +26,9 @@ pub fn execution<'a>(execution: Option<&'a WorkflowExecution>, limits: &Limits) 
 /// [`execution`] because Temporal validates these ids only when it loads the run.
 pub fn run_to_change(workflow_id: &str, run_id: &str, limits: &Limits) -> Result<()> {
     if workflow_id.is_empty() {
-        return Err(reply::invalid_argument("Can't load workflow execution.  WorkflowId not set."));
+        return Err(reply::invalid_argument(
+            "Can't load workflow execution.  WorkflowId not set.",
+        ));
     }
     self::workflow_id(workflow_id, limits)?;
     self::run_id(run_id).map_err(|_| reply::invalid_argument("RunId is not valid UUID."))
@@ -39,9 +41,9 @@ pub fn workflow_id(workflow_id: &str, limits: &Limits) -> Result<()> {
         // Workflow RPCs may address a schedule by its entity id. The state machine rejects an attempt to start a
         // workflow with such an id.
         EntityKind::Workflow | EntityKind::Schedule => Ok(()),
-        EntityKind::Activity | EntityKind::NexusOperation => {
-            Err(reply::invalid_argument("WorkflowId begins with a prefix that is reserved by the server."))
-        }
+        EntityKind::Activity | EntityKind::NexusOperation => Err(reply::invalid_argument(
+            "WorkflowId begins with a prefix that is reserved by the server.",
+        )),
     }
 }
 
@@ -111,7 +113,10 @@ pub fn annotate_types(attributes: Option<&mut SearchAttributes>, namespace: &rec
     let Some(attributes) = attributes else { return };
     for (name, payload) in &mut attributes.indexed_fields {
         if let Some(kind) = search_attributes::type_of(name, namespace) {
-            payload.metadata.entry("type".to_owned()).or_insert_with(|| Bytes::from(format!("{kind:?}")));
+            payload
+                .metadata
+                .entry("type".to_owned())
+                .or_insert_with(|| Bytes::from(format!("{kind:?}")));
         }
     }
 }
@@ -127,7 +132,9 @@ pub fn annotate_types_in_commands(commands: &mut [Command], namespace: &record::
             Some(Attributes::ContinueAsNewWorkflowExecutionCommandAttributes(next)) => next.search_attributes.as_mut(),
             Some(Attributes::StartChildWorkflowExecutionCommandAttributes(child)) => {
                 #[expect(deprecated, reason = "it is the only way to name another namespace")]
-                let of_child = meta.namespace(&child.namespace).map_or(namespace, |entry| &entry.record);
+                let of_child = meta
+                    .namespace(&child.namespace)
+                    .map_or(namespace, |entry| &entry.record);
                 annotate_types(child.search_attributes.as_mut(), of_child);
                 continue;
             }
@@ -145,7 +152,10 @@ mod tests {
     use super::*;
 
     fn run(workflow_id: &str, run_id: &str) -> WorkflowExecution {
-        WorkflowExecution { workflow_id: workflow_id.into(), run_id: run_id.into() }
+        WorkflowExecution {
+            workflow_id: workflow_id.into(),
+            run_id: run_id.into(),
+        }
     }
 
     #[test]
@@ -153,7 +163,10 @@ mod tests {
         let limits = Limits::default();
         let check = |run: Option<&WorkflowExecution>| execution(run, &limits).map(|_| ()).map_err(|r| r.message);
         assert_eq!(check(None), Err("Execution is not set on request.".into()));
-        assert_eq!(check(Some(&run("", ""))), Err("WorkflowId is not set on request.".into()));
+        assert_eq!(
+            check(Some(&run("", ""))),
+            Err("WorkflowId is not set on request.".into())
+        );
         assert_eq!(
             check(Some(&run(&"w".repeat(1001), ""))),
             Err("WorkflowId length exceeds limit. (setting: limit.maxIDLength)".into())
@@ -163,7 +176,10 @@ mod tests {
         assert_eq!(check(Some(&run("w", ""))), Ok(()));
         let changed =
             |workflow_id: &str, run_id: &str| run_to_change(workflow_id, run_id, &limits).map_err(|r| r.message);
-        assert_eq!(changed("", ""), Err("Can't load workflow execution.  WorkflowId not set.".into()));
+        assert_eq!(
+            changed("", ""),
+            Err("Can't load workflow execution.  WorkflowId not set.".into())
+        );
         assert_eq!(changed("w", "1"), Err("RunId is not valid UUID.".into()));
         assert_eq!(changed("w", ""), Ok(()));
     }
@@ -171,7 +187,11 @@ mod tests {
     #[test]
     fn validates_versioning_fields() {
         let long = "b".repeat(256);
-        let sticky = TaskQueue { name: "s".into(), kind: TaskQueueKind::Sticky.into(), normal_name: String::new() };
+        let sticky = TaskQueue {
+            name: "s".into(),
+            kind: TaskQueueKind::Sticky.into(),
+            normal_name: String::new(),
+        };
         let versioned = |name: &str, build_id: &str| WorkerDeploymentOptions {
             deployment_name: name.into(),
             build_id: build_id.into(),
@@ -194,14 +214,27 @@ mod tests {
     #[test]
     fn validates_normal_name_and_rejects_internal_queue() {
         let limits = Limits::default();
-        let queue = |kind: TaskQueueKind| TaskQueue { name: "a".into(), kind: kind.into(), normal_name: "b".into() };
+        let queue = |kind: TaskQueueKind| TaskQueue {
+            name: "a".into(),
+            kind: kind.into(),
+            normal_name: "b".into(),
+        };
         assert!(task_queue(Some(&queue(TaskQueueKind::Sticky)), &limits).is_ok());
         let error = task_queue(Some(&queue(TaskQueueKind::Normal)), &limits).expect_err("it is not sticky");
-        assert_eq!(error.message, "only sticky queues can have normal name. tq: a, normal name: b");
+        assert_eq!(
+            error.message,
+            "only sticky queues can have normal name. tq: a, normal name: b"
+        );
         assert_eq!(start_task_queue(Some(&queue(TaskQueueKind::Normal))), Ok(()));
-        let own = TaskQueue { name: validate::INTERNAL_TASK_QUEUE.into(), ..TaskQueue::default() };
+        let own = TaskQueue {
+            name: validate::INTERNAL_TASK_QUEUE.into(),
+            ..TaskQueue::default()
+        };
         let error = start_task_queue(Some(&own)).expect_err("the queue is internal");
-        assert_eq!(error.message, "cannot use internal per-namespace task queue:temporal-sys-per-ns-tq");
+        assert_eq!(
+            error.message,
+            "cannot use internal per-namespace task queue:temporal-sys-per-ns-tq"
+        );
     }
 
     #[test]
@@ -211,9 +244,18 @@ mod tests {
             ..record::Namespace::default()
         };
         let fields = ["Amount", "BuildIds", "Unknown"].map(|name| (name.to_owned(), Payload::default()));
-        let mut attributes = SearchAttributes { indexed_fields: fields.into() };
+        let mut attributes = SearchAttributes {
+            indexed_fields: fields.into(),
+        };
         annotate_types(Some(&mut attributes), &namespace);
-        let noted: Vec<_> = attributes.indexed_fields.values().map(|payload| payload.metadata.get("type")).collect();
-        assert_eq!(noted, [Some(&Bytes::from("Int")), Some(&Bytes::from("KeywordList")), None]);
+        let noted: Vec<_> = attributes
+            .indexed_fields
+            .values()
+            .map(|payload| payload.metadata.get("type"))
+            .collect();
+        assert_eq!(
+            noted,
+            [Some(&Bytes::from("Int")), Some(&Bytes::from("KeywordList")), None]
+        );
     }
 }

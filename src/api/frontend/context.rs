@@ -100,12 +100,26 @@ impl Frontend {
 
     /// Returns a handle for a new client call, which has not been counted against any limit yet.
     pub(super) fn for_call(&self, rpc: &'static str, quota: Quota, response: ResponseCost) -> Self {
-        Self { inner: Arc::clone(&self.inner), call: Some(CallQuota { rpc, quota, response, state: Arc::default() }) }
+        Self {
+            inner: Arc::clone(&self.inner),
+            call: Some(CallQuota {
+                rpc,
+                quota,
+                response,
+                state: Arc::default(),
+            }),
+        }
     }
 
     /// Reclassifies the call as a client's long poll, regardless of its RPC's quota.
     pub(super) fn into_long_poll(self) -> Self {
-        Self { call: self.call.map(|call| CallQuota { quota: Quota::LONG_POLL, ..call }), ..self }
+        Self {
+            call: self.call.map(|call| CallQuota {
+                quota: Quota::LONG_POLL,
+                ..call
+            }),
+            ..self
+        }
     }
 
     /// Restricts a client's call to the namespace that it was authorized in.
@@ -139,7 +153,11 @@ impl Frontend {
         }
         call.reserve_response()?;
         // A tenant is limited like a namespace of its own, so that it cannot use up the node's limit.
-        if is_operator { Ok(()) } else { self.take_tokens(tenant.as_deref()) }
+        if is_operator {
+            Ok(())
+        } else {
+            self.take_tokens(tenant.as_deref())
+        }
     }
 
     /// Admits a client's call to its namespace and to the node. Does nothing if the call is already admitted.
@@ -150,14 +168,26 @@ impl Frontend {
     /// `INTERNAL` if the call was authorized in another namespace, which means that its RPC declares a wrong target.
     pub(super) fn admit_to(&self, namespace: &NamespaceEntry) -> Result<()> {
         let Some(call) = &self.call else { return Ok(()) };
-        if let Some(confinement) = self.confinement().filter(|confinement| !confinement.allows(&namespace.record)) {
+        if let Some(confinement) = self
+            .confinement()
+            .filter(|confinement| !confinement.allows(&namespace.record))
+        {
             if matches!(confinement, Confinement::Granted(_)) {
-                return Err(reply::plain(reply::code::UNAVAILABLE, "the namespace has just changed; retry"));
+                return Err(reply::plain(
+                    reply::code::UNAVAILABLE,
+                    "the namespace has just changed; retry",
+                ));
             }
-            tracing::error!(operation = call.rpc, "rejected a call in a namespace that it was not authorized in");
+            tracing::error!(
+                operation = call.rpc,
+                "rejected a call in a namespace that it was not authorized in"
+            );
             return Err(errors::wrong_namespace());
         }
-        memory::assign(&namespace.record.id, (call.quota == Quota::LONG_POLL).then_some(Priority::Waiter))?;
+        memory::assign(
+            &namespace.record.id,
+            (call.quota == Quota::LONG_POLL).then_some(Priority::Waiter),
+        )?;
         call.reserve_response()?;
         self.take_tokens(Some(&namespace.record.name))
     }
@@ -168,7 +198,11 @@ impl Frontend {
         if tokens.is_none() {
             // The node's limit cannot be overridden per namespace, so any namespace's settings have the right value.
             let settings = namespace.map_or_else(|| self.settings(), |name| self.settings_of(name));
-            *tokens = Some(self.inner.rates.admit(namespace, call.quota, &settings.frontend, || self.nodes())?);
+            *tokens = Some(
+                self.inner
+                    .rates
+                    .admit(namespace, call.quota, &settings.frontend, || self.nodes())?,
+            );
         }
         Ok(())
     }
@@ -187,10 +221,14 @@ impl Frontend {
     pub(super) fn acquire_wait_permit(&self, namespace: &str) -> Result<Option<WaitPermit>> {
         let Some(call) = &self.call else { return Ok(None) };
         let limit = self.settings_of(namespace).frontend.waits;
-        self.inner.waits.take(call.rpc, namespace, limit.per_node(|| self.nodes())).map(Some).ok_or_else(|| {
-            self.refund();
-            errors::too_many_long_polls(limit.setting(["frontend.namespaceCount", "frontend.globalNamespaceCount"]))
-        })
+        self.inner
+            .waits
+            .take(call.rpc, namespace, limit.per_node(|| self.nodes()))
+            .map(Some)
+            .ok_or_else(|| {
+                self.refund();
+                errors::too_many_long_polls(limit.setting(["frontend.namespaceCount", "frontend.globalNamespaceCount"]))
+            })
     }
 
     /// Counts a read of a namespace's archive, until the permit is dropped.
@@ -198,7 +236,10 @@ impl Frontend {
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if the namespace already has `limit` reads of this kind.
     pub(super) fn acquire_archive_permit(&self, kind: &'static str, namespace: &str, limit: u32) -> Result<WaitPermit> {
-        self.inner.waits.take(kind, namespace, Some(limit.into())).ok_or_else(errors::too_many_archive_reads)
+        self.inner
+            .waits
+            .take(kind, namespace, Some(limit.into()))
+            .ok_or_else(errors::too_many_archive_reads)
     }
 
     /// Counts a client's start request as in flight, until [`Start::finish`]. When the CPU is the bottleneck, work
@@ -224,7 +265,11 @@ impl Frontend {
         let wait_max = (!is_saturated).then(|| call.work_deadline().saturating_duration_since(yielded) / 2);
         let Some(start) = self.inner.starts.begin(namespace, wait_max) else {
             metrics::counter!("service_starts_shed").increment(1);
-            let reason = if is_saturated { "the node's CPU is saturated" } else { "too many starts are waiting" };
+            let reason = if is_saturated {
+                "the node's CPU is saturated"
+            } else {
+                "too many starts are waiting"
+            };
             return Err(errors::overloaded(reason));
         };
         self.take_tokens(Some(namespace)).map(|()| Some(start))
@@ -235,7 +280,11 @@ impl Frontend {
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if the limit is reached.
     pub(super) fn admit_deployment_read(&self, namespace: &str) -> Result<()> {
-        let rate = self.settings_of(namespace).deployments.read_rps.per_node(|| self.nodes());
+        let rate = self
+            .settings_of(namespace)
+            .deployments
+            .read_rps
+            .per_node(|| self.nodes());
         rate.map_or(Ok(()), |rate| self.inner.rates.admit_deployment_read(namespace, rate))
             .inspect_err(|_| self.refund())
     }

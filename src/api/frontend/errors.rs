@@ -26,7 +26,11 @@ pub fn namespace_already_exists(name: &str) -> Rejection {
 
 pub fn namespace_in_wrong_state(namespace: &record::Namespace, allowed: &[NamespaceState]) -> Rejection {
     let names: Vec<String> = allowed.iter().map(|state| format!("{state:?}")).collect();
-    let message = format!("Namespace has invalid state: {:?}. Must be {}.", namespace.state(), names.join(" or "));
+    let message = format!(
+        "Namespace has invalid state: {:?}. Must be {}.",
+        namespace.state(),
+        names.join(" or ")
+    );
     let detail = NamespaceInvalidStateFailure {
         namespace: namespace.name.clone(),
         state: namespace.state,
@@ -37,7 +41,10 @@ pub fn namespace_in_wrong_state(namespace: &record::Namespace, allowed: &[Namesp
 
 /// The node has just started and its metadata may be incomplete.
 pub fn starting() -> Rejection {
-    plain(code::UNAVAILABLE, "this node has just started and is still catching up; retry, or use another node")
+    plain(
+        code::UNAVAILABLE,
+        "this node has just started and is still catching up; retry, or use another node",
+    )
 }
 
 /// The node is shutting down, and the caller should retry on another.
@@ -66,11 +73,17 @@ pub fn overloaded(reason: &str) -> Rejection {
 }
 
 pub fn namespace_rate_exceeded(setting: &str) -> Rejection {
-    rate_exceeded(ResourceExhaustedScope::Namespace, &format!("namespace rate limit exceeded (setting: {setting})"))
+    rate_exceeded(
+        ResourceExhaustedScope::Namespace,
+        &format!("namespace rate limit exceeded (setting: {setting})"),
+    )
 }
 
 pub fn service_rate_exceeded(setting: &str) -> Rejection {
-    rate_exceeded(ResourceExhaustedScope::System, &format!("service rate limit exceeded (setting: {setting})"))
+    rate_exceeded(
+        ResourceExhaustedScope::System,
+        &format!("service rate limit exceeded (setting: {setting})"),
+    )
 }
 
 pub fn deployment_read_rate_exceeded(namespace: &str) -> Rejection {
@@ -92,7 +105,9 @@ pub fn too_many_batches() -> Rejection {
 }
 
 pub fn too_many_long_polls(setting: &str) -> Rejection {
-    concurrency_limit_reached(&format!("namespace concurrent poller limit exceeded (setting: {setting})"))
+    concurrency_limit_reached(&format!(
+        "namespace concurrent poller limit exceeded (setting: {setting})"
+    ))
 }
 
 pub fn too_many_archive_reads() -> Rejection {
@@ -100,7 +115,11 @@ pub fn too_many_archive_reads() -> Rejection {
 }
 
 fn concurrency_limit_reached(message: &str) -> Rejection {
-    exhausted(ResourceExhaustedCause::ConcurrentLimit, ResourceExhaustedScope::Namespace, message)
+    exhausted(
+        ResourceExhaustedCause::ConcurrentLimit,
+        ResourceExhaustedScope::Namespace,
+        message,
+    )
 }
 
 pub fn bad_task_token() -> Rejection {
@@ -126,9 +145,18 @@ pub fn deadline_too_short() -> Rejection {
 pub fn bad_query(error: &FilterError) -> Rejection {
     // Errors quote the query, and a status travels in HTTP/2 trailers, which clients limit to 8 KiB.
     const CHARS_MAX: usize = 500;
-    let reason = if matches!(error, FilterError::TooLarge { .. }) { "too_large" } else { "invalid" };
+    let reason = if matches!(error, FilterError::TooLarge { .. }) {
+        "too_large"
+    } else {
+        "invalid"
+    };
     metrics::counter!("visibility_queries_rejected", "reason" => reason).increment(1);
-    invalid_argument(format!("invalid query: {error}").chars().take(CHARS_MAX).collect::<String>())
+    invalid_argument(
+        format!("invalid query: {error}")
+            .chars()
+            .take(CHARS_MAX)
+            .collect::<String>(),
+    )
 }
 
 /// Returns `INTERNAL` for a metadata reply that lacks the record that the call changed.
@@ -138,7 +166,10 @@ pub fn incomplete_metadata_reply() -> Rejection {
 
 /// Returns `INTERNAL` for a handler that resolved a namespace other than the authorized one.
 pub fn wrong_namespace() -> Rejection {
-    plain(code::INTERNAL, "the call was not authorized in the namespace that it acts on")
+    plain(
+        code::INTERNAL,
+        "the call was not authorized in the namespace that it acts on",
+    )
 }
 
 /// The RPC is not implemented by this server.

@@ -14,35 +14,59 @@ use super::{Frontend, Result};
 impl Frontend {
     pub(super) fn check_batches(&self, namespace: &str) -> Result<()> {
         let rejection = "Batch operation feature are disabled on this namespace.";
-        self.check_enabled(namespace, |settings| settings.core.batch_enabled, || permission_denied(rejection))
+        self.check_enabled(
+            namespace,
+            |settings| settings.core.batch_enabled,
+            || permission_denied(rejection),
+        )
     }
 
     pub(super) fn check_deployments(&self, namespace: &str) -> Result<()> {
         let rejection = "Worker Deployment Versions are disabled on this namespace.";
-        self.check_enabled(namespace, |settings| settings.deployments.enabled, || permission_denied(rejection))
+        self.check_enabled(
+            namespace,
+            |settings| settings.deployments.enabled,
+            || permission_denied(rejection),
+        )
     }
 
     pub(super) fn check_schedules(&self, namespace: &str) -> Result<()> {
         let rejection = "Schedules are disabled on this namespace.";
-        self.check_enabled(namespace, |settings| settings.frontend.schedules, || permission_denied(rejection))
+        self.check_enabled(
+            namespace,
+            |settings| settings.frontend.schedules,
+            || permission_denied(rejection),
+        )
     }
 
     /// Fails if the namespace disallows listing schedules, and listing executions by workflow id, type or status.
     pub(super) fn check_filtered_lists(&self, namespace: &str) -> Result<()> {
         let rejection = "List is disabled on this namespace.";
-        self.check_enabled(namespace, |settings| settings.frontend.filtered_lists, || permission_denied(rejection))
+        self.check_enabled(
+            namespace,
+            |settings| settings.frontend.filtered_lists,
+            || permission_denied(rejection),
+        )
     }
 
     /// Fails if the namespace disallows updates whose caller waits only until the update is accepted.
     pub(super) fn check_async_updates(&self, namespace: &str) -> Result<()> {
         let rejection = "UpdateWorkflowExecution issued asynchronously and waiting on update accepted is disabled on \
                          this namespace.";
-        self.check_enabled(namespace, |settings| settings.frontend.async_updates, || permission_denied(rejection))
+        self.check_enabled(
+            namespace,
+            |settings| settings.frontend.async_updates,
+            || permission_denied(rejection),
+        )
     }
 
     pub(super) fn check_updates(&self, namespace: &str) -> Result<()> {
         let rejection = "UpdateWorkflowExecution operation is disabled on this namespace.";
-        self.check_enabled(namespace, |settings| settings.frontend.updates, || permission_denied(rejection))
+        self.check_enabled(
+            namespace,
+            |settings| settings.frontend.updates,
+            || permission_denied(rejection),
+        )
     }
 
     pub(super) fn check_standalone_activities(&self, namespace: &str) -> Result<()> {
@@ -56,8 +80,12 @@ impl Frontend {
     }
 
     pub(super) fn check_pauses(&self, namespace: &str) -> Result<()> {
-        let rejected =
-            || plain(code::UNIMPLEMENTED, format!("workflow pause is not enabled for namespace: {namespace}"));
+        let rejected = || {
+            plain(
+                code::UNIMPLEMENTED,
+                format!("workflow pause is not enabled for namespace: {namespace}"),
+            )
+        };
         self.check_enabled(namespace, |settings| settings.core.pause_enabled, rejected)
     }
 
@@ -88,7 +116,11 @@ impl Frontend {
 
     pub(super) fn check_queries(&self, namespace: &str) -> Result<()> {
         let rejection = "Namespace is not allowed to query, please contact temporal team to re-enable queries.";
-        self.check_enabled(namespace, |settings| settings.frontend.queries, || invalid_argument(rejection))
+        self.check_enabled(
+            namespace,
+            |settings| settings.frontend.queries,
+            || invalid_argument(rejection),
+        )
     }
 
     pub(super) fn check_completion_pages(&self, namespace: &str) -> Result<()> {
@@ -115,6 +147,10 @@ impl Frontend {
         is_enabled: fn(&Settings) -> bool,
         rejection: impl FnOnce() -> Rejection,
     ) -> Result<()> {
-        if is_enabled(&self.settings_of(namespace)) { Ok(()) } else { Err(rejection()) }
+        if is_enabled(&self.settings_of(namespace)) {
+            Ok(())
+        } else {
+            Err(rejection())
+        }
     }
 }

@@ -65,8 +65,10 @@ impl Freshness {
 
     /// Returns the handler's rejection, or `UNAVAILABLE` if stale metadata may have caused it.
     pub async fn confirm(self, frontend: &Frontend, rejection: Rejection) -> Rejection {
-        let may_be_stale =
-            matches!(rejection.code, code::NOT_FOUND | code::INVALID_ARGUMENT | code::FAILED_PRECONDITION);
+        let may_be_stale = matches!(
+            rejection.code,
+            code::NOT_FOUND | code::INVALID_ARGUMENT | code::FAILED_PRECONDITION
+        );
         match self {
             Self::Unconfirmed(unavailable) if may_be_stale => unavailable,
             Self::Unchecked if may_be_stale => confirm_namespace(frontend, rejection).await,
@@ -102,12 +104,17 @@ async fn confirm_namespace(frontend: &Frontend, rejection: Rejection) -> Rejecti
     let missing = detail::<NamespaceNotFoundFailure>(&rejection).map(|detail| (detail.namespace, None));
     let wrong_state =
         || detail::<NamespaceInvalidStateFailure>(&rejection).map(|detail| (detail.namespace, Some(detail.state)));
-    let Some((name, reported_state)) = missing.or_else(wrong_state) else { return rejection };
+    let Some((name, reported_state)) = missing.or_else(wrong_state) else {
+        return rejection;
+    };
     if let Err(unconfirmed) = frontend.catch_up_unadmitted().await {
         return unconfirmed;
     }
     let view = frontend.meta();
-    let state = view.namespace(&name).or_else(|| view.namespace_by_id(&name)).map(|entry| entry.record.state);
+    let state = view
+        .namespace(&name)
+        .or_else(|| view.namespace_by_id(&name))
+        .map(|entry| entry.record.state);
     let still_holds = match reported_state {
         // Shards report a deleted namespace as missing.
         None => state.is_none_or(|state| state == i32::from(NamespaceState::Deleted)),
@@ -121,6 +128,9 @@ async fn confirm_namespace(frontend: &Frontend, rejection: Rejection) -> Rejecti
 
 /// Decodes a rejection's detail, if it is an `M`.
 pub(super) fn detail<M: Name + Default>(rejection: &Rejection) -> Option<M> {
-    let detail = rejection.detail.as_ref().filter(|detail| detail.type_url.ends_with(M::NAME))?;
+    let detail = rejection
+        .detail
+        .as_ref()
+        .filter(|detail| detail.type_url.ends_with(M::NAME))?;
     M::decode(detail.value.as_slice()).ok()
 }

@@ -80,7 +80,11 @@ impl_message!(HistoryResponse);
 impl HistoryResponse {
     /// Returns a page without events.
     pub(super) fn empty(next_page_token: Bytes) -> Self {
-        Self { history: Some(Bytes::new()), next_page_token, ..Self::default() }
+        Self {
+            history: Some(Bytes::new()),
+            next_page_token,
+            ..Self::default()
+        }
     }
 }
 
@@ -145,14 +149,24 @@ impl HistoryRead {
         token: &[u8],
         (tokens, settings): (&Tokens, &Settings),
     ) -> Result<Self> {
-        let mut token = if token.is_empty() { None } else { Some(open(&entity, &execution.run_id, token, tokens)?) };
-        if let Some(first) = token.take_if(|token| is_first_page(token)).filter(|first| !first.run_id.is_empty()) {
+        let mut token = if token.is_empty() {
+            None
+        } else {
+            Some(open(&entity, &execution.run_id, token, tokens)?)
+        };
+        if let Some(first) = token
+            .take_if(|token| is_first_page(token))
+            .filter(|first| !first.run_id.is_empty())
+        {
             execution.run_id = first.run_id;
         }
         let requested = u32::try_from(page_size).ok().filter(|size| *size > 0);
-        let mut page_events = requested.unwrap_or(settings.frontend.history_page_default).clamp(1, PAGE_EVENTS_MAX);
-        let is_long =
-            token.as_ref().is_some_and(|token| token.is_for_worker || token.end_event_id > LONG_HISTORY_EVENTS);
+        let mut page_events = requested
+            .unwrap_or(settings.frontend.history_page_default)
+            .clamp(1, PAGE_EVENTS_MAX);
+        let is_long = token
+            .as_ref()
+            .is_some_and(|token| token.is_for_worker || token.end_event_id > LONG_HISTORY_EVENTS);
         if is_long && requested.is_none() && page_events == PAGE_EVENTS_MAX {
             page_events = SIZED_PAGE_EVENTS_MAX;
         }
@@ -171,7 +185,9 @@ impl HistoryRead {
 
     /// Returns the id of the run being read. It is empty for the first page of the current run.
     pub fn run_id(&self) -> &str {
-        self.token.as_ref().map_or(&self.execution.run_id, |token| &token.run_id)
+        self.token
+            .as_ref()
+            .map_or(&self.execution.run_id, |token| &token.run_id)
     }
 
     /// Reads a page in either order.
@@ -200,7 +216,11 @@ impl HistoryRead {
             }
         };
         let archived = source.archived_close_time().is_some();
-        Ok(HistoryResponse { archived, serialization_context, ..seal(page, raw, source, tokens) })
+        Ok(HistoryResponse {
+            archived,
+            serialization_context,
+            ..seal(page, raw, source, tokens)
+        })
     }
 
     /// Reads a page, newest event first.
@@ -208,13 +228,22 @@ impl HistoryRead {
         let mut token = match self.token {
             Some(token) => token,
             None => {
-                let head = HistoryHead { with_start: true, ..head(&self.execution) };
+                let head = HistoryHead {
+                    with_start: true,
+                    ..head(&self.execution)
+                };
                 let end = source.end(&self.entity, head, None, call.work_deadline()).await?;
                 token_at(&self.entity, &end, 1)
             }
         };
         let page = source
-            .events(&self.entity, &token, self.page_events, EventOrder::NewestFirst, call.work_deadline())
+            .events(
+                &self.entity,
+                &token,
+                self.page_events,
+                EventOrder::NewestFirst,
+                call.work_deadline(),
+            )
             .await?;
         let mut events = Vec::new();
         for batch in page.batches {
@@ -223,7 +252,15 @@ impl HistoryRead {
         }
         token.end_event_id = page.next_event_id;
         let next = (page.next_event_id > token.next_event_id).then_some(token);
-        Ok(seal(Page { batches: vec![encode(events)], next }, false, source, tokens))
+        Ok(seal(
+            Page {
+                batches: vec![encode(events)],
+                next,
+            },
+            false,
+            source,
+            tokens,
+        ))
     }
 
     async fn all_events(
@@ -237,7 +274,11 @@ impl HistoryRead {
         let mut token = match self.token {
             Some(token) => token,
             None => {
-                let head = HistoryHead { with_start: true, with_virtual_events: with_virtual, ..head(&self.execution) };
+                let head = HistoryHead {
+                    with_start: true,
+                    with_virtual_events: with_virtual,
+                    ..head(&self.execution)
+                };
                 let end = source.end(&self.entity, head, None, call.work_deadline()).await?;
                 let token = token_at(&self.entity, &end, 1);
                 (virtual_events, *context) = (Some(end.virtual_events), end.serialization_context);
@@ -246,28 +287,52 @@ impl HistoryRead {
         };
         if token.next_event_id >= token.end_event_id && token.running && self.wait {
             let known = token.end_event_id;
-            let end = source.end(&self.entity, head_of(&token), Some(known), call.wait_until(self.wait_max)).await?;
+            let end = source
+                .end(
+                    &self.entity,
+                    head_of(&token),
+                    Some(known),
+                    call.wait_until(self.wait_max),
+                )
+                .await?;
             token.end_event_id = end.next_event_id.max(known);
             token.running = end.running;
         }
         if token.next_event_id >= token.end_event_id {
             let next = token.running.then_some(token);
-            return Ok(Page { batches: Vec::new(), next });
+            return Ok(Page {
+                batches: Vec::new(),
+                next,
+            });
         }
         let page = source
-            .events(&self.entity, &token, self.page_events, EventOrder::OldestFirst, call.work_deadline())
+            .events(
+                &self.entity,
+                &token,
+                self.page_events,
+                EventOrder::OldestFirst,
+                call.work_deadline(),
+            )
             .await?;
         let mut batches = page.batches;
         if page.next_event_id != 0 && page.next_event_id < token.end_event_id {
             token.next_event_id = page.next_event_id;
             if token.task_started_time.is_some() {
-                let paging =
-                    TaskPaging { task_started_time: token.task_started_time, next_event_id: page.next_event_id };
-                let head = HistoryHead { paging: Some(paging), ..head_of(&token) };
+                let paging = TaskPaging {
+                    task_started_time: token.task_started_time,
+                    next_event_id: page.next_event_id,
+                };
+                let head = HistoryHead {
+                    paging: Some(paging),
+                    ..head_of(&token)
+                };
                 // If this fails, the task only keeps its earlier deadline.
                 drop(source.end(&self.entity, head, None, call.work_deadline()).await);
             }
-            return Ok(Page { batches, next: Some(token) });
+            return Ok(Page {
+                batches,
+                next: Some(token),
+            });
         }
         token.next_event_id = token.end_event_id;
         append(&mut batches, std::mem::take(&mut token.virtual_events));
@@ -275,13 +340,20 @@ impl HistoryRead {
             let events = match virtual_events {
                 Some(events) => events,
                 None => {
-                    let head = HistoryHead { with_start: true, with_virtual_events: true, ..head_of(&token) };
+                    let head = HistoryHead {
+                        with_start: true,
+                        with_virtual_events: true,
+                        ..head_of(&token)
+                    };
                     let end = source.end(&self.entity, head, None, call.work_deadline()).await?;
                     if end.next_event_id > token.end_event_id {
                         // More events were written while the client was paging, so this is not the last page after all.
                         token.end_event_id = end.next_event_id;
                         token.running = end.running;
-                        return Ok(Page { batches, next: Some(token) });
+                        return Ok(Page {
+                            batches,
+                            next: Some(token),
+                        });
                     }
                     end.virtual_events
                 }
@@ -301,23 +373,40 @@ impl HistoryRead {
         let mut head = self.token.as_ref().map_or_else(|| head(&self.execution), head_of);
         if let Some(execution) = head.execution.as_mut().filter(|execution| execution.run_id.is_empty()) {
             // Pin the current run, in case another run replaces it during the wait.
-            let current = HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() };
-            execution.run_id = source.end(&self.entity, current, None, call.work_deadline()).await?.run_id;
+            let current = HistoryHead {
+                execution: Some(execution.clone()),
+                ..HistoryHead::default()
+            };
+            execution.run_id = source
+                .end(&self.entity, current, None, call.work_deadline())
+                .await?
+                .run_id;
             call.progress.note_run(&execution.run_id);
         }
         let end = if self.wait || self.token.is_none() {
-            source.end(&self.entity, head, Some(i64::MAX), call.wait_until(self.wait_max)).await?
+            source
+                .end(&self.entity, head, Some(i64::MAX), call.wait_until(self.wait_max))
+                .await?
         } else {
             source.end(&self.entity, head, None, call.work_deadline()).await?
         };
         let token = token_at(&self.entity, &end, end.last_batch_id);
         *context = end.serialization_context;
         if end.running {
-            return Ok(Page { batches: Vec::new(), next: self.wait.then_some(token) });
+            return Ok(Page {
+                batches: Vec::new(),
+                next: self.wait.then_some(token),
+            });
         }
         let last = if end.last_batch.is_empty() {
             let page = source
-                .events(&self.entity, &token, PAGE_EVENTS_MAX, EventOrder::OldestFirst, call.work_deadline())
+                .events(
+                    &self.entity,
+                    &token,
+                    PAGE_EVENTS_MAX,
+                    EventOrder::OldestFirst,
+                    call.work_deadline(),
+                )
                 .await?;
             page.batches.into_iter().next_back().ok_or_else(corrupt_history)?
         } else {
@@ -325,11 +414,23 @@ impl HistoryRead {
         };
         if self.raw {
             // Like Temporal 1.31, return the whole batch. Clients use its last event.
-            return Ok(Page { batches: vec![last], next: None });
+            return Ok(Page {
+                batches: vec![last],
+                next: None,
+            });
         }
         let close = History::decode(last).map_err(|_| corrupt_history())?.events.pop();
-        let adapt = |event| if call.follows_runs { event } else { legacy_close::as_continue_as_new(event) };
-        Ok(Page { batches: vec![encode(close.into_iter().map(adapt).collect())], next: None })
+        let adapt = |event| {
+            if call.follows_runs {
+                event
+            } else {
+                legacy_close::as_continue_as_new(event)
+            }
+        };
+        Ok(Page {
+            batches: vec![encode(close.into_iter().map(adapt).collect())],
+            next: None,
+        })
     }
 }
 
@@ -337,9 +438,23 @@ impl Frontend {
     /// Returns a token that asks for the first page, for a long poll that has read nothing. The run id may be empty.
     pub(super) fn first_page_token(&self, namespace: &str, execution: WorkflowExecution) -> Bytes {
         let WorkflowExecution { workflow_id, run_id } = execution;
-        let namespace_id = self.meta().namespace(namespace).map(|entry| entry.record.id.clone()).unwrap_or_default();
-        let empty = HistoryPageToken { next_event_id: 1, end_event_id: 1, running: true, ..Default::default() };
-        self.tokens().seal(&HistoryPageToken { namespace_id, workflow_id, run_id, ..empty })
+        let namespace_id = self
+            .meta()
+            .namespace(namespace)
+            .map(|entry| entry.record.id.clone())
+            .unwrap_or_default();
+        let empty = HistoryPageToken {
+            next_event_id: 1,
+            end_event_id: 1,
+            running: true,
+            ..Default::default()
+        };
+        self.tokens().seal(&HistoryPageToken {
+            namespace_id,
+            workflow_id,
+            run_id,
+            ..empty
+        })
     }
 }
 
@@ -367,7 +482,9 @@ impl HistorySource for Frontend {
         deadline: Instant,
     ) -> Result<EventPage> {
         let (first, end) = (token.next_event_id, token.end_event_id);
-        self.history().read_events(entity, &token.run_id, first, end, events_max, order, deadline).await
+        self.history()
+            .read_events(entity, &token.run_id, first, end, events_max, order, deadline)
+            .await
     }
 }
 
@@ -384,29 +501,51 @@ fn open(entity: &EntityId, run_id: &str, token: &[u8], tokens: &Tokens) -> Resul
         return Err(errors::bad_history_token());
     }
     if !run_id.is_empty() && differs(&token.run_id, run_id) {
-        return Err(reply::invalid_argument("RunId in the request does not match the NextPageToken."));
+        return Err(reply::invalid_argument(
+            "RunId in the request does not match the NextPageToken.",
+        ));
     }
     Ok(token)
 }
 
 fn seal(page: Page, raw: bool, source: &impl HistorySource, tokens: &Tokens) -> HistoryResponse {
-    let next = page.next.map(|token| HistoryPageToken { archived_close_time: source.archived_close_time(), ..token });
+    let next = page.next.map(|token| HistoryPageToken {
+        archived_close_time: source.archived_close_time(),
+        ..token
+    });
     let next_page_token = next.map(|token| tokens.seal(&token)).unwrap_or_default();
-    let blob = |data| DataBlob { encoding_type: EncodingType::Proto3.into(), data };
+    let blob = |data| DataBlob {
+        encoding_type: EncodingType::Proto3.into(),
+        data,
+    };
     let (history, raw_history) = match raw {
         true => (Bytes::new(), page.batches.into_iter().map(blob).collect()),
         false => (page.batches.concat().into(), Vec::new()),
     };
-    HistoryResponse { history: Some(history), raw_history, next_page_token, ..HistoryResponse::default() }
+    HistoryResponse {
+        history: Some(history),
+        raw_history,
+        next_page_token,
+        ..HistoryResponse::default()
+    }
 }
 
 fn head(execution: &WorkflowExecution) -> HistoryHead {
-    HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() }
+    HistoryHead {
+        execution: Some(execution.clone()),
+        ..HistoryHead::default()
+    }
 }
 
 fn head_of(token: &HistoryPageToken) -> HistoryHead {
-    let run = WorkflowExecution { workflow_id: token.workflow_id.clone(), run_id: token.run_id.clone() };
-    HistoryHead { execution: Some(run), ..HistoryHead::default() }
+    let run = WorkflowExecution {
+        workflow_id: token.workflow_id.clone(),
+        run_id: token.run_id.clone(),
+    };
+    HistoryHead {
+        execution: Some(run),
+        ..HistoryHead::default()
+    }
 }
 
 fn token_at(entity: &EntityId, end: &HistoryEnd, next_event_id: i64) -> HistoryPageToken {
@@ -433,7 +572,10 @@ fn encode(events: Vec<HistoryEvent>) -> Bytes {
 
 /// Returns the error for a batch that is missing or does not decode.
 fn corrupt_history() -> bristlecone_proto::entity::Rejection {
-    reply::plain(reply::code::DATA_LOSS, "a batch of the workflow's history cannot be read")
+    reply::plain(
+        reply::code::DATA_LOSS,
+        "a batch of the workflow's history cannot be read",
+    )
 }
 
 #[cfg(test)]

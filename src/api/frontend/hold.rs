@@ -34,14 +34,29 @@ pub(super) async fn check(frontend: &Frontend, while_held: WhileHeld, call: &Cal
         return Ok(());
     }
     // A replaced cluster gives that reason even if its metadata has no quorum.
-    frontend.metadata().catch_up().await.or_else(|error| frontend.meta().replaced_by().map(drop).ok_or(error))?;
+    frontend
+        .metadata()
+        .catch_up()
+        .await
+        .or_else(|error| frontend.meta().replaced_by().map(drop).ok_or(error))?;
     if !is_cli && while_held == WhileHeld::Waits {
-        let left = call.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        let left = call
+            .deadline
+            .map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let wait = left.map_or(WORKER_WAIT_MAX, |left| WORKER_WAIT_MAX.min(left / 2));
         let mut view = frontend.metadata().watch();
         drop(timeout(wait, view.wait_for(|view| !view.is_held())).await);
     }
-    let Some(hold) = frontend.meta().hold() else { return Ok(()) };
-    let code = if is_cli { code::FAILED_PRECONDITION } else { code::UNAVAILABLE };
-    Err(Rejection { code, ..hold.rejection() })
+    let Some(hold) = frontend.meta().hold() else {
+        return Ok(());
+    };
+    let code = if is_cli {
+        code::FAILED_PRECONDITION
+    } else {
+        code::UNAVAILABLE
+    };
+    Err(Rejection {
+        code,
+        ..hold.rejection()
+    })
 }

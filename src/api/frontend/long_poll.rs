@@ -88,7 +88,10 @@ pub(super) struct Progress(Option<Arc<Mutex<Option<Found>>>>);
 
 impl Progress {
     pub fn note_run(&self, run_id: &str) {
-        self.note(Found { run_id: run_id.to_owned(), is_accepted: false });
+        self.note(Found {
+            run_id: run_id.to_owned(),
+            is_accepted: false,
+        });
     }
 
     pub fn note(&self, found: Found) {
@@ -113,7 +116,9 @@ pub(super) async fn serve<Q: LongPollRequest, F: Future<Output = Result<Q::Respo
     handler: impl Fn(Frontend, Call, Q) -> F,
 ) -> Result<Q::Response> {
     // The console shows an outage to its user, and keeps polling by itself.
-    let wait = request.begin(&frontend, &call).filter(|_| !call.is_console() && !planted!(WaiterGetsError));
+    let wait = request
+        .begin(&frontend, &call)
+        .filter(|_| !call.is_console() && !planted!(WaiterGetsError));
     let (until, abandon_at) = match wait {
         None => match call.unconfirmed_key.take() {
             Some(unavailable) => return Err(*unavailable),
@@ -133,7 +138,9 @@ pub(super) async fn serve<Q: LongPollRequest, F: Future<Output = Result<Q::Respo
     let failure = loop {
         if let Some(unavailable) = call.unconfirmed_key.take() {
             memory::assign(UNCONFIRMED, Some(Priority::Waiter))?;
-            frontend.unless_draining(sleep_until(until.min(call.started + UNCONFIRMED_WAIT))).await;
+            frontend
+                .unless_draining(sleep_until(until.min(call.started + UNCONFIRMED_WAIT)))
+                .await;
             break *unavailable;
         }
         let rejection = tokio::select! {
@@ -163,14 +170,23 @@ pub(super) async fn serve<Q: LongPollRequest, F: Future<Output = Result<Q::Respo
         if is_late(abandon_at.unwrap_or(until).min(call.work_deadline())) || (should_end && can_end()) {
             break rejection;
         }
-        if frontend.unless_draining(sleep(RETRY.pause_after(failures))).await.is_none() {
+        if frontend
+            .unless_draining(sleep(RETRY.pause_after(failures)))
+            .await
+            .is_none()
+        {
             break rejection;
         }
     };
     let expects_error = until >= call.hard_deadline() && !frontend.is_draining();
-    let pending = request.pending(&frontend, call.progress.found()).filter(|_| !expects_error);
+    let pending = request
+        .pending(&frontend, call.progress.found())
+        .filter(|_| !expects_error);
     let Some(response) = pending else { return Err(failure) };
-    tracing::debug!(reason = failure.message, "long poll failed; asking the caller to poll again");
+    tracing::debug!(
+        reason = failure.message,
+        "long poll failed; asking the caller to poll again"
+    );
     metrics::counter!("service_waits_interrupted").increment(1);
     Ok(response)
 }
@@ -178,13 +194,21 @@ pub(super) async fn serve<Q: LongPollRequest, F: Future<Output = Result<Q::Respo
 /// Begins an encoded request as [`serve`] would. Returns `None` unless it is a client's long poll.
 pub(super) fn prepare<Q: LongPollRequest>(frontend: &Frontend, call: &mut Call, request: &[u8]) -> Option<Prepared> {
     let mut request = Q::decode(request).ok()?;
-    let Wait::Change(until) = request.begin(frontend, call)? else { return None };
+    let Wait::Change(until) = request.begin(frontend, call)? else {
+        return None;
+    };
     if until < call.hard_deadline() {
         shorten_for_sdk(frontend, call, request.target_namespace().unwrap_or_default());
     }
     let encoded = request.encode_to_vec().into();
-    let pending = request.pending(frontend, None).map(|response| response.encode_to_vec().into());
-    Some(Prepared { request: encoded, until: call.within_polls_end(until), pending })
+    let pending = request
+        .pending(frontend, None)
+        .map(|response| response.encode_to_vec().into());
+    Some(Prepared {
+        request: encoded,
+        until: call.within_polls_end(until),
+        pending,
+    })
 }
 
 /// Ends the wait while the caller's SDK would still retry it. Otherwise a crash of this node, or a lost connection,
@@ -209,7 +233,9 @@ fn abandon_time(call: &Call, until: Instant) -> Instant {
 
 /// Completes at `time`, or soon after the node has begun to drain. Never completes for `None`.
 async fn abandoned(frontend: &Frontend, time: Option<Instant>) -> Rejection {
-    let Some(time) = time else { return std::future::pending().await };
+    let Some(time) = time else {
+        return std::future::pending().await;
+    };
     if frontend.unless_draining(sleep_until(time)).await.is_some() {
         return errors::deadline_exceeded();
     }

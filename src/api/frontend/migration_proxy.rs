@@ -107,13 +107,24 @@ pub(super) async fn serve(
     let mut is_long = rpc.may_wait();
     let mut pending = None;
     if kind.is_poll() {
-        let longest =
-            Duration::from_millis(frontend.settings_of(&namespace.record.name).frontend.poll_ms.unsigned_abs());
+        let longest = Duration::from_millis(
+            frontend
+                .settings_of(&namespace.record.name)
+                .frontend
+                .poll_ms
+                .unsigned_abs(),
+        );
         pending = Some((call.poll_until()?.min(call.started + longest), Bytes::new()));
     } else if let Some(prepared) = prepare(&frontend, rpc, &mut call, &request) {
         let until = prepared.until.max(call.started + WAIT_MIN);
-        let response = if rpc.name == layout::HISTORY { tokens::pending_page(&request) } else { prepared.pending };
-        pending = response.filter(|_| until < call.hard_deadline()).map(|response| (until, response));
+        let response = if rpc.name == layout::HISTORY {
+            tokens::pending_page(&request)
+        } else {
+            prepared.pending
+        };
+        pending = response
+            .filter(|_| until < call.hard_deadline())
+            .map(|response| (until, response));
         request = prepared.request;
     } else if rpc.name == layout::HISTORY {
         is_long = false;
@@ -129,10 +140,22 @@ pub(super) async fn serve(
     {
         return Ok(page.into());
     }
-    let permit = is_long.then(|| frontend.acquire_wait_permit(&namespace.record.name)).transpose()?;
+    let permit = is_long
+        .then(|| frontend.acquire_wait_permit(&namespace.record.name))
+        .transpose()?;
 
     let (memory, namespace_id) = (admitted.memory(), namespace.record.id.clone());
-    let passage = Arc::new(Passage { frontend, rpc, layout, kind, call, memory, namespace_id, request, pending });
+    let passage = Arc::new(Passage {
+        frontend,
+        rpc,
+        layout,
+        kind,
+        call,
+        memory,
+        namespace_id,
+        request,
+        pending,
+    });
     let response = passage.pass(admitted.caller()).await?;
     drop(permit);
     match response {
@@ -152,9 +175,15 @@ impl Passage {
         loop {
             // Counted before the phase is read, so that a cutover that has changed the phase waits for this call.
             let is_counted = kind.is_poll() || (kind.is_write() && !may_wait);
-            let counted =
-                is_counted.then(|| self.frontend.metadata().forwarded().begin(&self.namespace_id, kind.is_poll()));
-            let Some(namespace) = self.namespace() else { return Ok(None) };
+            let counted = is_counted.then(|| {
+                self.frontend
+                    .metadata()
+                    .forwarded()
+                    .begin(&self.namespace_id, kind.is_poll())
+            });
+            let Some(namespace) = self.namespace() else {
+                return Ok(None);
+            };
             let answer = match self.route(&namespace.record) {
                 Route::Here if was_forwarded => return Ok(self.response_at_handover()),
                 Route::Here => return Ok(None),
@@ -227,13 +256,19 @@ impl Passage {
     /// Completes when the call must stop waiting, with what its caller gets then.
     async fn ended(&self, waiter: Option<&Caller>) -> Result<Option<Bytes>> {
         let never = || std::future::pending().boxed();
-        let expired = self.pending.as_ref().map_or_else(never, |(until, _)| sleep_until(*until).boxed());
+        let expired = self
+            .pending
+            .as_ref()
+            .map_or_else(never, |(until, _)| sleep_until(*until).boxed());
         let rejection = tokio::select! {
             () = expired => errors::deadline_exceeded(),
             () = revoked(waiter) => errors::credentials_changed(),
             () = self.frontend.drained() => errors::stopping(),
         };
-        self.pending.as_ref().map(|(_, response)| Some(response.clone())).ok_or(rejection)
+        self.pending
+            .as_ref()
+            .map(|(_, response)| Some(response.clone()))
+            .ok_or(rejection)
     }
 
     /// Completes once the namespace is gone, or `condition` no longer holds for it.
@@ -248,7 +283,11 @@ impl Passage {
     }
 
     fn namespace(&self) -> Option<Arc<NamespaceEntry>> {
-        self.frontend.meta().namespace_by_id(&self.namespace_id).filter(|entry| !entry.is_deleted()).cloned()
+        self.frontend
+            .meta()
+            .namespace_by_id(&self.namespace_id)
+            .filter(|entry| !entry.is_deleted())
+            .cloned()
     }
 
     fn route(&self, namespace: &record::Namespace) -> Route {
@@ -276,11 +315,22 @@ fn route(namespace: &record::Namespace, kind: WhileMoving, may_wait: bool, call:
         _ if is_paused => Route::Queue,
         _ if phase == Phase::Restoring && kind.is_write() => {
             // The CLI would retry `UNAVAILABLE` without showing the message.
-            let code = if call.is_cli() { code::FAILED_PRECONDITION } else { code::UNAVAILABLE };
-            Route::Refuse(plain(code, format!("namespace {name} is being restored, and accepts no writes yet")))
+            let code = if call.is_cli() {
+                code::FAILED_PRECONDITION
+            } else {
+                code::UNAVAILABLE
+            };
+            Route::Refuse(plain(
+                code,
+                format!("namespace {name} is being restored, and accepts no writes yet"),
+            ))
         }
         _ if phase.is_suspended() && kind.is_write() => Route::Refuse(plain(
-            if call.is_cli() { code::FAILED_PRECONDITION } else { code::UNAVAILABLE },
+            if call.is_cli() {
+                code::FAILED_PRECONDITION
+            } else {
+                code::UNAVAILABLE
+            },
             format!("namespace {name} may have moved since this cluster's backup; see `bristlecone migrate status`"),
         )),
         _ if kind == WhileMoving::Unmovable && phase.is_importing() => Route::Refuse(failed_precondition(format!(
@@ -319,12 +369,19 @@ async fn revoked(caller: Option<&Caller>) {
 }
 
 fn is_cutover_requested(namespace: &record::Namespace) -> bool {
-    namespace.migration.as_ref().and_then(|it| it.cutover.as_ref()).is_some_and(|cutover| cutover.finished.is_none())
+    namespace
+        .migration
+        .as_ref()
+        .and_then(|it| it.cutover.as_ref())
+        .is_some_and(|cutover| cutover.finished.is_none())
 }
 
 /// Returns the id that Temporal has for the namespace.
 fn remote_id(namespace: &record::Namespace) -> &str {
-    let id = namespace.migration.as_ref().map_or("", |migration| &migration.remote_namespace_id);
+    let id = namespace
+        .migration
+        .as_ref()
+        .map_or("", |migration| &migration.remote_namespace_id);
     if id.is_empty() { &namespace.id } else { id }
 }
 

@@ -68,7 +68,11 @@ impl Frontend {
 
     /// Like [`Frontend::namespace`], but returns `None` for an empty name, which the operator service reports later.
     pub(super) fn optional_namespace(&self, name: &str) -> Result<Option<Arc<NamespaceEntry>>> {
-        if name.is_empty() { Ok(None) } else { self.namespace(name).map(Some) }
+        if name.is_empty() {
+            Ok(None)
+        } else {
+            self.namespace(name).map(Some)
+        }
     }
 
     /// Resolves a namespace in any state and admits the call to it.
@@ -79,7 +83,10 @@ impl Frontend {
     /// Like [`Frontend::any_namespace`], but does not count the call against the namespace's limits.
     pub(super) fn find_namespace(&self, name: &str) -> Result<Arc<NamespaceEntry>> {
         check_name(name, &self.settings().core)?;
-        self.meta().namespace(name).cloned().ok_or_else(|| self.unknown_namespace(name))
+        self.meta()
+            .namespace(name)
+            .cloned()
+            .ok_or_else(|| self.unknown_namespace(name))
     }
 
     /// Resolves a namespace by id, in any state, and admits the call to it.
@@ -93,13 +100,19 @@ impl Frontend {
             ("", "") => Err(errors::namespace_not_set()),
             (name, "") => self.any_namespace(name),
             ("", id) => self.namespace_by_id(id),
-            _ => Err(reply::invalid_argument("Only one of namespace name or Id should be set on request.")),
+            _ => Err(reply::invalid_argument(
+                "Only one of namespace name or Id should be set on request.",
+            )),
         }
     }
 
     /// Returns the error for a call that was waiting in a namespace when it was deleted.
     pub(super) fn deleted_meanwhile(&self, namespace: &record::Namespace) -> Rejection {
-        match self.meta().namespace_by_id(&namespace.id).filter(|now| now.record.state() != NamespaceState::Deleted) {
+        match self
+            .meta()
+            .namespace_by_id(&namespace.id)
+            .filter(|now| now.record.state() != NamespaceState::Deleted)
+        {
             Some(now) => errors::namespace_in_wrong_state(&now.record, &USABLE),
             None => errors::namespace_not_found(&namespace.name),
         }
@@ -111,7 +124,9 @@ impl Frontend {
 
     fn find_namespace_by_id(&self, id: &str) -> Result<Arc<NamespaceEntry>> {
         let meta = self.meta();
-        meta.namespace_by_id(id).cloned().ok_or_else(|| self.unknown_namespace(id))
+        meta.namespace_by_id(id)
+            .cloned()
+            .ok_or_else(|| self.unknown_namespace(id))
     }
 
     fn unknown_namespace(&self, name: &str) -> Rejection {
@@ -120,7 +135,11 @@ impl Frontend {
 
     /// Returns `not_found`, or a retryable error if this node has just started and its metadata may be incomplete.
     pub(super) fn unless_catching_up(&self, not_found: Rejection) -> Rejection {
-        if self.health().is_caught_up() { not_found } else { errors::starting() }
+        if self.health().is_caught_up() {
+            not_found
+        } else {
+            errors::starting()
+        }
     }
 
     /// Resolves the namespace of a task token and admits the call to it. `name`, if not empty, must be that namespace.
@@ -130,7 +149,9 @@ impl Frontend {
         }
         let of_token = self.find_namespace_by_id(namespace_id)?;
         if !name.is_empty() && name != of_token.record.name {
-            return Err(reply::invalid_argument("Operation requested with a token from a different namespace."));
+            return Err(reply::invalid_argument(
+                "Operation requested with a token from a different namespace.",
+            ));
         }
         self.admitted(in_state(of_token, &USABLE)?)
     }
@@ -184,7 +205,9 @@ pub fn check_name(name: &str, limits: &Limits) -> Result<()> {
         return Err(errors::namespace_not_set());
     }
     if name.len() > limits.id_bytes_max {
-        return Err(reply::invalid_argument("Namespace length exceeds limit. (setting: limit.maxIDLength)"));
+        return Err(reply::invalid_argument(
+            "Namespace length exceeds limit. (setting: limit.maxIDLength)",
+        ));
     }
     Ok(())
 }
@@ -194,8 +217,15 @@ pub(super) fn check_deletable(name: &str, settings: &Settings) -> Result<()> {
     if name == SYSTEM_NAMESPACE {
         return Err(reply::failed_precondition("unable to delete system namespace"));
     }
-    if settings.frontend.protected_namespaces.iter().any(|protected| protected == name) {
-        return Err(reply::failed_precondition(format!("namespace {name} is protected from deletion")));
+    if settings
+        .frontend
+        .protected_namespaces
+        .iter()
+        .any(|protected| protected == name)
+    {
+        return Err(reply::failed_precondition(format!(
+            "namespace {name} is protected from deletion"
+        )));
     }
     Ok(())
 }
@@ -218,22 +248,29 @@ pub fn check_retention(retention: Option<Duration>, settings: &Settings) -> Resu
 fn check_outcome_retention(key: &str, value: &str, settings: &Settings) -> Result<()> {
     if retention::outcome_of(key).is_none() {
         let outcomes = retention::OUTCOMES.map(|(_, name)| name).join(", ");
-        return Err(reply::invalid_argument(format!("{key:.100} names no outcome; the outcomes are {outcomes}")));
+        return Err(reply::invalid_argument(format!(
+            "{key:.100} names no outcome; the outcomes are {outcomes}"
+        )));
     }
-    check_retention(retention::period_of(value).map(duration), settings).map(drop).map_err(|_| {
-        let minimum = settings.frontend.retention_ms_min / 1_000;
-        reply::invalid_argument(format!(
-            "{key} must be a duration such as 36h or 90d, and at least {minimum}s \
+    check_retention(retention::period_of(value).map(duration), settings)
+        .map(drop)
+        .map_err(|_| {
+            let minimum = settings.frontend.retention_ms_min / 1_000;
+            reply::invalid_argument(format!(
+                "{key} must be a duration such as 36h or 90d, and at least {minimum}s \
              (setting: system.namespaceMinRetentionLocal)"
-        ))
-    })
+            ))
+        })
 }
 
 /// Rejects any cluster other than this one, because namespaces are not replicated. Both arguments may be empty.
 pub(super) fn check_clusters(active: &str, clusters: &[ClusterReplicationConfig]) -> Result<()> {
     let names = clusters.iter().map(|cluster| cluster.cluster_name.as_str());
-    let elsewhere =
-        Some(active).filter(|active| !active.is_empty()).into_iter().chain(names).find(|name| *name != CLUSTER_NAME);
+    let elsewhere = Some(active)
+        .filter(|active| !active.is_empty())
+        .into_iter()
+        .chain(names)
+        .find(|name| *name != CLUSTER_NAME);
     match elsewhere {
         Some(name) => Err(reply::invalid_argument(format!("Invalid cluster name: {name}"))),
         None if clusters.len() > 1 => Err(reply::invalid_argument("Invalid local namespace clusters")),
@@ -302,7 +339,9 @@ pub(super) fn config(namespace: &record::Namespace) -> NamespaceConfig {
     });
     NamespaceConfig {
         workflow_execution_retention_ttl: namespace.retention,
-        bad_binaries: Some(BadBinaries { binaries: bad_binaries.collect() }),
+        bad_binaries: Some(BadBinaries {
+            binaries: bad_binaries.collect(),
+        }),
         history_archival_state: namespace.history_archival_state,
         history_archival_uri: namespace.history_archival_uri.clone(),
         visibility_archival_state: namespace.visibility_archival_state,
@@ -329,14 +368,25 @@ mod tests {
     #[test]
     fn rejects_other_clusters() {
         let check = |active: &str, clusters: &[&str]| {
-            let named =
-                |name: &&str| ClusterReplicationConfig { cluster_name: (*name).to_owned(), ..Default::default() };
+            let named = |name: &&str| ClusterReplicationConfig {
+                cluster_name: (*name).to_owned(),
+                ..Default::default()
+            };
             let clusters: Vec<_> = clusters.iter().map(named).collect();
             check_clusters(active, &clusters).map_err(|rejection| rejection.message)
         };
         assert_eq!((check("", &[]), check("active", &["active"])), (Ok(()), Ok(())));
-        assert_eq!(check("there", &["active"]), Err("Invalid cluster name: there".to_owned()));
-        assert_eq!(check("", &["active", "there"]), Err("Invalid cluster name: there".to_owned()));
-        assert_eq!(check("", &["active", "active"]), Err("Invalid local namespace clusters".to_owned()));
+        assert_eq!(
+            check("there", &["active"]),
+            Err("Invalid cluster name: there".to_owned())
+        );
+        assert_eq!(
+            check("", &["active", "there"]),
+            Err("Invalid cluster name: there".to_owned())
+        );
+        assert_eq!(
+            check("", &["active", "active"]),
+            Err("Invalid local namespace clusters".to_owned())
+        );
     }
 }

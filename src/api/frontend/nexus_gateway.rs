@@ -95,18 +95,31 @@ impl NexusCall {
         origin: Origin<'_>,
         call: Call,
     ) -> NexusResult<Self> {
-        let Route { method, quota, response, .. } = *route.row();
+        let Route {
+            method,
+            quota,
+            response,
+            ..
+        } = *route.row();
         let has_credentials = origin.credentials.authorization.is_some();
-        let caller = frontend.guard().admit(method, origin).await.map_err(|refusal| match refusal {
-            Refusal::Unauthenticated(_) if has_credentials => {
-                HandlerError::new(ErrorType::Unauthenticated, "unauthorized")
-            }
-            refusal => denial(&refusal.into()),
-        })?;
+        let caller = frontend
+            .guard()
+            .admit(method, origin)
+            .await
+            .map_err(|refusal| match refusal {
+                Refusal::Unauthenticated(_) if has_credentials => {
+                    HandlerError::new(ErrorType::Unauthenticated, "unauthorized")
+                }
+                refusal => denial(&refusal.into()),
+            })?;
         if let Some(reason) = frontend.health().not_serving_reason() {
             return Err(HandlerError::concealing(&errors::not_serving(reason)));
         }
-        Ok(Self { frontend: frontend.for_call(method.name, quota, response), caller, call })
+        Ok(Self {
+            frontend: frontend.for_call(method.name, quota, response),
+            caller,
+            call,
+        })
     }
 
     /// Returns the caller, unless authorization is off.
@@ -162,13 +175,20 @@ impl NexusCall {
         }
         if frontend.guard().is_enforcing() {
             // These are the caller's credentials for this cluster. With them, a worker could act as the caller.
-            request.header.retain(|name, _| !matches!(name.as_str(), "authorization" | "authorization-extras"));
+            request
+                .header
+                .retain(|name, _| !matches!(name.as_str(), "authorization" | "authorization-extras"));
         }
         request.endpoint.clone_from(&target.endpoint);
         let deadline = self.call.deadline.unwrap_or(self.call.started + TIMEOUT_DEFAULT);
-        let reply = frontend.dispatcher().dispatch_nexus(namespace, &target.queue, request, deadline);
+        let reply = frontend
+            .dispatcher()
+            .dispatch_nexus(namespace, &target.queue, request, deadline);
         let stopping = || Err(HandlerError::new(ErrorType::Unavailable, "service unavailable"));
-        frontend.unless_draining_with_grace(reply).await.unwrap_or_else(stopping)
+        frontend
+            .unless_draining_with_grace(reply)
+            .await
+            .unwrap_or_else(stopping)
     }
 
     /// Records the outcome of an operation. Returns once it is durable.
@@ -186,22 +206,43 @@ impl NexusCall {
         {
             return Err(bad_request("result exceeds size limit (setting: limit.blobSize.error)"));
         }
-        let completed = self.frontend.router().complete_nexus_operation(token, completion, self.call.work_deadline());
-        completed.await.map_err(|rejection| HandlerError::of_completion(&rejection))
+        let completed = self
+            .frontend
+            .router()
+            .complete_nexus_operation(token, completion, self.call.work_deadline());
+        completed
+            .await
+            .map_err(|rejection| HandlerError::of_completion(&rejection))
     }
 
     async fn admit_to_queue(&self, name: &str, queue: String) -> NexusResult<Admitted> {
         let settings = self.frontend.settings();
         check_name(name, &settings.core).map_err(|rejection| HandlerError::exposing(&rejection))?;
-        self.authorize(Target { name: Some(name), ..Target::default() }).await?;
+        self.authorize(Target {
+            name: Some(name),
+            ..Target::default()
+        })
+        .await?;
         let namespace = match self.frontend.namespace(name) {
             Ok(namespace) => namespace,
             Err(rejection) => {
-                return Err(self.namespace_error(rejection, format!("namespace not found: {name:?}")).await);
+                return Err(self
+                    .namespace_error(rejection, format!("namespace not found: {name:?}"))
+                    .await);
             }
         };
-        let queue = check::task_queue(Some(&TaskQueue { name: queue, ..TaskQueue::default() }), &settings.core);
-        self.waiter(namespace, queue.map_err(|rejection| HandlerError::concealing(&rejection))?.name, String::new())
+        let queue = check::task_queue(
+            Some(&TaskQueue {
+                name: queue,
+                ..TaskQueue::default()
+            }),
+            &settings.core,
+        );
+        self.waiter(
+            namespace,
+            queue.map_err(|rejection| HandlerError::concealing(&rejection))?.name,
+            String::new(),
+        )
     }
 
     async fn admit_to_endpoint(&self, id: &str) -> NexusResult<Admitted> {
@@ -212,12 +253,13 @@ impl NexusCall {
             return Err(bad_request("invalid endpoint target"));
         };
         // The endpoint's owner may still point it to another namespace, so callers should keep trying.
-        let namespace = self.namespace_by_id(&worker.namespace, "invalid endpoint target".into()).await.map_err(
-            |error| match error.error_type() {
+        let namespace = self
+            .namespace_by_id(&worker.namespace, "invalid endpoint target".into())
+            .await
+            .map_err(|error| match error.error_type() {
                 Some(ErrorType::NotFound) => HandlerError::with_retry(ErrorType::NotFound, error.message(), Some(true)),
                 _ => error,
-            },
-        )?;
+            })?;
         self.waiter(namespace, worker.task_queue.clone(), spec.name.clone())
     }
 
@@ -229,14 +271,26 @@ impl NexusCall {
         if name.is_some_and(|name| name != namespace.record.name) {
             return Err(invalid_token());
         }
-        Ok(Admitted { namespace, endpoint: String::new(), queue: String::new(), token: Some(token), _permit: None })
+        Ok(Admitted {
+            namespace,
+            endpoint: String::new(),
+            queue: String::new(),
+            token: Some(token),
+            _permit: None,
+        })
     }
 
     /// Counts a request that will wait for a worker against the namespace's limit on long polls.
     fn waiter(&self, namespace: Arc<NamespaceEntry>, queue: String, endpoint: String) -> NexusResult<Admitted> {
         let permit = self.frontend.acquire_wait_permit(&namespace.record.name);
         let permit = permit.map_err(|rejection| HandlerError::concealing(&rejection))?;
-        Ok(Admitted { namespace, endpoint, queue, token: None, _permit: permit })
+        Ok(Admitted {
+            namespace,
+            endpoint,
+            queue,
+            token: None,
+            _permit: permit,
+        })
     }
 
     /// Finds an endpoint. A miss is final for the caller, so it is confirmed against current metadata.
@@ -245,13 +299,21 @@ impl NexusCall {
         if let Some(endpoint) = look_up() {
             return Ok(endpoint);
         }
-        self.frontend.catch_up_unadmitted().await.map_err(|rejection| HandlerError::concealing(&rejection))?;
+        self.frontend
+            .catch_up_unadmitted()
+            .await
+            .map_err(|rejection| HandlerError::concealing(&rejection))?;
         look_up().ok_or_else(|| HandlerError::with_retry(ErrorType::NotFound, "nexus endpoint not found", Some(false)))
     }
 
     /// Authorizes the caller in a namespace and admits the request to it. `missing` is the message if there is none.
     async fn namespace_by_id(&self, id: &str, missing: String) -> NexusResult<Arc<NamespaceEntry>> {
-        self.authorize(Target { name: Some(""), id: Some(id.to_owned()), ..Target::default() }).await?;
+        self.authorize(Target {
+            name: Some(""),
+            id: Some(id.to_owned()),
+            ..Target::default()
+        })
+        .await?;
         match self.frontend.token_namespace(id, "") {
             Ok(namespace) => Ok(namespace),
             Err(rejection) => Err(self.namespace_error(rejection, missing).await),
@@ -275,7 +337,9 @@ impl NexusCall {
 
     async fn authorize(&self, target: Target<'_>) -> NexusResult<()> {
         let Some(caller) = &self.caller else { return Ok(()) };
-        authorize(&self.frontend, caller, target).await.map_err(|rejection| denial(&rejection))
+        authorize(&self.frontend, caller, target)
+            .await
+            .map_err(|rejection| denial(&rejection))
     }
 }
 

@@ -19,7 +19,12 @@ impl Frontend {
     pub(super) fn operation_entity(&self, namespace: &str, operation_id: &str) -> Result<EntityId> {
         self.check_standalone_operations(namespace)?;
         let namespace = &self.namespace(namespace)?.record;
-        Ok(EntityId::new(&namespace.id, &namespace.name, EntityKind::NexusOperation, operation_id))
+        Ok(EntityId::new(
+            &namespace.id,
+            &namespace.name,
+            EntityKind::NexusOperation,
+            operation_id,
+        ))
     }
 
     /// Describes a standalone operation and adds the token for long polling its next change.
@@ -43,15 +48,23 @@ pub(super) fn list_entry(run: WorkflowExecutionInfo) -> NexusOperationExecutionL
     let mut attributes = run.search_attributes.unwrap_or_default();
     let mut take = |name: &str| -> String {
         let payload = attributes.indexed_fields.remove(name);
-        payload.and_then(|payload| serde_json::from_slice(&payload.data).ok()).unwrap_or_default()
+        payload
+            .and_then(|payload| serde_json::from_slice(&payload.data).ok())
+            .unwrap_or_default()
     };
-    let (endpoint, service) = (take(standalone::ENDPOINT_ATTRIBUTE), take(standalone::SERVICE_ATTRIBUTE));
+    let (endpoint, service) = (
+        take(standalone::ENDPOINT_ATTRIBUTE),
+        take(standalone::SERVICE_ATTRIBUTE),
+    );
     for hidden in [standalone::REQUEST_ID_ATTRIBUTE, NAMESPACE_DIVISION] {
         attributes.indexed_fields.remove(hidden);
     }
     let took = run.close_time.as_ref().zip(run.start_time.as_ref());
     NexusOperationExecutionListInfo {
-        operation_id: EntityKind::NexusOperation.business_id_in(&execution.workflow_id).unwrap_or_default().to_owned(),
+        operation_id: EntityKind::NexusOperation
+            .business_id_in(&execution.workflow_id)
+            .unwrap_or_default()
+            .to_owned(),
         run_id: execution.run_id,
         endpoint,
         service,

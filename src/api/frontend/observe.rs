@@ -42,7 +42,9 @@ impl<T> Outcome for Result<T> {
     }
 
     fn failure(&self) -> Option<(i32, String)> {
-        self.as_ref().err().map(|rejection| (rejection.code, rejection.message.clone()))
+        self.as_ref()
+            .err()
+            .map(|rejection| (rejection.code, rejection.message.clone()))
     }
 
     fn detail(&self) -> Option<Detail> {
@@ -87,14 +89,23 @@ struct Ending<'a> {
 impl Meter {
     /// Creates the meter of an RPC.
     pub fn new(operation: impl Into<Cow<'static, str>>) -> Self {
-        Self { operation: operation.into() }
+        Self {
+            operation: operation.into(),
+        }
     }
 
     /// Runs `work` until the call's deadline and turns a panic into `INTERNAL`. Records the call even if the caller
     /// disconnects and this future is dropped.
     pub async fn observe<R: Outcome>(&self, call: &Call, work: impl Future<Output = R>) -> R {
-        let mut ending = Ending { meter: self, call, failure: Some(plain(CANCELED, "")) };
-        let outcome = match AssertUnwindSafe(timeout_at(call.hard_deadline(), work)).catch_unwind().await {
+        let mut ending = Ending {
+            meter: self,
+            call,
+            failure: Some(plain(CANCELED, "")),
+        };
+        let outcome = match AssertUnwindSafe(timeout_at(call.hard_deadline(), work))
+            .catch_unwind()
+            .await
+        {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) => R::rejected(errors::deadline_exceeded()),
             Err(panic) => R::rejected(self.record_panic(&*panic)),
@@ -136,7 +147,12 @@ impl Attribution {
             let series = namespace.group::<FrontendSeries>(&service.labels(&operation), &[])?;
             series.service.requests.increment(1);
             series.pending.increment(1.0);
-            Some(Counted { namespace, service: *service, operation, series })
+            Some(Counted {
+                namespace,
+                service: *service,
+                operation,
+                series,
+            })
         });
     }
 
@@ -147,9 +163,14 @@ impl Attribution {
 
     /// Counts the call as an action.
     pub fn count_action(&self, action_type: &'static str) {
-        if let Some(Counted { namespace, operation, .. }) = self.counted() {
+        if let Some(Counted {
+            namespace, operation, ..
+        }) = self.counted()
+        {
             let [operation, service] = Service::Frontend.labels(operation);
-            namespace.counter("action", &[operation, service, ("action_type", action_type)], &[]).increment(1);
+            namespace
+                .counter("action", &[operation, service, ("action_type", action_type)], &[])
+                .increment(1);
         }
     }
 
@@ -188,13 +209,23 @@ impl Drop for Ending<'_> {
     fn drop(&mut self) {
         let attribution = &self.call.attribution;
         attribution.set(|| (prometheus::unknown_namespace(), self.meter.operation.clone()));
-        let Some(Counted { namespace, service, operation, series }) = attribution.counted() else { return };
+        let Some(Counted {
+            namespace,
+            service,
+            operation,
+            series,
+        }) = attribution.counted()
+        else {
+            return;
+        };
         let took = self.call.started.elapsed();
         series.pending.decrement(1.0);
         series.service.latency.record(took);
         series.latency_without_user.record(took);
         if let Some(rejection) = &self.failure {
-            series.service.record_failure(namespace, &service.labels(operation), rejection);
+            series
+                .service
+                .record_failure(namespace, &service.labels(operation), rejection);
         }
     }
 }
@@ -209,19 +240,31 @@ mod tests {
     use crate::frontend::CallMetadata;
 
     async fn observe(timeout: Option<Duration>, work: impl Future<Output = Result<()>>) -> Option<(i32, String)> {
-        let call = Call::new(&CallMetadata { timeout, ..CallMetadata::default() }, Instant::now());
+        let call = Call::new(
+            &CallMetadata {
+                timeout,
+                ..CallMetadata::default()
+            },
+            Instant::now(),
+        );
         Meter::new("Test").observe(&call, work).await.failure()
     }
 
     #[tokio::test]
     async fn panic_becomes_internal_error() {
-        assert_eq!(observe(None, async { panic!("oops") }).await, Some((code::INTERNAL, "internal error".into())));
+        assert_eq!(
+            observe(None, async { panic!("oops") }).await,
+            Some((code::INTERNAL, "internal error".into()))
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn deadline_cancels_work() {
         let failure = observe(Some(Duration::from_secs(5)), std::future::pending()).await;
-        assert_eq!(failure, Some((code::DEADLINE_EXCEEDED, "context deadline exceeded".into())));
+        assert_eq!(
+            failure,
+            Some((code::DEADLINE_EXCEEDED, "context deadline exceeded".into()))
+        );
     }
 
     #[tokio::test]

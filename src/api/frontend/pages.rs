@@ -16,7 +16,10 @@ impl Frontend {
             return Ok(String::new());
         }
         let opened = self.tokens().open::<NamePageToken>(token).ok();
-        opened.filter(|token| token.namespace_id.is_empty()).map(|token| token.after).ok_or_else(errors::bad_list_token)
+        opened
+            .filter(|token| token.namespace_id.is_empty())
+            .map(|token| token.after)
+            .ok_or_else(errors::bad_list_token)
     }
 
     /// Returns up to `size` items from `rest`, or fewer if they are large, and a token if more items remain.
@@ -32,9 +35,10 @@ impl Frontend {
         let has_more = fitting < page.len() || rest.next().is_some();
         page.truncate(fitting);
         let token = match page.last() {
-            Some(last) if has_more => {
-                self.tokens().seal(&NamePageToken { after: name(last).to_owned(), namespace_id: String::new() })
-            }
+            Some(last) if has_more => self.tokens().seal(&NamePageToken {
+                after: name(last).to_owned(),
+                namespace_id: String::new(),
+            }),
             _ => Bytes::new(),
         };
         (page, token)

@@ -74,8 +74,13 @@ impl Frontend {
             validate::internal_queue_access(&queue.name, "").map_err(reply::invalid_argument)?;
         }
         check::identity(&polled.identity, limits)?;
-        let longest = self.dynamic().poll_timeout(&polled.namespace, &queue.name, polled.task_type);
-        let build = polled.version.as_ref().map(|version| (version.build_id.as_str(), version.use_versioning));
+        let longest = self
+            .dynamic()
+            .poll_timeout(&polled.namespace, &queue.name, polled.task_type);
+        let build = polled
+            .version
+            .as_ref()
+            .map(|version| (version.build_id.as_str(), version.use_versioning));
         check::versioning(build, polled.deployment.as_ref(), Some(&queue), &settings)?;
         let worker_version = versioning::version_or_empty(polled.worker_version().as_ref());
         let poll = Poll {
@@ -93,6 +98,11 @@ impl Frontend {
         };
         check_worker_names(poll.encoded_len(), limits)?;
         let until = latest.min(call.started + longest);
-        Ok(AcceptedPoll { namespace, poll, until, _permit: self.acquire_wait_permit(&polled.namespace)? })
+        Ok(AcceptedPoll {
+            namespace,
+            poll,
+            until,
+            _permit: self.acquire_wait_permit(&polled.namespace)?,
+        })
     }
 }

@@ -68,7 +68,10 @@ impl Quota {
             Self::Execution(_) | Self::DeploymentRead | Self::Operator | Self::Exempt => {
                 ["frontend.namespaceRPS", "frontend.globalNamespaceRPS"]
             }
-            Self::Visibility => ["frontend.namespaceRPS.visibility", "frontend.globalNamespaceRPS.visibility"],
+            Self::Visibility => [
+                "frontend.namespaceRPS.visibility",
+                "frontend.globalNamespaceRPS.visibility",
+            ],
             Self::Metadata => [
                 "frontend.namespaceRPS.namespaceReplicationInducingAPIs",
                 "frontend.globalNamespaceRPS.namespaceReplicationInducingAPIs",
@@ -114,7 +117,11 @@ struct Taken {
 
 impl Default for Rates {
     fn default() -> Self {
-        Self { begun: Instant::now(), node: Arc::default(), namespaces: RwLock::default() }
+        Self {
+            begun: Instant::now(),
+            node: Arc::default(),
+            namespaces: RwLock::default(),
+        }
     }
 }
 
@@ -146,11 +153,15 @@ impl Rates {
             })
         });
         let of_namespace = of_namespace.transpose()?;
-        let Some(rate) = settings.rps.per_node(&nodes) else { return Ok(Tokens([of_namespace, None])) };
+        let Some(rate) = settings.rps.per_node(&nodes) else {
+            return Ok(Tokens([of_namespace, None]));
+        };
         let Some(of_node) = self.take(Arc::clone(&self.node), node_quota, rate, NODE_BURST) else {
             Tokens([of_namespace, None]).refund();
             metrics::counter!("service_rate_limited", "scope" => "node").increment(1);
-            return Err(errors::service_rate_exceeded(settings.rps.setting(["frontend.rps", "frontend.globalRPS"])));
+            return Err(errors::service_rate_exceeded(
+                settings.rps.setting(["frontend.rps", "frontend.globalRPS"]),
+            ));
         };
         Ok(Tokens([of_namespace, Some(of_node)]))
     }
@@ -160,10 +171,12 @@ impl Rates {
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if the limit is reached.
     pub fn admit_deployment_read(&self, namespace: &str, rate: f64) -> Result<()> {
-        self.take(self.buckets(namespace), Quota::DeploymentRead, rate, NODE_BURST).map(drop).ok_or_else(|| {
-            metrics::counter!("service_rate_limited", "scope" => "namespace").increment(1);
-            errors::deployment_read_rate_exceeded(namespace)
-        })
+        self.take(self.buckets(namespace), Quota::DeploymentRead, rate, NODE_BURST)
+            .map(drop)
+            .ok_or_else(|| {
+                metrics::counter!("service_rate_limited", "scope" => "namespace").increment(1);
+                errors::deployment_read_rate_exceeded(namespace)
+            })
     }
 
     /// Takes a call's tokens from `buckets`, or returns `None` if the call is rejected. `rate` is per second. A bucket
@@ -217,31 +230,51 @@ mod tests {
 
     fn settings() -> FrontendSettings {
         FrontendSettings {
-            namespace_rps: DistributedLimit { node: 10.0, cluster: 0.0 },
+            namespace_rps: DistributedLimit {
+                node: 10.0,
+                cluster: 0.0,
+            },
             namespace_burst: 2.0,
             ..FrontendSettings::default()
         }
     }
 
     fn count(rates: &Rates, level: usize, settings: &FrontendSettings) -> usize {
-        (0..1_000).filter(|_| rates.admit(Some("n"), Quota::Execution(level), settings, || 3).is_ok()).count()
+        (0..1_000)
+            .filter(|_| rates.admit(Some("n"), Quota::Execution(level), settings, || 3).is_ok())
+            .count()
     }
 
     #[tokio::test(start_paused = true)]
     async fn enforces_rate_after_burst() {
         let (rates, settings) = (Rates::default(), settings());
         assert_eq!(count(&rates, 1, &settings), 20);
-        let rejected = rates.admit(Some("n"), Quota::Execution(1), &settings, || 3).expect_err("none is left");
+        let rejected = rates
+            .admit(Some("n"), Quota::Execution(1), &settings, || 3)
+            .expect_err("none is left");
         assert_eq!(rejected, errors::namespace_rate_exceeded("frontend.namespaceRPS"));
         tokio::time::advance(Duration::from_millis(500)).await;
         assert_eq!(count(&rates, 1, &settings), 5);
         assert!(rates.admit(Some("other"), Quota::Execution(1), &settings, || 3).is_ok());
-        assert!(rates.admit(Some("n"), Quota::Visibility, &settings, || 3).is_ok(), "visibility has a separate limit");
+        assert!(
+            rates.admit(Some("n"), Quota::Visibility, &settings, || 3).is_ok(),
+            "visibility has a separate limit"
+        );
         // A new rate applies immediately.
-        let more = FrontendSettings { namespace_rps: DistributedLimit { node: 1_000.0, cluster: 0.0 }, ..settings };
+        let more = FrontendSettings {
+            namespace_rps: DistributedLimit {
+                node: 1_000.0,
+                cluster: 0.0,
+            },
+            ..settings
+        };
         tokio::time::advance(Duration::from_secs(1)).await;
         assert!(count(&rates, 1, &more) >= 990);
-        assert_eq!(count(&rates, 1, &FrontendSettings::default()), 1_000, "no limit by default");
+        assert_eq!(
+            count(&rates, 1, &FrontendSettings::default()),
+            1_000,
+            "no limit by default"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -257,34 +290,72 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn divides_global_limit_among_nodes() {
         let rates = Rates::default();
-        let of_cluster =
-            FrontendSettings { namespace_rps: DistributedLimit { node: 1_000.0, cluster: 30.0 }, ..settings() };
-        assert_eq!(count(&rates, 1, &of_cluster), 20, "a third of 30 per second, with a two-second burst");
+        let of_cluster = FrontendSettings {
+            namespace_rps: DistributedLimit {
+                node: 1_000.0,
+                cluster: 30.0,
+            },
+            ..settings()
+        };
+        assert_eq!(
+            count(&rates, 1, &of_cluster),
+            20,
+            "a third of 30 per second, with a two-second burst"
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn node_limit_spans_namespaces() {
-        let settings =
-            FrontendSettings { rps: DistributedLimit { node: 5.0, cluster: 0.0 }, ..FrontendSettings::default() };
+        let settings = FrontendSettings {
+            rps: DistributedLimit {
+                node: 5.0,
+                cluster: 0.0,
+            },
+            ..FrontendSettings::default()
+        };
         let rates = Rates::default();
         assert_eq!(count(&rates, 1, &settings), 10);
         let rejection = |quota| rates.admit(None, quota, &settings, || 3).err();
-        assert_eq!(rejection(Quota::Visibility), Some(errors::service_rate_exceeded("frontend.rps")));
+        assert_eq!(
+            rejection(Quota::Visibility),
+            Some(errors::service_rate_exceeded("frontend.rps"))
+        );
         assert_eq!(rejection(Quota::Execution(0)), None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn calls_over_a_namespaces_limit_cost_the_node_nothing() {
-        let (node, cluster) =
-            (DistributedLimit { node: 30.0, cluster: 0.0 }, DistributedLimit { node: 0.0, cluster: 90.0 });
-        let one = DistributedLimit { node: 1.0, cluster: 0.0 };
-        for (rps, quota, admitted) in
-            [(node, Quota::Execution(1), 20), (cluster, Quota::Visibility, 1), (node, Quota::Metadata, 10)]
-        {
+        let (node, cluster) = (
+            DistributedLimit {
+                node: 30.0,
+                cluster: 0.0,
+            },
+            DistributedLimit {
+                node: 0.0,
+                cluster: 90.0,
+            },
+        );
+        let one = DistributedLimit {
+            node: 1.0,
+            cluster: 0.0,
+        };
+        for (rps, quota, admitted) in [
+            (node, Quota::Execution(1), 20),
+            (cluster, Quota::Visibility, 1),
+            (node, Quota::Metadata, 10),
+        ] {
             let rates = Rates::default();
-            let settings = FrontendSettings { rps, visibility_rps: one, metadata_rps: one, ..settings() };
-            let flood =
-                |namespace, quota| (0..1_000).flat_map(|_| rates.admit(namespace, quota, &settings, || 3)).count();
+            let settings = FrontendSettings {
+                rps,
+                visibility_rps: one,
+                metadata_rps: one,
+                ..settings()
+            };
+            let flood = |namespace, quota| {
+                (0..1_000)
+                    .flat_map(|_| rates.admit(namespace, quota, &settings, || 3))
+                    .count()
+            };
             assert_eq!(flood(Some("n"), quota), admitted, "{quota:?}");
             assert_eq!(flood(None, Quota::LONG_POLL), 60 - admitted, "{quota:?}");
         }
@@ -294,7 +365,17 @@ mod tests {
     async fn calls_over_the_nodes_limit_cost_their_namespace_nothing() {
         let rates = Rates::default();
         assert_eq!(
-            count(&rates, 1, &FrontendSettings { rps: DistributedLimit { node: 2.0, cluster: 0.0 }, ..settings() }),
+            count(
+                &rates,
+                1,
+                &FrontendSettings {
+                    rps: DistributedLimit {
+                        node: 2.0,
+                        cluster: 0.0
+                    },
+                    ..settings()
+                }
+            ),
             4
         );
         assert_eq!(count(&rates, 4, &settings()), 16);
@@ -303,10 +384,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_refund_returns_only_what_was_taken() {
         let rates = Rates::default();
-        let settings = FrontendSettings { rps: DistributedLimit { node: 10.0, cluster: 0.0 }, ..settings() };
+        let settings = FrontendSettings {
+            rps: DistributedLimit {
+                node: 10.0,
+                cluster: 0.0,
+            },
+            ..settings()
+        };
         assert_eq!(count(&rates, 4, &settings), 20);
         for _ in 0..100 {
-            rates.admit(Some("n"), Quota::Execution(1), &settings, || 3).expect("the last one was refunded").refund();
+            rates
+                .admit(Some("n"), Quota::Execution(1), &settings, || 3)
+                .expect("the last one was refunded")
+                .refund();
         }
         assert_eq!((count(&rates, 4, &settings), count(&rates, 1, &settings)), (0, 20));
     }

@@ -100,7 +100,8 @@ impl Rpc {
 
     /// Returns the maximum size of a request in bytes, or `None` if that of Temporal's API applies.
     pub(crate) fn request_bytes_max(&self) -> Option<usize> {
-        self.request_bytes_max.or(self.is_admin().then_some(SMALL_REQUEST_BYTES_MAX))
+        self.request_bytes_max
+            .or(self.is_admin().then_some(SMALL_REQUEST_BYTES_MAX))
     }
 
     /// Returns whether a call may wait for a task, an event or a worker, which makes its latency meaningless.
@@ -110,8 +111,21 @@ impl Rpc {
 
     /// Returns the RPC's authorization and audit rules.
     pub fn method(&self) -> Method {
-        let Self { service, name, requirement, narrow_role, audit, .. } = *self;
-        Method { service, name, requirement, narrow_role, audit }
+        let Self {
+            service,
+            name,
+            requirement,
+            narrow_role,
+            audit,
+            ..
+        } = *self;
+        Method {
+            service,
+            name,
+            requirement,
+            narrow_role,
+            audit,
+        }
     }
 }
 
@@ -254,7 +268,10 @@ pub fn rpc_table() -> Vec<(String, RpcStatus)> {
         let name = format!("{}.{method}", service.rsplit('.').next().unwrap_or_default());
         (name, rpc.map_or(RpcStatus::Unimplemented, |rpc| rpc.status))
     };
-    methods_of(API_DESCRIPTORS, &[WORKFLOW_SERVICE, OPERATOR_SERVICE]).into_iter().map(row).collect()
+    methods_of(API_DESCRIPTORS, &[WORKFLOW_SERVICE, OPERATOR_SERVICE])
+        .into_iter()
+        .map(row)
+        .collect()
 }
 
 /// Returns the full service name and the method name of every RPC of `services`.
@@ -265,7 +282,12 @@ fn methods_of(descriptors: &[u8], services: &[&str]) -> Vec<(String, String)> {
         for service in &file.service {
             let full_name = format!("{}.{}", file.package(), service.name());
             if services.contains(&full_name.as_str()) {
-                methods.extend(service.method.iter().map(|method| (full_name.clone(), method.name().to_owned())));
+                methods.extend(
+                    service
+                        .method
+                        .iter()
+                        .map(|method| (full_name.clone(), method.name().to_owned())),
+                );
             }
         }
     }

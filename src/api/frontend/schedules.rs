@@ -37,7 +37,11 @@ impl Frontend {
     /// Validates a schedule id and returns the schedule's namespace and entity id.
     pub(super) fn schedule(&self, namespace: &str, schedule_id: &str) -> Result<(Arc<NamespaceEntry>, EntityId)> {
         let found = self.schedule_of_any_id(namespace, schedule_id)?;
-        if schedule_id.is_empty() { Err(empty_id()) } else { Ok(found) }
+        if schedule_id.is_empty() {
+            Err(empty_id())
+        } else {
+            Ok(found)
+        }
     }
 
     /// Like [`Self::schedule`], but accepts the empty id, so that such a schedule can be deleted. A
@@ -49,7 +53,12 @@ impl Frontend {
     ) -> Result<(Arc<NamespaceEntry>, EntityId)> {
         self.check_schedules(namespace)?;
         let namespace = self.namespace(namespace)?;
-        let entity = EntityId::new(&namespace.record.id, &namespace.record.name, EntityKind::Schedule, schedule_id);
+        let entity = EntityId::new(
+            &namespace.record.id,
+            &namespace.record.name,
+            EntityKind::Schedule,
+            schedule_id,
+        );
         check::workflow_id(&entity.encoded_id, &self.settings().core)?;
         Ok((namespace, entity))
     }
@@ -87,9 +96,9 @@ pub(super) fn query(query: &str) -> Result<String> {
         .iter()
         .find(|name| query::is_reserved(name) && !["TemporalSchedulePaused", query::STUCK].contains(*name))
     {
-        Some(name) => {
-            Err(reply::invalid_argument(format!("invalid query filter for schedules: cannot filter on {name:?}")))
-        }
+        Some(name) => Err(reply::invalid_argument(format!(
+            "invalid query filter for schedules: cannot filter on {name:?}"
+        ))),
         None => Ok(format!("{schedules} AND ({query})")),
     }
 }
@@ -104,13 +113,21 @@ fn collect_names<'a>(expr: &'a Expr, names: &mut Vec<&'a str>) {
 
 /// Converts a schedule's visibility record into its list entry. `now` is in Unix nanoseconds.
 pub(super) fn list_entry(record: WorkflowExecutionInfo, namespace_id: &str, now: i64) -> ScheduleListEntry {
-    let workflow_id = record.execution.map(|execution| execution.workflow_id).unwrap_or_default();
-    let schedule_id = EntityKind::Schedule.business_id_in(&workflow_id).unwrap_or(&workflow_id).to_owned();
+    let workflow_id = record
+        .execution
+        .map(|execution| execution.workflow_id)
+        .unwrap_or_default();
+    let schedule_id = EntityKind::Schedule
+        .business_id_in(&workflow_id)
+        .unwrap_or(&workflow_id)
+        .to_owned();
     let attributes = record.search_attributes.as_ref();
     let is_spec_partial = attributes.is_some_and(|all| all.indexed_fields.contains_key(schedule::PARTIAL_SPEC));
     let mut memo = record.memo.unwrap_or_default();
-    let info =
-        memo.fields.remove(LIST_INFO).and_then(|info| memory::shape::decode_nested::<ScheduleListInfo>(info.data).ok());
+    let info = memo
+        .fields
+        .remove(LIST_INFO)
+        .and_then(|info| memory::shape::decode_nested::<ScheduleListInfo>(info.data).ok());
     let info = info.map(|mut info| {
         schedule::refresh_listed_times(&mut info, (namespace_id, &schedule_id), is_spec_partial, now);
         if let Some(spec) = &mut info.spec {
@@ -127,9 +144,14 @@ pub(super) fn list_entry(record: WorkflowExecutionInfo, namespace_id: &str, now:
 }
 
 fn without_internal(mut attributes: SearchAttributes) -> Option<SearchAttributes> {
-    attributes.indexed_fields.retain(|name, _| !INTERNAL_ATTRIBUTES.contains(&name.as_str()));
+    attributes
+        .indexed_fields
+        .retain(|name, _| !INTERNAL_ATTRIBUTES.contains(&name.as_str()));
     if let Some(time) = attributes.indexed_fields.remove(schedule::IDLE_CLOSE_TIME) {
-        attributes.indexed_fields.entry(IDLE_CLOSE_TIME.to_owned()).or_insert(time);
+        attributes
+            .indexed_fields
+            .entry(IDLE_CLOSE_TIME.to_owned())
+            .or_insert(time);
     }
     (!attributes.indexed_fields.is_empty()).then_some(attributes)
 }
@@ -158,31 +180,65 @@ mod tests {
             rejected("GROUP BY ExecutionStatus"),
             Err("invalid query filter for schedules: cannot filter on \"ExecutionStatus\"".to_owned())
         );
-        assert!(rejected("Mine =").expect_err("the query is incomplete").starts_with("invalid query: "));
+        assert!(
+            rejected("Mine =")
+                .expect_err("the query is incomplete")
+                .starts_with("invalid query: ")
+        );
     }
 
     #[test]
     fn list_entry_hides_internal_fields() {
-        let calendar =
-            StructuredCalendarSpec { hour: vec![Range { start: 5, ..Range::default() }], ..Default::default() };
-        let spec = ScheduleSpec { structured_calendar: vec![calendar], ..ScheduleSpec::default() };
-        let info = ScheduleListInfo { spec: Some(spec), notes: "n".into(), ..ScheduleListInfo::default() };
-        let payload = |data: Vec<u8>| Payload { data: data.into(), ..Payload::default() };
+        let calendar = StructuredCalendarSpec {
+            hour: vec![Range {
+                start: 5,
+                ..Range::default()
+            }],
+            ..Default::default()
+        };
+        let spec = ScheduleSpec {
+            structured_calendar: vec![calendar],
+            ..ScheduleSpec::default()
+        };
+        let info = ScheduleListInfo {
+            spec: Some(spec),
+            notes: "n".into(),
+            ..ScheduleListInfo::default()
+        };
+        let payload = |data: Vec<u8>| Payload {
+            data: data.into(),
+            ..Payload::default()
+        };
         let record = WorkflowExecutionInfo {
             execution: Some(WorkflowExecution {
                 workflow_id: EntityKind::Schedule.encode("daily"),
                 run_id: "r".into(),
             }),
-            memo: Some(Memo { fields: [(LIST_INFO.to_owned(), payload(info.encode_to_vec()))].into() }),
+            memo: Some(Memo {
+                fields: [(LIST_INFO.to_owned(), payload(info.encode_to_vec()))].into(),
+            }),
             search_attributes: Some(SearchAttributes {
                 indexed_fields: [("TemporalSchedulePaused".to_owned(), payload(b"true".to_vec()))].into(),
             }),
             ..WorkflowExecutionInfo::default()
         };
         let entry = list_entry(record, "namespace-id", 0);
-        assert_eq!((entry.schedule_id.as_str(), entry.memo, entry.search_attributes), ("daily", None, None));
+        assert_eq!(
+            (entry.schedule_id.as_str(), entry.memo, entry.search_attributes),
+            ("daily", None, None)
+        );
         let info = entry.info.expect("the entry has info");
         let hours = info.spec.map(|spec| spec.structured_calendar[0].hour.clone());
-        assert_eq!((info.notes.as_str(), hours), ("n", Some(vec![Range { start: 5, end: 5, step: 1 }])));
+        assert_eq!(
+            (info.notes.as_str(), hours),
+            (
+                "n",
+                Some(vec![Range {
+                    start: 5,
+                    end: 5,
+                    step: 1
+                }])
+            )
+        );
     }
 }

@@ -60,7 +60,13 @@ pub(super) struct Screened<'a> {
 impl Findings {
     /// Notes a parameter of an HTTP request that sets no field. Proxies and browsers add some, so it is never rejected.
     pub(super) fn note_parameter(&mut self, name: &str) {
-        self.unknown.insert(QUERY_STRING, Unknown { label: format!("{name:.64}"), has_value: false });
+        self.unknown.insert(
+            QUERY_STRING,
+            Unknown {
+                label: format!("{name:.64}"),
+                has_value: false,
+            },
+        );
     }
 
     /// Returns whether there is nothing to report.
@@ -74,11 +80,19 @@ impl Screen for Findings {
         if !field.is_known() {
             let (name, has_value) = (field.message.name(), !field.is_empty());
             if self.unknown.get(name).is_none_or(|known| has_value && !known.has_value) {
-                self.unknown.insert(name, Unknown { label: field.number.to_string(), has_value });
+                self.unknown.insert(
+                    name,
+                    Unknown {
+                        label: field.number.to_string(),
+                        has_value,
+                    },
+                );
             }
             return;
         }
-        let Some(rule) = TABLE.rule(field.message, field.number).filter(|_| !field.is_empty()) else { return };
+        let Some(rule) = TABLE.rule(field.message, field.number).filter(|_| !field.is_empty()) else {
+            return;
+        };
         if !self.rules.iter().any(|known| std::ptr::eq(*known, rule)) {
             self.rules.push(rule);
         }
@@ -121,7 +135,12 @@ impl Frontend {
                      ignore; leave it out, upgrade the server, or set bristlecone.rejectUnknownFields to false"
                 )));
             }
-            self.report(message, "unknown", &format!("this version does not know its field {label:?}"), call);
+            self.report(
+                message,
+                "unknown",
+                &format!("this version does not know its field {label:?}"),
+                call,
+            );
         }
         Ok(())
     }
@@ -130,7 +149,14 @@ impl Frontend {
         count(field, treatment);
         if self.field_log().is_due(field) {
             let (namespace, client) = (format!("{:.100}", call.namespace), format!("{:.100}", call.client));
-            tracing::warn!(field, reason, operation = call.operation, namespace, client, "request field ignored");
+            tracing::warn!(
+                field,
+                reason,
+                operation = call.operation,
+                namespace,
+                client,
+                "request field ignored"
+            );
         }
     }
 }
@@ -165,15 +191,27 @@ mod tests {
     fn screened(encoded: Vec<u8>) -> (Start, Vec<&'static str>) {
         let mut findings = Findings::default();
         let checked = shape::check_screened(Start::PACKAGE, Start::NAME, encoded.into(), &mut findings).unwrap();
-        (Start::decode(checked.bytes).unwrap(), findings.rules.into_iter().map(|rule| rule.name.as_str()).collect())
+        (
+            Start::decode(checked.bytes).unwrap(),
+            findings.rules.into_iter().map(|rule| rule.name.as_str()).collect(),
+        )
     }
 
     #[test]
     fn only_fields_that_are_not_honored_are_reported() {
-        let forward = FastForwardConfig { enable_fast_forward_propagation: true, ..Default::default() };
-        let time_skipping_config =
-            Some(TimeSkippingConfig { fast_forward_config: Some(forward), ..Default::default() });
-        let essential = Start { workflow_id: "w".into(), time_skipping_config, ..Start::default() };
+        let forward = FastForwardConfig {
+            enable_fast_forward_propagation: true,
+            ..Default::default()
+        };
+        let time_skipping_config = Some(TimeSkippingConfig {
+            fast_forward_config: Some(forward),
+            ..Default::default()
+        });
+        let essential = Start {
+            workflow_id: "w".into(),
+            time_skipping_config,
+            ..Start::default()
+        };
         let whole = Start {
             propagated_nexus_serialization_context: Some(PropagatedSerializationContext::default()),
             eager_worker_control_task_queue: "q".into(),

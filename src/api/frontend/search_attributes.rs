@@ -80,10 +80,18 @@ pub fn rename(attributes: &mut BTreeMap<String, i32>, names: &BTreeMap<String, S
                 attributes.remove(removed);
             }
             _ if name.is_empty() || attributes.contains_key(name) => {}
-            Some(_) => return Err(reply::invalid_argument("Custom search attribute field name already allocated.")),
+            Some(_) => {
+                return Err(reply::invalid_argument(
+                    "Custom search attribute field name already allocated.",
+                ));
+            }
             None => {
                 check_name(name)?;
-                attributes.extend(fields().find(|(known, _)| known == field).map(|(_, kind)| (name.clone(), kind)));
+                attributes.extend(
+                    fields()
+                        .find(|(known, _)| known == field)
+                        .map(|(_, kind)| (name.clone(), kind)),
+                );
             }
         }
     }
@@ -95,18 +103,27 @@ mod tests {
     use super::*;
 
     fn map<V: Clone>(pairs: &[(&str, V)]) -> BTreeMap<String, V> {
-        pairs.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect()
+        pairs
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), value.clone()))
+            .collect()
     }
 
     fn names(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
-        pairs.iter().map(|(field, name)| ((*field).to_owned(), (*name).to_owned())).collect()
+        pairs
+            .iter()
+            .map(|(field, name)| ((*field).to_owned(), (*name).to_owned()))
+            .collect()
     }
 
     #[test]
     fn fields_are_numbered_by_type() {
         let (word, int) = (i32::from(Kind::Keyword), i32::from(Kind::Int));
         let attributes = map(&[("B", word), ("A", word), ("C", int)]);
-        assert_eq!(by_field(&attributes), names(&[("Keyword01", "A"), ("Keyword02", "B"), ("Int01", "C")]));
+        assert_eq!(
+            by_field(&attributes),
+            names(&[("Keyword01", "A"), ("Keyword02", "B"), ("Int01", "C")])
+        );
     }
 
     #[test]
@@ -122,11 +139,19 @@ mod tests {
         let (word, list) = (i32::from(Kind::Keyword), i32::from(Kind::KeywordList));
         let renamed = |pairs: &[(&str, &str)]| {
             let mut attributes = map(&[("A", word), ("B", word)]);
-            rename(&mut attributes, &names(pairs)).map(|()| attributes).map_err(|rejection| rejection.message)
+            rename(&mut attributes, &names(pairs))
+                .map(|()| attributes)
+                .map_err(|rejection| rejection.message)
         };
         assert_eq!(renamed(&[("Keyword01", "")]), Ok(map(&[("B", word)])));
-        assert_eq!(renamed(&[("KeywordList03", "C")]), Ok(map(&[("A", word), ("B", word), ("C", list)])));
-        assert_eq!(renamed(&[("Keyword01", "B"), ("Int04", "D"), ("x", "E")]), Ok(map(&[("A", word), ("B", word)])));
+        assert_eq!(
+            renamed(&[("KeywordList03", "C")]),
+            Ok(map(&[("A", word), ("B", word), ("C", list)]))
+        );
+        assert_eq!(
+            renamed(&[("Keyword01", "B"), ("Int04", "D"), ("x", "E")]),
+            Ok(map(&[("A", word), ("B", word)]))
+        );
         let taken = Err("Custom search attribute field name already allocated.".to_owned());
         assert_eq!(renamed(&[("Keyword02", "C")]), taken);
     }

@@ -67,9 +67,21 @@ impl Frontend {
         call: &Call,
     ) -> Result<HistoryEnd> {
         call.progress.note_run(run_id);
-        let run = WorkflowExecution { workflow_id: entity.encoded_id.clone(), run_id: run_id.to_owned() };
-        let head = HistoryHead { execution: Some(run), ..HistoryHead::default() };
-        self.end(entity, head, Some(after), self.standalone_wait_until(&entity.namespace, entity.kind(), call)).await
+        let run = WorkflowExecution {
+            workflow_id: entity.encoded_id.clone(),
+            run_id: run_id.to_owned(),
+        };
+        let head = HistoryHead {
+            execution: Some(run),
+            ..HistoryHead::default()
+        };
+        self.end(
+            entity,
+            head,
+            Some(after),
+            self.standalone_wait_until(&entity.namespace, entity.kind(), call),
+        )
+        .await
     }
 
     /// Waits until the run has more than `known` transitions, and returns `false` if the long poll expires first.

@@ -67,7 +67,11 @@ impl Starts {
             return None;
         }
         load.in_flight += 1;
-        Some(Start { starts: self.clone(), namespace: namespace.to_owned(), served: false })
+        Some(Start {
+            starts: self.clone(),
+            namespace: namespace.to_owned(),
+            served: false,
+        })
     }
 }
 
@@ -76,7 +80,9 @@ impl Start {
     pub fn finish<T>(start: Option<Self>, outcome: Result<T>) -> Result<T> {
         const NOT_SERVED: [i32; 3] = [code::DEADLINE_EXCEEDED, code::RESOURCE_EXHAUSTED, code::UNAVAILABLE];
         if let Some(mut start) = start {
-            start.served = !outcome.as_ref().is_err_and(|rejection| NOT_SERVED.contains(&rejection.code));
+            start.served = !outcome
+                .as_ref()
+                .is_err_and(|rejection| NOT_SERVED.contains(&rejection.code));
         }
         outcome
     }
@@ -85,7 +91,9 @@ impl Start {
 impl Drop for Start {
     fn drop(&mut self) {
         let mut namespaces = self.starts.namespaces.lock();
-        let Some(load) = namespaces.get_mut(&self.namespace) else { return };
+        let Some(load) = namespaces.get_mut(&self.namespace) else {
+            return;
+        };
         load.in_flight -= 1;
         if load.in_flight == 0 {
             namespaces.remove(&self.namespace);
@@ -137,9 +145,13 @@ mod tests {
             }
             assert!(starts.begin("other", None).is_some());
             tokio::time::advance(TICK).await;
-            timed_out += queue.drain(..queue.partition_point(|(at, _)| at.elapsed() > deadline)).count();
-            served +=
-                queue.drain(..queue.len().min(5)).flat_map(|(_, start)| Start::finish(Some(start), Ok(()))).count();
+            timed_out += queue
+                .drain(..queue.partition_point(|(at, _)| at.elapsed() > deadline))
+                .count();
+            served += queue
+                .drain(..queue.len().min(5))
+                .flat_map(|(_, start)| Start::finish(Some(start), Ok(())))
+                .count();
         }
         drop(queue);
         assert!(starts.namespaces.lock().is_empty());
@@ -150,7 +162,10 @@ mod tests {
     async fn tenfold_overload_is_shed_instead_of_timing_out() {
         let (served, rejected, timed_out) = offer(|_| 50, Duration::from_secs(2)).await;
         assert_eq!(served, 5_000);
-        assert!(timed_out <= 1_500 && rejected >= 42_000, "{rejected} rejected, {timed_out} timed out");
+        assert!(
+            timed_out <= 1_500 && rejected >= 42_000,
+            "{rejected} rejected, {timed_out} timed out"
+        );
     }
 
     #[tokio::test(start_paused = true)]

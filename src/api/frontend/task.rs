@@ -22,7 +22,9 @@ impl Frontend {
         if token.is_empty() {
             return Err(reply::invalid_argument("Task token not set on request."));
         }
-        self.tokens().open(token).map_err(|BadToken| self.wrong_token::<T>(token))
+        self.tokens()
+            .open(token)
+            .map_err(|BadToken| self.wrong_token::<T>(token))
     }
 
     /// Like [`Self::open_task`], but also accepts Temporal's token for a task that was imported.
@@ -40,11 +42,12 @@ impl Frontend {
     }
 
     fn open_or_convert<T: Token>(&self, token: &[u8], name: &str, convert: fn(TaskToken) -> Option<T>) -> Result<T> {
-        self.open_task(token, name).or_else(|rejection| match self.imported_task(token).and_then(convert) {
-            // Authorization goes by the name, because it trusts only signed tokens.
-            Some(_) if name.is_empty() && self.confinement().is_some() => Err(errors::namespace_not_set()),
-            converted => converted.ok_or(rejection),
-        })
+        self.open_task(token, name)
+            .or_else(|rejection| match self.imported_task(token).and_then(convert) {
+                // Authorization goes by the name, because it trusts only signed tokens.
+                Some(_) if name.is_empty() && self.confinement().is_some() => Err(errors::namespace_not_set()),
+                converted => converted.ok_or(rejection),
+            })
     }
 
     fn imported_task(&self, token: &[u8]) -> Option<TaskToken> {
@@ -57,12 +60,16 @@ impl Frontend {
     /// Temporal's tokens expire with the key that signed ours at the cutover, so a rotation ends all earlier tokens.
     fn accepts_unsigned_tokens(&self, namespace_id: &str) -> bool {
         let meta = self.meta();
-        let migration = meta.namespace_by_id(namespace_id).and_then(|entry| entry.record.migration.as_ref());
+        let migration = meta
+            .namespace_by_id(namespace_id)
+            .and_then(|entry| entry.record.migration.as_ref());
         migration.is_some_and(|it| token_keys::accepts_tokens_from(&meta.cluster, it.takeover_time, self.wall()))
     }
 
     fn has_migrated(&self, namespace_id: &str) -> bool {
-        self.meta().namespace_by_id(namespace_id).is_some_and(|entry| entry.record.migration.is_some())
+        self.meta()
+            .namespace_by_id(namespace_id)
+            .is_some_and(|entry| entry.record.migration.is_some())
     }
 
     /// Returns the error for a token that is not a valid `T`. A valid token for another kind of task gives `NOT_FOUND`,
@@ -122,6 +129,14 @@ impl Frontend {
             check::workflow_id(workflow_id, &self.settings().core)?;
             entity_id(&namespace.record, workflow_id)
         };
-        Ok((entity, ActivityRef { run_id, activity_id, by_id: true, ..ActivityRef::default() }))
+        Ok((
+            entity,
+            ActivityRef {
+                run_id,
+                activity_id,
+                by_id: true,
+                ..ActivityRef::default()
+            },
+        ))
     }
 }

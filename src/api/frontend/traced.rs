@@ -63,14 +63,24 @@ impl CallTrace {
         let caller = headers.and_then(propagation::from_headers);
         // An admin call never starts a trace, because the console and `cluster status --watch` make one every second.
         let is_traced = caller.is_some() || !rpc.is_admin();
-        Self(is_traced.then(|| Arc::new(State { tracer: tracer.clone(), rpc, caller, span: OnceLock::new() })))
+        Self(is_traced.then(|| {
+            Arc::new(State {
+                tracer: tracer.clone(),
+                rpc,
+                caller,
+                span: OnceLock::new(),
+            })
+        }))
     }
 
     /// Decides whether the call is traced, and starts its span if so.
     pub fn note_request(&self, call: &Call, request: &dyn Any, namespace: Option<&str>) {
         let Some(state) = &self.0 else { return };
         state.span.get_or_init(|| {
-            let caller = state.caller.clone().or_else(|| propagation::from_temporal_header(header_of(request)?));
+            let caller = state
+                .caller
+                .clone()
+                .or_else(|| propagation::from_temporal_header(header_of(request)?));
             if caller.is_none() && is_client_long_poll(request) {
                 return None;
             }
@@ -102,7 +112,9 @@ impl CallTrace {
     /// Records the call's `google.rpc.Code`, which `failure` returns unless the call succeeded.
     pub fn finish(self, call: &Call, failure: impl FnOnce() -> Option<i32>) {
         let Some(state) = self.0 else { return };
-        let Some(span) = state.span.get_or_init(|| state.start(call, state.caller.clone())) else { return };
+        let Some(span) = state.span.get_or_init(|| state.start(call, state.caller.clone())) else {
+            return;
+        };
         let code = failure().map_or(Code::Ok, Code::from);
         span.set_grpc_status(code);
         if !matches!(code, Code::Ok | Code::Cancelled | Code::DeadlineExceeded) {
@@ -117,7 +129,10 @@ impl CallTrace {
 
 impl State {
     fn start(&self, call: &Call, caller: Option<SpanContext>) -> Option<Span> {
-        let span = self.tracer.sample(caller)?.serve_grpc(self.rpc.service, self.rpc.name, call.started);
+        let span = self
+            .tracer
+            .sample(caller)?
+            .serve_grpc(self.rpc.service, self.rpc.name, call.started);
         span.set_text(attribute::CLIENT_NAME, &call.client_name);
         span.set_kept(!matches!(&self.rpc.action, Action::Handle(policy, _) if policy.long_poll == LongPoll::Task));
         Some(span)
@@ -145,7 +160,10 @@ impl<'a> Task<'a> {
                 waited: waited(task.current_attempt_scheduled_time, task.started_time, frontend),
             });
         }
-        let request = response.downcast_ref::<PollNexusTaskQueueResponse>()?.request.as_ref()?;
+        let request = response
+            .downcast_ref::<PollNexusTaskQueueResponse>()?
+            .request
+            .as_ref()?;
         let header = |name: &str| request.header.get(name).map_or("", String::as_str);
         Some(Self {
             cause: propagation::parse(header(TRACEPARENT), header(TRACESTATE)),
@@ -161,7 +179,9 @@ impl<'a> Task<'a> {
             poll.set_kept(true);
             self.describe(poll);
         }
-        let Some(start) = self.waited.and_then(|waited| Instant::now().checked_sub(waited)) else { return };
+        let Some(start) = self.waited.and_then(|waited| Instant::now().checked_sub(waited)) else {
+            return;
+        };
         let parent = match &self.cause {
             Some(cause) => tracer.sample(Some(cause.clone())),
             None => poll.map(|poll| poll.as_parent().clone()),
@@ -232,7 +252,12 @@ fn started_run(response: &dyn Any) -> Option<&str> {
 
 /// Returns the header with which a run was started, if this is its first workflow task.
 fn start_header(task: &PollWorkflowTaskQueueResponse) -> Option<&Header> {
-    let first = task.history.as_ref()?.events.first().filter(|_| task.previous_started_event_id == 0)?;
+    let first = task
+        .history
+        .as_ref()?
+        .events
+        .first()
+        .filter(|_| task.previous_started_event_id == 0)?;
     match first.attributes.as_ref()? {
         Attributes::WorkflowExecutionStartedEventAttributes(started) => started.header.as_ref(),
         _ => None,
@@ -242,5 +267,7 @@ fn start_header(task: &PollWorkflowTaskQueueResponse) -> Option<&Header> {
 /// Returns the time since a task was scheduled. Its shard's time may be ahead of this node's, as with time skipping.
 fn waited(scheduled: Option<Timestamp>, started: Option<Timestamp>, frontend: &Frontend) -> Option<Duration> {
     let now = frontend.wall().max(started.as_ref().map_or(0, nanos));
-    Some(Duration::from_nanos(u64::try_from(now.saturating_sub(nanos(&scheduled?))).unwrap_or(0)))
+    Some(Duration::from_nanos(
+        u64::try_from(now.saturating_sub(nanos(&scheduled?))).unwrap_or(0),
+    ))
 }

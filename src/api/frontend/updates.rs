@@ -37,8 +37,15 @@ impl StartedRuns {
 
     pub fn get(&self, namespace: &str, start: &StartWorkflowExecutionRequest) -> Option<Found> {
         let key = Self::key(namespace, start);
-        let run_id = self.0.lock().iter().find_map(|generation| generation.get(&key).cloned())?;
-        Some(Found { run_id, is_accepted: false })
+        let run_id = self
+            .0
+            .lock()
+            .iter()
+            .find_map(|generation| generation.get(&key).cloned())?;
+        Some(Found {
+            run_id,
+            is_accepted: false,
+        })
     }
 
     fn insert(&self, key: Digest, run_id: String) {
@@ -56,8 +63,9 @@ pub fn prepare_update(
     mut request: UpdateWorkflowExecutionRequest,
 ) -> Result<(UpdateWorkflowExecutionRequest, String)> {
     frontend.check_updates(&request.namespace)?;
-    let workflow_id =
-        check::execution(request.workflow_execution.as_ref(), &frontend.settings().core)?.workflow_id.clone();
+    let workflow_id = check::execution(request.workflow_execution.as_ref(), &frontend.settings().core)?
+        .workflow_id
+        .clone();
     if request.request.as_ref().is_none_or(|request| request.meta.is_none()) {
         return Err(reply::invalid_argument("Update meta is not set on request."));
     }
@@ -91,7 +99,9 @@ impl Frontend {
         watch: impl Future<Output = Infallible>,
     ) -> Result<A> {
         let polls_end = async {
-            let Some(end) = call.polls_end else { return std::future::pending().await };
+            let Some(end) = call.polls_end else {
+                return std::future::pending().await;
+            };
             sleep_until(end).await;
         };
         tokio::select! {
@@ -113,7 +123,10 @@ impl Frontend {
         update: UpdateRef,
         start: Option<Digest>,
     ) -> Infallible {
-        let read = PollWorkflowExecutionUpdateRequest { update_ref: Some(update), ..Default::default() };
+        let read = PollWorkflowExecutionUpdateRequest {
+            update_ref: Some(update),
+            ..Default::default()
+        };
         let mut pause = FIRST_READ_AFTER;
         loop {
             sleep(pause).await;
@@ -121,7 +134,10 @@ impl Frontend {
             let status = Box::pin(self.router().call(entity, read.clone(), call.work_deadline())).await;
             let Ok(status) = status else { continue };
             let is_accepted = status.stage() >= Stage::Accepted;
-            call.progress.note(Found { run_id: status.run_id.clone(), is_accepted });
+            call.progress.note(Found {
+                run_id: status.run_id.clone(),
+                is_accepted,
+            });
             match start {
                 _ if is_accepted => return std::future::pending().await,
                 Some(key) => self.started_runs().insert(key, status.run_id),
@@ -133,8 +149,14 @@ impl Frontend {
 
 /// Returns the reference to a request's update.
 pub fn update_ref(request: &UpdateWorkflowExecutionRequest) -> UpdateRef {
-    let update_id = request.request.as_ref().and_then(|request| Some(request.meta.as_ref()?.update_id.clone()));
-    UpdateRef { workflow_execution: request.workflow_execution.clone(), update_id: update_id.unwrap_or_default() }
+    let update_id = request
+        .request
+        .as_ref()
+        .and_then(|request| Some(request.meta.as_ref()?.update_id.clone()));
+    UpdateRef {
+        workflow_execution: request.workflow_execution.clone(),
+        update_id: update_id.unwrap_or_default(),
+    }
 }
 
 /// Returns the two operations of an update-with-start, or `None` for any other combination.
@@ -151,5 +173,7 @@ pub fn start_and_update(
 
 /// Returns a wait policy that causes no waiting, because every update that the workflow knows of already satisfies it.
 pub fn no_wait() -> Option<WaitPolicy> {
-    Some(WaitPolicy { lifecycle_stage: Stage::Admitted.into() })
+    Some(WaitPolicy {
+        lifecycle_stage: Stage::Admitted.into(),
+    })
 }

@@ -113,12 +113,17 @@ fn parse(text: &str) -> Option<Version> {
 
 /// Evaluates a range: alternatives separated by `||`, each a list of bounds that must all hold (`>=1.0.0 <2.0.0`).
 fn in_range(version: Version, range: &str) -> bool {
-    range.split("||").any(|bounds| bounds.split_whitespace().all(|bound| holds(version, bound)))
+    range
+        .split("||")
+        .any(|bounds| bounds.split_whitespace().all(|bound| holds(version, bound)))
 }
 
 fn holds(version: Version, bound: &str) -> bool {
     let number = bound.trim_start_matches(['<', '>', '=', '!', 'v']);
-    let sign = bound.get(..bound.len() - number.len()).unwrap_or_default().trim_end_matches('v');
+    let sign = bound
+        .get(..bound.len() - number.len())
+        .unwrap_or_default()
+        .trim_end_matches('v');
     let Some(bound) = parse(number) else { return true };
     match sign {
         ">=" => version >= bound,
@@ -135,8 +140,12 @@ mod tests {
     use super::*;
 
     fn check_client(client_name: &str, client_version: &str, servers: &str) -> std::result::Result<(), String> {
-        let metadata =
-            CallMetadata { client_name, client_version, supported_server_versions: servers, ..CallMetadata::default() };
+        let metadata = CallMetadata {
+            client_name,
+            client_version,
+            supported_server_versions: servers,
+            ..CallMetadata::default()
+        };
         check(&metadata).map_err(|rejection| rejection.message)
     }
 
@@ -166,7 +175,14 @@ mod tests {
     fn checks_supported_server_versions() {
         let range = |range| check_client("other-sdk", "1.0.0", range);
         assert_eq!(check_client("", "", ">=2.0.0"), Ok(()));
-        for good in [">=1.0.0 <2.0.0", ">=0.31.0 <2.0.0", "1.32.0", "<1.0.0 || >1.31.9", "garbage", ">=v1.0.0"] {
+        for good in [
+            ">=1.0.0 <2.0.0",
+            ">=0.31.0 <2.0.0",
+            "1.32.0",
+            "<1.0.0 || >1.31.9",
+            "garbage",
+            ">=v1.0.0",
+        ] {
             assert_eq!(range(good), Ok(()), "{good}");
         }
         for bad in [">=2.0.0", "<1.32.0", "!=1.32.0", "=1.31.0", ">1.32.0 || <1.0.0"] {

@@ -48,7 +48,8 @@ impl Frontend {
     ) -> Result<Page> {
         let namespace = self.namespace(namespace)?;
         let filter = parse(query, &namespace.record, self.query_time(token))?;
-        self.list_by_filter(call, &namespace.record, &filter, page_size, token).await
+        self.list_by_filter(call, &namespace.record, &filter, page_size, token)
+            .await
     }
 
     /// Returns a page of the executions that match a parsed filter.
@@ -61,24 +62,62 @@ impl Frontend {
         token: &[u8],
     ) -> Result<Page> {
         if filter.group_by.is_some() {
-            return Err(reply::invalid_argument("invalid query: operation is not supported: 'GROUP BY' clause"));
+            return Err(reply::invalid_argument(
+                "invalid query: operation is not supported: 'GROUP BY' clause",
+            ));
         }
         let query_hash = xxhash_rust::xxh3::xxh3_64(filter.to_string().as_bytes());
-        let after = if token.is_empty() { Bytes::new() } else { self.open_page_token(namespace, query_hash, token)? };
-        let max = self.settings_of(&namespace.name).frontend.visibility_page_max.clamp(1, PAGE_ROWS_MAX);
-        let rows_max = u32::try_from(page_size).ok().filter(|size| (1..=max).contains(size)).unwrap_or(max);
-        let resolved = self.namespace_data().resolve_workers(&namespace.id, filter, call.work_deadline()).await?;
+        let after = if token.is_empty() {
+            Bytes::new()
+        } else {
+            self.open_page_token(namespace, query_hash, token)?
+        };
+        let max = self
+            .settings_of(&namespace.name)
+            .frontend
+            .visibility_page_max
+            .clamp(1, PAGE_ROWS_MAX);
+        let rows_max = u32::try_from(page_size)
+            .ok()
+            .filter(|size| (1..=max).contains(size))
+            .unwrap_or(max);
+        let resolved = self
+            .namespace_data()
+            .resolve_workers(&namespace.id, filter, call.work_deadline())
+            .await?;
         let filter = resolved.as_ref().unwrap_or(filter);
-        let page = self.visibility().list_in_time(&namespace.id, filter, rows_max, after, call.work_deadline()).await?;
+        let page = self
+            .visibility()
+            .list_in_time(&namespace.id, filter, rows_max, after, call.work_deadline())
+            .await?;
         // As in Temporal, a full page always has a next page, which may be empty.
         let is_full = page.is_truncated || page.rows.len() >= rows_max as usize;
         let rows = page.rows;
-        let after = rows.last().filter(|_| is_full).map_or(page.horizon, |last| last.sort_key.clone());
-        let token = ListPageToken { after, namespace_id: namespace.id.clone(), query_hash, now: filter.now };
-        let next_page_token = if token.after.is_empty() { Bytes::new() } else { self.tokens().seal(&token) };
+        let after = rows
+            .last()
+            .filter(|_| is_full)
+            .map_or(page.horizon, |last| last.sort_key.clone());
+        let token = ListPageToken {
+            after,
+            namespace_id: namespace.id.clone(),
+            query_hash,
+            now: filter.now,
+        };
+        let next_page_token = if token.after.is_empty() {
+            Bytes::new()
+        } else {
+            self.tokens().seal(&token)
+        };
         let custom = &namespace.search_attributes;
-        let executions = rows.into_iter().filter_map(|row| row.visibility).map(|row| info(row, custom)).collect();
-        Ok(Page { executions, next_page_token })
+        let executions = rows
+            .into_iter()
+            .filter_map(|row| row.visibility)
+            .map(|row| info(row, custom))
+            .collect();
+        Ok(Page {
+            executions,
+            next_page_token,
+        })
     }
 
     /// Counts the executions that match a visibility query.
@@ -100,19 +139,36 @@ impl Frontend {
         namespace: &record::Namespace,
         filter: &Filter,
     ) -> Result<CountWorkflowExecutionsResponse> {
-        let resolved = self.namespace_data().resolve_workers(&namespace.id, filter, call.work_deadline()).await?;
+        let resolved = self
+            .namespace_data()
+            .resolve_workers(&namespace.id, filter, call.work_deadline())
+            .await?;
         let filter = resolved.as_ref().unwrap_or(filter);
-        let counted = self.visibility().count(&namespace.id, filter, call.work_deadline()).await?;
+        let counted = self
+            .visibility()
+            .count(&namespace.id, filter, call.work_deadline())
+            .await?;
         let groups = match filter.group_by {
             None => Vec::new(),
             Some(GroupBy::Status) => {
                 // Shards report the groups by name. Temporal orders them by status number.
-                let names = (0..).map_while(|number: i32| Status::try_from(number).ok()).map(query::status_name);
-                names.filter_map(|name| Some(group(&name, *counted.groups.get(&name)?))).collect()
+                let names = (0..)
+                    .map_while(|number: i32| Status::try_from(number).ok())
+                    .map(query::status_name);
+                names
+                    .filter_map(|name| Some(group(&name, *counted.groups.get(&name)?)))
+                    .collect()
             }
-            Some(GroupBy::Stuck) => counted.groups.iter().map(|(reason, count)| group(reason, *count)).collect(),
+            Some(GroupBy::Stuck) => counted
+                .groups
+                .iter()
+                .map(|(reason, count)| group(reason, *count))
+                .collect(),
         };
-        Ok(CountWorkflowExecutionsResponse { count: counted.count, groups })
+        Ok(CountWorkflowExecutionsResponse {
+            count: counted.count,
+            groups,
+        })
     }
 
     /// Returns the value of `NOW()` in Unix nanoseconds, for a request with this page token, which may be empty.
@@ -142,7 +198,13 @@ impl Frontend {
 /// Builds a condition on a built-in search attribute.
 pub(super) fn condition(name: &str, check: Check) -> Condition {
     let kind = query::type_of(name).expect("only called with built-in attributes");
-    Condition::Test(Attribute { name: name.to_owned(), kind }, check)
+    Condition::Test(
+        Attribute {
+            name: name.to_owned(),
+            kind,
+        },
+        check,
+    )
 }
 
 /// Builds the condition that a built-in search attribute equals `text`.
@@ -153,7 +215,10 @@ pub(super) fn equals(name: &str, text: &str) -> Condition {
 /// Converts the time range of the deprecated list RPCs into a condition on the attribute `name`.
 pub(super) fn in_range(name: &str, range: Option<&StartTimeFilter>) -> Result<Option<Condition>> {
     let Some(range) = range else { return Ok(None) };
-    let nanos = |time: Option<&Timestamp>| time.filter(|time| is_set(time)).map(|time| i128::from(time::nanos(time)));
+    let nanos = |time: Option<&Timestamp>| {
+        time.filter(|time| is_set(time))
+            .map(|time| i128::from(time::nanos(time)))
+    };
     let check = match (nanos(range.earliest_time.as_ref()), nanos(range.latest_time.as_ref())) {
         (None, None) => return Ok(None),
         (Some(earliest), Some(latest)) if earliest > latest => {
@@ -183,11 +248,16 @@ pub(super) fn parse(query: &str, namespace: &record::Namespace, now: i64) -> std
 fn group(name: &str, count: i64) -> AggregationGroup {
     let metadata = [("encoding", "json/plain"), ("type", "Keyword")];
     let payload = Payload {
-        metadata: metadata.map(|(key, value)| (key.to_owned(), Bytes::from_static(value.as_bytes()))).into(),
+        metadata: metadata
+            .map(|(key, value)| (key.to_owned(), Bytes::from_static(value.as_bytes())))
+            .into(),
         data: serde_json::Value::from(name).to_string().into(),
         ..Payload::default()
     };
-    AggregationGroup { group_values: vec![payload], count }
+    AggregationGroup {
+        group_values: vec![payload],
+        count,
+    }
 }
 
 /// Converts a record to its form in responses. `custom` has the types of the custom search attributes.
@@ -208,7 +278,9 @@ pub(super) fn info(row: Visibility, custom: &BTreeMap<String, i32>) -> WorkflowE
     let at_close = |value: i64| if closed { value } else { 0 };
     WorkflowExecutionInfo {
         execution: Some(run(row.workflow_id, row.run_id)),
-        r#type: Some(WorkflowType { name: row.workflow_type }),
+        r#type: Some(WorkflowType {
+            name: row.workflow_type,
+        }),
         start_time: row.start_time,
         close_time: row.close_time,
         status: row.status,
@@ -262,48 +334,88 @@ mod tests {
 
     #[test]
     fn time_ranges_have_open_ends() {
-        let range =
-            |earliest_time, latest_time| in_range("StartTime", Some(&StartTimeFilter { earliest_time, latest_time }));
+        let range = |earliest_time, latest_time| {
+            in_range(
+                "StartTime",
+                Some(&StartTimeFilter {
+                    earliest_time,
+                    latest_time,
+                }),
+            )
+        };
         let text =
             |condition: Result<Option<Condition>>| condition.map(|c| c.map(|c| c.to_string())).map_err(|r| r.message);
         assert_eq!(text(range(None, at(-62_135_596_800))), Ok(None));
         assert_eq!(text(range(at(1), None)), Ok(Some("StartTime >= 1000000000".into())));
         assert_eq!(text(range(None, at(2))), Ok(Some("StartTime <= 2000000000".into())));
-        assert_eq!(text(range(at(1), at(2))), Ok(Some("StartTime BETWEEN 1000000000 AND 2000000000".into())));
+        assert_eq!(
+            text(range(at(1), at(2))),
+            Ok(Some("StartTime BETWEEN 1000000000 AND 2000000000".into()))
+        );
         let reversed = Err("EarliestTime in StartTimeFilter should not be larger than LatestTime.".into());
         assert_eq!(text(range(at(2), at(1))), reversed);
     }
 
     #[test]
     fn open_execution_omits_close_time_fields() {
-        let namespace = record::Namespace { search_attributes: [("Mine".into(), 2)].into(), ..Default::default() };
+        let namespace = record::Namespace {
+            search_attributes: [("Mine".into(), 2)].into(),
+            ..Default::default()
+        };
         let fields = ["Mine", "Removed", "BuildIds"].map(|name| (name.to_owned(), Payload::default()));
         let row = Visibility {
             workflow_id: "w".into(),
             run_id: "r".into(),
             start_time: at(5),
             history_length: 7,
-            search_attributes: Some(SearchAttributes { indexed_fields: fields.into() }),
+            search_attributes: Some(SearchAttributes {
+                indexed_fields: fields.into(),
+            }),
             ..Visibility::default()
         };
         let open = info(row.clone(), &namespace.search_attributes);
-        assert_eq!((open.history_length, open.execution_time, open.execution_duration), (0, at(5), None));
+        assert_eq!(
+            (open.history_length, open.execution_time, open.execution_duration),
+            (0, at(5), None)
+        );
         assert_eq!(open.root_execution, open.execution);
         assert_eq!(open.parent_execution, None);
-        let names: Vec<_> = open.search_attributes.expect("some").indexed_fields.into_keys().collect();
+        let names: Vec<_> = open
+            .search_attributes
+            .expect("some")
+            .indexed_fields
+            .into_keys()
+            .collect();
         assert_eq!(names, ["BuildIds", "Mine"]);
-        let closed = info(Visibility { close_time: at(65), ..row }, &namespace.search_attributes);
-        assert_eq!((closed.history_length, closed.execution_duration.map(|d| d.seconds)), (7, Some(60)));
+        let closed = info(
+            Visibility {
+                close_time: at(65),
+                ..row
+            },
+            &namespace.search_attributes,
+        );
+        assert_eq!(
+            (closed.history_length, closed.execution_duration.map(|d| d.seconds)),
+            (7, Some(60))
+        );
     }
 
     #[test]
     fn unwraps_single_element_lists() {
         let kinds = [("Word", Kind::Keyword), ("Words", Kind::KeywordList)];
         let search_attributes = kinds.map(|(name, kind)| (name.to_owned(), kind.into())).into();
-        let namespace = record::Namespace { search_attributes, ..Default::default() };
+        let namespace = record::Namespace {
+            search_attributes,
+            ..Default::default()
+        };
         let shown = |name: &str, data: &'static str| {
-            let payload = Payload { data: data.into(), ..Payload::default() };
-            let attributes = SearchAttributes { indexed_fields: [(name.to_owned(), payload)].into() };
+            let payload = Payload {
+                data: data.into(),
+                ..Payload::default()
+            };
+            let attributes = SearchAttributes {
+                indexed_fields: [(name.to_owned(), payload)].into(),
+            };
             registered_attributes(attributes, &namespace.search_attributes)
                 .indexed_fields
                 .remove(name)
@@ -319,8 +431,13 @@ mod tests {
     #[test]
     fn groups_are_keywords() {
         let group = group("ContinuedAsNew", 3);
-        let [payload] = group.group_values.as_slice() else { panic!("one value, not {:?}", group.group_values) };
-        assert_eq!((payload.data.as_ref(), group.count), (b"\"ContinuedAsNew\"".as_slice(), 3));
+        let [payload] = group.group_values.as_slice() else {
+            panic!("one value, not {:?}", group.group_values)
+        };
+        assert_eq!(
+            (payload.data.as_ref(), group.count),
+            (b"\"ContinuedAsNew\"".as_slice(), 3)
+        );
         assert_eq!(payload.metadata.get("type"), Some(&Bytes::from("Keyword")));
     }
 }

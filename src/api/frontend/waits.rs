@@ -41,7 +41,10 @@ impl WaitLimiter {
             return None;
         }
         counts.insert(kind.clone(), count);
-        Some(WaitPermit { kind, counts: Arc::clone(&self.counts) })
+        Some(WaitPermit {
+            kind,
+            counts: Arc::clone(&self.counts),
+        })
     }
 }
 

@@ -46,7 +46,9 @@ impl Frontend {
 pub(super) fn matching(query: &str, mut workers: Vec<WorkerHeartbeat>, now: i64) -> Result<Vec<WorkerHeartbeat>> {
     let _parsing = memory::scratch(query::parsing_bytes(query))?;
     let query = Query::parse_predicate(query).map_err(|error| {
-        let text = error.syntax_error().map_or_else(|| error.to_string(), |error| format!("malformed query: {error}"));
+        let text = error
+            .syntax_error()
+            .map_or_else(|| error.to_string(), |error| format!("malformed query: {error}"));
         reply::invalid_argument(text)
     })?;
     if let Some(condition) = query.condition {
@@ -103,9 +105,15 @@ fn attribute(name: &str, worker: &WorkerHeartbeat) -> Option<Attribute> {
     let text = match name {
         "WorkerInstanceKey" => worker.worker_instance_key.clone(),
         "WorkerIdentity" => worker.worker_identity.clone(),
-        "HostName" => worker.host_info.as_ref().map(|host| host.host_name.clone()).unwrap_or_default(),
+        "HostName" => worker
+            .host_info
+            .as_ref()
+            .map(|host| host.host_name.clone())
+            .unwrap_or_default(),
         "TaskQueue" => worker.task_queue.clone(),
-        "DeploymentName" => version.map(|version| version.deployment_name.clone()).unwrap_or_default(),
+        "DeploymentName" => version
+            .map(|version| version.deployment_name.clone())
+            .unwrap_or_default(),
         "BuildId" => version.map(|version| version.build_id.clone()).unwrap_or_default(),
         "SdkName" => worker.sdk_name.clone(),
         "SdkVersion" => worker.sdk_version.clone(),
@@ -132,7 +140,11 @@ fn matches_text(text: &str, test: &Test) -> Option<bool> {
 
 /// Evaluates a condition on a time. An unset time compares as the Unix epoch, and fails `BETWEEN` and `NOT BETWEEN`.
 fn matches_time(time: Option<i64>, test: &Test, now: i64) -> Option<bool> {
-    let bounds: Vec<i64> = test.literals.iter().map(|literal| time_of(literal, now)).collect::<Option<_>>()?;
+    let bounds: Vec<i64> = test
+        .literals
+        .iter()
+        .map(|literal| time_of(literal, now))
+        .collect::<Option<_>>()?;
     let ordered = |bound: i64, wanted: fn(Ordering) -> bool| Some(wanted(time.unwrap_or(0).cmp(&bound)));
     match (test.operator, bounds.as_slice()) {
         (Operator::IsNull, _) => Some(time.is_none()),
@@ -170,7 +182,10 @@ mod tests {
         WorkerHeartbeat {
             worker_instance_key: key.into(),
             task_queue: queue.into(),
-            host_info: Some(WorkerHostInfo { host_name: "h1".into(), ..WorkerHostInfo::default() }),
+            host_info: Some(WorkerHostInfo {
+                host_name: "h1".into(),
+                ..WorkerHostInfo::default()
+            }),
             status: WorkerStatus::Running.into(),
             start_time: Some(Timestamp { seconds, nanos: 0 }),
             ..WorkerHeartbeat::default()
@@ -191,15 +206,28 @@ mod tests {
             ("TaskQueue != 'orders' AND HostName = 'h1'", "b"),
             ("TaskQueue STARTS_WITH 'or' OR WorkerInstanceKey = 'b'", "ab"),
             ("(BuildId IS NULL) AND SdkName IS NOT NULL", ""),
-            ("WorkerStatus = 'Running' AND Status = 'Running' AND `status` != 'Shutdown'", "ab"),
+            (
+                "WorkerStatus = 'Running' AND Status = 'Running' AND `status` != 'Shutdown'",
+                "ab",
+            ),
             ("StartTime > '1970-01-01T00:00:15Z'", "b"),
-            ("StartTime BETWEEN '1970-01-01T00:00:05Z' AND '1970-01-01T00:00:15Z'", "a"),
+            (
+                "StartTime BETWEEN '1970-01-01T00:00:05Z' AND '1970-01-01T00:00:15Z'",
+                "a",
+            ),
             ("HeartbeatTime IS NULL", "ab"),
             ("HeartbeatTime < '2100-01-01T00:00:00Z'", "ab"),
-            ("HeartbeatTime NOT BETWEEN '2100-01-01T00:00:00Z' AND '2101-01-01T00:00:00Z'", ""),
+            (
+                "HeartbeatTime NOT BETWEEN '2100-01-01T00:00:00Z' AND '2101-01-01T00:00:00Z'",
+                "",
+            ),
             ("TaskQueue = 'orders' ORDER BY StartTime", "a"),
         ] {
-            assert_eq!(keys(query).map(|keys| keys.concat()), Ok(expected.to_owned()), "{query}");
+            assert_eq!(
+                keys(query).map(|keys| keys.concat()),
+                Ok(expected.to_owned()),
+                "{query}"
+            );
         }
     }
 
@@ -215,7 +243,11 @@ mod tests {
             ("TaskQueue = 'orders' OR Nothing = 'x'", "a"),
             ("Nothing = 'x' OR TaskQueue = 'orders'", ""),
         ] {
-            assert_eq!(keys(query).map(|keys| keys.concat()), Ok(expected.to_owned()), "{query}");
+            assert_eq!(
+                keys(query).map(|keys| keys.concat()),
+                Ok(expected.to_owned()),
+                "{query}"
+            );
         }
     }
 

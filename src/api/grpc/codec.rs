@@ -67,7 +67,9 @@ pub(super) fn serve(
     bytes_max: usize,
     handle: Handle,
 ) -> BoxFuture<'static, http::Response<Body>> {
-    exchange(request, bytes_max, handle).map(|response| response.unwrap_or_else(Status::into_http)).boxed()
+    exchange(request, bytes_max, handle)
+        .map(|response| response.unwrap_or_else(Status::into_http))
+        .boxed()
 }
 
 async fn exchange(
@@ -104,7 +106,9 @@ fn encoding_of(headers: &HeaderMap) -> Result<Encoding, Status> {
         Some(b"zstd") => Ok(Encoding::Zstd),
         Some(_) => {
             let mut status = Status::unimplemented("unsupported grpc-encoding; use gzip, zstd or identity");
-            status.metadata_mut().insert(ACCEPT_ENCODING, MetadataValue::from_static("gzip,zstd,identity"));
+            status
+                .metadata_mut()
+                .insert(ACCEPT_ENCODING, MetadataValue::from_static("gzip,zstd,identity"));
             Err(status)
         }
     }
@@ -128,14 +132,18 @@ fn unframe(body: Bytes, encoding: Encoding, bytes_max: usize) -> Result<Bytes, S
         return Err(Status::resource_exhausted(text));
     }
     if message.len() != length {
-        return Err(Status::internal("the request's message does not have the length that it declares"));
+        return Err(Status::internal(
+            "the request's message does not have the length that it declares",
+        ));
     }
     match (*flag, encoding) {
         (0, _) => Ok(body.slice(PREFIX_BYTES..)),
         // Ignoring the later members of a gzip stream could leave a shorter request that is still valid.
         (1, Encoding::Gzip) => decompress(MultiGzDecoder::new(message), length, bytes_max),
         (1, Encoding::Zstd) => decompress(zstd::Decoder::with_buffer(message).map_err(corrupt)?, length, bytes_max),
-        _ => Err(Status::internal(format!("the compression flag {flag} does not match grpc-encoding"))),
+        _ => Err(Status::internal(format!(
+            "the compression flag {flag} does not match grpc-encoding"
+        ))),
     }
 }
 
@@ -147,7 +155,11 @@ fn decompress(mut decoder: impl Read, compressed_bytes: usize, bytes_max: usize)
         let mut message = Vec::with_capacity((2 * compressed_bytes).min(step));
         loop {
             memory::charge_request(compressed_bytes.max(message.len()), 0).map_err(|full| status::of(full.into()))?;
-            let read = decoder.by_ref().take(step as u64).read_to_end(&mut message).map_err(corrupt)?;
+            let read = decoder
+                .by_ref()
+                .take(step as u64)
+                .read_to_end(&mut message)
+                .map_err(corrupt)?;
             if message.len() > bytes_max {
                 let text = format!(
                     "grpc: message after decompression larger than max {bytes_max} (setting: limit.blobSize.error)"
@@ -159,7 +171,11 @@ fn decompress(mut decoder: impl Read, compressed_bytes: usize, bytes_max: usize)
             }
         }
     };
-    if compressed_bytes > INLINE_COMPRESSED_BYTES_MAX { compute(work) } else { work() }
+    if compressed_bytes > INLINE_COMPRESSED_BYTES_MAX {
+        compute(work)
+    } else {
+        work()
+    }
 }
 
 fn corrupt(error: io::Error) -> Status {
@@ -168,13 +184,21 @@ fn corrupt(error: io::Error) -> Status {
 
 fn respond(message: &[u8], may_compress: bool) -> io::Result<http::Response<Body>> {
     let is_compressed = may_compress && COMPRESSED_BYTES.contains(&message.len());
-    let data = if is_compressed { frame(1, &gzip(message)?) } else { frame(0, message) }?;
+    let data = if is_compressed {
+        frame(1, &gzip(message)?)
+    } else {
+        frame(0, message)
+    }?;
     let trailers = HeaderMap::from_iter([(HeaderName::from_static("grpc-status"), HeaderValue::from_static("0"))]);
     let frames = [Frame::data(data), Frame::trailers(trailers)].map(Ok::<_, Infallible>);
     let mut response = http::Response::new(Body::new(StreamBody::new(futures::stream::iter(frames))));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     if may_compress {
-        response.headers_mut().insert(ENCODING, HeaderValue::from_static("gzip"));
+        response
+            .headers_mut()
+            .insert(ENCODING, HeaderValue::from_static("gzip"));
     }
     Ok(response)
 }
@@ -200,8 +224,12 @@ mod tests {
 
     /// Sends `body` in `encoding` to a handler that responds with `response_bytes` zeros.
     async fn call(encoding: &str, body: &[u8], response_bytes: usize) -> http::Response<Body> {
-        let request = http::Request::builder().header(ENCODING, encoding).header(ACCEPT_ENCODING, "zstd, gzip");
-        let request = request.body(Body::new(Full::new(Bytes::copy_from_slice(body)))).expect("valid headers");
+        let request = http::Request::builder()
+            .header(ENCODING, encoding)
+            .header(ACCEPT_ENCODING, "zstd, gzip");
+        let request = request
+            .body(Body::new(Full::new(Bytes::copy_from_slice(body))))
+            .expect("valid headers");
         let handle: Handle = Box::new(move |_| std::future::ready(Ok(vec![0; response_bytes])).boxed());
         serve(request, REQUEST_BYTES_MAX, handle).await
     }
@@ -210,7 +238,10 @@ mod tests {
     async fn compression_of(encoding: &str, response_bytes: usize) -> (Option<HeaderValue>, bool) {
         let (head, body) = call(encoding, &[0; PREFIX_BYTES], response_bytes).await.into_parts();
         let body = body.collect().await.expect("a body").to_bytes();
-        assert_eq!(unframe(body.clone(), Encoding::Gzip, REQUEST_BYTES_MAX).unwrap(), vec![0; response_bytes]);
+        assert_eq!(
+            unframe(body.clone(), Encoding::Gzip, REQUEST_BYTES_MAX).unwrap(),
+            vec![0; response_bytes]
+        );
         (head.headers.get(ENCODING).cloned(), body.first() == Some(&1))
     }
 
@@ -227,14 +258,20 @@ mod tests {
     fn the_limit_after_decompression_is_exact() {
         let body = frame(1, &gzip(&[7; 1_000]).unwrap()).unwrap();
         assert_eq!(unframe(body.clone(), Encoding::Gzip, 1_000).unwrap(), vec![7; 1_000]);
-        assert_eq!(unframe(body, Encoding::Gzip, 999).unwrap_err().code(), Code::ResourceExhausted);
+        assert_eq!(
+            unframe(body, Encoding::Gzip, 999).unwrap_err().code(),
+            Code::ResourceExhausted
+        );
     }
 
     #[test]
     fn every_member_of_a_gzip_stream_is_read() {
         for sizes in [[0, 0], [1, 2], [CHARGE_STEP_BYTES, 0], [CHARGE_STEP_BYTES, 1]] {
             let body = frame(1, &sizes.map(|bytes| gzip(&vec![7; bytes]).unwrap()).concat()).unwrap();
-            assert_eq!(unframe(body, Encoding::Gzip, REQUEST_BYTES_MAX).unwrap(), vec![7; sizes[0] + sizes[1]]);
+            assert_eq!(
+                unframe(body, Encoding::Gzip, REQUEST_BYTES_MAX).unwrap(),
+                vec![7; sizes[0] + sizes[1]]
+            );
         }
     }
 
@@ -258,7 +295,9 @@ mod tests {
         fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
             let (run, has_run) = std::sync::mpsc::channel();
             tokio::spawn(async move { run.send(0) });
-            has_run.recv_timeout(std::time::Duration::from_secs(60)).map_err(io::Error::other)
+            has_run
+                .recv_timeout(std::time::Duration::from_secs(60))
+                .map_err(io::Error::other)
         }
     }
 
@@ -280,7 +319,11 @@ mod tests {
             ("identity", &[0, 0, 0, 0, 2, 7], Code::Internal),
             ("identity", &frame(1, &compressed).unwrap(), Code::Internal),
             ("gzip", &frame(2, &compressed).unwrap(), Code::Internal),
-            ("gzip", &frame(1, &compressed[..compressed.len() - 1]).unwrap(), Code::Internal),
+            (
+                "gzip",
+                &frame(1, &compressed[..compressed.len() - 1]).unwrap(),
+                Code::Internal,
+            ),
             ("gzip", &frame(1, &corrupt).unwrap(), Code::Internal),
             ("gzip", &frame(1, &[]).unwrap(), Code::Internal),
             (

@@ -8,7 +8,12 @@ use crate::frontend::CallMetadata;
 
 /// Returns the metadata in a request's headers. Headers that are not visible ASCII are treated as absent.
 pub(crate) fn metadata(headers: &HeaderMap) -> CallMetadata<'_> {
-    let header = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let header = |name| {
+        headers
+            .get(name)
+            .and_then(|value| value.to_str().ok())
+            .unwrap_or_default()
+    };
     CallMetadata {
         client_name: header("client-name"),
         client_version: header("client-version"),

@@ -64,7 +64,14 @@ impl ApiService {
         let (tasks, has_test_service) = (frontend.tasks().clone(), frontend.test_clock().is_some());
         let build = move || reflection(&served_descriptors(has_test_service));
         let reflection = async move { tasks.blocking(build).await }.boxed().shared();
-        Self { frontend, endpoints, health: reporter, health_service, reflection, uploads }
+        Self {
+            frontend,
+            endpoints,
+            health: reporter,
+            health_service,
+            reflection,
+            uploads,
+        }
     }
 
     /// Returns the frontend that handles the API's calls.
@@ -92,7 +99,11 @@ impl ApiService {
 
     /// Sets the status that health checks return.
     pub async fn set_serving(&self, serving: bool) {
-        let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
+        let status = if serving {
+            ServingStatus::Serving
+        } else {
+            ServingStatus::NotServing
+        };
         for name in HEALTH_NAMES {
             self.health.set_service_status(name, status).await;
         }
@@ -121,7 +132,9 @@ impl ApiService {
         let Some(endpoint) = self.endpoints.get(path) else {
             let Some(route) = ROUTES.get(path).copied() else {
                 // Clients rely on this code to detect an older server.
-                return temporal_admin::refusal(path).unwrap_or_else(|| tonic::Status::unimplemented("")).into_http();
+                return temporal_admin::refusal(path)
+                    .unwrap_or_else(|| tonic::Status::unimplemented(""))
+                    .into_http();
             };
             let serve = |request| self.serve_other_in_time(route, request);
             return Box::pin(access::guarded(self.frontend.guard(), route.method, request, serve)).await;
@@ -132,7 +145,10 @@ impl ApiService {
             return tonic::Status::unavailable(message).into_http();
         }
         let polls_end = request.extensions().get::<Client>().and_then(Client::polls_end);
-        let metadata = CallMetadata { polls_end, ..headers::metadata(request.headers()) };
+        let metadata = CallMetadata {
+            polls_end,
+            ..headers::metadata(request.headers())
+        };
         let origin = Origin::of(request.headers(), request.extensions());
         let admission = endpoint.admit(&self.frontend, &metadata, origin).await;
         admission.run(|call| self.exchange(call, request)).await
@@ -151,7 +167,10 @@ impl ApiService {
             Err(status) => return status.into_http(),
         };
         *request.headers_mut() = headers;
-        let (running, memory) = (client.map(|client| client.begin_call(Sender::of(call.caller()))), call.memory());
+        let (running, memory) = (
+            client.map(|client| client.begin_call(Sender::of(call.caller()))),
+            call.memory(),
+        );
         let response = codec::serve(request, bytes_max, Box::new(|message| call.handle_encoded(message))).await;
         until_sent(response, memory.take_response(), running)
     }
@@ -172,8 +191,15 @@ impl ApiService {
         let is_stream = route.entrance == Entrance::GrpcStream;
         let client = request.extensions().get::<Client>().cloned();
         let sender = Sender::of(request.extensions().get::<Arc<Caller>>().map(Arc::as_ref));
-        let (budget, connection) = (self.frontend.memory(), client.as_ref().map_or(Tenant::NONE, Client::tenant));
-        let bytes_max = if sender == Sender::Guest { GUEST_REQUEST_BYTES_MAX } else { SMALL_REQUEST_BYTES_MAX };
+        let (budget, connection) = (
+            self.frontend.memory(),
+            client.as_ref().map_or(Tenant::NONE, Client::tenant),
+        );
+        let bytes_max = if sender == Sender::Guest {
+            GUEST_REQUEST_BYTES_MAX
+        } else {
+            SMALL_REQUEST_BYTES_MAX
+        };
         // Only reflection takes several messages. It needs a role, and accepts no compression.
         let request = if is_reflection(route) {
             request
@@ -185,7 +211,11 @@ impl ApiService {
         let charge = charge_response(account, route, sender, connection, running.as_ref());
         let charge = charge.map_err(|exhausted| status::of(exhausted.into()))?;
         let response = self.route_other(route, request).await;
-        let response = if is_stream { response.map(|body| self.until_drained(body)) } else { response };
+        let response = if is_stream {
+            response.map(|body| self.until_drained(body))
+        } else {
+            response
+        };
         Ok(until_sent(response, charge, running))
     }
 
@@ -193,7 +223,11 @@ impl ApiService {
         if let Some(call) = TestCall::of(&self.frontend, route) {
             return call.serve(request).await;
         }
-        let service = if is_reflection(route) { self.reflection.clone().await } else { self.health_service.clone() };
+        let service = if is_reflection(route) {
+            self.reflection.clone().await
+        } else {
+            self.health_service.clone()
+        };
         let Ok(response) = service.oneshot(request).await;
         response
     }
@@ -209,7 +243,9 @@ impl ApiService {
         // body is not read any further after those.
         let stopping = futures::stream::once(async {
             let mut trailers = http::HeaderMap::new();
-            status::of(errors::stopping()).add_header(&mut trailers).map(|()| http_body::Frame::trailers(trailers))
+            status::of(errors::stopping())
+                .add_header(&mut trailers)
+                .map(|()| http_body::Frame::trailers(trailers))
         });
         Body::new(StreamBody::new(frames.chain(stopping)))
     }
@@ -247,7 +283,8 @@ fn until_sent(mut response: http::Response<Body>, charge: Charge, running: Optio
 
 /// Returns the maximum size in bytes of a call's request, given what raised payload limits add in Temporal's API.
 pub(crate) fn request_bytes_max(call: &AdmittedCall, extra_bytes: usize) -> usize {
-    call.request_bytes_max().unwrap_or(codec::REQUEST_BYTES_MAX + extra_bytes)
+    call.request_bytes_max()
+        .unwrap_or(codec::REQUEST_BYTES_MAX + extra_bytes)
 }
 
 /// Charges the response to a call of an auxiliary service, which its client may leave unread. More connections get
@@ -283,7 +320,10 @@ fn reflection(api_descriptors: &[u8]) -> Routes {
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let valid = "the descriptors are generated at build time";
-    let (v1, v1alpha) = (builder().build_v1().expect(valid), builder().build_v1alpha().expect(valid));
+    let (v1, v1alpha) = (
+        builder().build_v1().expect(valid),
+        builder().build_v1alpha().expect(valid),
+    );
     Routes::new(v1.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX))
         .add_service(v1alpha.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX))
 }
@@ -303,13 +343,21 @@ mod tests {
             let client = Client::new(pool.admit().await.expect("not full").usage().clone(), false);
             let call = || {
                 let running = client.clone().begin_call(Sender::Guest);
-                charge_response(&account, &routes::HEALTH_CHECK, Sender::Guest, client.tenant(), Some(&running))
-                    .ok()
-                    .map(|charge| (charge, running))
+                charge_response(
+                    &account,
+                    &routes::HEALTH_CHECK,
+                    Sender::Guest,
+                    client.tenant(),
+                    Some(&running),
+                )
+                .ok()
+                .map(|charge| (charge, running))
             };
             unread.push(call().expect("a connection's only call is admitted"));
             unread.extend(std::iter::from_fn(call));
         }
-        account.check(Tenant::of("shop"), SMALL_REQUEST_BYTES_MAX, Priority::Start).expect("there is room");
+        account
+            .check(Tenant::of("shop"), SMALL_REQUEST_BYTES_MAX, Priority::Start)
+            .expect("there is room");
     }
 }

@@ -29,7 +29,12 @@ const HEADER_BYTES_MAX: usize = 15 << 10;
 
 /// Converts a rejection into a status, truncating it to fit into the response headers.
 pub fn of(rejection: Rejection) -> Status {
-    let Rejection { code, mut message, detail, .. } = rejection;
+    let Rejection {
+        code,
+        mut message,
+        detail,
+        ..
+    } = rejection;
     if message.len() > MESSAGE_BYTES_MAX {
         message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
         message.push('…');
@@ -41,7 +46,11 @@ pub fn of(rejection: Rejection) -> Status {
             if header_bytes(&message, &detail) > HEADER_BYTES_MAX {
                 detail.value.clear();
             }
-            let headers = if code == code::RESOURCE_EXHAUSTED { exhausted(&detail) } else { MetadataMap::new() };
+            let headers = if code == code::RESOURCE_EXHAUSTED {
+                exhausted(&detail)
+            } else {
+                MetadataMap::new()
+            };
             let details = details(code, &message, detail);
             Status::with_details_and_metadata(Code::from_i32(code), message, details, headers)
         }
@@ -59,7 +68,10 @@ impl Outcome for http::Response<Body> {
     }
 
     fn detail(&self) -> Option<Any> {
-        rpc::Status::decode(Status::from_header_map(self.headers())?.details()).ok()?.details.pop()
+        rpc::Status::decode(Status::from_header_map(self.headers())?.details())
+            .ok()?
+            .details
+            .pop()
     }
 }
 
@@ -73,7 +85,10 @@ fn exhausted(detail: &Any) -> MetadataMap {
     let mut headers = MetadataMap::new();
     if let Ok(failure) = ResourceExhaustedFailure::decode(detail.value.as_slice()) {
         let (cause, scope) = (format!("{:?}", failure.cause()), format!("{:?}", failure.scope()));
-        for (name, value) in [("x-resource-exhausted-cause", cause), ("x-resource-exhausted-scope", scope)] {
+        for (name, value) in [
+            ("x-resource-exhausted-cause", cause),
+            ("x-resource-exhausted-scope", scope),
+        ] {
             if let Ok(value) = MetadataValue::try_from(value) {
                 headers.insert(name, value);
             }
@@ -84,8 +99,17 @@ fn exhausted(detail: &Any) -> MetadataMap {
 
 fn details(code: i32, message: &str, detail: Any) -> Bytes {
     let name = detail.type_url.rsplit('/').next().unwrap_or_default();
-    let detail = Any { type_url: format!("{TYPE_URL_PREFIX}{name}"), value: detail.value };
-    rpc::Status { code, message: message.to_owned(), details: vec![detail] }.encode_to_vec().into()
+    let detail = Any {
+        type_url: format!("{TYPE_URL_PREFIX}{name}"),
+        value: detail.value,
+    };
+    rpc::Status {
+        code,
+        message: message.to_owned(),
+        details: vec![detail],
+    }
+    .encode_to_vec()
+    .into()
 }
 
 #[cfg(test)]
@@ -101,14 +125,19 @@ mod tests {
         assert_eq!((status.code(), status.message()), (Code::AlreadyExists, "taken"));
         let details = rpc::Status::decode(status.details()).expect("details are a google.rpc.Status");
         assert_eq!((details.code, details.message.as_str()), (6, "taken"));
-        let [detail] = details.details.as_slice() else { panic!("one detail, not {:?}", details.details) };
+        let [detail] = details.details.as_slice() else {
+            panic!("one detail, not {:?}", details.details)
+        };
         assert_eq!(
             detail.type_url,
             "type.googleapis.com/temporal.api.errordetails.v1.WorkflowExecutionAlreadyStartedFailure"
         );
         let failure =
             WorkflowExecutionAlreadyStartedFailure::decode(detail.value.as_slice()).expect("the failure itself");
-        assert_eq!((failure.start_request_id.as_str(), failure.run_id.as_str()), ("request", "run"));
+        assert_eq!(
+            (failure.start_request_id.as_str(), failure.run_id.as_str()),
+            ("request", "run")
+        );
     }
 
     #[test]
@@ -130,10 +159,20 @@ mod tests {
     fn a_detail_that_does_not_fit_into_a_header_keeps_only_its_type() {
         let detail = |name_bytes| {
             let status = of(reply::namespace_not_found(&"(".repeat(name_bytes)));
-            rpc::Status::decode(status.details()).expect("it has details").details.pop().expect("it has one")
+            rpc::Status::decode(status.details())
+                .expect("it has details")
+                .details
+                .pop()
+                .expect("it has one")
         };
         assert!(detail(1_000).value.len() > 1_000);
-        assert_eq!(detail(17_000), Any { value: Vec::new(), ..detail(1) });
+        assert_eq!(
+            detail(17_000),
+            Any {
+                value: Vec::new(),
+                ..detail(1)
+            }
+        );
     }
 
     #[test]
@@ -153,7 +192,10 @@ mod tests {
         ];
         for (number, code) in codes {
             let status = of(reply::plain(number, "why"));
-            assert_eq!((status.code(), status.message(), status.details()), (code, "why", b"".as_slice()));
+            assert_eq!(
+                (status.code(), status.message(), status.details()),
+                (code, "why", b"".as_slice())
+            );
         }
         assert_eq!(of(reply::plain(99, "?")).code(), Code::Unknown);
     }

@@ -6,16 +6,34 @@ const PREFIX: &str = "/temporal.server.api.adminservice.v1.AdminService/";
 
 /// Groups of methods, each with its replacement.
 const REPLACEMENTS: [(&[&str], &str); 15] = [
-    (&["DescribeMutableState"], "use `temporal workflow describe`, or `bristlecone debug rows` for the stored rows"),
-    (&["GetWorkflowExecutionRawHistory", "GetWorkflowExecutionRawHistoryV2"], "use `temporal workflow show`"),
-    (&["DeleteWorkflowExecution"], "use `temporal workflow delete`, which also deletes a damaged workflow"),
-    (&["RebuildMutableState", "ReapplyEvents"], "use `temporal workflow reset`"),
+    (
+        &["DescribeMutableState"],
+        "use `temporal workflow describe`, or `bristlecone debug rows` for the stored rows",
+    ),
+    (
+        &["GetWorkflowExecutionRawHistory", "GetWorkflowExecutionRawHistoryV2"],
+        "use `temporal workflow show`",
+    ),
+    (
+        &["DeleteWorkflowExecution"],
+        "use `temporal workflow delete`, which also deletes a damaged workflow",
+    ),
+    (
+        &["RebuildMutableState", "ReapplyEvents"],
+        "use `temporal workflow reset`",
+    ),
     (
         &["ImportWorkflowExecution"],
         "use `bristlecone workflow restore`, or `bristlecone migrate start` for a live namespace",
     ),
     (
-        &["RefreshWorkflowTasks", "StartAdminBatchOperation", "AddTasks", "RemoveTask", "ListHistoryTasks"],
+        &[
+            "RefreshWorkflowTasks",
+            "StartAdminBatchOperation",
+            "AddTasks",
+            "RemoveTask",
+            "ListHistoryTasks",
+        ],
         "tasks are written together with their workflow, so they need no repair; to rebuild the visibility index, use \
          `bristlecone visibility rebuild`",
     ),
@@ -25,18 +43,39 @@ const REPLACEMENTS: [(&[&str], &str); 15] = [
     ),
     (&["GetNamespace"], "use `temporal operator namespace describe`"),
     (&["DescribeCluster", "ListClusters"], "use `bristlecone cluster status`"),
-    (&["ListClusterMembers", "DescribeHistoryHost"], "use `bristlecone cluster members`"),
-    (&["DeepHealthCheck"], "use `bristlecone cluster health`"),
-    (&["GetShard", "CloseShard"], "use `bristlecone shard describe` and `bristlecone cluster transfer-leader`"),
     (
-        &["GetTaskQueueTasks", "DescribeTaskQueuePartition", "ForceUnloadTaskQueuePartition", "GetTaskQueueUserData"],
+        &["ListClusterMembers", "DescribeHistoryHost"],
+        "use `bristlecone cluster members`",
+    ),
+    (&["DeepHealthCheck"], "use `bristlecone cluster health`"),
+    (
+        &["GetShard", "CloseShard"],
+        "use `bristlecone shard describe` and `bristlecone cluster transfer-leader`",
+    ),
+    (
+        &[
+            "GetTaskQueueTasks",
+            "DescribeTaskQueuePartition",
+            "ForceUnloadTaskQueuePartition",
+            "GetTaskQueueUserData",
+        ],
         "use `bristlecone task-queue list` and `temporal task-queue describe`",
     ),
     (
-        &["GetDLQTasks", "PurgeDLQTasks", "MergeDLQTasks", "DescribeDLQJob", "CancelDLQJob", "ListQueues"],
+        &[
+            "GetDLQTasks",
+            "PurgeDLQTasks",
+            "MergeDLQTasks",
+            "DescribeDLQJob",
+            "CancelDLQJob",
+            "ListQueues",
+        ],
         "use `bristlecone quarantine list` and `bristlecone quarantine release`",
     ),
-    (&["MigrateSchedule"], "there is only one kind of schedule; use `temporal schedule`"),
+    (
+        &["MigrateSchedule"],
+        "there is only one kind of schedule; use `temporal schedule`",
+    ),
 ];
 
 /// The advice for all other methods, which belong to replication.
@@ -49,5 +88,7 @@ pub(super) fn refusal(path: &str) -> Option<Status> {
     let method = path.strip_prefix(PREFIX)?;
     let known = REPLACEMENTS.iter().find(|(methods, _)| methods.contains(&method));
     let advice = known.map_or(REPLICATION, |(_, advice)| *advice);
-    Some(Status::unimplemented(format!("this server is Bristlecone, which lacks Temporal's admin service: {advice}")))
+    Some(Status::unimplemented(format!(
+        "this server is Bristlecone, which lacks Temporal's admin service: {advice}"
+    )))
 }

@@ -46,12 +46,21 @@ impl TestCall {
     /// Returns the call that a request for `route` makes, or `None` if it is not for this node's test service.
     pub fn of(frontend: &Frontend, route: &Route) -> Option<Self> {
         let clock = Arc::clone(frontend.test_clock().filter(|_| route.method.service == TEST_SERVICE)?);
-        Some(Self { frontend: frontend.clone(), clock, method: route.method.name })
+        Some(Self {
+            frontend: frontend.clone(),
+            clock,
+            method: route.method.name,
+        })
     }
 
     /// Handles the call.
     pub async fn serve(self, request: http::Request<Body>) -> http::Response<Body> {
-        codec::serve(request, SMALL_REQUEST_BYTES_MAX, Box::new(|message| self.handle(message).boxed())).await
+        codec::serve(
+            request,
+            SMALL_REQUEST_BYTES_MAX,
+            Box::new(|message| self.handle(message).boxed()),
+        )
+        .await
     }
 
     async fn handle(self, request: Bytes) -> Result<Vec<u8>> {
@@ -65,7 +74,10 @@ impl TestCall {
                 self.sleep_until(timestamp.as_ref().map_or(0, nanos), false).await?;
             }
             "GetCurrentTime" => {
-                return Ok(GetCurrentTimeResponse { time: Some(timestamp(self.clock.now())) }.encode_to_vec());
+                return Ok(GetCurrentTimeResponse {
+                    time: Some(timestamp(self.clock.now())),
+                }
+                .encode_to_vec());
             }
             other => return Err(errors::unimplemented(other)),
         }
@@ -78,7 +90,10 @@ impl TestCall {
     }
 
     async fn sleep_until(&self, end: UnixNanos, unlocks: bool) -> Result<()> {
-        let slept = self.frontend.unless_draining(self.clock.sleep_until(end, unlocks)).await;
+        let slept = self
+            .frontend
+            .unless_draining(self.clock.sleep_until(end, unlocks))
+            .await;
         slept.ok_or_else(errors::stopping)?.map_err(unbalanced)
     }
 }
@@ -101,7 +116,8 @@ mod tests {
     fn reflection_has_the_service_only_where_it_is_served() {
         let methods = |has_test_service| {
             let pool = DescriptorPool::decode(&*served_descriptors(has_test_service)).expect("valid descriptors");
-            pool.get_service_by_name(TEST_SERVICE).map(|service| service.methods().count())
+            pool.get_service_by_name(TEST_SERVICE)
+                .map(|service| service.methods().count())
         };
         let declared = crate::frontend::rpcs::routes::all().filter(|route| route.method.service == TEST_SERVICE);
         assert_eq!([methods(true), methods(false)], [Some(declared.count()), None]);

@@ -48,7 +48,11 @@ impl tower::Service<http::Request<Body>> for Probe {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let Self { meter, bytes_max, waiting } = self.clone();
+        let Self {
+            meter,
+            bytes_max,
+            waiting,
+        } = self.clone();
         async move {
             let call = Call::new(&headers::metadata(request.headers()), Instant::now());
             let handler = signal(call.clone(), waiting);
@@ -80,7 +84,10 @@ fn signal(
                     let _guard = Waiting::begin(waiting);
                     std::future::pending().await
                 }
-                _ => Err(reply::invalid_argument(format!("left: {:?}", call.deadline.map(|d| d - call.started)))),
+                _ => Err(reply::invalid_argument(format!(
+                    "left: {:?}",
+                    call.deadline.map(|d| d - call.started)
+                ))),
             }
         }
         .boxed()
@@ -110,17 +117,28 @@ async fn client() -> WorkflowServiceClient<Channel> {
 async fn client_of(waiting: mpsc::UnboundedSender<&'static str>, bytes_max: usize) -> WorkflowServiceClient<Channel> {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("it is bound");
-    let probe = Probe { meter: Arc::new(Meter::new("Probe")), bytes_max, waiting };
+    let probe = Probe {
+        meter: Arc::new(Meter::new("Probe")),
+        bytes_max,
+        waiting,
+    };
     tokio::spawn(Server::builder().serve_with_incoming(probe, TcpListenerStream::new(listener)));
-    WorkflowServiceClient::connect(format!("http://{address}")).await.expect("it listens")
+    WorkflowServiceClient::connect(format!("http://{address}"))
+        .await
+        .expect("it listens")
 }
 
 fn request(signal_name: &str, input_bytes: usize) -> Request<SignalWorkflowExecutionRequest> {
-    let payload = Payload { data: vec![7; input_bytes].into(), ..Payload::default() };
+    let payload = Payload {
+        data: vec![7; input_bytes].into(),
+        ..Payload::default()
+    };
     let mut request = Request::new(SignalWorkflowExecutionRequest {
         namespace: "shop".into(),
         signal_name: signal_name.into(),
-        input: Some(Payloads { payloads: vec![payload] }),
+        input: Some(Payloads {
+            payloads: vec![payload],
+        }),
         ..SignalWorkflowExecutionRequest::default()
     });
     request.set_timeout(Duration::from_secs(30));
@@ -148,7 +166,10 @@ async fn oversized_request_gets_the_error_that_sdks_expect() {
     }
     let overhead = request("accept", REQUEST_BYTES_MAX).get_ref().encoded_len() - REQUEST_BYTES_MAX;
     let fits = REQUEST_BYTES_MAX - overhead;
-    assert_eq!(outcome(client.signal_workflow_execution(request("accept", fits))).await, (Code::Ok, String::new()));
+    assert_eq!(
+        outcome(client.signal_workflow_execution(request("accept", fits))).await,
+        (Code::Ok, String::new())
+    );
 }
 
 #[tokio::test]
@@ -168,19 +189,36 @@ async fn size_limit_applies_after_decompression() {
 
 #[tokio::test]
 async fn a_lower_size_limit_also_applies_after_decompression() {
-    let mut client = client_of(mpsc::unbounded_channel().0, 1 << 10).await.send_compressed(CompressionEncoding::Zstd);
+    let mut client = client_of(mpsc::unbounded_channel().0, 1 << 10)
+        .await
+        .send_compressed(CompressionEncoding::Zstd);
     let (code, message) = outcome(client.signal_workflow_execution(request("accept", 1 << 20))).await;
     assert_eq!(code, Code::ResourceExhausted, "{message}");
-    assert_eq!(message, "grpc: message after decompression larger than max 1024 (setting: limit.blobSize.error)");
+    assert_eq!(
+        message,
+        "grpc: message after decompression larger than max 1024 (setting: limit.blobSize.error)"
+    );
 }
 
 #[tokio::test]
 async fn rejections_arrive_with_their_details() {
-    let failed = client().await.signal_workflow_execution(request("reject", 0)).await.expect_err("it is rejected");
-    assert_eq!((failed.code(), failed.message()), (Code::NotFound, "Namespace shop is not found."));
-    let details = rpc::Status::decode(failed.details()).expect("a google.rpc.Status").details;
+    let failed = client()
+        .await
+        .signal_workflow_execution(request("reject", 0))
+        .await
+        .expect_err("it is rejected");
+    assert_eq!(
+        (failed.code(), failed.message()),
+        (Code::NotFound, "Namespace shop is not found.")
+    );
+    let details = rpc::Status::decode(failed.details())
+        .expect("a google.rpc.Status")
+        .details;
     let urls: Vec<_> = details.iter().map(|detail| detail.type_url.as_str()).collect();
-    assert_eq!(urls, ["type.googleapis.com/temporal.api.errordetails.v1.NamespaceNotFoundFailure"]);
+    assert_eq!(
+        urls,
+        ["type.googleapis.com/temporal.api.errordetails.v1.NamespaceNotFoundFailure"]
+    );
 }
 
 #[tokio::test]
@@ -201,7 +239,10 @@ async fn disconnect_cancels_the_handler() {
     let calling = tokio::spawn(async move { outcome(client.signal_workflow_execution(request("wait", 0))).await });
     assert_eq!(events.recv().await, Some("waiting"));
     calling.abort();
-    assert_eq!(tokio::time::timeout(Duration::from_secs(10), events.recv()).await, Ok(Some("canceled")));
+    assert_eq!(
+        tokio::time::timeout(Duration::from_secs(10), events.recv()).await,
+        Ok(Some("canceled"))
+    );
 }
 
 #[tokio::test]
@@ -209,5 +250,8 @@ async fn panic_fails_only_its_call() {
     let mut client = client().await;
     let panicked = outcome(client.signal_workflow_execution(request("panic", 0))).await;
     assert_eq!(panicked, (Code::Internal, "internal error".into()));
-    assert_eq!(outcome(client.signal_workflow_execution(request("accept", 0))).await, (Code::Ok, String::new()));
+    assert_eq!(
+        outcome(client.signal_workflow_execution(request("accept", 0))).await,
+        (Code::Ok, String::new())
+    );
 }

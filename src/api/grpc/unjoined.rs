@@ -88,8 +88,17 @@ pub async fn serve(listener: Listener, node: Unjoined, options: Options, tasks: 
     let health = HealthServer::new(HealthService::from_health_reporter(reporter));
     // The node's own memory budget does not exist yet.
     let uploads = Arc::new(Uploads::new(Budget::new(Plan::development()).uploads.clone()));
-    let [join, describe, promote] = [JoinNodeRequest::RPC, StandbyStatusRequest::RPC, PromoteStandbyRequest::RPC]
-        .map(|name| rpcs::all().find(|rpc| rpc.name == name).map(Rpc::method).expect("it has a row"));
+    let [join, describe, promote] = [
+        JoinNodeRequest::RPC,
+        StandbyStatusRequest::RPC,
+        PromoteStandbyRequest::RPC,
+    ]
+    .map(|name| {
+        rpcs::all()
+            .find(|rpc| rpc.name == name)
+            .map(Rpc::method)
+            .expect("it has a row")
+    });
     let handler: Handler = Arc::new(move |request: http::Request<Body>| {
         let (node, health, uploads) = (node.clone(), health.clone(), Arc::clone(&uploads));
         let respond = async move {
@@ -104,16 +113,18 @@ pub async fn serve(listener: Listener, node: Unjoined, options: Options, tasks: 
                     let handle = |node: Unjoined, request| std::future::ready(node.join_node(request));
                     Ok(node.serve_call(join, &uploads, request, ids, handle).await)
                 }
-                path if path == describe.path() => {
-                    Ok(node.serve_call(describe, &uploads, request, |_| Vec::new(), Unjoined::standby_status).await)
-                }
-                path if path == promote.path() => {
-                    Ok(node.serve_call(promote, &uploads, request, promotion_ids, Unjoined::promote_standby).await)
-                }
+                path if path == describe.path() => Ok(node
+                    .serve_call(describe, &uploads, request, |_| Vec::new(), Unjoined::standby_status)
+                    .await),
+                path if path == promote.path() => Ok(node
+                    .serve_call(promote, &uploads, request, promotion_ids, Unjoined::promote_standby)
+                    .await),
                 _ => Err(Status::unavailable(node.reason())),
             }
         };
-        respond.map(|response| Ok::<_, Infallible>(response.unwrap_or_else(Status::into_http))).boxed()
+        respond
+            .map(|response| Ok::<_, Infallible>(response.unwrap_or_else(Status::into_http)))
+            .boxed()
     });
     connection::serve(listener, handler, options, tasks, shutdown).await;
 }
@@ -121,7 +132,9 @@ pub async fn serve(listener: Listener, node: Unjoined, options: Options, tasks: 
 impl Unjoined {
     /// Returns why the node does not serve calls yet.
     pub(crate) fn reason(&self) -> String {
-        self.health.unready_reason().unwrap_or_else(|| "the node has just started; retry".to_string())
+        self.health
+            .unready_reason()
+            .unwrap_or_else(|| "the node has just started; retry".to_string())
     }
 
     async fn serve_call<Q, A, F>(
@@ -162,7 +175,10 @@ impl Unjoined {
             return Err(Status::invalid_argument(format!("{seed:?} is not HOST:PORT")));
         }
         if *self.seed.borrow() == Seed::NotWanted {
-            return Err(Status::failed_precondition(format!("this node is not waiting for a seed: {}", self.reason())));
+            return Err(Status::failed_precondition(format!(
+                "this node is not waiting for a seed: {}",
+                self.reason()
+            )));
         }
         self.seed.send_replace(Seed::Given(seed));
         // The node id is assigned during the join. `ClusterStatus` on the same address returns it afterward.
@@ -175,15 +191,27 @@ impl Unjoined {
 
     async fn promote_standby(self, request: PromoteStandbyRequest) -> Result<PromoteStandbyResponse, Status> {
         let waiting_for = self.standby()?.promote(request).await.map_err(status::of)?;
-        Ok(PromoteStandbyResponse { cluster: None, waiting_for })
+        Ok(PromoteStandbyResponse {
+            cluster: None,
+            waiting_for,
+        })
     }
 
     fn standby(&self) -> Result<Arc<dyn StandbyService>, Status> {
-        self.standby.get().and_then(Weak::upgrade).ok_or_else(|| Status::unavailable(self.reason()))
+        self.standby
+            .get()
+            .and_then(Weak::upgrade)
+            .ok_or_else(|| Status::unavailable(self.reason()))
     }
 }
 
-fn promotion_ids(PromoteStandbyRequest { point_id, is_switchover, is_clone }: &PromoteStandbyRequest) -> AuditIds {
+fn promotion_ids(
+    PromoteStandbyRequest {
+        point_id,
+        is_switchover,
+        is_clone,
+    }: &PromoteStandbyRequest,
+) -> AuditIds {
     vec![
         ("point_id", point_id.clone()),
         ("is_switchover", is_switchover.to_string()),
@@ -204,11 +232,17 @@ mod tests {
     /// Returns `SETTINGS_MAX_CONCURRENT_STREAMS` from the server's first frame.
     async fn announced_streams_max(address: std::net::SocketAddr) -> Option<u32> {
         let mut socket = TcpStream::connect(address).await.expect("listening");
-        socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.expect("written");
+        socket
+            .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+            .await
+            .expect("written");
         let mut header = [0; 9];
         socket.read_exact(&mut header).await.expect("a frame");
         for _ in 0..header[2] / 6 {
-            let (id, value) = (socket.read_u16().await.expect("an id"), socket.read_u32().await.expect("a value"));
+            let (id, value) = (
+                socket.read_u16().await.expect("an id"),
+                socket.read_u32().await.expect("a value"),
+            );
             if id == 3 {
                 return Some(value);
             }
@@ -220,7 +254,10 @@ mod tests {
     async fn gives_the_reason_and_accepts_a_seed_only_if_one_is_wanted() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound");
-        let listener = Listener { socket: listener, tls: None };
+        let listener = Listener {
+            socket: listener,
+            tls: None,
+        };
         let node = Unjoined {
             health: Arc::default(),
             guard: Arc::default(),
@@ -228,17 +265,32 @@ mod tests {
             standby: Arc::default(),
         };
         let caller = async {
-            let mut admin = AdminServiceClient::connect(format!("http://{address}")).await.expect("listening");
-            let status = admin.cluster_status(ClusterStatusRequest::default()).await.expect_err("no member");
-            assert_eq!((status.code(), status.message()), (Code::Unavailable, "the node is starting"));
+            let mut admin = AdminServiceClient::connect(format!("http://{address}"))
+                .await
+                .expect("listening");
+            let status = admin
+                .cluster_status(ClusterStatusRequest::default())
+                .await
+                .expect_err("no member");
+            assert_eq!(
+                (status.code(), status.message()),
+                (Code::Unavailable, "the node is starting")
+            );
             let mut join = async |seed: &str| {
-                admin.join_node(JoinNodeRequest { seed: seed.to_string() }).await.err().map(|status| status.code())
+                admin
+                    .join_node(JoinNodeRequest { seed: seed.to_string() })
+                    .await
+                    .err()
+                    .map(|status| status.code())
             };
             assert_eq!(join("a:1").await, Some(Code::FailedPrecondition));
             node.seed.send_replace(Seed::Wanted);
             assert_eq!(join("nowhere").await, Some(Code::InvalidArgument));
             assert_eq!((join("a:1").await, join("[::1]:2").await), (None, None));
-            assert_eq!(announced_streams_max(address).await, Some(Options::while_starting().streams_max));
+            assert_eq!(
+                announced_streams_max(address).await,
+                Some(Options::while_starting().streams_max)
+            );
         };
         let tasks = Tasks::threaded();
         tokio::select! {

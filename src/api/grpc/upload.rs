@@ -39,7 +39,9 @@ pub(super) async fn receive(
                 break;
             }
             if length > bytes_max {
-                return Err(Status::invalid_argument(format!("this request may have at most {bytes_max} bytes")));
+                return Err(Status::invalid_argument(format!(
+                    "this request may have at most {bytes_max} bytes"
+                )));
             }
             let whole = *declared.insert(PREFIX_BYTES + length);
             if let Err(exhausted) = upload.reserve(STREAM_BYTES + whole) {
@@ -68,7 +70,11 @@ pub(super) async fn receive_plain(
 ) -> Result<http::Request<Body>, Status> {
     let (head, body) = request.into_parts();
     let connection = head.extensions.get::<Client>().map_or(Tenant::NONE, Client::tenant);
-    let body = codec::plain_body(&head.headers, receive(uploads, connection, body, bytes_max).await?, bytes_max)?;
+    let body = codec::plain_body(
+        &head.headers,
+        receive(uploads, connection, body, bytes_max).await?,
+        bytes_max,
+    )?;
     let mut plain = http::Request::new(Body::new(Full::new(body)));
     (*plain.method_mut(), *plain.uri_mut()) = (head.method, head.uri);
     if let Some(timeout) = head.headers.get("grpc-timeout") {
@@ -98,7 +104,9 @@ mod tests {
     }
 
     fn unfinished(declared: usize) -> Body {
-        Body::new(StreamBody::new(BodyStream::new(message(declared, 1)).chain(stream::pending())))
+        Body::new(StreamBody::new(
+            BodyStream::new(message(declared, 1)).chain(stream::pending()),
+        ))
     }
 
     #[tokio::test(start_paused = true)]
@@ -119,15 +127,33 @@ mod tests {
                 }
                 assert!(account.used() <= account.capacity());
             }
-            let whole =
-                |bytes| receive(&uploads, Tenant::of("honest"), Body::new(message(bytes, bytes)), REQUEST_BYTES_MAX);
-            assert_eq!(whole(1_000).await.expect("a small upload is admitted immediately").len(), 1_005);
+            let whole = |bytes| {
+                receive(
+                    &uploads,
+                    Tenant::of("honest"),
+                    Body::new(message(bytes, bytes)),
+                    REQUEST_BYTES_MAX,
+                )
+            };
+            assert_eq!(
+                whole(1_000)
+                    .await
+                    .expect("a small upload is admitted immediately")
+                    .len(),
+                1_005
+            );
             tokio::time::advance(Duration::from_secs(2)).await;
             assert_eq!(
-                whole(REQUEST_BYTES_MAX).await.expect("stalled uploads are evicted").len(),
+                whole(REQUEST_BYTES_MAX)
+                    .await
+                    .expect("stalled uploads are evicted")
+                    .len(),
                 REQUEST_BYTES_MAX + 5
             );
-            assert_eq!(stalled.remove(0).await.expect_err("evicted").code(), Code::ResourceExhausted);
+            assert_eq!(
+                stalled.remove(0).await.expect_err("evicted").code(),
+                Code::ResourceExhausted
+            );
             drop(stalled);
             assert_eq!(account.used(), 0);
         }
@@ -136,8 +162,9 @@ mod tests {
     #[tokio::test]
     async fn bytes_beyond_the_message_are_rejected() {
         let uploads = Uploads::new(Budget::new(Plan::development()).uploads.clone());
-        let rejected =
-            receive(&uploads, Tenant::NONE, Body::new(message(10, 11)), REQUEST_BYTES_MAX).await.expect_err("too long");
+        let rejected = receive(&uploads, Tenant::NONE, Body::new(message(10, 11)), REQUEST_BYTES_MAX)
+            .await
+            .expect_err("too long");
         assert_eq!(rejected.code(), Code::InvalidArgument);
     }
 }

@@ -23,8 +23,15 @@ use crate::frontend::{CallMetadata, Frontend, Result, SERVER_VERSION, rpcs};
 use crate::grpc::{headers, request_bytes_max};
 
 /// The request headers that become metadata of the call. Others do only if they have [`METADATA_PREFIX`].
-const FORWARDED_HEADERS: [&str; 7] =
-    ["authorization", "authorization-extras", "client-name", "client-version", "grpc-timeout", TRACEPARENT, TRACESTATE];
+const FORWARDED_HEADERS: [&str; 7] = [
+    "authorization",
+    "authorization-extras",
+    "client-name",
+    "client-version",
+    "grpc-timeout",
+    TRACEPARENT,
+    TRACESTATE,
+];
 const METADATA_PREFIX: &str = "grpc-metadata-";
 /// The client name of a call that has none, as in Temporal.
 const CLIENT_NAME_DEFAULT: &str = "temporal-server-http";
@@ -56,7 +63,12 @@ struct Request<'a> {
 impl Api {
     /// The metrics recorder must already be installed.
     pub fn new(frontend: Frontend) -> Self {
-        Self { frontend, endpoints: rpcs::all().map(|rpc| (rpc.method().path(), Endpoint::new(rpc))).collect() }
+        Self {
+            frontend,
+            endpoints: rpcs::all()
+                .map(|rpc| (rpc.method().path(), Endpoint::new(rpc)))
+                .collect(),
+        }
     }
 
     /// Serves a request. A path that is not a route gets `NOT_FOUND`.
@@ -69,7 +81,17 @@ impl Api {
         let outcome = match find_route(head, has_form) {
             Ok(found) => {
                 let is_form = has_form && !found.route.has_body;
-                self.call(&Request { head, found, is_form, body_format, response_format }, transfer).await
+                self.call(
+                    &Request {
+                        head,
+                        found,
+                        is_form,
+                        body_format,
+                        response_format,
+                    },
+                    transfer,
+                )
+                .await
             }
             Err(rejection) => Err(rejection),
         };
@@ -85,8 +107,17 @@ impl Api {
         let outcome = match Route::named(name) {
             None => Err(plain(code::NOT_FOUND, "this node has no RPC of that name")),
             Some(route) => {
-                let found = Match { route, parameters: Vec::new() };
-                let request = Request { head, found, is_form: false, body_format: format, response_format: format };
+                let found = Match {
+                    route,
+                    parameters: Vec::new(),
+                };
+                let request = Request {
+                    head,
+                    found,
+                    is_form: false,
+                    body_format: format,
+                    response_format: format,
+                };
                 self.call(&request, transfer).await
             }
         };
@@ -95,22 +126,34 @@ impl Api {
             Err(rejection) => response::error(rejection, format),
         };
         // The caller has not asked for a variant, so it expects the usual media type.
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(Format::DEFAULT.media_type()));
+        response
+            .headers_mut()
+            .insert(CONTENT_TYPE, HeaderValue::from_static(Format::DEFAULT.media_type()));
         response
     }
 
     async fn call(&self, request: &Request<'_>, transfer: &mut Transfer) -> Result<Bytes> {
         let path = request.found.route.grpc_path();
-        let endpoint = self.endpoints.get(&path).ok_or_else(|| plain(code::NOT_FOUND, "Not Found"))?;
+        let endpoint = self
+            .endpoints
+            .get(&path)
+            .ok_or_else(|| plain(code::NOT_FOUND, "Not Found"))?;
         metrics::counter!("http_service_requests", "operation" => path).increment(1);
         let (forwarded, extensions) = (forwarded_headers(&request.head.headers), &request.head.extensions);
         let polls_end = extensions.get::<Client>().and_then(Client::polls_end);
-        let metadata = CallMetadata { polls_end, ..headers::metadata(&forwarded) };
+        let metadata = CallMetadata {
+            polls_end,
+            ..headers::metadata(&forwarded)
+        };
         if let Some(timeout) = header(request.head, "grpc-timeout").filter(|_| metadata.timeout.is_none()) {
             return Err(invalid_argument(format!("invalid grpc-timeout: {timeout:.32}")));
         }
-        let admission = endpoint.admit(&self.frontend, &metadata, Origin::of(&forwarded, extensions)).await;
-        admission.run(|call| request.exchange(call, transfer, self.frontend.extra_request_bytes())).await
+        let admission = endpoint
+            .admit(&self.frontend, &metadata, Origin::of(&forwarded, extensions))
+            .await;
+        admission
+            .run(|call| request.exchange(call, transfer, self.frontend.extra_request_bytes()))
+            .await
     }
 }
 
@@ -123,14 +166,19 @@ impl Request<'_> {
         // Besides the body and its encoding, there are two copies of the value that is being converted.
         let scratch = memory::scratch(4 * body.len())?;
         let (encoded, unused) = convert(body.len(), || self.encode(&body, bytes_max)).map_err(invalid_argument)?;
-        if let Some(name) = unused.into_iter().find(|name| ![PRETTY, NO_SHORTHAND].contains(&name.as_str())) {
+        if let Some(name) = unused
+            .into_iter()
+            .find(|name| ![PRETTY, NO_SHORTHAND].contains(&name.as_str()))
+        {
             call.note_unknown_parameter(&name);
         }
         drop((body, scratch));
         let memory = call.memory();
         let response = call.handle_encoded(encoded.into()).await?;
         let message = self.found.route.rpc.output();
-        let json = convert(response.len(), || json::encode(&message, &response, self.response_format))?;
+        let json = convert(response.len(), || {
+            json::encode(&message, &response, self.response_format)
+        })?;
         transfer.hold(memory.take_response());
         Ok(json)
     }
@@ -143,7 +191,9 @@ impl Request<'_> {
         let mut encoded = Vec::new();
         let unused = if self.found.route.has_body {
             encoded = json::decode(&message, body, self.body_format.has_shorthand, bytes_max)?;
-            form_urlencoded::parse(query).map(|(name, _)| name.into_owned()).collect()
+            form_urlencoded::parse(query)
+                .map(|(name, _)| name.into_owned())
+                .collect()
         } else {
             let form = if self.is_form { body } else { &[] };
             json::append_query(&message, &[query, form].join(&b'&'), &mut encoded)?
@@ -163,29 +213,47 @@ fn find_route(head: &Parts, has_form: bool) -> Result<Match<'_>> {
     let overridden = header(head, "x-http-method-override").filter(|_| has_form);
     let overridden = overridden.and_then(|method| method.to_ascii_uppercase().parse::<Method>().ok());
     let found = routes.find(overridden.as_ref().unwrap_or(&head.method), path);
-    found.or_else(|| routes.find(&Method::GET, path).filter(|_| has_form)).ok_or_else(|| {
-        if routes.has_path(path) {
-            plain(code::UNIMPLEMENTED, "Method Not Allowed")
-        } else {
-            plain(code::NOT_FOUND, "Not Found")
-        }
-    })
+    found
+        .or_else(|| routes.find(&Method::GET, path).filter(|_| has_form))
+        .ok_or_else(|| {
+            if routes.has_path(path) {
+                plain(code::UNIMPLEMENTED, "Method Not Allowed")
+            } else {
+                plain(code::NOT_FOUND, "Not Found")
+            }
+        })
 }
 
 /// Returns the format that the query string or the `Accept` header selects for the response.
 fn requested_format(head: &Parts) -> Option<Format> {
     let query = head.uri.query().unwrap_or_default().as_bytes();
     let has = |flag: &str| form_urlencoded::parse(query).any(|(name, _)| name == flag);
-    let format = Format { is_pretty: has(PRETTY), has_shorthand: !has(NO_SHORTHAND) };
-    let accepted = || head.headers.get_all(ACCEPT).iter().find_map(|value| Format::named(value.to_str().ok()?));
-    if format == Format::DEFAULT { accepted() } else { Some(format) }
+    let format = Format {
+        is_pretty: has(PRETTY),
+        has_shorthand: !has(NO_SHORTHAND),
+    };
+    let accepted = || {
+        head.headers
+            .get_all(ACCEPT)
+            .iter()
+            .find_map(|value| Format::named(value.to_str().ok()?))
+    };
+    if format == Format::DEFAULT {
+        accepted()
+    } else {
+        Some(format)
+    }
 }
 
 fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
     let mut forwarded = HeaderMap::new();
     for (name, value) in headers {
         let name = name.as_str();
-        let own = if FORWARDED_HEADERS.contains(&name) { Some(name) } else { name.strip_prefix(METADATA_PREFIX) };
+        let own = if FORWARDED_HEADERS.contains(&name) {
+            Some(name)
+        } else {
+            name.strip_prefix(METADATA_PREFIX)
+        };
         if let Some(name) = own.and_then(|name| name.parse::<HeaderName>().ok()) {
             forwarded.append(name, value.clone());
         }
@@ -201,5 +269,9 @@ fn header<'a>(head: &'a Parts, name: &str) -> Option<&'a str> {
 }
 
 fn convert<T>(input_bytes: usize, conversion: impl FnOnce() -> T) -> T {
-    if input_bytes <= SHORT_BYTES { conversion() } else { compute(conversion) }
+    if input_bytes <= SHORT_BYTES {
+        conversion()
+    } else {
+        compute(conversion)
+    }
 }

@@ -23,7 +23,11 @@ use crate::frontend::Result;
 /// # Errors
 /// `PERMISSION_DENIED` if the host is not allowed, or the request is a cross-origin write.
 pub(crate) fn check(head: &Parts, allowed_hosts: &[String], is_local_only: bool) -> Result<()> {
-    let host = head.uri.authority().map(Authority::as_str).or_else(|| head.headers.get(HOST)?.to_str().ok());
+    let host = head
+        .uri
+        .authority()
+        .map(Authority::as_str)
+        .or_else(|| head.headers.get(HOST)?.to_str().ok());
     let host = host.unwrap_or_default();
     let is_allowed = match allowed_hosts {
         [] => !is_local_only || needs_no_dns(host),
@@ -42,7 +46,10 @@ pub(crate) fn check(head: &Parts, allowed_hosts: &[String], is_local_only: bool)
 
 /// Returns whether a port has no protection other than its loopback address.
 pub(crate) fn is_local_only(listener: &Listener, guard: &Guard) -> bool {
-    let is_loopback = listener.socket.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback());
+    let is_loopback = listener
+        .socket
+        .local_addr()
+        .is_ok_and(|address| address.ip().to_canonical().is_loopback());
     is_loopback && listener.tls.is_none() && !guard.is_enforcing()
 }
 
@@ -55,10 +62,18 @@ fn needs_no_dns(host: &str) -> bool {
 
 /// Matches all of `text` against a pattern in which `*` stands for any characters.
 fn matches(pattern: &str, text: &str) -> bool {
-    let Some((prefix, rest)) = pattern.split_once('*') else { return pattern == text };
+    let Some((prefix, rest)) = pattern.split_once('*') else {
+        return pattern == text;
+    };
     let (middle, suffix) = rest.rsplit_once('*').unwrap_or(("", rest));
     let between = text.strip_prefix(prefix).and_then(|text| text.strip_suffix(suffix));
-    between.and_then(|text| middle.split('*').try_fold(text, |text, part| Some(text.split_once(part)?.1))).is_some()
+    between
+        .and_then(|text| {
+            middle
+                .split('*')
+                .try_fold(text, |text, part| Some(text.split_once(part)?.1))
+        })
+        .is_some()
 }
 
 fn is_cross_origin(head: &Parts, host: &str) -> bool {
@@ -80,17 +95,31 @@ mod tests {
 
     fn head(method: &str, headers: &[(&str, &str)]) -> Parts {
         let request = http::Request::builder().method(method).uri("/");
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let request = headers
+            .iter()
+            .fold(request, |request, (name, value)| request.header(*name, *value));
         request.body(()).expect("valid").into_parts().0
     }
 
     #[test]
     fn an_unprotected_local_port_accepts_only_names_without_dns() {
         let accepts = |host, is_local_only| check(&head("GET", &[("host", host)]), &[], is_local_only).is_ok();
-        for host in ["localhost", "LocalHost:7243", "app.localhost:1", "127.0.0.1:7243", "[::1]:7243"] {
+        for host in [
+            "localhost",
+            "LocalHost:7243",
+            "app.localhost:1",
+            "127.0.0.1:7243",
+            "[::1]:7243",
+        ] {
             assert!(accepts(host, true), "{host}");
         }
-        for host in ["evil.example", "127.0.0.1.evil.example", "localhost.evil.example:7243", "notlocalhost", ""] {
+        for host in [
+            "evil.example",
+            "127.0.0.1.evil.example",
+            "localhost.evil.example:7243",
+            "notlocalhost",
+            "",
+        ] {
             assert!(!accepts(host, true) && accepts(host, false), "{host}");
         }
     }
@@ -100,7 +129,17 @@ mod tests {
         let allowed = ["api.example".to_owned(), "*.shop.*:7243".to_owned(), "ab*ba".to_owned()];
         let accepts = |host| check(&head("GET", &[("host", host)]), &allowed, true).is_ok();
         assert!(["api.example", "eu.shop.example:7243", "abba"].into_iter().all(accepts));
-        assert!(!["api.example.evil", "api.example:1", "eu.shop.example", "aba", "localhost"].into_iter().any(accepts));
+        assert!(
+            ![
+                "api.example.evil",
+                "api.example:1",
+                "eu.shop.example",
+                "aba",
+                "localhost"
+            ]
+            .into_iter()
+            .any(accepts)
+        );
     }
 
     #[test]
@@ -108,11 +147,23 @@ mod tests {
         for (method, headers, is_accepted) in [
             ("POST", &[][..], true),
             ("POST", &[("origin", "http://localhost:1")][..], true),
-            ("POST", &[("origin", "https://proxy.example"), ("sec-fetch-site", "same-origin")][..], true),
-            ("POST", &[("origin", "https://app.example"), ("authorization", "Bearer key")][..], true),
+            (
+                "POST",
+                &[("origin", "https://proxy.example"), ("sec-fetch-site", "same-origin")][..],
+                true,
+            ),
+            (
+                "POST",
+                &[("origin", "https://app.example"), ("authorization", "Bearer key")][..],
+                true,
+            ),
             ("GET", &[("sec-fetch-site", "cross-site")][..], true),
             ("POST", &[("origin", "http://localhost:2")][..], false),
-            ("POST", &[("origin", "null"), ("authorization", "Basic a2V5")][..], false),
+            (
+                "POST",
+                &[("origin", "null"), ("authorization", "Basic a2V5")][..],
+                false,
+            ),
             ("DELETE", &[("sec-fetch-site", "same-site")][..], false),
         ] {
             let head = head(method, &[headers, &[("host", "localhost:1")][..]].concat());

@@ -51,17 +51,31 @@ pub(super) async fn handle(frontend: &Frontend, head: &Parts, transfer: &mut Tra
     };
     let priority = route.as_ref().map_or(Priority::Waiter, |route| route.row().priority);
     let timeout = server::request_timeout(&head.headers);
-    let metadata = CallMetadata { timeout: timeout.clone().ok().flatten(), ..CallMetadata::default() };
+    let metadata = CallMetadata {
+        timeout: timeout.clone().ok().flatten(),
+        ..CallMetadata::default()
+    };
     let call = Call::new(&metadata, tokio::time::Instant::now());
     let body_bytes_max = BODY_BYTES_MAX + frontend.extra_request_bytes();
-    let mut exchange = Exchange { head, transfer, call: &call, method, body_bytes_max, labels: None };
+    let mut exchange = Exchange {
+        head,
+        transfer,
+        call: &call,
+        method,
+        body_bytes_max,
+        labels: None,
+    };
     let work = async {
         let route = route.ok_or_else(|| bad_request("invalid URL"))?;
         let origin = Origin::of(&head.headers, &head.extensions);
         let caller = NexusCall::authenticate(frontend, &route, origin, call.clone()).await?;
         timeout?;
-        traces::within(start_span(frontend, method, head, &call), exchange.serve(&caller, route, rest), record_outcome)
-            .await
+        traces::within(
+            start_span(frontend, method, head, &call),
+            exchange.serve(&caller, route, rest),
+            record_outcome,
+        )
+        .await
     };
     let memory = CallMemory::new(frontend.memory(), priority);
     let work = memory::within(Some(memory.clone()), Box::pin(work));
@@ -78,7 +92,10 @@ pub(super) async fn handle(frontend: &Frontend, head: &Parts, transfer: &mut Tra
     if is_admitted {
         let bytes = response.body().len() + REQUEST_EXTRA_BYTES;
         if let Err(exhausted) = memory::within(Some(memory.clone()), async { memory::charge_response(bytes) }).await {
-            return Some(server::error_response(&HandlerError::concealing(&exhausted.into()), &head.headers));
+            return Some(server::error_response(
+                &HandlerError::concealing(&exhausted.into()),
+                &head.headers,
+            ));
         }
         transfer.hold(memory.take_response());
     }
@@ -111,15 +128,26 @@ impl Exchange<'_> {
         let body = if Completion::is_success(&self.head.headers) {
             self.read(caller, "invalid result content", 1).await?
         } else {
-            self.read(caller, "failed to read Failure from request body", FAILURE_BYTES_PER_BYTE).await?
+            self.read(
+                caller,
+                "failed to read Failure from request body",
+                FAILURE_BYTES_PER_BYTE,
+            )
+            .await?
         };
-        caller.complete(&target, Completion::from_request(&self.head.headers, body)?).await
+        caller
+            .complete(&target, Completion::from_request(&self.head.headers, body)?)
+            .await
     }
 
     async fn admit(&mut self, caller: &NexusCall, route: NexusRoute) -> NexusResult<Admitted> {
-        let target = caller.admit(route, &header::text(&self.head.headers, header::CALLBACK_TOKEN)).await?;
+        let target = caller
+            .admit(route, &header::text(&self.head.headers, header::CALLBACK_TOKEN))
+            .await?;
         let namespace = &target.namespace.metrics;
-        self.call.attribution.set(|| (Arc::clone(namespace), self.method.into()));
+        self.call
+            .attribution
+            .set(|| (Arc::clone(namespace), self.method.into()));
         self.labels = Some((Arc::clone(namespace), target.endpoint.clone()));
         traces::with_current(|span| span.set_text(attribute::NAMESPACE, &target.namespace.record.name));
         Ok(target)
@@ -128,13 +156,14 @@ impl Exchange<'_> {
     /// Reads the body, and charges `factor` times its size to the namespace. `too_large` is the message for a body over
     /// the limit.
     async fn read(&mut self, caller: &NexusCall, too_large: &str, factor: usize) -> NexusResult<Bytes> {
-        let body =
-            self.transfer.read(self.body_bytes_max, Sender::of(caller.caller())).await.map_err(
-                |error| match error {
-                    UploadError::TooLarge => bad_request(format!("{too_large} (setting: limit.blobSize.error)")),
-                    UploadError::Rejected(rejection) => HandlerError::concealing(&rejection),
-                },
-            )?;
+        let body = self
+            .transfer
+            .read(self.body_bytes_max, Sender::of(caller.caller()))
+            .await
+            .map_err(|error| match error {
+                UploadError::TooLarge => bad_request(format!("{too_large} (setting: limit.blobSize.error)")),
+                UploadError::Rejected(rejection) => HandlerError::concealing(&rejection),
+            })?;
         memory::charge_request(body.len() * factor, REQUEST_EXTRA_BYTES)
             .map_err(|exhausted| HandlerError::concealing(&exhausted.into()))?;
         caller.confirm().await?;
@@ -146,17 +175,30 @@ impl Exchange<'_> {
 /// is a completion.
 fn route(path: &str) -> Option<(Option<NexusRoute>, Option<&str>)> {
     let segments = |count| path.splitn(count, '/').collect::<Vec<_>>();
-    if let ["", "namespaces", namespace, "task-queues", queue, "nexus-services", rest] = *segments(7) {
+    if let [
+        "",
+        "namespaces",
+        namespace,
+        "task-queues",
+        queue,
+        "nexus-services",
+        rest,
+    ] = *segments(7)
+    {
         let names = link::unescape(namespace).zip(link::unescape(queue));
-        return Some((names.map(|(namespace, queue)| NexusRoute::Queue { namespace, queue }), Some(rest)));
+        return Some((
+            names.map(|(namespace, queue)| NexusRoute::Queue { namespace, queue }),
+            Some(rest),
+        ));
     }
     match *segments(6) {
         ["", "nexus", "endpoints", id, "services", rest] => {
             Some((link::unescape(id).map(NexusRoute::Endpoint), Some(rest)))
         }
-        ["", "namespaces", namespace, "nexus", "callback"] => {
-            Some((link::unescape(namespace).map(|name| NexusRoute::Completion { namespace: Some(name) }), None))
-        }
+        ["", "namespaces", namespace, "nexus", "callback"] => Some((
+            link::unescape(namespace).map(|name| NexusRoute::Completion { namespace: Some(name) }),
+            None,
+        )),
         ["", "nexus", "callback"] => Some((Some(NexusRoute::Completion { namespace: None }), None)),
         _ => None,
     }
@@ -166,7 +208,9 @@ fn route(path: &str) -> Option<(Option<NexusRoute>, Option<&str>)> {
 fn start_span(frontend: &Frontend, method: &'static str, head: &Parts, call: &Call) -> Option<Span> {
     let tracer = Some(frontend.tracer()).filter(|tracer| tracer.is_on())?;
     let span =
-        tracer.sample(propagation::from_headers(&head.headers))?.serve("nexus", NEXUS_SERVICE, method, call.started);
+        tracer
+            .sample(propagation::from_headers(&head.headers))?
+            .serve("nexus", NEXUS_SERVICE, method, call.started);
     // This remains if the caller disconnects or its deadline passes.
     span.set(attribute::OUTCOME, "canceled");
     Some(span)
@@ -196,7 +240,10 @@ fn record_metrics(
     };
     let outcome = ("outcome", outcome.as_str());
     let (requests, latency) = if method == "CompleteNexusOperation" {
-        (namespace.counter("nexus_completion_requests", &[outcome], &[]), "nexus_completion_latency")
+        (
+            namespace.counter("nexus_completion_requests", &[outcome], &[]),
+            "nexus_completion_latency",
+        )
     } else {
         let (fixed, chosen) = ([outcome, ("method", method)], [("nexus_endpoint", endpoint.as_str())]);
         (namespace.counter("nexus_requests", &fixed, &chosen), "nexus_latency")

@@ -40,7 +40,11 @@ impl Version {
     }
 
     pub fn media_type(self) -> &'static str {
-        if self == Self::Two { "application/json" } else { "application/yaml" }
+        if self == Self::Two {
+            "application/json"
+        } else {
+            "application/yaml"
+        }
     }
 
     /// Returns the document. Both versions are written as JSON, which is also valid YAML.
@@ -48,8 +52,20 @@ impl Version {
         static TWO: OnceLock<Bytes> = OnceLock::new();
         static THREE: OnceLock<Bytes> = OnceLock::new();
         let cached = if self == Self::Two { &TWO } else { &THREE };
-        let build = || Bytes::from(format!("{:#}\n", Builder { version: self, schemas: Map::new() }.document()));
-        cached.get().unwrap_or_else(|| compute(|| cached.get_or_init(build))).clone()
+        let build = || {
+            Bytes::from(format!(
+                "{:#}\n",
+                Builder {
+                    version: self,
+                    schemas: Map::new()
+                }
+                .document()
+            ))
+        };
+        cached
+            .get()
+            .unwrap_or_else(|| compute(|| cached.get_or_init(build)))
+            .clone()
     }
 }
 
@@ -60,11 +76,18 @@ impl Builder {
         for route in &Routes::get().all {
             let name = route.rpc.name();
             let count = counts.entry(name).and_modify(|count| *count += 1).or_insert(1);
-            let id = if *count == 1 { name.to_owned() } else { format!("{name}{count}") };
+            let id = if *count == 1 {
+                name.to_owned()
+            } else {
+                format!("{name}{count}")
+            };
             let path = route.path_fields().fold(route.template.clone(), |path, field| {
                 path.replace(&format!("{{{field}}}"), &format!("{{{}}}", parameter_name(field)))
             });
-            paths.entry(path).or_default().insert(route.method.as_str().to_lowercase(), self.operation(route, &id));
+            paths
+                .entry(path)
+                .or_default()
+                .insert(route.method.as_str().to_lowercase(), self.operation(route, &id));
         }
         let info = json!({ "title": "Temporal HTTP API", "version": SERVER_VERSION });
         let (media, security) = (["application/json"], json!([{}, { "bearer": [] }]));
@@ -102,7 +125,10 @@ impl Builder {
         }
         let output = route.rpc.output();
         let response = self.message(&output);
-        let status = output.parent_pool().get_message_by_name(STATUS).map_or(json!({}), |status| self.message(&status));
+        let status = output
+            .parent_pool()
+            .get_message_by_name(STATUS)
+            .map_or(json!({}), |status| self.message(&status));
         let responses = json!({ "200": self.body("Success.", response), "default": self.body("An error.", status) });
         operation.extend([
             ("operationId".into(), json!(id)),
@@ -155,7 +181,10 @@ impl Builder {
     fn body(&self, description: &str, schema: Value) -> Map<String, Value> {
         let content = match self.version {
             Version::Two => ("schema".to_owned(), schema),
-            Version::Three => ("content".to_owned(), json!({ "application/json": { "schema": schema } })),
+            Version::Three => (
+                "content".to_owned(),
+                json!({ "application/json": { "schema": schema } }),
+            ),
         };
         Map::from_iter([("description".to_owned(), json!(description)), content])
     }
@@ -208,9 +237,14 @@ impl Builder {
             self.schemas.insert(name.to_owned(), Value::Null);
             let property = |field: FieldDescriptor| (field.json_name().to_owned(), self.field(&field));
             let properties: Map<String, Value> = message.fields().map(property).collect();
-            self.schemas.insert(name.to_owned(), json!({ "type": "object", "properties": properties }));
+            self.schemas
+                .insert(name.to_owned(), json!({ "type": "object", "properties": properties }));
         }
-        let section = if self.version == Version::Two { "definitions" } else { "components/schemas" };
+        let section = if self.version == Version::Two {
+            "definitions"
+        } else {
+            "components/schemas"
+        };
         json!({ "$ref": format!("#/{section}/{name}") })
     }
 }
@@ -232,13 +266,30 @@ mod tests {
             let text = String::from_utf8(version.document().into()).expect("UTF-8");
             let document: Value = serde_json::from_str(&text).expect("JSON");
             let paths = document["paths"].as_object().expect("paths");
-            let operations = paths.values().flat_map(|path| path.as_object().expect("methods").values());
+            let operations = paths
+                .values()
+                .flat_map(|path| path.as_object().expect("methods").values());
             let ids: BTreeSet<_> = operations.map(|operation| operation["operationId"].as_str()).collect();
             assert_eq!(ids.len(), Routes::get().all.len());
-            let shape = |path: &String| path.split('/').filter(|part| !part.starts_with('{')).collect::<String>();
-            let shapes: BTreeSet<_> = paths.keys().map(|path| (shape(path), path.matches('{').count())).collect();
-            assert_eq!(shapes.len(), paths.len(), "two paths differ only in the names of their parameters");
-            for reference in text.split("\"$ref\": \"#").skip(1).filter_map(|rest| rest.split('"').next()) {
+            let shape = |path: &String| {
+                path.split('/')
+                    .filter(|part| !part.starts_with('{'))
+                    .collect::<String>()
+            };
+            let shapes: BTreeSet<_> = paths
+                .keys()
+                .map(|path| (shape(path), path.matches('{').count()))
+                .collect();
+            assert_eq!(
+                shapes.len(),
+                paths.len(),
+                "two paths differ only in the names of their parameters"
+            );
+            for reference in text
+                .split("\"$ref\": \"#")
+                .skip(1)
+                .filter_map(|rest| rest.split('"').next())
+            {
                 assert!(document.pointer(reference).is_some_and(Value::is_object), "{reference}");
             }
         }

@@ -18,8 +18,11 @@ const CAUSE_HEADER: &str = "x-bristlecone-cause";
 pub fn of(status: StatusCode, media_type: &'static str, body: Bytes) -> http::Response<Bytes> {
     let mut response = http::Response::new(body);
     *response.status_mut() = status;
-    for (name, value) in [(CONTENT_TYPE, media_type), (X_CONTENT_TYPE_OPTIONS, "nosniff"), (CACHE_CONTROL, "no-store")]
-    {
+    for (name, value) in [
+        (CONTENT_TYPE, media_type),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (CACHE_CONTROL, "no-store"),
+    ] {
         response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
     response
@@ -31,18 +34,29 @@ pub(crate) fn error(rejection: Rejection, format: Format) -> http::Response<Byte
     let status = grpc::status::of(rejection);
     let body = detailed(&status, format).unwrap_or_else(|| {
         let body = serde_json::json!({ "code": i32::from(status.code()), "message": status.message() });
-        Bytes::from(if format.is_pretty { format!("{body:#}") } else { body.to_string() })
+        Bytes::from(if format.is_pretty {
+            format!("{body:#}")
+        } else {
+            body.to_string()
+        })
     });
     let mut response = of(http_status(status.code()), format.media_type(), body);
     if cause != Cause::Unspecified {
-        response.headers_mut().insert(CAUSE_HEADER, HeaderValue::from_static(cause.as_str_name()));
+        response
+            .headers_mut()
+            .insert(CAUSE_HEADER, HeaderValue::from_static(cause.as_str_name()));
     }
     response
 }
 
 fn detailed(status: &Status, format: Format) -> Option<Bytes> {
     let encoded = Some(status.details()).filter(|details| !details.is_empty())?;
-    json::encode(&proto_json::pool().get_message_by_name("google.rpc.Status")?, encoded, format).ok()
+    json::encode(
+        &proto_json::pool().get_message_by_name("google.rpc.Status")?,
+        encoded,
+        format,
+    )
+    .ok()
 }
 
 /// Returns the HTTP status that stands for a gRPC code.

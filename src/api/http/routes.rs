@@ -43,14 +43,19 @@ impl Routes {
     /// Returns the routes. The first call builds them, so a node whose HTTP port is unused saves their memory.
     pub fn get() -> &'static Self {
         static ROUTES: OnceLock<Routes> = OnceLock::new();
-        ROUTES.get().unwrap_or_else(|| compute(|| ROUTES.get_or_init(Self::build)))
+        ROUTES
+            .get()
+            .unwrap_or_else(|| compute(|| ROUTES.get_or_init(Self::build)))
     }
 
     /// Finds the route of a request. `path` is matched before it is unescaped, so a parameter may contain `%2F`.
     pub fn find<'a>(&'static self, method: &Method, path: &'a str) -> Option<Match<'a>> {
         let (_, router) = self.routers.iter().find(|(own, _)| own == method)?;
         let found = router.at(path).ok()?;
-        Some(Match { route: found.value, parameters: found.params.iter().collect() })
+        Some(Match {
+            route: found.value,
+            parameters: found.params.iter().collect(),
+        })
     }
 
     /// Returns whether a route of any method has this path.
@@ -59,16 +64,23 @@ impl Routes {
     }
 
     fn build() -> Self {
-        let all: Vec<Route> =
-            ANNOTATIONS.lines().map(|line| Route::parse(line).expect("the list is checked by a test")).collect();
+        let all: Vec<Route> = ANNOTATIONS
+            .lines()
+            .map(|line| Route::parse(line).expect("the list is checked by a test"))
+            .collect();
         let routers = METHODS.map(|method| {
             let mut router = matchit::Router::new();
             for route in all.iter().filter(|route| route.method == method) {
-                router.insert(&route.template, route.clone()).expect("the API's routes do not conflict");
+                router
+                    .insert(&route.template, route.clone())
+                    .expect("the API's routes do not conflict");
             }
             (method, router)
         });
-        Self { all, routers: routers.into() }
+        Self {
+            all,
+            routers: routers.into(),
+        }
     }
 }
 
@@ -78,23 +90,44 @@ impl Route {
     pub fn named(name: &str) -> Option<&'static Self> {
         static NAMED: OnceLock<BTreeMap<String, Route>> = OnceLock::new();
         let build = || {
-            let route = |rpc| Self { method: Method::POST, template: String::new(), rpc, has_body: true };
-            named_rpcs().into_iter().map(|rpc| (rpc.name().to_owned(), route(rpc))).collect()
+            let route = |rpc| Self {
+                method: Method::POST,
+                template: String::new(),
+                rpc,
+                has_body: true,
+            };
+            named_rpcs()
+                .into_iter()
+                .map(|rpc| (rpc.name().to_owned(), route(rpc)))
+                .collect()
         };
-        NAMED.get().unwrap_or_else(|| compute(|| NAMED.get_or_init(build))).get(name)
+        NAMED
+            .get()
+            .unwrap_or_else(|| compute(|| NAMED.get_or_init(build)))
+            .get(name)
     }
 
     fn parse(line: &str) -> Option<Self> {
         let (name, rest) = line.split_once(' ')?;
         let (method, template) = rest.split_once(' ')?;
         let services = [WORKFLOW_SERVICE, OPERATOR_SERVICE].map(|name| proto_json::pool().get_service_by_name(name));
-        let rpc = services.iter().flatten().find_map(|service| service.methods().find(|rpc| rpc.name() == name))?;
-        Some(Self { method: method.parse().ok()?, template: template.to_owned(), rpc, has_body: method == "POST" })
+        let rpc = services
+            .iter()
+            .flatten()
+            .find_map(|service| service.methods().find(|rpc| rpc.name() == name))?;
+        Some(Self {
+            method: method.parse().ok()?,
+            template: template.to_owned(),
+            rpc,
+            has_body: method == "POST",
+        })
     }
 
     /// Returns the names of the fields in the path, such as `execution.workflow_id`.
     pub fn path_fields(&self) -> impl Iterator<Item = &str> {
-        self.template.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'))
+        self.template
+            .split('/')
+            .filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'))
     }
 
     /// Returns the path of the RPC in gRPC.
@@ -134,12 +167,19 @@ mod tests {
         for route in &routes.all {
             let found = routes.find(&route.method, &route.template).expect(&route.template);
             assert_eq!(found.route.rpc, route.rpc);
-            assert!(found.parameters.iter().map(|(name, _)| *name).eq(route.path_fields()), "{}", route.template);
+            assert!(
+                found.parameters.iter().map(|(name, _)| *name).eq(route.path_fields()),
+                "{}",
+                route.template
+            );
             for name in route.path_fields() {
                 let mut encoded = Vec::new();
                 append_path(&route.rpc.input(), name, "value", &mut encoded).expect(name);
                 let request = DynamicMessage::decode(route.rpc.input(), &*encoded).expect(name);
-                assert!(serde_json::to_string(&request).expect("JSON").contains("\"value\""), "{name}");
+                assert!(
+                    serde_json::to_string(&request).expect("JSON").contains("\"value\""),
+                    "{name}"
+                );
             }
         }
     }

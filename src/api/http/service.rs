@@ -72,7 +72,9 @@ impl HttpService {
     async fn respond(&self, head: &Parts, transfer: &mut Transfer) -> Result<http::Response<Bytes>, Rejection> {
         browsers::check(head, &self.frontend.settings().http.allowed_hosts, self.is_local_only)?;
         if let Some(version) = Version::at(head.uri.path()).filter(|_| head.method == http::Method::GET) {
-            self.frontend.admit_route(&routes::OPENAPI, Origin::of(&head.headers, &head.extensions)).await?;
+            self.frontend
+                .admit_route(&routes::OPENAPI, Origin::of(&head.headers, &head.extensions))
+                .await?;
             transfer.share_body();
             return Ok(response::of(StatusCode::OK, version.media_type(), version.document()));
         }
@@ -95,5 +97,15 @@ pub async fn serve_unjoined(
         let response = response::error(plain(code::UNAVAILABLE, node.reason()), Format::DEFAULT);
         ready(Ok::<_, Infallible>(response.map(|body| Body::new(Full::new(body))))).boxed()
     });
-    connection::serve(listener, handler, Options { port: Port::Http, ..options }, tasks, shutdown).await;
+    connection::serve(
+        listener,
+        handler,
+        Options {
+            port: Port::Http,
+            ..options
+        },
+        tasks,
+        shutdown,
+    )
+    .await;
 }

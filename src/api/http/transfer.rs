@@ -42,7 +42,10 @@ impl Transfer {
     /// The body has more than `bytes_max` bytes, or arrives too slowly (`DEADLINE_EXCEEDED`), or memory is short
     /// (`RESOURCE_EXHAUSTED`).
     pub async fn read(&mut self, bytes_max: usize, sender: Sender) -> Result<Bytes, UploadError> {
-        let body = self.uploads.receive(self.tenant(), std::mem::take(&mut self.body), bytes_max).await?;
+        let body = self
+            .uploads
+            .receive(self.tenant(), std::mem::take(&mut self.body), bytes_max)
+            .await?;
         self.running = self.client.clone().map(|client| client.begin_call(sender));
         Ok(body)
     }
@@ -73,8 +76,13 @@ impl Transfer {
         if let Some(paid) = self.paid {
             response.extensions_mut().insert(paid);
         }
-        let running = self.running.or_else(|| self.client.map(|client| client.begin_call(Sender::Guest)));
-        let unsent = Unsent::new(self.charge.unwrap_or_else(|| responses.charge(Tenant::NONE, 0)), running);
+        let running = self
+            .running
+            .or_else(|| self.client.map(|client| client.begin_call(Sender::Guest)));
+        let unsent = Unsent::new(
+            self.charge.unwrap_or_else(|| responses.charge(Tenant::NONE, 0)),
+            running,
+        );
         response.map(|body| Body::new(Full::new(unsent.tie(body))))
     }
 

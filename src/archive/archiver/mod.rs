@@ -65,16 +65,27 @@ struct Reservation<'a> {
 impl Archiver {
     /// Creates the job of the node whose shards share `ctx`.
     pub fn new(ctx: Arc<ShardContext>, shards: Shards, locations: Arc<ArchiveLocations>) -> Self {
-        Self { ctx, shards, locations, described: Mutex::default(), oversized: Semaphore::new(1) }
+        Self {
+            ctx,
+            shards,
+            locations,
+            described: Mutex::default(),
+            oversized: Semaphore::new(1),
+        }
     }
 
     /// Archives for each epoch that [`ShardContext::archiver`] announces, until the node stops.
     pub fn run(self, mut epochs: mpsc::UnboundedReceiver<Arc<DueRuns>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let archiver = Arc::new(self);
-            archiver.ctx.tasks.spawn(Arc::clone(&archiver.locations).probe_default());
+            archiver
+                .ctx
+                .tasks
+                .spawn(Arc::clone(&archiver.locations).probe_default());
             while let Some(due_runs) = epochs.recv().await {
-                let Some(shard) = archiver.shards.get(due_runs.group_id) else { continue };
+                let Some(shard) = archiver.shards.get(due_runs.group_id) else {
+                    continue;
+                };
                 let owned = Arc::clone(&archiver);
                 archiver.ctx.tasks.spawn(async move {
                     tokio::select! {
@@ -123,7 +134,11 @@ impl Archiver {
         read: impl FnOnce(&dyn StateStore) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         let store = Arc::clone(&self.ctx.store);
-        self.ctx.tasks.blocking(move || read(&*store)).await.inspect_err(|error| self.ctx.read_failures.report(error))
+        self.ctx
+            .tasks
+            .blocking(move || read(&*store))
+            .await
+            .inspect_err(|error| self.ctx.read_failures.report(error))
     }
 
     /// Opens a namespace's archive at `uri`, and describes the namespace there if it has changed.
@@ -145,7 +160,9 @@ impl Archiver {
     /// Makes the next [`Archiver::open`] describe the namespace again. That small write tests a store that has failed,
     /// so retries do not hold memory, or the turn for oversized uploads, while they wait for a store that hangs.
     fn forget_description(&self, namespace_id: &str) {
-        self.described.lock().retain(|(described_id, _), _| described_id != namespace_id);
+        self.described
+            .lock()
+            .retain(|(described_id, _), _| described_id != namespace_id);
     }
 
     /// Waits for the memory to upload `bytes` of rows to `uri`. The caller must hold no other reservation.
@@ -157,10 +174,17 @@ impl Archiver {
         let bytes = bytes.saturating_mul(2);
         let account = &self.ctx.memory.archival;
         let bytes_max = account.capacity() / OVERSIZED_DIVISOR;
-        let turn = if bytes > bytes_max { self.oversized.acquire().await.ok() } else { None };
+        let turn = if bytes > bytes_max {
+            self.oversized.acquire().await.ok()
+        } else {
+            None
+        };
         loop {
             if let Ok(charge) = account.try_charge(Tenant::of(uri), bytes.min(bytes_max), Priority::Normal) {
-                return Reservation { _charge: charge, _turn: turn };
+                return Reservation {
+                    _charge: charge,
+                    _turn: turn,
+                };
             }
             sleep(MEMORY_CHECK_INTERVAL).await;
         }

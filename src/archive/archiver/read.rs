@@ -50,7 +50,11 @@ pub(super) type Summary = BTreeMap<(Slot, String), (UnixNanos, u64)>;
 
 /// Splits a shard's slots into ranges for [`summarize`].
 pub(super) fn slot_chunks(slots: &Range<Slot>) -> Vec<Range<Slot>> {
-    slots.clone().step_by(CHUNK_SLOTS.into()).map(|first| first..slots.end.min(first + CHUNK_SLOTS)).collect()
+    slots
+        .clone()
+        .step_by(CHUNK_SLOTS.into())
+        .map(|first| first..slots.end.min(first + CHUNK_SLOTS))
+        .collect()
 }
 
 /// Finds all due rows in `slots`, and counts those that became due before `began`.
@@ -82,23 +86,27 @@ pub(super) fn due_runs(
             rest.lower(slot, floor);
             continue;
         }
-        view.scan(&keys::archive_due_from(slot, namespace_id, floor), Direction::Forward, &mut |key, _| {
-            if let Ok((_, Key::ArchiveDue { due, run, workflow, .. })) = Key::parse(key) {
-                if runs.len() == limit {
-                    rest.lower(slot, due);
-                    return ControlFlow::Break(());
+        view.scan(
+            &keys::archive_due_from(slot, namespace_id, floor),
+            Direction::Forward,
+            &mut |key, _| {
+                if let Ok((_, Key::ArchiveDue { due, run, workflow, .. })) = Key::parse(key) {
+                    if runs.len() == limit {
+                        rest.lower(slot, due);
+                        return ControlFlow::Break(());
+                    }
+                    runs.push(DueRun {
+                        slot,
+                        due,
+                        workflow_id: workflow.into(),
+                        run_id: run.to_string(),
+                        closed: None,
+                        records_key: String::new(),
+                    });
                 }
-                runs.push(DueRun {
-                    slot,
-                    due,
-                    workflow_id: workflow.into(),
-                    run_id: run.to_string(),
-                    closed: None,
-                    records_key: String::new(),
-                });
-            }
-            ControlFlow::Continue(())
-        })?;
+                ControlFlow::Continue(())
+            },
+        )?;
     }
     for run in &mut runs {
         run.closed = closed(&*view, namespace_id, run)?;
@@ -120,12 +128,24 @@ pub(super) fn history(
         return Ok(None);
     }
     let range = keys::history_from(run.slot, &run.run_id, first);
-    let rows = view.page(&range, Direction::Forward, Limit { rows: usize::MAX, bytes })?.rows;
+    let rows = view
+        .page(
+            &range,
+            Direction::Forward,
+            Limit {
+                rows: usize::MAX,
+                bytes,
+            },
+        )?
+        .rows;
     let last_batch_id = match rows.last().map(|(key, _)| Key::parse(key)) {
         Some(Ok((_, Key::History { first_event, .. }))) => first_event,
         _ => 0,
     };
-    Ok(Some((rows.into_iter().map(|(_, batch)| batch).collect(), last_batch_id)))
+    Ok(Some((
+        rows.into_iter().map(|(_, batch)| batch).collect(),
+        last_batch_id,
+    )))
 }
 
 /// Reads the visibility record of each run. It is `None` if the run was deleted, or the record cannot be read.
@@ -135,7 +155,9 @@ pub(super) fn records(
     runs: &[DueRun],
 ) -> Result<Vec<Option<Visibility>>, Error> {
     let view = store.view();
-    runs.iter().map(|run| audit::record(&*view, run.slot, namespace_id, &run.run_id)).collect()
+    runs.iter()
+        .map(|run| audit::record(&*view, run.slot, namespace_id, &run.run_id))
+        .collect()
 }
 
 /// Reads the state of a run, and sets its `records_key`.
@@ -150,7 +172,10 @@ fn closed(rows: &dyn Read, namespace_id: &str, run: &mut DueRun) -> Result<Optio
         last_batch_id: head.last_batch_id,
         history_bytes: usize::try_from(head.history_size).unwrap_or(0),
         record_bytes: record.encoded_len(),
-        archived: ArchiveParts { history: head.history_archived, visibility: head.visibility_archived },
+        archived: ArchiveParts {
+            history: head.history_archived,
+            visibility: head.visibility_archived,
+        },
         is_expired: head.expired_retention != 0,
         is_uploaded: false,
     }))
@@ -158,6 +183,11 @@ fn closed(rows: &dyn Read, namespace_id: &str, run: &mut DueRun) -> Result<Optio
 
 fn is_due(rows: &dyn Read, namespace_id: &str, run: &DueRun) -> Result<bool, Error> {
     let (namespace, workflow) = (Id::new(namespace_id), run.workflow_id.as_str().into());
-    let key = Key::ArchiveDue { namespace, due: run.due, run: Id::new(&run.run_id), workflow };
+    let key = Key::ArchiveDue {
+        namespace,
+        due: run.due,
+        run: Id::new(&run.run_id),
+        workflow,
+    };
     Ok(rows.get(&key.encode(run.slot))?.is_some())
 }

@@ -76,7 +76,13 @@ struct Candidate {
 impl<'a> Round<'a> {
     pub(super) fn new(archiver: &'a Archiver, shard: &'a Shard, entry: &'a NamespaceEntry) -> Self {
         let (namespace, wanted) = (&entry.record, entry.for_machine.archives);
-        Self { archiver, shard, namespace, wanted, outcome: Mutex::default() }
+        Self {
+            archiver,
+            shard,
+            namespace,
+            wanted,
+            outcome: Mutex::default(),
+        }
     }
 
     /// Archives `runs`.
@@ -99,7 +105,9 @@ impl<'a> Round<'a> {
             candidates = self.upload_records(candidates).await;
         }
         let may_purge = candidates.iter().any(|it| it.closed.is_expired) && self.may_purge().await;
-        stream::iter(candidates).for_each_concurrent(REPORTS_MAX, |candidate| self.report(candidate, may_purge)).await;
+        stream::iter(candidates)
+            .for_each_concurrent(REPORTS_MAX, |candidate| self.report(candidate, may_purge))
+            .await;
         if self.is_delayed() {
             self.archiver.forget_description(&self.namespace.id);
         }
@@ -108,10 +116,13 @@ impl<'a> Round<'a> {
 
     async fn upload_histories(&self, candidates: Vec<Candidate>) -> Vec<Candidate> {
         let (mut done, missing): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|it| it.closed.archived.history);
-        let Some(archive) = self.open(&self.namespace.history_archival_uri, &missing).await else { return done };
+        let Some(archive) = self.open(&self.namespace.history_archival_uri, &missing).await else {
+            return done;
+        };
         let archive = &archive;
-        let mut uploads =
-            stream::iter(missing).map(|it| self.upload_history(archive, it)).buffer_unordered(UPLOADS_MAX);
+        let mut uploads = stream::iter(missing)
+            .map(|it| self.upload_history(archive, it))
+            .buffer_unordered(UPLOADS_MAX);
         while let Some(uploaded) = uploads.next().await {
             done.extend(uploaded);
         }
@@ -123,7 +134,10 @@ impl<'a> Round<'a> {
         let Candidate { run, mut closed } = candidate;
         let has_parts = closed.history_bytes > 2 * PART_BYTES;
         let part_bytes = if has_parts { PART_BYTES } else { usize::MAX };
-        while !self.upload_part(archive, (&run, &closed), &mut upload, part_bytes).await? {}
+        while !self
+            .upload_part(archive, (&run, &closed), &mut upload, part_bytes)
+            .await?
+        {}
         (closed.archived.history, closed.is_uploaded) = (true, true);
         Some(Candidate { run, closed })
     }
@@ -137,13 +151,19 @@ impl<'a> Round<'a> {
         bytes: usize,
     ) -> Option<bool> {
         let held_bytes = closed.history_bytes.min(bytes);
-        let _memory = self.archiver.reserve(&self.namespace.history_archival_uri, held_bytes).await;
+        let _memory = self
+            .archiver
+            .reserve(&self.namespace.history_archival_uri, held_bytes)
+            .await;
         if self.is_delayed() {
             self.delay(run, "");
             return None;
         }
         let (namespace_id, owned, first) = (self.namespace.id.clone(), run.clone(), upload.next_event_id());
-        let read = self.archiver.read(move |store| read::history(store, &namespace_id, &owned, first, bytes)).await;
+        let read = self
+            .archiver
+            .read(move |store| read::history(store, &namespace_id, &owned, first, bytes))
+            .await;
         // A run that was deleted meanwhile needs nothing more.
         let (batches, last_batch_id) = read.inspect_err(|error| self.delay(run, error)).ok()??;
         let is_last = last_batch_id == closed.last_batch_id;
@@ -174,7 +194,9 @@ impl<'a> Round<'a> {
         let (mut done, mut missing): (Vec<_>, Vec<_>) =
             candidates.into_iter().partition(|it| it.closed.archived.visibility);
         let uri = &self.namespace.visibility_archival_uri;
-        let Some(archive) = self.open(uri, &missing).await else { return done };
+        let Some(archive) = self.open(uri, &missing).await else {
+            return done;
+        };
         missing.sort_by_key(|it| it.closed.close_time);
         while !missing.is_empty() {
             let (length, bytes) = first_batch(&missing);
@@ -194,11 +216,18 @@ impl<'a> Round<'a> {
 
     /// Uploads the records of `batch`, and returns the runs that had one.
     async fn upload_batch(&self, archive: &Archive, batch: &[Candidate]) -> anyhow::Result<Vec<Candidate>> {
-        let (namespace_id, runs): (_, Vec<_>) =
-            (self.namespace.id.clone(), batch.iter().map(|it| it.run.clone()).collect());
-        let found = self.archiver.read(move |store| read::records(store, &namespace_id, &runs)).await?;
+        let (namespace_id, runs): (_, Vec<_>) = (
+            self.namespace.id.clone(),
+            batch.iter().map(|it| it.run.clone()).collect(),
+        );
+        let found = self
+            .archiver
+            .read(move |store| read::records(store, &namespace_id, &runs))
+            .await?;
         let (records, mut uploaded) = self.records_of(batch, found);
-        let (bytes, mut keys) = archive.write_records(&self.namespace.search_attributes, records).await?;
+        let (bytes, mut keys) = archive
+            .write_records(&self.namespace.search_attributes, records)
+            .await?;
         self.count("archival_bytes", bytes);
         for Candidate { run, .. } in &mut uploaded {
             run.records_key = keys.remove(&run.run_id).unwrap_or_default();
@@ -208,17 +237,50 @@ impl<'a> Round<'a> {
 
     /// Pairs runs with their visibility records. Returns the records to upload, and the runs as they are afterwards.
     fn records_of(&self, batch: &[Candidate], found: Vec<Option<Visibility>>) -> (Vec<Record>, Vec<Candidate>) {
-        let uris = [&self.namespace.history_archival_uri, &self.namespace.visibility_archival_uri];
+        let uris = [
+            &self.namespace.history_archival_uri,
+            &self.namespace.visibility_archival_uri,
+        ];
         let [history_uri, visibility_uri] = uris.map(|uri| uri.parse::<BlobUri>().ok());
-        let location = if history_uri == visibility_uri { HistoryLocation::Here } else { HistoryLocation::Elsewhere };
-        let timeline = self.archiver.ctx.metadata.view().cluster.restore.as_ref().map_or(0, |restore| restore.timeline);
+        let location = if history_uri == visibility_uri {
+            HistoryLocation::Here
+        } else {
+            HistoryLocation::Elsewhere
+        };
+        let timeline = self
+            .archiver
+            .ctx
+            .metadata
+            .view()
+            .cluster
+            .restore
+            .as_ref()
+            .map_or(0, |restore| restore.timeline);
         let (mut records, mut uploaded) = (Vec::new(), Vec::new());
         // The records could be read when the round began, so a run without one was deleted meanwhile.
         for (Candidate { run, closed }, visibility) in batch.iter().zip(found).filter(|(_, found)| found.is_some()) {
-            let history = if closed.archived.history { location } else { HistoryLocation::None };
-            records.push(Record { visibility, history: history.into(), timeline });
-            let archived = ArchiveParts { visibility: true, ..closed.archived };
-            uploaded.push(Candidate { run: run.clone(), closed: Closed { archived, is_uploaded: true, ..*closed } });
+            let history = if closed.archived.history {
+                location
+            } else {
+                HistoryLocation::None
+            };
+            records.push(Record {
+                visibility,
+                history: history.into(),
+                timeline,
+            });
+            let archived = ArchiveParts {
+                visibility: true,
+                ..closed.archived
+            };
+            uploaded.push(Candidate {
+                run: run.clone(),
+                closed: Closed {
+                    archived,
+                    is_uploaded: true,
+                    ..*closed
+                },
+            });
         }
         (records, uploaded)
     }
@@ -233,9 +295,21 @@ impl<'a> Round<'a> {
             may_purge: may_purge && closed.is_expired,
         });
         let (namespace_id, encoded_id) = (self.namespace.id.clone(), run.workflow_id.clone());
-        let entity = EntityId { namespace_id, encoded_id, namespace: String::new() };
-        let input = Input { kind: Some(archived), origin: None };
-        match self.shard.call(entity, input, Some(Instant::now() + REPORT_TIMEOUT)).await.map(|reply| reply.kind) {
+        let entity = EntityId {
+            namespace_id,
+            encoded_id,
+            namespace: String::new(),
+        };
+        let input = Input {
+            kind: Some(archived),
+            origin: None,
+        };
+        match self
+            .shard
+            .call(entity, input, Some(Instant::now() + REPORT_TIMEOUT))
+            .await
+            .map(|reply| reply.kind)
+        {
             Ok(Some(ReplyKind::Rejected(rejection))) => self.block(&run, rejection.message),
             Ok(_) => {
                 self.outcome.lock().finished += 1;
@@ -252,7 +326,9 @@ impl<'a> Round<'a> {
             return None;
         }
         let opened = self.archiver.open(self.namespace, uri).await;
-        opened.inspect_err(|error| candidates.iter().for_each(|it| self.delay(&it.run, error))).ok()
+        opened
+            .inspect_err(|error| candidates.iter().for_each(|it| self.delay(&it.run, error)))
+            .ok()
     }
 
     fn is_delayed(&self) -> bool {
@@ -264,20 +340,28 @@ impl<'a> Round<'a> {
     }
 
     fn block(&self, run: &DueRun, reason: impl Display) {
-        let DueRun { workflow_id, run_id, .. } = run;
+        let DueRun {
+            workflow_id, run_id, ..
+        } = run;
         let error = format!("cannot archive run {run_id} of workflow {workflow_id:.100}: {reason}");
         self.outcome.lock().blocked.add(run, error);
     }
 
     fn count(&self, metric: &'static str, amount: u64) {
-        prometheus::namespace(&self.namespace.id).counter(metric, &[], &[]).increment(amount);
+        prometheus::namespace(&self.namespace.id)
+            .counter(metric, &[], &[])
+            .increment(amount);
     }
 }
 
 impl Candidate {
     fn identity(&self) -> crate::Run {
         let (workflow_id, run_id) = (self.run.workflow_id.clone(), self.run.run_id.clone());
-        crate::Run { workflow_id, run_id, close_time: self.closed.close_time }
+        crate::Run {
+            workflow_id,
+            run_id,
+            close_time: self.closed.close_time,
+        }
     }
 }
 

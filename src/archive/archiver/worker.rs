@@ -42,7 +42,15 @@ pub(super) struct Worker<'a> {
 impl<'a> Worker<'a> {
     pub(super) fn new(archiver: &'a Archiver, shard: &'a Shard, due_runs: &'a DueRuns, namespace_id: String) -> Self {
         let blocked = Unfinished::default();
-        Self { archiver, shard, due_runs, namespace_id, failures: 0, blocked, blocked_until: None }
+        Self {
+            archiver,
+            shard,
+            due_runs,
+            namespace_id,
+            failures: 0,
+            blocked,
+            blocked_until: None,
+        }
     }
 
     /// Runs rounds until the namespace has no due runs.
@@ -50,12 +58,18 @@ impl<'a> Worker<'a> {
         loop {
             if self.blocked_until.take_if(|until| *until <= Instant::now()).is_some() {
                 let Unfinished { floors, error } = std::mem::take(&mut self.blocked);
-                self.due_runs.put_back(&self.namespace_id, floors, &Floors::default(), &error);
+                self.due_runs
+                    .put_back(&self.namespace_id, floors, &Floors::default(), &error);
             }
             match self.due_runs.oldest(&self.namespace_id) {
                 None if self.blocked_until.is_none() && self.due_runs.release(&self.namespace_id) => return,
                 Some(oldest) if !self.is_held() => {
-                    sleep(if self.failures > 0 { RETRY.pause_after(self.failures) } else { self.delay(oldest) }).await;
+                    sleep(if self.failures > 0 {
+                        RETRY.pause_after(self.failures)
+                    } else {
+                        self.delay(oldest)
+                    })
+                    .await;
                     self.round().await;
                 }
                 _ => self.idle().await,
@@ -66,7 +80,10 @@ impl<'a> Worker<'a> {
     /// A restored cluster or a copied namespace may yet be discarded, so it writes nothing to the archive.
     fn is_held(&self) -> bool {
         let view = self.archiver.ctx.metadata.view();
-        view.is_held() || view.namespace_by_id(&self.namespace_id).is_some_and(|entry| entry.is_held())
+        view.is_held()
+            || view
+                .namespace_by_id(&self.namespace_id)
+                .is_some_and(|entry| entry.is_held())
     }
 
     /// Pauses. If a run is deleted meanwhile, it may be the one that was set aside, so those are tried again.
@@ -93,8 +110,17 @@ impl<'a> Worker<'a> {
         let (mut rest, outcome) = match self.archive(floors.clone()).await {
             Ok(outcome) => outcome,
             Err(error) => {
-                let delayed = Unfinished { floors, error: error.to_string() };
-                (Floors::default(), Outcome { delayed, ..Outcome::default() })
+                let delayed = Unfinished {
+                    floors,
+                    error: error.to_string(),
+                };
+                (
+                    Floors::default(),
+                    Outcome {
+                        delayed,
+                        ..Outcome::default()
+                    },
+                )
             }
         };
         self.note(&outcome);
@@ -105,24 +131,37 @@ impl<'a> Worker<'a> {
             self.blocked.error = blocked.error;
             self.blocked_until.get_or_insert_with(|| Instant::now() + BLOCKED_PAUSE);
         }
-        let error = if delayed.error.is_empty() { &self.blocked.error } else { &delayed.error };
-        self.due_runs.put_back(&self.namespace_id, rest, &self.blocked.floors, error);
+        let error = if delayed.error.is_empty() {
+            &self.blocked.error
+        } else {
+            &delayed.error
+        };
+        self.due_runs
+            .put_back(&self.namespace_id, rest, &self.blocked.floors, error);
     }
 
     /// Archives the first runs at `floors`. Returns the floors of the runs that it did not try, and its outcome.
     async fn archive(&self, floors: Floors) -> anyhow::Result<(Floors, Outcome)> {
         let namespace_id = self.namespace_id.clone();
         let limit = if self.failures > 0 { RUNS_IN_BACKOFF } else { RUNS_MAX };
-        let (runs, rest) =
-            self.archiver.read(move |store| read::due_runs(store, &namespace_id, &floors, limit)).await?;
+        let (runs, rest) = self
+            .archiver
+            .read(move |store| read::due_runs(store, &namespace_id, &floors, limit))
+            .await?;
         if runs.is_empty() {
             return Ok((rest, Outcome::default()));
         }
         let metadata = &self.archiver.ctx.metadata;
-        let archives = metadata.view().namespace_by_id(&self.namespace_id).map(|entry| entry.for_machine.archives);
+        let archives = metadata
+            .view()
+            .namespace_by_id(&self.namespace_id)
+            .map(|entry| entry.for_machine.archives);
         if !archives.unwrap_or_default().any() {
             // The round would drop the backlog, but this node may not have learned yet that archival was enabled.
-            metadata.catch_up().await.map_err(|rejection| anyhow::anyhow!(rejection.message))?;
+            metadata
+                .catch_up()
+                .await
+                .map_err(|rejection| anyhow::anyhow!(rejection.message))?;
         }
         let entry = metadata.view().namespace_by_id(&self.namespace_id).cloned();
         let entry = entry.ok_or_else(|| anyhow::anyhow!("the node has not learned of the namespace yet"))?;
@@ -133,10 +172,14 @@ impl<'a> Worker<'a> {
     fn note(&mut self, outcome: &Outcome) {
         let (delayed, blocked) = (outcome.delayed.error.as_str(), outcome.blocked.error.as_str());
         let view = self.archiver.ctx.metadata.view();
-        let namespace = view.namespace_by_id(&self.namespace_id).map_or(&self.namespace_id, |entry| &entry.record.name);
+        let namespace = view
+            .namespace_by_id(&self.namespace_id)
+            .map_or(&self.namespace_id, |entry| &entry.record.name);
         let group = self.due_runs.group_id;
         if !delayed.is_empty() || !blocked.is_empty() {
-            prometheus::namespace(&self.namespace_id).counter("archival_failures", &[], &[]).increment(1);
+            prometheus::namespace(&self.namespace_id)
+                .counter("archival_failures", &[], &[])
+                .increment(1);
         }
         if !blocked.is_empty() {
             tracing::warn!(namespace, group, error = blocked, "failed to archive a run; will retry");

@@ -6,19 +6,38 @@ use crate::names;
 /// Archives two runs of the workflow `w` and one of `other`, newest first. Two of the records are stored twice.
 async fn archived() -> (Fixture, [Run; 3]) {
     let fixture = Fixture::new();
-    let runs = [run("w", "a", NEW_YEAR + 3), run("other", "b", NEW_YEAR + 2), run("w", "c", NEW_YEAR + 1)];
+    let runs = [
+        run("w", "a", NEW_YEAR + 3),
+        run("other", "b", NEW_YEAR + 2),
+        run("w", "c", NEW_YEAR + 1),
+    ];
     for run in &runs {
-        fixture.archive.write_history(run.clone(), vec![batch(1..2, 0)]).await.expect("written");
+        fixture
+            .archive
+            .write_history(run.clone(), vec![batch(1..2, 0)])
+            .await
+            .expect("written");
     }
     for count in [2, 3] {
-        let records = runs.iter().take(count).map(|run| record(run, HistoryLocation::Here)).collect();
-        fixture.archive.write_records(&BTreeMap::new(), records).await.expect("written");
+        let records = runs
+            .iter()
+            .take(count)
+            .map(|run| record(run, HistoryLocation::Here))
+            .collect();
+        fixture
+            .archive
+            .write_records(&BTreeMap::new(), records)
+            .await
+            .expect("written");
     }
     (fixture, runs)
 }
 
 async fn delete(fixture: &Fixture, run_id: Option<&str>) -> Result<()> {
-    fixture.archive.delete(&fixture.archive.plan_deletion("w", run_id).await?).await
+    fixture
+        .archive
+        .delete(&fixture.archive.plan_deletion("w", run_id).await?)
+        .await
 }
 
 async fn listed(fixture: &Fixture) -> Vec<Run> {
@@ -30,7 +49,9 @@ async fn listed(fixture: &Fixture) -> Vec<Run> {
 async fn an_interrupted_deletion_loses_no_other_run_and_can_be_repeated() {
     for allowed in 0.. {
         let ((fixture, [deleted, kept @ ..]), mut requests) = (archived().await, 0..);
-        fixture.blobs.set_faults(move |_| (requests.next() >= Some(allowed)).then_some(Fault::Deny));
+        fixture
+            .blobs
+            .set_faults(move |_| (requests.next() >= Some(allowed)).then_some(Fault::Deny));
         let is_complete = delete(&fixture, Some("a")).await.is_ok();
         assert!(listed(&fixture).await.ends_with(&kept));
         delete(&fixture, Some("a")).await.expect("deleted");

@@ -40,12 +40,25 @@ fn golden_run() -> Run {
 }
 
 fn golden_history() -> (&'static str, Vec<u8>) {
-    golden().into_iter().find(|(key, _)| key.ends_with(names::HISTORY)).expect("there is one")
+    golden()
+        .into_iter()
+        .find(|(key, _)| key.ends_with(names::HISTORY))
+        .expect("there is one")
 }
 
 async fn verify(fixture: &Fixture, key: &str, object: &[u8]) -> Result<Verified> {
     fixture.insert(key, object.to_vec());
-    fixture.archive.verify(&Object { key: key.into(), bytes: object.len() as u64, modified: 0 }, None).await
+    fixture
+        .archive
+        .verify(
+            &Object {
+                key: key.into(),
+                bytes: object.len() as u64,
+                modified: 0,
+            },
+            None,
+        )
+        .await
 }
 
 /// Replaces the header's checksum with the right one, if the header is complete.
@@ -60,29 +73,55 @@ fn reseal(object: &mut [u8]) {
 async fn golden_objects_are_read_and_written_again() {
     let old = golden_archive();
     let search_attributes = BTreeMap::from([("Customer".to_owned(), 2)]);
-    let description = Description { name: "shop".into(), search_attributes: search_attributes.clone() };
+    let description = Description {
+        name: "shop".into(),
+        search_attributes: search_attributes.clone(),
+    };
     assert_eq!(old.archive.describe().await.expect("intact"), description);
-    assert_eq!(old.archive.find_run("order", "").await.expect("listed"), Some(golden_run()));
+    assert_eq!(
+        old.archive.find_run("order", "").await.expect("listed"),
+        Some(golden_run())
+    );
     for query in ["", "WorkflowId = 'order'"] {
-        assert_eq!(old.search(query, 10, Duration::ZERO).await.expect("intact"), [golden_run()]);
+        assert_eq!(
+            old.search(query, 10, Duration::ZERO).await.expect("intact"),
+            [golden_run()]
+        );
     }
-    let history = old.archive.open_history(&golden_run()).await.expect("intact").expect("exists");
+    let history = old
+        .archive
+        .open_history(&golden_run())
+        .await
+        .expect("intact")
+        .expect("exists");
     let batches = history.block(0).await.expect("intact");
-    assert_eq!(batches.iter().map(|batch| batch.ids.clone()).collect::<Vec<_>>(), [1..3, 3..4]);
+    assert_eq!(
+        batches.iter().map(|batch| batch.ids.clone()).collect::<Vec<_>>(),
+        [1..3, 3..4]
+    );
     for (key, object) in golden() {
         let verified = verify(&old, key, &object).await.expect("intact");
         assert!(verified.missing.is_empty() && !verified.is_foreign, "{key}");
     }
 
     let new = Fixture::new();
-    let namespace = Namespace { name: "shop".into(), version: 7, search_attributes, ..Namespace::default() };
+    let namespace = Namespace {
+        name: "shop".into(),
+        version: 7,
+        search_attributes,
+        ..Namespace::default()
+    };
     new.archive.write_namespace(&namespace).await.expect("written");
     let events = batches.into_iter().map(|batch| batch.events).collect();
     new.archive.write_history(golden_run(), events).await.expect("written");
-    for (run, history) in
-        [(golden_run(), HistoryLocation::Here), (run("order", "r2", CLOSE_TIME), HistoryLocation::None)]
-    {
-        new.archive.write_records(&namespace.search_attributes, vec![record(&run, history)]).await.expect("written");
+    for (run, history) in [
+        (golden_run(), HistoryLocation::Here),
+        (run("order", "r2", CLOSE_TIME), HistoryLocation::None),
+    ] {
+        new.archive
+            .write_records(&namespace.search_attributes, vec![record(&run, history)])
+            .await
+            .expect("written");
     }
     // The blocks are too small to be compressed, so they do not depend on the version of zstd.
     let written = new.blobs.objects();
@@ -101,9 +140,17 @@ async fn every_flipped_bit_and_wrong_size_is_detected() {
             flipped
         };
         let cut = (0..object.len()).map(|length| object[..length].to_vec());
-        for damaged in (0..object.len() * 8).map(flip).chain(cut).chain([[object.as_slice(), &[0]].concat()]) {
+        for damaged in (0..object.len() * 8)
+            .map(flip)
+            .chain(cut)
+            .chain([[object.as_slice(), &[0]].concat()])
+        {
             let verified = verify(&fixture, key, &damaged).await;
-            assert!(matches!(verified, Err(Error::Corrupt { .. })), "{verified:?} for {}", damaged.escape_ascii());
+            assert!(
+                matches!(verified, Err(Error::Corrupt { .. })),
+                "{verified:?} for {}",
+                damaged.escape_ascii()
+            );
         }
     }
 }
@@ -130,7 +177,14 @@ async fn damage_with_valid_checksums_causes_no_panic() {
         let mut first = intact.batches[0].to_vec();
         first[at] = byte;
         let mut builder = Builder::new(&fixture.archive);
-        builder.push(&Batches { batches: vec![first.into(), intact.batches[1].clone()] }, 1).expect("small");
+        builder
+            .push(
+                &Batches {
+                    batches: vec![first.into(), intact.batches[1].clone()],
+                },
+                1,
+            )
+            .expect("small");
         drop(verify(&fixture, key, &builder.finish(layout().kind).expect("small")).await);
     }
 }
@@ -138,12 +192,28 @@ async fn damage_with_valid_checksums_causes_no_panic() {
 #[tokio::test]
 async fn an_object_under_another_name_is_rejected() {
     let (fixture, (_, object)) = (golden_archive(), golden_history());
-    for other in [run("other", "r1", CLOSE_TIME), run("order", "r9", CLOSE_TIME), run("order", "r1", CLOSE_TIME + 1)] {
-        fixture.insert(&names::run_key("ns", &other, names::HISTORY).expect("valid"), object.clone());
-        assert!(matches!(fixture.archive.open_history(&other).await, Err(Error::Corrupt { .. })), "{other:?}");
+    for other in [
+        run("other", "r1", CLOSE_TIME),
+        run("order", "r9", CLOSE_TIME),
+        run("order", "r1", CLOSE_TIME + 1),
+    ] {
+        fixture.insert(
+            &names::run_key("ns", &other, names::HISTORY).expect("valid"),
+            object.clone(),
+        );
+        assert!(
+            matches!(fixture.archive.open_history(&other).await, Err(Error::Corrupt { .. })),
+            "{other:?}"
+        );
     }
-    let other = Archive { namespace_id: "other".into(), ..fixture.archive };
-    assert!(matches!(Layout::parse("key", &other, &object), Err(Error::Corrupt { .. })));
+    let other = Archive {
+        namespace_id: "other".into(),
+        ..fixture.archive
+    };
+    assert!(matches!(
+        Layout::parse("key", &other, &object),
+        Err(Error::Corrupt { .. })
+    ));
 }
 
 #[test]
@@ -151,5 +221,8 @@ fn a_newer_format_is_not_reported_as_corruption() {
     let (key, mut object) = golden_history();
     object[7] = 3;
     reseal(&mut object);
-    assert!(matches!(Layout::parse(key, &Fixture::new().archive, &object), Err(Error::NewerFormat { version: 3, .. })));
+    assert!(matches!(
+        Layout::parse(key, &Fixture::new().archive, &object),
+        Err(Error::NewerFormat { version: 3, .. })
+    ));
 }

@@ -74,16 +74,28 @@ impl BackupAgent {
             let uri = match (destination, &view.backup.target) {
                 ("", Some(current)) => current.uri.clone(),
                 ("", None) => {
-                    return Err(reply::invalid_argument("the cluster has no backup destination; pass --to URI"));
+                    return Err(reply::invalid_argument(
+                        "the cluster has no backup destination; pass --to URI",
+                    ));
                 }
-                (given, _) => given.parse::<BlobUri>().map_err(|e| reply::invalid_argument(e.to_string()))?.to_string(),
+                (given, _) => given
+                    .parse::<BlobUri>()
+                    .map_err(|e| reply::invalid_argument(e.to_string()))?
+                    .to_string(),
             };
             let clone = view.cluster.restore.iter().filter(|_| view.is_isolated());
-            let ancestors: Vec<_> =
-                clone.flat_map(|it| it.earlier.iter().chain([it])).map(|it| &it.source_cluster_id).collect();
+            let ancestors: Vec<_> = clone
+                .flat_map(|it| it.earlier.iter().chain([it]))
+                .map(|it| &it.source_cluster_id)
+                .collect();
             for ancestor in ancestors {
                 if !ancestor.is_empty()
-                    && !self.open_store(&uri)?.list_dirs(ancestor).await.map_err(unusable)?.is_empty()
+                    && !self
+                        .open_store(&uri)?
+                        .list_dirs(ancestor)
+                        .await
+                        .map_err(unusable)?
+                        .is_empty()
                 {
                     return Err(reply::failed_precondition(format!(
                         "this cluster is a clone, and {uri} has the original's backups; choose another destination"
@@ -91,15 +103,22 @@ impl BackupAgent {
                 }
             }
             let is_current = view.backup.target.as_ref().is_some_and(|current| current.uri == uri);
-            let rescheduled = view.backup.target.as_ref().filter(|_| is_current && purpose != Purpose::Run);
+            let rescheduled = view
+                .backup
+                .target
+                .as_ref()
+                .filter(|_| is_current && purpose != Purpose::Run);
             let limit = || rescheduled.map_or(deadline, |_| deadline.min(Instant::now() + RESCHEDULE_CHECK_TIMEOUT));
             let access = match self.probe_members(&uri, limit()).await {
                 Err(_) if is_current => self.check_access(&uri, "", limit()).await,
                 access => access?,
             };
             if let Some(current) = rescheduled.filter(|_| access.is_outnumbered()) {
-                let failures =
-                    access.unable.values().take(1).map(|it| format!("backups are failing on {}", it.message));
+                let failures = access
+                    .unable
+                    .values()
+                    .take(1)
+                    .map(|it| format!("backups are failing on {}", it.message));
                 return Ok((current.clone(), failures.collect()));
             }
             let mut notes = access.accept(is_current, purpose == Purpose::Schedule { prunes: true })?;
@@ -151,22 +170,36 @@ impl BackupAgent {
             store.put(&marker, Bytes::from_static(b"probe")).await
         };
         let written = timeout_at(deadline, write).await;
-        written.map_err(|_| unavailable(&format!("{uri} did not respond in time")))?.map_err(unusable)?;
+        written
+            .map_err(|_| unavailable(&format!("{uri} did not respond in time")))?
+            .map_err(unusable)?;
         let access = self.check_access(uri, &marker, deadline).await;
         let cannot_delete = match timeout_at(deadline, store.delete(&marker)).await {
             Ok(Ok(()) | Err(objects::Error::Unavailable(_))) | Err(_) => None,
             Ok(Err(error)) => Some(error),
         };
-        Ok(Access { cannot_delete, ..access })
+        Ok(Access {
+            cannot_delete,
+            ..access
+        })
     }
 
     /// Checks which members can use a destination, and see the object `marker` in it unless that is empty.
     pub async fn check_access(&self, uri: &str, marker: &str, deadline: Instant) -> Access {
-        let probe = call::Kind::Probe(Probe { uri: uri.to_string(), marker: marker.to_string() });
+        let probe = call::Kind::Probe(Probe {
+            uri: uri.to_string(),
+            marker: marker.to_string(),
+        });
         let Responses { by_node, silent } =
             ask_members(self.members(), |node| self.ask(node, probe.clone(), deadline)).await;
-        let able = by_node.into_iter().map(|(node, reply)| (node, reply.report.unwrap_or_default())).collect();
-        let mut access = Access { able, ..Access::default() };
+        let able = by_node
+            .into_iter()
+            .map(|(node, reply)| (node, reply.report.unwrap_or_default()))
+            .collect();
+        let mut access = Access {
+            able,
+            ..Access::default()
+        };
         for (node, rejection) in silent {
             if rejection.code == reply::code::UNAVAILABLE && node != self.ctx.me {
                 access.silent.push(rejection.message);
@@ -181,7 +214,12 @@ impl BackupAgent {
 impl Access {
     /// Returns notes for the operator, or the reason to reject the destination.
     fn accept(&self, is_current: bool, prunes: bool) -> Result<Vec<String>> {
-        if let Some(rejection) = self.unable.values().next().filter(|_| !is_current || self.is_outnumbered()) {
+        if let Some(rejection) = self
+            .unable
+            .values()
+            .next()
+            .filter(|_| !is_current || self.is_outnumbered())
+        {
             return Err(rejection.clone());
         }
         if let Some(error) = self.cannot_delete.as_ref().filter(|_| prunes) {
@@ -189,8 +227,14 @@ impl Access {
                 "--keep needs permission to delete: {error}. Pass --force if the store only locks new objects"
             )));
         }
-        let silent = self.silent.iter().map(|reason| format!("the destination was not checked from {reason}"));
-        let unable = self.unable.values().map(|it| format!("other replicas upload in place of {}", it.message));
+        let silent = self
+            .silent
+            .iter()
+            .map(|reason| format!("the destination was not checked from {reason}"));
+        let unable = self
+            .unable
+            .values()
+            .map(|it| format!("other replicas upload in place of {}", it.message));
         let kept = self.cannot_delete.iter().map(|_| {
             "the nodes may not delete new objects from the destination, so small test objects remain there".to_string()
         });

@@ -31,25 +31,52 @@ impl BackupAgent {
     /// acknowledge no write after the last point.
     pub async fn flush(&self, ending: &[GroupStatus]) {
         let (view, deadline) = (self.ctx.meta.view(), Instant::now() + FLUSH_TIMEOUT);
-        let has_base = view.backup.progress.as_ref().is_some_and(|progress| progress.base.is_some());
+        let has_base = view
+            .backup
+            .progress
+            .as_ref()
+            .is_some_and(|progress| progress.base.is_some());
         if !(is_continuous(&view.backup) && has_base) {
             return;
         }
-        let pauses = ending.iter().flat_map(|shard| &shard.voters).collect::<BTreeSet<_>>().into_iter().map(|voter| {
-            let group_ids = ending.iter().map(|shard| shard.group_id).collect();
-            let pause = CloseGates { group_ids, is_last: true, ..CloseGates::default() };
-            self.ask(*voter, call::Kind::CloseGates(pause), Instant::now() + PAUSE_CALL_TIMEOUT)
-        });
+        let pauses = ending
+            .iter()
+            .flat_map(|shard| &shard.voters)
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .map(|voter| {
+                let group_ids = ending.iter().map(|shard| shard.group_id).collect();
+                let pause = CloseGates {
+                    group_ids,
+                    is_last: true,
+                    ..CloseGates::default()
+                };
+                self.ask(
+                    *voter,
+                    call::Kind::CloseGates(pause),
+                    Instant::now() + PAUSE_CALL_TIMEOUT,
+                )
+            });
         join_all(pauses).await;
         let flush = || {
-            let coordinator = self.ctx.meta.group().leadership().borrow().leader.unwrap_or(self.ctx.me);
+            let coordinator = self
+                .ctx
+                .meta
+                .group()
+                .leadership()
+                .borrow()
+                .leader
+                .unwrap_or(self.ctx.me);
             self.ask(coordinator, call::Kind::Flush(Flush {}), deadline)
         };
         match RETRY.begin().until(deadline).run(flush, reply::is_unavailable).await {
             Ok(_) => tracing::info!("last restore point stored"),
             Err(rejection) => {
                 let reason = rejection.message;
-                tracing::warn!(reason, "last restore point not stored; the backup may lack recent writes");
+                tracing::warn!(
+                    reason,
+                    "last restore point not stored; the backup may lack recent writes"
+                );
             }
         }
     }

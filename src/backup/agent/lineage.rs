@@ -50,7 +50,12 @@ impl BackupAgent {
             let view = self.ctx.meta.view();
             let restore = view.cluster.restore.as_ref().filter(|restore| !restore.is_clone);
             let mut uris = BTreeSet::from_iter(takeover_targets(&view.backup).map(|target| &target.uri));
-            uris.extend(view.backup.source_uris.iter().chain(restore.map(|restore| &restore.source_backup_uri)));
+            uris.extend(
+                view.backup
+                    .source_uris
+                    .iter()
+                    .chain(restore.map(|restore| &restore.source_backup_uri)),
+            );
             uris.retain(|uri| !uri.is_empty());
             let mut ids = BTreeSet::from([view.cluster.cluster_id.clone()]);
             ids.extend(restore.map(|restore| restore.source_cluster_id.clone()));
@@ -62,7 +67,11 @@ impl BackupAgent {
     /// Deletes records, as far as their stores allow that within 10 s.
     pub fn delete_takeovers<'a>(&'a self, records: Vec<&'a ListedTakeover>) -> BoxFuture<'a, ()> {
         let deletions = join_all(records.into_iter().map(|record| async move {
-            in_time(self.repository_of(&record.replaced_id, &record.uri)?.delete_takeover(&record.name)).await
+            in_time(
+                self.repository_of(&record.replaced_id, &record.uri)?
+                    .delete_takeover(&record.name),
+            )
+            .await
         }));
         Box::pin(async move { drop(deletions.await) })
     }
@@ -78,7 +87,9 @@ impl Lineage {
         while !ids.is_empty() {
             if listed.len() + ids.len() > CLUSTERS_MAX {
                 let reason = format!("the search for takeover records is limited to {CLUSTERS_MAX} clusters");
-                lineage.failures.extend(uris.into_iter().map(|uri| (uri.clone(), reason.clone())));
+                lineage
+                    .failures
+                    .extend(uris.into_iter().map(|uri| (uri.clone(), reason.clone())));
                 break;
             }
             let places = Vec::from_iter(ids.iter().flat_map(|id| uris.iter().map(move |uri| (id, *uri))));
@@ -91,14 +102,24 @@ impl Lineage {
             }
             uris.retain(|uri| !lineage.failures.contains_key(*uri));
             listed.append(&mut ids);
-            ids.extend(lineage.successors().into_iter().filter(|id| !listed.contains(*id)).map(str::to_owned));
+            ids.extend(
+                lineage
+                    .successors()
+                    .into_iter()
+                    .filter(|id| !listed.contains(*id))
+                    .map(str::to_owned),
+            );
         }
         lineage
     }
 
     /// Adds the records that the store at `uri` has for one cluster.
     fn add(&mut self, replaced_id: &str, uri: &str, names: Vec<TakeoverRef>) {
-        let listed = |name| ListedTakeover { replaced_id: replaced_id.to_owned(), name, uri: uri.to_owned() };
+        let listed = |name| ListedTakeover {
+            replaced_id: replaced_id.to_owned(),
+            name,
+            uri: uri.to_owned(),
+        };
         self.records.extend(names.into_iter().map(listed));
     }
 
@@ -112,17 +133,26 @@ impl Lineage {
 
     /// Returns the records that a cluster has written.
     pub fn written_by(&self, id: &str) -> Vec<&ListedTakeover> {
-        self.records.iter().filter(|record| record.name.successor_id == id).collect()
+        self.records
+            .iter()
+            .filter(|record| record.name.successor_id == id)
+            .collect()
     }
 
     /// Returns the ids of the clusters that have written records.
     pub fn successors(&self) -> BTreeSet<&str> {
-        self.records.iter().map(|record| record.name.successor_id.as_str()).collect()
+        self.records
+            .iter()
+            .map(|record| record.name.successor_id.as_str())
+            .collect()
     }
 
     /// Returns the ids of the successors that have not been replaced in turn. There should be at most one.
     pub fn current(&self) -> BTreeSet<&str> {
-        self.successors().into_iter().filter(|id| self.replaced_by(id).is_none()).collect()
+        self.successors()
+            .into_iter()
+            .filter(|id| self.replaced_by(id).is_none())
+            .collect()
     }
 
     /// Returns the id of the successor in the newest record that stops this cluster.
@@ -138,7 +168,9 @@ impl Lineage {
         if let Some(reason) = self.failures.values().next() {
             return Err(unavailable(reason));
         }
-        let Some(name) = self.record_against(source.cluster_id()) else { return Ok(None) };
+        let Some(name) = self.record_against(source.cluster_id()) else {
+            return Ok(None);
+        };
         let record = in_time(source.read_takeover(name)).await?;
         let running = self.current().into_iter().find(|id| *id != source.cluster_id());
         Ok(Some(running.map_or(record.successor_id, str::to_owned)))
@@ -147,9 +179,14 @@ impl Lineage {
     fn record_against(&self, id: &str) -> Option<&TakeoverRef> {
         // A store that forbids deletions keeps the records that were undone. Their ids begin with their time.
         let own = self.written_by(id);
-        let is_undone =
-            |it: &TakeoverRef| own.iter().any(|own| own.replaced_id == it.successor_id && own.name.id > it.id);
-        let in_force = self.records.iter().filter(|record| record.replaced_id == id && !is_undone(&record.name));
+        let is_undone = |it: &TakeoverRef| {
+            own.iter()
+                .any(|own| own.replaced_id == it.successor_id && own.name.id > it.id)
+        };
+        let in_force = self
+            .records
+            .iter()
+            .filter(|record| record.replaced_id == id && !is_undone(&record.name));
         in_force.map(|record| &record.name).max_by_key(|name| &name.id)
     }
 }

@@ -156,14 +156,28 @@ impl BackupAgent {
     /// # Errors
     /// `FAILED_PRECONDITION` if this node lacks the target's key, or cannot open the store.
     pub fn repository(&self, target: &Target) -> Result<Repository> {
-        let BackupContext { meta, keys, tasks, entropy, .. } = &self.ctx;
+        let BackupContext {
+            meta,
+            keys,
+            tasks,
+            entropy,
+            ..
+        } = &self.ctx;
         let key_id = &target.key_id;
         let keys = keys.as_ref().and_then(|keys| keys.encrypting_with(key_id));
         if keys.is_none() && !key_id.is_empty() {
-            return Err(reply::failed_precondition(format!("its --backup-key-file lacks the backup key {key_id}")));
+            return Err(reply::failed_precondition(format!(
+                "its --backup-key-file lacks the backup key {key_id}"
+            )));
         }
         let root = self.open_store(&target.uri)?;
-        Ok(Repository::new(&root, &meta.view().cluster.cluster_id, keys, tasks.clone(), Arc::clone(entropy)))
+        Ok(Repository::new(
+            &root,
+            &meta.view().cluster.cluster_id,
+            keys,
+            tasks.clone(),
+            Arc::clone(entropy),
+        ))
     }
 
     /// Opens another cluster's backups, with all of this node's keys.
@@ -171,14 +185,24 @@ impl BackupAgent {
     /// # Errors
     /// `FAILED_PRECONDITION` if the store cannot be opened.
     pub fn repository_of(&self, cluster_id: &str, uri: &str) -> Result<Repository> {
-        let BackupContext { keys, tasks, entropy, .. } = &self.ctx;
-        Ok(Repository::new(&self.open_store(uri)?, cluster_id, keys.clone(), tasks.clone(), Arc::clone(entropy)))
+        let BackupContext {
+            keys, tasks, entropy, ..
+        } = &self.ctx;
+        Ok(Repository::new(
+            &self.open_store(uri)?,
+            cluster_id,
+            keys.clone(),
+            tasks.clone(),
+            Arc::clone(entropy),
+        ))
     }
 
     /// Serves a call from another node.
     pub fn serve(&self, call: Call) -> BoxFuture<'_, response::Kind> {
         Box::pin(async move {
-            let Some(kind) = call.kind else { return response::Kind::Failed(reply::not_understood("backup call")) };
+            let Some(kind) = call.kind else {
+                return response::Kind::Failed(reply::not_understood("backup call"));
+            };
             // Box the future, which would otherwise enlarge that of every peer request.
             match Box::pin(self.handle(kind)).await {
                 Ok(reply) => response::Kind::Backup(Box::new(reply)),
@@ -208,8 +232,20 @@ impl BackupAgent {
 
     fn report(&self) -> NodeReport {
         NodeReport {
-            key_ids: self.ctx.keys.iter().flat_map(Keys::ids).map(|id| id.to_string()).collect(),
-            unshipped_bytes: self.ctx.groups.list().iter().map(|group| self.unshipped_bytes(group)).sum(),
+            key_ids: self
+                .ctx
+                .keys
+                .iter()
+                .flat_map(Keys::ids)
+                .map(|id| id.to_string())
+                .collect(),
+            unshipped_bytes: self
+                .ctx
+                .groups
+                .list()
+                .iter()
+                .map(|group| self.unshipped_bytes(group))
+                .sum(),
             coordinator: self.coordinator.lock().clone(),
         }
     }

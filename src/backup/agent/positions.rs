@@ -20,7 +20,12 @@ impl BackupAgent {
     /// Returns the groups that could be paused now. With `confirm`, each position includes every write that was
     /// acknowledged before the call.
     pub(super) async fn list_led_groups(&self, confirm: bool) -> Vec<LedGroup> {
-        let led = self.ctx.groups.list().into_iter().filter(|group| group.leadership().borrow().is_local);
+        let led = self
+            .ctx
+            .groups
+            .list()
+            .into_iter()
+            .filter(|group| group.leadership().borrow().is_local);
         let described = led.map(|group| async move {
             if confirm {
                 group.read_barrier().await.ok()?;
@@ -36,31 +41,56 @@ impl BackupAgent {
             groups.for_each(|group| group.pause_proposals(LAST_PAUSE));
             return Ok(());
         }
-        let limit = pause.limit.and_then(|limit| Duration::try_from(limit).ok()).unwrap_or_default().min(PAUSE_MAX);
+        let limit = pause
+            .limit
+            .and_then(|limit| Duration::try_from(limit).ok())
+            .unwrap_or_default()
+            .min(PAUSE_MAX);
         for id in &pause.group_ids {
-            self.replica(*id)?.close_gate(pause.id, limit).map_err(|error| gate_failure(*id, &error))?;
+            self.replica(*id)?
+                .close_gate(pause.id, limit)
+                .map_err(|error| gate_failure(*id, &error))?;
         }
         Ok(())
     }
 
     /// Releases all groups before it waits for anything.
     pub(super) async fn open_gates(&self, release: &OpenGates) -> Result<Vec<LedGroup>> {
-        let groups: Vec<Group> = release.group_ids.iter().filter_map(|id| self.ctx.groups.group(*id)).collect();
+        let groups: Vec<Group> = release
+            .group_ids
+            .iter()
+            .filter_map(|id| self.ctx.groups.group(*id))
+            .collect();
         if let Some(pause) = groups.iter().filter_map(|group| group.open_gate(release.id)).max() {
             metrics::histogram!("backup_pause_seconds").record(pause);
         }
         let pause = release.id;
         let confirmed = groups.into_iter().map(|group| async move {
             let position = group.gated_position(pause).await;
-            position.map(|position| self.describe_group(&group, position)).map_err(|e| gate_failure(group.id(), &e))
+            position
+                .map(|position| self.describe_group(&group, position))
+                .map_err(|e| gate_failure(group.id(), &e))
         });
         try_join_all(confirmed).await
     }
 
     fn describe_group(&self, group: &Group, position: Position) -> LedGroup {
-        let Position { term, index, cursor, extent } = position;
-        let position = Some(GroupPosition { extent: Some(extent), index, cursor: Some(cursor) });
-        LedGroup { position, term, unshipped_bytes: self.unshipped_bytes(group) }
+        let Position {
+            term,
+            index,
+            cursor,
+            extent,
+        } = position;
+        let position = Some(GroupPosition {
+            extent: Some(extent),
+            index,
+            cursor: Some(cursor),
+        });
+        LedGroup {
+            position,
+            term,
+            unshipped_bytes: self.unshipped_bytes(group),
+        }
     }
 }
 

@@ -24,7 +24,12 @@ impl BackupAgent {
     pub async fn keep_unshipped_entries(self: Arc<Self>) {
         let mut view = self.ctx.meta.watch();
         loop {
-            let is_keeping = view.borrow_and_update().backup.progress.as_ref().is_some_and(|it| !it.shipped.is_empty());
+            let is_keeping = view
+                .borrow_and_update()
+                .backup
+                .progress
+                .as_ref()
+                .is_some_and(|it| !it.shipped.is_empty());
             self.update_retention();
             if is_keeping {
                 tick(CHECK_INTERVAL).await;
@@ -36,7 +41,8 @@ impl BackupAgent {
 
     /// Returns the size of the replica's entries that the backup still needs.
     pub(super) fn unshipped_bytes(&self, group: &Group) -> u64 {
-        self.shipped_index(group).map_or(0, |index| group.entry_bytes_after(index))
+        self.shipped_index(group)
+            .map_or(0, |index| group.entry_bytes_after(index))
     }
 
     fn update_retention(&self) {

@@ -28,7 +28,11 @@ impl BackupAgent {
     /// Returns the state of backups as this node sees it. It needs no quorum, and takes at most a second.
     pub async fn status(&self) -> BackupStatusResponse {
         let state = (*self.ctx.meta.view().backup).clone();
-        let nodes = if state.target.is_some() { self.reports().await } else { BTreeMap::new() };
+        let nodes = if state.target.is_some() {
+            self.reports().await
+        } else {
+            BTreeMap::new()
+        };
         let now = self.ctx.clock.wall();
         let mut warnings = warnings(&state, &nodes, self.settings(), now);
         let inherited = state.inherited.as_ref().filter(|_| !self.ctx.meta.view().is_held());
@@ -40,7 +44,12 @@ impl BackupAgent {
             )
         }));
         warnings.extend(self.takeover_warnings(&state));
-        BackupStatusResponse { state: Some(state), nodes, warnings, now: Some(timestamp(now)) }
+        BackupStatusResponse {
+            state: Some(state),
+            nodes,
+            warnings,
+            now: Some(timestamp(now)),
+        }
     }
 
     /// Returns the id of the key with which all members would encrypt, if they all respond and have the same one.
@@ -58,8 +67,15 @@ impl BackupAgent {
 
     async fn reports(&self) -> BTreeMap<u64, NodeReport> {
         let deadline = Instant::now() + REPORT_TIMEOUT;
-        let replies = ask_members(self.members(), |node| self.ask(node, call::Kind::Describe(Describe {}), deadline));
-        replies.await.by_node.into_iter().filter_map(|(node, reply)| Some((node, reply.report?))).collect()
+        let replies = ask_members(self.members(), |node| {
+            self.ask(node, call::Kind::Describe(Describe {}), deadline)
+        });
+        replies
+            .await
+            .by_node
+            .into_iter()
+            .filter_map(|(node, reply)| Some((node, reply.report?)))
+            .collect()
     }
 }
 
@@ -70,10 +86,19 @@ pub fn current_as_of(state: &State, nodes: &BTreeMap<u64, NodeReport>) -> Option
 
 /// Returns the first and last time of each period with usable restore points, oldest first.
 pub fn restorable(state: &State, nodes: &BTreeMap<u64, NodeReport>) -> Vec<(UnixNanos, UnixNanos)> {
-    let saved = state.progress.as_ref().and_then(|progress| progress.point.as_ref()?.time);
-    let reported = nodes.values().filter_map(|report| report.coordinator.as_ref()?.current_as_of);
+    let saved = state
+        .progress
+        .as_ref()
+        .and_then(|progress| progress.point.as_ref()?.time);
+    let reported = nodes
+        .values()
+        .filter_map(|report| report.coordinator.as_ref()?.current_as_of);
     let stored_until = reported.chain(saved).map(|time| nanos(&time)).max();
-    state.progress.as_ref().map(|progress| restorable_periods(progress, stored_until)).unwrap_or_default()
+    state
+        .progress
+        .as_ref()
+        .map(|progress| restorable_periods(progress, stored_until))
+        .unwrap_or_default()
 }
 
 /// Describes the damage that affects the newest restore point, or that was found in the last day.
@@ -86,9 +111,17 @@ pub fn damage_warnings(state: &State, now: UnixNanos) -> Vec<String> {
             None if state.schedule.is_some() => "The cluster is storing a new base",
             None => "Run `bristlecone backup run`",
         };
-        Some(format!("backup damaged: points of base {} cannot be restored: {}. {outlook}", damage.base_id, gap.reason))
+        Some(format!(
+            "backup damaged: points of base {} cannot be restored: {}. {outlook}",
+            damage.base_id, gap.reason
+        ))
     };
-    state.progress.iter().flat_map(|progress| &progress.damage).filter_map(describe).collect()
+    state
+        .progress
+        .iter()
+        .flat_map(|progress| &progress.damage)
+        .filter_map(describe)
+        .collect()
 }
 
 /// Describes the restore point of another copy of this cluster, if one was found in the last day.
@@ -106,10 +139,17 @@ pub fn foreign_point_warning(state: &State, now: UnixNanos) -> Option<String> {
 /// Describes how verification is behind its schedule, if it is.
 pub fn verification_overdue(state: &State, now: UnixNanos) -> Option<String> {
     let progress = state.progress.as_ref()?;
-    let finished = progress.verification.as_ref().and_then(|verification| verification.finished);
+    let finished = progress
+        .verification
+        .as_ref()
+        .and_then(|verification| verification.finished);
     let (since, interval) = (nanos(&finished.or(progress.oldest)?), verify_interval(state));
-    (now.saturating_sub(since) > interval.saturating_add(interval.max(VERIFICATION_GRACE_MIN)))
-        .then(|| format!("backup unverified: no verification has finished since {}", format_time(since)))
+    (now.saturating_sub(since) > interval.saturating_add(interval.max(VERIFICATION_GRACE_MIN))).then(|| {
+        format!(
+            "backup unverified: no verification has finished since {}",
+            format_time(since)
+        )
+    })
 }
 
 /// Describes how the backups are behind their schedule, if they are. The newest restore point has all writes up to
@@ -123,12 +163,26 @@ pub fn overdue(
     let schedule = state.schedule?;
     let Some(current_as_of) = current_as_of else {
         let since = nanos(state.configured.as_ref()?);
-        let text = || format!("backup overdue: nothing can be restored; the schedule is from {}", format_time(since));
+        let text = || {
+            format!(
+                "backup overdue: nothing can be restored; the schedule is from {}",
+                format_time(since)
+            )
+        };
         return (now.saturating_sub(since) > FIRST_BACKUP_GRACE).then(text);
     };
-    let interval = if schedule.continuous { point_interval(settings) } else { duration_nanos(schedule.every.as_ref()) };
+    let interval = if schedule.continuous {
+        point_interval(settings)
+    } else {
+        duration_nanos(schedule.every.as_ref())
+    };
     let allowed = interval.saturating_add((interval / 2).max(MINUTE));
-    let text = || format!("backup overdue: the newest restore point is from {}", format_time(current_as_of));
+    let text = || {
+        format!(
+            "backup overdue: the newest restore point is from {}",
+            format_time(current_as_of)
+        )
+    };
     (now.saturating_sub(current_as_of) > allowed).then(text)
 }
 
@@ -158,10 +212,16 @@ fn warnings(state: &State, nodes: &BTreeMap<u64, NodeReport>, settings: BackupSe
         // A shorter failure, such as one during an election, has not cost a restore point yet.
         if now.saturating_sub(since) > point_interval(settings).saturating_mul(2) {
             let (step, reason) = (&failure.step, &failure.reason);
-            warnings.push(format!("backup failing: {step} has failed since {}: {reason}", format_time(since)));
+            warnings.push(format!(
+                "backup failing: {step} has failed since {}: {reason}",
+                format_time(since)
+            ));
         }
     }
-    if let Some(gap) = progress.and_then(|progress| progress.gap.as_ref()).filter(|gap| gap.until.is_none()) {
+    if let Some(gap) = progress
+        .and_then(|progress| progress.gap.as_ref())
+        .filter(|gap| gap.until.is_none())
+    {
         warnings.push(format!(
             "backup gap: there are no restore points after {} until a new base is stored, because {}",
             format_time(gap.from.as_ref().map_or(0, nanos)),
@@ -171,7 +231,11 @@ fn warnings(state: &State, nodes: &BTreeMap<u64, NodeReport>, settings: BackupSe
     if nodes.values().any(|report| current_key(report) != target.key_id) {
         warnings.push(format!(
             "backup keys differ: backups use {}, but {}; start all nodes with the same --backup-key-file",
-            if target.key_id.is_empty() { "no key" } else { &target.key_id },
+            if target.key_id.is_empty() {
+                "no key"
+            } else {
+                &target.key_id
+            },
             describe_keys(nodes)
         ));
     }
@@ -192,34 +256,69 @@ mod tests {
     #[test]
     fn a_backup_is_overdue_after_its_interval_and_a_margin() {
         let is_overdue = |continuous, point: Option<i64>, minutes: i64| {
-            let schedule = Some(Schedule { every: Some(duration(600 * MINUTE)), continuous, ..Schedule::default() });
-            let state = State { schedule, configured: Some(timestamp(0)), ..State::default() };
+            let schedule = Some(Schedule {
+                every: Some(duration(600 * MINUTE)),
+                continuous,
+                ..Schedule::default()
+            });
+            let state = State {
+                schedule,
+                configured: Some(timestamp(0)),
+                ..State::default()
+            };
             overdue(&state, point, BackupSettings::default(), minutes * MINUTE).is_some()
         };
         assert!(!is_overdue(true, Some(0), 1) && is_overdue(true, Some(0), 2));
         assert!(!is_overdue(false, Some(0), 900) && is_overdue(false, Some(0), 901));
         assert!(!is_overdue(true, None, 60) && is_overdue(true, None, 61));
-        assert_eq!(overdue(&State::default(), Some(0), BackupSettings::default(), i64::MAX), None);
+        assert_eq!(
+            overdue(&State::default(), Some(0), BackupSettings::default(), i64::MAX),
+            None
+        );
     }
 
     #[test]
     fn damage_is_left_out_of_the_restorable_times_and_its_warning_ends_after_a_day() {
         let state = |from: Option<i64>, until: Option<i64>| {
-            let gap = Some(Gap { from: from.map(timestamp), until: until.map(timestamp), reason: String::new() });
+            let gap = Some(Gap {
+                from: from.map(timestamp),
+                until: until.map(timestamp),
+                reason: String::new(),
+            });
             let progress = Progress {
                 oldest: Some(timestamp(10)),
-                point: Some(PointSummary { time: Some(timestamp(90)), ..PointSummary::default() }),
-                damage: vec![Damage { gap, found: Some(timestamp(0)), ..Damage::default() }],
+                point: Some(PointSummary {
+                    time: Some(timestamp(90)),
+                    ..PointSummary::default()
+                }),
+                damage: vec![Damage {
+                    gap,
+                    found: Some(timestamp(0)),
+                    ..Damage::default()
+                }],
                 ..Progress::default()
             };
-            State { progress: Some(progress), ..State::default() }
+            State {
+                progress: Some(progress),
+                ..State::default()
+            }
         };
         let periods = |from, until| restorable(&state(from, until), &BTreeMap::new());
         assert_eq!(periods(Some(20), Some(50)), [(10, 20), (50, 90)]);
-        assert_eq!([periods(Some(20), None), periods(None, Some(50))], [[(10, 20)], [(50, 90)]]);
+        assert_eq!(
+            [periods(Some(20), None), periods(None, Some(50))],
+            [[(10, 20)], [(50, 90)]]
+        );
         assert_eq!(periods(None, None), []);
         let warnings = |until, now| damage_warnings(&state(None, until), now).len();
-        assert_eq!([warnings(Some(50), 0), warnings(Some(50), i64::MAX), warnings(None, i64::MAX)], [1, 0, 1]);
+        assert_eq!(
+            [
+                warnings(Some(50), 0),
+                warnings(Some(50), i64::MAX),
+                warnings(None, i64::MAX)
+            ],
+            [1, 0, 1]
+        );
         let is_overdue = |hours: i64| verification_overdue(&state(None, None), hours * 60 * MINUTE).is_some();
         assert!(!is_overdue(47) && is_overdue(49));
     }

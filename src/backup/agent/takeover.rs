@@ -40,7 +40,10 @@ impl BackupAgent {
     pub fn check_takeovers(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let view = self.ctx.meta.view();
-            join_all(backup::takeover_targets(&view.backup).map(|it| self.check_target(it))).await.into_iter().collect()
+            join_all(backup::takeover_targets(&view.backup).map(|it| self.check_target(it)))
+                .await
+                .into_iter()
+                .collect()
         })
     }
 
@@ -115,13 +118,19 @@ impl BackupAgent {
         loop {
             let failure = self.check_target(target).await.err();
             let was_failing = match &failure {
-                Some(failure) => {
-                    self.failed_checks.lock().insert(target.uri.clone(), failure.message.clone()).is_some()
-                }
+                Some(failure) => self
+                    .failed_checks
+                    .lock()
+                    .insert(target.uri.clone(), failure.message.clone())
+                    .is_some(),
                 None => self.failed_checks.lock().remove(&target.uri).is_some(),
             };
             if let Some(reason) = failure.map(|failure| failure.message).filter(|_| !was_failing) {
-                tracing::warn!(uri = target.uri, reason, "cannot look for a takeover record; will retry");
+                tracing::warn!(
+                    uri = target.uri,
+                    reason,
+                    "cannot look for a takeover record; will retry"
+                );
             }
             metrics::gauge!("takeover_check_failing").set(u8::from(!self.failed_checks.lock().is_empty()));
             tick(self.takeover_interval()).await;
@@ -129,7 +138,9 @@ impl BackupAgent {
     }
 
     async fn check_target(&self, target: &Target) -> Result<()> {
-        let (view, found) = (self.ctx.meta.view(), |takeover| self.ctx.observer.add_takeover(takeover));
+        let (view, found) = (self.ctx.meta.view(), |takeover| {
+            self.ctx.observer.add_takeover(takeover)
+        });
         in_time(self.repository(target)?.find_takeovers(&view.takeovers, found)).await
     }
 
@@ -148,7 +159,11 @@ impl BackupAgent {
     /// Every node tries, because the store may be open to only some. The first attempt is that of `cluster resume`.
     async fn keep_writing(&self) {
         let mut view = self.ctx.meta.watch();
-        while view.wait_for(|view| !view.backup.unwritten_takeovers.is_empty() && !view.is_held()).await.is_ok() {
+        while view
+            .wait_for(|view| !view.backup.unwritten_takeovers.is_empty() && !view.is_held())
+            .await
+            .is_ok()
+        {
             sleep(self.takeover_interval()).await;
             let mut failures = BTreeMap::new();
             for takeover in self.ctx.meta.view().backup.unwritten_takeovers.clone() {
@@ -167,13 +182,21 @@ impl BackupAgent {
     /// so the takeover then stays unfinished, which raises an alert.
     async fn finish_takeover(&self, takeover: &UnwrittenTakeover) -> Result<()> {
         let (record, mut lineage) = (takeover.record.clone().unwrap_or_default(), self.lineage().await);
-        if lineage.records.iter().any(|listed| listed.name.id == record.id && listed.uri == takeover.uri) {
+        if lineage
+            .records
+            .iter()
+            .any(|listed| listed.name.id == record.id && listed.uri == takeover.uri)
+        {
             self.watch_store(takeover.uri.clone()).await?;
         } else {
             self.write_takeover(takeover).await?;
             lineage = self.lineage().await;
         }
-        if let Some(rival) = lineage.current().into_iter().find(|id| *id != self.ctx.meta.view().cluster.cluster_id) {
+        if let Some(rival) = lineage
+            .current()
+            .into_iter()
+            .find(|id| *id != self.ctx.meta.view().cluster.cluster_id)
+        {
             return Err(unavailable(&format!(
                 "cluster {rival} has taken over too. On the one that you keep, run `bristlecone cluster resume --force \
                  --take-over` with the id of the other"
@@ -194,16 +217,25 @@ impl BackupAgent {
     }
 
     async fn change(&self, change: change::Kind) -> Result<()> {
-        self.ctx.meta.call(backup::call(change), Instant::now() + STORE_TIMEOUT).await.map(drop)
+        self.ctx
+            .meta
+            .call(backup::call(change), Instant::now() + STORE_TIMEOUT)
+            .await
+            .map(drop)
     }
 }
 
 /// Returns the id of the replaced cluster, and the URI.
 fn place_of(takeover: &UnwrittenTakeover) -> (String, String) {
-    (takeover.record.clone().unwrap_or_default().cluster_id, takeover.uri.clone())
+    (
+        takeover.record.clone().unwrap_or_default().cluster_id,
+        takeover.uri.clone(),
+    )
 }
 
 pub(super) async fn in_time<T>(work: impl Future<Output = std::result::Result<T, Error>>) -> Result<T> {
-    let outcome = timeout(STORE_TIMEOUT, work).await.map_err(|_| unavailable("the store did not respond in time"))?;
+    let outcome = timeout(STORE_TIMEOUT, work)
+        .await
+        .map_err(|_| unavailable("the store did not respond in time"))?;
     outcome.map_err(|error| unavailable(&error.to_string()))
 }

@@ -56,7 +56,11 @@ impl Limits {
     /// Returns the size of the next chunk at `rate` bytes per second, where 0 means no limit.
     fn chunk_bytes_at(&self, rate: u64) -> usize {
         let share = usize::try_from(rate / CHUNKS_PER_SECOND_MIN).unwrap_or(usize::MAX);
-        if rate == 0 { self.chunk_bytes } else { share.max(CHUNK_BYTES_MIN).min(self.chunk_bytes) }
+        if rate == 0 {
+            self.chunk_bytes
+        } else {
+            share.max(CHUNK_BYTES_MIN).min(self.chunk_bytes)
+        }
     }
 
     /// Postpones later chunks by the time that `bytes`, whose read began at `began`, take at `rate`.
@@ -72,32 +76,85 @@ impl BackupAgent {
     /// Returns the limits for reading backups back on this node, and the charge for the memory that they allow.
     pub fn read_limits(&self) -> (ReadLimits, Charge) {
         let (fetched_bytes, bytes_per_second) = (self.limits.chunk_bytes, self.settings().verify_bytes_per_second);
-        let charge = self.ctx.memory.responses.charge(Tenant::NONE, fetched_bytes * (1 + COPIES));
-        (ReadLimits { fetched_bytes, decoded_objects: 1, bytes_per_second }, charge)
+        let charge = self
+            .ctx
+            .memory
+            .responses
+            .charge(Tenant::NONE, fetched_bytes * (1 + COPIES));
+        (
+            ReadLimits {
+                fetched_bytes,
+                decoded_objects: 1,
+                bytes_per_second,
+            },
+            charge,
+        )
     }
 
     pub(super) async fn ship_log(&self, call: ShipLog) -> Result<ShippedLog> {
-        let ShipLog { target, group_id, after, up_to, writer } = call;
+        let ShipLog {
+            target,
+            group_id,
+            after,
+            up_to,
+            writer,
+        } = call;
         let (repository, group) = (self.repository(&target.unwrap_or_default())?, self.replica(group_id)?);
         let first_index = after.saturating_add(1);
         group.wait_applied(first_index, APPLY_TIMEOUT).await.map_err(failure)?;
         let _permit = self.limits.segments.acquire().await.map_err(failure)?;
-        let entries = group.applied_entries(after, up_to, self.limits.segment_bytes).await.map_err(failure)?;
-        let Some(entries) = entries else { return Ok(ShippedLog { is_purged: true, ..ShippedLog::default() }) };
-        let (last_index, bytes) = (after + entries.len() as u64, entries.iter().map(Bytes::len).sum::<usize>());
+        let entries = group
+            .applied_entries(after, up_to, self.limits.segment_bytes)
+            .await
+            .map_err(failure)?;
+        let Some(entries) = entries else {
+            return Ok(ShippedLog {
+                is_purged: true,
+                ..ShippedLog::default()
+            });
+        };
+        let (last_index, bytes) = (
+            after + entries.len() as u64,
+            entries.iter().map(Bytes::len).sum::<usize>(),
+        );
         let _charge = self.ctx.memory.responses.charge(Tenant::NONE, bytes * COPIES);
-        let stored_bytes =
-            repository.put_log(LogSegment { group_id, first_index, entries }, writer).await.map_err(failure)?;
+        let stored_bytes = repository
+            .put_log(
+                LogSegment {
+                    group_id,
+                    first_index,
+                    entries,
+                },
+                writer,
+            )
+            .await
+            .map_err(failure)?;
         counter!("backup_stored_bytes", "kind" => "log").increment(stored_bytes);
-        Ok(ShippedLog { is_purged: false, last_index, entry_bytes: bytes as u64, stored_bytes })
+        Ok(ShippedLog {
+            is_purged: false,
+            last_index,
+            entry_bytes: bytes as u64,
+            stored_bytes,
+        })
     }
 
     pub(super) async fn copy_chunk(&self, call: CopyChunk) -> Result<CopiedChunk> {
-        let CopyChunk { target, base_id, group_id, progress } = call;
-        let (repository, progress) = (self.repository(&target.unwrap_or_default())?, progress.unwrap_or_default());
+        let CopyChunk {
+            target,
+            base_id,
+            group_id,
+            progress,
+        } = call;
+        let (repository, progress) = (
+            self.repository(&target.unwrap_or_default())?,
+            progress.unwrap_or_default(),
+        );
         // Replay starts after `start`, so no chunk may be older.
         let start = progress.start.unwrap_or_default();
-        self.replica(group_id)?.wait_applied(start.index, APPLY_TIMEOUT).await.map_err(failure)?;
+        self.replica(group_id)?
+            .wait_applied(start.index, APPLY_TIMEOUT)
+            .await
+            .map_err(failure)?;
         let _permit = self.limits.chunks.acquire().await.map_err(failure)?;
         let allowed = *self.limits.next_chunk.lock();
         sleep_until(allowed).await;
@@ -105,7 +162,10 @@ impl BackupAgent {
         let (began, rate) = (Instant::now(), self.settings().base_bytes_per_second);
         let bytes_max = self.limits.chunk_bytes_at(rate);
         let mut charge = self.ctx.memory.responses.charge(Tenant::NONE, bytes_max * COPIES);
-        let cut = self.ctx.store.read(move |store| cut_chunk(&*store.view(), group_id, &progress.next_key, bytes_max));
+        let cut = self
+            .ctx
+            .store
+            .read(move |store| cut_chunk(&*store.view(), group_id, &progress.next_key, bytes_max));
         let cut = cut.await.map_err(|error| match error {
             crate::Error::State(error) => self.ctx.store.read_failed(&error),
             other => failure(other),
@@ -122,7 +182,11 @@ impl BackupAgent {
 
         let chunk = repository.put_chunk(&base_id, cut).await.map_err(failure)?;
         counter!("backup_stored_bytes", "kind" => "base").increment(chunk.stored_bytes);
-        Ok(CopiedChunk { chunk: Some(chunk), row_bytes: bytes as u64, is_last })
+        Ok(CopiedChunk {
+            chunk: Some(chunk),
+            row_bytes: bytes as u64,
+            is_last,
+        })
     }
 }
 

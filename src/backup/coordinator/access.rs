@@ -27,7 +27,11 @@ impl Session<'_> {
     pub(super) async fn watch_access(&self) {
         loop {
             sleep(self.agent.settings().point_interval() * CHECK_INTERVALS).await;
-            let is_failing = self.failures.lock().keys().any(|step| !matches!(step, Step::Cut | Step::Prune));
+            let is_failing = self
+                .failures
+                .lock()
+                .keys()
+                .any(|step| !matches!(step, Step::Cut | Step::Prune));
             let is_needed = is_failing || !self.uploaders.lock().suspected.is_empty();
             if is_needed && self.check_members().await.is_err() {
                 self.hand_over().await;
@@ -60,14 +64,23 @@ impl Session<'_> {
     /// Finds the members that cannot use the store. Fails if that includes this node, or most members.
     pub(super) async fn check_members(&self) -> Attempt {
         self.repository()?;
-        let access = self.agent.probe_members(&self.target.uri, Instant::now() + PROBE_TIMEOUT).await;
+        let access = self
+            .agent
+            .probe_members(&self.target.uri, Instant::now() + PROBE_TIMEOUT)
+            .await;
         let access = access.map_err(|rejection| rejection.message)?;
-        let outcome = access.unable.values().next().map_or(Ok(()), |rejection| Err(rejection.message.clone()));
+        let outcome = access
+            .unable
+            .values()
+            .next()
+            .map_or(Ok(()), |rejection| Err(rejection.message.clone()));
         if access.is_outnumbered() {
             return outcome;
         }
-        *self.uploaders.lock() =
-            Uploaders { suspected: BTreeSet::new(), excluded: access.unable.into_keys().collect() };
+        *self.uploaders.lock() = Uploaders {
+            suspected: BTreeSet::new(),
+            excluded: access.unable.into_keys().collect(),
+        };
         self.note(Step::Access, outcome);
         Ok(())
     }
@@ -75,8 +88,13 @@ impl Session<'_> {
     /// Checks that this node can write a new object and read it back.
     pub(super) async fn check_own_access(&self) -> Attempt {
         self.repository()?;
-        let probe = Probe { uri: self.target.uri.clone(), marker: String::new() };
-        self.ask(self.agent.context().me, call::Kind::Probe(probe), PROBE_TIMEOUT).await.map(drop)
+        let probe = Probe {
+            uri: self.target.uri.clone(),
+            marker: String::new(),
+        };
+        self.ask(self.agent.context().me, call::Kind::Probe(probe), PROBE_TIMEOUT)
+            .await
+            .map(drop)
     }
 
     /// Returns at least one replica. The leader comes first, unless it is suspected.
@@ -89,7 +107,9 @@ impl Session<'_> {
         nodes.retain(|node| !uploaders.excluded.contains(node));
         nodes.sort_by_key(|node| uploaders.suspected.contains(node));
         if nodes.is_empty() {
-            return Err(format!("node {leader} cannot use the store, and no other replica can upload in its place"));
+            return Err(format!(
+                "node {leader} cannot use the store, and no other replica can upload in its place"
+            ));
         }
         Ok(nodes)
     }
@@ -98,14 +118,25 @@ impl Session<'_> {
     async fn hand_over(&self) {
         let (ctx, key_id) = (self.agent.context(), &self.target.key_id);
         let has_key = |report: &NodeReport| key_id.is_empty() || report.key_ids.contains(key_id);
-        let mut able = self.agent.check_access(&self.target.uri, "", Instant::now() + PROBE_TIMEOUT).await.able;
+        let mut able = self
+            .agent
+            .check_access(&self.target.uri, "", Instant::now() + PROBE_TIMEOUT)
+            .await
+            .able;
         let (group, voters) = (ctx.meta.group(), ctx.meta.group().status().voters);
         able.retain(|node, report| has_key(report) && voters.contains(node));
         // The choice is random, because a node that declines leadership may hand it back.
         let chosen = able.keys().nth(ctx.entropy.next() as usize % able.len().max(1));
-        let Some(&node) = chosen.filter(|_| !able.contains_key(&ctx.me)) else { return };
-        let Err(reason) = self.check_own_access().await else { return };
-        tracing::warn!(reason, "this node cannot store backups; transferring the leadership of the metadata");
+        let Some(&node) = chosen.filter(|_| !able.contains_key(&ctx.me)) else {
+            return;
+        };
+        let Err(reason) = self.check_own_access().await else {
+            return;
+        };
+        tracing::warn!(
+            reason,
+            "this node cannot store backups; transferring the leadership of the metadata"
+        );
         if let Err(error) = group.transfer_leader(node).await {
             tracing::info!(node, %error, "leadership transfer failed; will retry");
         }

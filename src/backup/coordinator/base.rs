@@ -16,7 +16,9 @@ impl Session<'_> {
     pub(super) async fn upload_bases(&self) {
         loop {
             self.until(Catalog::is_uploading).await;
-            let Some(upload) = self.read(|catalog| catalog.progress().upload.clone()) else { continue };
+            let Some(upload) = self.read(|catalog| catalog.progress().upload.clone()) else {
+                continue;
+            };
             tokio::select! {
                 biased;
                 () = self.until(|catalog| catalog.upload(&upload.id).is_none()) => {}
@@ -32,7 +34,9 @@ impl Session<'_> {
             retries.pause().await;
         }
         let groups: Vec<u64> = upload.groups.keys().copied().collect();
-        stream::iter(groups).for_each_concurrent(CONCURRENT_GROUPS, |group| self.copy_group(&upload.id, group)).await;
+        stream::iter(groups)
+            .for_each_concurrent(CONCURRENT_GROUPS, |group| self.copy_group(&upload.id, group))
+            .await;
         // The manifest is built from the saved chunks, which include those of earlier coordinators.
         self.until_state(|state| is_copied(state, &upload.id)).await;
         while self.read(Catalog::is_uploading) {
@@ -46,7 +50,14 @@ impl Session<'_> {
         let progress = || self.read(|catalog| catalog.upload(base_id)?.groups.get(&group_id).cloned());
         while let Some(progress) = progress().filter(|progress| !progress.is_complete) {
             let (target, progress) = (Some(self.target.clone()), Some(progress));
-            let outcome = self.copy_chunk(CopyChunk { target, base_id: base_id.to_string(), group_id, progress }).await;
+            let outcome = self
+                .copy_chunk(CopyChunk {
+                    target,
+                    base_id: base_id.to_string(),
+                    group_id,
+                    progress,
+                })
+                .await;
             self.note_upload(Step::Base, outcome).await;
         }
     }
@@ -64,10 +75,17 @@ impl Session<'_> {
         let chunks = self.agent.context().store.read(saved_chunks).await;
         let mut chunks = chunks.map_err(|error| format!("cannot read the list of chunks: {error:#}"))?;
         let groups = (upload.groups.iter())
-            .map(|(id, group)| GroupBase { start: group.start, chunks: chunks.remove(id).unwrap_or_default() })
+            .map(|(id, group)| GroupBase {
+                start: group.start,
+                chunks: chunks.remove(id).unwrap_or_default(),
+            })
             .collect();
-        let base =
-            Base { id: upload.id.clone(), started: upload.started, finished: Some(timestamp(self.now())), groups };
+        let base = Base {
+            id: upload.id.clone(),
+            started: upload.started,
+            finished: Some(timestamp(self.now())),
+            groups,
+        };
         let repository = self.repository()?;
         let manifest_id = repository.put_base(&base).await.map_err(|error| error.to_string())?;
         self.update(|catalog| catalog.finish_upload(&upload.id, manifest_id, &self.state(), self.now()));

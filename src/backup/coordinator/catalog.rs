@@ -97,7 +97,11 @@ struct NewestCut {
 impl Catalog {
     pub fn new(progress: Progress) -> Self {
         let current_as_of = progress.point.as_ref().and_then(|point| point.time.as_ref()).map(nanos);
-        Self { progress, current_as_of, ..Self::default() }
+        Self {
+            progress,
+            current_as_of,
+            ..Self::default()
+        }
     }
 
     pub fn progress(&self) -> &Progress {
@@ -198,7 +202,9 @@ impl Catalog {
     pub fn is_log_useless(&self, state: &State, unshipped_bytes: u64, now: UnixNanos) -> bool {
         let is_forgotten = state.schedule.is_none()
             && !self.is_active(state, now)
-            && self.last_run().is_some_and(|time| now.saturating_sub(time) > MANUAL_LOG_AGE_MAX);
+            && self
+                .last_run()
+                .is_some_and(|time| now.saturating_sub(time) > MANUAL_LOG_AGE_MAX);
         !self.is_uploading()
             && (is_forgotten
                 || self.is_base_old(state, now)
@@ -218,7 +224,10 @@ impl Catalog {
     fn wants_run(&self, state: &State, now: UnixNanos) -> bool {
         let every = state.schedule.map(|schedule| duration_nanos(schedule.every.as_ref()));
         // A last run in the future was taken with a wrong clock, and must not suspend the schedule.
-        let is_due = |every: i64| self.last_run().is_none_or(|time| now.abs_diff(time) >= every.unsigned_abs());
+        let is_due = |every: i64| {
+            self.last_run()
+                .is_none_or(|time| now.abs_diff(time) >= every.unsigned_abs())
+        };
         let is_damaged = self.progress.damage.iter().any(is_open);
         self.is_pending(state, state.requested_run) || every.is_some_and(|every| is_damaged || is_due(every))
     }
@@ -226,8 +235,15 @@ impl Catalog {
     /// A base does not count as old while a run waits for the store, so that the run is not started again.
     fn is_base_old(&self, state: &State, now: UnixNanos) -> bool {
         let is_settled = self.progress.upload.is_none() && self.cuts.iter().all(|cut| cut.run.is_none());
-        let finished = self.progress.base.as_ref().filter(|_| is_settled).and_then(|base| base.finished);
-        finished.zip(full_interval(state)).is_some_and(|(time, age)| now.abs_diff(nanos(&time)) >= age.unsigned_abs())
+        let finished = self
+            .progress
+            .base
+            .as_ref()
+            .filter(|_| is_settled)
+            .and_then(|base| base.finished);
+        finished
+            .zip(full_interval(state))
+            .is_some_and(|(time, age)| now.abs_diff(nanos(&time)) >= age.unsigned_abs())
     }
 
     fn wants_full(&self, state: &State) -> bool {
@@ -241,7 +257,8 @@ impl Catalog {
         // A change of the key abandons the upload, so an upload always has the current key.
         let has_old_base = self.progress.base.is_some() && self.finished_upload().is_none();
         let keys = self.progress.retired_keys.iter();
-        keys.filter(move |key| has_old_base && key.needed_before.is_none()).map(|key| key.id.as_str())
+        keys.filter(move |key| has_old_base && key.needed_before.is_none())
+            .map(|key| key.id.as_str())
     }
 
     fn is_pending(&self, state: &State, run: u64) -> bool {
@@ -254,7 +271,9 @@ impl Catalog {
 
     /// Returns whether the log is more than `factor` times as large as its base. A base is always used at least once.
     fn log_outweighs(&self, unshipped_bytes: u64, factor: u64, bytes_min: u64) -> bool {
-        let Some(base) = self.progress.base.as_ref().filter(|_| self.progress.upload.is_none()) else { return false };
+        let Some(base) = self.progress.base.as_ref().filter(|_| self.progress.upload.is_none()) else {
+            return false;
+        };
         let weight = base.log_bytes + unshipped_bytes + base.log_objects * OBJECT_WEIGHT_BYTES;
         weight > bytes_min.max(base.row_bytes * factor)
     }
@@ -280,16 +299,31 @@ impl Catalog {
 
     /// Starts a base at `start`, unless a deposed leader reported a position that the stored log may not continue.
     pub fn start_upload(&mut self, id: String, start: &Positions, now: UnixNanos) {
-        if start.iter().any(|(group, at)| self.progress.shipped.get(group).is_some_and(|index| at.index < *index)) {
+        if start
+            .iter()
+            .any(|(group, at)| self.progress.shipped.get(group).is_some_and(|index| at.index < *index))
+        {
             return;
         }
         tracing::info!(base = id, "backup base started");
         self.unsaved_chunks.clear();
         let progress = self.edit();
         let first_writer = progress.writers.last().copied().unwrap_or(0);
-        let mut upload = BaseProgress { id, started: Some(timestamp(now)), first_writer, ..BaseProgress::default() };
+        let mut upload = BaseProgress {
+            id,
+            started: Some(timestamp(now)),
+            first_writer,
+            ..BaseProgress::default()
+        };
         for (group, at) in start {
-            upload.groups.insert(*group, GroupProgress { start: Some(*at), index: at.index, ..Default::default() });
+            upload.groups.insert(
+                *group,
+                GroupProgress {
+                    start: Some(*at),
+                    index: at.index,
+                    ..Default::default()
+                },
+            );
             progress.shipped.entry(*group).or_insert(at.index);
         }
         progress.upload = Some(upload);
@@ -301,8 +335,12 @@ impl Catalog {
     }
 
     pub fn add_chunk(&mut self, base_id: &str, group_id: u64, copied: CopiedChunk) {
-        let Some(upload) = self.progress.upload.as_mut().filter(|upload| upload.id == base_id) else { return };
-        let (Some(group), Some(chunk)) = (upload.groups.get_mut(&group_id), copied.chunk) else { return };
+        let Some(upload) = self.progress.upload.as_mut().filter(|upload| upload.id == base_id) else {
+            return;
+        };
+        let (Some(group), Some(chunk)) = (upload.groups.get_mut(&group_id), copied.chunk) else {
+            return;
+        };
         let number = group.chunks;
         group.chunks += 1;
         group.next_key = chunk.end_key.clone();
@@ -311,12 +349,21 @@ impl Catalog {
         upload.rows += chunk.rows;
         upload.row_bytes += copied.row_bytes;
         self.edit().stored_bytes += chunk.stored_bytes;
-        self.unsaved_chunks.push(NumberedChunk { group_id, number, chunk: Some(chunk) });
+        self.unsaved_chunks.push(NumberedChunk {
+            group_id,
+            number,
+            chunk: Some(chunk),
+        });
     }
 
     pub fn finish_upload(&mut self, base_id: &str, manifest_id: String, state: &State, now: UnixNanos) {
         if let Some(upload) = self.edit().upload.as_mut().filter(|upload| upload.id == base_id) {
-            tracing::info!(base = base_id, rows = upload.rows, bytes = upload.row_bytes, "backup base stored");
+            tracing::info!(
+                base = base_id,
+                rows = upload.rows,
+                bytes = upload.row_bytes,
+                "backup base stored"
+            );
             (upload.manifest_id, upload.finished, upload.run) =
                 (manifest_id, Some(timestamp(now)), state.requested_run);
         }
@@ -327,7 +374,10 @@ impl Catalog {
 impl Catalog {
     /// Returns the last point that this coordinator has stored, if new points use its base.
     pub fn stored_point(&self) -> Option<&Point> {
-        self.checks.stored.as_ref().filter(|point| self.newest_base().is_some_and(|base| base.id == point.base_id))
+        self.checks
+            .stored
+            .as_ref()
+            .filter(|point| self.newest_base().is_some_and(|base| base.id == point.base_id))
     }
 
     /// Returns the last point whose objects have been checked.
@@ -337,7 +387,8 @@ impl Catalog {
 
     /// Returns that point, if all objects have been checked for the run that is to end next.
     pub fn checked_for_run(&self, state: &State) -> Option<&Point> {
-        self.checked_point().filter(|_| self.checks.run == Some(state.requested_run))
+        self.checked_point()
+            .filter(|_| self.checks.run == Some(state.requested_run))
     }
 
     pub fn note_stored(&mut self, point: Point) {
@@ -355,7 +406,11 @@ impl Catalog {
     /// Records that no new point can use a base. All its points count as damaged until they are verified.
     pub fn note_fault(&mut self, base_id: &str, reason: &str, state: &State, now: UnixNanos) {
         if let Some(base) = self.progress.base.as_ref().filter(|base| base.id == base_id) {
-            let gap = Gap { from: base.previous_point, until: None, reason: reason.to_string() };
+            let gap = Gap {
+                from: base.previous_point,
+                until: None,
+                reason: reason.to_string(),
+            };
             self.note_damage(base_id, gap, state, now);
         } else if self.upload(base_id).is_some() {
             self.break_chain(state, &format!("the new base cannot be used: {reason}"));
@@ -378,13 +433,25 @@ impl Catalog {
             }
             known.gap = Some(gap);
         } else {
-            tracing::warn!(base = base_id, reason = gap.reason, "stored restore points cannot be restored");
-            damage.push(Damage { base_id: base_id.to_string(), gap: Some(gap), found: Some(timestamp(now)) });
+            tracing::warn!(
+                base = base_id,
+                reason = gap.reason,
+                "stored restore points cannot be restored"
+            );
+            damage.push(Damage {
+                base_id: base_id.to_string(),
+                gap: Some(gap),
+                found: Some(timestamp(now)),
+            });
             damage.sort_by(|a, b| a.base_id.cmp(&b.base_id));
         }
         if let Some(excess) = damage.len().checked_sub(DAMAGE_MAX) {
             damage.drain(..excess);
-            damage.iter_mut().take(1).filter_map(|oldest| oldest.gap.as_mut()).for_each(|gap| gap.from = None);
+            damage
+                .iter_mut()
+                .take(1)
+                .filter_map(|oldest| oldest.gap.as_mut())
+                .for_each(|gap| gap.from = None);
         }
     }
 
@@ -420,12 +487,18 @@ impl Catalog {
 
     /// Makes the newest base count as not verified.
     pub fn request_verification(&mut self) {
-        self.edit().verification.iter_mut().for_each(|last| last.base_id.clear());
+        self.edit()
+            .verification
+            .iter_mut()
+            .for_each(|last| last.base_id.clear());
         self.edit().verifying = None;
     }
 
     pub fn note_foreign_point(&mut self, id: String, now: UnixNanos) {
-        self.edit().foreign_point = Some(ForeignPoint { id, found: Some(timestamp(now)) });
+        self.edit().foreign_point = Some(ForeignPoint {
+            id,
+            found: Some(timestamp(now)),
+        });
     }
 }
 
@@ -489,7 +562,11 @@ impl Catalog {
         // Mark the end of an idle period, so that there is a restore point shortly before every write.
         self.repeat_newest(1);
         self.ship_up_to(&cut.groups);
-        self.newest = Some(NewestCut { idle_until: cut.time, cut: cut.clone(), meta_changes });
+        self.newest = Some(NewestCut {
+            idle_until: cut.time,
+            cut: cut.clone(),
+            meta_changes,
+        });
         self.queue(cut);
     }
 
@@ -517,14 +594,21 @@ impl Catalog {
 
     /// Returns whether the log is stored up to `cut`.
     pub fn is_shipped(&self, cut: &Cut) -> bool {
-        cut.groups.iter().all(|(group, at)| self.shipped(*group).is_none_or(|shipped| shipped >= at.index))
+        cut.groups
+            .iter()
+            .all(|(group, at)| self.shipped(*group).is_none_or(|shipped| shipped >= at.index))
     }
 
     /// Returns the newest base that has no chunk newer than `cut`.
     pub fn base_for(&self, cut: &Cut) -> Option<&BaseProgress> {
-        self.finished_upload().into_iter().chain(&self.progress.base).find(|base| {
-            base.groups.iter().all(|(id, group)| cut.groups.get(id).is_some_and(|at| group.index <= at.index))
-        })
+        self.finished_upload()
+            .into_iter()
+            .chain(&self.progress.base)
+            .find(|base| {
+                base.groups
+                    .iter()
+                    .all(|(id, group)| cut.groups.get(id).is_some_and(|at| group.index <= at.index))
+            })
     }
 
     /// Drops the oldest cut, which no base fits.
@@ -537,7 +621,13 @@ impl Catalog {
     pub fn add_point(&mut self, cut: &Cut, id: String, base_id: String) {
         self.cuts.retain(|queued| queued.time != cut.time);
         // The damage may have been found while the point was being stored.
-        if cut.is_repeat || self.progress.damage.iter().any(|damage| damage.base_id == base_id && is_open(damage)) {
+        if cut.is_repeat
+            || self
+                .progress
+                .damage
+                .iter()
+                .any(|damage| damage.base_id == base_id && is_open(damage))
+        {
             return;
         }
         let newest = self.newest.as_ref().filter(|newest| newest.cut.time == cut.time);
@@ -545,10 +635,17 @@ impl Catalog {
         let has_chain = self.newest_base().is_some();
         let progress = self.edit();
         if let Some(upload) = progress.upload.take_if(|upload| upload.id == base_id) {
-            let unneeded = progress.writers.iter().position(|id| *id == upload.first_writer).unwrap_or(0);
+            let unneeded = progress
+                .writers
+                .iter()
+                .position(|id| *id == upload.first_writer)
+                .unwrap_or(0);
             progress.writers.drain(..unneeded);
             let previous_point = progress.point.as_ref().and_then(|point| point.time);
-            progress.base = Some(BaseProgress { previous_point, ..upload });
+            progress.base = Some(BaseProgress {
+                previous_point,
+                ..upload
+            });
             for key in &mut progress.retired_keys {
                 key.needed_before.get_or_insert(timestamp(cut.time));
             }
@@ -561,12 +658,24 @@ impl Catalog {
         if let Some(gap) = progress.gap.as_mut().filter(|gap| gap.until.is_none() && has_chain) {
             gap.until = time;
         }
-        let point = PointSummary { id, time, base_id, ..PointSummary::default() };
+        let point = PointSummary {
+            id,
+            time,
+            base_id,
+            ..PointSummary::default()
+        };
         if let Some(run) = cut.run {
             tracing::info!(point = point.id, "backup finished");
-            let has_new_base = progress.run_point.as_ref().is_none_or(|previous| previous.base_id != point.base_id);
+            let has_new_base = progress
+                .run_point
+                .as_ref()
+                .is_none_or(|previous| previous.base_id != point.base_id);
             let stored_bytes = std::mem::take(&mut progress.stored_bytes);
-            progress.run_point = Some(PointSummary { has_new_base, stored_bytes, ..point.clone() });
+            progress.run_point = Some(PointSummary {
+                has_new_base,
+                stored_bytes,
+                ..point.clone()
+            });
             progress.finished_run = run;
         }
         progress.point = Some(point);
@@ -574,8 +683,17 @@ impl Catalog {
 
     /// Queues the newest cut again, if it is known to be valid for at least `nanos` longer.
     fn repeat_newest(&mut self, nanos: UnixNanos) {
-        if let Some(newest) = self.newest.as_mut().filter(|newest| newest.idle_until - newest.cut.time >= nanos) {
-            newest.cut = Cut { time: newest.idle_until, run: None, is_repeat: true, ..newest.cut.clone() };
+        if let Some(newest) = self
+            .newest
+            .as_mut()
+            .filter(|newest| newest.idle_until - newest.cut.time >= nanos)
+        {
+            newest.cut = Cut {
+                time: newest.idle_until,
+                run: None,
+                is_repeat: true,
+                ..newest.cut.clone()
+            };
             let repeat = newest.cut.clone();
             self.queue(repeat);
         }
@@ -589,7 +707,10 @@ impl Catalog {
                 is_kept || cut.run.is_some()
             });
             // Thinning may have dropped the cut that `cut` repeats, which then has to count in its place.
-            self.cuts.push_back(Cut { is_repeat: false, ..cut });
+            self.cuts.push_back(Cut {
+                is_repeat: false,
+                ..cut
+            });
         } else {
             self.cuts.push_back(cut);
         }
@@ -612,23 +733,54 @@ mod tests {
     const SHARD: u64 = 2;
 
     fn continuous() -> State {
-        let schedule = Schedule { every: Some(duration(3_600 * SECOND)), continuous: true, ..Schedule::default() };
-        State { schedule: Some(schedule), ..State::default() }
+        let schedule = Schedule {
+            every: Some(duration(3_600 * SECOND)),
+            continuous: true,
+            ..Schedule::default()
+        };
+        State {
+            schedule: Some(schedule),
+            ..State::default()
+        }
     }
 
     fn at(index: u64) -> Positions {
-        [(SHARD, GroupPosition { index, ..GroupPosition::default() })].into()
+        [(
+            SHARD,
+            GroupPosition {
+                index,
+                ..GroupPosition::default()
+            },
+        )]
+        .into()
     }
 
     fn cut(index: u64, seconds: i64) -> Cut {
-        Cut { time: seconds * SECOND, groups: at(index), run: None, is_repeat: false, read_only_since: None }
+        Cut {
+            time: seconds * SECOND,
+            groups: at(index),
+            run: None,
+            is_repeat: false,
+            read_only_since: None,
+        }
     }
 
     /// Uploads a base whose only chunk is at the index `chunk`.
     fn upload(catalog: &mut Catalog, id: &str, start: u64, chunk: u64) {
         catalog.start_upload(id.into(), &at(start), 0);
-        let chunk = Some(Chunk { index: chunk, ..Chunk::default() });
-        catalog.add_chunk(id, SHARD, CopiedChunk { chunk, row_bytes: 1, is_last: true });
+        let chunk = Some(Chunk {
+            index: chunk,
+            ..Chunk::default()
+        });
+        catalog.add_chunk(
+            id,
+            SHARD,
+            CopiedChunk {
+                chunk,
+                row_bytes: 1,
+                is_last: true,
+            },
+        );
         catalog.finish_upload(id, "manifest".into(), &continuous(), 0);
     }
 
@@ -646,7 +798,13 @@ mod tests {
     fn with_point() -> Catalog {
         let mut catalog = Catalog::default();
         upload(&mut catalog, "old", 1, 1);
-        catalog.add_cut(Cut { run: Some(0), ..cut(1, 0) }, 0);
+        catalog.add_cut(
+            Cut {
+                run: Some(0),
+                ..cut(1, 0)
+            },
+            0,
+        );
         store(&mut catalog);
         catalog.take_unsaved(0);
         catalog
@@ -664,8 +822,17 @@ mod tests {
 
     #[test]
     fn a_run_waits_for_a_check_of_all_objects_while_points_go_on() {
-        let (mut catalog, state) = (with_point(), State { requested_run: 1, ..continuous() });
-        let point = Point { base_id: "old".into(), ..Point::default() };
+        let (mut catalog, state) = (
+            with_point(),
+            State {
+                requested_run: 1,
+                ..continuous()
+            },
+        );
+        let point = Point {
+            base_id: "old".into(),
+            ..Point::default()
+        };
         catalog.note_stored(point.clone());
         catalog.note_checked(point.clone(), None);
         assert!(catalog.run_awaits_check(&state, 0));
@@ -678,20 +845,52 @@ mod tests {
 
     /// Returns the positions of the shard and its child after a split.
     fn halves(parent: u64, child: u64) -> Positions {
-        let extent = Some(Extent { generation: 1, ..Extent::default() });
+        let extent = Some(Extent {
+            generation: 1,
+            ..Extent::default()
+        });
         [(SHARD, parent), (SHARD + 1, child)]
-            .map(|(id, index)| (id, GroupPosition { extent, index, cursor: None }))
+            .map(|(id, index)| {
+                (
+                    id,
+                    GroupPosition {
+                        extent,
+                        index,
+                        cursor: None,
+                    },
+                )
+            })
             .into()
     }
 
     #[test]
     fn the_chain_continues_across_a_split() {
-        let (mut catalog, cut) = (with_point(), Cut { groups: halves(5, 4), ..cut(0, 5) });
+        let (mut catalog, cut) = (
+            with_point(),
+            Cut {
+                groups: halves(5, 4),
+                ..cut(0, 5)
+            },
+        );
         catalog.add_children(&cut.groups);
         catalog.add_cut(cut.clone(), 0);
-        catalog.add_segment(SHARD, 1, ShippedLog { last_index: 5, ..ShippedLog::default() });
+        catalog.add_segment(
+            SHARD,
+            1,
+            ShippedLog {
+                last_index: 5,
+                ..ShippedLog::default()
+            },
+        );
         assert!(!catalog.is_shipped(&cut) && !catalog.needs_base(&continuous(), 0));
-        catalog.add_segment(SHARD + 1, FIRST_INDEX, ShippedLog { last_index: 4, ..ShippedLog::default() });
+        catalog.add_segment(
+            SHARD + 1,
+            FIRST_INDEX,
+            ShippedLog {
+                last_index: 4,
+                ..ShippedLog::default()
+            },
+        );
         assert!(catalog.is_shipped(&cut));
         assert_eq!(store(&mut catalog), [(5, "old".into())]);
     }
@@ -701,7 +900,15 @@ mod tests {
         let mut catalog = with_point();
         catalog.start_upload("new".into(), &at(3), 0);
         assert!(!catalog.is_upload_split(&at(4)) && catalog.is_upload_split(&halves(5, 4)));
-        catalog.add_chunk("new", SHARD, CopiedChunk { chunk: Some(Chunk::default()), row_bytes: 1, is_last: true });
+        catalog.add_chunk(
+            "new",
+            SHARD,
+            CopiedChunk {
+                chunk: Some(Chunk::default()),
+                row_bytes: 1,
+                is_last: true,
+            },
+        );
         assert!(!catalog.is_upload_split(&halves(5, 4)));
     }
 
@@ -718,7 +925,10 @@ mod tests {
         assert!(!catalog.is_dirty() && !catalog.is_unchanged(&at(2), 0) && !catalog.is_unchanged(&at(1), 1));
         catalog.add_cut(cut(2, 405), 0);
         points.extend(store(&mut catalog));
-        assert_eq!(points.iter().map(|(seconds, _)| *seconds).collect::<Vec<_>>(), [300, 400, 405]);
+        assert_eq!(
+            points.iter().map(|(seconds, _)| *seconds).collect::<Vec<_>>(),
+            [300, 400, 405]
+        );
     }
 
     #[test]
@@ -736,8 +946,19 @@ mod tests {
         upload(&mut catalog, "new", 7, 9);
         catalog.note_fault("old", "unreadable", &continuous(), 0);
         assert!(catalog.base_for(&cut(8, 5)).is_none());
-        catalog.add_point(&Cut { run: Some(1), ..cut(8, 5) }, String::new(), "old".into());
-        assert_eq!(catalog.progress().finished_run, 0, "a point that was in flight finishes no run");
+        catalog.add_point(
+            &Cut {
+                run: Some(1),
+                ..cut(8, 5)
+            },
+            String::new(),
+            "old".into(),
+        );
+        assert_eq!(
+            catalog.progress().finished_run,
+            0,
+            "a point that was in flight finishes no run"
+        );
         catalog.add_cut(cut(9, 10), 0);
         assert_eq!(store(&mut catalog), [(10, "new".into())]);
         assert!(!catalog.progress().damage.iter().any(is_open));
@@ -748,7 +969,13 @@ mod tests {
         let needs_base = |keep_days: Option<i64>, days: i64| {
             let keep = keep_days.map(|days| duration(days * 86_400 * SECOND));
             let schedule = continuous().schedule.map(|schedule| Schedule { keep, ..schedule });
-            with_point().needs_base(&State { schedule, ..State::default() }, days * 86_400 * SECOND)
+            with_point().needs_base(
+                &State {
+                    schedule,
+                    ..State::default()
+                },
+                days * 86_400 * SECOND,
+            )
         };
         assert!(!needs_base(None, 6) && needs_base(None, 7) && needs_base(Some(30), 7));
         assert!(!needs_base(Some(2), 1) && needs_base(Some(2), 2));
@@ -758,13 +985,23 @@ mod tests {
     fn a_gap_lasts_until_the_first_point_of_a_new_base() {
         let mut catalog = with_point();
         catalog.break_chain(&continuous(), "reason");
-        catalog.add_segment(SHARD, 1, ShippedLog { last_index: 5, ..ShippedLog::default() });
+        catalog.add_segment(
+            SHARD,
+            1,
+            ShippedLog {
+                last_index: 5,
+                ..ShippedLog::default()
+            },
+        );
         assert!(!catalog.has_chain() && catalog.needs_base(&continuous(), 0));
         upload(&mut catalog, "new", 20, 20);
         assert!(catalog.base_for(&cut(19, 1)).is_none());
         catalog.add_cut(cut(20, 30), 0);
         store(&mut catalog);
         let gap = catalog.progress().gap.as_ref().expect("a gap");
-        assert_eq!((gap.from, gap.until), (Some(timestamp(0)), Some(timestamp(30 * SECOND))));
+        assert_eq!(
+            (gap.from, gap.until),
+            (Some(timestamp(0)), Some(timestamp(30 * SECOND)))
+        );
     }
 }

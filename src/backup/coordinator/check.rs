@@ -34,8 +34,13 @@ impl Session<'_> {
             if let Some(point) = newest.filter(|_| is_for_run || Instant::now() >= due) {
                 // This needs every leader, which is a reason to keep it apart from the points.
                 drop(self.look_for_copy().await);
-                let earlier = self.read(|catalog| catalog.checked_point().cloned()).filter(|_| !is_for_run);
-                if self.note(Step::Check, self.check(&point, earlier.as_ref(), &mut unreadable_since).await) {
+                let earlier = self
+                    .read(|catalog| catalog.checked_point().cloned())
+                    .filter(|_| !is_for_run);
+                if self.note(
+                    Step::Check,
+                    self.check(&point, earlier.as_ref(), &mut unreadable_since).await,
+                ) {
                     self.update(|catalog| catalog.note_checked(point, is_for_run.then_some(state.requested_run)));
                     due = Instant::now() + CHECK_INTERVAL;
                 }
@@ -57,7 +62,9 @@ impl Session<'_> {
         unreadable_since: &mut Option<Instant>,
     ) -> Attempt {
         let since = unreadable_since.take().unwrap_or_else(Instant::now);
-        let Err(error) = self.repository()?.check_point_since(point, earlier).await else { return Ok(()) };
+        let Err(error) = self.repository()?.check_point_since(point, earlier).await else {
+            return Ok(());
+        };
         self.check_own_access().await?;
         let is_replaced = self.read(|catalog| catalog.newest_base().is_some_and(|base| base.id != point.base_id));
         if matches!(error, Error::Store(_)) && !is_replaced && since.elapsed() < UNREADABLE_TIME_MAX {
@@ -65,7 +72,9 @@ impl Session<'_> {
             return Err(error.to_string());
         }
         // The store may have recovered just before the check of the access.
-        let Err(error) = self.repository()?.check_point_since(point, earlier).await else { return Ok(()) };
+        let Err(error) = self.repository()?.check_point_since(point, earlier).await else {
+            return Ok(());
+        };
         let fault = error.to_string();
         self.update(|catalog| catalog.note_fault(&point.base_id, &fault, &self.state(), self.now()));
         Err(fault)

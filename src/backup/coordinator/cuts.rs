@@ -63,7 +63,11 @@ impl Session<'_> {
             // Between runs, the reports only decide whether the log is still worth keeping.
             let is_needed = self.read(|catalog| catalog.is_active(&state, self.now()));
             if !self.note(Step::Cut, if is_needed { outcome.map(drop) } else { Ok(()) }) {
-                let failures = if misses.failed_pauses > failed_before { misses.failed_pauses } else { 1 };
+                let failures = if misses.failed_pauses > failed_before {
+                    misses.failed_pauses
+                } else {
+                    1
+                };
                 sleep(RETRY.pause_after(failures)).await;
                 continue;
             }
@@ -126,7 +130,13 @@ impl Session<'_> {
             return Ok(Round::Repeat);
         }
         let read_only_since = hold.filter(|_| self.read_only_since() == hold);
-        let cut = Cut { time, groups, run, is_repeat: false, read_only_since };
+        let cut = Cut {
+            time,
+            groups,
+            run,
+            is_repeat: false,
+            read_only_since,
+        };
         self.update(|catalog| catalog.add_cut(cut, meta_changes));
         Ok(Round::Done)
     }
@@ -134,7 +144,10 @@ impl Session<'_> {
     /// Abandons a log that costs too much, and starts a new base if one is needed.
     fn plan(&self, state: &State, reports: &LeaderReports) -> Attempt {
         let (now, positions) = (self.now(), reports.positions());
-        let (view, bytes_max) = (self.agent.context().meta.view(), self.agent.settings().unshipped_bytes_max);
+        let (view, bytes_max) = (
+            self.agent.context().meta.view(),
+            self.agent.settings().unshipped_bytes_max,
+        );
         self.update(|catalog| {
             if !catalog.has_chain() {
                 return;
@@ -192,7 +205,16 @@ impl Session<'_> {
 
     /// Identifies the read-only hold that every shard enforces, if there is one.
     fn read_only_since(&self) -> Option<UnixNanos> {
-        self.agent.context().meta.view().cluster.hold.filter(|hold| hold.is_fenced)?.since.as_ref().map(nanos)
+        self.agent
+            .context()
+            .meta
+            .view()
+            .cluster
+            .hold
+            .filter(|hold| hold.is_fenced)?
+            .since
+            .as_ref()
+            .map(nanos)
     }
 
     /// Returns a time at which all groups were paused, and their positions at that time.
@@ -205,7 +227,12 @@ impl Session<'_> {
         let pauses = leaders.clone().into_iter().map(|(node, group_ids)| {
             self.ask(
                 node,
-                call::Kind::CloseGates(CloseGates { id, group_ids, limit: wire_limit, is_last: false }),
+                call::Kind::CloseGates(CloseGates {
+                    id,
+                    group_ids,
+                    limit: wire_limit,
+                    is_last: false,
+                }),
                 limit,
             )
         });
@@ -245,9 +272,18 @@ mod tests {
 
     #[test]
     fn the_limit_that_worked_is_kept_until_the_leaders_are_faster() {
-        let (mut misses, max) = (Misses { slow_reports: 2, failed_pauses: 0 }, Duration::from_secs(1));
+        let (mut misses, max) = (
+            Misses {
+                slow_reports: 2,
+                failed_pauses: 0,
+            },
+            Duration::from_secs(1),
+        );
         let limits = [120, 120, 1, 1, 1].map(|took_ms| {
-            misses.note_cut(Duration::from_millis(took_ms), misses.pause_limit(max, RoundTrip::default()));
+            misses.note_cut(
+                Duration::from_millis(took_ms),
+                misses.pause_limit(max, RoundTrip::default()),
+            );
             misses.pause_limit(max, RoundTrip::default()).as_millis()
         });
         assert_eq!(limits, [400, 400, 200, 100, 100]);
@@ -262,11 +298,17 @@ mod tests {
     #[test]
     fn each_miss_doubles_the_pause_up_to_its_limit() {
         let limit_ms = |slow_reports, failed_pauses, max_ms| {
-            Misses { slow_reports, failed_pauses }
-                .pause_limit(Duration::from_millis(max_ms), RoundTrip::default())
-                .as_millis()
+            Misses {
+                slow_reports,
+                failed_pauses,
+            }
+            .pause_limit(Duration::from_millis(max_ms), RoundTrip::default())
+            .as_millis()
         };
-        assert_eq!([limit_ms(0, 0, 1_000), limit_ms(1, 0, 1_000), limit_ms(1, 2, 1_000)], [100, 200, 800]);
+        assert_eq!(
+            [limit_ms(0, 0, 1_000), limit_ms(1, 0, 1_000), limit_ms(1, 2, 1_000)],
+            [100, 200, 800]
+        );
         assert_eq!([limit_ms(u32::MAX, 1, 1_000), limit_ms(0, 0, 10)], [1_000, 10]);
     }
 }

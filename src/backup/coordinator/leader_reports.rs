@@ -65,7 +65,15 @@ impl Session<'_> {
         let view = self.agent.context().meta.view();
         let wanted: Vec<u64> = view.shards().map(|shard| shard.group_id).chain([META_GROUP]).collect();
         let ask = |node| async move {
-            (node, self.ask(node, call::Kind::ListLedGroups(backup::ListLedGroups { confirm }), REPORT_TIMEOUT).await)
+            (
+                node,
+                self.ask(
+                    node,
+                    call::Kind::ListLedGroups(backup::ListLedGroups { confirm }),
+                    REPORT_TIMEOUT,
+                )
+                .await,
+            )
         };
         let mut replies: FuturesUnordered<_> = self.agent.members().into_iter().map(ask).collect();
         let (began, mut groups) = (Instant::now(), BTreeMap::<u64, (u64, LedGroup)>::new());
@@ -81,13 +89,19 @@ impl Session<'_> {
             }
             let positions = groups.values().filter_map(|(_, led)| led.position.as_ref());
             if wanted.iter().all(|id| groups.contains_key(id)) && check_slots(positions).is_ok() {
-                return Ok(LeaderReports { groups, slowest: (node, began.elapsed()) });
+                return Ok(LeaderReports {
+                    groups,
+                    slowest: (node, began.elapsed()),
+                });
             }
         }
         let missing = wanted.into_iter().find(|id| !groups.contains_key(id));
         let name = missing.map_or_else(|| "a half of a split shard".to_string(), group_name);
-        let silent =
-            if silent.is_empty() { String::new() } else { format!("; {} did not respond", name_nodes(&silent)) };
+        let silent = if silent.is_empty() {
+            String::new()
+        } else {
+            format!("; {} did not respond", name_nodes(&silent))
+        };
         Err(format!("{name} has no leader that is ready and reachable{silent}"))
     }
 
@@ -96,7 +110,11 @@ impl Session<'_> {
         if !self.leaders.lock().contains_key(&group_id) {
             self.leader_reports(Consistency::Local).await?;
         }
-        self.leaders.lock().get(&group_id).copied().ok_or_else(|| format!("{} has no leader", group_name(group_id)))
+        self.leaders
+            .lock()
+            .get(&group_id)
+            .copied()
+            .ok_or_else(|| format!("{} has no leader", group_name(group_id)))
     }
 }
 
@@ -136,7 +154,9 @@ impl LeaderReports {
 }
 
 pub(super) fn positions<'a>(groups: impl Iterator<Item = &'a LedGroup>) -> Positions {
-    groups.map(|led| (group_of(led), led.position.unwrap_or_default())).collect()
+    groups
+        .map(|led| (group_of(led), led.position.unwrap_or_default()))
+        .collect()
 }
 
 /// Returns the nodes that should have a replica of a group.
@@ -148,5 +168,7 @@ pub(super) fn replicas(view: &MetaView, group_id: u64) -> Vec<u64> {
 }
 
 fn group_of(led: &LedGroup) -> u64 {
-    led.position.and_then(|position| position.extent).map_or(0, |extent| extent.group_id)
+    led.position
+        .and_then(|position| position.extent)
+        .map_or(0, |extent| extent.group_id)
 }

@@ -26,8 +26,11 @@ impl Session<'_> {
         loop {
             self.until(has_work).await;
             self.register_writer().await;
-            let shipped =
-                if planted!(PointBeforeLog) { self.store_points(&mut unreadable_since).await } else { Ok(()) };
+            let shipped = if planted!(PointBeforeLog) {
+                self.store_points(&mut unreadable_since).await
+            } else {
+                Ok(())
+            };
             let shipped = shipped.and(self.ship_groups().await);
             // A group that failed may have got far enough for some of the cuts.
             let stored = self.store_points(&mut unreadable_since).await;
@@ -40,13 +43,16 @@ impl Session<'_> {
         if self.read(Catalog::writer) == 0 {
             let id = (self.agent.context().entropy.next() as u64).max(1);
             self.update(|catalog| catalog.add_writer(id, &self.state()));
-            self.until_state(|state| state.progress.as_ref().is_some_and(|it| it.writers.contains(&id))).await;
+            self.until_state(|state| state.progress.as_ref().is_some_and(|it| it.writers.contains(&id)))
+                .await;
         }
     }
 
     /// Records it if another copy of this cluster has stored the newest point.
     pub(super) async fn look_for_copy(&self) -> Attempt {
-        let Some(id) = self.find_foreign_point().await? else { return Ok(()) };
+        let Some(id) = self.find_foreign_point().await? else {
+            return Ok(());
+        };
         tracing::warn!(point = id, "another copy of this cluster has stored a restore point");
         self.update(|catalog| catalog.note_foreign_point(id.clone(), self.now()));
         Ok(())
@@ -69,12 +75,18 @@ impl Session<'_> {
         let is_unknown = self.read(|catalog| {
             let own_newest = catalog.progress().point.as_ref().and_then(|own| own.time);
             own_newest.is_some_and(|time| (nanos(&time)..=self.now()).contains(&name.time))
-                && point.writers.last().is_some_and(|writer| !catalog.progress().writers.contains(writer))
+                && point
+                    .writers
+                    .last()
+                    .is_some_and(|writer| !catalog.progress().writers.contains(writer))
         });
         // Confirmed after the read, these positions include the points of all earlier coordinators.
         let own = self.leader_reports(Consistency::Linearizable).await?.positions();
         let own_index = |at: &GroupPosition| Some(own.get(&at.extent?.group_id)?.index);
-        let is_ahead = point.groups.iter().any(|at| own_index(at).is_some_and(|index| index < at.index));
+        let is_ahead = point
+            .groups
+            .iter()
+            .any(|at| own_index(at).is_some_and(|index| index < at.index));
         Ok((is_unknown || is_ahead).then_some(name.id))
     }
 
@@ -86,12 +98,18 @@ impl Session<'_> {
     }
 
     async fn ship_group(&self, group_id: u64, up_to: u64) -> Attempt {
-        while let Some(after) = self.read(|catalog| catalog.shipped(group_id)).filter(|after| *after < up_to) {
+        while let Some(after) = self
+            .read(|catalog| catalog.shipped(group_id))
+            .filter(|after| *after < up_to)
+        {
             let segment = self.ship_segment(group_id, after, up_to).await?;
             self.update(|catalog| match segment {
                 Some(segment) => catalog.add_segment(group_id, after, segment),
                 None if catalog.shipped(group_id) == Some(after) => {
-                    let reason = format!("no replica of {} has the entries that were not stored", group_name(group_id));
+                    let reason = format!(
+                        "no replica of {} has the entries that were not stored",
+                        group_name(group_id)
+                    );
                     catalog.break_chain(&self.state(), &reason);
                 }
                 None => {}
@@ -105,14 +123,28 @@ impl Session<'_> {
         let (target, writer) = (Some(self.target.clone()), self.read(Catalog::writer));
         // A leader that was filled by a snapshot lacks older entries, which another replica may still have.
         let accept = |reply: Reply| reply.shipped.filter(|segment| !segment.is_purged);
-        self.upload(group_id, call::Kind::ShipLog(ShipLog { target, group_id, after, up_to, writer }), accept).await
+        self.upload(
+            group_id,
+            call::Kind::ShipLog(ShipLog {
+                target,
+                group_id,
+                after,
+                up_to,
+                writer,
+            }),
+            accept,
+        )
+        .await
     }
 
     /// Stores the cuts whose log is stored, oldest first.
     async fn store_points(&self, unreadable_since: &mut Option<Instant>) -> Attempt {
         let is_early = |cut: &Cut| planted!(PointBeforeLog) && cut.run.is_none();
-        while let Some(cut) = self.read(|it| it.oldest_cut().filter(|cut| is_early(cut) || it.is_shipped(cut)).cloned())
-        {
+        while let Some(cut) = self.read(|it| {
+            it.oldest_cut()
+                .filter(|cut| is_early(cut) || it.is_shipped(cut))
+                .cloned()
+        }) {
             let Some(base) = self.read(|catalog| catalog.base_for(&cut).cloned()) else {
                 self.update(Catalog::drop_cut);
                 continue;
@@ -125,7 +157,11 @@ impl Session<'_> {
                 let earlier = self.read(|catalog| catalog.checked_for_run(&self.state()).cloned());
                 self.check(&point, earlier.as_ref(), unreadable_since).await?;
             }
-            let stored = self.repository()?.put_point(&point).await.map_err(|error| error.to_string())?;
+            let stored = self
+                .repository()?
+                .put_point(&point)
+                .await
+                .map_err(|error| error.to_string())?;
             metrics::counter!("backup_points").increment(1);
             self.update(|catalog| {
                 catalog.add_point(&cut, stored.id, point.base_id.clone());
@@ -136,7 +172,11 @@ impl Session<'_> {
     }
 
     fn point_of(&self, cut: &Cut, base: BaseProgress) -> Point {
-        let levels = cut.groups.values().filter_map(|position| position.cursor).map(|cursor| cursor.feature_level);
+        let levels = cut
+            .groups
+            .values()
+            .filter_map(|position| position.cursor)
+            .map(|cursor| cursor.feature_level);
         Point {
             cluster_id: self.agent.context().meta.view().cluster.cluster_id.clone(),
             cluster: Some(self.agent.context().meta.view().description()),

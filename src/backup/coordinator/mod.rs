@@ -95,7 +95,11 @@ impl BackupJob {
         let agent = Arc::clone(&self.agent);
         let coordinator = agent.context().meta.jobs().run(self);
         Box::pin(async move {
-            tokio::join!(Arc::clone(&agent).keep_unshipped_entries(), agent.watch_takeovers(), coordinator);
+            tokio::join!(
+                Arc::clone(&agent).keep_unshipped_entries(),
+                agent.watch_takeovers(),
+                coordinator
+            );
         })
     }
 
@@ -104,7 +108,9 @@ impl BackupJob {
         let meta = &self.agent.context().meta;
         meta.catch_up().await.map_err(|rejection| rejection.message)?;
         let state = Arc::clone(&meta.view().backup);
-        let Some(target) = state.target.clone() else { return Ok(()) };
+        let Some(target) = state.target.clone() else {
+            return Ok(());
+        };
         let session = Session {
             agent: &self.agent,
             clocks: &self.clocks,
@@ -171,11 +177,16 @@ impl Session<'_> {
 
     fn repository(&self) -> Attempt<Repository> {
         let me = self.agent.context().me;
-        self.agent.repository(&self.target).map_err(|rejection| format!("node {me}: {}", rejection.message))
+        self.agent
+            .repository(&self.target)
+            .map_err(|rejection| format!("node {me}: {}", rejection.message))
     }
 
     async fn ask(&self, node: u64, call: call::Kind, timeout: Duration) -> Attempt<Reply> {
-        self.agent.ask(node, call, Instant::now() + timeout).await.map_err(|rejection| rejection.message)
+        self.agent
+            .ask(node, call, Instant::now() + timeout)
+            .await
+            .map_err(|rejection| rejection.message)
     }
 
     fn read<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
@@ -192,7 +203,14 @@ impl Session<'_> {
 
     /// Waits for a condition on the metadata. Never returns if the node stops first.
     async fn until_state(&self, mut condition: impl FnMut(&State) -> bool) {
-        let is_met = self.agent.context().meta.watch().wait_for(|view| condition(&view.backup)).await.is_ok();
+        let is_met = self
+            .agent
+            .context()
+            .meta
+            .watch()
+            .wait_for(|view| condition(&view.backup))
+            .await
+            .is_ok();
         if !is_met {
             std::future::pending::<()>().await;
         }
@@ -202,8 +220,17 @@ impl Session<'_> {
     fn note(&self, step: Step, outcome: Attempt) -> bool {
         let is_ok = outcome.is_ok();
         self.update_failures(step, outcome);
-        let first = self.failures.lock().values().next().map(|it| format!("{}: {}", it.step, it.reason));
-        self.agent.context().meta.jobs().record(Job::Backup, first.map_or(Ok(()), Err));
+        let first = self
+            .failures
+            .lock()
+            .values()
+            .next()
+            .map(|it| format!("{}: {}", it.step, it.reason));
+        self.agent
+            .context()
+            .meta
+            .jobs()
+            .record(Job::Backup, first.map_or(Ok(()), Err));
         is_ok
     }
 
@@ -212,14 +239,22 @@ impl Session<'_> {
         let mut failures = self.failures.lock();
         let Err(reason) = outcome else {
             if let Some(since) = failures.remove(&step).and_then(|failure| failure.since) {
-                tracing::info!(step = label, failed_ms = (self.now() - nanos(&since)) / 1_000_000, "backup resumed");
+                tracing::info!(
+                    step = label,
+                    failed_ms = (self.now() - nanos(&since)) / 1_000_000,
+                    "backup resumed"
+                );
             }
             return;
         };
         metrics::counter!("backup_failures", "step" => label).increment(1);
         let failure = failures.entry(step).or_insert_with(|| {
             tracing::warn!(step = label, reason, "backup step failed; will retry");
-            Failure { step: description.to_string(), reason: String::new(), since: Some(timestamp(self.now())) }
+            Failure {
+                step: description.to_string(),
+                reason: String::new(),
+                since: Some(timestamp(self.now())),
+            }
         });
         failure.reason = reason;
     }
@@ -234,7 +269,15 @@ impl Session<'_> {
 }
 
 impl Step {
-    const ALL: [Self; 7] = [Self::Cut, Self::Log, Self::Check, Self::Base, Self::Access, Self::Verify, Self::Prune];
+    const ALL: [Self; 7] = [
+        Self::Cut,
+        Self::Log,
+        Self::Check,
+        Self::Base,
+        Self::Access,
+        Self::Verify,
+        Self::Prune,
+    ];
 
     /// Returns the step's metric label and its description.
     fn names(self) -> (&'static str, &'static str) {

@@ -37,10 +37,15 @@ impl Session<'_> {
     pub(super) async fn follow_key(&self) {
         let own_key = self.agent.context().keys.as_ref().map(|keys| keys.id().to_string());
         // A node's keys do not change while it runs.
-        let Some(key_id) = own_key.filter(|id| *id != self.target.key_id) else { return std::future::pending().await };
+        let Some(key_id) = own_key.filter(|id| *id != self.target.key_id) else {
+            return std::future::pending().await;
+        };
         loop {
             if self.agent.agreed_key().await.as_ref() == Some(&key_id) {
-                let target = Target { uri: self.target.uri.clone(), key_id: key_id.clone() };
+                let target = Target {
+                    uri: self.target.uri.clone(),
+                    key_id: key_id.clone(),
+                };
                 tracing::info!(key_id, "all nodes have a new backup key; switching to it");
                 if let Err(reason) = self.change(change::Kind::SetKey(target)).await {
                     tracing::info!(reason, "failed to switch the backup key; will retry");
@@ -58,13 +63,21 @@ impl Session<'_> {
             set_gauges(self.agent, &self.state(), current_as_of, &failing);
             let failures = self.failures.lock().values().cloned().collect();
             let current_as_of = current_as_of.map(timestamp);
-            self.agent.set_coordinator_report(Some(CoordinatorReport { current_as_of, failures }));
+            self.agent.set_coordinator_report(Some(CoordinatorReport {
+                current_as_of,
+                failures,
+            }));
             tick(STATUS_INTERVAL).await;
         }
     }
 
     async fn change(&self, change: change::Kind) -> Attempt {
-        let changed = self.agent.context().meta.call(call(change), Instant::now() + CHANGE_TIMEOUT).await;
+        let changed = self
+            .agent
+            .context()
+            .meta
+            .call(call(change), Instant::now() + CHANGE_TIMEOUT)
+            .await;
         changed.map(drop).map_err(|rejection| rejection.message)
     }
 }
@@ -78,7 +91,10 @@ pub(super) fn withdraw_status(agent: &BackupAgent) {
 fn set_gauges(agent: &BackupAgent, state: &State, current_as_of: Option<UnixNanos>, failing: &[Step]) {
     let now = agent.context().clock.wall();
     let age_seconds = |time: Option<UnixNanos>| time.map_or(0, |time| now.saturating_sub(time).max(0)) as f64 / 1e9;
-    let verified = state.progress.as_ref().and_then(|progress| progress.verification.as_ref()?.finished);
+    let verified = state
+        .progress
+        .as_ref()
+        .and_then(|progress| progress.verification.as_ref()?.finished);
     gauge!("backup_point_age_seconds").set(age_seconds(current_as_of));
     gauge!("backup_overdue").set(u8::from(overdue(state, current_as_of, agent.settings(), now).is_some()));
     gauge!("backup_damaged").set(u8::from(!damage_warnings(state, now).is_empty()));

@@ -55,12 +55,17 @@ impl Session<'_> {
             let tick = self.agent.settings().point_interval();
             sleep(tick).await;
             let progress = self.read(|catalog| catalog.progress().clone());
-            let Some(newest) = progress.point.as_ref().filter(|_| self.clocks.is_trusted()) else { continue };
+            let Some(newest) = progress.point.as_ref().filter(|_| self.clocks.is_trusted()) else {
+                continue;
+            };
             if round % OLDEST_CHECK_ROUNDS == 0 && self.is_oldest_gone(&progress).await {
                 next_listing = Instant::now();
             }
             let is_due = self.is_verification_due(&progress, newest, tick);
-            let keep = self.state().schedule.and_then(|schedule| Duration::try_from(schedule.keep?).ok());
+            let keep = self
+                .state()
+                .schedule
+                .and_then(|schedule| Duration::try_from(schedule.keep?).ok());
             let keep = keep.filter(|_| self.agent.context().meta.view().replaced_by().is_none());
             // A shorter --keep is the remedy for a full destination, so a new schedule does not wait for the interval.
             let is_rescheduled = self.age(self.state().configured) < self.age(progress.pruned);
@@ -90,16 +95,28 @@ impl Session<'_> {
 
     /// Returns whether someone else has pruned the backups.
     async fn is_oldest_gone(&self, progress: &Progress) -> bool {
-        let (Some(oldest), Ok(repository)) = (&progress.oldest, self.repository()) else { return false };
-        matches!(repository.find_point(&PointSelector::Time(nanos(oldest))).await, Err(Error::NoMatch(_)))
+        let (Some(oldest), Ok(repository)) = (&progress.oldest, self.repository()) else {
+            return false;
+        };
+        matches!(
+            repository.find_point(&PointSelector::Time(nanos(oldest))).await,
+            Err(Error::NoMatch(_))
+        )
     }
 
     fn is_verification_due(&self, progress: &Progress, newest: &PointSummary, tick: Duration) -> bool {
-        let Some(last) = &progress.verification else { return true };
+        let Some(last) = &progress.verification else {
+            return true;
+        };
         let interval = Duration::from_nanos(verify_interval(&self.state()).unsigned_abs());
         // A store that corrupts every base must not cause one upload after the other.
         let after_new_base = tick.saturating_mul(3_u32.saturating_pow(progress.damage.len() as u32));
-        self.age(last.finished) >= if last.base_id == newest.base_id { interval } else { interval.min(after_new_base) }
+        self.age(last.finished)
+            >= if last.base_id == newest.base_id {
+                interval
+            } else {
+                interval.min(after_new_base)
+            }
     }
 
     /// Records the state of the stored points. Unless the verification `is_due`, only the newest base is checked.
@@ -114,10 +131,17 @@ impl Session<'_> {
         }
         let last_turn = progress.verification.as_ref().map_or("", |last| &last.older_base_id);
         let older = || inventory.bases.keys().filter(|id| **id != newest.base_id);
-        let turn = older().find(|id| id.as_str() > last_turn).or_else(|| older().next()).cloned().unwrap_or_default();
+        let turn = older()
+            .find(|id| id.as_str() > last_turn)
+            .or_else(|| older().next())
+            .cloned()
+            .unwrap_or_default();
         let mut damaged_bases = 0;
         for (id, base) in inventory.bases.iter().rev() {
-            let (is_newest, was_damaged) = (*id == newest.base_id, progress.damage.iter().any(|it| it.base_id == *id));
+            let (is_newest, was_damaged) = (
+                *id == newest.base_id,
+                progress.damage.iter().any(|it| it.base_id == *id),
+            );
             if damaged_bases == DAMAGE_MAX || !(is_due || (is_newest && !was_damaged)) {
                 continue;
             }
@@ -132,23 +156,40 @@ impl Session<'_> {
         if is_due {
             tracing::info!(point = newest.id, damaged_bases, "backup verification finished");
             let (finished, base_id) = (Some(timestamp(self.now())), newest.base_id.clone());
-            self.update(|catalog| catalog.note_verified(Verification { finished, base_id, older_base_id: turn }));
+            self.update(|catalog| {
+                catalog.note_verified(Verification {
+                    finished,
+                    base_id,
+                    older_base_id: turn,
+                })
+            });
         }
         Ok(())
     }
 
     /// Returns the points that an unfinished verification was reading.
     async fn unfinished_inventory(&self, pass: Option<&Pass>) -> Attempt<Option<Inventory>> {
-        let Some(began) = self.resumable_since(pass) else { return Ok(None) };
-        Ok(Some(self.repository()?.inventory(nanos(&began), 0).await.map_err(|error| error.to_string())?))
+        let Some(began) = self.resumable_since(pass) else {
+            return Ok(None);
+        };
+        Ok(Some(
+            self.repository()?
+                .inventory(nanos(&began), 0)
+                .await
+                .map_err(|error| error.to_string())?,
+        ))
     }
 
     fn resumable_since(&self, pass: Option<&Pass>) -> Option<Timestamp> {
-        pass.filter(|pass| !pass.read.is_empty() && self.age(pass.began) < PASS_AGE_MAX)?.began
+        pass.filter(|pass| !pass.read.is_empty() && self.age(pass.began) < PASS_AGE_MAX)?
+            .began
     }
 
     fn begin_pass(&self, kind: PassKind, now: UnixNanos) {
-        let pass = Pass { began: Some(timestamp(now)), read: Vec::new() };
+        let pass = Pass {
+            began: Some(timestamp(now)),
+            read: Vec::new(),
+        };
         self.update(|catalog| *catalog.pass_mut(kind) = Some(pass));
     }
 
@@ -156,13 +197,25 @@ impl Session<'_> {
     async fn take_inventory(&self, newest: &PointSummary) -> Attempt<Inventory> {
         let until = newest.time.as_ref().map_or(0, nanos).max(self.now());
         let interval = self.agent.settings().point_interval_ms.saturating_mul(1_000_000);
-        let inventory = self.repository()?.inventory(until, interval).await.map_err(|error| error.to_string())?;
+        let inventory = self
+            .repository()?
+            .inventory(until, interval)
+            .await
+            .map_err(|error| error.to_string())?;
         self.update(|catalog| catalog.note_inventory(&inventory));
-        let last = inventory.bases.values().filter_map(|base| base.samples.last()).max_by_key(|point| point.time);
+        let last = inventory
+            .bases
+            .values()
+            .filter_map(|base| base.samples.last())
+            .max_by_key(|point| point.time);
         if last.is_none_or(|last| last.id < newest.id) {
             self.check_members().await?;
             let reason = format!("restore point {} was deleted from the store", newest.id);
-            let gap = Gap { from: last.map(|last| timestamp(last.time)), until: None, reason };
+            let gap = Gap {
+                from: last.map(|last| timestamp(last.time)),
+                until: None,
+                reason,
+            };
             self.update(|catalog| catalog.note_damage(&newest.base_id, gap, &self.state(), self.now()));
         }
         for damage in self.read(|catalog| catalog.progress().damage.clone()) {
@@ -179,7 +232,10 @@ impl Session<'_> {
     async fn find_damage(&self, base: &BasePoints, must_read: bool) -> Attempt<Option<Gap>> {
         let (repository, points) = (self.repository()?, &base.samples);
         let Some(last) = points.last() else { return Ok(None) };
-        let saved = SavedPositions { session: self, kind: PassKind::Verify };
+        let saved = SavedPositions {
+            session: self,
+            kind: PassKind::Verify,
+        };
         let positions: &dyn ReadPositions = match repository.check_stored_point(last).await {
             Ok(()) if !must_read => return Ok(None),
             // The operator may still have the key of an older base.
@@ -190,17 +246,44 @@ impl Session<'_> {
             Err(_) => &FromStart,
         };
         let (limits, _charge) = self.agent.read_limits();
-        let verified = repository.read_back(points, limits, positions).await.map_err(|error| error.to_string())?;
+        let verified = repository
+            .read_back(points, limits, positions)
+            .await
+            .map_err(|error| error.to_string())?;
         let is_intact = |point: &&PointRef| verified.restorable.contains(&point.id);
-        let Some(first_damaged) = points.iter().find(|point| !is_intact(point)) else { return Ok(None) };
+        let Some(first_damaged) = points.iter().find(|point| !is_intact(point)) else {
+            return Ok(None);
+        };
         self.check_own_access().await?;
-        if !repository.has_point(first_damaged).await.map_err(|error| error.to_string())? {
-            return Err(format!("restore point {} was pruned while it was being read", first_damaged.id));
+        if !repository
+            .has_point(first_damaged)
+            .await
+            .map_err(|error| error.to_string())?
+        {
+            return Err(format!(
+                "restore point {} was pruned while it was being read",
+                first_damaged.id
+            ));
         }
-        let from = points.iter().take_while(is_intact).last().map(|point| point.time).or(base.previous);
-        let until = points.iter().rev().take_while(is_intact).last().map(|point| point.time).or(base.next);
+        let from = points
+            .iter()
+            .take_while(is_intact)
+            .last()
+            .map(|point| point.time)
+            .or(base.previous);
+        let until = points
+            .iter()
+            .rev()
+            .take_while(is_intact)
+            .last()
+            .map(|point| point.time)
+            .or(base.next);
         let reason = verified.faults.first().map(Error::to_string).unwrap_or_default();
-        Ok(Some(Gap { from: from.map(timestamp), until: until.map(timestamp), reason }))
+        Ok(Some(Gap {
+            from: from.map(timestamp),
+            until: until.map(timestamp),
+            reason,
+        }))
     }
 
     async fn prune(&self, keep: Duration) -> Attempt {
@@ -214,8 +297,20 @@ impl Session<'_> {
         // An unfinished prune keeps its cutoff, and so the point that it was reading.
         let began = began.as_ref().map_or(now, nanos);
         let keep = keep.saturating_add(Duration::from_nanos(now.saturating_sub(began).max(0).unsigned_abs()));
-        let positions = SavedPositions { session: self, kind: PassKind::Prune };
-        let prune = repository.prune(PruneOptions { now, keep, dry_run: false, limits }, &positions, Arc::new(|_| {}));
+        let positions = SavedPositions {
+            session: self,
+            kind: PassKind::Prune,
+        };
+        let prune = repository.prune(
+            PruneOptions {
+                now,
+                keep,
+                dry_run: false,
+                limits,
+            },
+            &positions,
+            Arc::new(|_| {}),
+        );
         let (schedule, mut view) = (self.state().schedule, self.agent.context().meta.watch());
         let pruned = tokio::select! {
             biased;
@@ -248,7 +343,9 @@ impl Session<'_> {
 
     /// A time in the future is from a wrong clock, and must not suspend the schedule.
     fn age(&self, time: Option<Timestamp>) -> Duration {
-        time.map_or(Duration::MAX, |time| Duration::from_nanos(self.now().abs_diff(nanos(&time))))
+        time.map_or(Duration::MAX, |time| {
+            Duration::from_nanos(self.now().abs_diff(nanos(&time)))
+        })
     }
 }
 
@@ -259,13 +356,19 @@ impl ReadPositions for SavedPositions<'_> {
                 PassKind::Verify => &catalog.progress().verifying,
                 PassKind::Prune => &catalog.progress().pruning,
             };
-            pass.as_ref()?.read.iter().find(|read| read.point_id == point_id).cloned()
+            pass.as_ref()?
+                .read
+                .iter()
+                .find(|read| read.point_id == point_id)
+                .cloned()
         })
     }
 
     fn save(&self, position: ReadBack) {
         self.session.update(|catalog| {
-            let Some(pass) = catalog.pass_mut(self.kind) else { return };
+            let Some(pass) = catalog.pass_mut(self.kind) else {
+                return;
+            };
             pass.read.retain(|read| read.point_id != position.point_id);
             pass.read.push(position);
             pass.read.drain(..pass.read.len().saturating_sub(POSITIONS_MAX));
@@ -284,7 +387,10 @@ impl Backoff {
         *self = if is_done {
             Self::default()
         } else {
-            Self { failures, until: Some(Instant::now() + policy.pause_after(failures)) }
+            Self {
+                failures,
+                until: Some(Instant::now() + policy.pause_after(failures)),
+            }
         };
     }
 }

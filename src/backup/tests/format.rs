@@ -13,9 +13,15 @@ const GOLDEN: &str = include_str!("golden.txt");
 
 #[tokio::test]
 async fn golden_backups_restore() {
-    for (variant, keys) in [("plain/", None), ("encrypted/", Some(Keys::parse(&STANDARD.encode([0; 32])).unwrap()))] {
+    for (variant, keys) in [
+        ("plain/", None),
+        ("encrypted/", Some(Keys::parse(&STANDARD.encode([0; 32])).unwrap())),
+    ] {
         let blobs = ModelBlobs::new();
-        for (name, object) in GOLDEN.lines().filter_map(|line| line.strip_prefix(variant)?.split_once(' ')) {
+        for (name, object) in GOLDEN
+            .lines()
+            .filter_map(|line| line.strip_prefix(variant)?.split_once(' '))
+        {
             blobs.insert(&format!("{URI}/{name}"), STANDARD.decode(object).unwrap().into());
         }
         let repository = open(&blobs, "golden", keys);
@@ -23,10 +29,20 @@ async fn golden_backups_restore() {
         assert_eq!((point.id.as_str(), point.kind()), ("20270101-000001.500-00000d", "run"));
         assert_eq!(format_time(point.time), "2027-01-01T00:00:01.500Z");
         let seven = 7_i64.to_le_bytes();
-        let rows: [(&[u8], &[u8]); 3] = [(b"\0\x01a", &seven), (b"\0\x02b", &seven), (b"\xff\xfd\x60", b"cluster")];
+        let rows: [(&[u8], &[u8]); 3] = [
+            (b"\0\x01a", &seven),
+            (b"\0\x02b", &seven),
+            (b"\xff\xfd\x60", b"cluster"),
+        ];
         let rows = rows.map(|(key, value)| (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
         let old: Point = repository.get_message(&point.key()).await.unwrap();
-        let upgraded = repository.put_point(&Point { feature_level: FEATURE_LEVEL_MIN, ..old }).await.unwrap();
+        let upgraded = repository
+            .put_point(&Point {
+                feature_level: FEATURE_LEVEL_MIN,
+                ..old
+            })
+            .await
+            .unwrap();
         assert_eq!(restore(&repository, &upgraded).await.unwrap(), rows);
     }
 }
@@ -36,10 +52,18 @@ async fn a_point_below_the_baseline_is_refused_before_anything_is_written() {
     let mut source = Source::new(None);
     let (base, _) = source.backup().await;
     source.advance(SECOND);
-    let old = source.put_point(&Point { feature_level: FEATURE_LEVEL_MIN - 1, ..source.current_point(&base) }).await;
+    let old = source
+        .put_point(&Point {
+            feature_level: FEATURE_LEVEL_MIN - 1,
+            ..source.current_point(&base)
+        })
+        .await;
     let before = source.names("");
     let error = restore(&source.repository, &old).await.unwrap_err();
-    assert!(matches!(error, Error::TooOld { .. }) && error.to_string().contains("take a new backup"), "{error}");
+    assert!(
+        matches!(error, Error::TooOld { .. }) && error.to_string().contains("take a new backup"),
+        "{error}"
+    );
     let leased = source.repository.with_lease(&old, async {}, |()| false).await;
     assert!(matches!(leased, Err(Error::TooOld { .. })));
     assert_eq!(source.names(""), before);
@@ -49,8 +73,12 @@ async fn a_point_below_the_baseline_is_refused_before_anything_is_written() {
 fn every_truncation_bit_flip_and_renaming_is_corruption() {
     for keys in [None, Some(new_keys())] {
         let object = frame::seal("c/a", b"some content", keys.as_ref(), 1).unwrap();
-        let is_corrupt =
-            |name, bytes: &[u8]| matches!(frame::open(name, bytes, keys.as_ref()), Err(frame::Error::Corrupt { .. }));
+        let is_corrupt = |name, bytes: &[u8]| {
+            matches!(
+                frame::open(name, bytes, keys.as_ref()),
+                Err(frame::Error::Corrupt { .. })
+            )
+        };
         assert_eq!(frame::open("c/a", &object, keys.as_ref()).unwrap(), "some content");
         assert!(is_corrupt("c/b", &object) && is_corrupt("d/a", &object));
         assert!(is_corrupt("c/a", &[&object[..], &[0]].concat()));
@@ -79,7 +107,10 @@ fn encrypted_objects_cannot_be_forged_or_read() {
     assert!(frame::open("c/a", &forge(&object, "c/a", |_| ()), Some(&keys)).is_ok());
     assert!(frame::open("c/b", &forge(&object, "c/b", |_| ()), Some(&keys)).is_err());
     for at in 0..object.len() - 32 {
-        assert!(frame::open("c/a", &forge(&object, "c/a", |bytes| bytes[at] ^= 1), Some(&keys)).is_err(), "byte {at}");
+        assert!(
+            frame::open("c/a", &forge(&object, "c/a", |bytes| bytes[at] ^= 1), Some(&keys)).is_err(),
+            "byte {at}"
+        );
     }
 }
 
@@ -87,11 +118,19 @@ fn encrypted_objects_cannot_be_forged_or_read() {
 fn decompression_is_bounded_and_newer_formats_are_named() {
     let object = frame::seal("c/a", &vec![0; 1 << 20], None, 0).unwrap();
     for claimed in [10, (1 << 20) + 1, u32::MAX] {
-        let forged = forge(&object, "c/a", |bytes| bytes[30..34].copy_from_slice(&claimed.to_le_bytes()));
-        assert!(matches!(frame::open("c/a", &forged, None), Err(frame::Error::Corrupt { .. })), "{claimed}");
+        let forged = forge(&object, "c/a", |bytes| {
+            bytes[30..34].copy_from_slice(&claimed.to_le_bytes())
+        });
+        assert!(
+            matches!(frame::open("c/a", &forged, None), Err(frame::Error::Corrupt { .. })),
+            "{claimed}"
+        );
     }
     let newer = forge(&object, "c/a", |bytes| bytes[4] = 2);
-    assert!(matches!(frame::open("c/a", &newer, None), Err(frame::Error::Unsupported { .. })));
+    assert!(matches!(
+        frame::open("c/a", &newer, None),
+        Err(frame::Error::Unsupported { .. })
+    ));
 }
 
 #[test]
@@ -103,10 +142,16 @@ fn key_errors_name_the_key_and_rotation_keeps_old_objects_readable() {
     assert!(frame::open("c/a", &object, Some(&both)).is_ok());
     for keys in [None, Some(&new)] {
         let error = frame::open("c/a", &object, keys).unwrap_err();
-        assert!(matches!(&error, frame::Error::Key(text) if text.contains(&old.id().to_string())), "{error}");
+        assert!(
+            matches!(&error, frame::Error::Key(text) if text.contains(&old.id().to_string())),
+            "{error}"
+        );
     }
     let plain = frame::seal("c/a", b"content", None, 1).unwrap();
-    assert!(matches!(frame::open("c/a", &plain, Some(&both)), Err(frame::Error::Key(_))));
+    assert!(matches!(
+        frame::open("c/a", &plain, Some(&both)),
+        Err(frame::Error::Key(_))
+    ));
 }
 
 #[test]
@@ -114,9 +159,19 @@ fn key_files_are_validated_and_never_shown() {
     let file = Keys::generate().unwrap();
     let key = file.lines().last().unwrap();
     assert!(!format!("{:?}", Keys::parse(&file).unwrap()).contains(&key[..8]));
-    for invalid in [String::new(), "# comment".into(), key[..40].into(), format!("{key}\n{key}!")] {
+    for invalid in [
+        String::new(),
+        "# comment".into(),
+        key[..40].into(),
+        format!("{key}\n{key}!"),
+    ] {
         let error = Keys::parse(&invalid).unwrap_err().to_string();
         assert!(error.contains("generate-key") && !error.contains(&key[..8]), "{error}");
     }
-    assert!(Keys::load("/dev/zero".as_ref()).unwrap_err().to_string().contains("larger"));
+    assert!(
+        Keys::load("/dev/zero".as_ref())
+            .unwrap_err()
+            .to_string()
+            .contains("larger")
+    );
 }

@@ -9,11 +9,25 @@ use crate::agent::Lineage;
 async fn search_chain(last: u32) -> Lineage {
     let blobs = Source::new(None).blobs;
     for number in 0..last {
-        let record = Takeover { id: "a".into(), successor_id: (number + 1).to_string(), ..Takeover::default() };
-        let takeover = UnwrittenTakeover { uri: URI.into(), record: Some(record), is_watched: true };
-        open(&blobs, &number.to_string(), None).put_takeover(&takeover).await.unwrap();
+        let record = Takeover {
+            id: "a".into(),
+            successor_id: (number + 1).to_string(),
+            ..Takeover::default()
+        };
+        let takeover = UnwrittenTakeover {
+            uri: URI.into(),
+            record: Some(record),
+            is_watched: true,
+        };
+        open(&blobs, &number.to_string(), None)
+            .put_takeover(&takeover)
+            .await
+            .unwrap();
     }
-    Lineage::search([&URI.to_owned()].into(), ["0".to_owned()].into(), &|id, _| Ok(open(&blobs, id, None))).await
+    Lineage::search([&URI.to_owned()].into(), ["0".to_owned()].into(), &|id, _| {
+        Ok(open(&blobs, id, None))
+    })
+    .await
 }
 
 #[tokio::test(start_paused = true)]

@@ -34,9 +34,18 @@ const HOUR: UnixNanos = 3_600 * SECOND;
 /// 2027-01-01T00:00:00Z.
 const START: UnixNanos = 1_798_761_600 * SECOND;
 const URI: &str = "s3://bucket";
-const META: Extent =
-    Extent { group_id: 1, generation: 1, first_slot: META_SLOT as u32, end_slot: META_SLOT as u32 + 1 };
-const SHARD: Extent = Extent { group_id: 2, generation: 1, first_slot: 0, end_slot: SLOTS as u32 };
+const META: Extent = Extent {
+    group_id: 1,
+    generation: 1,
+    first_slot: META_SLOT as u32,
+    end_slot: META_SLOT as u32 + 1,
+};
+const SHARD: Extent = Extent {
+    group_id: 2,
+    generation: 1,
+    first_slot: 0,
+    end_slot: SLOTS as u32,
+};
 
 type RowList = Vec<(Bytes, Bytes)>;
 
@@ -112,14 +121,25 @@ impl Source {
 
     /// Commits a decision. If it is stale, it stays in the log but has no effect.
     fn commit(&mut self, mutations: &Batch, is_stale: bool) {
-        let log_id = Some(LogId { term: 1, node_id: 1, index: self.replay.index() + 1 });
+        let log_id = Some(LogId {
+            term: 1,
+            node_id: 1,
+            index: self.replay.index() + 1,
+        });
         let envelope = envelope(self.replay.cursor().number + u64::from(!is_stale), mutations);
-        let entry = raft::Entry { log_id, payload: Some(raft::entry::Payload::Normal(envelope)) };
+        let entry = raft::Entry {
+            log_id,
+            payload: Some(raft::entry::Payload::Normal(envelope)),
+        };
         self.log.push(entry.encode_to_vec().into());
         let applied = self.replay.apply(entry.encode_to_vec().into()).unwrap();
         assert_eq!(applied, if is_stale { Batch::default() } else { mutations.clone() });
         let mut own = BatchBuilder::new();
-        let state = GroupState { applied: log_id, membership: None, cursor: Some(self.replay.cursor()) };
+        let state = GroupState {
+            applied: log_id,
+            membership: None,
+            cursor: Some(self.replay.cursor()),
+        };
         own.put(&keys::group_state(SHARD.group_id), &state.encode_to_vec());
         self.store.write(&[applied, own.finish().unwrap()]).unwrap();
     }
@@ -134,15 +154,30 @@ impl Source {
     }
 
     fn start_base(&self) -> Upload {
-        let shard = GroupBase { start: Some(position(&self.store, SHARD.group_id).unwrap()), chunks: Vec::new() };
-        Upload { id: self.repository.new_base_id(self.clock.wall()), shard, is_complete: false }
+        let shard = GroupBase {
+            start: Some(position(&self.store, SHARD.group_id).unwrap()),
+            chunks: Vec::new(),
+        };
+        Upload {
+            id: self.repository.new_base_id(self.clock.wall()),
+            shard,
+            is_complete: false,
+        }
     }
 
     async fn copy_chunk(&self, upload: &mut Upload, bytes: usize) {
-        let from = upload.shard.chunks.last().map(|chunk| chunk.end_key.clone()).unwrap_or_default();
+        let from = upload
+            .shard
+            .chunks
+            .last()
+            .map(|chunk| chunk.end_key.clone())
+            .unwrap_or_default();
         let cut = cut_chunk(&self.store, SHARD.group_id, &from, bytes).unwrap();
         upload.is_complete = cut.is_last;
-        upload.shard.chunks.push(self.repository.put_chunk(&upload.id, cut).await.unwrap());
+        upload
+            .shard
+            .chunks
+            .push(self.repository.put_chunk(&upload.id, cut).await.unwrap());
     }
 
     async fn finish_base(&self, mut upload: Upload) -> BaseIds {
@@ -151,18 +186,32 @@ impl Source {
         }
         let cut = cut_chunk(&self.store, META.group_id, &[], CHUNK_BYTES).unwrap();
         let start = Some(cut.position);
-        let meta = GroupBase { start, chunks: vec![self.repository.put_chunk(&upload.id, cut).await.unwrap()] };
-        let base = Base { id: upload.id, groups: vec![meta, upload.shard], ..Base::default() };
+        let meta = GroupBase {
+            start,
+            chunks: vec![self.repository.put_chunk(&upload.id, cut).await.unwrap()],
+        };
+        let base = Base {
+            id: upload.id,
+            groups: vec![meta, upload.shard],
+            ..Base::default()
+        };
         let manifest_id = self.repository.put_base(&base).await.unwrap();
         (base.id, manifest_id)
     }
 
     fn segment(&self, first: usize, last: usize) -> LogSegment {
-        LogSegment { group_id: SHARD.group_id, first_index: first as u64, entries: self.log[first - 1..last].to_vec() }
+        LogSegment {
+            group_id: SHARD.group_id,
+            first_index: first as u64,
+            entries: self.log[first - 1..last].to_vec(),
+        }
     }
 
     async fn ship(&self, first: usize, last: usize) {
-        self.repository.put_log(self.segment(first, last), self.writers.last().copied().unwrap_or(0)).await.unwrap();
+        self.repository
+            .put_log(self.segment(first, last), self.writers.last().copied().unwrap_or(0))
+            .await
+            .unwrap();
     }
 
     fn current_point(&self, (base_id, manifest_id): &BaseIds) -> Point {
@@ -172,7 +221,9 @@ impl Source {
             feature_level: FEATURE_LEVEL_MIN,
             base_id: base_id.clone(),
             manifest_id: manifest_id.clone(),
-            groups: [META, SHARD].map(|extent| position(&self.store, extent.group_id).unwrap()).to_vec(),
+            groups: [META, SHARD]
+                .map(|extent| position(&self.store, extent.group_id).unwrap())
+                .to_vec(),
             writers: self.writers.clone(),
             ..Point::default()
         }
@@ -180,7 +231,8 @@ impl Source {
 
     async fn put_point(&mut self, point: &Point) -> PointRef {
         let name = self.repository.put_point(point).await.unwrap();
-        self.expected.insert(name.id.clone(), rows_in(&self.store, &extent_keys(&SHARD)));
+        self.expected
+            .insert(name.id.clone(), rows_in(&self.store, &extent_keys(&SHARD)));
         name
     }
 
@@ -207,12 +259,20 @@ impl Source {
     }
 
     async fn assert_restores(&self, point: &PointRef) {
-        assert_eq!(restore(&self.repository, point).await.unwrap(), self.expected[&point.id], "{}", point.id);
+        assert_eq!(
+            restore(&self.repository, point).await.unwrap(),
+            self.expected[&point.id],
+            "{}",
+            point.id
+        );
     }
 
     async fn verify_all(&self) -> Verified {
         let points = self.repository.all_points().await.unwrap();
-        self.repository.verify(&points, no_progress(), no_progress()).await.unwrap()
+        self.repository
+            .verify(&points, no_progress(), no_progress())
+            .await
+            .unwrap()
     }
 
     /// Changes one bit of an object.
@@ -222,7 +282,11 @@ impl Source {
 
     /// Returns the full names of the objects that contain `part`.
     fn names(&self, part: &str) -> Vec<String> {
-        self.blobs.objects().into_keys().filter(|name| name.contains(part)).collect()
+        self.blobs
+            .objects()
+            .into_keys()
+            .filter(|name| name.contains(part))
+            .collect()
     }
 }
 
@@ -269,7 +333,17 @@ fn empty_store() -> ModelStore {
 }
 
 fn rows_in(store: &ModelStore, range: &KeyRange) -> RowList {
-    store.page(range, Direction::Forward, Limit { rows: usize::MAX, bytes: usize::MAX }).unwrap().rows
+    store
+        .page(
+            range,
+            Direction::Forward,
+            Limit {
+                rows: usize::MAX,
+                bytes: usize::MAX,
+            },
+        )
+        .unwrap()
+        .rows
 }
 
 fn new_keys() -> Keys {

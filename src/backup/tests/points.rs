@@ -15,7 +15,9 @@ async fn points_are_found_across_hours_and_days_without_reading_any() {
         source.advance(pause);
         points.push(source.round(&base).await);
     }
-    source.blobs.insert(&format!("{URI}/c/points/20280101/00/notes.txt"), Bytes::new());
+    source
+        .blobs
+        .insert(&format!("{URI}/c/points/20280101/00/notes.txt"), Bytes::new());
     source.blobs.set_faults(|call| {
         assert_eq!(call.operation, Operation::List);
         None
@@ -30,9 +32,17 @@ async fn points_are_found_across_hours_and_days_without_reading_any() {
         assert_eq!(&find(PointSelector::Time(later.time - 1)).await.unwrap(), earlier);
     }
     let error = find(PointSelector::Time(START)).await.unwrap_err();
-    assert!(error.to_string().contains("the oldest is from 2027-01-01T00:00:05.000Z"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("the oldest is from 2027-01-01T00:00:05.000Z"),
+        "{error}"
+    );
     for id in ["", "../x", "20270101-000005.000-ffffff"] {
-        assert!(matches!(find(PointSelector::Id(id.into())).await, Err(Error::NoMatch(_))), "{id}");
+        assert!(
+            matches!(find(PointSelector::Id(id.into())).await, Err(Error::NoMatch(_))),
+            "{id}"
+        );
     }
 }
 
@@ -48,7 +58,11 @@ async fn an_outage_ends_a_range_but_an_idle_period_does_not() {
     let times: Vec<_> = ranges.iter().map(|range| (range.from, range.until)).collect();
     assert_eq!(times, [(first.time, idle.time), (last.time, last.time)]);
     for (point, was_idle) in [(&first, true), (&idle, false), (&last, false)] {
-        assert_eq!(source.repository.was_idle_after(point).await.unwrap(), was_idle, "{point:?}");
+        assert_eq!(
+            source.repository.was_idle_after(point).await.unwrap(),
+            was_idle,
+            "{point:?}"
+        );
     }
 }
 
@@ -65,7 +79,10 @@ async fn the_inventory_samples_each_base_evenly_and_finds_interruptions() {
     let inventory = source.repository.inventory(UnixNanos::MAX, SECOND).await.unwrap();
     let sampled = &inventory.bases[&base.0];
     assert!(sampled.samples.iter().eq(points.iter().step_by(4).chain(points.last())));
-    assert_eq!((inventory.oldest, sampled.previous, sampled.next), (Some(points[0].time), None, Some(next.time)));
+    assert_eq!(
+        (inventory.oldest, sampled.previous, sampled.next),
+        (Some(points[0].time), None, Some(next.time))
+    );
     assert_eq!(inventory.interruptions, [(points[201].time, next.time)]);
 }
 

@@ -38,20 +38,35 @@ async fn assert_all_points_restore(source: &Source) -> Vec<PointRef> {
 #[tokio::test]
 async fn old_backups_go_but_never_the_newest_point_or_a_foreign_file() {
     let (source, points) = three_days().await;
-    source.blobs.insert(&format!("{URI}/c/bases/{}/notes.txt", points[0].base_id), Bytes::new());
+    source
+        .blobs
+        .insert(&format!("{URI}/c/bases/{}/notes.txt", points[0].base_id), Bytes::new());
     let before = source.blobs.objects();
     let planned = prune(&source, 36, true).await.unwrap();
     assert_eq!(source.blobs.objects(), before);
-    let expired = async |count_max| source.repository.expired_points(points[3].time, count_max).await.unwrap();
+    let expired = async |count_max| {
+        source
+            .repository
+            .expired_points(points[3].time, count_max)
+            .await
+            .unwrap()
+    };
     assert_eq!((&expired(u64::MAX).await, expired(2).await.count), (&planned.points, 2));
     assert_eq!(prune(&source, 36, false).await.unwrap(), planned);
     assert_eq!((planned.points.count, planned.bases), (3, 1));
     assert_eq!(planned.objects as usize, before.len() - source.blobs.objects().len());
-    assert_eq!(assert_all_points_restore(&source).await, points[3..], "the start of the retention stays restorable");
+    assert_eq!(
+        assert_all_points_restore(&source).await,
+        points[3..],
+        "the start of the retention stays restorable"
+    );
 
     prune(&source, 0, false).await.unwrap();
     assert_eq!(assert_all_points_restore(&source).await, points[5..]);
-    assert_eq!([".log", ".manifest", "notes.txt"].map(|part| source.names(part).len()), [3, 1, 1]);
+    assert_eq!(
+        [".log", ".manifest", "notes.txt"].map(|part| source.names(part).len()),
+        [3, 1, 1]
+    );
     assert_eq!(prune(&source, 0, false).await.unwrap().objects, 0);
 }
 
@@ -68,7 +83,10 @@ async fn an_interruption_leaves_no_point_without_its_data() {
         source.blobs.set_fault(None);
         assert_all_points_restore(&source).await;
         prune(&source, 0, false).await.unwrap();
-        assert_eq!([".point", ".log", ".manifest"].map(|part| source.names(part).len()), [1, 3, 1]);
+        assert_eq!(
+            [".point", ".log", ".manifest"].map(|part| source.names(part).len()),
+            [1, 3, 1]
+        );
         if is_complete {
             break;
         }
@@ -138,7 +156,10 @@ async fn nothing_is_deleted_unless_its_replacement_reads_back() {
         let (source, _) = three_days().await;
         source.corrupt(source.names(part).last().unwrap());
         let before = source.blobs.objects();
-        assert!(matches!(prune(&source, 0, false).await, Err(Error::Corrupt { .. })), "{part}");
+        assert!(
+            matches!(prune(&source, 0, false).await, Err(Error::Corrupt { .. })),
+            "{part}"
+        );
         assert_eq!(source.blobs.objects(), before);
     }
 }
@@ -152,7 +173,10 @@ async fn an_earlier_point_stands_in_for_a_damaged_one_at_the_start_of_the_retent
     assert!(prune(&source, 36, false).await.is_err(), "no later point is restorable");
     // The second change undoes the first.
     source.corrupt(&chunk_of(&points[5]));
-    assert_eq!(prune(&source, 36, false).await.unwrap().oldest_kept.as_ref(), Some(&points[1]));
+    assert_eq!(
+        prune(&source, 36, false).await.unwrap().oldest_kept.as_ref(),
+        Some(&points[1])
+    );
     source.assert_restores(&points[1]).await;
 }
 
@@ -161,8 +185,17 @@ async fn a_recovered_point_replaces_no_regular_one() {
     let (mut source, _) = three_days().await;
     let (base, regular) = source.backup().await;
     source.advance(HOUR);
-    let recovered = source.put_point(&Point { is_inconsistent: true, ..source.current_point(&base) }).await;
-    let shown = source.repository.expired_points(source.clock.wall(), u64::MAX).await.unwrap();
+    let recovered = source
+        .put_point(&Point {
+            is_inconsistent: true,
+            ..source.current_point(&base)
+        })
+        .await;
+    let shown = source
+        .repository
+        .expired_points(source.clock.wall(), u64::MAX)
+        .await
+        .unwrap();
     assert_eq!(prune(&source, 0, false).await.unwrap().points, shown);
     assert_eq!(assert_all_points_restore(&source).await, [regular, recovered]);
 }
@@ -175,9 +208,18 @@ async fn a_lease_protects_a_reader_until_it_expires() {
         prune(&source, 0, false).await.unwrap();
         restore(&source.repository, &points[1]).await
     };
-    source.repository.with_lease(&points[1], read(0), Result::is_err).await.unwrap().unwrap();
+    source
+        .repository
+        .with_lease(&points[1], read(0), Result::is_err)
+        .await
+        .unwrap()
+        .unwrap();
     assert!(source.names(".lease").is_empty());
-    let error = source.repository.with_lease(&points[1], read(HOUR), Result::is_err).await.unwrap_err();
+    let error = source
+        .repository
+        .with_lease(&points[1], read(HOUR), Result::is_err)
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("was pruned"), "{error}");
 }
 

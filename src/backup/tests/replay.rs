@@ -74,13 +74,24 @@ async fn check(before: &[Change], steps: &[Step]) {
     source.commit(&batch(&source, before), false);
     let (mut upload, mut base) = (Some(source.start_base()), None);
     let (mut shipped, mut points) = (1_usize, Vec::new());
-    let finish = [Step::Backup { chunk_bytes: CHUNK_BYTES, overlap: 0 }, Step::Backup { chunk_bytes: 0, overlap: 9 }];
+    let finish = [
+        Step::Backup {
+            chunk_bytes: CHUNK_BYTES,
+            overlap: 0,
+        },
+        Step::Backup {
+            chunk_bytes: 0,
+            overlap: 9,
+        },
+    ];
     for step in steps.iter().chain(&finish) {
         match (step, &mut upload) {
             (Step::Commit { changes, is_stale }, _) => source.commit(&batch(&source, changes), *is_stale),
             (Step::Backup { chunk_bytes, .. }, Some(upload)) => source.copy_chunk(upload, *chunk_bytes).await,
             (Step::Backup { overlap, .. }, None) => {
-                source.ship(shipped.saturating_sub(*overlap).max(1), source.log.len()).await;
+                source
+                    .ship(shipped.saturating_sub(*overlap).max(1), source.log.len())
+                    .await;
                 shipped = source.log.len();
                 source.advance(SECOND);
                 points.push(source.put_point(&source.current_point(base.as_ref().unwrap())).await);
@@ -94,7 +105,11 @@ async fn check(before: &[Change], steps: &[Step]) {
         source.assert_restores(point).await;
     }
     let verified = source.verify_all().await;
-    assert_eq!((verified.fault_count, verified.restorable.len()), (0, points.len()), "{verified:?}");
+    assert_eq!(
+        (verified.fault_count, verified.restorable.len()),
+        (0, points.len()),
+        "{verified:?}"
+    );
 }
 
 proptest! {

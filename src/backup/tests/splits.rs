@@ -18,7 +18,10 @@ impl Shards {
     /// Returns a source with one base, and a point before and after each of four splits.
     async fn split_four_times() -> (Self, Vec<PointRef>) {
         let source = Source::new(None);
-        let mut shards = Self { groups: [(SHARD.group_id, (source.replay.clone(), Vec::new()))].into(), source };
+        let mut shards = Self {
+            groups: [(SHARD.group_id, (source.replay.clone(), Vec::new()))].into(),
+            source,
+        };
         let base = shards.base().await;
         let mut points = vec![shards.point(&base).await];
         // Group 3 splits again, and groups 5 and 6 come between earlier children and their parents.
@@ -44,8 +47,15 @@ impl Shards {
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&bytes), &body);
         bytes.put_u32_le(checksum);
         bytes.put_slice(&body);
-        let log_id = Some(LogId { term: 1, node_id: 1, index: replay.index() + 1 });
-        let entry = raft::Entry { log_id, payload: Some(raft::entry::Payload::Normal(bytes.into())) };
+        let log_id = Some(LogId {
+            term: 1,
+            node_id: 1,
+            index: replay.index() + 1,
+        });
+        let entry = raft::Entry {
+            log_id,
+            payload: Some(raft::entry::Payload::Normal(bytes.into())),
+        };
         unshipped.push(entry.encode_to_vec().into());
         assert_eq!(replay.apply(entry.encode_to_vec().into()).unwrap(), *mutations);
         if let Some(child) = replay.child() {
@@ -54,12 +64,22 @@ impl Shards {
         }
         let mut own = BatchBuilder::new();
         for (id, (replay, _)) in &self.groups {
-            let applied = Some(LogId { index: replay.index(), ..LogId::default() });
-            let state = GroupState { applied, membership: None, cursor: Some(replay.cursor()) };
+            let applied = Some(LogId {
+                index: replay.index(),
+                ..LogId::default()
+            });
+            let state = GroupState {
+                applied,
+                membership: None,
+                cursor: Some(replay.cursor()),
+            };
             own.put(&keys::group_state(*id), &state.encode_to_vec());
             own.put(&keys::group_extent(*id), &replay.extent().encode_to_vec());
         }
-        self.source.store.write(&[mutations.clone(), own.finish().unwrap()]).unwrap();
+        self.source
+            .store
+            .write(&[mutations.clone(), own.finish().unwrap()])
+            .unwrap();
     }
 
     /// In each group, clears the rows around the middle, and then increments counters throughout.
@@ -80,7 +100,11 @@ impl Shards {
         let (mut batch, cut) = (BatchBuilder::new(), extent.first_slot.midpoint(extent.end_slot));
         batch.add(&key(cut - 1, 2), 1);
         batch.add(&key(cut, 2), 1);
-        self.commit(parent, &[&child.to_le_bytes()[..], &cut.to_le_bytes()[..]].concat(), &batch.finish().unwrap());
+        self.commit(
+            parent,
+            &[&child.to_le_bytes()[..], &cut.to_le_bytes()[..]].concat(),
+            &batch.finish().unwrap(),
+        );
     }
 
     fn positions(&self) -> Vec<GroupPosition> {
@@ -92,7 +116,10 @@ impl Shards {
     async fn base(&mut self) -> BaseIds {
         self.work();
         let repository = self.source.repository.clone();
-        let mut base = Base { id: repository.new_base_id(self.source.clock.wall()), ..Base::default() };
+        let mut base = Base {
+            id: repository.new_base_id(self.source.clock.wall()),
+            ..Base::default()
+        };
         for start in self.positions() {
             let (id, mut from, mut chunks) = (start.extent.unwrap().group_id, Bytes::new(), Vec::new());
             while from != keys_of(&start).end {
@@ -101,7 +128,10 @@ impl Shards {
                 chunks.push(repository.put_chunk(&base.id, cut).await.unwrap());
                 self.work();
             }
-            base.groups.push(GroupBase { start: Some(start), chunks });
+            base.groups.push(GroupBase {
+                start: Some(start),
+                chunks,
+            });
         }
         let manifest_id = repository.put_base(&base).await.unwrap();
         (base.id, manifest_id)
@@ -109,13 +139,24 @@ impl Shards {
 
     /// Stores the new entries of all groups, and takes a point.
     async fn point(&mut self, base: &BaseIds) -> PointRef {
-        for (id, (replay, unshipped)) in self.groups.iter_mut().filter(|(_, (_, unshipped))| !unshipped.is_empty()) {
+        for (id, (replay, unshipped)) in self
+            .groups
+            .iter_mut()
+            .filter(|(_, (_, unshipped))| !unshipped.is_empty())
+        {
             let first_index = replay.index() + 1 - unshipped.len() as u64;
-            let segment = LogSegment { group_id: *id, first_index, entries: std::mem::take(unshipped) };
+            let segment = LogSegment {
+                group_id: *id,
+                first_index,
+                entries: std::mem::take(unshipped),
+            };
             self.source.repository.put_log(segment, 0).await.unwrap();
         }
         self.source.advance(HOUR);
-        let point = Point { groups: self.positions(), ..self.source.current_point(base) };
+        let point = Point {
+            groups: self.positions(),
+            ..self.source.current_point(base)
+        };
         self.source.put_point(&point).await
     }
 }
@@ -132,7 +173,11 @@ async fn points_on_both_sides_of_splits_share_one_base() {
         source.assert_restores(point).await;
     }
     let verified = source.verify_all().await;
-    assert_eq!((verified.fault_count, verified.restorable.len()), (0, points.len()), "{verified:?}");
+    assert_eq!(
+        (verified.fault_count, verified.restorable.len()),
+        (0, points.len()),
+        "{verified:?}"
+    );
 }
 
 #[tokio::test]
@@ -144,7 +189,10 @@ async fn a_reader_continues_in_the_log_of_any_ancestor() {
         let open = || {
             read.store(0, Ordering::Relaxed);
             let read = read.clone();
-            repository.read_group(group, Arc::new(move |bytes| _ = read.fetch_add(bytes, Ordering::Relaxed)))
+            repository.read_group(
+                group,
+                Arc::new(move |bytes| _ = read.fetch_add(bytes, Ordering::Relaxed)),
+            )
         };
         let mut reader = open();
         while let Some(rows) = reader.next().await.unwrap() {
@@ -167,7 +215,10 @@ async fn a_reader_continues_in_the_log_of_any_ancestor() {
 async fn a_gap_in_the_log_of_a_child_affects_only_the_points_that_need_it() {
     let (Shards { source, .. }, points) = Shards::split_four_times().await;
     source.blobs.remove(&source.names("/log/3/")[0]);
-    assert!(matches!(source.repository.check_stored_point(&points[2]).await, Err(Error::Missing(_))));
+    assert!(matches!(
+        source.repository.check_stored_point(&points[2]).await,
+        Err(Error::Missing(_))
+    ));
     let verified = source.verify_all().await;
     assert_eq!(Vec::from_iter(&verified.restorable), [&points[0].id, &points[1].id]);
     assert!(verified.faults[0].to_string().contains("in c/log/3"), "{verified:?}");
@@ -181,8 +232,17 @@ async fn the_whole_log_of_a_child_is_kept_while_a_kept_base_lacks_it() {
     let (source, first_segment) = (&shards.source, shards.source.names("/log/3/").remove(0));
     for hours in [1, 0] {
         let (now, keep) = (source.clock.wall(), Duration::from_secs(hours * 3_600));
-        let options = PruneOptions { now, keep, dry_run: false, limits: ReadLimits::default() };
-        source.repository.prune(options, &FromStart, no_progress()).await.unwrap();
+        let options = PruneOptions {
+            now,
+            keep,
+            dry_run: false,
+            limits: ReadLimits::default(),
+        };
+        source
+            .repository
+            .prune(options, &FromStart, no_progress())
+            .await
+            .unwrap();
         let kept = &points[points.len() - 1 - hours as usize..];
         assert_eq!(source.repository.all_points().await.unwrap(), kept);
         for point in kept {

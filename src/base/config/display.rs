@@ -9,7 +9,11 @@ pub(super) use super::outbound::display::{breaker, networks, path};
 
 pub(super) fn number(value: &impl ToString) -> String {
     let text = value.to_string();
-    if text == usize::MAX.to_string() { "unlimited".to_string() } else { text }
+    if text == usize::MAX.to_string() {
+        "unlimited".to_string()
+    } else {
+        text
+    }
 }
 
 pub(super) fn flag(value: &bool) -> String {
@@ -34,7 +38,10 @@ pub(super) fn milliseconds(ms: &i64) -> String {
         return "0s".to_string();
     }
     let units = [(3_600_000, "h"), (60_000, "m"), (1_000, "s")];
-    let (length, unit) = units.into_iter().find(|(length, _)| ms % length == 0).unwrap_or((1, "ms"));
+    let (length, unit) = units
+        .into_iter()
+        .find(|(length, _)| ms % length == 0)
+        .unwrap_or((1, "ms"));
     format!("{}{unit}", ms / length)
 }
 

@@ -68,20 +68,29 @@ pub enum TaskType {
 impl Entry {
     /// Stores the entry's value in `settings`.
     pub fn set(&self, settings: &mut Settings) {
-        self.key.set(settings, &self.value).expect("values are validated when the file is parsed");
+        self.key
+            .set(settings, &self.value)
+            .expect("values are validated when the file is parsed");
     }
 
     /// Returns whether the entry's namespace and task type constraints match. A `namespace` of `None` represents any
     /// namespace that the file does not mention.
     pub fn applies_to(&self, namespace: Option<&str>, task_type: TaskType) -> bool {
-        self.constraints.namespace.as_deref().is_none_or(|only| Some(only) == namespace)
+        self.constraints
+            .namespace
+            .as_deref()
+            .is_none_or(|only| Some(only) == namespace)
             && self.constraints.task_type.is_none_or(|only| only == task_type)
     }
 
     /// Returns whether the entry is for this destination, in this namespace or in all.
     pub fn applies_to_destination(&self, namespace: &str, destination: &str) -> bool {
         self.constraints.destination.as_deref() == Some(destination)
-            && self.constraints.namespace.as_deref().is_none_or(|only| only == namespace)
+            && self
+                .constraints
+                .namespace
+                .as_deref()
+                .is_none_or(|only| only == namespace)
     }
 }
 
@@ -118,13 +127,24 @@ struct Reader {
 impl Reader {
     fn root(&mut self, root: &Node) {
         let Some(fields) = root.fields() else {
-            let problem = Problem::new(Severity::Error, Some(root.line), "", "the file is not a mapping of keys");
+            let problem = Problem::new(
+                Severity::Error,
+                Some(root.line),
+                "",
+                "the file is not a mapping of keys",
+            );
             return self.file.problems.push(problem);
         };
-        let last: HashMap<String, usize> =
-            fields.iter().enumerate().map(|(index, field)| (field.name.to_ascii_lowercase(), index)).collect();
-        let mut keys: Vec<_> =
-            fields.iter().enumerate().map(|(index, field)| (index, field, names::classify(&field.name))).collect();
+        let last: HashMap<String, usize> = fields
+            .iter()
+            .enumerate()
+            .map(|(index, field)| (field.name.to_ascii_lowercase(), index))
+            .collect();
+        let mut keys: Vec<_> = fields
+            .iter()
+            .enumerate()
+            .map(|(index, field)| (index, field, names::classify(&field.name)))
+            .collect();
         // A key's canonical name wins over an alias.
         keys.sort_by_key(|(.., kind)| matches!(kind, KeyKind::Alias(_)));
         for (index, field, kind) in keys {
@@ -135,7 +155,10 @@ impl Reader {
                 .and_then(|last| fields.get(*last))
             {
                 Some(last) => {
-                    self.warn(field.line, format_args!("ignored: the key is set again on line {}", last.line));
+                    self.warn(
+                        field.line,
+                        format_args!("ignored: the key is set again on line {}", last.line),
+                    );
                 }
                 None => self.key(field, kind),
             }
@@ -147,7 +170,9 @@ impl Reader {
         let items = field.value.items();
         let mut values = Vec::new();
         for item in items.unwrap_or_default() {
-            let Some((value, constraints)) = self.item(item) else { continue };
+            let Some((value, constraints)) = self.item(item) else {
+                continue;
+            };
             match kind.key() {
                 Some(key) => self.entry(key, item.line, &value, constraints),
                 None => values.push(value),
@@ -165,7 +190,10 @@ impl Reader {
     /// Parses one item of a key's list into its value and constraints. Returns `None` if the item is ignored.
     fn item(&mut self, item: &Node) -> Option<(Value, Constraints)> {
         let Some(fields) = item.fields() else {
-            self.reject(item.line, "expected a mapping with value and constraints, such as {value: 10}");
+            self.reject(
+                item.line,
+                "expected a mapping with value and constraints, such as {value: 10}",
+            );
             return None;
         };
         let (mut value, mut constraints) = (None, Some(Constraints::default()));
@@ -174,8 +202,10 @@ impl Reader {
             match &*field.name {
                 "value" => value = Some(field.value.to_json()).filter(|value| !value.is_null()),
                 "constraints" => constraints = self.constraints(&field.value),
-                other => self
-                    .warn(field.line, format_args!("field {other} is ignored: the fields are value and constraints")),
+                other => self.warn(
+                    field.line,
+                    format_args!("field {other} is ignored: the fields are value and constraints"),
+                ),
             }
         }
         if value.is_none() {
@@ -196,7 +226,9 @@ impl Reader {
         for Field { line, name, value } in fields {
             let value = value.to_json();
             // An empty string means no constraint.
-            let text = value.as_str().map(|text| Some(text.to_owned()).filter(|text| !text.is_empty()));
+            let text = value
+                .as_str()
+                .map(|text| Some(text.to_owned()).filter(|text| !text.is_empty()));
             match (name.to_ascii_lowercase().as_str(), text, task_type(&value)) {
                 ("namespace", Some(text), _) => constraints.namespace = text,
                 ("taskqueuename", Some(text), _) => constraints.task_queue = text,
@@ -219,11 +251,19 @@ impl Reader {
             "tasktype" if value.as_u64().is_some_and(|number| number > 0) => {
                 self.warn(line, format_args!("entry ignored: there is no task type {value}"));
             }
-            "tasktype" => self.reject(line, format_args!("constraint {name} must be Workflow, Activity or Nexus")),
-            _ if !OTHER_CONSTRAINTS.contains(&lower) => self
-                .reject(line, format_args!("unknown constraint {name}: expected namespace, taskQueueName or taskType")),
+            "tasktype" => self.reject(
+                line,
+                format_args!("constraint {name} must be Workflow, Activity or Nexus"),
+            ),
+            _ if !OTHER_CONSTRAINTS.contains(&lower) => self.reject(
+                line,
+                format_args!("unknown constraint {name}: expected namespace, taskQueueName or taskType"),
+            ),
             _ if self.is_supported => {
-                self.warn(line, format_args!("entry ignored: constraint {name} does not apply to this key"));
+                self.warn(
+                    line,
+                    format_args!("entry ignored: constraint {name} does not apply to this key"),
+                );
             }
             _ => {}
         }
@@ -233,18 +273,32 @@ impl Reader {
         if let Some(reason) = never_matches(key, &constraints) {
             return self.warn(line, format_args!("entry ignored: {reason}"));
         }
-        let accepted = value::accept(key, value, &mut |severity, message| self.report(severity, line, message));
+        let accepted = value::accept(key, value, &mut |severity, message| {
+            self.report(severity, line, message)
+        });
         let value = match accepted {
             Ok(value) => value,
             Err(error) => return self.warn(line, format_args!("entry ignored: {}", error.root_cause())),
         };
         if let Some(first) = self.accepted_lines.get(&(key.name, constraints.clone())).copied() {
             // A file that is shared by several Temporal releases may set both a key and its alias.
-            let severity = if key.name.eq_ignore_ascii_case(&self.name) { Severity::Warning } else { Severity::Note };
-            return self.report(severity, line, format_args!("entry ignored: line {first} has the same constraints"));
+            let severity = if key.name.eq_ignore_ascii_case(&self.name) {
+                Severity::Warning
+            } else {
+                Severity::Note
+            };
+            return self.report(
+                severity,
+                line,
+                format_args!("entry ignored: line {first} has the same constraints"),
+            );
         }
         self.accepted_lines.insert((key.name, constraints.clone()), line);
-        self.file.entries.push(Entry { key, value, constraints });
+        self.file.entries.push(Entry {
+            key,
+            value,
+            constraints,
+        });
     }
 
     /// Warns about repeated fields. A missing dash merges two entries into one that has each field twice.
@@ -254,14 +308,25 @@ impl Reader {
             if let Some(earlier) = lines.insert(&field.name, field.line) {
                 self.warn(
                     earlier,
-                    format_args!("field {} is ignored: it is set again on line {}", field.name, field.line),
+                    format_args!(
+                        "field {} is ignored: it is set again on line {}",
+                        field.name, field.line
+                    ),
                 );
             }
         }
     }
 
     fn reject(&mut self, line: usize, message: impl Display) {
-        self.report(if self.is_supported { Severity::Error } else { Severity::Warning }, line, message);
+        self.report(
+            if self.is_supported {
+                Severity::Error
+            } else {
+                Severity::Warning
+            },
+            line,
+            message,
+        );
     }
 
     fn warn(&mut self, line: usize, message: impl Display) {
@@ -269,13 +334,20 @@ impl Reader {
     }
 
     fn report(&mut self, severity: Severity, line: usize, message: impl Display) {
-        self.file.problems.push(Problem::new(severity, Some(line), &self.name, message));
+        self.file
+            .problems
+            .push(Problem::new(severity, Some(line), &self.name, message));
     }
 }
 
 /// Returns the reason, if any, why Temporal would never select an entry of `key` with these constraints.
 fn never_matches(key: &Key, constraints: &Constraints) -> Option<&'static str> {
-    let Constraints { namespace, task_queue, task_type, destination } = constraints;
+    let Constraints {
+        namespace,
+        task_queue,
+        task_type,
+        destination,
+    } = constraints;
     match key.scope {
         scope if destination.is_some() && scope != Scope::Destination => {
             Some("constraint destination does not apply to this key")

@@ -73,10 +73,15 @@ impl FromStr for Setting {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (key, value) = text.split_once('=').ok_or_else(|| format!("{text:?} is not KEY=VALUE"))?;
+        let (key, value) = text
+            .split_once('=')
+            .ok_or_else(|| format!("{text:?} is not KEY=VALUE"))?;
         // A value that is not valid JSON is an unquoted string.
         let value = serde_json::from_str(value).unwrap_or_else(|_| Value::String(value.to_string()));
-        Ok(Self { key: key.to_string(), value })
+        Ok(Self {
+            key: key.to_string(),
+            value,
+        })
     }
 }
 
@@ -84,12 +89,17 @@ impl FromStr for Setting {
 pub fn split_list(mut list: &str) -> Vec<String> {
     let mut settings = Vec::new();
     loop {
-        let json_end = list.split_once('=').filter(|(key, _)| !key.contains(',')).and_then(|(key, value)| {
-            let mut json = Deserializer::from_str(value).into_iter::<IgnoredAny>();
-            json.next()?.ok().map(|_| key.len() + "=".len() + json.byte_offset())
-        });
+        let json_end = list
+            .split_once('=')
+            .filter(|(key, _)| !key.contains(','))
+            .and_then(|(key, value)| {
+                let mut json = Deserializer::from_str(value).into_iter::<IgnoredAny>();
+                json.next()?.ok().map(|_| key.len() + "=".len() + json.byte_offset())
+            });
         let (start, rest) = list.split_at(json_end.unwrap_or(0));
-        let Some((end, others)) = rest.split_once(',') else { break };
+        let Some((end, others)) = rest.split_once(',') else {
+            break;
+        };
         settings.push(format!("{start}{end}"));
         list = others;
     }
@@ -108,9 +118,12 @@ pub fn fields(key: &Key) -> Option<&'static [&'static str]> {
         "component.callbacks.allowedAddresses" => Some(&["Pattern", "AllowInsecure"]),
         "history.outboundQueue.circuitBreakerSettings" => Some(&["MaxRequests", "Interval", "Timeout"]),
         "scheduler.tweakables" => Some(&["IdleTime", "MaxBufferSize", "DefaultCatchupWindow", "MinCatchupWindow"]),
-        "history.defaultActivityRetryPolicy" | "history.defaultWorkflowRetryPolicy" => {
-            Some(&["InitialIntervalInSeconds", "MaximumIntervalCoefficient", "BackoffCoefficient", "MaximumAttempts"])
-        }
+        "history.defaultActivityRetryPolicy" | "history.defaultWorkflowRetryPolicy" => Some(&[
+            "InitialIntervalInSeconds",
+            "MaximumIntervalCoefficient",
+            "BackoffCoefficient",
+            "MaximumAttempts",
+        ]),
         _ => None,
     }
 }
@@ -120,9 +133,13 @@ pub fn fields(key: &Key) -> Option<&'static [&'static str]> {
 /// # Errors
 /// A value has the wrong type or is out of range. The message names every such key.
 pub fn apply(settings: &mut Settings, given: &[Setting]) -> anyhow::Result<()> {
-    let (errors, others): (Vec<_>, Vec<_>) =
-        set_all(settings, given).into_iter().partition(|problem| problem.severity == Severity::Error);
-    for problem in others.iter().filter(|it| it.severity != Severity::Note || !names::is_set_by_sdks(&it.key)) {
+    let (errors, others): (Vec<_>, Vec<_>) = set_all(settings, given)
+        .into_iter()
+        .partition(|problem| problem.severity == Severity::Error);
+    for problem in others
+        .iter()
+        .filter(|it| it.severity != Severity::Note || !names::is_set_by_sdks(&it.key))
+    {
         problem.log("command line");
     }
     anyhow::ensure!(errors.is_empty(), "{}", problem::joined(&errors));
@@ -563,7 +580,10 @@ pub(super) fn number<N: TryFrom<u64>>(limit: &mut N, value: &Value) -> anyhow::R
 fn payload_bytes(limit: &mut usize, value: &Value) -> anyhow::Result<()> {
     let mut bytes: usize = 0;
     number(&mut bytes, value)?;
-    anyhow::ensure!(bytes <= PAYLOAD_BYTES_MAX, "{bytes} is above the maximum of {PAYLOAD_BYTES_MAX} (16 MiB)");
+    anyhow::ensure!(
+        bytes <= PAYLOAD_BYTES_MAX,
+        "{bytes} is above the maximum of {PAYLOAD_BYTES_MAX} (16 MiB)"
+    );
     *limit = bytes;
     Ok(())
 }
@@ -571,7 +591,10 @@ fn payload_bytes(limit: &mut usize, value: &Value) -> anyhow::Result<()> {
 fn chunk_events(limit: &mut usize, value: &Value) -> anyhow::Result<()> {
     let mut events: usize = 0;
     number(&mut events, value)?;
-    anyhow::ensure!((1..=CHUNK_EVENTS_MAX).contains(&events), "{events} is not from 1 to {CHUNK_EVENTS_MAX}");
+    anyhow::ensure!(
+        (1..=CHUNK_EVENTS_MAX).contains(&events),
+        "{events} is not from 1 to {CHUNK_EVENTS_MAX}"
+    );
     *limit = events;
     Ok(())
 }
@@ -588,7 +611,9 @@ fn flag(limit: &mut bool, value: &Value) -> anyhow::Result<()> {
 }
 
 fn names(names: &mut Vec<String>, value: &Value) -> anyhow::Result<()> {
-    let given = value.as_array().and_then(|all| all.iter().map(|name| name.as_str().map(str::to_owned)).collect());
+    let given = value
+        .as_array()
+        .and_then(|all| all.iter().map(|name| name.as_str().map(str::to_owned)).collect());
     *names = given.ok_or_else(|| anyhow!("{value} is not a list of names"))?;
     Ok(())
 }
@@ -617,7 +642,10 @@ fn callback_template(template: &mut String, value: &Value) -> anyhow::Result<()>
     let given = value.as_str().ok_or_else(|| anyhow!("{value} is not a string"))?;
     if let Some(url) = nexus::callback_url(given, "name", "id") {
         let is_valid = !url.contains("{{") && url::Url::parse(&url).is_ok();
-        anyhow::ensure!(is_valid, "{value} is not a URL whose only variables are .NamespaceName and .NamespaceID");
+        anyhow::ensure!(
+            is_valid,
+            "{value} is not a URL whose only variables are .NamespaceName and .NamespaceID"
+        );
     }
     given.clone_into(template);
     Ok(())
@@ -651,7 +679,9 @@ pub(super) fn milliseconds(limit: &mut i64, value: &Value) -> anyhow::Result<()>
         Value::String(text) => match text.parse() {
             Ok(seconds) => Some(seconds),
             Err(_) => {
-                let nanos = parse_duration(text).and_then(|nanos| u64::try_from(nanos).ok()).ok_or_else(bad)?;
+                let nanos = parse_duration(text)
+                    .and_then(|nanos| u64::try_from(nanos).ok())
+                    .ok_or_else(bad)?;
                 *limit = nanos.div_ceil(1_000_000).cast_signed();
                 return Ok(());
             }
@@ -659,7 +689,9 @@ pub(super) fn milliseconds(limit: &mut i64, value: &Value) -> anyhow::Result<()>
         value => value.as_f64(),
     };
     let milliseconds = seconds.map(|seconds| ((seconds * 1e9).round() / 1e6).ceil());
-    *limit = milliseconds.filter(|ms| (0.0..=i64::MAX as f64 / 2.0).contains(ms)).ok_or_else(bad)? as i64;
+    *limit = milliseconds
+        .filter(|ms| (0.0..=i64::MAX as f64 / 2.0).contains(ms))
+        .ok_or_else(bad)? as i64;
     Ok(())
 }
 
@@ -715,7 +747,15 @@ mod tests {
 
     #[test]
     fn a_list_is_split_only_outside_json_values() {
-        let parts = ["a=1", r#"b=[{"P": "x,y=z", "Q": true}, 2]"#, "c=5s", "no value", r#"d="é,f""#, "e=", "f=true"];
+        let parts = [
+            "a=1",
+            r#"b=[{"P": "x,y=z", "Q": true}, 2]"#,
+            "c=5s",
+            "no value",
+            r#"d="é,f""#,
+            "e=",
+            "f=true",
+        ];
         assert_eq!(split_list(&parts.join(",")), parts);
     }
 
@@ -743,15 +783,28 @@ mod tests {
         assert_eq!(set.core.updates_suggest, 500);
         assert_eq!(set.core.successor_spacing_ms_min, 1);
         assert!(!set.core.eager_activities && !set.frontend.queries);
-        let retry_defaults = RetryDefaults { initial_interval_ms: 3_000, attempts_max: 5, ..RetryDefaults::default() };
-        assert_eq!((set.core.activity_retries, set.core.workflow_retries), (retry_defaults, RetryDefaults::default()));
+        let retry_defaults = RetryDefaults {
+            initial_interval_ms: 3_000,
+            attempts_max: 5,
+            ..RetryDefaults::default()
+        };
+        assert_eq!(
+            (set.core.activity_retries, set.core.workflow_retries),
+            (retry_defaults, RetryDefaults::default())
+        );
     }
 
     #[test]
     fn rejects_invalid_values_and_names_the_key() {
         for (setting, reason) in [
-            ("limit.blobSize.error=many", "limit.blobSize.error: \"many\" is not a whole number"),
-            ("limit.blobSize.error=-1", "limit.blobSize.error: -1 is not a whole number"),
+            (
+                "limit.blobSize.error=many",
+                "limit.blobSize.error: \"many\" is not a whole number",
+            ),
+            (
+                "limit.blobSize.error=-1",
+                "limit.blobSize.error: -1 is not a whole number",
+            ),
             (
                 "history.defaultWorkflowTaskTimeout=30x",
                 "history.defaultWorkflowTaskTimeout: \"30x\" is not a duration such as \"30s\"",
@@ -781,7 +834,10 @@ mod tests {
 
     #[test]
     fn all_supported_keys_exist_in_temporal() {
-        let temporal = KEYS.iter().map(|key| key.name).filter(|name| !name.starts_with("bristlecone."));
+        let temporal = KEYS
+            .iter()
+            .map(|key| key.name)
+            .filter(|name| !name.starts_with("bristlecone."));
         let unknown: Vec<&str> = temporal.filter(|name| !names::is_in_any_release(name)).collect();
         assert_eq!(unknown, Vec::<&str>::new());
     }

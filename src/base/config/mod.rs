@@ -95,13 +95,19 @@ impl QuotaSettings {
     /// Returns the quotas in the form of usage.
     pub fn limits(self) -> Usage {
         let signed = |max: usize| i64::try_from(max).unwrap_or(i64::MAX);
-        Usage { stored_bytes: signed(self.stored_bytes_max), open_runs: signed(self.open_runs_max) }
+        Usage {
+            stored_bytes: signed(self.stored_bytes_max),
+            open_runs: signed(self.open_runs_max),
+        }
     }
 }
 
 impl Default for QuotaSettings {
     fn default() -> Self {
-        Self { stored_bytes_max: usize::MAX, open_runs_max: usize::MAX }
+        Self {
+            stored_bytes_max: usize::MAX,
+            open_runs_max: usize::MAX,
+        }
     }
 }
 
@@ -116,7 +122,10 @@ pub struct ClosedRunSettings {
 
 impl Default for ClosedRunSettings {
     fn default() -> Self {
-        Self { archive_delay_ms: 5_000, sweep_interval_ms: 60_000 }
+        Self {
+            archive_delay_ms: 5_000,
+            sweep_interval_ms: 60_000,
+        }
     }
 }
 
@@ -131,7 +140,10 @@ pub struct GraceSettings {
 
 impl Default for GraceSettings {
     fn default() -> Self {
-        Self { resume_ms: 30_000, retention_ms: 24 * 3_600_000 }
+        Self {
+            resume_ms: 30_000,
+            retention_ms: 24 * 3_600_000,
+        }
     }
 }
 
@@ -145,7 +157,9 @@ pub struct RepairSettings {
 
 impl Default for RepairSettings {
     fn default() -> Self {
-        Self { check_interval_ms: 24 * 60 * 60 * 1_000 }
+        Self {
+            check_interval_ms: 24 * 60 * 60 * 1_000,
+        }
     }
 }
 
@@ -312,7 +326,11 @@ pub struct DistributedLimit {
 impl DistributedLimit {
     /// Returns the limit for one node, or `None` if there is no limit. `nodes` returns the number of nodes.
     pub fn per_node(self, nodes: impl FnOnce() -> usize) -> Option<f64> {
-        let limit = if self.cluster > 0.0 { self.cluster / nodes().max(1) as f64 } else { self.node };
+        let limit = if self.cluster > 0.0 {
+            self.cluster / nodes().max(1) as f64
+        } else {
+            self.node
+        };
         (limit > 0.0).then_some(limit)
     }
 
@@ -362,7 +380,10 @@ impl Default for FrontendSettings {
             visibility_burst: 1.0,
             metadata_rps: DistributedLimit::default(),
             metadata_burst: 10.0,
-            waits: DistributedLimit { node: 20_000.0, cluster: 0.0 },
+            waits: DistributedLimit {
+                node: 20_000.0,
+                cluster: 0.0,
+            },
             eager_start: true,
             polls_end_at_shutdown: false,
             filtered_lists: true,
@@ -416,7 +437,13 @@ impl DynamicConfig {
     /// Creates a configuration without a file, which never changes.
     pub fn fixed(base: Settings) -> Self {
         let current = RwLock::new(Arc::new(build_snapshot(&base, &File::default())));
-        Self { base, file: None, current, reload_requested: Notify::new(), memory_limit: usize::MAX }
+        Self {
+            base,
+            file: None,
+            current,
+            reload_requested: Notify::new(),
+            memory_limit: usize::MAX,
+        }
     }
 
     /// Checks the settings against a node's memory limit, and makes reloads check them too.
@@ -459,7 +486,11 @@ impl DynamicConfig {
     pub fn for_destination(&self, namespace: &str, destination: &str) -> Arc<Settings> {
         let current = self.current.read();
         let mut settings = Arc::clone(current.namespaces.get(namespace).unwrap_or(&current.global));
-        for entry in current.destinations.iter().filter(|entry| entry.applies_to_destination(namespace, destination)) {
+        for entry in current
+            .destinations
+            .iter()
+            .filter(|entry| entry.applies_to_destination(namespace, destination))
+        {
             entry.set(Arc::make_mut(&mut settings));
         }
         settings
@@ -467,7 +498,12 @@ impl DynamicConfig {
 
     /// Returns the long-poll timeout for a task queue.
     pub fn poll_timeout(&self, namespace: &str, queue: &str, task_type: TaskType) -> Duration {
-        Duration::from_millis(self.for_task_queue(namespace, queue, task_type).frontend.poll_ms.unsigned_abs())
+        Duration::from_millis(
+            self.for_task_queue(namespace, queue, task_type)
+                .frontend
+                .poll_ms
+                .unsigned_abs(),
+        )
     }
 
     fn install(&self, file: &File) -> anyhow::Result<()> {
@@ -501,7 +537,12 @@ impl Snapshot {
 pub fn check_file(path: &Path) -> Vec<Problem> {
     match read_file(path) {
         Ok(text) => file::parse(&text).problems,
-        Err(error) => vec![Problem::new(Severity::Error, None, "", format!("cannot read the file: {error}"))],
+        Err(error) => vec![Problem::new(
+            Severity::Error,
+            None,
+            "",
+            format!("cannot read the file: {error}"),
+        )],
     }
 }
 
@@ -510,11 +551,16 @@ pub fn check_file(path: &Path) -> Vec<Problem> {
 pub fn check_memory(set: &[Setting], files: &[PathBuf], memory_limit: usize) -> Option<Problem> {
     let mut base = Settings::default();
     set_all(&mut base, set);
-    let mut files: Vec<File> = files.iter().filter_map(|path| Some(file::parse(&read_file(path).ok()?))).collect();
+    let mut files: Vec<File> = files
+        .iter()
+        .filter_map(|path| Some(file::parse(&read_file(path).ok()?)))
+        .collect();
     if files.is_empty() {
         files.push(File::default());
     }
-    let error = files.iter().find_map(|file| build_snapshot(&base, file).check_memory(memory_limit).err())?;
+    let error = files
+        .iter()
+        .find_map(|file| build_snapshot(&base, file).check_memory(memory_limit).err())?;
     Some(Problem::new(Severity::Error, None, "", error.to_string()))
 }
 
@@ -523,12 +569,20 @@ fn build_snapshot(base: &Settings, file: &File) -> Snapshot {
     let mut global = base.clone();
     let mut by_namespace: HashMap<&str, Vec<&Entry>> = HashMap::new();
     let mut queues = QueueEntries::new();
-    let (mut destinations, others): (Vec<_>, Vec<_>) =
-        file.entries.iter().rev().cloned().partition(|entry| entry.constraints.destination.is_some());
+    let (mut destinations, others): (Vec<_>, Vec<_>) = file
+        .entries
+        .iter()
+        .rev()
+        .cloned()
+        .partition(|entry| entry.constraints.destination.is_some());
     destinations.sort_by_key(|entry| entry.constraints.namespace.is_some());
     for entry in &others {
         // A namespace needs its own settings even if it appears only in task queue constraints.
-        let of_namespace = entry.constraints.namespace.as_deref().map(|name| by_namespace.entry(name).or_default());
+        let of_namespace = entry
+            .constraints
+            .namespace
+            .as_deref()
+            .map(|name| by_namespace.entry(name).or_default());
         match (&entry.constraints.task_queue, of_namespace) {
             (Some(queue), _) => queues.entry(queue.clone()).or_default().push(entry.clone()),
             (None, Some(entries)) => entries.push(entry),
@@ -536,7 +590,12 @@ fn build_snapshot(base: &Settings, file: &File) -> Snapshot {
         }
     }
     for entries in queues.values_mut() {
-        entries.sort_by_key(|entry| (entry.constraints.namespace.is_some(), entry.constraints.task_type.is_some()));
+        entries.sort_by_key(|entry| {
+            (
+                entry.constraints.namespace.is_some(),
+                entry.constraints.task_type.is_some(),
+            )
+        });
     }
     let of_namespace = |(name, entries): (&str, Vec<&Entry>)| {
         let mut settings = global.clone();
@@ -552,8 +611,19 @@ fn build_snapshot(base: &Settings, file: &File) -> Snapshot {
     let of_namespaces = namespaces.values().map(|settings| settings.core.extra_payload_bytes());
     let extra_payload_bytes = of_namespaces.fold(global.core.extra_payload_bytes(), usize::max);
     set_queue_levels(&mut global, None, &queues);
-    let warnings = file.problems.iter().filter(|problem| problem.severity == Severity::Warning).count();
-    Snapshot { warnings, extra_payload_bytes, global: Arc::new(global), namespaces, queues, destinations }
+    let warnings = file
+        .problems
+        .iter()
+        .filter(|problem| problem.severity == Severity::Warning)
+        .count();
+    Snapshot {
+        warnings,
+        extra_payload_bytes,
+        global: Arc::new(global),
+        namespaces,
+        queues,
+        destinations,
+    }
 }
 
 /// Copies the per-queue priority levels into `settings`, because the state machine sees only its namespace's limits.
@@ -561,13 +631,18 @@ fn set_queue_levels(settings: &mut Settings, namespace: Option<&str>, queues: &Q
     let default = settings.core.priority_levels;
     for (queue, entries) in queues {
         let levels = |task_type| {
-            let mut entries = entries.iter().filter(|entry| entry.key.name == "matching.priorityLevels");
+            let mut entries = entries
+                .iter()
+                .filter(|entry| entry.key.name == "matching.priorityLevels");
             let entry = entries.rfind(|entry| entry.applies_to(namespace, task_type))?;
             entry.value.as_u64().and_then(|levels| u8::try_from(levels).ok())
         };
         let (workflow, activity) = (levels(TaskType::Workflow), levels(TaskType::Activity));
         if workflow.is_some() || activity.is_some() {
-            let levels = QueueLevels { workflow: workflow.unwrap_or(default), activity: activity.unwrap_or(default) };
+            let levels = QueueLevels {
+                workflow: workflow.unwrap_or(default),
+                activity: activity.unwrap_or(default),
+            };
             settings.core.queue_priority_levels.insert(queue.clone(), levels);
         }
     }
@@ -593,7 +668,11 @@ mod tests {
         );
         let of = |name: &str| {
             let settings = dynamic.for_namespace(name);
-            (settings.core.blob_bytes_max, settings.core.memo_bytes_max, settings.core.callbacks_max)
+            (
+                settings.core.blob_bytes_max,
+                settings.core.memo_bytes_max,
+                settings.core.callbacks_max,
+            )
         };
         assert_eq!(of("a"), (200, 50, 7));
         assert_eq!(of("b"), (100, 2 << 20, 7));
@@ -603,7 +682,10 @@ mod tests {
     #[test]
     fn long_polls_end_well_before_a_minute_by_default() {
         let frontend = FrontendSettings::default();
-        assert_eq!([frontend.poll_ms, frontend.history_wait_ms, frontend.activity_wait_ms], [55_000, 20_000, 20_000]);
+        assert_eq!(
+            [frontend.poll_ms, frontend.history_wait_ms, frontend.activity_wait_ms],
+            [55_000, 20_000, 20_000]
+        );
     }
 
     #[test]
@@ -612,8 +694,12 @@ mod tests {
             "history.outboundQueue.groupLimiter.concurrency:\n- {value: 2, constraints: {namespace: a}}\n\
              - {value: 3, constraints: {namespace: a, destination: d}}\n- {value: 4, constraints: {destination: d}}\n",
         );
-        let of =
-            |namespace, destination| dynamic.for_destination(namespace, destination).outbound.destination_calls_max;
+        let of = |namespace, destination| {
+            dynamic
+                .for_destination(namespace, destination)
+                .outbound
+                .destination_calls_max
+        };
         assert_eq!([of("a", "e"), of("a", "d"), of("b", "d"), of("b", "e")], [2, 3, 4, 100]);
     }
 
@@ -649,12 +735,38 @@ mod tests {
              matching.maxFairnessKeyWeightOverrides: [{value: 2, constraints: {namespace: a, taskQueueName: p}}]\n",
         );
         let levels = |namespace: &str| dynamic.for_namespace(namespace).core.queue_priority_levels.clone();
-        assert_eq!(levels("a"), [("q".to_owned(), QueueLevels { workflow: 7, activity: 9 })].into());
-        assert_eq!(levels("b"), [("q".to_owned(), QueueLevels { workflow: 7, activity: 7 })].into());
+        assert_eq!(
+            levels("a"),
+            [(
+                "q".to_owned(),
+                QueueLevels {
+                    workflow: 7,
+                    activity: 9
+                }
+            )]
+            .into()
+        );
+        assert_eq!(
+            levels("b"),
+            [(
+                "q".to_owned(),
+                QueueLevels {
+                    workflow: 7,
+                    activity: 7
+                }
+            )]
+            .into()
+        );
         assert_eq!(dynamic.for_namespace("a").core.priority_levels, 3);
         let overrides = |namespace, queue| {
-            dynamic.for_task_queue(namespace, queue, TaskType::Activity).frontend.weight_overrides_max
+            dynamic
+                .for_task_queue(namespace, queue, TaskType::Activity)
+                .frontend
+                .weight_overrides_max
         };
-        assert_eq!([overrides("a", "p"), overrides("a", "q"), overrides("b", "p")], [2, 1_000, 1_000]);
+        assert_eq!(
+            [overrides("a", "p"), overrides("a", "q"), overrides("b", "p")],
+            [2, 1_000, 1_000]
+        );
     }
 }

@@ -14,15 +14,36 @@ const OTHER_RELEASES: &str = include_str!("other_releases.txt");
 const ALIASES: [(&str, &str); 11] = [
     ("callback.allowedAddresses", "component.callbacks.allowedAddresses"),
     ("callback.request.timeout", "component.callbacks.request.timeout"),
-    ("callback.retryPolicy.initialInterval", "component.callbacks.retryPolicy.initialInterval"),
-    ("callback.retryPolicy.maxInterval", "component.callbacks.retryPolicy.maxInterval"),
-    ("callback.totalMaxSizePerExecution", "callback.nexusHandler.sourceContext.aggregateMaxSize"),
+    (
+        "callback.retryPolicy.initialInterval",
+        "component.callbacks.retryPolicy.initialInterval",
+    ),
+    (
+        "callback.retryPolicy.maxInterval",
+        "component.callbacks.retryPolicy.maxInterval",
+    ),
+    (
+        "callback.totalMaxSizePerExecution",
+        "callback.nexusHandler.sourceContext.aggregateMaxSize",
+    ),
     ("system.maxCHASMCallbacksPerWorkflow", "callback.maxPerExecution"),
-    ("chasm.callback.allowedAddresses", "component.callbacks.allowedAddresses"),
+    (
+        "chasm.callback.allowedAddresses",
+        "component.callbacks.allowedAddresses",
+    ),
     ("frontend.maxCallbacksPerWorkflow", "system.maxCallbacksPerWorkflow"),
-    ("history.continueAsNewMinInterval", "history.workflowIdReuseMinimalInterval"),
-    ("system.workflowTimeSkippingEnabled", "frontend.WorkflowTimeSkippingEnabled"),
-    ("system.timeSkippingMaxSkipPerSession", "frontend.WorkflowTimeSkippingMaxSkipPerSession"),
+    (
+        "history.continueAsNewMinInterval",
+        "history.workflowIdReuseMinimalInterval",
+    ),
+    (
+        "system.workflowTimeSkippingEnabled",
+        "frontend.WorkflowTimeSkippingEnabled",
+    ),
+    (
+        "system.timeSkippingMaxSkipPerSession",
+        "frontend.WorkflowTimeSkippingMaxSkipPerSession",
+    ),
 ];
 
 /// The keys without effect that the SDKs' test environments pass to every development server.
@@ -35,16 +56,28 @@ const SET_BY_SDKS: [&str; 3] = [
 /// Keys for features that are always enabled here, each with a description of the feature.
 const ALWAYS_ON: [(&str, &str); 11] = [
     ("activity.startDelayEnabled", "the start delay of activities"),
-    ("frontend.activityAPIsEnabled", "pausing, resetting and updating activities"),
+    (
+        "frontend.activityAPIsEnabled",
+        "pausing, resetting and updating activities",
+    ),
     ("frontend.enableExecuteMultiOperation", "update-with-start"),
     ("frontend.ListWorkersEnabled", "listing workers"),
-    ("history.allowResetWithPendingChildren", "resetting a workflow with pending children"),
+    (
+        "history.allowResetWithPendingChildren",
+        "resetting a workflow with pending children",
+    ),
     ("history.enableRequestIdRefLinks", "linking by request id"),
-    ("history.enableStandaloneActivityOperatorCommands", "pausing, resetting and updating standalone activities"),
+    (
+        "history.enableStandaloneActivityOperatorCommands",
+        "pausing, resetting and updating standalone activities",
+    ),
     ("history.enableUpdateCallbacks", "completion callbacks of updates"),
     ("matching.enableFairness", "task queue fairness"),
     ("matching.useNewMatcher", "task queue priority"),
-    ("system.forceSearchAttributesCacheRefreshOnRead", "immediate use of new search attributes"),
+    (
+        "system.forceSearchAttributesCacheRefreshOnRead",
+        "immediate use of new search attributes",
+    ),
 ];
 
 /// The meaning of a key name.
@@ -67,7 +100,10 @@ pub enum KeyKind {
 /// Classifies a key name, ignoring case.
 pub fn classify(name: &str) -> KeyKind {
     let lookup = |table: &[(&str, &'static str)]| {
-        table.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, kind)| *kind)
+        table
+            .iter()
+            .find(|(known, _)| known.eq_ignore_ascii_case(name))
+            .map(|(_, kind)| *kind)
     };
     if let Some(key) = keys::find(name) {
         KeyKind::Setting(key)
@@ -100,18 +136,27 @@ impl KeyKind {
         Some(match self {
             Self::Setting(_) => return None,
             Self::Alias(key) => (Severity::Note, format!("applied as {}", key.name)),
-            Self::AlwaysOn(feature) if values.iter().all(is_on) => {
-                (Severity::Note, format!("not needed: support for {feature} is always on"))
-            }
-            Self::AlwaysOn(feature) => {
-                (Severity::Warning, format!("ignored: support for {feature} cannot be turned off"))
-            }
-            Self::NoEffect => (Severity::Note, "ignored: this Temporal key has no effect in Bristlecone".into()),
-            Self::OtherRelease => {
-                (Severity::Warning, "unknown key, ignored: it belongs to an older or newer Temporal release".into())
-            }
+            Self::AlwaysOn(feature) if values.iter().all(is_on) => (
+                Severity::Note,
+                format!("not needed: support for {feature} is always on"),
+            ),
+            Self::AlwaysOn(feature) => (
+                Severity::Warning,
+                format!("ignored: support for {feature} cannot be turned off"),
+            ),
+            Self::NoEffect => (
+                Severity::Note,
+                "ignored: this Temporal key has no effect in Bristlecone".into(),
+            ),
+            Self::OtherRelease => (
+                Severity::Warning,
+                "unknown key, ignored: it belongs to an older or newer Temporal release".into(),
+            ),
             Self::Unknown => match suggest.then(|| nearest(name, KNOWN.lines())).flatten() {
-                Some(known) => (Severity::Warning, format!("unknown key, ignored: the nearest known key is {known}")),
+                Some(known) => (
+                    Severity::Warning,
+                    format!("unknown key, ignored: the nearest known key is {known}"),
+                ),
                 None => (Severity::Warning, "unknown key, ignored".into()),
             },
         })
@@ -122,7 +167,9 @@ impl KeyKind {
 /// has both sets of keys, because it has two implementations of Nexus operations.
 fn shared_nexus_key(name: &str) -> Option<&'static Key> {
     let name = name.to_ascii_lowercase();
-    let rest = name.strip_prefix("nexusoperation.")?.trim_end_matches("perworkflow.max");
+    let rest = name
+        .strip_prefix("nexusoperation.")?
+        .trim_end_matches("perworkflow.max");
     keys::find(&format!("component.nexusoperations.{rest}"))
 }
 
@@ -147,7 +194,9 @@ pub fn nearest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) ->
     // The cost is the product of the two lengths, so truncate the name. No real key is longer than this.
     let name = name.as_bytes().get(..100).unwrap_or(name.as_bytes());
     let mut row = Vec::new();
-    candidates.into_iter().min_by_key(|known| distance(name, known.as_bytes(), &mut row))
+    candidates
+        .into_iter()
+        .min_by_key(|known| distance(name, known.as_bytes(), &mut row))
 }
 
 /// Returns the Levenshtein distance, ignoring ASCII case. `row` is scratch space.
@@ -157,7 +206,9 @@ fn distance(a: &[u8], b: &[u8], row: &mut Vec<usize>) -> usize {
     for (done, x) in a.iter().enumerate() {
         let (mut diagonal, mut left) = (done, done + 1);
         for (above, y) in row.iter_mut().zip(b) {
-            left = (diagonal + usize::from(!x.eq_ignore_ascii_case(y))).min(left + 1).min(*above + 1);
+            left = (diagonal + usize::from(!x.eq_ignore_ascii_case(y)))
+                .min(left + 1)
+                .min(*above + 1);
             diagonal = std::mem::replace(above, left);
         }
     }
@@ -176,7 +227,10 @@ mod tests {
     fn alias_and_always_on_tables_use_temporal_keys() {
         for (name, _) in ALIASES.iter().chain(&ALWAYS_ON) {
             assert!(is_known(name) || contains_key(OTHER_RELEASES, name), "{name}");
-            assert!(matches!(classify(name), KeyKind::Alias(_) | KeyKind::AlwaysOn(_)), "{name}");
+            assert!(
+                matches!(classify(name), KeyKind::Alias(_) | KeyKind::AlwaysOn(_)),
+                "{name}"
+            );
         }
     }
 }

@@ -20,6 +20,9 @@ impl Default for NexusTaskSettings {
             "xdc-redirection-api",
             "temporal-nexus-failure-support",
         ];
-        Self { deadline_margin_ms: 1_000, denied_headers: denied.map(str::to_owned).into() }
+        Self {
+            deadline_margin_ms: 1_000,
+            denied_headers: denied.map(str::to_owned).into(),
+        }
     }
 }

@@ -78,7 +78,10 @@ impl Default for OutboundSettings {
             destination_rps: 0.0,
             namespace_calls_max: 1_000,
             breaker: BreakerSettings::default(),
-            denied_networks: DENIED_NETWORKS.iter().filter_map(|network| network.parse().ok()).collect(),
+            denied_networks: DENIED_NETWORKS
+                .iter()
+                .filter_map(|network| network.parse().ok())
+                .collect(),
             ca_file: None,
         }
     }
@@ -86,7 +89,11 @@ impl Default for OutboundSettings {
 
 impl Default for BreakerSettings {
     fn default() -> Self {
-        Self { trials: 1, interval_ms: 0, timeout_ms: BREAKER_TIMEOUT_MS }
+        Self {
+            trials: 1,
+            interval_ms: 0,
+            timeout_ms: BREAKER_TIMEOUT_MS,
+        }
     }
 }
 
@@ -102,8 +109,16 @@ pub(super) fn breaker(settings: &mut BreakerSettings, value: &Value) -> anyhow::
         };
         set.with_context(|| name.clone())?;
     }
-    let timeout_ms = if given.timeout_ms == 0 { BREAKER_TIMEOUT_MS } else { given.timeout_ms };
-    *settings = BreakerSettings { trials: given.trials.max(1), timeout_ms, ..given };
+    let timeout_ms = if given.timeout_ms == 0 {
+        BREAKER_TIMEOUT_MS
+    } else {
+        given.timeout_ms
+    };
+    *settings = BreakerSettings {
+        trials: given.trials.max(1),
+        timeout_ms,
+        ..given
+    };
     Ok(())
 }
 
@@ -111,7 +126,10 @@ pub(super) fn breaker(settings: &mut BreakerSettings, value: &Value) -> anyhow::
 pub(super) fn networks(networks: &mut Vec<IpNet>, value: &Value) -> anyhow::Result<()> {
     let network = |entry: &Value| {
         let text = entry.as_str().unwrap_or_default();
-        let parsed = text.parse::<IpNet>().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
+        let parsed = text
+            .parse::<IpNet>()
+            .ok()
+            .or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
         parsed.ok_or_else(|| anyhow!("{entry} is not a network such as \"10.0.0.0/8\""))
     };
     let entries = value.as_array().ok_or_else(|| anyhow!("{value} is not a list"))?;
@@ -138,12 +156,22 @@ pub(super) mod display {
 
     pub fn breaker(settings: &BreakerSettings) -> String {
         let (interval, timeout) = (milliseconds(&settings.interval_ms), milliseconds(&settings.timeout_ms));
-        format!(r#"{{"MaxRequests": {}, "Interval": "{interval}", "Timeout": "{timeout}"}}"#, settings.trials)
+        format!(
+            r#"{{"MaxRequests": {}, "Interval": "{interval}", "Timeout": "{timeout}"}}"#,
+            settings.trials
+        )
     }
 
     /// Writes spaces at which a table cell can wrap.
     pub fn networks(networks: &[IpNet]) -> String {
-        format!("[{}]", networks.iter().map(|network| format!("\"{network}\"")).collect::<Vec<_>>().join(", "))
+        format!(
+            "[{}]",
+            networks
+                .iter()
+                .map(|network| format!("\"{network}\""))
+                .collect::<Vec<_>>()
+                .join(", ")
+        )
     }
 
     pub fn path(path: &Option<PathBuf>) -> String {

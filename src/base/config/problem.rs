@@ -33,7 +33,12 @@ impl Problem {
     /// Creates a problem. Truncates the key and the message, because both may quote the input.
     pub fn new(severity: Severity, line: Option<usize>, key: &str, message: impl Display) -> Self {
         let truncate = |text: &str, chars| text.chars().take(chars).collect();
-        Self { severity, line, key: truncate(key, 200), message: truncate(&message.to_string(), 500) }
+        Self {
+            severity,
+            line,
+            key: truncate(key, 200),
+            message: truncate(&message.to_string(), 500),
+        }
     }
 
     /// Logs the problem as a warning. This includes notes, because an operator who sets a key expects an effect.

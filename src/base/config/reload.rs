@@ -48,7 +48,10 @@ impl DynamicConfig {
     /// [`DynamicConfig::from_file`] fails, or does not finish within 30 seconds.
     pub async fn load(base: Settings, path: PathBuf, tasks: &Tasks) -> anyhow::Result<Self> {
         let hung = format!("cannot read {}: timed out after {LOAD_TIMEOUT:?}", path.display());
-        timeout(LOAD_TIMEOUT, tasks.blocking(move || Self::from_file(base, path))).await.ok().context(hung)?
+        timeout(LOAD_TIMEOUT, tasks.blocking(move || Self::from_file(base, path)))
+            .await
+            .ok()
+            .context(hung)?
     }
 
     /// Loads a file on top of `base`, and logs its warnings. Blocks the calling thread.
@@ -59,8 +62,17 @@ impl DynamicConfig {
         let text = super::read_file(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let current = RwLock::new(Arc::new(build_snapshot(&base, &parse(&path, &text)?)));
         // A pipe, such as a shell's `<(command)`, can be read only once.
-        let file = (!is_special(&path)).then(|| Source { path, initial: Ok(text.into()) });
-        Ok(Self { base, file, current, reload_requested: Notify::new(), memory_limit: usize::MAX })
+        let file = (!is_special(&path)).then(|| Source {
+            path,
+            initial: Ok(text.into()),
+        });
+        Ok(Self {
+            base,
+            file,
+            current,
+            reload_requested: Notify::new(),
+            memory_limit: usize::MAX,
+        })
     }
 
     /// Requests an immediate reload, which does not wait for the file's content to be stable.
@@ -70,20 +82,28 @@ impl DynamicConfig {
 
     /// Reloads the file whenever its content changes. Returns immediately if there is no file to watch.
     pub async fn watch(self: Arc<Self>, tasks: Tasks) {
-        let Some(Source { path, initial }) = &self.file else { return };
+        let Some(Source { path, initial }) = &self.file else {
+            return;
+        };
         let threads = Arc::new(Semaphore::new(HUNG_READS_MAX));
         let mut debouncer = Debouncer::after(initial.clone());
         let mut is_rejected = false;
         loop {
             metrics::gauge!("dynamic_config_rejected").set(f64::from(u8::from(is_rejected)));
             metrics::gauge!("dynamic_config_warnings").set(self.current.read().warnings as f64);
-            let is_requested = timeout_at(next_tick(POLL_INTERVAL), self.reload_requested.notified()).await.is_ok();
+            let is_requested = timeout_at(next_tick(POLL_INTERVAL), self.reload_requested.notified())
+                .await
+                .is_ok();
             let file = path.clone();
             let content = read_with_timeout(&tasks, &threads, move || read_regular(&file)).await;
             if is_requested {
                 debouncer = Debouncer::after(content.clone());
             }
-            let Some(content) = (if is_requested { Some(content) } else { debouncer.observe(content) }) else {
+            let Some(content) = (if is_requested {
+                Some(content)
+            } else {
+                debouncer.observe(content)
+            }) else {
                 continue;
             };
             let (dynamic, file) = (Arc::clone(&self), path.clone());
@@ -105,7 +125,9 @@ impl DynamicConfig {
     }
 
     fn reload(&self, path: &Path, content: Content) -> anyhow::Result<()> {
-        let text = content.map_err(anyhow::Error::msg).with_context(|| format!("cannot read {}", path.display()))?;
+        let text = content
+            .map_err(anyhow::Error::msg)
+            .with_context(|| format!("cannot read {}", path.display()))?;
         self.install(&parse(path, &text)?)
     }
 }
@@ -121,7 +143,11 @@ struct Debouncer {
 
 impl Debouncer {
     fn after(initial: Content) -> Self {
-        Self { reported: initial.clone(), latest: initial, reads: 0 }
+        Self {
+            reported: initial.clone(),
+            latest: initial,
+            reads: 0,
+        }
     }
 
     /// Records a read. Returns its content if it has just become stable and differs from the content last returned.
@@ -173,13 +199,19 @@ pub fn is_special(path: &Path) -> bool {
 fn parse(path: &Path, text: &str) -> anyhow::Result<File> {
     let file = file::parse(text);
     let source = path.display().to_string();
-    let (errors, others): (Vec<_>, Vec<_>) =
-        file.problems.iter().cloned().partition(|problem| problem.severity == Severity::Error);
+    let (errors, others): (Vec<_>, Vec<_>) = file
+        .problems
+        .iter()
+        .cloned()
+        .partition(|problem| problem.severity == Severity::Error);
     for problem in others {
         problem.log(&source);
     }
     if !errors.is_empty() {
-        bail!("{source} is not a valid dynamic configuration: {}", problem::joined(&errors));
+        bail!(
+            "{source} is not a valid dynamic configuration: {}",
+            problem::joined(&errors)
+        );
     }
     Ok(file)
 }
@@ -206,8 +238,16 @@ mod tests {
         };
         assert_eq!(after("limit.maxIDLength:\n- value: 12", 2).await, 10, "half-written");
         assert_eq!(after("limit.maxIDLength:\n- value: 1234\n", 3).await, 1234);
-        assert_eq!(after("limit.maxIDLength:\n- value: 4321\n", 3).await, 4321, "the same length");
-        assert_eq!(after("limit.maxIDLength: 5\n", 3).await, 4321, "a rejected file changes nothing");
+        assert_eq!(
+            after("limit.maxIDLength:\n- value: 4321\n", 3).await,
+            4321,
+            "the same length"
+        );
+        assert_eq!(
+            after("limit.maxIDLength: 5\n", 3).await,
+            4321,
+            "a rejected file changes nothing"
+        );
         assert_eq!(
             after("a.typo: []\nlimit.maxIDLength:\n- value: 77\n", 3).await,
             77,
@@ -222,11 +262,16 @@ mod tests {
     async fn hung_reads_time_out_and_their_threads_are_limited() {
         let (tasks, threads) = (Tasks::threaded(), Arc::new(Semaphore::new(1)));
         let (release, released) = std::sync::mpsc::channel::<()>();
-        let hung = read_with_timeout(&tasks, &threads, move || released.recv().map_err(|error| error.to_string()));
+        let hung = read_with_timeout(&tasks, &threads, move || {
+            released.recv().map_err(|error| error.to_string())
+        });
         // A paused clock does not advance by itself while a blocking thread runs.
         let (hung, ()) = tokio::join!(biased; hung, tokio::time::advance(READ_TIMEOUT));
         assert!(hung.expect_err("timed out").contains("does not respond"));
-        assert!(read_with_timeout(&tasks, &threads, || Ok("text")).await.is_err(), "no thread is left");
+        assert!(
+            read_with_timeout(&tasks, &threads, || Ok("text")).await.is_err(),
+            "no thread is left"
+        );
         drop(release);
         drop(threads.acquire().await);
         assert_eq!(read_with_timeout(&tasks, &threads, || Ok("text")).await, Ok("text"));

@@ -17,7 +17,10 @@ pub fn accept(key: &Key, value: &Value, report: &mut impl FnMut(Severity, String
         return Ok(value.clone());
     };
     let number = as_number(value).filter(|number| check(number).is_ok()).ok_or(error)?;
-    report(Severity::Warning, format!("{value} is read as {number}; write it that way, or Temporal would ignore it"));
+    report(
+        Severity::Warning,
+        format!("{value} is read as {number}; write it that way, or Temporal would ignore it"),
+    );
     Ok(number)
 }
 
@@ -27,7 +30,11 @@ fn as_number(value: &Value) -> Option<Value> {
     const EXACT_MAX: f64 = (1_u64 << 53) as f64;
     let number: f64 = value.as_f64().or_else(|| value.as_str()?.trim().parse().ok())?;
     let is_whole = number.fract() == 0.0 && number.abs() <= EXACT_MAX;
-    Some(if is_whole { Value::from(number as i64) } else { Value::from(number) })
+    Some(if is_whole {
+        Value::from(number as i64)
+    } else {
+        Value::from(number)
+    })
 }
 
 /// Reports map fields and callback addresses in `value` that are ignored.
@@ -35,8 +42,14 @@ fn report_unused(key: &Key, value: &Value, report: &mut impl FnMut(Severity, Str
     let Some(fields) = keys::fields(key) else { return };
     let maps = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
     for map in maps.iter().filter_map(Value::as_object) {
-        for name in map.keys().filter(|name| !fields.iter().any(|field| field.eq_ignore_ascii_case(name))) {
-            report(Severity::Note, format!("field {name} is ignored: the fields are {}", fields.join(", ")));
+        for name in map
+            .keys()
+            .filter(|name| !fields.iter().any(|field| field.eq_ignore_ascii_case(name)))
+        {
+            report(
+                Severity::Note,
+                format!("field {name} is ignored: the fields are {}", fields.join(", ")),
+            );
         }
         let is_pattern = |(name, value): (&String, &Value)| {
             name.eq_ignore_ascii_case("Pattern") && value.as_str().is_some_and(|pattern| !pattern.is_empty())

@@ -48,7 +48,10 @@ impl Node {
         match &*self.data {
             Data::Scalar(value) => value.clone(),
             Data::List(items) => items.iter().map(Self::to_json).collect(),
-            Data::Map(fields) => fields.iter().map(|field| (field.name.to_string(), field.value.to_json())).collect(),
+            Data::Map(fields) => fields
+                .iter()
+                .map(|field| (field.name.to_string(), field.value.to_json()))
+                .collect(),
         }
     }
 
@@ -79,7 +82,11 @@ pub fn parse(text: &str, problems: &mut Vec<Problem>) -> Result<Option<Node>, Pr
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     build(text, problems).or_else(|problem| {
         let relaxed = with_standard_spacing(text);
-        if relaxed == text { Err(problem) } else { build(&relaxed, problems) }
+        if relaxed == text {
+            Err(problem)
+        } else {
+            build(&relaxed, problems)
+        }
     })
 }
 
@@ -132,7 +139,12 @@ fn with_standard_spacing(text: &str) -> String {
 
 fn build(text: &str, problems: &mut Vec<Problem>) -> Result<Option<Node>, Problem> {
     let weight_max = NODES_MAX + NODES_PER_BYTE * text.len();
-    let mut builder = Builder { open: Vec::new(), anchors: HashMap::new(), weight: 0, weight_max };
+    let mut builder = Builder {
+        open: Vec::new(),
+        anchors: HashMap::new(),
+        weight: 0,
+        weight_max,
+    };
     let mut root = None;
     for event in Parser::new_from_str(text) {
         let (line, event) = match event {
@@ -171,18 +183,42 @@ impl Builder {
         let (node, anchor) = match event {
             Event::SequenceStart(anchor, _) | Event::MappingStart(anchor, _) => {
                 self.open.push((line, anchor, Vec::new()));
-                return if self.open.len() > DEPTH_MAX { Err(TOO_DEEP) } else { Ok(None) };
+                return if self.open.len() > DEPTH_MAX {
+                    Err(TOO_DEEP)
+                } else {
+                    Ok(None)
+                };
             }
             Event::SequenceEnd | Event::MappingEnd => {
                 let (line, anchor, children) = self.open.pop().ok_or("invalid YAML")?;
                 let weight = 1 + children.iter().map(|child| child.weight).sum::<usize>();
                 let depth = 1 + children.iter().map(|child| child.depth).max().unwrap_or(0);
-                let data = if event == Event::MappingEnd { mapping(&children)? } else { Data::List(children) };
-                (Node { line, data: Rc::new(data), weight, depth }, anchor)
+                let data = if event == Event::MappingEnd {
+                    mapping(&children)?
+                } else {
+                    Data::List(children)
+                };
+                (
+                    Node {
+                        line,
+                        data: Rc::new(data),
+                        weight,
+                        depth,
+                    },
+                    anchor,
+                )
             }
             Event::Scalar(text, style, anchor, tag) => {
                 let data = Rc::new(Data::Scalar(scalar(&text, style, tag.as_deref())));
-                (Node { line, data, weight: 1 + text.len() / 32, depth: 0 }, anchor)
+                (
+                    Node {
+                        line,
+                        data,
+                        weight: 1 + text.len() / 32,
+                        depth: 0,
+                    },
+                    anchor,
+                )
             }
             Event::Alias(anchor) => {
                 let node = self.anchors.get(&anchor).ok_or("an anchor contains itself")?;
@@ -200,7 +236,9 @@ impl Builder {
         if anchor != 0 {
             self.anchors.insert(anchor, node.clone());
         }
-        let Some((.., children)) = self.open.last_mut() else { return Ok(Some(node)) };
+        let Some((.., children)) = self.open.last_mut() else {
+            return Ok(Some(node));
+        };
         children.push(node);
         Ok(None)
     }
@@ -217,11 +255,19 @@ fn mapping(children: &[Node]) -> Result<Data, &'static str> {
             Data::List(_) | Data::Map(_) => return Err("a key of a mapping is itself a list or a mapping"),
         };
         if &*text != "<<" {
-            fields.push(Field { line: name.line, name: text, value: value.clone() });
+            fields.push(Field {
+                line: name.line,
+                name: text,
+                value: value.clone(),
+            });
             continue;
         }
         for source in value.items().unwrap_or(std::slice::from_ref(value)) {
-            merged.extend_from_slice(source.fields().ok_or("the value of << is not a mapping or a list of mappings")?);
+            merged.extend_from_slice(
+                source
+                    .fields()
+                    .ok_or("the value of << is not a mapping or a list of mappings")?,
+            );
         }
     }
     let mut names: BTreeSet<Rc<str>> = fields.iter().map(|field| Rc::clone(&field.name)).collect();
@@ -254,13 +300,25 @@ fn number(text: &str) -> Option<Value> {
     let plain = text.replace('_', "").to_ascii_lowercase();
     let unsigned = plain.strip_prefix(['+', '-']).unwrap_or(&plain);
     let prefixes = [("0x", 16), ("0o", 8), ("0b", 2), ("0", 8), ("", 10)];
-    let (digits, radix) = prefixes.iter().find_map(|(prefix, radix)| Some((unsigned.strip_prefix(prefix)?, *radix)))?;
-    let magnitude = if unsigned == "0" { Some(0) } else { u64::from_str_radix(digits, radix).ok() };
+    let (digits, radix) = prefixes
+        .iter()
+        .find_map(|(prefix, radix)| Some((unsigned.strip_prefix(prefix)?, *radix)))?;
+    let magnitude = if unsigned == "0" {
+        Some(0)
+    } else {
+        u64::from_str_radix(digits, radix).ok()
+    };
     let integer = match magnitude {
         Some(magnitude) if plain.starts_with('-') => 0_i64.checked_sub_unsigned(magnitude).map(Value::from),
         magnitude => magnitude.map(Value::from),
     };
-    integer.or_else(|| plain.parse::<f64>().ok().filter(|float| float.is_finite()).map(Value::from))
+    integer.or_else(|| {
+        plain
+            .parse::<f64>()
+            .ok()
+            .filter(|float| float.is_finite())
+            .map(Value::from)
+    })
 }
 
 #[cfg(test)]
@@ -277,8 +335,26 @@ mod tests {
     #[test]
     fn scalars_are_resolved_as_go_resolves_them() {
         let text = "[80_000, 0x10, 0o17, 017, 0b11, 09, 0, -5, +5, 3.145728e+06, .5, '900', !!int '7', !!str 7, 10s, yes, ~, TRUE]";
-        let expected =
-            json!([80_000, 16, 15, 15, 3, 9.0, 0, -5, 5, 3_145_728.0, 0.5, "900", 7, "7", "10s", "yes", null, true]);
+        let expected = json!([
+            80_000,
+            16,
+            15,
+            15,
+            3,
+            9.0,
+            0,
+            -5,
+            5,
+            3_145_728.0,
+            0.5,
+            "900",
+            7,
+            "7",
+            "10s",
+            "yes",
+            null,
+            true
+        ]);
         assert_eq!(json_of(text), Ok(expected));
     }
 
@@ -286,16 +362,28 @@ mod tests {
     fn anchors_and_merge_keys_are_expanded() {
         let text = "\u{feff}a: &a {x: 1, y: 1}\nb: &b {y: 2, z: 2}\nc: {<<: [*a, *b], x: 3}\nd: {<<: *b}";
         let root = json_of(text).expect("valid");
-        assert_eq!((&root["c"], &root["d"]), (&json!({"x": 3, "y": 1, "z": 2}), &json!({"y": 2, "z": 2})));
+        assert_eq!(
+            (&root["c"], &root["d"]),
+            (&json!({"x": 3, "y": 1, "z": 2}), &json!({"y": 2, "z": 2}))
+        );
     }
 
     #[test]
     fn spacing_that_go_accepts_is_accepted() {
         for (text, expected) in [
-            ("k:\n  - v: [\n    a, 'b'']' # ]\n  ]\nl: it's\n", json!({"k": [{"v": ["a", "b']"]}], "l": "it's"})),
-            ("k:\n- v: {\n  \"a\\\"}\": 3\n}\n- 4", json!({"k": [{"v": {"a\"}": 3}}, 4]})),
+            (
+                "k:\n  - v: [\n    a, 'b'']' # ]\n  ]\nl: it's\n",
+                json!({"k": [{"v": ["a", "b']"]}], "l": "it's"}),
+            ),
+            (
+                "k:\n- v: {\n  \"a\\\"}\": 3\n}\n- 4",
+                json!({"k": [{"v": {"a\"}": 3}}, 4]}),
+            ),
             ("k: [\n{v: 5}\n]\n", json!({"k": [{"v": 5}]})),
-            ("k:\t5\nl: 'a'# note\nm: {}#note\nn: a#b", json!({"k": 5, "l": "a", "m": {}, "n": "a#b"})),
+            (
+                "k:\t5\nl: 'a'# note\nm: {}#note\nn: a#b",
+                json!({"k": 5, "l": "a", "m": {}, "n": "a#b"}),
+            ),
             ("k:\n  - v: \"a\nb\"\n", json!({"k": [{"v": "a b"}]})),
         ] {
             assert_eq!(json_of(text), Ok(expected), "{text:?}");

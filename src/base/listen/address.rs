@@ -18,7 +18,17 @@ mod tests {
         for host in ["b-0.b.svc.", "my_host", "10.0.0.1", "[::1]", "[fe80::1%2]"] {
             assert_eq!(host_of(&format!("{host}:7234")), Some(host));
         }
-        for address in ["a", "a:", ":1", "a:65536", "::1:7234", "[::1]", "[a]:1", "http://a:1", " a:1"] {
+        for address in [
+            "a",
+            "a:",
+            ":1",
+            "a:65536",
+            "::1:7234",
+            "[::1]",
+            "[a]:1",
+            "http://a:1",
+            " a:1",
+        ] {
             assert_eq!(host_of(address), None, "{address}");
         }
     }

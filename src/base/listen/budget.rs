@@ -52,7 +52,16 @@ impl FileBudget {
         let rest = total - BASE - store - storage_reserve - peer_reserve - internal - metrics;
         let outbound = (rest / 8).clamp(16, 3_072);
         let api = (rest - outbound).min(10_000);
-        Self { limit, store, storage_reserve, peer_reserve, internal, metrics, outbound, api }
+        Self {
+            limit,
+            store,
+            storage_reserve,
+            peer_reserve,
+            internal,
+            metrics,
+            outbound,
+            api,
+        }
     }
 
     /// Logs a warning if the limit is low.
@@ -62,7 +71,10 @@ impl FileBudget {
     pub fn check(&self) -> anyhow::Result<()> {
         const HOW: &str = "raise the hard limit (ulimit -n, or LimitNOFILE in systemd)";
         let limit = self.limit;
-        ensure!(limit >= LIMIT_MIN, "the limit on open files is {limit}, but a node needs at least {LIMIT_MIN}: {HOW}");
+        ensure!(
+            limit >= LIMIT_MIN,
+            "the limit on open files is {limit}, but a node needs at least {LIMIT_MIN}: {HOW}"
+        );
         if limit < LIMIT_ADVISED {
             tracing::warn!(
                 limit,

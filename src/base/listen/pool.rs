@@ -126,7 +126,10 @@ impl Pool {
     /// Records a failed accept. If it may be due to a lack of resources, evicts a connection and pauses.
     pub async fn accept_failed(&self, error: &io::Error) {
         metrics::counter!("listener_accept_errors", "port" => self.0.port).increment(1);
-        if matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) {
+        if matches!(
+            error.kind(),
+            io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset
+        ) {
             // These errors affect only one connection.
             return;
         }
@@ -134,7 +137,10 @@ impl Pool {
             tracing::warn!(port = self.0.port, %error, "failed to accept a connection; will retry");
         }
         // Most likely the process is out of file descriptors, and storage needs them more than an idle client.
-        if let Some(victim) = self.victim().filter(|victim| victim.accepted.elapsed() >= PROTECTED_AGE) {
+        if let Some(victim) = self
+            .victim()
+            .filter(|victim| victim.accepted.elapsed() >= PROTECTED_AGE)
+        {
             self.evict(&victim);
         }
         sleep(ACCEPT_PAUSE).await;
@@ -148,10 +154,18 @@ impl Pool {
         let id = table.next_id;
         table.next_id += 1;
         let state = Mutex::new(State::Unused);
-        let entry = Arc::new(Entry { id, accepted: Instant::now(), state, evict: Notify::new() });
+        let entry = Arc::new(Entry {
+            id,
+            accepted: Instant::now(),
+            state,
+            evict: Notify::new(),
+        });
         table.open.insert(id, Arc::clone(&entry));
         self.publish(&table);
-        Some(Slot { pool: self.clone(), usage: Usage(entry) })
+        Some(Slot {
+            pool: self.clone(),
+            usage: Usage(entry),
+        })
     }
 
     /// Chooses a connection to evict.
@@ -190,7 +204,11 @@ impl Pool {
             }
         }
         let stuck = oldest_handshaking.filter(|oldest| must_yield(oldest, handshaking));
-        stuck.or(longest_idle.map(|(_, entry)| entry)).or(oldest_unused).or(oldest_handshaking).cloned()
+        stuck
+            .or(longest_idle.map(|(_, entry)| entry))
+            .or(oldest_unused)
+            .or(oldest_handshaking)
+            .cloned()
     }
 
     /// Returns the newest connection of the largest owner, if that exceeds its share.
@@ -299,7 +317,11 @@ mod tests {
     async fn a_silent_flood_evicts_only_itself_and_at_a_bounded_rate() {
         let pool = Pool::new("test", 8);
         let handshaking = connect(&pool, State::Handshaking).await;
-        let used = [connect(&pool, idle()).await, connect(&pool, State::Busy).await, handshaking];
+        let used = [
+            connect(&pool, idle()).await,
+            connect(&pool, State::Busy).await,
+            handshaking,
+        ];
         let start = Instant::now();
         for _ in 0..66 {
             connect(&pool, State::Unused).await;

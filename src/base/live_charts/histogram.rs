@@ -54,7 +54,10 @@ impl Merged {
 
     /// Returns `None` if nothing was counted.
     pub fn percentiles(&self) -> Option<Percentiles> {
-        Some(Percentiles { p50_ms: self.quantile_ms(0.5)?, p99_ms: self.quantile_ms(0.99)? })
+        Some(Percentiles {
+            p50_ms: self.quantile_ms(0.5)?,
+            p99_ms: self.quantile_ms(0.99)?,
+        })
     }
 
     /// Interpolates within the bucket that holds the quantile.
@@ -72,14 +75,18 @@ impl Merged {
 }
 
 fn bucket_of(micros: u64) -> usize {
-    let Some(exponent) = micros.checked_ilog2().filter(|exponent| *exponent >= FIRST_EXPONENT) else { return 0 };
+    let Some(exponent) = micros.checked_ilog2().filter(|exponent| *exponent >= FIRST_EXPONENT) else {
+        return 0;
+    };
     let quarter = (micros >> (exponent - 2)) & 3;
     (1 + (exponent - FIRST_EXPONENT) as usize * 4 + quarter as usize).min(BUCKETS - 1)
 }
 
 /// Returns the lowest latency of a bucket, in microseconds.
 fn start_of(bucket: usize) -> u64 {
-    let Some(above_first) = (bucket as u64).checked_sub(1) else { return 0 };
+    let Some(above_first) = (bucket as u64).checked_sub(1) else {
+        return 0;
+    };
     (4 + above_first % 4) << (above_first / 4 + u64::from(FIRST_EXPONENT) - 2)
 }
 
@@ -90,7 +97,10 @@ mod tests {
     #[test]
     fn buckets_are_contiguous_and_keep_their_bounds() {
         for bucket in 0..BUCKETS {
-            assert_eq!((bucket_of(start_of(bucket)), bucket_of(start_of(bucket + 1) - 1)), (bucket, bucket));
+            assert_eq!(
+                (bucket_of(start_of(bucket)), bucket_of(start_of(bucket + 1) - 1)),
+                (bucket, bucket)
+            );
         }
         assert_eq!([1, 2, 5, 17, BUCKETS].map(start_of), [64, 80, 128, 1_024, 1 << 28]);
         assert_eq!(bucket_of(u64::MAX), BUCKETS - 1);

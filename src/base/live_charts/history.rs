@@ -58,7 +58,10 @@ struct NodeSums {
 
 impl Default for History {
     fn default() -> Self {
-        Self { origin: Instant::now(), nodes: BTreeMap::new() }
+        Self {
+            origin: Instant::now(),
+            nodes: BTreeMap::new(),
+        }
     }
 }
 
@@ -77,7 +80,8 @@ impl History {
             .samples
             .into_iter()
             .filter(|sample| (1..=SAMPLE_DURATION_MAX.as_millis()).contains(&u128::from(sample.duration_ms)));
-        node.samples.extend(usable.map(|sample| (now - i64::from(sample.age_ms), sample)));
+        node.samples
+            .extend(usable.map(|sample| (now - i64::from(sample.age_ms), sample)));
         node.samples.drain(..node.samples.len().saturating_sub(SAMPLES_MAX));
         // Forget nodes that were removed, or have been down for long.
         self.nodes
@@ -103,7 +107,10 @@ impl History {
                 }
             }
         }
-        points.into_iter().filter_map(|(point, sums)| sums.finish((point + 1) * POINT_MS * NANOS_PER_MS)).collect()
+        points
+            .into_iter()
+            .filter_map(|(point, sums)| sums.finish((point + 1) * POINT_MS * NANOS_PER_MS))
+            .collect()
     }
 
     fn millis_at(&self, at: Instant) -> i64 {

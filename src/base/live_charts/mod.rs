@@ -89,7 +89,10 @@ impl Statistics {
 
     /// Begins the record of a call that arrived at `started`. The latency of a long poll is not recorded.
     pub fn begin_call(self: &Arc<Self>, started: Instant, is_long_poll: bool) -> CallRecord {
-        CallRecord { statistics: Arc::clone(self), started: (!is_long_poll).then_some(started) }
+        CallRecord {
+            statistics: Arc::clone(self),
+            started: (!is_long_poll).then_some(started),
+        }
     }
 
     /// Records how long a shard took to commit a batch.
@@ -118,12 +121,24 @@ impl Statistics {
     /// Returns the samples from a position on. For a position of another process, returns all samples.
     pub fn samples_from(&self, cursor: SampleCursor) -> Samples {
         let ring = self.ring.lock();
-        let from = if cursor.process == self.process { cursor.sequence } else { 0 };
+        let from = if cursor.process == self.process {
+            cursor.sequence
+        } else {
+            0
+        };
         let wanted = usize::try_from(ring.next.saturating_sub(from)).unwrap_or(usize::MAX);
         let samples = ring.samples.iter().skip(ring.samples.len().saturating_sub(wanted));
         Samples {
-            samples: samples.map(|(end, sample)| Sample { age_ms: millis(end.elapsed()), ..sample.clone() }).collect(),
-            next: Some(SampleCursor { process: self.process, sequence: ring.next }),
+            samples: samples
+                .map(|(end, sample)| Sample {
+                    age_ms: millis(end.elapsed()),
+                    ..sample.clone()
+                })
+                .collect(),
+            next: Some(SampleCursor {
+                process: self.process,
+                sequence: ring.next,
+            }),
         }
     }
 
@@ -158,8 +173,10 @@ impl RunCounts {
     pub fn add(&mut self, step: &Step) {
         for row in &step.rows {
             let Row::History { events, .. } = row else { continue };
-            let (first, last) =
-                (events.first().map(HistoryEvent::event_type), events.last().map(HistoryEvent::event_type));
+            let (first, last) = (
+                events.first().map(HistoryEvent::event_type),
+                events.last().map(HistoryEvent::event_type),
+            );
             self.started += u64::from(first == Some(EventType::WorkflowExecutionStarted));
             self.closed += u64::from(last.is_some_and(closes_run));
         }

@@ -16,7 +16,8 @@ struct Watched {
 
 impl Watched {
     fn fetch(&mut self, node_id: u64, node: &Statistics) {
-        self.history.add(node_id, node.samples_from(self.history.cursor(node_id)));
+        self.history
+            .add(node_id, node.samples_from(self.history.cursor(node_id)));
     }
 
     fn points(&self) -> Vec<StatisticsPoint> {
@@ -45,7 +46,12 @@ fn rates(points: &[StatisticsPoint]) -> Vec<f32> {
 async fn counts_server_errors_and_abandoned_calls_but_not_the_latency_of_long_polls() {
     let node = node(1);
     let [poll, abandoned] = [true, false].map(|is_long_poll| node.begin_call(Instant::now(), is_long_poll));
-    for failure in [None, Some(code::NOT_FOUND), Some(code::UNAVAILABLE), Some(code::DEADLINE_EXCEEDED)] {
+    for failure in [
+        None,
+        Some(code::NOT_FOUND),
+        Some(code::UNAVAILABLE),
+        Some(code::DEADLINE_EXCEEDED),
+    ] {
         node.begin_call(Instant::now(), false).finish(failure);
     }
     advance(Duration::from_secs(1)).await;
@@ -54,7 +60,10 @@ async fn counts_server_errors_and_abandoned_calls_but_not_the_latency_of_long_po
     sample(&node, 0, 0);
     let taken = node.samples_from(SampleCursor::default()).samples.remove(0);
     assert_eq!((taken.requests, taken.errors), (6, 2));
-    assert_eq!((taken.request_latency.iter().sum::<u32>(), taken.request_latency.last()), (5, Some(&1)));
+    assert_eq!(
+        (taken.request_latency.iter().sum::<u32>(), taken.request_latency.last()),
+        (5, Some(&1))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -66,7 +75,14 @@ async fn the_ring_is_bounded_and_returns_only_new_samples() {
     sample(&node, 7, 1);
     let new = node.samples_from(all.next.expect("a position")).samples;
     assert_eq!(new.iter().map(|sample| sample.requests).collect::<Vec<_>>(), [7]);
-    assert!(node.samples_from(SampleCursor { process: 1, sequence: u64::MAX }).samples.is_empty());
+    assert!(
+        node.samples_from(SampleCursor {
+            process: 1,
+            sequence: u64::MAX
+        })
+        .samples
+        .is_empty()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -80,8 +96,18 @@ async fn percentiles_are_merged_from_buckets() {
     let point = watched.points().remove(0);
     // The mean of the two nodes' percentiles would be 500 ms for both.
     let latency = point.request_latency.expect("there were calls");
-    assert!((0.75..1.25).contains(&latency.p50_ms) && (750.0..1_250.0).contains(&latency.p99_ms), "{latency:?}");
-    assert_eq!((point.requests_per_second, point.commit_latency, point.nodes[&1].cpu_cores), (500.0, None, 0.25));
+    assert!(
+        (0.75..1.25).contains(&latency.p50_ms) && (750.0..1_250.0).contains(&latency.p99_ms),
+        "{latency:?}"
+    );
+    assert_eq!(
+        (
+            point.requests_per_second,
+            point.commit_latency,
+            point.nodes[&1].cpu_cores
+        ),
+        (500.0, None, 0.25)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -113,7 +139,10 @@ async fn a_restart_leaves_a_gap_and_no_spike() {
         }
     }
     let points = watched.points();
-    assert_eq!(rates(&points), [110.0, 110.0, 110.0, 10.0, 10.0, 10.0, 110.0, 110.0, 110.0]);
+    assert_eq!(
+        rates(&points),
+        [110.0, 110.0, 110.0, 10.0, 10.0, 10.0, 110.0, 110.0, 110.0]
+    );
     assert_eq!(points.iter().filter(|point| !point.nodes.contains_key(&2)).count(), 3);
 }
 
@@ -140,7 +169,10 @@ async fn the_wall_clock_only_labels_the_points() {
     for wall in [WALL, WALL - 3_600 * SECOND, WALL + 86_400 * SECOND] {
         assert_eq!(rates(&points(wall, i64::MIN)), [10.0; 5]);
     }
-    let ends: Vec<i64> = points(WALL, WALL - 6 * SECOND).iter().filter_map(|point| Some(point.time?.seconds)).collect();
+    let ends: Vec<i64> = points(WALL, WALL - 6 * SECOND)
+        .iter()
+        .filter_map(|point| Some(point.time?.seconds))
+        .collect();
     assert_eq!(ends, [WALL / SECOND - 4, WALL / SECOND - 2]);
     assert!(points(WALL, i64::MAX).is_empty());
 }

@@ -55,9 +55,15 @@ pub struct Exhausted {
 
 impl From<Exhausted> for Rejection {
     fn from(exhausted: Exhausted) -> Self {
-        let scope = if exhausted.is_share { ResourceExhaustedScope::Namespace } else { ResourceExhaustedScope::System };
-        let detail =
-            ResourceExhaustedFailure { cause: ResourceExhaustedCause::SystemOverloaded.into(), scope: scope.into() };
+        let scope = if exhausted.is_share {
+            ResourceExhaustedScope::Namespace
+        } else {
+            ResourceExhaustedScope::System
+        };
+        let detail = ResourceExhaustedFailure {
+            cause: ResourceExhaustedCause::SystemOverloaded.into(),
+            scope: scope.into(),
+        };
         reply::with_detail(reply::code::RESOURCE_EXHAUSTED, exhausted.to_string(), &detail)
     }
 }
@@ -93,7 +99,12 @@ pub struct Charge {
 
 impl Account {
     pub(super) fn new(name: &'static str, capacity: usize, pressure: Arc<AtomicBool>) -> Self {
-        Self(Arc::new(Inner { name, capacity, pressure, usage: Mutex::default() }))
+        Self(Arc::new(Inner {
+            name,
+            capacity,
+            pressure,
+            usage: Mutex::default(),
+        }))
     }
 
     /// Charges bytes that are about to be allocated.
@@ -107,7 +118,11 @@ impl Account {
 
     /// Charges bytes unconditionally, even beyond the capacity.
     pub fn charge(&self, tenant: Tenant, bytes: usize) -> Charge {
-        let mut charge = Charge { account: self.clone(), tenant, bytes: 0 };
+        let mut charge = Charge {
+            account: self.clone(),
+            tenant,
+            bytes: 0,
+        };
         charge.resize(bytes);
         charge
     }
@@ -174,13 +189,21 @@ impl Inner {
             return Ok(());
         }
         counter!("memory_budget_rejections", "account" => self.name).increment(1);
-        Err(Exhausted { account: self.name, bytes, is_share: !is_full })
+        Err(Exhausted {
+            account: self.name,
+            bytes,
+            is_share: !is_full,
+        })
     }
 }
 
 impl Usage {
     fn of(&self, tenant: Tenant) -> usize {
-        tenant.0.and_then(|tenant| self.by_tenant.get(&tenant)).copied().unwrap_or(0)
+        tenant
+            .0
+            .and_then(|tenant| self.by_tenant.get(&tenant))
+            .copied()
+            .unwrap_or(0)
     }
 
     /// Records that one of the tenant's charges has changed size.
@@ -222,7 +245,9 @@ impl Charge {
     pub fn try_resize(&mut self, bytes: usize, priority: Priority) -> Result<(), Exhausted> {
         let mut usage = self.account.0.usage.lock();
         if bytes > self.bytes {
-            self.account.0.check(&usage, self.tenant, bytes - self.bytes, bytes, priority)?;
+            self.account
+                .0
+                .check(&usage, self.tenant, bytes - self.bytes, bytes, priority)?;
         }
         usage.change(self.tenant, self.bytes, bytes);
         self.bytes = bytes;
@@ -246,7 +271,11 @@ impl Charge {
 
     /// Moves the bytes to a new charge and leaves this one empty.
     pub fn take(&mut self) -> Self {
-        Self { account: self.account.clone(), tenant: self.tenant, bytes: std::mem::take(&mut self.bytes) }
+        Self {
+            account: self.account.clone(),
+            tenant: self.tenant,
+            bytes: std::mem::take(&mut self.bytes),
+        }
     }
 }
 
@@ -289,7 +318,9 @@ mod tests {
         let account = account();
         let (hostile, honest) = (Tenant::of("hostile"), Tenant::of("honest"));
         let held = fill(&account, hostile, SMALL, Priority::Completion);
-        let rejected = account.try_charge(hostile, SMALL, Priority::Completion).expect_err("its share is used up");
+        let rejected = account
+            .try_charge(hostile, SMALL, Priority::Completion)
+            .expect_err("its share is used up");
         assert!(rejected.is_share);
         assert_eq!(Rejection::from(rejected).code, reply::code::RESOURCE_EXHAUSTED);
         for priority in [Priority::Waiter, Priority::Start, Priority::Poll, Priority::Normal] {
@@ -325,14 +356,18 @@ mod tests {
     #[test]
     fn a_rejected_change_leaves_the_charge_unchanged() {
         let (account, tenant) = (account(), Tenant::of("n"));
-        let mut charge = account.try_charge(Tenant::NONE, 60 * MIB, Priority::Normal).expect("no share applies");
+        let mut charge = account
+            .try_charge(Tenant::NONE, 60 * MIB, Priority::Normal)
+            .expect("no share applies");
         assert!(charge.assign(tenant, Priority::Normal).is_err());
         assert!(charge.try_resize(99 * MIB, Priority::Normal).is_err());
         assert_eq!((account.used(), account.held(tenant).0), (60 * MIB, 0));
         charge.resize(MIB);
         charge.assign(tenant, Priority::Normal).expect("now it fits");
         charge.resize(200 * MIB);
-        charge.try_resize(150 * MIB, Priority::Waiter).expect("shrinking always succeeds");
+        charge
+            .try_resize(150 * MIB, Priority::Waiter)
+            .expect("shrinking always succeeds");
         let taken = charge.take();
         drop(charge);
         assert_eq!((account.used(), account.held(tenant).0), (taken.bytes(), 150 * MIB));

@@ -34,7 +34,11 @@ impl CacheShare {
     /// Creates the share of `owner`, a number that must be unique within the account.
     pub fn new(account: &Account, owner: u64) -> Self {
         // Charge one byte, because an account counts only the tenants that hold something.
-        Self { account: account.clone(), charge: account.charge(Tenant::numbered(owner), 1), headroom: None }
+        Self {
+            account: account.clone(),
+            charge: account.charge(Tenant::numbered(owner), 1),
+            headroom: None,
+        }
     }
 
     /// Creates a share of `capacity` bytes that is not part of any budget.
@@ -127,8 +131,17 @@ mod tests {
 
     #[test]
     fn the_largest_namespace_is_evicted_first_and_its_least_valuable_entries_first() {
-        let entries = [("small", 0, 15, 'a'), ("large", 3, 10, 'b'), ("large", 1, 10, 'c'), ("large", 2, 10, 'd')];
-        let entries = || entries.iter().map(|(namespace, value, bytes, key)| (*namespace, *value, *bytes, key));
+        let entries = [
+            ("small", 0, 15, 'a'),
+            ("large", 3, 10, 'b'),
+            ("large", 1, 10, 'c'),
+            ("large", 2, 10, 'd'),
+        ];
+        let entries = || {
+            entries
+                .iter()
+                .map(|(namespace, value, bytes, key)| (*namespace, *value, *bytes, key))
+        };
         assert_eq!(victims(entries(), 100), ['c', 'd', 'a', 'b']);
         assert_eq!(victims(entries(), 11), ['c', 'd']);
     }

@@ -35,7 +35,10 @@ struct State {
 impl CallMemory {
     /// Creates the empty charges of a new call.
     pub fn new(budget: &Arc<Budget>, priority: Priority) -> Self {
-        let (request, response) = (budget.requests.charge(Tenant::NONE, 0), budget.responses.charge(Tenant::NONE, 0));
+        let (request, response) = (
+            budget.requests.charge(Tenant::NONE, 0),
+            budget.responses.charge(Tenant::NONE, 0),
+        );
         Self(Arc::new(Mutex::new(State {
             budget: Arc::clone(budget),
             priority,
@@ -82,7 +85,10 @@ pub fn charge_request(decoded_bytes: usize, other_bytes: usize) -> Result<(), Ex
 
 /// Returns the estimate that was given to [`charge_request`], if any.
 pub fn decoded_bytes() -> Option<usize> {
-    CURRENT.try_with(|call| call.as_ref()?.0.lock().decoded_bytes).ok().flatten()
+    CURRENT
+        .try_with(|call| call.as_ref()?.0.lock().decoded_bytes)
+        .ok()
+        .flatten()
 }
 
 /// Attributes the call to its namespace, once that is known. Later assignments are ignored. `priority` replaces the
@@ -97,7 +103,9 @@ pub fn assign(namespace_id: &str, priority: Option<Priority>) -> Result<(), Exha
         }
         let tenant = Tenant::of(namespace_id);
         call.priority = priority.unwrap_or(call.priority);
-        call.budget.responses.check(tenant, RESPONSE_BYTES_ASSURED, call.priority)?;
+        call.budget
+            .responses
+            .check(tenant, RESPONSE_BYTES_ASSURED, call.priority)?;
         call.request.assign(tenant, call.priority)?;
         call.response = call.budget.responses.charge(tenant, call.response.bytes());
         Ok(())
@@ -120,7 +128,11 @@ pub fn scratch(bytes: usize) -> Result<Option<Charge>, Exhausted> {
     let mut charge = None;
     if bytes > super::LARGE_BYTES {
         with_current(|call| {
-            charge = Some(call.budget.requests.try_charge(call.request.tenant(), bytes, call.priority)?);
+            charge = Some(
+                call.budget
+                    .requests
+                    .try_charge(call.request.tenant(), bytes, call.priority)?,
+            );
             Ok(())
         })?;
     }
@@ -148,7 +160,9 @@ impl State {
 }
 
 fn with_current(change: impl FnOnce(&mut State) -> Result<(), Exhausted>) -> Result<(), Exhausted> {
-    CURRENT.try_with(|call| call.as_ref().map_or(Ok(()), |call| change(&mut call.0.lock()))).unwrap_or(Ok(()))
+    CURRENT
+        .try_with(|call| call.as_ref().map_or(Ok(()), |call| change(&mut call.0.lock())))
+        .unwrap_or(Ok(()))
 }
 
 #[cfg(test)]

@@ -107,7 +107,9 @@ impl Budget {
     /// caller must wait only for a thread and the disk.
     pub async fn search(&self, bytes: usize) -> Option<(OwnedSemaphorePermit, Charge)> {
         let bytes = bytes.min(self.plan.searches());
-        let units = u32::try_from(bytes / SEARCH_UNIT_BYTES).ok().filter(|units| *units > 0)?;
+        let units = u32::try_from(bytes / SEARCH_UNIT_BYTES)
+            .ok()
+            .filter(|units| *units > 0)?;
         let permit = Arc::clone(&self.searches).acquire_many_owned(units).await.ok()?;
         Some((permit, self.responses.charge(Tenant::NONE, bytes)))
     }
@@ -127,7 +129,11 @@ impl Budget {
     }
 
     fn note_resident_size(&self, resident_bytes: usize) {
-        let threshold = if self.is_under_pressure() { PRESSURE_END_PERCENT } else { PRESSURE_BEGIN_PERCENT };
+        let threshold = if self.is_under_pressure() {
+            PRESSURE_END_PERCENT
+        } else {
+            PRESSURE_BEGIN_PERCENT
+        };
         let limit_bytes = self.plan.limit;
         let pressure = resident_bytes > percent(limit_bytes, threshold);
         match (self.pressure.swap(pressure, Ordering::Relaxed), pressure) {
@@ -144,8 +150,21 @@ impl Budget {
         for (name, bytes) in self.plan.fixed_shares() {
             gauge!("memory_budget_capacity_bytes", "account" => name).set(bytes as f64);
         }
-        let charged = [&self.uploads, &self.requests, &self.responses, &self.entities, &self.pinned, &self.workers];
-        let background = [&self.backlogs, &self.brokers, &self.deadlines, &self.archival, &self.outbound];
+        let charged = [
+            &self.uploads,
+            &self.requests,
+            &self.responses,
+            &self.entities,
+            &self.pinned,
+            &self.workers,
+        ];
+        let background = [
+            &self.backlogs,
+            &self.brokers,
+            &self.deadlines,
+            &self.archival,
+            &self.outbound,
+        ];
         for account in charged.into_iter().chain(background) {
             account.publish();
         }
@@ -180,7 +199,10 @@ mod tests {
         assert!(!admits(1 << 20, Priority::Start));
         assert!(admits(1 << 10, Priority::Start) && admits(1 << 20, Priority::Completion));
         budget.note_resident_size(430 << 20);
-        assert!(budget.is_under_pressure(), "pressure ends at a lower level than it begins");
+        assert!(
+            budget.is_under_pressure(),
+            "pressure ends at a lower level than it begins"
+        );
         budget.note_resident_size(300 << 20);
         assert!(admits(1 << 20, Priority::Start));
     }

@@ -62,7 +62,11 @@ impl Plan {
     /// # Errors
     /// Fails if the limit is below 256 MiB.
     pub fn of(limit: usize) -> Result<Self, LimitTooSmall> {
-        if limit < LIMIT_MIN { Err(LimitTooSmall(limit)) } else { Ok(Self::divide(limit)) }
+        if limit < LIMIT_MIN {
+            Err(LimitTooSmall(limit))
+        } else {
+            Ok(Self::divide(limit))
+        }
     }
 
     /// Returns the lowest memory limit under which the largest request still fits into its accounts, if the payload
@@ -73,7 +77,10 @@ impl Plan {
 
     /// Returns the plan for a mostly idle development server: small storage caches and generous accounts.
     pub fn development() -> Self {
-        Self { store: 32 * MIB, ..Self::divide(DEVELOPMENT_LIMIT) }
+        Self {
+            store: 32 * MIB,
+            ..Self::divide(DEVELOPMENT_LIMIT)
+        }
     }
 
     fn divide(limit: usize) -> Self {
@@ -132,7 +139,12 @@ impl Plan {
 
     /// Returns the shares that size a component instead of backing an account.
     pub(super) fn fixed_shares(&self) -> [(&'static str, usize); 4] {
-        [("store", self.store), ("log", self.log), ("replication", self.replication), ("connections", self.connections)]
+        [
+            ("store", self.store),
+            ("log", self.log),
+            ("replication", self.replication),
+            ("connections", self.connections),
+        ]
     }
 }
 
@@ -155,12 +167,18 @@ mod tests {
     #[test]
     fn the_smallest_limit_admits_the_largest_request() {
         let rejected = Plan::of(LIMIT_MIN - MIB).expect_err("too small").to_string();
-        assert_eq!(rejected, "a memory limit of 255 MiB is too small: a node needs at least 256 MiB");
+        assert_eq!(
+            rejected,
+            "a memory limit of 255 MiB is too small: a node needs at least 256 MiB"
+        );
         for extra in [0, 2 * MIB, 14 * MIB] {
             let budget = Budget::new(Plan::of(Plan::limit_for_payloads(extra)).expect("enough"));
             for (account, copies) in [(&budget.uploads, 1), (&budget.requests, 4), (&budget.responses, 2)] {
                 let bytes = copies * (4 * MIB + extra + (32 << 10));
-                account.try_charge(Tenant::of("n"), bytes, Priority::Start).map(drop).expect("it fits");
+                account
+                    .try_charge(Tenant::of("n"), bytes, Priority::Start)
+                    .map(drop)
+                    .expect("it fits");
             }
         }
     }

@@ -78,7 +78,9 @@ pub enum Content {
 impl Schema {
     /// Looks up a message type by package and name.
     pub fn named(&self, package: &str, name: &str) -> Option<&Shape> {
-        let found = self.shapes.binary_search_by(|shape| (&*shape.package, &*shape.name).cmp(&(package, name)));
+        let found = self
+            .shapes
+            .binary_search_by(|shape| (&*shape.package, &*shape.name).cmp(&(package, name)));
         found.ok().map(|index| self.shape(index))
     }
 
@@ -98,12 +100,27 @@ impl Schema {
         let messages = types.messages.clone();
         let indexes: BTreeMap<&Key, usize> = messages.keys().zip(0..).collect();
         let shapes = messages.iter().zip(0..).map(|(((package, name), message), index)| {
-            let mut fields: Vec<Field> =
-                message.field.iter().map(|field| types.field(message, field, &indexes)).collect();
+            let mut fields: Vec<Field> = message
+                .field
+                .iter()
+                .map(|field| types.field(message, field, &indexes))
+                .collect();
             fields.sort_by_key(|field| field.number);
-            Shape { package: package.clone(), name: name.clone(), index, role: role_of(package, name), fields }
+            Shape {
+                package: package.clone(),
+                name: name.clone(),
+                index,
+                role: role_of(package, name),
+                fields,
+            }
         });
-        Self { shapes: shapes.collect(), opaque: Shape { index: usize::MAX, ..Shape::default() } }
+        Self {
+            shapes: shapes.collect(),
+            opaque: Shape {
+                index: usize::MAX,
+                ..Shape::default()
+            },
+        }
     }
 }
 
@@ -111,13 +128,22 @@ impl Shape {
     /// Looks up a field by number.
     pub fn field(&self, number: u32) -> Option<&Field> {
         // Most types number their fields from 1 without gaps.
-        let direct = self.fields.get((number as usize).wrapping_sub(1)).filter(|field| field.number == number);
-        direct.or_else(|| self.fields.get(self.fields.binary_search_by_key(&number, |field| field.number).ok()?))
+        let direct = self
+            .fields
+            .get((number as usize).wrapping_sub(1))
+            .filter(|field| field.number == number);
+        direct.or_else(|| {
+            self.fields
+                .get(self.fields.binary_search_by_key(&number, |field| field.number).ok()?)
+        })
     }
 
     /// Returns the number of the field with this name.
     pub fn number_of(&self, name: &str) -> Option<u32> {
-        self.fields.iter().find(|field| *field.name == *name).map(|field| field.number)
+        self.fields
+            .iter()
+            .find(|field| *field.name == *name)
+            .map(|field| field.number)
     }
 }
 
@@ -143,7 +169,8 @@ struct Types<'a> {
 impl<'a> Types<'a> {
     fn add(&mut self, package: &str, messages: &'a [DescriptorProto]) {
         for message in messages {
-            self.messages.insert((package.to_owned(), message.name().to_owned()), message);
+            self.messages
+                .insert((package.to_owned(), message.name().to_owned()), message);
             self.add(&format!("{package}.{}", message.name()), &message.nested_type);
         }
     }
@@ -162,8 +189,9 @@ impl<'a> Types<'a> {
             _ => Content::Number,
         };
         let message = self.messages.get(&key).copied();
-        let is_map =
-            message.and_then(|message| message.options.as_ref()).is_some_and(prost_types::MessageOptions::map_entry);
+        let is_map = message
+            .and_then(|message| message.options.as_ref())
+            .is_some_and(prost_types::MessageOptions::map_entry);
         let is_boxed = message.is_some_and(|message| std::ptr::eq(message, owner));
         let (repeated, size) = (field.label() == Label::Repeated, self.element_size(field));
         let (first_bytes, next_bytes) = match (repeated, is_map) {
@@ -196,7 +224,9 @@ impl<'a> Types<'a> {
         if let Some(size) = self.sizes.get(&key) {
             return *size;
         }
-        let Some(message) = self.messages.get(&key).copied() else { return 0 };
+        let Some(message) = self.messages.get(&key).copied() else {
+            return 0;
+        };
         // A type that contains itself does so through a pointer.
         self.sizes.insert(key.clone(), size_of::<usize>());
         let mut size = 0;
@@ -209,7 +239,12 @@ impl<'a> Types<'a> {
                 _ => self.element_size(field),
             };
             match field.oneof_index {
-                Some(oneof) => drop(oneofs.entry(oneof).and_modify(|size| *size = inline.max(*size)).or_insert(inline)),
+                Some(oneof) => drop(
+                    oneofs
+                        .entry(oneof)
+                        .and_modify(|size| *size = inline.max(*size))
+                        .or_insert(inline),
+                ),
                 None => size += inline,
             }
         }
@@ -220,6 +255,10 @@ impl<'a> Types<'a> {
 }
 
 fn key_of(field: &FieldDescriptorProto) -> Key {
-    let (package, name) = field.type_name().trim_start_matches('.').rsplit_once('.').unwrap_or_default();
+    let (package, name) = field
+        .type_name()
+        .trim_start_matches('.')
+        .rsplit_once('.')
+        .unwrap_or_default();
     (package.to_owned(), name.to_owned())
 }

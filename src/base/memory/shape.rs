@@ -150,10 +150,17 @@ pub fn decode_nested<M: Name + Default>(bytes: Bytes) -> std::result::Result<M, 
 }
 
 fn check_named(package: &str, name: &str, bytes: Bytes, bytes_max: usize, screen: &mut dyn Screen) -> Result<Checked> {
-    let mut scan = Scan { decoded_bytes: bytes.len(), bytes_max, screen };
+    let mut scan = Scan {
+        decoded_bytes: bytes.len(),
+        bytes_max,
+        screen,
+    };
     let shape = SCHEMA.named(package, name).unwrap_or(&SCHEMA.opaque);
     match scan.message(shape, &bytes, Nesting::default()) {
-        Ok(cut) => Ok(Checked { bytes: cut.map_or(bytes, Bytes::from), decoded_bytes: scan.decoded_bytes }),
+        Ok(cut) => Ok(Checked {
+            bytes: cut.map_or(bytes, Bytes::from),
+            decoded_bytes: scan.decoded_bytes,
+        }),
         Err(fault) => {
             metrics::counter!("service_requests_malformed", "reason" => fault.label()).increment(1);
             Err(invalid_argument(format!("invalid {name}: {fault}")))
@@ -208,14 +215,26 @@ impl Scan<'_> {
         nesting.messages += 1;
         nesting.failures += usize::from(matches!(shape.role, Role::Failure | Role::NexusFailure));
 
-        let packed_type = if shape.role == Role::Any { packed_type(bytes)? } else { None };
+        let packed_type = if shape.role == Role::Any {
+            packed_type(bytes)?
+        } else {
+            None
+        };
         let mut rewritten: Option<Vec<u8>> = None;
         let (mut rest, mut uncopied, mut previous, mut has_any) = (bytes, bytes, 0, false);
         while !rest.is_empty() {
             let start = rest;
             let (number, content) = next_field(&mut rest).ok_or(Fault::Malformed)?;
-            let (field, encoded) = (shape.field(number), start.get(..start.len() - rest.len()).unwrap_or_default());
-            let seen = Seen { message: MessageType(shape.index), number, content: field.map(|it| it.content), encoded };
+            let (field, encoded) = (
+                shape.field(number),
+                start.get(..start.len() - rest.len()).unwrap_or_default(),
+            );
+            let seen = Seen {
+                message: MessageType(shape.index),
+                number,
+                content: field.map(|it| it.content),
+                encoded,
+            };
             self.screen.note(&seen);
             let Some(field) = field else { continue };
             self.charge(field, content.unwrap_or_default().len(), number != previous)?;
@@ -268,7 +287,11 @@ impl Scan<'_> {
             Content::Number | Content::Bytes | Content::Message(_) => 0,
         };
         self.decoded_bytes += element + content;
-        if self.decoded_bytes > self.bytes_max { Err(Fault::TooLarge(self.bytes_max)) } else { Ok(()) }
+        if self.decoded_bytes > self.bytes_max {
+            Err(Fault::TooLarge(self.bytes_max))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -296,9 +319,22 @@ fn note_in_place_of(shape: &Shape, nesting: Nesting) -> Option<Vec<u8>> {
     match shape.role {
         Role::Failure => {
             let failure_info = Some(FailureInfo::ServerFailureInfo(ServerFailureInfo::default()));
-            Some(Failure { message, failure_info, ..Failure::default() }.encode_to_vec())
+            Some(
+                Failure {
+                    message,
+                    failure_info,
+                    ..Failure::default()
+                }
+                .encode_to_vec(),
+            )
         }
-        Role::NexusFailure => Some(NexusFailure { message, ..NexusFailure::default() }.encode_to_vec()),
+        Role::NexusFailure => Some(
+            NexusFailure {
+                message,
+                ..NexusFailure::default()
+            }
+            .encode_to_vec(),
+        ),
         Role::Any | Role::Plain => None,
     }
 }

@@ -27,7 +27,11 @@ fn containers(shape: &Shape, mut rest: &[u8], depth: usize) -> usize {
         && let Some((number, content)) = next_field(&mut rest)
     {
         let Some(field) = shape.field(number) else { continue };
-        bytes += if number == previous { field.next_bytes } else { field.first_bytes };
+        bytes += if number == previous {
+            field.next_bytes
+        } else {
+            field.first_bytes
+        };
         previous = number;
         bytes += match (field.content, content) {
             (Content::Message(inner), Some(content)) if depth < DEPTH_MAX => {
@@ -63,17 +67,28 @@ mod tests {
 
     #[test]
     fn counts_the_overhead_of_empty_elements() {
-        let many = Payloads { payloads: vec![Payload::default(); 10_000] };
+        let many = Payloads {
+            payloads: vec![Payload::default(); 10_000],
+        };
         assert!(weigh(&many) >= 10_000 * size_of::<Payload>());
         let fields = (0..1_000).map(|key| (key.to_string(), Payload::default())).collect();
-        let own_type = Visibility { memo: Some(Memo { fields }), ..Visibility::default() };
+        let own_type = Visibility {
+            memo: Some(Memo { fields }),
+            ..Visibility::default()
+        };
         assert!(weigh(&own_type) >= 1_000 * size_of::<(String, Payload)>());
     }
 
     #[test]
     fn payload_data_weighs_its_length_whatever_it_contains() {
-        let data = Payloads { payloads: vec![Payload::default(); 100_000] }.encode_to_vec();
+        let data = Payloads {
+            payloads: vec![Payload::default(); 100_000],
+        }
+        .encode_to_vec();
         let length = data.len();
-        assert!((length..length + 1_000).contains(&weigh(&Payload { data: data.into(), ..Payload::default() })));
+        assert!((length..length + 1_000).contains(&weigh(&Payload {
+            data: data.into(),
+            ..Payload::default()
+        })));
     }
 }

@@ -90,7 +90,12 @@ impl Clock for Clocks {
     fn wall(&self) -> i64 {
         let (wall, now) = (self.clock.wall(), Instant::now());
         let mut shard_time = self.shard_time.lock();
-        let known = shard_time.get_or_insert(ShardTime { time: wall, at: now, agreed: false, diverged_at: None });
+        let known = shard_time.get_or_insert(ShardTime {
+            time: wall,
+            at: now,
+            agreed: false,
+            diverged_at: None,
+        });
         let expected = known.time.saturating_add(nanos(now - known.at));
         known.at = now;
         known.time = wall;
@@ -99,7 +104,10 @@ impl Clock for Clocks {
         } else if wall.saturating_sub(expected).abs() <= STEP_NANOS_MIN {
             known.diverged_at = None;
         } else if self.confirms(wall, *known.diverged_at.get_or_insert(now)) {
-            tracing::warn!(step_ms = (wall - expected) / 1_000_000, "wall clock stepped; accepting the new time");
+            tracing::warn!(
+                step_ms = (wall - expected) / 1_000_000,
+                "wall clock stepped; accepting the new time"
+            );
             known.diverged_at = None;
         } else {
             known.time = expected;
@@ -129,12 +137,28 @@ impl Clocks {
         if readings.len() == READINGS_MAX {
             readings.pop_front();
         }
-        let ClockReading { wall, declines_leadership, scheduling_delay_us, is_too_slow, .. } = reading;
+        let ClockReading {
+            wall,
+            declines_leadership,
+            scheduling_delay_us,
+            is_too_slow,
+            ..
+        } = reading;
         // If the peer's clock jumped back by more than network delay can explain, it was reset. Drop the readings from
         // before the reset.
         readings.retain(|earlier| earlier.wall.saturating_sub(wall) < nanos(READING_TTL));
-        let (late, room) = (Duration::from_micros(scheduling_delay_us.into()), reading.room.map_or(Room::AMPLE, Room));
-        readings.push_back(PeerReading { at: Instant::now(), wall, declines_leadership, late, is_too_slow, room });
+        let (late, room) = (
+            Duration::from_micros(scheduling_delay_us.into()),
+            reading.room.map_or(Room::AMPLE, Room),
+        );
+        readings.push_back(PeerReading {
+            at: Instant::now(),
+            wall,
+            declines_leadership,
+            late,
+            is_too_slow,
+            room,
+        });
     }
 
     /// Returns the reading to broadcast.
@@ -143,7 +167,13 @@ impl Clocks {
         self.wall();
         let scheduling_delay_us = u32::try_from(self.stall_detector.peak_delay().as_micros()).unwrap_or(u32::MAX);
         let (wall, is_too_slow) = (self.clock.wall(), self.is_too_slow());
-        ClockReading { wall, declines_leadership, scheduling_delay_us, is_too_slow, ..ClockReading::default() }
+        ClockReading {
+            wall,
+            declines_leadership,
+            scheduling_delay_us,
+            is_too_slow,
+            ..ClockReading::default()
+        }
     }
 
     /// Returns whether this node usually waits so long for its CPU or disk that a quorum cannot depend on it.
@@ -153,7 +183,11 @@ impl Clocks {
 
     /// Returns whether the peer said so of itself in its latest reading.
     pub fn is_peer_too_slow(&self, node_id: u64) -> bool {
-        self.readings.lock().get(&node_id).and_then(VecDeque::back).is_some_and(|reading| reading.is_too_slow)
+        self.readings
+            .lock()
+            .get(&node_id)
+            .and_then(VecDeque::back)
+            .is_some_and(|reading| reading.is_too_slow)
     }
 
     /// Returns whether this node is, or recently was, starved of CPU or disk time while its peers were not.
@@ -171,32 +205,49 @@ impl Clocks {
 
     fn peer_delays(&self) -> Vec<Duration> {
         let readings = self.readings.lock();
-        let last = readings.values().filter_map(VecDeque::back).filter(|reading| reading.at.elapsed() < READING_TTL);
+        let last = readings
+            .values()
+            .filter_map(VecDeque::back)
+            .filter(|reading| reading.at.elapsed() < READING_TTL);
         last.map(|reading| reading.late).collect()
     }
 
     /// Returns whether the peer declined leadership in its latest reading.
     pub fn declines_leadership(&self, node_id: u64) -> bool {
         let readings = self.readings.lock();
-        readings.get(&node_id).and_then(VecDeque::back).is_some_and(|reading| reading.declines_leadership)
+        readings
+            .get(&node_id)
+            .and_then(VecDeque::back)
+            .is_some_and(|reading| reading.declines_leadership)
     }
 
     /// Returns the room on the peer's disk, if it has sent a recent reading.
     pub fn room_of(&self, node_id: u64) -> Option<Room> {
         let readings = self.readings.lock();
-        readings.get(&node_id)?.back().filter(|reading| reading.at.elapsed() < READING_TTL).map(|reading| reading.room)
+        readings
+            .get(&node_id)?
+            .back()
+            .filter(|reading| reading.at.elapsed() < READING_TTL)
+            .map(|reading| reading.room)
     }
 
     /// Returns when the peer's latest reading arrived, unless it has expired and been dropped.
     pub fn last_reading_at(&self, node_id: u64) -> Option<Instant> {
-        self.readings.lock().get(&node_id).and_then(VecDeque::back).map(|reading| reading.at)
+        self.readings
+            .lock()
+            .get(&node_id)
+            .and_then(VecDeque::back)
+            .map(|reading| reading.at)
     }
 
     /// Returns how far the peer's clock appears to be ahead of ours, in nanoseconds, if it has sent a recent reading.
     pub fn offset_of(&self, node_id: u64) -> Option<i64> {
         let readings = self.readings.lock();
         let wall = self.clock.wall();
-        let fresh = readings.get(&node_id)?.iter().filter(|reading| reading.at.elapsed() < READING_TTL);
+        let fresh = readings
+            .get(&node_id)?
+            .iter()
+            .filter(|reading| reading.at.elapsed() < READING_TTL);
         fresh.map(|reading| reading.ahead_of(wall)).max()
     }
 
@@ -230,7 +281,9 @@ impl Clocks {
     fn agrees(&self, wall: i64, since: Instant) -> bool {
         let readings = self.readings.lock();
         let offsets = readings.values().filter_map(|readings| {
-            let fresh = readings.iter().filter(|reading| reading.at > since && reading.at.elapsed() < READING_TTL);
+            let fresh = readings
+                .iter()
+                .filter(|reading| reading.at > since && reading.at.elapsed() < READING_TTL);
             fresh.map(|reading| reading.ahead_of(wall)).max()
         });
         let agreeing = 1 + offsets.filter(|offset| offset.abs() <= CLOCK_SKEW_NANOS_MAX).count();
@@ -241,7 +294,11 @@ impl Clocks {
     /// Returns whether to accept a step to `wall` that was first seen at `since`.
     fn confirms(&self, wall: i64, since: Instant) -> bool {
         let alone = self.members.load(Ordering::Relaxed) == 1;
-        if alone { since.elapsed() >= STEP_CONFIRMATION_DELAY } else { self.agrees(wall, since) }
+        if alone {
+            since.elapsed() >= STEP_CONFIRMATION_DELAY
+        } else {
+            self.agrees(wall, since)
+        }
     }
 
     /// Like [`Clocks::excessive_skew`], but remembers the skew for four seconds, so that leadership does not flap with
@@ -258,10 +315,15 @@ impl Clocks {
         let is_delay = |median: &i64| {
             // On a starved cluster all readings can be late. Every node would then seem to be ahead, and none would
             // lead. And a process that was suspended first receives the readings that have waited for it.
-            let starved = if self.is_starved() { nanos(READING_TTL) } else { CLOCK_SKEW_NANOS_MAX };
+            let starved = if self.is_starved() {
+                nanos(READING_TTL)
+            } else {
+                CLOCK_SKEW_NANOS_MAX
+            };
             (-starved.saturating_add(nanos(self.stall_detector.longest_delay()))..0).contains(median)
         };
-        self.median_offset().filter(|median| median.abs() > CLOCK_SKEW_NANOS_MAX && !is_delay(median))
+        self.median_offset()
+            .filter(|median| median.abs() > CLOCK_SKEW_NANOS_MAX && !is_delay(median))
     }
 
     /// Returns how far the median clock is ahead of ours, in nanoseconds, or `None` if no peer has a recent reading.
@@ -273,7 +335,10 @@ impl Clocks {
                 readings.retain(|reading| reading.at.elapsed() < READING_TTL);
                 !readings.is_empty()
             });
-            known.values().filter_map(|readings| readings.iter().map(|reading| reading.ahead_of(wall)).max()).collect()
+            known
+                .values()
+                .filter_map(|readings| readings.iter().map(|reading| reading.ahead_of(wall)).max())
+                .collect()
         };
         if offsets.is_empty() {
             return None;
@@ -283,7 +348,11 @@ impl Clocks {
         // With an even count, use the middle value nearer to ours: two nodes cannot determine which one is wrong.
         let middle = offsets.len() / 2;
         let upper = offsets.get(middle).copied().unwrap_or(0);
-        let lower = if offsets.len().is_multiple_of(2) { offsets.get(middle - 1).copied().unwrap_or(0) } else { upper };
+        let lower = if offsets.len().is_multiple_of(2) {
+            offsets.get(middle - 1).copied().unwrap_or(0)
+        } else {
+            upper
+        };
         Some(if lower.abs() < upper.abs() { lower } else { upper })
     }
 }
@@ -310,24 +379,62 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_the_outlier_reports_skew() {
         let wrong = Clocks::new(Arc::new(Fixed(3_600 * SECOND)));
-        wrong.record_reading(2, ClockReading { wall: 0, ..ClockReading::default() });
-        wrong.record_reading(3, ClockReading { wall: SECOND / 10, ..ClockReading::default() });
+        wrong.record_reading(
+            2,
+            ClockReading {
+                wall: 0,
+                ..ClockReading::default()
+            },
+        );
+        wrong.record_reading(
+            3,
+            ClockReading {
+                wall: SECOND / 10,
+                ..ClockReading::default()
+            },
+        );
         assert_eq!(wrong.excessive_skew(), Some(SECOND / 10 - 3_600 * SECOND));
         let right = Clocks::new(Arc::new(Fixed(0)));
-        right.record_reading(1, ClockReading { wall: 3_600 * SECOND, ..ClockReading::default() });
-        right.record_reading(3, ClockReading { wall: SECOND / 10, ..ClockReading::default() });
+        right.record_reading(
+            1,
+            ClockReading {
+                wall: 3_600 * SECOND,
+                ..ClockReading::default()
+            },
+        );
+        right.record_reading(
+            3,
+            ClockReading {
+                wall: SECOND / 10,
+                ..ClockReading::default()
+            },
+        );
         assert_eq!(right.excessive_skew(), None);
         // A node cannot be outvoted when it is alone or has a single peer.
         let alone = Clocks::new(Arc::new(Fixed(0)));
         assert_eq!(alone.excessive_skew(), None);
-        alone.record_reading(2, ClockReading { wall: 3_600 * SECOND, ..ClockReading::default() });
+        alone.record_reading(
+            2,
+            ClockReading {
+                wall: 3_600 * SECOND,
+                ..ClockReading::default()
+            },
+        );
         assert_eq!(alone.excessive_skew(), None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn corrected_clock_replaces_old_readings_and_skew_is_remembered() {
         let clocks = Clocks::new(Arc::new(Fixed(0)));
-        let record = |node, wall| clocks.record_reading(node, ClockReading { wall, ..ClockReading::default() });
+        let record = |node, wall| {
+            clocks.record_reading(
+                node,
+                ClockReading {
+                    wall,
+                    ..ClockReading::default()
+                },
+            )
+        };
         record(3, 3_600 * SECOND);
         record(3, 0);
         record(2, 3_600 * SECOND);
@@ -335,7 +442,10 @@ mod tests {
         record(3, 3_600 * SECOND);
         assert_eq!(clocks.recent_excessive_skew(), Some(3_600 * SECOND));
         record(3, 0);
-        assert_eq!((clocks.excessive_skew(), clocks.recent_excessive_skew()), (None, Some(3_600 * SECOND)));
+        assert_eq!(
+            (clocks.excessive_skew(), clocks.recent_excessive_skew()),
+            (None, Some(3_600 * SECOND))
+        );
         tokio::time::advance(READING_TTL).await;
         assert_eq!(clocks.recent_excessive_skew(), None);
     }
@@ -344,16 +454,40 @@ mod tests {
     async fn delayed_readings_do_not_count_as_skew() {
         let clocks = Clocks::new(Arc::new(Fixed(3_600 * SECOND)));
         for node in [2, 3] {
-            clocks.record_reading(node, ClockReading { wall: 3_600 * SECOND, ..ClockReading::default() });
-            clocks.record_reading(node, ClockReading { wall: 3_597 * SECOND, ..ClockReading::default() });
+            clocks.record_reading(
+                node,
+                ClockReading {
+                    wall: 3_600 * SECOND,
+                    ..ClockReading::default()
+                },
+            );
+            clocks.record_reading(
+                node,
+                ClockReading {
+                    wall: 3_597 * SECOND,
+                    ..ClockReading::default()
+                },
+            );
         }
         assert!(!clocks.is_trusted());
         clocks.set_members(3);
         assert!(!clocks.is_trusted());
         tokio::time::advance(Duration::from_millis(1)).await;
         for node in [2, 3] {
-            clocks.record_reading(node, ClockReading { wall: 3_600 * SECOND, ..ClockReading::default() });
-            clocks.record_reading(node, ClockReading { wall: 3_597 * SECOND, ..ClockReading::default() });
+            clocks.record_reading(
+                node,
+                ClockReading {
+                    wall: 3_600 * SECOND,
+                    ..ClockReading::default()
+                },
+            );
+            clocks.record_reading(
+                node,
+                ClockReading {
+                    wall: 3_597 * SECOND,
+                    ..ClockReading::default()
+                },
+            );
         }
         assert!(clocks.is_trusted());
         assert_eq!(clocks.excessive_skew(), None);
@@ -369,7 +503,10 @@ mod tests {
         run(&peer, 20, 60);
         run(&peer, 40, 1);
         run(&own, 20, 60);
-        assert_eq!((own.is_starved(), own.is_stalled(), own.excessive_skew()), (true, false, None));
+        assert_eq!(
+            (own.is_starved(), own.is_stalled(), own.excessive_skew()),
+            (true, false, None)
+        );
         run(&own, 140, 1);
         assert!(own.is_starved(), "its peers still are");
         run(&peer, 140, 1);
@@ -415,15 +552,33 @@ mod tests {
         let (wall, clocks) = settable();
         clocks.set_members(3);
         tokio::time::advance(Duration::from_nanos(1)).await;
-        clocks.record_reading(2, ClockReading { wall: 0, ..ClockReading::default() });
+        clocks.record_reading(
+            2,
+            ClockReading {
+                wall: 0,
+                ..ClockReading::default()
+            },
+        );
         assert_eq!(clocks.wall(), 0);
         assert!(clocks.is_trusted());
         // Only this clock jumps an hour ahead. Shard time ignores the step, and tracks the clock once it is corrected.
         wall.set(3_600 * SECOND);
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(clocks.wall(), SECOND);
-        clocks.record_reading(2, ClockReading { wall: SECOND, ..ClockReading::default() });
-        clocks.record_reading(3, ClockReading { wall: SECOND, ..ClockReading::default() });
+        clocks.record_reading(
+            2,
+            ClockReading {
+                wall: SECOND,
+                ..ClockReading::default()
+            },
+        );
+        clocks.record_reading(
+            3,
+            ClockReading {
+                wall: SECOND,
+                ..ClockReading::default()
+            },
+        );
         assert_eq!(clocks.wall(), SECOND);
         assert!(!clocks.is_trusted());
         wall.set(SECOND + SECOND / 10);
@@ -432,8 +587,20 @@ mod tests {
         wall.set(7_200 * SECOND);
         assert_eq!(clocks.wall(), SECOND + SECOND / 10);
         tokio::time::advance(Duration::from_millis(500)).await;
-        clocks.record_reading(2, ClockReading { wall: 7_200 * SECOND, ..ClockReading::default() });
-        clocks.record_reading(3, ClockReading { wall: 7_200 * SECOND, ..ClockReading::default() });
+        clocks.record_reading(
+            2,
+            ClockReading {
+                wall: 7_200 * SECOND,
+                ..ClockReading::default()
+            },
+        );
+        clocks.record_reading(
+            3,
+            ClockReading {
+                wall: 7_200 * SECOND,
+                ..ClockReading::default()
+            },
+        );
         assert_eq!(clocks.wall(), 7_200 * SECOND);
     }
 
@@ -444,13 +611,25 @@ mod tests {
         wall.set(1_800 * SECOND);
         tokio::time::advance(Duration::from_secs(1)).await;
         // When two clocks disagree, neither is the outlier.
-        clocks.record_reading(2, ClockReading { wall: 0, ..ClockReading::default() });
+        clocks.record_reading(
+            2,
+            ClockReading {
+                wall: 0,
+                ..ClockReading::default()
+            },
+        );
         assert_eq!(clocks.excessive_skew(), None);
         assert!(!clocks.is_trusted() && !clocks.lacks_agreement() && !clocks.is_disputed());
         tokio::time::advance(Duration::from_secs(5)).await;
         assert!(clocks.lacks_agreement() && clocks.is_disputed());
         wall.set(6 * SECOND);
-        clocks.record_reading(3, ClockReading { wall: 6 * SECOND, ..ClockReading::default() });
+        clocks.record_reading(
+            3,
+            ClockReading {
+                wall: 6 * SECOND,
+                ..ClockReading::default()
+            },
+        );
         assert!(clocks.is_trusted() && !clocks.lacks_agreement());
     }
 
@@ -468,7 +647,13 @@ mod tests {
         let (wall, clocks) = settable();
         clocks.set_members(3);
         tokio::time::advance(Duration::from_nanos(1)).await;
-        clocks.record_reading(3, ClockReading { wall: 0, ..ClockReading::default() });
+        clocks.record_reading(
+            3,
+            ClockReading {
+                wall: 0,
+                ..ClockReading::default()
+            },
+        );
         assert_eq!(clocks.wall(), 0);
         wall.set(1_800 * SECOND);
         tokio::time::advance(Duration::from_secs(60)).await;
@@ -491,8 +676,20 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn old_readings_do_not_count() {
         let clocks = Clocks::new(Arc::new(Fixed(3_600 * SECOND)));
-        clocks.record_reading(2, ClockReading { wall: 0, ..ClockReading::default() });
-        clocks.record_reading(3, ClockReading { wall: 0, ..ClockReading::default() });
+        clocks.record_reading(
+            2,
+            ClockReading {
+                wall: 0,
+                ..ClockReading::default()
+            },
+        );
+        clocks.record_reading(
+            3,
+            ClockReading {
+                wall: 0,
+                ..ClockReading::default()
+            },
+        );
         assert!(clocks.excessive_skew().is_some());
         tokio::time::advance(READING_TTL).await;
         assert_eq!(clocks.excessive_skew(), None);
@@ -503,7 +700,14 @@ mod tests {
         let clocks = Clocks::new(Arc::new(Fixed(SECOND)));
         assert!(!clocks.declines_leadership(2));
         for declines_leadership in [true, false] {
-            clocks.record_reading(2, ClockReading { wall: SECOND, declines_leadership, ..ClockReading::default() });
+            clocks.record_reading(
+                2,
+                ClockReading {
+                    wall: SECOND,
+                    declines_leadership,
+                    ..ClockReading::default()
+                },
+            );
             assert_eq!(clocks.declines_leadership(2), declines_leadership);
         }
     }

@@ -48,8 +48,13 @@ impl Room {
     /// Returns the free bytes with which a disk of `disk_bytes` has this room. Its node needs `working_bytes` for its
     /// ballast, flushes and compactions.
     pub fn free_bytes(self, disk_bytes: u64, working_bytes: u64) -> u64 {
-        let reserve = free_min(Space { free: 0, total: disk_bytes });
-        (reserve * u64::from(self.0)).div_ceil(100).saturating_add(working_bytes)
+        let reserve = free_min(Space {
+            free: 0,
+            total: disk_bytes,
+        });
+        (reserve * u64::from(self.0))
+            .div_ceil(100)
+            .saturating_add(working_bytes)
     }
 }
 
@@ -75,13 +80,25 @@ struct Measurement {
 impl Disk {
     /// Creates a monitor for `dir`, which is `None` for an in-memory node.
     pub fn new(vfs: Arc<dyn Vfs>, dir: Option<&Path>) -> Self {
-        let last = Measurement { used: 0, space: Space { free: 0, total: 0 }, working: 0, available: u64::MAX };
-        Self { vfs, dir: dir.map(Path::to_path_buf), last: Mutex::new(last), growth: Mutex::default() }
+        let last = Measurement {
+            used: 0,
+            space: Space { free: 0, total: 0 },
+            working: 0,
+            available: u64::MAX,
+        };
+        Self {
+            vfs,
+            dir: dir.map(Path::to_path_buf),
+            last: Mutex::new(last),
+            growth: Mutex::default(),
+        }
     }
 
     /// Prepares for a start, and returns whether the disk has enough space to try one.
     pub fn make_room_to_start(&self) -> bool {
-        let Some((dir, space)) = self.measure() else { return true };
+        let Some((dir, space)) = self.measure() else {
+            return true;
+        };
         // The ballast's last part goes only if this start needs it, because the next one may.
         let is_short = |bytes| self.measure().is_some_and(|(_, space)| space.free < bytes);
         if is_short(ballast_bytes(space, 0)) && self.ballast(dir).is_some_and(|held| held > BALLAST_BYTES_KEPT) {
@@ -91,7 +108,8 @@ impl Disk {
             tracing::warn!("disk is full; deleting the ballast file");
             drop(self.vfs.remove(&dir.join("ballast")));
         }
-        self.measure().is_none_or(|(_, space)| space.free >= BALLAST_BYTES_KEPT / 4)
+        self.measure()
+            .is_none_or(|(_, space)| space.free >= BALLAST_BYTES_KEPT / 4)
     }
 
     /// Measures the disk, on which the state store has this `usage`, and returns the reason to shed load, if any. A
@@ -102,9 +120,20 @@ impl Disk {
         let store_needs = usage.unflushed + usage.compaction;
         let working = self.adjust_ballast(dir, space, store_needs) + store_needs;
         let available = space.free.saturating_sub(working);
-        *self.last.lock() = Measurement { used: usage.disk, space, working, available };
+        *self.last.lock() = Measurement {
+            used: usage.disk,
+            space,
+            working,
+            available,
+        };
         self.growth.lock().record(available.saturating_sub(free_min(space)));
-        (self.room() < if shedding { Room::FOR_RECOVERY } else { Room::FOR_NEW_WORK }).then(|| {
+        (self.room()
+            < if shedding {
+                Room::FOR_RECOVERY
+            } else {
+                Room::FOR_NEW_WORK
+            })
+        .then(|| {
             let needed = Room::FOR_RECOVERY.free_bytes(space.total, working).div_ceil(MIB);
             format!("the disk has {} MiB free, {needed} are needed", space.free / MIB)
         })
@@ -130,7 +159,11 @@ impl Disk {
     /// Returns the time until the next check, in which writes cannot use up the room. `is_any_short` says whether some
     /// shard is running out of room, if only on other nodes.
     pub fn check_interval(&self, is_any_short: bool) -> Duration {
-        let mebibytes = if is_any_short { 0 } else { self.last.lock().available / MIB };
+        let mebibytes = if is_any_short {
+            0
+        } else {
+            self.last.lock().available / MIB
+        };
         Duration::from_millis(mebibytes.clamp(100, 2_000))
     }
 
@@ -162,7 +195,9 @@ impl Disk {
             self.shrink_ballast(dir)
         } else if held < whole && space.free > free_min(space) + whole {
             // A partly allocated file would later be mistaken for somebody else's.
-            let file = self.vfs.open(&path, if held == 0 { Open::Create } else { Open::Existing });
+            let file = self
+                .vfs
+                .open(&path, if held == 0 { Open::Create } else { Open::Existing });
             file.and_then(|file| file.allocate(whole).inspect_err(|_| drop(file.truncate(held))))
         } else {
             Ok(())
@@ -175,7 +210,9 @@ impl Disk {
 
     fn shrink_ballast(&self, dir: &Path) -> io::Result<()> {
         tracing::warn!("disk is full; shrinking the ballast file");
-        self.vfs.open(&dir.join("ballast"), Open::Existing)?.truncate(BALLAST_BYTES_KEPT)
+        self.vfs
+            .open(&dir.join("ballast"), Open::Existing)?
+            .truncate(BALLAST_BYTES_KEPT)
     }
 
     /// Returns the size of the ballast, or `None` if another file has its name.
@@ -218,13 +255,23 @@ mod tests {
         vfs.set_capacity(4 << 30);
         vfs.create_dir_all(dir).unwrap();
         let disk = Disk::new(Arc::new(vfs.clone()), Some(dir));
-        let usage = Usage { unflushed: 40 * MIB, compaction: 60 * MIB, ..Usage::default() };
+        let usage = Usage {
+            unflushed: 40 * MIB,
+            compaction: 60 * MIB,
+            ..Usage::default()
+        };
         disk.check(Usage::default(), false);
         assert_eq!(disk.ballast(dir), Some(BALLAST_STEP_BYTES));
 
-        vfs.fill(Some(Room::AMPLE.free_bytes(4 << 30, usage.unflushed + usage.compaction)));
+        vfs.fill(Some(
+            Room::AMPLE.free_bytes(4 << 30, usage.unflushed + usage.compaction),
+        ));
         disk.check(usage, false);
-        assert_eq!((disk.ballast(dir), disk.room()), (Some(BALLAST_STEP_BYTES), Room::AMPLE), "growth stops no work");
+        assert_eq!(
+            (disk.ballast(dir), disk.room()),
+            (Some(BALLAST_STEP_BYTES), Room::AMPLE),
+            "growth stops no work"
+        );
 
         vfs.fill(None);
         disk.check(usage, false);

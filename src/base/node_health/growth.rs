@@ -41,15 +41,24 @@ impl Growth {
         if self.periods.len() > PERIODS_MAX {
             self.periods.pop_front();
         } else if self.periods.len() == PERIODS_MAX && period < PERIOD_MAX {
-            self.periods =
-                self.periods.make_contiguous().chunks(2).filter_map(|pair| pair.iter().max()).copied().collect();
+            self.periods = self
+                .periods
+                .make_contiguous()
+                .chunks(2)
+                .filter_map(|pair| pair.iter().max())
+                .copied()
+                .collect();
             self.doublings += 1;
         }
     }
 
     /// Returns the time until no bytes are left, or `None` if the history shows no such time.
     pub fn time_left(&self) -> Option<Duration> {
-        let last = self.periods.len().checked_sub(1).filter(|last| last + 1 >= PERIODS_MIN)?;
+        let last = self
+            .periods
+            .len()
+            .checked_sub(1)
+            .filter(|last| last + 1 >= PERIODS_MIN)?;
         let half = last / 2;
         let used = |from: usize| self.periods.get(from)?.checked_sub(*self.periods.get(from + half)?);
         let used = used(0)?.min(used(last - half)?);
@@ -90,7 +99,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn one_large_file_a_steady_size_and_a_short_history_predict_nothing() {
-        assert_eq!(days_left(6, |minute| if minute < 300 { 90 * GIB } else { GIB }).await, None);
+        assert_eq!(
+            days_left(6, |minute| if minute < 300 { 90 * GIB } else { GIB }).await,
+            None
+        );
         assert_eq!(days_left(6, |_| GIB).await, None);
         assert_eq!(days_left(1, |minute| 100 * GIB - minute * (10 << 20)).await, None);
     }

@@ -84,7 +84,9 @@ impl Health {
         };
         let ready = known.is_none();
         self.has_been_ready.fetch_or(ready, Ordering::Relaxed);
-        let changed = self.ready.send_if_modified(|was| std::mem::replace(was, ready) != ready);
+        let changed = self
+            .ready
+            .send_if_modified(|was| std::mem::replace(was, ready) != ready);
         let reason = known.clone();
         drop(known);
         if changed && ready {

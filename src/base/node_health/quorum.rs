@@ -55,7 +55,11 @@ impl ReplicaState {
         } else {
             Self::Sound
         };
-        own_state.min(Self::seen_by_leader(leader, node, own.last_index.max(own.applied_index)))
+        own_state.min(Self::seen_by_leader(
+            leader,
+            node,
+            own.last_index.max(own.applied_index),
+        ))
     }
 
     /// Returns whether the replica counts towards a quorum.
@@ -110,9 +114,18 @@ impl Redundancy {
     pub fn of_voters(sets: &[&[u64]], is_live: impl Fn(u64) -> bool) -> Self {
         let voters: BTreeSet<u64> = sets.iter().flat_map(|set| set.iter().copied()).collect();
         let (live, down): (Vec<u64>, Vec<u64>) = voters.into_iter().partition(|node| is_live(*node));
-        let spare = |set: &&[u64]| set.iter().filter(|node| live.contains(node)).count().checked_sub(set.len() / 2 + 1);
+        let spare = |set: &&[u64]| {
+            set.iter()
+                .filter(|node| live.contains(node))
+                .count()
+                .checked_sub(set.len() / 2 + 1)
+        };
         let failures_tolerated = sets.iter().map(spare).min().flatten();
-        Self { live, down, failures_tolerated }
+        Self {
+            live,
+            down,
+            failures_tolerated,
+        }
     }
 
     /// Returns the number of voters, live or not.
@@ -129,7 +142,8 @@ impl Redundancy {
 impl LostQuorums {
     /// Replaces the descriptions, which are keyed by group id.
     pub fn set(&self, lost: BTreeMap<u64, String>) {
-        self.groups.send_if_modified(|known| std::mem::replace(known, lost) != *known);
+        self.groups
+            .send_if_modified(|known| std::mem::replace(known, lost) != *known);
     }
 
     /// Returns whether a group has lost its quorum.
@@ -201,7 +215,11 @@ pub fn voter_sets(status: &GroupStatus) -> Vec<&[u64]> {
     if status.joint_configs.is_empty() {
         return vec![status.voters.as_slice()];
     }
-    status.joint_configs.iter().map(|config| config.voters.as_slice()).collect()
+    status
+        .joint_configs
+        .iter()
+        .map(|config| config.voters.as_slice())
+        .collect()
 }
 
 #[cfg(test)]
@@ -219,7 +237,11 @@ mod tests {
         assert_eq!(sizes, [0, 0, 1, 1, 2].map(Some));
         assert_eq!(tolerated(&[&all], &[1, 2, 3, 4]), Some(1));
         assert_eq!(tolerated(&[&all], &[1, 2]), None);
-        assert_eq!(tolerated(&[&[1, 2]], &[1, 3, 4]), None, "nodes that do not vote do not count");
+        assert_eq!(
+            tolerated(&[&[1, 2]], &[1, 3, 4]),
+            None,
+            "nodes that do not vote do not count"
+        );
         assert_eq!(tolerated(&[&[]], &all), None);
     }
 
@@ -232,8 +254,16 @@ mod tests {
 
     #[test]
     fn a_suspended_voter_is_not_live() {
-        let status = GroupStatus { voters: vec![1, 2, 3], suspended: vec![2], ..GroupStatus::default() };
-        let expected = Redundancy { live: vec![1, 3], down: vec![2], failures_tolerated: Some(0) };
+        let status = GroupStatus {
+            voters: vec![1, 2, 3],
+            suspended: vec![2],
+            ..GroupStatus::default()
+        };
+        let expected = Redundancy {
+            live: vec![1, 3],
+            down: vec![2],
+            failures_tolerated: Some(0),
+        };
         assert_eq!(Redundancy::of_group(&status, |_| true), expected);
     }
 
@@ -244,7 +274,10 @@ mod tests {
         let rejection = lost.check(2).unwrap_err();
         assert!(rejection.message.ends_with("may still take effect"));
         let of_read = for_read(rejection);
-        assert!(of_read.message.ends_with("is cut off") && lost.is_cause_of(&of_read), "{of_read:?}");
+        assert!(
+            of_read.message.ends_with("is cut off") && lost.is_cause_of(&of_read),
+            "{of_read:?}"
+        );
     }
 
     #[tokio::test]

@@ -97,7 +97,10 @@ impl RepairState {
 
     /// Forgets a group's dispute, unless it has grown beyond the `settled` range.
     pub fn settle_dispute(&self, group_id: u64, settled: &KeyRange) {
-        self.inner.lock().disputes.retain(|id, range| *id != group_id || !settled.covers(range));
+        self.inner
+            .lock()
+            .disputes
+            .retain(|id, range| *id != group_id || !settled.covers(range));
     }
 
     /// Returns the disputed range of each group that has one.
@@ -123,7 +126,14 @@ mod tests {
     fn a_dispute_follows_its_rows_through_a_split() {
         let state = RepairState::default();
         state.add_dispute(2, slot_range(500, 600));
-        state.reassign_disputes(&[(2, slot_range(0, 256)), (3, slot_range(512, 1024)), (4, slot_range(256, 512))]);
-        assert_eq!(state.disputes(), BTreeMap::from([(3, slot_range(512, 600)), (4, slot_range(500, 512))]));
+        state.reassign_disputes(&[
+            (2, slot_range(0, 256)),
+            (3, slot_range(512, 1024)),
+            (4, slot_range(256, 512)),
+        ]);
+        assert_eq!(
+            state.disputes(),
+            BTreeMap::from([(3, slot_range(512, 600)), (4, slot_range(500, 512))])
+        );
     }
 }

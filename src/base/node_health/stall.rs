@@ -112,9 +112,23 @@ impl StallDetector {
     /// Returns whether this node is stalled or still in its cooldown. `others` holds the peak delay of each peer.
     pub fn is_stalled(&self, others: Vec<Duration>) -> bool {
         let (mut state, now) = (self.state.lock(), Instant::now());
-        let own = state.medians.iter().rev().take(CONFIRMATION_SAMPLES).min().copied().unwrap_or_default();
+        let own = state
+            .medians
+            .iter()
+            .rev()
+            .take(CONFIRMATION_SAMPLES)
+            .min()
+            .copied()
+            .unwrap_or_default();
         let (has_peers, usual) = (!others.is_empty(), median(others));
-        let is_outlier = has_peers && own >= usual * if usual < DELAY_MIN { PEER_FACTOR } else { STARVED_PEER_FACTOR };
+        let is_outlier = has_peers
+            && own
+                >= usual
+                    * if usual < DELAY_MIN {
+                        PEER_FACTOR
+                    } else {
+                        STARVED_PEER_FACTOR
+                    };
         if own >= DELAY_MIN && is_outlier {
             let cooldown = match state.cooldown {
                 Some((until, cooldown)) if now < until => cooldown,
@@ -165,13 +179,31 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn shared_load_pauses_and_startup_are_not_stalls() {
-        assert!(!with_delays([40 * MS; WINDOW_SAMPLES]).is_stalled(vec![30 * MS, 50 * MS]), "all nodes are late");
-        assert!(!with_delays([40 * MS; WINDOW_SAMPLES]).is_stalled(vec![]), "no peers to compare with");
-        assert!(!with_delays([40 * MS; WINDOW_SAMPLES - 1]).is_stalled(vec![MS, MS]), "too few samples");
-        assert!(!with_delays([450 * MS; WINDOW_SAMPLES]).is_stalled(vec![50 * MS; 2]), "it has most of the load");
+        assert!(
+            !with_delays([40 * MS; WINDOW_SAMPLES]).is_stalled(vec![30 * MS, 50 * MS]),
+            "all nodes are late"
+        );
+        assert!(
+            !with_delays([40 * MS; WINDOW_SAMPLES]).is_stalled(vec![]),
+            "no peers to compare with"
+        );
+        assert!(
+            !with_delays([40 * MS; WINDOW_SAMPLES - 1]).is_stalled(vec![MS, MS]),
+            "too few samples"
+        );
+        assert!(
+            !with_delays([450 * MS; WINDOW_SAMPLES]).is_stalled(vec![50 * MS; 2]),
+            "it has most of the load"
+        );
         let first = with_delays([MS; WINDOW_SAMPLES].into_iter().chain([40 * MS; 15]));
-        assert!(first.median_delay() == 40 * MS && !first.is_stalled(vec![MS, MS]), "the load has only just risen");
+        assert!(
+            first.median_delay() == 40 * MS && !first.is_stalled(vec![MS, MS]),
+            "the load has only just risen"
+        );
         let stopped = with_delays((0..WINDOW_SAMPLES).map(|wake| if wake % 4 == 0 { 20_000 * MS } else { MS }));
-        assert!(!stopped.is_stalled(vec![MS, MS]), "the process was suspended a few times");
+        assert!(
+            !stopped.is_stalled(vec![MS, MS]),
+            "the process was suspended a few times"
+        );
     }
 }

@@ -13,7 +13,11 @@ pub fn unnamed_file(dir: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.write(true).mode(0o600);
     #[cfg(target_os = "linux")]
-    if let Ok(file) = options.clone().custom_flags(rustix::fs::OFlags::TMPFILE.bits().cast_signed()).open(dir) {
+    if let Ok(file) = options
+        .clone()
+        .custom_flags(rustix::fs::OFlags::TMPFILE.bits().cast_signed())
+        .open(dir)
+    {
         return Ok(file);
     }
     // A node ignores hidden files in its directories.
@@ -54,7 +58,12 @@ pub fn file_system(_: &Path) -> Option<&'static str> {
 pub fn lock_holder(path: &Path) -> Option<u32> {
     let lock = std::fs::metadata(path).ok()?;
     let device = lock.dev() as rustix::fs::Dev;
-    let file = format!("{:02x}:{:02x}:{}", rustix::fs::major(device), rustix::fs::minor(device), lock.ino());
+    let file = format!(
+        "{:02x}:{:02x}:{}",
+        rustix::fs::major(device),
+        rustix::fs::minor(device),
+        lock.ino()
+    );
     // A line is like "1: FLOCK ADVISORY WRITE 1234 08:01:5678 0 EOF".
     std::fs::read_to_string("/proc/locks").ok()?.lines().find_map(|line| {
         match line.split_whitespace().collect::<Vec<_>>().as_slice() {

@@ -25,7 +25,10 @@ pub struct Usage {
 
 /// Returns the current usage, or `None` on a system without `/proc`.
 pub fn usage() -> Option<Usage> {
-    parse_stat(&std::fs::read_to_string("/proc/self/stat").ok()?, rustix::param::clock_ticks_per_second())
+    parse_stat(
+        &std::fs::read_to_string("/proc/self/stat").ok()?,
+        rustix::param::clock_ticks_per_second(),
+    )
 }
 
 /// Returns when this process started, as the time since the Unix epoch, or `None` on a system without `/proc`.
@@ -33,7 +36,12 @@ pub fn start_time() -> Option<Duration> {
     // The boot time moves when the clock is adjusted. Read it once, because a new start time looks like a restart.
     static STARTED: LazyLock<Option<Duration>> = LazyLock::new(|| {
         let stat = std::fs::read_to_string("/proc/stat").ok()?;
-        let boot = stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
+        let boot = stat
+            .lines()
+            .find_map(|line| line.strip_prefix("btime "))?
+            .trim()
+            .parse()
+            .ok()?;
         Some(Duration::from_secs(boot) + usage()?.started_after_boot)
     });
     *STARTED
@@ -49,7 +57,10 @@ pub fn cpu_pressure() -> f64 {
     if let Some((_, pressure)) = last.filter(|(times, _)| now < times.at + PRESSURE_PERIOD) {
         return pressure;
     }
-    let times = ThreadTimes::parse(&std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default(), now);
+    let times = ThreadTimes::parse(
+        &std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default(),
+        now,
+    );
     let pressure = last.map_or(0.0, |(before, _)| times.pressure_since(&before));
     LAST.set(Some((times, pressure)));
     pressure
@@ -67,7 +78,11 @@ impl ThreadTimes {
     fn parse(schedstat: &str, at: Instant) -> Self {
         let mut fields = schedstat.split_ascii_whitespace().map_while(|field| field.parse().ok());
         let mut next = || Duration::from_nanos(fields.next().unwrap_or(0));
-        Self { at, running: next(), waiting: next() }
+        Self {
+            at,
+            running: next(),
+            waiting: next(),
+        }
     }
 
     fn pressure_since(&self, before: &Self) -> f64 {
@@ -87,7 +102,14 @@ impl ThreadTimes {
 /// usually 1,024, for compatibility with programs that use `select`.
 pub fn raise_open_files() -> usize {
     let limit = getrlimit(Resource::Nofile);
-    let raised = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).is_ok();
+    let raised = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: limit.maximum,
+            ..limit
+        },
+    )
+    .is_ok();
     let files = if raised { limit.maximum } else { limit.current };
     files.map_or(usize::MAX, |files| usize::try_from(files).unwrap_or(usize::MAX))
 }
@@ -99,8 +121,14 @@ pub fn open_files() -> Option<u64> {
 
 /// Returns the resident set size in bytes, or 0 if it is unknown.
 pub fn resident_bytes() -> u64 {
-    let Ok(statm) = std::fs::read_to_string("/proc/self/statm") else { return 0 };
-    let pages: u64 = statm.split_ascii_whitespace().nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);
+    let Ok(statm) = std::fs::read_to_string("/proc/self/statm") else {
+        return 0;
+    };
+    let pages: u64 = statm
+        .split_ascii_whitespace()
+        .nth(1)
+        .and_then(|pages| pages.parse().ok())
+        .unwrap_or(0);
     pages * rustix::param::page_size() as u64
 }
 
@@ -136,7 +164,9 @@ fn parse_stat(stat: &str, ticks_per_second: u64) -> Option<Usage> {
 pub fn physical_memory_bytes() -> u64 {
     let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    let kibibytes: u64 = total.and_then(|rest| rest.trim().trim_end_matches(" kB").parse().ok()).unwrap_or(0);
+    let kibibytes: u64 = total
+        .and_then(|rest| rest.trim().trim_end_matches(" kB").parse().ok())
+        .unwrap_or(0);
     kibibytes * 1024
 }
 
@@ -153,7 +183,14 @@ fn cgroup_limit(memberships: &str, read: impl Fn(&Path) -> Option<String>) -> Op
             _ => return None,
         };
         let groups = Path::new(group.trim_start_matches('/')).ancestors();
-        groups.filter_map(|group| read(&Path::new(root).join(group).join(file))?.trim().parse::<u64>().ok()).min()
+        groups
+            .filter_map(|group| {
+                read(&Path::new(root).join(group).join(file))?
+                    .trim()
+                    .parse::<u64>()
+                    .ok()
+            })
+            .min()
     };
     memberships.lines().filter_map(limit_of).min()
 }
@@ -178,7 +215,9 @@ mod tests {
 
     fn limit(memberships: &str, files: &[(&str, &str)]) -> Option<u64> {
         cgroup_limit(memberships, |path| {
-            let file = files.iter().find(|(name, _)| Path::new("/sys/fs/cgroup").join(name) == path);
+            let file = files
+                .iter()
+                .find(|(name, _)| Path::new("/sys/fs/cgroup").join(name) == path);
             file.map(|(_, text)| format!("{text}\n"))
         })
     }
@@ -187,17 +226,36 @@ mod tests {
     fn parses_the_stat_of_a_program_with_any_name() {
         let stat = "7 (a) b (c) S 1 7 7 0 -1 4194304 90 0 0 0 150 25 0 0 20 0 12 0 4200 8192 300";
         let (cpu, started_after_boot) = (Duration::from_millis(1_750), Duration::from_secs(42));
-        assert_eq!(parse_stat(stat, 100), Some(Usage { cpu, threads: 12, virtual_bytes: 8192, started_after_boot }));
+        assert_eq!(
+            parse_stat(stat, 100),
+            Some(Usage {
+                cpu,
+                threads: 12,
+                virtual_bytes: 8192,
+                started_after_boot
+            })
+        );
         assert_eq!(parse_stat("7 (a) S 1", 100), None);
     }
 
     #[test]
     fn uses_the_smallest_cgroup_limit() {
-        let nested = [("a/b/memory.max", "max"), ("a/memory.max", "700"), ("memory.max", "900")];
+        let nested = [
+            ("a/b/memory.max", "max"),
+            ("a/memory.max", "700"),
+            ("memory.max", "900"),
+        ];
         assert_eq!(limit("0::/a/b\n", &nested), Some(700));
         assert_eq!(limit("0::/\n", &[("memory.max", "max")]), None);
         let first_version = "5:cpu,cpuacct:/x\n4:memory:/pod/one\n0::/\n";
-        assert_eq!(limit(first_version, &[("memory/pod/one/memory.limit_in_bytes", "512")]), Some(512));
-        assert_eq!(limit(first_version, &[("memory/memory.limit_in_bytes", "256")]), Some(256), "in a container");
+        assert_eq!(
+            limit(first_version, &[("memory/pod/one/memory.limit_in_bytes", "512")]),
+            Some(512)
+        );
+        assert_eq!(
+            limit(first_version, &[("memory/memory.limit_in_bytes", "256")]),
+            Some(256),
+            "in a container"
+        );
     }
 }

@@ -69,11 +69,16 @@ struct ClientSeries {
 
 /// Returns a rejection's `error_type` label, which is the name of Temporal's type for the error.
 pub fn error_type(rejection: &Rejection) -> Cow<'static, str> {
-    let detail = rejection.detail.as_ref().and_then(|detail| detail.type_url.rsplit_once(".errordetails.v1."));
+    let detail = rejection
+        .detail
+        .as_ref()
+        .and_then(|detail| detail.type_url.rsplit_once(".errordetails.v1."));
     if let Some(name) = detail.and_then(|(_, name)| name.strip_suffix("Failure")) {
         return Cow::Owned(format!("serviceerror_{name}"));
     }
-    let known = usize::try_from(rejection.code).ok().and_then(|index| ERROR_TYPES.get(index).copied());
+    let known = usize::try_from(rejection.code)
+        .ok()
+        .and_then(|index| ERROR_TYPES.get(index).copied());
     Cow::Borrowed(known.unwrap_or("serviceerror_Unknown"))
 }
 
@@ -86,7 +91,9 @@ impl Service {
     /// Records a request that the service has handled.
     pub fn record(self, namespace: &Namespace, operation: &str, took: Duration, failure: Option<&Rejection>) {
         let labels = self.labels(operation);
-        let Some(series) = namespace.group::<ServiceSeries>(&labels, &[]) else { return };
+        let Some(series) = namespace.group::<ServiceSeries>(&labels, &[]) else {
+            return;
+        };
         series.requests.increment(1);
         series.latency.record(took);
         if let Some(rejection) = failure {
@@ -104,8 +111,14 @@ impl Service {
         took: Duration,
         failure: Option<&Rejection>,
     ) {
-        let labels = [("operation", operation), ("service_name", self.name()), ("service_role", to.name())];
-        let Some(series) = namespace.group::<ClientSeries>(&labels, &[]) else { return };
+        let labels = [
+            ("operation", operation),
+            ("service_name", self.name()),
+            ("service_role", to.name()),
+        ];
+        let Some(series) = namespace.group::<ClientSeries>(&labels, &[]) else {
+            return;
+        };
         series.requests.increment(1);
         series.latency.record(took);
         if let Some(rejection) = failure {
@@ -140,13 +153,29 @@ impl ServiceSeries {
                 count("service_errors_execution_already_started", &[]);
             }
             code::RESOURCE_EXHAUSTED => {
-                let detail = rejection.detail.as_ref().map(|detail| ResourceExhaustedFailure::decode(&*detail.value));
+                let detail = rejection
+                    .detail
+                    .as_ref()
+                    .map(|detail| ResourceExhaustedFailure::decode(&*detail.value));
                 let detail = detail.and_then(Result::ok).unwrap_or_default();
-                let cause = camel(detail.cause().as_str_name().trim_start_matches("RESOURCE_EXHAUSTED_CAUSE_"));
-                let scope = camel(detail.scope().as_str_name().trim_start_matches("RESOURCE_EXHAUSTED_SCOPE_"));
+                let cause = camel(
+                    detail
+                        .cause()
+                        .as_str_name()
+                        .trim_start_matches("RESOURCE_EXHAUSTED_CAUSE_"),
+                );
+                let scope = camel(
+                    detail
+                        .scope()
+                        .as_str_name()
+                        .trim_start_matches("RESOURCE_EXHAUSTED_SCOPE_"),
+                );
                 count(
                     "service_errors_resource_exhausted",
-                    &[("resource_exhausted_cause", cause.as_str()), ("resource_exhausted_scope", scope.as_str())],
+                    &[
+                        ("resource_exhausted_cause", cause.as_str()),
+                        ("resource_exhausted_scope", scope.as_str()),
+                    ],
                 );
                 is_callers_fault = detail.scope() == ResourceExhaustedScope::Namespace;
             }

@@ -38,7 +38,10 @@ impl SampledGauges {
         }
         let before = std::mem::replace(&mut self.published, std::mem::take(&mut self.round));
         // An application's recorder keeps a series that has ended, so leave it at zero.
-        for (_, (gauge, _)) in before.iter().filter(|(address, _)| !self.published.contains_key(*address)) {
+        for (_, (gauge, _)) in before
+            .iter()
+            .filter(|(address, _)| !self.published.contains_key(*address))
+        {
             gauge.set(0.0);
         }
     }

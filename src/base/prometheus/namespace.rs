@@ -85,29 +85,63 @@ struct Wanted<'a> {
 impl Namespace {
     /// Returns a group of series, or `None` if metrics are not enabled. Allocates nothing if the group exists.
     pub fn group<G: Group>(&self, fixed: Labels<'_>, chosen: Labels<'_>) -> Option<Arc<G>> {
-        self.get(Wanted { name: "", fixed, chosen, idle_max: G::IDLE_MAX }, G::new)
+        self.get(
+            Wanted {
+                name: "",
+                fixed,
+                chosen,
+                idle_max: G::IDLE_MAX,
+            },
+            G::new,
+        )
     }
 
     /// Returns a single counter.
     pub fn counter(&self, name: &'static str, fixed: Labels<'_>, chosen: Labels<'_>) -> Counter {
-        let wanted = Wanted { name, fixed, chosen, idle_max: IDLE_DEFAULT };
-        self.get(wanted, |registrar| registrar.counter(name, &[])).map_or_else(Counter::noop, Arc::unwrap_or_clone)
+        let wanted = Wanted {
+            name,
+            fixed,
+            chosen,
+            idle_max: IDLE_DEFAULT,
+        };
+        self.get(wanted, |registrar| registrar.counter(name, &[]))
+            .map_or_else(Counter::noop, Arc::unwrap_or_clone)
     }
 
     /// Returns a single histogram.
     pub fn histogram(&self, name: &'static str, fixed: Labels<'_>, chosen: Labels<'_>) -> Histogram {
-        let wanted = Wanted { name, fixed, chosen, idle_max: IDLE_DEFAULT };
-        self.get(wanted, |registrar| registrar.histogram(name, &[])).map_or_else(Histogram::noop, Arc::unwrap_or_clone)
+        let wanted = Wanted {
+            name,
+            fixed,
+            chosen,
+            idle_max: IDLE_DEFAULT,
+        };
+        self.get(wanted, |registrar| registrar.histogram(name, &[]))
+            .map_or_else(Histogram::noop, Arc::unwrap_or_clone)
     }
 
     /// Returns a single gauge, which ends when the result is dropped.
     pub(super) fn gauge(&self, name: &'static str, fixed: Labels<'_>, chosen: Labels<'_>) -> Option<Arc<Gauge>> {
-        self.get(Wanted { name, fixed, chosen, idle_max: Duration::ZERO }, |registrar| registrar.gauge(name, &[]))
+        self.get(
+            Wanted {
+                name,
+                fixed,
+                chosen,
+                idle_max: Duration::ZERO,
+            },
+            |registrar| registrar.gauge(name, &[]),
+        )
     }
 
     fn new(all: &'static Namespaces, id: Option<&str>, name: &str) -> Arc<Self> {
         let (id, name) = (id.map(str::to_owned), name.to_owned());
-        Arc::new(Self { all, id, name, groups: RwLock::default(), is_full: AtomicBool::new(false) })
+        Arc::new(Self {
+            all,
+            id,
+            name,
+            groups: RwLock::default(),
+            is_full: AtomicBool::new(false),
+        })
     }
 
     fn get<G: Any + Send + Sync>(
@@ -126,8 +160,12 @@ impl Namespace {
             metrics::counter!("metric_label_overflows").increment(1);
         }
         let others: Vec<_> = wanted.chosen.iter().map(|(label, _)| (*label, OTHER)).collect();
-        let wanted = Wanted { chosen: &others, ..wanted };
-        self.get_exactly(wanted, false, &create).or_else(|| self.all.other().get_exactly(wanted, false, &create))
+        let wanted = Wanted {
+            chosen: &others,
+            ..wanted
+        };
+        self.get_exactly(wanted, false, &create)
+            .or_else(|| self.all.other().get_exactly(wanted, false, &create))
     }
 
     /// Returns the group with exactly these labels, or `None` if it is new and does not fit.
@@ -147,7 +185,11 @@ impl Namespace {
         };
         let registrar = || Registrar::new(&self.name, [wanted.fixed, wanted.chosen]);
         let is_chosen = has_real_values && !wanted.chosen.is_empty();
-        let bytes = if self.id.is_some() { registrar().measure(create) } else { 0 };
+        let bytes = if self.id.is_some() {
+            registrar().measure(create)
+        } else {
+            0
+        };
         if self.id.is_some() && held + bytes > self.all.share(is_chosen) {
             return None;
         }
@@ -157,17 +199,29 @@ impl Namespace {
             *held += bytes;
             self.all.bytes.fetch_add(bytes, Relaxed);
             let (handles, is_used) = (Arc::new(create(&mut registrar())), AtomicBool::new(true));
-            Entry { handles, bytes, idle_max: wanted.idle_max, is_used, idle_since: None }
+            Entry {
+                handles,
+                bytes,
+                idle_max: wanted.idle_max,
+                is_used,
+                idle_since: None,
+            }
         });
         entry.handles()
     }
 
     fn release_idle(&self, now: Instant) {
-        let idle_max = if self.is_full.swap(false, Relaxed) { IDLE_WHEN_FULL } else { Duration::MAX };
+        let idle_max = if self.is_full.swap(false, Relaxed) {
+            IDLE_WHEN_FULL
+        } else {
+            Duration::MAX
+        };
         let mut groups = self.groups.write();
         let mut released = 0;
         groups.entries.retain(|_, entry| {
-            let is_expired = entry.idle_for(now).is_some_and(|idle| idle >= entry.idle_max.min(idle_max));
+            let is_expired = entry
+                .idle_for(now)
+                .is_some_and(|idle| idle >= entry.idle_max.min(idle_max));
             released += if is_expired { entry.bytes } else { 0 };
             !is_expired
         });
@@ -190,7 +244,10 @@ impl Drop for Namespace {
 
 impl std::fmt::Debug for Namespace {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Namespace").field("name", &self.name).finish_non_exhaustive()
+        formatter
+            .debug_struct("Namespace")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
     }
 }
 
@@ -250,8 +307,11 @@ impl Namespaces {
 
     /// Returns how many bytes a namespace may hold at the moment.
     fn share(&self, is_chosen: bool) -> usize {
-        let (budget, divisor) =
-            if is_chosen { (self.bytes_max / 4 * 3, CHOSEN_DIVISOR) } else { (self.bytes_max, FIXED_DIVISOR) };
+        let (budget, divisor) = if is_chosen {
+            (self.bytes_max / 4 * 3, CHOSEN_DIVISOR)
+        } else {
+            (self.bytes_max, FIXED_DIVISOR)
+        };
         budget.saturating_sub(self.bytes.load(Relaxed)) / divisor
     }
 }
@@ -276,6 +336,8 @@ impl Entry {
 impl Wanted<'_> {
     fn hash(&self) -> u64 {
         let values = self.fixed.iter().chain(self.chosen).map(|(_, value)| *value);
-        values.chain([self.name]).fold(0, |seed, text| xxh3_64_with_seed(text.as_bytes(), seed))
+        values
+            .chain([self.name])
+            .fold(0, |seed, text| xxh3_64_with_seed(text.as_bytes(), seed))
     }
 }

@@ -27,7 +27,11 @@ impl Operation {
 
     /// Returns the handles of searches across all shards.
     pub fn visibility(name: &'static str) -> Self {
-        let labels = [("operation", name), ("service_name", "frontend"), ("visibility_type", "advanced_visibility")];
+        let labels = [
+            ("operation", name),
+            ("service_name", "frontend"),
+            ("visibility_type", "advanced_visibility"),
+        ];
         Self {
             requests: counter!("visibility_persistence_requests", &labels),
             errors: counter!("visibility_persistence_errors", &labels),

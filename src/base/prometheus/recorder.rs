@@ -89,7 +89,11 @@ impl Recorder {
         let current = self.0.round.load(Relaxed);
         let completed = Arc::new(AtomicU64::new(current));
         self.0.samplers.lock().push(Arc::downgrade(&completed));
-        Sampler { recorder: self.clone(), current, completed }
+        Sampler {
+            recorder: self.clone(),
+            current,
+            completed,
+        }
     }
 
     /// Returns all metrics in Prometheus's text format. A described metric is listed even if it has no series.
@@ -104,7 +108,12 @@ impl Recorder {
         for family in all.chunk_by(|a, b| a.name == b.name) {
             let Some(first) = family.first() else { continue };
             let help = descriptions.remove(&first.name).map(|(_, help)| help);
-            write_header(&mut text, &first.name, self.exported_kind(&first.name, first.kind), help.as_deref());
+            write_header(
+                &mut text,
+                &first.name,
+                self.exported_kind(&first.name, first.kind),
+                help.as_deref(),
+            );
             for series in family.iter().filter(|series| series.kind == first.kind) {
                 series.write(&mut text);
             }
@@ -120,7 +129,12 @@ impl Recorder {
         let oldest_needed = {
             let mut samplers = self.0.samplers.lock();
             samplers.retain(|sampler| sampler.strong_count() > 0);
-            samplers.iter().filter_map(Weak::upgrade).map(|round| round.load(Relaxed)).min().unwrap_or(u64::MAX)
+            samplers
+                .iter()
+                .filter_map(Weak::upgrade)
+                .map(|round| round.load(Relaxed))
+                .min()
+                .unwrap_or(u64::MAX)
         };
         for table in &self.0.tables {
             // The write lock keeps new handles from being created, so the reference count is reliable.
@@ -131,11 +145,18 @@ impl Recorder {
     }
 
     fn exported_kind(&self, name: &str, recorded: Kind) -> Kind {
-        self.0.catalog.get(name).filter(|metric| metric.is_total).map_or(recorded, |metric| metric.exported_kind())
+        self.0
+            .catalog
+            .get(name)
+            .filter(|metric| metric.is_total)
+            .map_or(recorded, |metric| metric.exported_kind())
     }
 
     fn describe(&self, name: &KeyName, kind: Kind, help: &str) {
-        self.0.descriptions.lock().insert(formatting::sanitize_metric_name(name.as_str()), (kind, help.to_owned()));
+        self.0
+            .descriptions
+            .lock()
+            .insert(formatting::sanitize_metric_name(name.as_str()), (kind, help.to_owned()));
     }
 
     /// Returns a series, and creates it if necessary. Returns `None` if it exists with another type.
@@ -167,11 +188,13 @@ impl metrics::Recorder for Recorder {
     }
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-        self.series(key, Kind::Counter).map_or_else(Counter::noop, |series| Counter::from_arc(series))
+        self.series(key, Kind::Counter)
+            .map_or_else(Counter::noop, |series| Counter::from_arc(series))
     }
 
     fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-        self.series(key, Kind::Gauge).map_or_else(Gauge::noop, |series| Gauge::from_arc(series))
+        self.series(key, Kind::Gauge)
+            .map_or_else(Gauge::noop, |series| Gauge::from_arc(series))
     }
 
     fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
@@ -186,7 +209,8 @@ impl Sampler {
     pub fn end_round(&mut self, now: Instant) {
         super::NAMESPACES.release_idle(now);
         let next = self.recorder.0.round.fetch_add(1, Relaxed) + 1;
-        self.completed.store(std::mem::replace(&mut self.current, next), Relaxed);
+        self.completed
+            .store(std::mem::replace(&mut self.current, next), Relaxed);
         self.recorder.remove_unused();
     }
 }
@@ -194,8 +218,15 @@ impl Sampler {
 impl Series {
     /// `metric` is `None` for a metric of the embedding application.
     fn new(key: &Key, kind: Kind, metric: Option<&Metric>) -> Self {
-        let kind = metric.map(|metric| metric.kind).filter(|listed| listed.name() == kind.name()).unwrap_or(kind);
-        let buckets = if let Kind::Histogram(buckets) = kind { buckets.bounds().len() + 1 } else { 0 };
+        let kind = metric
+            .map(|metric| metric.kind)
+            .filter(|listed| listed.name() == kind.name())
+            .unwrap_or(kind);
+        let buckets = if let Kind::Histogram(buckets) = kind {
+            buckets.bounds().len() + 1
+        } else {
+            0
+        };
         Self {
             name: formatting::sanitize_metric_name(key.name()),
             labels: key.labels().map(render_label).collect::<Vec<_>>().join(","),
@@ -210,7 +241,11 @@ impl Series {
     /// Does not use the exporter's function for this, which omits the suffix `_count` after a name that ends with it.
     fn write(&self, text: &mut String) {
         let Self { name, labels, .. } = self;
-        let (open, close, comma) = if labels.is_empty() { ("", "", "") } else { ("{", "}", ",") };
+        let (open, close, comma) = if labels.is_empty() {
+            ("", "", "")
+        } else {
+            ("{", "}", ",")
+        };
         let value = self.value.load(Relaxed);
         // Writing to a string cannot fail.
         let _ = match self.kind {
@@ -262,7 +297,9 @@ impl HistogramFn for Series {
         // One value that is not finite would spoil the sum for good.
         if let Kind::Histogram(buckets) = self.kind
             && value.is_finite()
-            && let Some(bucket) = self.buckets.get(buckets.bounds().partition_point(|bound| *bound < value))
+            && let Some(bucket) = self
+                .buckets
+                .get(buckets.bounds().partition_point(|bound| *bound < value))
         {
             bucket.fetch_add(1, Relaxed);
             GaugeFn::increment(&self.value, value);

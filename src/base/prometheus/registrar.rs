@@ -41,21 +41,28 @@ pub struct Registrar<'a> {
 impl<'a> Registrar<'a> {
     /// Creates a counter.
     pub fn counter(&mut self, name: &'static str, own: Labels<'_>) -> Counter {
-        self.labels(name, own, 1).map_or_else(Counter::noop, |labels| metrics::counter!(name, labels))
+        self.labels(name, own, 1)
+            .map_or_else(Counter::noop, |labels| metrics::counter!(name, labels))
     }
 
     /// Creates a gauge.
     pub fn gauge(&mut self, name: &'static str, own: Labels<'_>) -> Gauge {
-        self.labels(name, own, 1).map_or_else(Gauge::noop, |labels| metrics::gauge!(name, labels))
+        self.labels(name, own, 1)
+            .map_or_else(Gauge::noop, |labels| metrics::gauge!(name, labels))
     }
 
     /// Creates a histogram.
     pub fn histogram(&mut self, name: &'static str, own: Labels<'_>) -> Histogram {
-        self.labels(name, own, HISTOGRAM_LINES).map_or_else(Histogram::noop, |labels| metrics::histogram!(name, labels))
+        self.labels(name, own, HISTOGRAM_LINES)
+            .map_or_else(Histogram::noop, |labels| metrics::histogram!(name, labels))
     }
 
     pub(super) fn new(namespace: &'a str, shared: [Labels<'a>; 2]) -> Self {
-        Self { namespace, shared, bytes: None }
+        Self {
+            namespace,
+            shared,
+            bytes: None,
+        }
     }
 
     /// Returns how many bytes the series of `create` would add to a scrape, without creating them.
@@ -68,11 +75,18 @@ impl<'a> Registrar<'a> {
     /// Returns all labels of a series, or `None` if it is only measured.
     fn labels(&mut self, name: &str, own: Labels<'_>, lines: usize) -> Option<Vec<Label>> {
         let namespace = [("namespace", self.namespace)];
-        let all = [namespace.as_slice(), self.shared[0], self.shared[1], own].into_iter().flatten();
+        let all = [namespace.as_slice(), self.shared[0], self.shared[1], own]
+            .into_iter()
+            .flatten();
         let Some(bytes) = &mut self.bytes else {
-            return Some(all.map(|(name, value)| Label::new(*name, printable(value).into_owned())).collect());
+            return Some(
+                all.map(|(name, value)| Label::new(*name, printable(value).into_owned()))
+                    .collect(),
+            );
         };
-        let labels: usize = all.map(|(name, value)| name.len() + value_bytes(value) + LABEL_EXTRA_BYTES).sum();
+        let labels: usize = all
+            .map(|(name, value)| name.len() + value_bytes(value) + LABEL_EXTRA_BYTES)
+            .sum();
         *bytes += lines * (name.len() + labels + LINE_EXTRA_BYTES);
         None
     }
@@ -80,7 +94,10 @@ impl<'a> Registrar<'a> {
 
 /// Returns the size of a label value in a scrape, including its escapes.
 fn value_bytes(value: &str) -> usize {
-    printable(value).bytes().map(|byte| if matches!(byte, b'"' | b'\\') { 2 } else { 1 }).sum()
+    printable(value)
+        .bytes()
+        .map(|byte| if matches!(byte, b'"' | b'\\') { 2 } else { 1 })
+        .sum()
 }
 
 /// Shortens a long value and replaces control characters. A hash of the original keeps such values distinct.
@@ -89,5 +106,9 @@ fn printable(value: &str) -> Cow<'_, str> {
         return Cow::Borrowed(value);
     }
     let (start, _) = value.split_at(value.floor_char_boundary(VALUE_BYTES_MAX));
-    Cow::Owned(format!("{}~{:08x}", start.replace(char::is_control, "_"), xxh3_64(value.as_bytes()) as u32))
+    Cow::Owned(format!(
+        "{}~{:08x}",
+        start.replace(char::is_control, "_"),
+        xxh3_64(value.as_bytes()) as u32
+    ))
 }

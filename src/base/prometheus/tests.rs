@@ -27,8 +27,12 @@ impl Fixture {
     fn run(test: impl FnOnce(&mut Self)) {
         let (recorder, namespaces) = (Recorder::default(), &*Box::leak(Box::new(Namespaces::new(BUDGET))));
         namespaces.enable();
-        let mut fixture =
-            Self { recorder: recorder.clone(), sampler: recorder.sampler(), namespaces, now: Instant::now() };
+        let mut fixture = Self {
+            recorder: recorder.clone(),
+            sampler: recorder.sampler(),
+            namespaces,
+            now: Instant::now(),
+        };
         metrics::with_local_recorder(&recorder, || test(&mut fixture));
     }
 
@@ -48,10 +52,15 @@ impl Fixture {
     /// Returns the series whose line contains `text`, with their values.
     fn series(&self, text: &str) -> BTreeMap<String, f64> {
         let page = self.recorder.render();
-        let lines = page.lines().filter(|line| !line.starts_with('#') && line.contains(text));
+        let lines = page
+            .lines()
+            .filter(|line| !line.starts_with('#') && line.contains(text));
         let mut all = BTreeMap::new();
         for (series, value) in lines.map(|line| line.rsplit_once(' ').unwrap()) {
-            assert!(all.insert(series.to_owned(), value.parse().unwrap()).is_none(), "{series} appears twice");
+            assert!(
+                all.insert(series.to_owned(), value.parse().unwrap()).is_none(),
+                "{series} appears twice"
+            );
         }
         all
     }
@@ -62,7 +71,9 @@ impl Fixture {
 }
 
 fn count_on_queue(namespace: &Namespace, queue: &str) {
-    namespace.counter("poll_success", &[], &[("taskqueue", queue)]).increment(1);
+    namespace
+        .counter("poll_success", &[], &[("taskqueue", queue)])
+        .increment(1);
 }
 
 #[test]
@@ -75,7 +86,10 @@ fn histograms_have_cumulative_buckets_and_keep_their_suffixes() {
         let buckets =
             ["1", "2", "5", "100000", "+Inf"].map(|le| series[&format!("history_count_bucket{{le=\"{le}\"}}")]);
         assert_eq!(buckets, [1.0, 2.0, 3.0, 3.0, 4.0]);
-        assert_eq!((series["history_count_count"], series["history_count_sum"]), (4.0, 1e9 + 6.0));
+        assert_eq!(
+            (series["history_count_count"], series["history_count_sum"]),
+            (4.0, 1e9 + 6.0)
+        );
     });
 }
 
@@ -85,7 +99,12 @@ fn every_metric_is_described_once_and_counters_start_at_zero() {
         catalog::all().chain(catalog::all()).for_each(announce);
         let page = fixture.recorder.render();
         for metric in catalog::all() {
-            assert_eq!(page.matches(&format!("# HELP {} ", metric.name)).count(), 1, "{}", metric.name);
+            assert_eq!(
+                page.matches(&format!("# HELP {} ", metric.name)).count(),
+                1,
+                "{}",
+                metric.name
+            );
             assert!(
                 page.contains(&format!("# TYPE {} {}\n", metric.name, metric.exported_kind().name())),
                 "{}",
@@ -102,7 +121,20 @@ fn every_metric_is_described_once_and_counters_start_at_zero() {
 fn hostile_label_values_stay_distinct_short_and_on_one_line() {
     Fixture::run(|fixture| {
         let long = "é".repeat(5_000);
-        let names = ["a\\", "a\\\\", "a\\\"", "a\"", "a\n", "a\r", "a\0", "a_", "a-", "", &long, &format!("{long}x")];
+        let names = [
+            "a\\",
+            "a\\\\",
+            "a\\\"",
+            "a\"",
+            "a\n",
+            "a\r",
+            "a\0",
+            "a_",
+            "a-",
+            "",
+            &long,
+            &format!("{long}x"),
+        ];
         let namespace = fixture.namespace("shop");
         for name in names {
             count_on_queue(&namespace, name);
@@ -118,13 +150,20 @@ fn hostile_label_values_stay_distinct_short_and_on_one_line() {
 #[test]
 fn each_retry_is_counted_under_its_operation() {
     Fixture::run(|fixture| {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .build()
+            .unwrap();
         let policy = crate::retry::RetryPolicy::constant("flaky", MINUTE).with_attempts(3);
         let run = |outcome: Result<(), ()>| {
             runtime.block_on(async { policy.begin().run(|| std::future::ready(outcome), |()| true).await })
         };
         assert_eq!((run(Ok(())), fixture.sum("internal_retries")), (Ok(()), 0.0));
-        assert_eq!((run(Err(())), fixture.sum(r#"internal_retries{operation="flaky"}"#)), (Err(()), 2.0));
+        assert_eq!(
+            (run(Err(())), fixture.sum(r#"internal_retries{operation="flaky"}"#)),
+            (Err(()), 2.0)
+        );
     });
 }
 
@@ -165,7 +204,9 @@ fn a_stopped_node_leaves_no_sampled_gauges_behind() {
 #[test]
 fn made_up_names_overflow_without_losing_events_or_crowding_out_others() {
     Fixture::run(|fixture| {
-        let attackers: Vec<_> = (0..50).map(|number| fixture.namespace(&format!("attacker-{number}"))).collect();
+        let attackers: Vec<_> = (0..50)
+            .map(|number| fixture.namespace(&format!("attacker-{number}")))
+            .collect();
         let flood = |attacker: &Namespace| (0..1_200).for_each(|queue| count_on_queue(attacker, &queue.to_string()));
         flood(&attackers[0]);
         let shop = fixture.namespace("shop");
@@ -202,16 +243,26 @@ fn made_up_names_overflow_without_losing_events_or_crowding_out_others() {
 #[test]
 fn ten_thousand_namespaces_stay_within_the_budget_and_return_it() {
     Fixture::run(|fixture| {
-        let all: Vec<_> = (0..10_000).map(|number| fixture.namespace(&number.to_string())).collect();
+        let all: Vec<_> = (0..10_000)
+            .map(|number| fixture.namespace(&number.to_string()))
+            .collect();
         for namespace in &all {
             Service::History.record(namespace, "StartWorkflowExecution", MINUTE, None);
             count_on_queue(namespace, "orders");
         }
         assert!(fixture.recorder.render().len() < BUDGET + (16 << 10));
-        assert_eq!((fixture.sum("service_requests{"), fixture.sum("poll_success{")), (10_000.0, 10_000.0));
+        assert_eq!(
+            (fixture.sum("service_requests{"), fixture.sum("poll_success{")),
+            (10_000.0, 10_000.0)
+        );
         drop(all);
         fixture.pass(MINUTE);
-        assert!(fixture.series("namespace=").keys().all(|series| series.contains("namespace=\"__other__\"")));
+        assert!(
+            fixture
+                .series("namespace=")
+                .keys()
+                .all(|series| series.contains("namespace=\"__other__\""))
+        );
         let fresh = fixture.namespace("fresh");
         count_on_queue(&fresh, "orders");
         assert_eq!(fixture.sum("namespace=\"fresh\",taskqueue=\"orders\""), 1.0);
@@ -223,7 +274,10 @@ fn an_unknown_namespace_takes_no_chosen_labels_and_a_renamed_one_starts_afresh()
     Fixture::run(|fixture| {
         count_on_queue(&fixture.namespaces.find("made-up"), "made-up");
         assert_eq!(fixture.sum("namespace=\"_unknown_\",taskqueue=\"__other__\""), 1.0);
-        let (old, same) = (fixture.namespaces.register("id", "old"), fixture.namespaces.register("id", "old"));
+        let (old, same) = (
+            fixture.namespaces.register("id", "old"),
+            fixture.namespaces.register("id", "old"),
+        );
         assert!(Arc::ptr_eq(&old, &same));
         count_on_queue(&old, "orders");
         let new = fixture.namespaces.register("id", "new");
@@ -238,7 +292,12 @@ fn sampled_gauges_add_up_when_they_overflow_and_end_with_their_subject() {
     Fixture::run(|fixture| {
         let (namespace, mut gauges) = (fixture.namespace("shop"), SampledGauges::default());
         for queue in (0..3_000).map(|queue| queue.to_string()) {
-            gauges.add(&namespace, "approximate_backlog_count", [&[], &[("taskqueue", &queue)]], 2.0);
+            gauges.add(
+                &namespace,
+                "approximate_backlog_count",
+                [&[], &[("taskqueue", &queue)]],
+                2.0,
+            );
         }
         gauges.publish();
         fixture.pass(60 * MINUTE);
@@ -280,10 +339,23 @@ fn only_failures_of_the_server_are_service_errors() {
 #[test]
 fn the_catalog_is_well_formed() {
     let mut names = BTreeSet::new();
-    for Metric { name, labels, help, zeroed, .. } in catalog::all() {
+    for Metric {
+        name,
+        labels,
+        help,
+        zeroed,
+        ..
+    } in catalog::all()
+    {
         assert!(names.insert(name), "{name} is listed twice");
-        assert!(help.ends_with('.') && !help.contains('|'), "the help of {name} must be sentences that fit a table");
-        assert!(zeroed.is_empty() || zeroed.len() == labels.len(), "{name} needs values for each of its labels");
+        assert!(
+            help.ends_with('.') && !help.contains('|'),
+            "the help of {name} must be sentences that fit a table"
+        );
+        assert!(
+            zeroed.is_empty() || zeroed.len() == labels.len(),
+            "{name} needs values for each of its labels"
+        );
     }
 }
 
@@ -291,7 +363,10 @@ fn the_catalog_is_well_formed() {
 fn the_source_and_the_catalog_agree() {
     let mut source = String::new();
     for dir in ["src", "raft/src", "storage/src"] {
-        append_source(&Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).join(dir), &mut source);
+        append_source(
+            &Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).join(dir),
+            &mut source,
+        );
     }
     let emitted =
         Regex::new(r#"(?:\b(counter|gauge|histogram)!|\.(counter|gauge|histogram))\(\s*"(\w+)"([^;\n]*)"#).unwrap();
@@ -306,7 +381,9 @@ fn the_source_and_the_catalog_agree() {
         if found.get(1).is_some() && metric.labels.contains(&"namespace") {
             problems.push(format!("{name} must be recorded through its namespace"));
         }
-        let unlisted = label.captures_iter(&found[4]).filter(|label| !metric.labels.contains(&&label[1]));
+        let unlisted = label
+            .captures_iter(&found[4])
+            .filter(|label| !metric.labels.contains(&&label[1]));
         problems.extend(unlisted.map(|label| format!("the label {} of {name} is not in the catalog", &label[1])));
     }
     let unused = catalog::all().filter(|metric| !source.contains(&format!("\"{}\"", metric.name)));

@@ -65,10 +65,16 @@ impl CertificateInfo {
             not_after: certificate.validity().not_after.timestamp(),
             is_ca: certificate.is_ca(),
             is_self_issued: certificate.subject().as_raw() == certificate.issuer().as_raw(),
-            purposes: server.then_some(Purpose::Server).into_iter().chain(client.then_some(Purpose::Client)).collect(),
+            purposes: server
+                .then_some(Purpose::Server)
+                .into_iter()
+                .chain(client.then_some(Purpose::Client))
+                .collect(),
             ..Self::default()
         };
-        let names = certificate.subject_alternative_name().context("invalid subject alternative names")?;
+        let names = certificate
+            .subject_alternative_name()
+            .context("invalid subject alternative names")?;
         for name in names.iter().flat_map(|names| &names.value.general_names) {
             match name {
                 GeneralName::DNSName(name) => info.dns_names.push((*name).to_string()),
@@ -82,7 +88,11 @@ impl CertificateInfo {
 
     /// Returns the DNS names and IP addresses that a server with this certificate can be reached by.
     pub fn hosts(&self) -> Vec<String> {
-        self.dns_names.iter().cloned().chain(self.ip_addresses.iter().map(IpAddr::to_string)).collect()
+        self.dns_names
+            .iter()
+            .cloned()
+            .chain(self.ip_addresses.iter().map(IpAddr::to_string))
+            .collect()
     }
 
     /// Returns whether renewal is overdue at `now`: less than 30 days and less than a fifth of the lifetime are left.
@@ -118,11 +128,21 @@ pub fn format_time(seconds: i64) -> String {
 fn unambiguous(name: &X509Name<'_>) -> String {
     let escaped = |attribute: &AttributeTypeAndValue<'_>| {
         let alone = X509Name::new(vec![RelativeDistinguishedName::new(vec![attribute.clone()])], &[]);
-        alone.to_string().replace('\\', "\\\\").replace(',', "\\,").replace('+', "\\+")
+        alone
+            .to_string()
+            .replace('\\', "\\\\")
+            .replace(',', "\\,")
+            .replace('+', "\\+")
     };
-    name.iter().map(|part| part.iter().map(escaped).collect::<Vec<_>>().join(" + ")).collect::<Vec<_>>().join(", ")
+    name.iter()
+        .map(|part| part.iter().map(escaped).collect::<Vec<_>>().join(" + "))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
-    <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+    <[u8; 4]>::try_from(bytes)
+        .map(IpAddr::from)
+        .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+        .ok()
 }

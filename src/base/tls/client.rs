@@ -125,11 +125,16 @@ impl Connector {
         // more than a failed write does.
         drop(stream.write_all(HTTP2_PREFACE).await);
         drop(stream.flush().await);
-        match timeout(HANDSHAKE_TIMEOUT, stream.read_u8()).await.map_err(|_| silent())? {
+        match timeout(HANDSHAKE_TIMEOUT, stream.read_u8())
+            .await
+            .map_err(|_| silent())?
+        {
             Ok(ALERT_RECORD) if self.tls.is_none() => Err(ConnectError::Mismatch(format!(
                 "the server requires TLS; pass {flags}tls, and {flags}tls-ca-path if its CA is private"
             ))),
-            Ok(b'H') => Err(ConnectError::Mismatch("that port serves HTTP/1; use the gRPC port".into())),
+            Ok(b'H') => Err(ConnectError::Mismatch(
+                "that port serves HTTP/1; use the gRPC port".into(),
+            )),
             Ok(_) => Ok(()),
             Err(error) => Err(explain(&error, flags)),
         }
@@ -137,16 +142,23 @@ impl Connector {
 
     async fn open(&self, uri: &Uri) -> Result<Stream, ConnectError> {
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-        let tcp = connect_tcp(host, uri.port_u16().unwrap_or_default()).await.map_err(ConnectError::Unreachable)?;
+        let tcp = connect_tcp(host, uri.port_u16().unwrap_or_default())
+            .await
+            .map_err(ConnectError::Unreachable)?;
         // Send small requests without delay. The socket still works if this fails.
         let _ = tcp.set_nodelay(true);
-        let Some(ClientTls { config, server_name }) = &self.tls else { return Ok(Box::new(tcp)) };
-        let name = server_name.clone().or_else(|| ServerName::try_from(host.to_string()).ok()).ok_or_else(|| {
-            ConnectError::Mismatch(format!(
-                "{host:?} cannot be a name in a certificate; pass {}tls-server-name",
-                self.flags
-            ))
-        })?;
+        let Some(ClientTls { config, server_name }) = &self.tls else {
+            return Ok(Box::new(tcp));
+        };
+        let name = server_name
+            .clone()
+            .or_else(|| ServerName::try_from(host.to_string()).ok())
+            .ok_or_else(|| {
+                ConnectError::Mismatch(format!(
+                    "{host:?} cannot be a name in a certificate; pass {}tls-server-name",
+                    self.flags
+                ))
+            })?;
         let handshake = TlsConnector::from(Arc::clone(config)).connect(name, tcp);
         let stream = timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(|_| silent())?;
         Ok(Box::new(stream.map_err(|error| explain(&error, self.flags))?))
@@ -170,7 +182,10 @@ impl ClientTls {
             ServerName::try_from(name.to_string())
                 .with_context(|| format!("{flags}tls-server-name {name:?} is neither a host name nor an IP address"))
         };
-        Ok(Self { config: Arc::new(config), server_name: server_name.map(parse).transpose()? })
+        Ok(Self {
+            config: Arc::new(config),
+            server_name: server_name.map(parse).transpose()?,
+        })
     }
 }
 
@@ -219,7 +234,9 @@ pub(crate) fn client_config(trust: Trust, identity: Option<CertifiedKey>) -> any
             builder.with_root_certificates(roots)
         }
         Trust::Only(roots) => builder.with_root_certificates(roots),
-        Trust::Unverified => builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyServer(algorithms))),
+        Trust::Unverified => builder
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(AnyServer(algorithms))),
     };
     Ok(match identity {
         Some(pair) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair))),
@@ -229,9 +246,18 @@ pub(crate) fn client_config(trust: Trust, identity: Option<CertifiedKey>) -> any
 
 fn parse_address(scheme: &str, address: &str) -> anyhow::Result<Uri> {
     // The message leaves the address out, because it may have a password.
-    anyhow::ensure!(!address.contains('@'), "an address must be HOST:PORT, without a user name or a password");
-    let uri = Uri::builder().scheme(scheme).authority(address).path_and_query("/").build();
-    uri.ok().filter(|uri| uri.port().is_some()).with_context(|| format!("{address:?} is not HOST:PORT"))
+    anyhow::ensure!(
+        !address.contains('@'),
+        "an address must be HOST:PORT, without a user name or a password"
+    );
+    let uri = Uri::builder()
+        .scheme(scheme)
+        .authority(address)
+        .path_and_query("/")
+        .build();
+    uri.ok()
+        .filter(|uri| uri.port().is_some())
+        .with_context(|| format!("{address:?} is not HOST:PORT"))
 }
 
 /// Connects to the first reachable IP address of `host`.
@@ -250,7 +276,9 @@ pub(crate) async fn connect_tcp(host: &str, port: u16) -> Result<TcpStream, Stri
 }
 
 fn silent() -> ConnectError {
-    ConnectError::Unreachable(format!("connected, but timed out after {HANDSHAKE_TIMEOUT:?} without a response"))
+    ConnectError::Unreachable(format!(
+        "connected, but timed out after {HANDSHAKE_TIMEOUT:?} without a response"
+    ))
 }
 
 fn explain(error: &io::Error, flags: Flags) -> ConnectError {
@@ -346,10 +374,17 @@ mod tests {
 
     #[test]
     fn advice_names_the_flags_of_the_connection() {
-        let plaintext = io::Error::other(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType));
+        let plaintext = io::Error::other(rustls::Error::InvalidMessage(
+            rustls::InvalidMessage::InvalidContentType,
+        ));
         let advice = |flags| explain(&plaintext, flags).to_string();
         assert!(advice(Flags::Cluster).contains("pass --tls=false or set TEMPORAL_TLS=false ("));
         assert!(advice(Flags::Temporal).contains("pass --temporal-tls=false ("));
-        assert!(ApiKey::new("a\nb", Flags::Temporal).unwrap_err().to_string().starts_with("--temporal-api-key "));
+        assert!(
+            ApiKey::new("a\nb", Flags::Temporal)
+                .unwrap_err()
+                .to_string()
+                .starts_with("--temporal-api-key ")
+        );
     }
 }

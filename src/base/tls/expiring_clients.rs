@@ -20,9 +20,15 @@ impl ExpiringClients {
     /// Notes a handshake with this verified chain. A renewed certificate ends the warning about its predecessor.
     pub fn note(&self, chain: &[CertificateInfo], now: i64) {
         let Some(leaf) = chain.first() else { return };
-        let name = [&leaf.subject].into_iter().chain(&leaf.uris).chain(&leaf.dns_names).find(|name| !name.is_empty());
+        let name = [&leaf.subject]
+            .into_iter()
+            .chain(&leaf.uris)
+            .chain(&leaf.dns_names)
+            .find(|name| !name.is_empty());
         let name = format!("{:.256}", name.map_or("", String::as_str));
-        let lasting = chain.iter().filter(|it| it.not_after >= now && it.not_after - it.not_before > MEMORY_SECONDS);
+        let lasting = chain
+            .iter()
+            .filter(|it| it.not_after >= now && it.not_after - it.not_before > MEMORY_SECONDS);
         let mut clients = self.0.lock();
         clients.remove(&name);
         if let Some(expires) = lasting.filter(|it| it.expires_soon(now)).map(|it| it.not_after).min()
@@ -36,6 +42,9 @@ impl ExpiringClients {
     pub fn list(&self, now: i64) -> Vec<(String, i64)> {
         let mut clients = self.0.lock();
         clients.retain(|_, (expires, seen)| now <= *expires && now - *seen < MEMORY_SECONDS);
-        clients.iter().map(|(name, (expires, _))| (name.clone(), *expires)).collect()
+        clients
+            .iter()
+            .map(|(name, (expires, _))| (name.clone(), *expires))
+            .collect()
     }
 }

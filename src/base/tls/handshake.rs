@@ -83,7 +83,13 @@ struct Failure {
 pub async fn accept(tls: Option<&ServerTls>, port: Port, mut socket: TcpStream, slot: &Slot) -> Option<Accepted> {
     // Send small responses without delay. The socket still works if this fails.
     let _ = socket.set_nodelay(true);
-    let Some(tls) = tls else { return Some(Accepted { stream: Box::new(socket), client: None, is_http2: false }) };
+    let Some(tls) = tls else {
+        return Some(Accepted {
+            stream: Box::new(socket),
+            client: None,
+            is_http2: false,
+        });
+    };
     let peer = socket.peer_addr().ok()?;
     let attempt = async {
         let mut first = [0];
@@ -92,10 +98,14 @@ pub async fn accept(tls: Option<&ServerTls>, port: Port, mut socket: TcpStream, 
             drop(socket.write_all(HTTPS_REQUIRED).await);
             return Some(Err((Some(Failure::plaintext()), Some(socket))));
         }
-        Some(handshake(tls, port, socket, peer.ip(), slot).await.map_err(|(error, socket)| match first {
-            [HANDSHAKE_RECORD] => (rustls_error(&error).map(Failure::of), socket),
-            _ => (Some(Failure::plaintext()), socket),
-        }))
+        Some(
+            handshake(tls, port, socket, peer.ip(), slot)
+                .await
+                .map_err(|(error, socket)| match first {
+                    [HANDSHAKE_RECORD] => (rustls_error(&error).map(Failure::of), socket),
+                    _ => (Some(Failure::plaintext()), socket),
+                }),
+        )
     };
     match timeout(HANDSHAKE_TIME, attempt).await {
         Ok(Some(Ok(stream))) => {
@@ -105,7 +115,11 @@ pub async fn accept(tls: Option<&ServerTls>, port: Port, mut socket: TcpStream, 
                 None => None,
             };
             let is_http2 = stream.get_ref().1.alpn_protocol() == Some(ALPN_HTTP2);
-            return Some(Accepted { stream: Box::new(stream), client, is_http2 });
+            return Some(Accepted {
+                stream: Box::new(stream),
+                client,
+                is_http2,
+            });
         }
         Ok(Some(Err((failure, socket)))) => {
             tls.gate(port).report(port, peer, &failure?);
@@ -130,8 +144,14 @@ async fn handshake(
     slot.usage().set(State::Handshaking);
     let owned = tls.clone();
     let answer = move || owned.config(port).map(|config| hello.into_stream(Arc::new(config)));
-    let rest = tls.gate(port).run(peer, answer).await.map_err(|error| (io::Error::other(error), None))?;
-    rest.into_fallible().await.map_err(|(error, socket)| (error, Some(socket)))
+    let rest = tls
+        .gate(port)
+        .run(peer, answer)
+        .await
+        .map_err(|error| (io::Error::other(error), None))?;
+    rest.into_fallible()
+        .await
+        .map_err(|(error, socket)| (error, Some(socket)))
 }
 
 /// Discards input until the client closes its side. Closing a socket with unread input would reset the connection, and
@@ -165,7 +185,10 @@ impl Gate {
 
     /// Runs `work` on a blocking thread when it is the turn of `peer`.
     async fn run<T: Send + 'static>(&self, peer: IpAddr, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let queue = self.queues.get(self.hasher.hash_one(peer) as usize % QUEUES).expect("there are QUEUES queues");
+        let queue = self
+            .queues
+            .get(self.hasher.hash_one(peer) as usize % QUEUES)
+            .expect("there are QUEUES queues");
         let first_in_queue = queue.lock().await;
         let permit = Arc::clone(&self.threads).acquire_owned().await;
         drop(first_in_queue);
@@ -192,22 +215,27 @@ impl Failure {
     fn plaintext() -> Self {
         let advice = "the client sent plaintext to a TLS port; turn on TLS in the client (--tls, TEMPORAL_TLS=true or \
                       https://)";
-        Self { reason: "plaintext", advice: advice.to_string() }
+        Self {
+            reason: "plaintext",
+            advice: advice.to_string(),
+        }
     }
 
     fn of(error: &rustls::Error) -> Self {
         use rustls::Error::{AlertReceived, InvalidCertificate, NoCertificatesPresented};
         let (reason, advice) = match error {
-            NoCertificatesPresented => {
-                ("no_client_certificate", "the client sent no certificate, but --tls-client-auth is required")
-            }
+            NoCertificatesPresented => (
+                "no_client_certificate",
+                "the client sent no certificate, but --tls-client-auth is required",
+            ),
             InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => (
                 "unknown_client_ca",
                 "the client's certificate is not from a CA in --tls-client-ca, or it lacks an intermediate certificate",
             ),
-            InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }) => {
-                ("expired_client_certificate", "the client's certificate has expired; renew it")
-            }
+            InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }) => (
+                "expired_client_certificate",
+                "the client's certificate has expired; renew it",
+            ),
             InvalidCertificate(_) => (
                 "invalid_client_certificate",
                 "the client needs an X.509 version 3 certificate that is valid now, allows clientAuth and is not a CA",
@@ -216,7 +244,10 @@ impl Failure {
                 PeerIncompatible::Tls12NotOffered
                 | PeerIncompatible::Tls12NotOfferedOrEnabled
                 | PeerIncompatible::SupportedVersionsExtensionRequired,
-            ) => ("version", "the client's TLS version is too old; upgrade the client, or see --tls-min-version"),
+            ) => (
+                "version",
+                "the client's TLS version is too old; upgrade the client, or see --tls-min-version",
+            ),
             AlertReceived(
                 AlertDescription::UnknownCA
                 | AlertDescription::BadCertificate
@@ -229,7 +260,10 @@ impl Failure {
             ),
             _ => ("other", "the client is incompatible"),
         };
-        Self { reason, advice: format!("{advice} ({error})") }
+        Self {
+            reason,
+            advice: format!("{advice} ({error})"),
+        }
     }
 }
 
@@ -241,10 +275,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_flood_from_one_address_does_not_hold_up_another() {
-        let gate = Gate { threads: Arc::new(Semaphore::new(1)), ..Gate::new(Tasks::threaded()) };
+        let gate = Gate {
+            threads: Arc::new(Semaphore::new(1)),
+            ..Gate::new(Tasks::threaded())
+        };
         let queue = |address: &IpAddr| gate.hasher.hash_one(address) as usize % QUEUES;
         let flood = IpAddr::from([10, 0, 0, 0]);
-        let honest = (1..=255).map(|host| IpAddr::from([10, 0, 0, host])).find(|other| queue(other) != queue(&flood));
+        let honest = (1..=255)
+            .map(|host| IpAddr::from([10, 0, 0, host]))
+            .find(|other| queue(other) != queue(&flood));
         let honest = honest.expect("another queue");
         let order = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let held = gate.threads.acquire().await;

@@ -73,8 +73,13 @@ pub fn trusting(roots: RootCertStore) -> Result<ClientConfig, rustls::Error> {
 /// It follows no redirect, which could take credentials to another server. It does not decompress, so that
 /// `Content-Length` is the size of a body. It names itself, because some gateways reject requests that do not.
 pub fn http_client(tls: ClientConfig) -> reqwest::ClientBuilder {
-    let builder = reqwest::Client::builder().tls_backend_preconfigured(tls).redirect(reqwest::redirect::Policy::none());
-    builder.no_gzip().no_zstd().user_agent(concat!("bristlecone/", env!("CARGO_PKG_VERSION")))
+    let builder = reqwest::Client::builder()
+        .tls_backend_preconfigured(tls)
+        .redirect(reqwest::redirect::Policy::none());
+    builder
+        .no_gzip()
+        .no_zstd()
+        .user_agent(concat!("bristlecone/", env!("CARGO_PKG_VERSION")))
 }
 
 /// The identity in a client certificate whose chain was verified in the TLS handshake.

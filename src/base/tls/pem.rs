@@ -55,7 +55,10 @@ impl<'a> Pem<'a> {
     /// Wraps `text`. Errors refer to it as `source`.
     pub fn new(source: impl Display, text: &'a str) -> Self {
         // Some editors on Windows begin a file with a byte order mark.
-        Self { source: source.to_string(), text: text.trim_start_matches('\u{feff}') }
+        Self {
+            source: source.to_string(),
+            text: text.trim_start_matches('\u{feff}'),
+        }
     }
 
     /// Returns the certificates in their order. There is at least one, and each is well formed.
@@ -84,7 +87,10 @@ impl<'a> Pem<'a> {
     /// # Errors
     /// The same as for [`Pem::certificates`].
     pub fn describe(&self) -> anyhow::Result<Vec<CertificateInfo>> {
-        self.certificates()?.iter().map(|der| CertificateInfo::parse(der)).collect()
+        self.certificates()?
+            .iter()
+            .map(|der| CertificateInfo::parse(der))
+            .collect()
     }
 
     /// Returns the first private key, in PKCS#8, PKCS#1 or SEC1 format.
@@ -114,11 +120,22 @@ impl<'a> Pem<'a> {
     /// The text has no certificate, a corrupt one, or only expired ones.
     pub fn authorities(&self, now: i64) -> anyhow::Result<RootCertStore> {
         let source = &self.source;
-        let last = self.describe()?.iter().map(|info| info.not_after).max().unwrap_or_default();
-        ensure!(now <= last, "the last CA in {source} expired at {}; add a current CA certificate", format_time(last));
+        let last = self
+            .describe()?
+            .iter()
+            .map(|info| info.not_after)
+            .max()
+            .unwrap_or_default();
+        ensure!(
+            now <= last,
+            "the last CA in {source} expired at {}; add a current CA certificate",
+            format_time(last)
+        );
         let mut roots = RootCertStore::empty();
         for (number, der) in (1..).zip(self.certificates()?) {
-            roots.add(der).with_context(|| format!("certificate {number} in {source} cannot be a CA; remove it"))?;
+            roots
+                .add(der)
+                .with_context(|| format!("certificate {number} in {source} cannot be a CA; remove it"))?;
         }
         Ok(roots)
     }
@@ -130,7 +147,10 @@ impl<'a> Pem<'a> {
             pem::Error::IllegalSectionStart { .. } => "a BEGIN line is malformed",
             _ => "a block is not base64",
         };
-        anyhow!("{} is not valid PEM: {problem}; was it truncated, or did it lose its line breaks?", self.source)
+        anyhow!(
+            "{} is not valid PEM: {problem}; was it truncated, or did it lose its line breaks?",
+            self.source
+        )
     }
 }
 
@@ -139,11 +159,18 @@ fn check_leaf(leaf: &CertificateInfo, purpose: Purpose, now: i64) -> Result<(), 
     if now > leaf.not_after {
         Err(format!("expired at {}; renew it", format_time(leaf.not_after)))
     } else if now < leaf.not_before {
-        Err(format!("is not valid before {}; check this machine's clock", format_time(leaf.not_before)))
+        Err(format!(
+            "is not valid before {}; check this machine's clock",
+            format_time(leaf.not_before)
+        ))
     } else if leaf.is_ca {
-        Err(format!("is a CA certificate (CA:TRUE); issue a {purpose} certificate with it, and use that"))
+        Err(format!(
+            "is a CA certificate (CA:TRUE); issue a {purpose} certificate with it, and use that"
+        ))
     } else if !leaf.purposes.contains(&purpose) {
-        Err(format!("is not a {purpose} certificate; issue one whose extended key usage has {purpose}Auth"))
+        Err(format!(
+            "is not a {purpose} certificate; issue one whose extended key usage has {purpose}Auth"
+        ))
     } else {
         Ok(())
     }

@@ -74,7 +74,14 @@ impl<T: Send + Sync + 'static> Reloadable<T> {
         let (first, applied, build) = timeout(LOAD_TIMEOUT, first).await.ok().context(hung)??;
         let (sender, value) = watch::channel(Arc::new(first));
         let threads = Arc::new(Semaphore::new(HUNG_READS_MAX));
-        let watcher = Watcher { name, build: Arc::new(build), applied, failure: None, tasks: tasks.clone(), threads };
+        let watcher = Watcher {
+            name,
+            build: Arc::new(build),
+            applied,
+            failure: None,
+            tasks: tasks.clone(),
+            threads,
+        };
         tasks.spawn(async move {
             tokio::select! {
                 biased;
@@ -89,7 +96,9 @@ impl<T: Send + Sync + 'static> Reloadable<T> {
 impl<T> Reloadable<T> {
     /// Returns a value that has no files and never changes.
     pub fn fixed(value: T) -> Self {
-        Self { value: watch::channel(Arc::new(value)).1 }
+        Self {
+            value: watch::channel(Arc::new(value)).1,
+        }
     }
 
     /// Returns the latest good value.
@@ -107,7 +116,9 @@ impl<T> Reloadable<T> {
 
 impl<T> Clone for Reloadable<T> {
     fn clone(&self) -> Self {
-        Self { value: self.value.clone() }
+        Self {
+            value: self.value.clone(),
+        }
     }
 }
 
@@ -127,7 +138,13 @@ impl Files {
         for path in paths {
             let path = path.as_ref();
             if !files.contains_key(path) {
-                files.insert(path.to_path_buf(), File { is_pipe: is_special(path), text: read_text(path)? });
+                files.insert(
+                    path.to_path_buf(),
+                    File {
+                        is_pipe: is_special(path),
+                        text: read_text(path)?,
+                    },
+                );
             }
         }
         Ok(Self(files))
@@ -198,7 +215,10 @@ impl<T: Send + Sync + 'static, B: Fn(&Files) -> anyhow::Result<T> + Send + Sync 
                 }
                 Err(error) if is_requested || self.failure.as_ref() != Some(&error) => {
                     self.count("rejected");
-                    tracing::warn!(files = self.listed(), "failed to reload; keeping the last good state: {error}");
+                    tracing::warn!(
+                        files = self.listed(),
+                        "failed to reload; keeping the last good state: {error}"
+                    );
                     self.failure = Some(error);
                 }
                 Err(_) => {}
@@ -208,8 +228,10 @@ impl<T: Send + Sync + 'static, B: Fn(&Files) -> anyhow::Result<T> + Send + Sync 
 
     async fn read(&self) -> Result<Files, String> {
         let files = self.applied.clone();
-        read_with_timeout(&self.tasks, &self.threads, move || files.read_again().map_err(|error| error.to_string()))
-            .await
+        read_with_timeout(&self.tasks, &self.threads, move || {
+            files.read_again().map_err(|error| error.to_string())
+        })
+        .await
     }
 
     async fn rebuild(&mut self, found: Result<Files, String>) -> Result<T, String> {
@@ -231,7 +253,10 @@ impl<T: Send + Sync + 'static, B: Fn(&Files) -> anyhow::Result<T> + Send + Sync 
 
 fn read_text(path: &Path) -> anyhow::Result<Arc<str>> {
     // The error below would print the text, which may be a key.
-    ensure!(!path.to_string_lossy().contains("-----BEGIN"), "a setting that needs a file name holds PEM text instead");
+    ensure!(
+        !path.to_string_lossy().contains("-----BEGIN"),
+        "a setting that needs a file name holds PEM text instead"
+    );
     read_file(path).map(Arc::from).map_err(|error| {
         let path = path.display();
         match error.kind() {
@@ -241,7 +266,10 @@ fn read_text(path: &Path) -> anyhow::Result<Arc<str>> {
                 )
             }
             ErrorKind::PermissionDenied => {
-                anyhow!("cannot read {path}: {error}; make it readable by user {}", rustix::process::geteuid().as_raw())
+                anyhow!(
+                    "cannot read {path}: {error}; make it readable by user {}",
+                    rustix::process::geteuid().as_raw()
+                )
             }
             _ => anyhow!("cannot read {path}: {error}"),
         }
@@ -249,7 +277,11 @@ fn read_text(path: &Path) -> anyhow::Result<Arc<str>> {
 }
 
 fn listed<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> String {
-    paths.into_iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", ")
+    paths
+        .into_iter()
+        .map(|path| path.display().to_string())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 #[cfg(test)]
@@ -282,7 +314,10 @@ mod tests {
 
         write("4");
         request_all();
-        timeout(SETTLE_TIME * 2, changes.changed()).await.expect("requested").expect("watched");
+        timeout(SETTLE_TIME * 2, changes.changed())
+            .await
+            .expect("requested")
+            .expect("watched");
         assert_eq!(*number.current(), 4);
     }
 }

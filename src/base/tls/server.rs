@@ -64,7 +64,9 @@ impl ServerTls {
     pub async fn load(options: Option<&TlsOptions>, tasks: &Tasks) -> anyhow::Result<Option<Self>> {
         let Some(options) = options else { return Ok(None) };
         let (paths, owned) = (vec![options.cert.clone(), options.key.clone()], options.clone());
-        let identity = Reloadable::load("tls_certificate", paths, tasks, move |files| Identity::new(files, &owned));
+        let identity = Reloadable::load("tls_certificate", paths, tasks, move |files| {
+            Identity::new(files, &owned)
+        });
         let identity = identity.await?;
         let mut client_cas = None;
         if let Some(path) = options.client_ca.clone() {
@@ -74,7 +76,14 @@ impl ServerTls {
         }
         let (api_gate, metrics_gate) = (Gate::new(tasks.clone()), Gate::new(tasks.clone()));
         let (options, clients) = (options.clone(), ExpiringClients::default());
-        let shared = Arc::new(Shared { options, identity, client_cas, clients, api_gate, metrics_gate });
+        let shared = Arc::new(Shared {
+            options,
+            identity,
+            client_cas,
+            clients,
+            api_gate,
+            metrics_gate,
+        });
         tasks.spawn(report_expiry(Arc::downgrade(&shared)));
         Ok(Some(Self(shared)))
     }
@@ -85,7 +94,10 @@ impl ServerTls {
         let first = identity.chain.iter().min_by_key(|info| info.not_after)?;
         Some(ServedCertificate {
             path: self.0.options.cert.display().to_string(),
-            expires: Some(prost_types::Timestamp { seconds: first.not_after, nanos: 0 }),
+            expires: Some(prost_types::Timestamp {
+                seconds: first.not_after,
+                nanos: 0,
+            }),
             expires_soon: first.expires_soon(unix_now()),
         })
     }
@@ -94,14 +106,23 @@ impl ServerTls {
     /// has their names, which may identify people.
     pub fn client_warnings(&self) -> Vec<String> {
         let (now, cas) = (unix_now(), self.client_cas().map(Reloadable::current));
-        let cas = cas.iter().flat_map(|cas| &cas.certificates).filter(|info| info.expires_soon(now));
+        let cas = cas
+            .iter()
+            .flat_map(|cas| &cas.certificates)
+            .filter(|info| info.expires_soon(now));
         let earliest = [
             ("a CA in --tls-client-ca", cas.map(|info| info.not_after).min()),
-            ("a client's certificate", self.0.clients.list(now).iter().map(|(_, expires)| *expires).min()),
+            (
+                "a client's certificate",
+                self.0.clients.list(now).iter().map(|(_, expires)| *expires).min(),
+            ),
         ];
         let describe = |(what, expires): (&str, Option<i64>)| {
             let verb = if expires? < now { "expired" } else { "expires" };
-            Some(format!("{what} {verb} at {}; the node's log names it", format_time(expires?)))
+            Some(format!(
+                "{what} {verb} at {}; the node's log names it",
+                format_time(expires?)
+            ))
         };
         earliest.into_iter().filter_map(describe).collect()
     }
@@ -121,7 +142,10 @@ impl ServerTls {
                 .collect(),
             Err(error) => vec![Problem::new(Severity::Error, None, "", format_args!("{error:#}"))],
         };
-        checked.into_iter().map(|(path, loaded)| (path.clone(), problems(path, loaded))).collect()
+        checked
+            .into_iter()
+            .map(|(path, loaded)| (path.clone(), problems(path, loaded)))
+            .collect()
     }
 
     /// Returns the current certificate with its intermediates, and the client CAs.
@@ -147,7 +171,12 @@ impl ServerTls {
 
     /// Returns the settings for one handshake, with the current certificate and CAs.
     pub(super) fn config(&self, port: Port) -> Result<ServerConfig, rustls::Error> {
-        let Shared { options, identity, client_cas, .. } = &*self.0;
+        let Shared {
+            options,
+            identity,
+            client_cas,
+            ..
+        } = &*self.0;
         let builder = ServerConfig::builder_with_provider(super::provider());
         let builder = match options.min_version {
             TlsVersion::V1_2 => builder.with_protocol_versions(&[&TLS13, &TLS12]),
@@ -160,7 +189,9 @@ impl ServerTls {
             (Some(cas), ClientAuth::Optional, _) | (Some(cas), _, Port::Metrics) => Arc::clone(&cas.optional),
         };
         let resolver = Arc::clone(&identity.current().resolver);
-        let mut config = builder?.with_client_cert_verifier(verifier).with_cert_resolver(resolver);
+        let mut config = builder?
+            .with_client_cert_verifier(verifier)
+            .with_cert_resolver(resolver);
         config.alpn_protocols = match port {
             Port::Api => vec![ALPN_HTTP2.to_vec()],
             Port::Http => vec![ALPN_HTTP2.to_vec(), b"http/1.1".to_vec()],
@@ -176,7 +207,10 @@ impl Identity {
     fn new(files: &Files, options: &TlsOptions) -> anyhow::Result<Self> {
         let cert = files.pem(&options.cert);
         let pair = pem::certified_key(&cert, &files.pem(&options.key), Purpose::Server, unix_now())?;
-        Ok(Self { resolver: Arc::new(pair.into()), chain: cert.describe()? })
+        Ok(Self {
+            resolver: Arc::new(pair.into()),
+            chain: cert.describe()?,
+        })
     }
 }
 
@@ -199,7 +233,11 @@ impl ClientCas {
         // them, they send it, and both sides can report what is wrong with it.
         let builder = WebPkiClientVerifier::builder_with_provider(roots, super::provider()).clear_root_hint_subjects();
         let optional = builder.clone().allow_unauthenticated().build()?;
-        Ok(Self { optional, required: builder.build()?, certificates })
+        Ok(Self {
+            optional,
+            required: builder.build()?,
+            certificates,
+        })
     }
 }
 
@@ -220,7 +258,10 @@ async fn report_expiry(shared: Weak<Shared>) {
 impl Shared {
     /// Sets the gauges, and returns the warnings.
     fn publish_expiry(&self) -> Vec<String> {
-        let (identity, cas) = (self.identity.current(), self.client_cas.as_ref().map(Reloadable::current));
+        let (identity, cas) = (
+            self.identity.current(),
+            self.client_cas.as_ref().map(Reloadable::current),
+        );
         let mut sets = vec![("server", &self.options.cert, &identity.chain)];
         if let (Some(path), Some(cas)) = (&self.options.client_ca, &cas) {
             sets.push(("client_ca", path, &cas.certificates));
@@ -233,7 +274,10 @@ impl Shared {
             warnings.extend(expiry_warnings(path, certificates));
         }
         for (name, expires) in self.clients.list(now) {
-            warnings.push(format!("the certificate of the client {name:?} expires at {}", format_time(expires)));
+            warnings.push(format!(
+                "the certificate of the client {name:?} expires at {}",
+                format_time(expires)
+            ));
         }
         metrics::gauge!("certificates_expired").set(expired as f64);
         metrics::gauge!("certificates_expiring").set(warnings.len().saturating_sub(expired) as f64);
@@ -244,9 +288,15 @@ impl Shared {
 /// Returns a message for each certificate that has expired or soon will.
 fn expiry_warnings(path: &Path, certificates: &[CertificateInfo]) -> impl Iterator<Item = String> {
     let now = unix_now();
-    certificates.iter().filter(move |info| info.expires_soon(now)).map(move |info| {
-        let verb = if info.not_after < now { "expired" } else { "expires" };
-        let (subject, time) = (&info.subject, format_time(info.not_after));
-        format!("the certificate \"{subject}\" in {} {verb} at {time}; replace it", path.display())
-    })
+    certificates
+        .iter()
+        .filter(move |info| info.expires_soon(now))
+        .map(move |info| {
+            let verb = if info.not_after < now { "expired" } else { "expires" };
+            let (subject, time) = (&info.subject, format_time(info.not_after));
+            format!(
+                "the certificate \"{subject}\" in {} {verb} at {time}; replace it",
+                path.display()
+            )
+        })
 }

@@ -26,8 +26,22 @@ impl VerifiedClient {
         let mut described = vec![CertificateInfo::parse(leaf).ok()?];
         described.extend(intermediates.iter().filter_map(|der| CertificateInfo::parse(der).ok()));
         tls.expiring_clients().note(&described, unix_now());
-        let CertificateInfo { subject, common_name, dns_names, uris, not_after, .. } = described.remove(0);
-        let certificate = ClientCertificate { subject, common_name, dns_names, uris, not_after, der: leaf.to_vec() };
+        let CertificateInfo {
+            subject,
+            common_name,
+            dns_names,
+            uris,
+            not_after,
+            ..
+        } = described.remove(0);
+        let certificate = ClientCertificate {
+            subject,
+            common_name,
+            dns_names,
+            uris,
+            not_after,
+            der: leaf.to_vec(),
+        };
         // The handshake succeeded, so it did not rely on any certificate that had expired by then.
         let now = unix_now();
         let expiries = described.iter().map(|info| info.not_after);
@@ -50,7 +64,11 @@ impl VerifiedClient {
 
     /// Returns how much longer the certificate is trusted: until it expires, or zero if its CA was removed.
     pub fn time_left(&self) -> Duration {
-        let seconds = if self.is_distrusted { 0 } else { self.not_after.saturating_sub(unix_now()) };
+        let seconds = if self.is_distrusted {
+            0
+        } else {
+            self.not_after.saturating_sub(unix_now())
+        };
         Duration::from_secs(seconds.try_into().unwrap_or(0))
     }
 
@@ -65,6 +83,9 @@ impl VerifiedClient {
     fn verify(&mut self) {
         let cas = Arc::clone(&self.cas.borrow_and_update());
         let leaf = CertificateDer::from(self.certificate.der.as_slice());
-        self.is_distrusted = cas.optional.verify_client_cert(&leaf, &self.intermediates, UnixTime::now()).is_err();
+        self.is_distrusted = cas
+            .optional
+            .verify_client_cert(&leaf, &self.intermediates, UnixTime::now())
+            .is_err();
     }
 }

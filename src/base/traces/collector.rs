@@ -80,7 +80,10 @@ impl Credentials {
             let (cert, key) = (Pem::new(cert.display(), &cert_text), Pem::new(key.display(), &key_text));
             identity = Some(certified_key(&cert, &key, Purpose::Client, unix_now())?);
         }
-        Ok(Self { headers, tls: client_config(trust, identity)? })
+        Ok(Self {
+            headers,
+            tls: client_config(trust, identity)?,
+        })
     }
 }
 
@@ -96,14 +99,25 @@ impl Collector {
                     Ok::<_, tonic::Status>(request)
                 };
                 let builder = builder.with_tonic().with_channel(channel(&options.endpoint, tls)?);
-                builder.with_interceptor(replace_headers).with_timeout(options.timeout).build()?
+                builder
+                    .with_interceptor(replace_headers)
+                    .with_timeout(options.timeout)
+                    .build()?
             }
             Protocol::HttpProtobuf => {
                 let client = crate::tls::http_client(tls).no_proxy().http1_only().build()?;
                 let (endpoint, failure) = (options.endpoint.clone(), Arc::clone(&http_failure));
-                let builder = builder.with_http().with_http_client(Http { client, endpoint, headers, failure });
+                let builder = builder.with_http().with_http_client(Http {
+                    client,
+                    endpoint,
+                    headers,
+                    failure,
+                });
                 let builder = builder.with_protocol(opentelemetry_otlp::Protocol::HttpBinary);
-                builder.with_endpoint(options.collector()).with_timeout(options.timeout).build()?
+                builder
+                    .with_endpoint(options.collector())
+                    .with_timeout(options.timeout)
+                    .build()?
             }
         };
         exporter.set_resource(resource);
@@ -112,17 +126,23 @@ impl Collector {
 
     /// Sends spans, with up to three retries where OTLP allows them. A collector that hangs makes this hang too.
     pub async fn export(&self, spans: Vec<SpanData>) -> anyhow::Result<()> {
-        self.exporter.export(spans).await.map_err(|error| match (self.http_failure.lock().take(), error) {
-            (Some(reason), _) | (None, OTelSdkError::InternalFailure(reason)) => anyhow!(reason),
-            (None, error) => error.into(),
-        })
+        self.exporter
+            .export(spans)
+            .await
+            .map_err(|error| match (self.http_failure.lock().take(), error) {
+                (Some(reason), _) | (None, OTelSdkError::InternalFailure(reason)) => anyhow!(reason),
+                (None, error) => error.into(),
+            })
     }
 }
 
 #[tonic::async_trait]
 impl HttpClient for Http {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-        let response = self.post(request.into_body()).await.map_err(|error| anyhow::Error::new(error.without_url()));
+        let response = self
+            .post(request.into_body())
+            .await
+            .map_err(|error| anyhow::Error::new(error.without_url()));
         *self.failure.lock() = response.as_ref().err().map(|error| format!("{error:#}"));
         Ok(response?)
     }
@@ -131,7 +151,11 @@ impl HttpClient for Http {
 impl Http {
     async fn post(&self, body: Bytes) -> reqwest::Result<Response<Bytes>> {
         let request = self.client.post(self.endpoint.clone()).headers(self.headers.clone());
-        let mut received = request.header(CONTENT_TYPE, "application/x-protobuf").body(body).send().await?;
+        let mut received = request
+            .header(CONTENT_TYPE, "application/x-protobuf")
+            .body(body)
+            .send()
+            .await?;
         let mut bytes = 0;
         while bytes <= RESPONSE_BYTES_MAX
             && let Some(chunk) = received.chunk().await?
@@ -148,13 +172,19 @@ impl Http {
 fn channel(endpoint: &Url, mut tls: ClientConfig) -> anyhow::Result<Channel> {
     tls.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
     let tls = (endpoint.scheme() == "https").then(|| TlsConnector::from(Arc::new(tls)));
-    let host = endpoint.host_str().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+    let host = endpoint
+        .host_str()
+        .unwrap_or_default()
+        .trim_matches(['[', ']'])
+        .to_owned();
     let port = endpoint.port_or_known_default().unwrap_or_default();
     let connector = tower::service_fn(move |_: Uri| connect(host.clone(), port, tls.clone()));
     // With an https endpoint, tonic would add TLS of its own.
     let plain: Uri = format!("http://{}", &endpoint[Position::BeforeHost..Position::AfterPort]).parse()?;
     let origin = endpoint.origin().ascii_serialization().parse()?;
-    Ok(Endpoint::from(plain).origin(origin).connect_with_connector_lazy(connector))
+    Ok(Endpoint::from(plain)
+        .origin(origin)
+        .connect_with_connector_lazy(connector))
 }
 
 async fn connect(host: String, port: u16, tls: Option<TlsConnector>) -> anyhow::Result<TokioIo<Stream>> {

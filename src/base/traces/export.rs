@@ -41,7 +41,15 @@ pub(super) struct Exporter {
 
 impl Exporter {
     pub fn new(options: TraceOptions, resource: Resource, queue: mpsc::Receiver<SpanData>, tasks: Tasks) -> Self {
-        Self { options, resource, queue, tasks, collector: None, warned_at: None, is_reported_failing: false }
+        Self {
+            options,
+            resource,
+            queue,
+            tasks,
+            collector: None,
+            warned_at: None,
+            is_reported_failing: false,
+        }
     }
 
     /// Exports until `stop` changes, and then exports the remaining spans unless the collector fails.
@@ -50,7 +58,10 @@ impl Exporter {
         while timeout(delay, stop.changed()).await.is_err() {
             if self.queue.capacity() == 0 && self.collector.is_some() && self.may_warn() {
                 let collector = self.options.collector();
-                tracing::warn!(collector, "spans are produced faster than they are exported; dropping some");
+                tracing::warn!(
+                    collector,
+                    "spans are produced faster than they are exported; dropping some"
+                );
             }
             delay = match self.export_batch().await {
                 false => FAILURE_DELAY,
@@ -64,12 +75,16 @@ impl Exporter {
 
     /// Exports the next batch, if there is one. Returns false if that fails.
     async fn export_batch(&mut self) -> bool {
-        let batch: Vec<SpanData> = std::iter::from_fn(|| self.queue.try_recv().ok()).take(BATCH_MAX).collect();
+        let batch: Vec<SpanData> = std::iter::from_fn(|| self.queue.try_recv().ok())
+            .take(BATCH_MAX)
+            .collect();
         let (spans, limit) = (batch.len() as u64, self.options.timeout);
         if spans == 0 {
             return true;
         }
-        let sent = timeout(limit, self.send(batch)).await.unwrap_or_else(|_| Err(anyhow!("no response in {limit:?}")));
+        let sent = timeout(limit, self.send(batch))
+            .await
+            .unwrap_or_else(|_| Err(anyhow!("no response in {limit:?}")));
         match &sent {
             Ok(()) => self.record_success(spans),
             Err(error) => self.record_failure(spans, error),

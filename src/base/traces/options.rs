@@ -70,7 +70,10 @@ impl TraceOptions {
             ca: None,
             identity: None,
             timeout: Duration::from_secs(10),
-            sampling: Sampling { ratio: 1.0, is_parent_based: true },
+            sampling: Sampling {
+                ratio: 1.0,
+                is_parent_based: true,
+            },
             spans_per_second: 2_000,
             resource: Vec::new(),
         }
@@ -122,7 +125,11 @@ pub fn parse_pairs<'a>(entries: impl Iterator<Item = &'a str>) -> anyhow::Result
         let value = value.with_context(|| format!("the value of entry {position} is not UTF-8"))?;
         Ok((name.trim().to_owned(), value.into_owned()))
     };
-    entries.zip(1..).filter(|(entry, _)| !entry.trim().is_empty()).map(parse).collect()
+    entries
+        .zip(1..)
+        .filter(|(entry, _)| !entry.trim().is_empty())
+        .map(parse)
+        .collect()
 }
 
 /// Parses entries as [`parse_pairs`] does, into headers.
@@ -135,7 +142,9 @@ pub fn parse_headers<'a>(entries: impl Iterator<Item = &'a str>) -> anyhow::Resu
     ensure!(pairs.len() <= HEADERS_MAX, "there are more than {HEADERS_MAX} headers");
     let mut headers = HeaderMap::new();
     for (name, value) in pairs {
-        let name: HeaderName = name.parse().context("a name has characters that a header cannot have")?;
+        let name: HeaderName = name
+            .parse()
+            .context("a name has characters that a header cannot have")?;
         let value = HeaderValue::from_str(&value).ok().filter(|_| value.is_ascii());
         let mut value = value.with_context(|| format!("the value of {name} is not printable ASCII"))?;
         value.set_sensitive(true);

@@ -18,7 +18,12 @@ pub fn call(to: u64, request: &mut Request) -> Option<Span> {
 
 /// Starts the span of a request from node `from`, if that node traces it and this one exports traces.
 pub fn serve(tracer: &Tracer, from: u64, request: &Request) -> Option<Span> {
-    Some(start(&tracer.follow(request.trace.as_deref())?, SpanKind::Server, from, request))
+    Some(start(
+        &tracer.follow(request.trace.as_deref())?,
+        SpanKind::Server,
+        from,
+        request,
+    ))
 }
 
 /// Records how a call ended. An entity's rejection is a reply, and so counts as a success here.

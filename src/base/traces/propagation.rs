@@ -33,8 +33,14 @@ const TRACEPARENT_FIELD_LENGTHS: [usize; 4] = [2, 32, 16, 2];
 /// Reads the context in gRPC metadata or HTTP headers.
 pub fn from_headers(headers: &HeaderMap) -> Option<SpanContext> {
     let mut parents = headers.get_all(TRACEPARENT).iter();
-    let (Some(parent), None) = (parents.next(), parents.next()) else { return None };
-    let states: Vec<&str> = headers.get_all(TRACESTATE).iter().filter_map(|state| state.to_str().ok()).collect();
+    let (Some(parent), None) = (parents.next(), parents.next()) else {
+        return None;
+    };
+    let states: Vec<&str> = headers
+        .get_all(TRACESTATE)
+        .iter()
+        .filter_map(|state| state.to_str().ok())
+        .collect();
     parse(parent.to_str().ok()?, &states.join(","))
 }
 
@@ -45,7 +51,10 @@ pub fn from_temporal_header(header: &Header) -> Option<SpanContext> {
         traceparent: String,
         tracestate: Option<String>,
     }
-    let payload = header.fields.get(TRACER_DATA).filter(|payload| payload.data.len() <= TRACER_DATA_BYTES_MAX)?;
+    let payload = header
+        .fields
+        .get(TRACER_DATA)
+        .filter(|payload| payload.data.len() <= TRACER_DATA_BYTES_MAX)?;
     let data: TracerData = serde_json::from_slice(&payload.data).ok()?;
     parse(&data.traceparent, &data.tracestate.unwrap_or_default())
 }
@@ -59,7 +68,10 @@ pub fn parse(parent: &str, state: &str) -> Option<SpanContext> {
     if parent.len() > TRACEPARENT_BYTES_MAX || !TRACEPARENT_FIELD_LENGTHS.into_iter().all(has_next_field) {
         return None;
     }
-    let values = Values { parent, state: Some(state).filter(|state| state.len() <= TRACESTATE_BYTES_MAX) };
+    let values = Values {
+        parent,
+        state: Some(state).filter(|state| state.len() <= TRACESTATE_BYTES_MAX),
+    };
     let extracted = TraceContextPropagator::new().extract_with_context(&Context::new(), &values);
     let context = extracted.span().span_context().clone();
     context.is_valid().then_some(context)
@@ -77,7 +89,13 @@ pub(super) fn from_message(message: &TraceContext) -> Option<SpanContext> {
     let trace_id = TraceId::from_bytes(message.trace_id.as_ref().try_into().ok()?);
     let state = Some(&message.trace_state).filter(|state| state.len() <= TRACESTATE_BYTES_MAX);
     let state = state.and_then(|state| state.parse().ok()).unwrap_or_default();
-    let context = SpanContext::new(trace_id, SpanId::from(message.span_id), TraceFlags::SAMPLED, true, state);
+    let context = SpanContext::new(
+        trace_id,
+        SpanId::from(message.span_id),
+        TraceFlags::SAMPLED,
+        true,
+        state,
+    );
     context.is_valid().then_some(context)
 }
 

@@ -55,15 +55,26 @@ struct State {
 
 impl Parent {
     pub(super) fn new(tracer: &Arc<Shared>, context: SpanContext) -> Self {
-        Self { tracer: Arc::clone(tracer), context, origin: (tracer.wall_time(), Instant::now()) }
+        Self {
+            tracer: Arc::clone(tracer),
+            context,
+            origin: (tracer.wall_time(), Instant::now()),
+        }
     }
 
     /// Starts a span. `start` may be in the past.
     pub fn child(&self, name: impl Into<Cow<'static, str>>, kind: SpanKind, start: Instant) -> Span {
-        let (id, state) = (RandomIdGenerator::default().new_span_id(), self.context.trace_state().clone());
+        let (id, state) = (
+            RandomIdGenerator::default().new_span_id(),
+            self.context.trace_state().clone(),
+        );
         let context = SpanContext::new(self.context.trace_id(), id, TraceFlags::SAMPLED, false, state);
         Span(Arc::new(Recording {
-            own: Self { tracer: Arc::clone(&self.tracer), context, origin: self.origin },
+            own: Self {
+                tracer: Arc::clone(&self.tracer),
+                context,
+                origin: self.origin,
+            },
             parent_id: self.context.span_id(),
             is_parent_remote: self.context.is_remote(),
             name: name.into(),
@@ -117,7 +128,10 @@ impl Span {
 
     /// Sets an attribute to a name or id, truncated to 256 bytes. Does nothing if it is empty.
     pub fn set_text(&self, key: &'static str, text: &str) {
-        if let Some(text) = text.get(..text.floor_char_boundary(TEXT_BYTES_MAX)).filter(|text| !text.is_empty()) {
+        if let Some(text) = text
+            .get(..text.floor_char_boundary(TEXT_BYTES_MAX))
+            .filter(|text| !text.is_empty())
+        {
             self.set_value(key, text.to_owned().into());
         }
     }
@@ -149,7 +163,12 @@ impl Span {
 
     /// Links this span to one in another trace.
     pub fn link_to(&self, other: &Self) {
-        self.0.state.lock().links.links.push(Link::with_context(other.0.own.context.clone()));
+        self.0
+            .state
+            .lock()
+            .links
+            .links
+            .push(Link::with_context(other.0.own.context.clone()));
     }
 
     /// Sets whether the span is exported when it ends, as it is by default. While it is not, it gets no children from
@@ -176,7 +195,13 @@ impl Span {
 
 impl Drop for Recording {
     fn drop(&mut self) {
-        let State { attributes, links, status, end, is_discarded } = std::mem::take(self.state.get_mut());
+        let State {
+            attributes,
+            links,
+            status,
+            end,
+            is_discarded,
+        } = std::mem::take(self.state.get_mut());
         if is_discarded {
             return;
         }

@@ -38,7 +38,11 @@ fn start(tracer: &Tracer, caller: Option<&str>) -> Option<Span> {
 #[test]
 fn malformed_contexts_are_ignored() {
     let later_version = SAMPLED.replacen("00", "01", 1) + "-more";
-    assert!([SAMPLED, UNSAMPLED, &later_version].iter().all(|parent| propagation::parse(parent, "").is_some()));
+    assert!(
+        [SAMPLED, UNSAMPLED, &later_version]
+            .iter()
+            .all(|parent| propagation::parse(parent, "").is_some())
+    );
     for parent in [
         "",
         "00-1-1-01",
@@ -51,9 +55,18 @@ fn malformed_contexts_are_ignored() {
     ] {
         assert_eq!(propagation::parse(parent, ""), None, "{parent}");
     }
-    let long = (0..5).map(|key| format!("k{key}={}", "x".repeat(200))).collect::<Vec<_>>().join(",");
+    let long = (0..5)
+        .map(|key| format!("k{key}={}", "x".repeat(200)))
+        .collect::<Vec<_>>()
+        .join(",");
     for state in ["no value", &long] {
-        assert_eq!(propagation::parse(SAMPLED, state).expect("valid").trace_state().header(), "");
+        assert_eq!(
+            propagation::parse(SAMPLED, state)
+                .expect("valid")
+                .trace_state()
+                .header(),
+            ""
+        );
     }
 }
 
@@ -72,12 +85,32 @@ fn states_are_joined_and_two_parents_are_ambiguous() {
 #[test]
 fn reads_the_header_of_the_sdk_interceptors() {
     let read = |data: String| {
-        let payload = Payload { data: data.into(), ..Payload::default() };
-        propagation::from_temporal_header(&Header { fields: [("_tracer-data".to_owned(), payload)].into() })
+        let payload = Payload {
+            data: data.into(),
+            ..Payload::default()
+        };
+        propagation::from_temporal_header(&Header {
+            fields: [("_tracer-data".to_owned(), payload)].into(),
+        })
     };
-    assert!(read(format!(r#"{{"traceparent":"{SAMPLED}","tracestate":null,"baggage":"a=1"}}"#)).is_some());
-    assert!(read(format!(r#"{{"traceparent":"{SAMPLED}","baggage":"{}"}}"#, "x".repeat(20_000))).is_none());
-    assert!(["", "{}", "encrypted", r#"{"traceparent":7}"#].iter().all(|data| read((*data).to_owned()).is_none()));
+    assert!(
+        read(format!(
+            r#"{{"traceparent":"{SAMPLED}","tracestate":null,"baggage":"a=1"}}"#
+        ))
+        .is_some()
+    );
+    assert!(
+        read(format!(
+            r#"{{"traceparent":"{SAMPLED}","baggage":"{}"}}"#,
+            "x".repeat(20_000)
+        ))
+        .is_none()
+    );
+    assert!(
+        ["", "{}", "encrypted", r#"{"traceparent":7}"#]
+            .iter()
+            .all(|data| read((*data).to_owned()).is_none())
+    );
 }
 
 #[tokio::test]
@@ -88,18 +121,29 @@ async fn the_caller_decides_unless_the_sampler_ignores_it() {
         (1.0, false, [true, true, true]),
         (0.0, false, [false, false, false]),
     ] {
-        let (tracer, _spans) = tracer(&TraceOptions { sampling: Sampling { ratio, is_parent_based }, ..options() });
-        assert_eq!([None, Some(SAMPLED), Some(UNSAMPLED)].map(|caller| start(&tracer, caller).is_some()), expected);
+        let (tracer, _spans) = tracer(&TraceOptions {
+            sampling: Sampling { ratio, is_parent_based },
+            ..options()
+        });
+        assert_eq!(
+            [None, Some(SAMPLED), Some(UNSAMPLED)].map(|caller| start(&tracer, caller).is_some()),
+            expected
+        );
     }
     assert!(start(&Tracer::default(), Some(SAMPLED)).is_none());
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_limit_skips_whole_requests_and_prefers_the_traces_of_callers() {
-    let (tracer, spans) = tracer(&TraceOptions { spans_per_second: 100, ..options() });
+    let (tracer, spans) = tracer(&TraceOptions {
+        spans_per_second: 100,
+        ..options()
+    });
     let flood = |caller| {
         let admitted = (0..1_000).filter_map(|_| start(&tracer, caller));
-        admitted.inspect(|span| drop(span.as_parent().child("child", SpanKind::Internal, Instant::now()))).count()
+        admitted
+            .inspect(|span| drop(span.as_parent().child("child", SpanKind::Internal, Instant::now())))
+            .count()
     };
     let (roots, continued) = (flood(None), flood(Some(SAMPLED)));
     assert!(roots > 0 && continued > 0 && spans.len() <= 100, "{roots}, {continued}");
@@ -110,7 +154,10 @@ async fn the_limit_skips_whole_requests_and_prefers_the_traces_of_callers() {
 
 #[tokio::test(start_paused = true)]
 async fn other_nodes_are_limited_too_and_a_burst_is_forgotten() {
-    let (tracer, _spans) = tracer(&TraceOptions { spans_per_second: 100, ..options() });
+    let (tracer, _spans) = tracer(&TraceOptions {
+        spans_per_second: 100,
+        ..options()
+    });
     let request = start(&tracer, None).expect("sampled");
     let message = request.as_parent().to_message();
     assert!((1..=200).contains(&(0..1_000).filter_map(|_| tracer.follow(Some(&message))).count()));
@@ -130,15 +177,26 @@ async fn the_queue_and_its_spans_are_bounded() {
         span.set_text(attribute::WORKFLOW_ID, &"€".repeat(1_000));
     }
     assert_eq!(spans.len(), QUEUE_MAX);
-    assert_eq!(spans.try_recv().expect("queued").attributes[0].value.as_str(), "€".repeat(TEXT_BYTES_MAX / 3));
+    assert_eq!(
+        spans.try_recv().expect("queued").attributes[0].value.as_str(),
+        "€".repeat(TEXT_BYTES_MAX / 3)
+    );
 }
 
 #[tokio::test]
 async fn a_call_between_nodes_continues_the_trace() {
     let (tracer, mut spans) = tracer(&options());
     let mut request = Request::default();
-    assert!(peer::call(2, &mut request).is_none() && request.trace.is_none(), "no current span");
-    within(start(&tracer, Some(SAMPLED)), async { drop(peer::call(2, &mut request)) }, |_, ()| {}).await;
+    assert!(
+        peer::call(2, &mut request).is_none() && request.trace.is_none(),
+        "no current span"
+    );
+    within(
+        start(&tracer, Some(SAMPLED)),
+        async { drop(peer::call(2, &mut request)) },
+        |_, ()| {},
+    )
+    .await;
     assert!(peer::serve(&Tracer::default(), 1, &request).is_none());
     drop(peer::serve(&tracer, 1, &request));
     let [client, root, server] = std::array::from_fn(|_| spans.try_recv().expect("three spans"));
@@ -162,7 +220,10 @@ fn tracing_adds_at_most_a_pointer_to_a_future() {
     let work = std::future::ready([0_u64; 512]);
     let bytes = size_of_val(&work);
     assert!(size_of_val(&within(None, work, |_, _| {})) <= bytes + size_of::<usize>());
-    assert_eq!([size_of::<Option<Span>>(), size_of::<Tracer>()], [size_of::<usize>(); 2]);
+    assert_eq!(
+        [size_of::<Option<Span>>(), size_of::<Tracer>()],
+        [size_of::<usize>(); 2]
+    );
 }
 
 /// The collector accepts connections and never responds.
@@ -170,9 +231,23 @@ fn tracing_adds_at_most_a_pointer_to_a_future() {
 async fn a_hung_collector_gets_a_new_connection_and_does_not_block_the_flush() {
     for protocol in [Protocol::Grpc, Protocol::HttpProtobuf] {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
-        let endpoint = format!("http://{}", listener.local_addr().expect("bound")).parse().expect("a URL");
-        let options = TraceOptions { protocol, timeout: Duration::from_millis(200), ..TraceOptions::new(endpoint) };
-        let (node, tasks) = (NodeIdentity { cluster_id: "c", node_id: 1, name: "n1", version: "1" }, Tasks::threaded());
+        let endpoint = format!("http://{}", listener.local_addr().expect("bound"))
+            .parse()
+            .expect("a URL");
+        let options = TraceOptions {
+            protocol,
+            timeout: Duration::from_millis(200),
+            ..TraceOptions::new(endpoint)
+        };
+        let (node, tasks) = (
+            NodeIdentity {
+                cluster_id: "c",
+                node_id: 1,
+                name: "n1",
+                version: "1",
+            },
+            Tasks::threaded(),
+        );
         let tracer = Tracer::start(&options, node, Arc::new(SystemClock), &tasks);
         let request = start(&tracer, None).expect("sampled");
         let keep_tracing = async {

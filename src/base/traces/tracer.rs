@@ -89,7 +89,13 @@ impl Tracer {
         let burst_seconds = if caller.is_some() { CALLER_SECONDS } else { ROOT_SECONDS };
         let context = caller.unwrap_or_else(|| {
             let trace_id = RandomIdGenerator::default().new_trace_id();
-            SpanContext::new(trace_id, SpanId::INVALID, TraceFlags::NOT_SAMPLED, false, TraceState::NONE)
+            SpanContext::new(
+                trace_id,
+                SpanId::INVALID,
+                TraceFlags::NOT_SAMPLED,
+                false,
+                TraceState::NONE,
+            )
         });
         (is_sampled(shared.sampling, &context) && shared.admit(burst_seconds)).then(|| Parent::new(shared, context))
     }
@@ -159,7 +165,8 @@ impl Shared {
 
     fn take_token(&self, burst_seconds: f64) -> bool {
         let now = u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        self.bucket.try_take(now, Rate::new(self.spans_per_second, burst_seconds))
+        self.bucket
+            .try_take(now, Rate::new(self.spans_per_second, burst_seconds))
     }
 }
 
@@ -182,6 +189,12 @@ fn resource(options: &TraceOptions, node: NodeIdentity<'_>) -> Resource {
         KeyValue::new("bristlecone.node.id", i64::try_from(node.node_id).unwrap_or(i64::MAX)),
         KeyValue::new("bristlecone.node.name", node.name.to_owned()),
     ];
-    let given = options.resource.iter().map(|(key, value)| KeyValue::new(key.clone(), value.clone()));
-    Resource::builder_empty().with_attributes(own).with_attributes(given).build()
+    let given = options
+        .resource
+        .iter()
+        .map(|(key, value)| KeyValue::new(key.clone(), value.clone()));
+    Resource::builder_empty()
+        .with_attributes(own)
+        .with_attributes(given)
+        .build()
 }

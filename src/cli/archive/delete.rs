@@ -53,9 +53,15 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         bail!("the archive has no such run of workflow {:?}", args.workflow_id);
     }
     if args.all_runs && !args.dry_run {
-        let (id, name, runs) = (&args.workflow_id, &args.namespace, runs_text(run_ids.len() as u64, false, &run_ids));
+        let (id, name, runs) = (
+            &args.workflow_id,
+            &args.namespace,
+            runs_text(run_ids.len() as u64, false, &run_ids),
+        );
         args.confirmation
-            .ask(format!("This deletes workflow {id:?} from the archive of namespace {name}: {runs}."))
+            .ask(format!(
+                "This deletes workflow {id:?} from the archive of namespace {name}: {runs}."
+            ))
             .await?;
     }
     if !args.dry_run {

@@ -27,10 +27,22 @@ pub(crate) struct Args {
     #[command(flatten)]
     source: Source,
     /// The namespace's name or id.
-    #[arg(long, short, env = "TEMPORAL_NAMESPACE", default_value = "default", value_name = "NAME")]
+    #[arg(
+        long,
+        short,
+        env = "TEMPORAL_NAMESPACE",
+        default_value = "default",
+        value_name = "NAME"
+    )]
     namespace: String,
     /// Export this workflow: all of its runs with --dir, and otherwise the one that closed last.
-    #[arg(long, short, value_name = "ID", required_unless_present = "query", conflicts_with = "query")]
+    #[arg(
+        long,
+        short,
+        value_name = "ID",
+        required_unless_present = "query",
+        conflicts_with = "query"
+    )]
     workflow_id: Option<String>,
     /// Export only this run of the workflow.
     #[arg(long, short, value_name = "ID", requires = "workflow_id", conflicts_with = "query")]
@@ -72,9 +84,19 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     };
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let style = ProgressStyle::with_template("{bar:40} {pos}/{len} histories found so far")?;
-    let mut exporter = Exporter { archive, dir, bar: ProgressBar::new(0).with_style(style), exported: 0, failed: 0 };
+    let mut exporter = Exporter {
+        archive,
+        dir,
+        bar: ProgressBar::new(0).with_style(style),
+        exported: 0,
+        failed: 0,
+    };
     match &args.query {
-        Some(query) => namespace.search(query, async |runs| exporter.export(runs).await).await?,
+        Some(query) => {
+            namespace
+                .search(query, async |runs| exporter.export(runs).await)
+                .await?
+        }
         None => exporter.export(runs).await?,
     }
     exporter.bar.finish_and_clear();
@@ -105,7 +127,9 @@ impl Exporter<'_> {
                 }
                 Err(error) if matches!(error.downcast_ref(), Some(archive::Error::Store(_))) => return Err(error),
                 Err(error) => {
-                    let Run { workflow_id, run_id, .. } = &run;
+                    let Run {
+                        workflow_id, run_id, ..
+                    } = &run;
                     self.bar
                         .suspend(|| output::error(format_args!("workflow {workflow_id:?}, run {run_id}: {error:#}")));
                     self.failed += 1;
@@ -124,7 +148,10 @@ async fn latest_history_json(archive: &Archive, run: &Run) -> anyhow::Result<Str
 }
 
 async fn history_json(archive: &Archive, run: &Run) -> anyhow::Result<String> {
-    let history = archive.open_history(run).await?.context("its history is not in the archive at --from")?;
+    let history = archive
+        .open_history(run)
+        .await?
+        .context("its history is not in the archive at --from")?;
     // Concatenated histories are one history with all their events.
     let mut encoded = Vec::new();
     for index in 0..history.blocks() {
@@ -133,22 +160,42 @@ async fn history_json(archive: &Archive, run: &Run) -> anyhow::Result<String> {
         }
     }
     let convert = move || -> anyhow::Result<String> {
-        Ok(serde_json::to_string_pretty(&proto_json::from_encoded::<History>(encoded.into())?)?)
+        Ok(serde_json::to_string_pretty(&proto_json::from_encoded::<History>(
+            encoded.into(),
+        )?)?)
     };
-    tokio::task::spawn_blocking(convert).await?.context("cannot convert the history to JSON")
+    tokio::task::spawn_blocking(convert)
+        .await?
+        .context("cannot convert the history to JSON")
 }
 
 /// Returns a name that is safe in any file system and shell. The run id, which is a UUID, makes it unique.
 fn file_name(run: &Run) -> String {
-    let safe = |(at, c): (usize, char)| if c.is_ascii_alphanumeric() || (c == '-' && at > 0) { c } else { '_' };
-    let workflow: String = run.workflow_id.chars().take(NAME_CHARS_MAX).enumerate().map(safe).collect();
+    let safe = |(at, c): (usize, char)| {
+        if c.is_ascii_alphanumeric() || (c == '-' && at > 0) {
+            c
+        } else {
+            '_'
+        }
+    };
+    let workflow: String = run
+        .workflow_id
+        .chars()
+        .take(NAME_CHARS_MAX)
+        .enumerate()
+        .map(safe)
+        .collect();
     format!("{workflow}_{}.json", run.run_id)
 }
 
 /// Writes a file atomically. Only its owner can read it, because histories hold payloads.
 fn write_whole(path: &Path, json: &str) -> std::io::Result<()> {
     let partial = path.with_extension(format!("{}.partial", std::process::id()));
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&partial)?;
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&partial)?;
     let written = writeln!(file, "{json}").and_then(|()| fs::rename(&partial, path));
     written.inspect_err(|_| drop(fs::remove_file(&partial)))
 }

@@ -31,10 +31,22 @@ pub(crate) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     // Parse them here, so that a URI with a secret does not reach the audit log.
-    let (from_uri, to_uri) = (args.from.parse::<BlobUri>()?.to_string(), args.to.parse::<BlobUri>()?.to_string());
-    let request = RelocateArchiveRequest { from_uri, to_uri, allow_empty: args.allow_empty };
+    let (from_uri, to_uri) = (
+        args.from.parse::<BlobUri>()?.to_string(),
+        args.to.parse::<BlobUri>()?.to_string(),
+    );
+    let request = RelocateArchiveRequest {
+        from_uri,
+        to_uri,
+        allow_empty: args.allow_empty,
+    };
     let mut admin = args.target.connect(TIMEOUT).await?;
-    let namespaces = admin.relocate_archive(request).await.map_err(rpc_error)?.into_inner().namespaces;
+    let namespaces = admin
+        .relocate_archive(request)
+        .await
+        .map_err(rpc_error)?
+        .into_inner()
+        .namespaces;
     match args.target.output {
         Output::Json => {
             let to_json = |it: &NamespaceArchive| {

@@ -60,7 +60,12 @@ impl Source {
         let records = self.visibility_from.as_deref().map(open).transpose()?;
         let records = records.filter(|records| records.uri() != histories.uri());
         let keys = self.key_file.as_deref().map(Keys::load).transpose()?;
-        Ok(Location { histories, records, keys, tasks: Tasks::threaded() })
+        Ok(Location {
+            histories,
+            records,
+            keys,
+            tasks: Tasks::threaded(),
+        })
     }
 }
 
@@ -83,7 +88,11 @@ impl Location {
                         Archive::new(store.clone(), self.tasks.clone(), id).with_keys(self.keys.clone())
                     };
                     let (histories, records) = (open(&self.histories), self.records.as_ref().map(open));
-                    namespaces.push(Namespace { name: open(store).describe().await?.name, histories, records });
+                    namespaces.push(Namespace {
+                        name: open(store).describe().await?.name,
+                        histories,
+                        records,
+                    });
                 }
             }
         }
@@ -92,14 +101,20 @@ impl Location {
 
     /// Returns the namespace with this id or name.
     pub async fn namespace(&self, wanted: &str) -> anyhow::Result<Namespace> {
-        let (mut found, others): (Vec<_>, Vec<_>) =
-            self.namespaces().await?.into_iter().partition(|known| known.id() == wanted || known.name == wanted);
+        let (mut found, others): (Vec<_>, Vec<_>) = self
+            .namespaces()
+            .await?
+            .into_iter()
+            .partition(|known| known.id() == wanted || known.name == wanted);
         if found.iter().any(|known| known.id() == wanted) {
             found.retain(|known| known.id() == wanted);
         }
         let list = |all: &[Namespace]| all.iter().map(Namespace::label).collect::<Vec<_>>().join(", ");
         if found.len() > 1 {
-            bail!("several archived namespaces have this name: {}; pass an id to --namespace", list(&found));
+            bail!(
+                "several archived namespaces have this name: {}; pass an id to --namespace",
+                list(&found)
+            );
         }
         match found.pop() {
             Some(namespace) => Ok(namespace),
@@ -129,7 +144,14 @@ impl Namespace {
         let mut after = None;
         loop {
             let until = Instant::now() + SEARCH_TIME;
-            let page = records.search(Search { filter: filter.clone(), after, rows_max: SEARCH_ROWS, until }).await?;
+            let page = records
+                .search(Search {
+                    filter: filter.clone(),
+                    after,
+                    rows_max: SEARCH_ROWS,
+                    until,
+                })
+                .await?;
             take(page.hits.iter().filter_map(|hit| run_of(&hit.record)).collect()).await?;
             after = page.next;
             if after.is_none() {

@@ -21,7 +21,9 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let request = ArchiveStatusRequest { namespace: args.namespace.unwrap_or_default() };
+    let request = ArchiveStatusRequest {
+        namespace: args.namespace.unwrap_or_default(),
+    };
     let mut admin = args.target.connect(REQUEST_TIMEOUT).await?;
     let status = admin.archive_status(request).await.map_err(rpc_error)?.into_inner();
     let healthy = status.missing_shards.is_empty() && status.namespaces.iter().all(|it| it.errors.is_empty());
@@ -40,7 +42,10 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 }
 
 fn to_json(namespace: &NamespaceArchive) -> Value {
-    let errors = namespace.errors.iter().map(|(node_id, error)| json!({ "node_id": node_id, "error": error }));
+    let errors = namespace
+        .errors
+        .iter()
+        .map(|(node_id, error)| json!({ "node_id": node_id, "error": error }));
     json!({
         "namespace": namespace.namespace,
         "namespace_id": namespace.namespace_id,
@@ -61,7 +66,11 @@ fn print_table(status: &ArchiveStatusResponse) {
             state_name(namespace.history_state()).to_owned(),
             state_name(namespace.visibility_state()).to_owned(),
             namespace.backlog.to_string(),
-            if namespace.backlog == 0 { "-".to_owned() } else { format!("{oldest:?}") },
+            if namespace.backlog == 0 {
+                "-".to_owned()
+            } else {
+                format!("{oldest:?}")
+            },
             uris(namespace),
         ]);
     }
@@ -73,11 +82,16 @@ fn print_table(status: &ArchiveStatusResponse) {
     print_line(format_args!("default URI: {}", status.default_uri));
     for namespace in &status.namespaces {
         for (node_id, error) in &namespace.errors {
-            print_line(format_args!("error: namespace {} on node {node_id}: {error}", namespace.namespace));
+            print_line(format_args!(
+                "error: namespace {} on node {node_id}: {error}",
+                namespace.namespace
+            ));
         }
     }
     for group_id in &status.missing_shards {
-        print_line(format_args!("warning: the backlog of shard {group_id} is unknown or incomplete; run this again"));
+        print_line(format_args!(
+            "warning: the backlog of shard {group_id} is unknown or incomplete; run this again"
+        ));
     }
 }
 

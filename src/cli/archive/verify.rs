@@ -57,7 +57,11 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let mut reports = Vec::new();
     for namespace in namespaces {
         bar.set_message(namespace.name.clone());
-        let mut report = Report { name: namespace.name.clone(), id: namespace.id().to_owned(), ..Report::default() };
+        let mut report = Report {
+            name: namespace.name.clone(),
+            id: namespace.id().to_owned(),
+            ..Report::default()
+        };
         verify(&namespace.histories, None, &mut report, &bar).await?;
         if let Some(records) = &namespace.records {
             verify(records, Some(&namespace.histories), &mut report, &bar).await?;
@@ -128,14 +132,40 @@ impl Report {
 }
 
 fn print_table(reports: &[Report]) {
-    let mut rows = table(&["NAMESPACE", "ID", "HISTORIES", "EVENTS", "RECORDS", "CORRUPT", "MISSING"]);
+    let mut rows = table(&[
+        "NAMESPACE",
+        "ID",
+        "HISTORIES",
+        "EVENTS",
+        "RECORDS",
+        "CORRUPT",
+        "MISSING",
+    ]);
     for report in reports {
-        let counts = [report.histories, report.events, report.records, report.corrupt, report.missing];
+        let counts = [
+            report.histories,
+            report.events,
+            report.records,
+            report.corrupt,
+            report.missing,
+        ];
         let names = [report.name.clone(), report.id.clone()];
-        rows.add_row(names.into_iter().chain(counts.map(|count| count.to_string())).collect::<Vec<_>>());
+        rows.add_row(
+            names
+                .into_iter()
+                .chain(counts.map(|count| count.to_string()))
+                .collect::<Vec<_>>(),
+        );
     }
     print_line(&rows);
-    for Report { name, unchecked, ignored, problems, .. } in reports {
+    for Report {
+        name,
+        unchecked,
+        ignored,
+        problems,
+        ..
+    } in reports
+    {
         problems.iter().for_each(print_line);
         if *unchecked > 0 {
             print_line(format_args!(
@@ -144,7 +174,9 @@ fn print_table(reports: &[Report]) {
             ));
         }
         if *ignored > 0 {
-            print_line(format_args!("{name}: ignored {ignored} objects that are not part of the archive"));
+            print_line(format_args!(
+                "{name}: ignored {ignored} objects that are not part of the archive"
+            ));
         }
     }
 }

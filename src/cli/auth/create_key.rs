@@ -50,7 +50,9 @@ pub(super) async fn run(args: Args) -> anyhow::Result<()> {
         Output::Json => print_json(&to_json(&key, Some(&text))),
         Output::Table => {
             let (id, expires) = (&key.id, time(key.expires).unwrap_or_default());
-            output::note(format_args!("created key {id}, which expires at {expires}; it cannot be shown again"));
+            output::note(format_args!(
+                "created key {id}, which expires at {expires}; it cannot be shown again"
+            ));
             print_line(text);
         }
     }

@@ -25,28 +25,47 @@ pub(crate) struct SetArgs {
     target: Target,
 }
 
-pub(super) async fn set(SetArgs { endpoint, caller, any, none: _, target }: SetArgs) -> anyhow::Result<()> {
-    let request = SetEndpointCallersRequest { endpoint, any, namespaces: caller };
+pub(super) async fn set(
+    SetArgs {
+        endpoint,
+        caller,
+        any,
+        none: _,
+        target,
+    }: SetArgs,
+) -> anyhow::Result<()> {
+    let request = SetEndpointCallersRequest {
+        endpoint,
+        any,
+        namespaces: caller,
+    };
     call_with_retries(&target, async |admin| admin.set_endpoint_callers(request.clone()).await).await?;
     print(&[request], target.output);
     Ok(())
 }
 
 pub(super) async fn list(target: Target) -> anyhow::Result<()> {
-    let listed =
-        call_with_retries(&target, async |admin| admin.list_endpoint_callers(ListEndpointCallersRequest {}).await);
+    let listed = call_with_retries(&target, async |admin| {
+        admin.list_endpoint_callers(ListEndpointCallersRequest {}).await
+    });
     print(&listed.await?.endpoints, target.output);
     Ok(())
 }
 
 fn print(endpoints: &[SetEndpointCallersRequest], output: Output) {
     if output == Output::Json {
-        let shown =
-            endpoints.iter().map(|it| json!({ "endpoint": it.endpoint, "any": it.any, "callers": it.namespaces }));
+        let shown = endpoints
+            .iter()
+            .map(|it| json!({ "endpoint": it.endpoint, "any": it.any, "callers": it.namespaces }));
         return print_json(&shown.collect::<Value>());
     }
     let mut rows = table(&["ENDPOINT", "CALLERS"]);
-    for SetEndpointCallersRequest { endpoint, any, namespaces } in endpoints {
+    for SetEndpointCallersRequest {
+        endpoint,
+        any,
+        namespaces,
+    } in endpoints
+    {
         let callers = match (any, namespaces.is_empty()) {
             (true, _) => "(any)".to_owned(),
             (false, true) => "(none)".to_owned(),

@@ -20,16 +20,40 @@ pub(crate) struct RevokeArgs {
 }
 
 pub(super) async fn list(target: Target) -> anyhow::Result<()> {
-    let keys = call_with_retries(&target, async |admin| admin.list_api_keys(ListApiKeysRequest {}).await).await?.keys;
+    let keys = call_with_retries(&target, async |admin| admin.list_api_keys(ListApiKeysRequest {}).await)
+        .await?
+        .keys;
     if target.output == Output::Json {
         print_json(&keys.iter().map(|key| to_json(key, None)).collect::<Value>());
         return Ok(());
     }
-    let mut rows = table(&["ID", "NAME", "STATE", "ROLE", "NAMESPACES", "EXPIRES", "LAST USED", "CREATED BY"]);
+    let mut rows = table(&[
+        "ID",
+        "NAME",
+        "STATE",
+        "ROLE",
+        "NAMESPACES",
+        "EXPIRES",
+        "LAST USED",
+        "CREATED BY",
+    ]);
     for key in keys {
-        let namespaces = if key.cluster_wide { "(cluster)".to_string() } else { key.namespaces.join(",") };
+        let namespaces = if key.cluster_wide {
+            "(cluster)".to_string()
+        } else {
+            key.namespaces.join(",")
+        };
         let [expires, last_used] = [key.expires, key.last_used].map(|at| time(at).unwrap_or_default());
-        let cells = [key.id, key.name, key.state, key.role, namespaces, expires, last_used, key.created_by];
+        let cells = [
+            key.id,
+            key.name,
+            key.state,
+            key.role,
+            namespaces,
+            expires,
+            last_used,
+            key.created_by,
+        ];
         rows.add_row(cells.map(|cell| if cell.is_empty() { "-".to_string() } else { cell }));
     }
     print_line(&rows);
@@ -39,7 +63,10 @@ pub(super) async fn list(target: Target) -> anyhow::Result<()> {
 pub(super) async fn revoke(RevokeArgs { key, target }: RevokeArgs) -> anyhow::Result<()> {
     let id = api_key::id_of(&key).unwrap_or(&key);
     // Checked here too, so that part of a key cannot reach the audit log.
-    ensure!(api_key::is_id(id), "expected a whole key, or a key id as shown by `bristlecone auth key list`");
+    ensure!(
+        api_key::is_id(id),
+        "expected a whole key, or a key id as shown by `bristlecone auth key list`"
+    );
     let request = RevokeApiKeyRequest { id: id.to_string() };
     let response = call_with_retries(&target, async |admin| admin.revoke_api_key(request.clone()).await).await?;
     let key = response.key.context("the response has no key")?;

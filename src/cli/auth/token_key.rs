@@ -23,7 +23,12 @@ pub(crate) struct Args {
 pub(super) async fn run(Args { keep, target }: Args) -> anyhow::Result<()> {
     let keep_seconds = keep.as_secs() + u64::from(keep.subsec_nanos() > 0);
     let request = with_deadline(RotateTokenKeyRequest { keep_seconds }, TIMEOUT);
-    target.connect(TIMEOUT).await?.rotate_token_key(request).await.map_err(rpc_error)?;
+    target
+        .connect(TIMEOUT)
+        .await?
+        .rotate_token_key(request)
+        .await
+        .map_err(rpc_error)?;
     match target.output {
         Output::Json => print_json(&serde_json::json!({ "keep_seconds": keep_seconds })),
         Output::Table => print_line("the token key was replaced; users of the console must sign in again"),

@@ -33,18 +33,34 @@ struct TemporaryDir(PathBuf);
 impl Download {
     /// Opens a point, and creates an empty store in a new subdirectory of `parent`.
     pub async fn open(repository: Repository, point: &PointRef, parent: &Path) -> anyhow::Result<Self> {
-        let plan = repository.open_point(point).await.map_err(|error| with_remedy(error.into()))?;
+        let plan = repository
+            .open_point(point)
+            .await
+            .map_err(|error| with_remedy(error.into()))?;
         let dir = parent.join(format!("bristlecone-recover-{:032x}", SystemEntropy.next()));
         let created = DirBuilder::new().mode(0o700).create(&dir);
         created.with_context(|| format!("cannot create {}; choose another --temp-dir", dir.display()))?;
         let dir = TemporaryDir(dir);
-        Ok(Self { plan, repository, store: open_store(&dir.0.join("state"))?, dir })
+        Ok(Self {
+            plan,
+            repository,
+            store: open_store(&dir.0.join("state"))?,
+            dir,
+        })
     }
 
     /// Loads a group's rows into the store, and returns the store.
     pub async fn load(&self, group: &GroupPlan, progress: Progress) -> anyhow::Result<Arc<dyn StateStore>> {
-        let Self { repository, store, dir, .. } = self;
-        let loader = Loader { repository, store, tasks: &Tasks::threaded(), staging: &dir.0, progress };
+        let Self {
+            repository, store, dir, ..
+        } = self;
+        let loader = Loader {
+            repository,
+            store,
+            tasks: &Tasks::threaded(),
+            staging: &dir.0,
+            progress,
+        };
         let loaded = loader.load_group(group).await.map_err(with_remedy);
         loaded.with_context(|| format!("cannot download group {} into --temp-dir", group.group_id()))?;
         Ok(Arc::clone(store))

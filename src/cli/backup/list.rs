@@ -27,10 +27,21 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     for repository in &repositories {
         let summary = repository.summary().await?;
         is_faulty |= summary.bases.iter().any(|base| base.incomplete_points > 0);
-        let points: Vec<&PointRef> = summary.points.iter().filter(|point| args.all || point.ends_run).collect();
-        let newest = if summary.points.is_empty() { None } else { Some(point_or_newest(repository, None).await?) };
+        let points: Vec<&PointRef> = summary
+            .points
+            .iter()
+            .filter(|point| args.all || point.ends_run)
+            .collect();
+        let newest = if summary.points.is_empty() {
+            None
+        } else {
+            Some(point_or_newest(repository, None).await?)
+        };
         // The summary leaves out incomplete points.
-        let newest = newest.as_ref().filter(|point| summary.points.contains(point)).or(summary.points.last());
+        let newest = newest
+            .as_ref()
+            .filter(|point| summary.points.contains(point))
+            .or(summary.points.last());
         let id = repository.cluster_id();
         let cluster = description(repository, newest).await;
         match args.output {
@@ -96,14 +107,31 @@ fn print_cluster(
     print_line(format_args!("Cluster {id}: {total}, of which the log is {log}"));
     print_line(format_args!("Identity: {}", describe_origin(cluster)));
     match newest {
-        Some(point) => print_line(format_args!("Newest restore point: {} ({})", point.id, format_time(point.time))),
+        Some(point) => print_line(format_args!(
+            "Newest restore point: {} ({})",
+            point.id,
+            format_time(point.time)
+        )),
         None => print_line("No restore point."),
     }
-    let point = |it: &&PointRef| [it.id.clone(), format_time(it.time), it.kind().to_owned(), it.base_id.clone()];
+    let point = |it: &&PointRef| {
+        [
+            it.id.clone(),
+            format_time(it.time),
+            it.kind().to_owned(),
+            it.base_id.clone(),
+        ]
+    };
     print_table(["POINT", "TIME", "KIND", "BASE"], points.iter().map(point));
     let range = |it: &TimeRange| [format_time(it.from), format_time(it.until), it.points.to_string()];
-    print_table(["CONTINUOUS FROM", "UNTIL", "POINTS"], summary.ranges().iter().map(range));
-    print_table(["BASE", "SIZE", "KEY", "POINTS", "STATE"], summary.bases.iter().map(base_row));
+    print_table(
+        ["CONTINUOUS FROM", "UNTIL", "POINTS"],
+        summary.ranges().iter().map(range),
+    );
+    print_table(
+        ["BASE", "SIZE", "KEY", "POINTS", "STATE"],
+        summary.bases.iter().map(base_row),
+    );
     print_line("");
     for base in &summary.bases {
         if let Some(problem) = &base.problem {
@@ -118,7 +146,13 @@ fn base_row(base: &BaseSummary) -> [String; 5] {
         0 => base.points.to_string(),
         incomplete => format!("{}/{}", base.points - incomplete, base.points),
     };
-    [base.id.clone(), HumanBytes(base.bytes).to_string(), key, points, state(base).to_owned()]
+    [
+        base.id.clone(),
+        HumanBytes(base.bytes).to_string(),
+        key,
+        points,
+        state(base).to_owned(),
+    ]
 }
 
 /// Prints a blank line and a table, unless it has no rows.

@@ -33,19 +33,29 @@ pub(crate) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let repository = args.source.open().await?;
-    let options =
-        PruneOptions { now: SystemClock.wall(), keep: args.keep, dry_run: args.dry_run, limits: ReadLimits::default() };
+    let options = PruneOptions {
+        now: SystemClock.wall(),
+        keep: args.keep,
+        dry_run: args.dry_run,
+        limits: ReadLimits::default(),
+    };
     if !args.dry_run
         && let Some(planned) = preview(&repository, options, &args.confirmation).await?
     {
-        args.confirmation.ask(format!("This affects all namespaces. {planned}")).await?;
+        args.confirmation
+            .ask(format!("This affects all namespaces. {planned}"))
+            .await?;
     }
     let pruned = prune(&repository, options).await?;
     match args.output {
         Output::Json => print_json(&to_json(&pruned, args.dry_run)),
         Output::Table => print_line(to_text(&pruned, args.dry_run)),
     }
-    Ok(if pruned.log_kept_because.is_some() { Outcome::Unhealthy } else { Outcome::Done })
+    Ok(if pruned.log_kept_because.is_some() {
+        Outcome::Unhealthy
+    } else {
+        Outcome::Done
+    })
 }
 
 /// Describes what a prune would delete, if anything.
@@ -60,7 +70,14 @@ async fn preview(
         let (count, sample) = (points.count, points.lines().join("\n"));
         return Ok((count > 0).then(|| format!("Deleting up to {count} restore points:\n{sample}")));
     }
-    let planned = prune(repository, PruneOptions { dry_run: true, ..options }).await?;
+    let planned = prune(
+        repository,
+        PruneOptions {
+            dry_run: true,
+            ..options
+        },
+    )
+    .await?;
     Ok((planned.objects > 0).then(|| to_text(&planned, true)))
 }
 
@@ -90,16 +107,30 @@ fn to_json(pruned: &Pruned, dry_run: bool) -> Value {
 }
 
 fn to_text(pruned: &Pruned, dry_run: bool) -> String {
-    let Pruned { points, bases, objects, bytes, .. } = pruned;
+    let Pruned {
+        points,
+        bases,
+        objects,
+        bytes,
+        ..
+    } = pruned;
     let (verb, size) = (if dry_run { "Would delete" } else { "Deleted" }, HumanBytes(*bytes));
     let count = points.count;
-    let mut lines = vec![format!("{verb} {count} restore points and {bases} bases: {objects} objects, {size}.")];
+    let mut lines = vec![format!(
+        "{verb} {count} restore points and {bases} bases: {objects} objects, {size}."
+    )];
     lines.extend(points.lines());
     if let Some(point) = &pruned.oldest_kept {
-        lines.push(format!("The oldest remaining point is {}, from {}.", point.id, format_time(point.time)));
+        lines.push(format!(
+            "The oldest remaining point is {}, from {}.",
+            point.id,
+            format_time(point.time)
+        ));
     }
     if let Some(reason) = &pruned.log_kept_because {
-        lines.push(format!("The whole log is kept, because a remaining point is unreadable: {reason}"));
+        lines.push(format!(
+            "The whole log is kept, because a remaining point is unreadable: {reason}"
+        ));
     }
     lines.join("\n")
 }

@@ -69,19 +69,32 @@ pub(crate) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let (vfs, tasks): (Arc<dyn Vfs>, _) = (Arc::new(RealVfs), Tasks::threaded());
-    let target = Target { vfs: &vfs, dir: &args.data_dir, tasks: &tasks };
+    let target = Target {
+        vfs: &vfs,
+        dir: &args.data_dir,
+        tasks: &tasks,
+    };
     // This comes before any request, so that a node can restart while the object store is unreachable.
     if let Some(contents) = args.already_there(target).await? {
         match args.output {
             Output::Json => print_json(&json!({ "restored": false, "contents": contents })),
-            Output::Table => print_line(format_args!("nothing to do: {} holds {contents}", args.data_dir.display())),
+            Output::Table => print_line(format_args!(
+                "nothing to do: {} holds {contents}",
+                args.data_dir.display()
+            )),
         }
         return Ok(Outcome::Done);
     }
     target.require_vacant()?;
     let repository = args.source.open().await?;
     let point = args.find_point(&repository).await?;
-    repository.with_lease(&point, Box::pin(restore_point(&args, target, &repository, &point)), Result::is_err).await?
+    repository
+        .with_lease(
+            &point,
+            Box::pin(restore_point(&args, target, &repository, &point)),
+            Result::is_err,
+        )
+        .await?
 }
 
 async fn restore_point(
@@ -100,7 +113,9 @@ async fn restore_point(
             args.data_dir.display()
         ));
     }
-    let (bar, progress) = byte_progress(Some(options.groups(&plan).into_iter().map(GroupPlan::stored_bytes).sum()))?;
+    let (bar, progress) = byte_progress(Some(
+        options.groups(&plan).into_iter().map(GroupPlan::stored_bytes).sum(),
+    ))?;
     let outcome = restore::restore(target, open_store, repository, &plan, options, progress).await;
     bar.finish_and_clear();
     let summary = outcome.with_context(|| format!("cannot restore point {}", plan.name.id))?;
@@ -115,13 +130,22 @@ async fn restore_point(
 impl Args {
     fn options(&self) -> Options {
         let replication_factor = self.replication_factor.unwrap_or(REPLICATION_FACTOR_DEFAULT).into();
-        let share = self.member.map(|(member, members)| Share { member, members, replication_factor });
-        Options { share, is_clone: self.clone }
+        let share = self.member.map(|(member, members)| Share {
+            member,
+            members,
+            replication_factor,
+        });
+        Options {
+            share,
+            is_clone: self.clone,
+        }
     }
 
     /// With `--if-empty`, describes the contents of the directory. Fails if they contradict the flags.
     async fn already_there(&self, target: Target<'_>) -> anyhow::Result<Option<String>> {
-        let Some(occupant) = target.occupant()?.filter(|_| self.if_empty) else { return Ok(None) };
+        let Some(occupant) = target.occupant()?.filter(|_| self.if_empty) else {
+            return Ok(None);
+        };
         let mismatch = match &occupant {
             Occupant::Node(node) => self.mismatch_of_node(node),
             Occupant::Restore(data) => self.mismatch_of_data(data).await?,
@@ -165,7 +189,13 @@ impl Args {
 
     fn mismatch_of_origin(&self, origin: &Restore) -> Option<&'static str> {
         let flags = [
-            ("--cluster-id", self.source.cluster_id.as_ref().is_some_and(|id| *id != origin.source_cluster_id)),
+            (
+                "--cluster-id",
+                self.source
+                    .cluster_id
+                    .as_ref()
+                    .is_some_and(|id| *id != origin.source_cluster_id),
+            ),
             ("--point", self.point.as_ref().is_some_and(|id| *id != origin.point_id)),
             ("--clone", self.clone != origin.is_clone),
         ];
@@ -192,12 +222,16 @@ impl Args {
 
     /// Returns how long before `--at` the point was taken.
     fn gap(&self, point: &PointRef) -> Option<Duration> {
-        u64::try_from(self.at?.saturating_sub(point.time)).ok().map(Duration::from_nanos)
+        u64::try_from(self.at?.saturating_sub(point.time))
+            .ok()
+            .map(Duration::from_nanos)
     }
 
     /// Returns the gap between the point and `--at`, if it is unusually long and may have had writes.
     async fn uncovered_time(&self, repository: &Repository, point: &PointRef) -> anyhow::Result<Option<Duration>> {
-        let Some(gap) = self.gap(point).filter(|gap| *gap > POINT_INTERVAL) else { return Ok(None) };
+        let Some(gap) = self.gap(point).filter(|gap| *gap > POINT_INTERVAL) else {
+            return Ok(None);
+        };
         Ok((!repository.was_idle_after(point).await?).then_some(gap))
     }
 
@@ -217,17 +251,31 @@ impl Args {
 
     fn report(&self, plan: &RestorePlan, summary: Summary, warnings: &[String]) -> String {
         let (point, dir) = (&plan.name, self.data_dir.display());
-        let gap = self.gap(point).map(|gap| format!(" ({} before --at)", format_gap(gap))).unwrap_or_default();
+        let gap = self
+            .gap(point)
+            .map(|gap| format!(" ({} before --at)", format_gap(gap)))
+            .unwrap_or_default();
         let mut lines = vec![
-            format!("restored point {} of cluster {} into {dir}", point.id, plan.point.cluster_id),
+            format!(
+                "restored point {} of cluster {} into {dir}",
+                point.id, plan.point.cluster_id
+            ),
             format!("cluster: {}", describe_origin(plan.point.cluster.as_ref())),
             format!("time: {}{gap}", format_time(point.time)),
-            format!("shards: {} of {}", self.options().groups(plan).len() - 1, plan.groups.len() - 1),
+            format!(
+                "shards: {} of {}",
+                self.options().groups(plan).len() - 1,
+                plan.groups.len() - 1
+            ),
             format!("namespaces: {}", summary.namespaces),
         ];
         lines.extend(warnings.iter().map(|warning| format!("warning: {warning}")));
         let start = match self.options().share {
-            Some(Share { members, replication_factor, .. }) => format!(
+            Some(Share {
+                members,
+                replication_factor,
+                ..
+            }) => format!(
                 "Restore the other first members with --point {}, and start each of them:\n     bristlecone start \
                  --data-dir {dir} --bootstrap-expect {members} --replication-factor {replication_factor} \
                  --join ADDRESSES",
@@ -244,7 +292,11 @@ impl Args {
             true => "Make sure that the clone's workers cannot affect real systems",
             false => "Make sure that the old cluster is permanently stopped, restart all workers",
         };
-        let takeover = if self.clone { String::new() } else { format!(" --take-over {}", plan.point.cluster_id) };
+        let takeover = if self.clone {
+            String::new()
+        } else {
+            format!(" --take-over {}", plan.point.cluster_id)
+        };
         lines.push(format!(
             "\nNext:\n  1. {start}\n  2. {precaution}, and end the hold:\n     bristlecone cluster resume{takeover}"
         ));
@@ -274,24 +326,39 @@ fn warnings(plan: &RestorePlan, summary: Summary, uncovered: Option<Duration>) -
 
 /// Opens a store for loading a backup.
 pub(crate) fn open_store(dir: &Path) -> anyhow::Result<Arc<dyn StateStore>> {
-    let store = RocksStore::open(dir, RocksOptions { memtable_bytes: MEMTABLE_BYTES, ..RocksOptions::small() });
-    Ok(Arc::new(store.with_context(|| format!("cannot open {}", dir.display()))?))
+    let store = RocksStore::open(
+        dir,
+        RocksOptions {
+            memtable_bytes: MEMTABLE_BYTES,
+            ..RocksOptions::small()
+        },
+    );
+    Ok(Arc::new(
+        store.with_context(|| format!("cannot open {}", dir.display()))?,
+    ))
 }
 
 /// Formats a duration to the millisecond, such as `2h 5m 3s 20ms`.
 fn format_gap(gap: Duration) -> String {
-    format!("{:#}", SignedDuration::from_millis(i64::try_from(gap.as_millis()).unwrap_or(i64::MAX)))
+    format!(
+        "{:#}",
+        SignedDuration::from_millis(i64::try_from(gap.as_millis()).unwrap_or(i64::MAX))
+    )
 }
 
 /// Parses a time with a zone offset.
 pub(crate) fn parse_time(text: &str) -> Result<UnixNanos, String> {
-    let time = text.parse::<Timestamp>().ok().and_then(|time| UnixNanos::try_from(time.as_nanosecond()).ok());
+    let time = text
+        .parse::<Timestamp>()
+        .ok()
+        .and_then(|time| UnixNanos::try_from(time.as_nanosecond()).ok());
     time.ok_or_else(|| "expected a time with a zone offset, such as 2026-03-14T09:26:00Z".to_string())
 }
 
 fn parse_member(text: &str) -> Result<(usize, usize), String> {
-    let numbers =
-        text.split_once('/').and_then(|(member, members)| Some((member.parse().ok()?, members.parse().ok()?)));
+    let numbers = text
+        .split_once('/')
+        .and_then(|(member, members)| Some((member.parse().ok()?, members.parse().ok()?)));
     let valid = numbers.filter(|(member, members)| (1..=*members).contains(member));
     valid.ok_or_else(|| "expected I/N with I from 1 to N, such as 2/3".to_string())
 }

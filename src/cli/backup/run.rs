@@ -39,10 +39,16 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let request =
-        RunBackupRequest { destination: args.to.map(|uri| uri.to_string()).unwrap_or_default(), full: args.full };
+    let request = RunBackupRequest {
+        destination: args.to.map(|uri| uri.to_string()).unwrap_or_default(),
+        full: args.full,
+    };
     let mut admin = args.target.connect(CHECK_TIMEOUT).await?;
-    let response = admin.run_backup(with_deadline(request, CHECK_TIMEOUT)).await.map_err(rpc_error)?.into_inner();
+    let response = admin
+        .run_backup(with_deadline(request, CHECK_TIMEOUT))
+        .await
+        .map_err(rpc_error)?
+        .into_inner();
     print_notes(&response.notes);
     if args.detach {
         match args.target.output {
@@ -73,10 +79,15 @@ async fn follow(target: &Target, run: u64, bar: &ProgressBar) -> anyhow::Result<
     loop {
         let problem = match status::fetch(target).await {
             Ok(status) if status.finished_run >= run => {
-                return status.last_run.context("the cluster did not report the backup's restore point");
+                return status
+                    .last_run
+                    .context("the cluster did not report the backup's restore point");
             }
             Ok(status) => {
-                ensure!(status.cancelled_run < run, "the backup was cancelled, because its destination was changed");
+                ensure!(
+                    status.cancelled_run < run,
+                    "the backup was cancelled, because its destination was changed"
+                );
                 show_progress(bar, &status);
                 // A failure, such as one of pruning, does not matter while the backup advances.
                 let has_advanced = std::mem::replace(&mut stored_bytes, status.stored_bytes) != status.stored_bytes;
@@ -96,10 +107,18 @@ async fn follow(target: &Target, run: u64, bar: &ProgressBar) -> anyhow::Result<
 fn show_progress(bar: &ProgressBar, status: &StatusView) {
     if let Some(upload) = &status.upload {
         bar.set_position(upload.percent);
-        bar.set_message(format!("base: {} rows, {}", HumanCount(upload.rows), HumanBytes(upload.row_bytes)));
+        bar.set_message(format!(
+            "base: {} rows, {}",
+            HumanCount(upload.rows),
+            HumanBytes(upload.row_bytes)
+        ));
     } else {
         let left = status.unshipped_bytes;
-        bar.set_position((100 * status.stored_bytes).checked_div(status.stored_bytes + left).unwrap_or(0));
+        bar.set_position(
+            (100 * status.stored_bytes)
+                .checked_div(status.stored_bytes + left)
+                .unwrap_or(0),
+        );
         bar.set_message(format!("log: {} left", HumanBytes(left)));
     }
 }

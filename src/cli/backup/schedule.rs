@@ -57,14 +57,24 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         force: args.force,
         forget: args.forget.map(|uri| uri.to_string()).unwrap_or_default(),
     };
-    let status = if request == (ScheduleBackupRequest { force: args.force, ..ScheduleBackupRequest::default() }) {
+    let status = if request
+        == (ScheduleBackupRequest {
+            force: args.force,
+            ..ScheduleBackupRequest::default()
+        }) {
         status::fetch(&args.target).await?
     } else {
         let mut admin = args.target.connect(CHECK_TIMEOUT).await?;
-        let response =
-            admin.schedule_backup(with_deadline(request, CHECK_TIMEOUT)).await.map_err(rpc_error)?.into_inner();
+        let response = admin
+            .schedule_backup(with_deadline(request, CHECK_TIMEOUT))
+            .await
+            .map_err(rpc_error)?
+            .into_inner();
         print_notes(&response.notes);
-        StatusView::new(BackupStatusResponse { state: response.state, ..BackupStatusResponse::default() })
+        StatusView::new(BackupStatusResponse {
+            state: response.state,
+            ..BackupStatusResponse::default()
+        })
     };
     match args.target.output {
         Output::Json => print_json(&json!(status.settings)),

@@ -43,7 +43,10 @@ impl Retry {
     /// Opens a store whose requests retry during an outage, and report each retry on standard error.
     pub(crate) fn open(&self, uri: &BlobUri) -> Result<Store, objects::Error> {
         let retry = OutageRetry::new(self.retry_for, |error, left| {
-            output::note(format_args!("the object store is unavailable; retrying for {} s: {error}", left.as_secs()));
+            output::note(format_args!(
+                "the object store is unavailable; retrying for {} s: {error}",
+                left.as_secs()
+            ));
         });
         Ok(Stores::system().open(uri)?.with_outage_retry(retry))
     }
@@ -54,10 +57,16 @@ impl Source {
     pub(crate) async fn open(&self) -> anyhow::Result<Repository> {
         match self.open_all().await?.as_slice() {
             [only] => Ok(only.clone()),
-            [] => bail!("there are no backups in {}; pass the URI that was given to `backup run --to`", self.from),
+            [] => bail!(
+                "there are no backups in {}; pass the URI that was given to `backup run --to`",
+                self.from
+            ),
             several => {
                 let choices = describe_choices(several).await?;
-                bail!("{} has backups of several clusters; choose one with --cluster-id:{choices}", self.from)
+                bail!(
+                    "{} has backups of several clusters; choose one with --cluster-id:{choices}",
+                    self.from
+                )
             }
         }
     }
@@ -75,7 +84,10 @@ impl Source {
         match &self.cluster_id {
             None => Ok(ids),
             Some(id) if ids.contains(id) => Ok(vec![id.clone()]),
-            Some(id) => bail!("{} has no backups of cluster {id}; `bristlecone backup list` shows the ids", self.from),
+            Some(id) => bail!(
+                "{} has no backups of cluster {id}; `bristlecone backup list` shows the ids",
+                self.from
+            ),
         }
     }
 }
@@ -83,7 +95,10 @@ impl Source {
 /// Creates a bar that counts bytes, and the callback that advances it. It is drawn only on a terminal.
 pub(crate) fn byte_progress(total: Option<u64>) -> anyhow::Result<(ProgressBar, Progress)> {
     let (bar, template) = match total {
-        Some(total) => (ProgressBar::new(total), "{bar:40} {bytes}/{total_bytes}, {bytes_per_sec}, {eta} left {msg}"),
+        Some(total) => (
+            ProgressBar::new(total),
+            "{bar:40} {bytes}/{total_bytes}, {bytes_per_sec}, {eta} left {msg}",
+        ),
         None => (ProgressBar::no_length(), "{spinner} {bytes} {msg}"),
     };
     let bar = bar.with_style(ProgressStyle::with_template(template)?);
@@ -98,7 +113,13 @@ pub(super) async fn description(repository: &Repository, point: Option<&PointRef
 
 /// Formats a cluster's name and origin.
 pub(super) fn describe_origin(cluster: Option<&ClusterDescription>) -> String {
-    let Some(ClusterDescription { name, source_cluster_id: source, source_point_id: point, is_clone }) = cluster else {
+    let Some(ClusterDescription {
+        name,
+        source_cluster_id: source,
+        source_point_id: point,
+        is_clone,
+    }) = cluster
+    else {
         return "name and origin unknown".to_string();
     };
     match is_clone {
@@ -126,8 +147,16 @@ async fn describe_choices(repositories: &[Repository]) -> Result<String, Error> 
             Err(error) => return Err(error),
         };
         let cluster = description(repository, newest.as_ref()).await;
-        let (origin, is_clone) = (describe_origin(cluster.as_ref()), cluster.is_some_and(|cluster| cluster.is_clone));
-        choices.push((!is_clone, newest.map(|point| point.time), repository.cluster_id(), origin));
+        let (origin, is_clone) = (
+            describe_origin(cluster.as_ref()),
+            cluster.is_some_and(|cluster| cluster.is_clone),
+        );
+        choices.push((
+            !is_clone,
+            newest.map(|point| point.time),
+            repository.cluster_id(),
+            origin,
+        ));
     }
     choices.sort_unstable();
     let lines = choices.into_iter().rev().map(|(_, newest, id, origin)| match newest {

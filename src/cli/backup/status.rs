@@ -123,12 +123,22 @@ pub(super) async fn run(target: &Target) -> anyhow::Result<Outcome> {
         Output::Table => print_line(status.describe()),
     }
     let is_protected = status.settings.destination.is_some() && status.warnings.is_empty();
-    Ok(if is_protected { Outcome::Done } else { Outcome::Unhealthy })
+    Ok(if is_protected {
+        Outcome::Done
+    } else {
+        Outcome::Unhealthy
+    })
 }
 
 pub(super) async fn fetch(target: &Target) -> anyhow::Result<StatusView> {
     let mut admin = target.connect(REQUEST_TIMEOUT).await?;
-    Ok(StatusView::new(admin.backup_status(BackupStatusRequest {}).await.map_err(rpc_error)?.into_inner()))
+    Ok(StatusView::new(
+        admin
+            .backup_status(BackupStatusRequest {})
+            .await
+            .map_err(rpc_error)?
+            .into_inner(),
+    ))
 }
 
 #[derive(Debug, Serialize)]
@@ -139,23 +149,42 @@ struct ReadBackView {
 
 impl ReadBackView {
     fn new(pass: Pass) -> Option<Self> {
-        pass.read.last().map(|read| Self { intact_groups: read.intact_groups.len(), groups: read.groups })
+        pass.read.last().map(|read| Self {
+            intact_groups: read.intact_groups.len(),
+            groups: read.groups,
+        })
     }
 }
 
 impl StatusView {
     pub fn new(response: BackupStatusResponse) -> Self {
-        let BackupStatusResponse { state, nodes, warnings, now } = response;
+        let BackupStatusResponse {
+            state,
+            nodes,
+            warnings,
+            now,
+        } = response;
         let state = state.unwrap_or_default();
         let periods = restorable(&state, &nodes);
         let full_every_seconds = full_interval(&state).map(|nanos| nanos / SECOND);
         let verify_every_seconds = state.target.as_ref().map(|_| verify_interval(&state) / SECOND);
         let progress = state.progress.unwrap_or_default();
-        let coordinator = nodes.iter().find_map(|(node, report)| Some((*node, report.coordinator.as_ref()?)));
+        let coordinator = nodes
+            .iter()
+            .find_map(|(node, report)| Some((*node, report.coordinator.as_ref()?)));
         let current_as_of = periods.last().map(|(_, until)| *until);
-        let period = |(from, until)| PeriodView { from: format_time(from), until: format_time(until) };
+        let period = |(from, until)| PeriodView {
+            from: format_time(from),
+            until: format_time(until),
+        };
         let failures = coordinator.iter().flat_map(|(_, report)| &report.failures);
-        let former_with = |id: &str| state.former_targets.iter().find(|it| it.key_id == id).map(|it| it.uri.clone());
+        let former_with = |id: &str| {
+            state
+                .former_targets
+                .iter()
+                .find(|it| it.key_id == id)
+                .map(|it| it.uri.clone())
+        };
         let old_keys = progress.retired_keys.iter().map(|key| OldKeyView {
             id: key.id.clone(),
             needed: is_key_needed(&progress, key) || former_with(&key.id).is_some(),
@@ -165,20 +194,35 @@ impl StatusView {
         Self {
             old_keys: old_keys.collect(),
             settings: SettingsView {
-                key_id: state.target.as_ref().map(|target| target.key_id.clone()).filter(|id| !id.is_empty()),
+                key_id: state
+                    .target
+                    .as_ref()
+                    .map(|target| target.key_id.clone())
+                    .filter(|id| !id.is_empty()),
                 destination: state.target.map(|target| target.uri),
-                every_seconds: state.schedule.and_then(|schedule| schedule.every).map(|every| every.seconds),
+                every_seconds: state
+                    .schedule
+                    .and_then(|schedule| schedule.every)
+                    .map(|every| every.seconds),
                 continuous: state.schedule.is_some_and(|schedule| schedule.continuous),
-                keep_seconds: state.schedule.and_then(|schedule| schedule.keep).map(|keep| keep.seconds),
+                keep_seconds: state
+                    .schedule
+                    .and_then(|schedule| schedule.keep)
+                    .map(|keep| keep.seconds),
                 full_every_seconds,
                 verify_every_seconds,
                 former_destinations: state.former_targets.into_iter().map(|target| target.uri).collect(),
             },
             coordinator: coordinator.map(|(node, _)| node),
             current_as_of: current_as_of.map(format_time),
-            age_seconds: now.zip(current_as_of).map(|(now, then)| (now.seconds - then / SECOND).max(0)),
+            age_seconds: now
+                .zip(current_as_of)
+                .map(|(now, then)| (now.seconds - then / SECOND).max(0)),
             restorable: periods.into_iter().map(period).collect(),
-            last_verified: progress.verification.and_then(|verification| verification.finished).map(time),
+            last_verified: progress
+                .verification
+                .and_then(|verification| verification.finished)
+                .map(time),
             verifying: progress.verifying.and_then(ReadBackView::new),
             pruning: progress.pruning.and_then(ReadBackView::new),
             newest_point: progress.point.map(|point| point.id),
@@ -192,7 +236,9 @@ impl StatusView {
                 reason: gap.reason,
             }),
             last_pruned: progress.pruned.map(time),
-            failures: failures.map(|failure| format!("{}: {}", failure.step, failure.reason)).collect(),
+            failures: failures
+                .map(|failure| format!("{}: {}", failure.step, failure.reason))
+                .collect(),
             warnings,
             finished_run: progress.finished_run,
             cancelled_run: state.cancelled_run,
@@ -202,7 +248,11 @@ impl StatusView {
 
     /// Returns why the backup is not advancing at the moment, if it is not.
     pub fn problem(&self) -> Option<String> {
-        let no_coordinator = || self.coordinator.is_none().then(|| "no node coordinates the backup".to_string());
+        let no_coordinator = || {
+            self.coordinator
+                .is_none()
+                .then(|| "no node coordinates the backup".to_string())
+        };
         self.failures.first().cloned().or_else(no_coordinator)
     }
 
@@ -213,40 +263,86 @@ impl StatusView {
             lines.extend(warnings);
             return lines.join("\n");
         }
-        let periods: Vec<String> = self.restorable.iter().map(|it| format!("{} to {}", it.from, it.until)).collect();
-        let spacing = if self.settings.continuous { "" } else { ", at the time of each backup" };
+        let periods: Vec<String> = self
+            .restorable
+            .iter()
+            .map(|it| format!("{} to {}", it.from, it.until))
+            .collect();
+        let spacing = if self.settings.continuous {
+            ""
+        } else {
+            ", at the time of each backup"
+        };
         lines.push(match self.age_seconds {
-            Some(age) => format!("Restorable:  {} ({age} s ago){spacing}", periods.join("\n             ")),
+            Some(age) => format!(
+                "Restorable:  {} ({age} s ago){spacing}",
+                periods.join("\n             ")
+            ),
             None => "Restorable:  nothing".to_string(),
         });
-        lines.push(format!("Last check:  {}", self.last_verified.as_deref().unwrap_or("none yet")));
+        lines.push(format!(
+            "Last check:  {}",
+            self.last_verified.as_deref().unwrap_or("none yet")
+        ));
         for (label, pass) in [("Verifying:  ", &self.verifying), ("Pruning:    ", &self.pruning)] {
-            lines.extend(pass.iter().map(|it| format!("{label} {} of {} groups read", it.intact_groups, it.groups)));
+            lines.extend(
+                pass.iter()
+                    .map(|it| format!("{label} {} of {} groups read", it.intact_groups, it.groups)),
+            );
         }
         if let Some(run) = &self.last_run {
             lines.push(format!("Last run:    {} ({})", run.id, run.describe_size()));
         }
-        if let Some(UploadView { percent, rows, row_bytes, .. }) = self.upload {
-            lines.push(format!("New base:    {percent}%, {} rows, {}", HumanCount(rows), HumanBytes(row_bytes)));
+        if let Some(UploadView {
+            percent,
+            rows,
+            row_bytes,
+            ..
+        }) = self.upload
+        {
+            lines.push(format!(
+                "New base:    {percent}%, {} rows, {}",
+                HumanCount(rows),
+                HumanBytes(row_bytes)
+            ));
         } else if self.run_pending {
             lines.push("Running:     storing the log".to_string());
         }
-        lines.push(format!("Kept log:    up to {} per node", HumanBytes(self.unshipped_bytes)));
-        if let Some(GapView { from: Some(from), until: Some(until), reason }) = &self.last_gap {
+        lines.push(format!(
+            "Kept log:    up to {} per node",
+            HumanBytes(self.unshipped_bytes)
+        ));
+        if let Some(GapView {
+            from: Some(from),
+            until: Some(until),
+            reason,
+        }) = &self.last_gap
+        {
             lines.push(format!("Last gap:    {from} to {until}, because {reason}"));
         }
-        lines.extend(self.old_keys.iter().map(|OldKeyView { id, needed, needed_for, needed_before }| {
-            if let Some(uri) = needed_for {
-                return format!("Old key:     {id} is needed for takeover records in {uri}");
-            }
-            match (needed, needed_before) {
-                (false, _) => {
-                    format!("Old key:     {id} can be removed: no restore point in this destination needs it")
+        lines.extend(self.old_keys.iter().map(
+            |OldKeyView {
+                 id,
+                 needed,
+                 needed_for,
+                 needed_before,
+             }| {
+                if let Some(uri) = needed_for {
+                    return format!("Old key:     {id} is needed for takeover records in {uri}");
                 }
-                (true, Some(time)) => format!("Old key:     {id} is needed until the points before {time} are pruned"),
-                (true, None) => format!("Old key:     {id} is needed by the newest point, until a new base is stored"),
-            }
-        }));
+                match (needed, needed_before) {
+                    (false, _) => {
+                        format!("Old key:     {id} can be removed: no restore point in this destination needs it")
+                    }
+                    (true, Some(time)) => {
+                        format!("Old key:     {id} is needed until the points before {time} are pruned")
+                    }
+                    (true, None) => {
+                        format!("Old key:     {id} is needed by the newest point, until a new base is stored")
+                    }
+                }
+            },
+        ));
         lines.extend(warnings);
         lines.join("\n")
     }
@@ -259,33 +355,68 @@ impl SettingsView {
         let Some(destination) = &self.destination else {
             return format!("Backups are off. `bristlecone backup schedule --to URI` turns them on.{former}");
         };
-        let encryption = self.key_id.as_ref().map_or("not encrypted".to_string(), |id| format!("key {id}"));
-        let schedule = self.every_seconds.map_or("none; backups run on request".to_string(), |every| {
-            let continuous = if self.continuous { "continuous, and " } else { "" };
-            let kept =
-                self.keep_seconds.map_or("until pruned manually".to_string(), |it| format!("for {}", period(it)));
-            let [full, verify] = [self.full_every_seconds, self.verify_every_seconds].map(|it| period(it.unwrap_or(0)));
-            format!("{continuous}every {}; full every {full}; verified every {verify}; kept {kept}", period(every))
-        });
+        let encryption = self
+            .key_id
+            .as_ref()
+            .map_or("not encrypted".to_string(), |id| format!("key {id}"));
+        let schedule = self
+            .every_seconds
+            .map_or("none; backups run on request".to_string(), |every| {
+                let continuous = if self.continuous { "continuous, and " } else { "" };
+                let kept = self
+                    .keep_seconds
+                    .map_or("until pruned manually".to_string(), |it| format!("for {}", period(it)));
+                let [full, verify] =
+                    [self.full_every_seconds, self.verify_every_seconds].map(|it| period(it.unwrap_or(0)));
+                format!(
+                    "{continuous}every {}; full every {full}; verified every {verify}; kept {kept}",
+                    period(every)
+                )
+            });
         format!("Destination: {destination} ({encryption})\nSchedule:    {schedule}{former}")
     }
 }
 
 impl PointView {
     fn new(point: PointSummary) -> Self {
-        let PointSummary { id, time: at, base_id, has_new_base, stored_bytes } = point;
-        Self { id, time: at.map(time).unwrap_or_default(), base: base_id, full: has_new_base, stored_bytes }
+        let PointSummary {
+            id,
+            time: at,
+            base_id,
+            has_new_base,
+            stored_bytes,
+        } = point;
+        Self {
+            id,
+            time: at.map(time).unwrap_or_default(),
+            base: base_id,
+            full: has_new_base,
+            stored_bytes,
+        }
     }
 
     pub fn describe_size(&self) -> String {
-        format!("{}, {}", if self.full { "full" } else { "incremental" }, HumanBytes(self.stored_bytes))
+        format!(
+            "{}, {}",
+            if self.full { "full" } else { "incremental" },
+            HumanBytes(self.stored_bytes)
+        )
     }
 }
 
 impl UploadView {
     fn new(upload: BaseProgress) -> Self {
-        let (done, all) = upload.groups.values().map(slots_done).fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
-        Self { base: upload.id, percent: 100 * done / all.max(1), rows: upload.rows, row_bytes: upload.row_bytes }
+        let (done, all) = upload
+            .groups
+            .values()
+            .map(slots_done)
+            .fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
+        Self {
+            base: upload.id,
+            percent: 100 * done / all.max(1),
+            rows: upload.rows,
+            row_bytes: upload.row_bytes,
+        }
     }
 }
 
@@ -294,7 +425,11 @@ fn slots_done(group: &GroupProgress) -> (u64, u64) {
     let extent = group.start.and_then(|start| start.extent).unwrap_or_default();
     let all = extent.end_slot.saturating_sub(extent.first_slot);
     let next = slot_of_key(&group.next_key).map_or(0, u32::from);
-    let done = if group.is_complete { all } else { next.saturating_sub(extent.first_slot).min(all) };
+    let done = if group.is_complete {
+        all
+    } else {
+        next.saturating_sub(extent.first_slot).min(all)
+    };
     (done.into(), all.into())
 }
 
@@ -305,6 +440,9 @@ fn time(at: Timestamp) -> String {
 /// Formats a duration in the largest unit that divides it evenly.
 fn period(seconds: i64) -> String {
     let units = [(86_400, "d"), (3_600, "h"), (60, "m")];
-    let (length, unit) = units.into_iter().find(|(length, _)| seconds % length == 0).unwrap_or((1, "s"));
+    let (length, unit) = units
+        .into_iter()
+        .find(|(length, _)| seconds % length == 0)
+        .unwrap_or((1, "s"));
     format!("{}{unit}", seconds / length)
 }

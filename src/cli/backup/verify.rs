@@ -30,12 +30,18 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let repository = args.source.open().await?;
     // This also rejects `--all` if there is no point, which must not pass as a successful check.
     let selected = point_or_newest(&repository, args.point.as_deref()).await?;
-    let points = if args.all { repository.all_points().await? } else { vec![selected.clone()] };
+    let points = if args.all {
+        repository.all_points().await?
+    } else {
+        vec![selected.clone()]
+    };
     let (bar, progress) = byte_progress(Some(0))?;
     let lengthened = bar.clone();
     let verify = repository.verify(&points, Arc::new(move |bytes| lengthened.inc_length(bytes)), progress);
     let has_failed = |verified: &Result<Verified, Error>| verified.as_ref().is_ok_and(|it| it.fault_count > 0);
-    let verified = repository.with_lease(points.first().unwrap_or(&selected), verify, has_failed).await;
+    let verified = repository
+        .with_lease(points.first().unwrap_or(&selected), verify, has_failed)
+        .await;
     bar.finish_and_clear();
     let verified = verified??;
     match args.output {
@@ -67,17 +73,28 @@ fn print_text(points: &[PointRef], verified: &Verified) {
     if unlisted > 0 {
         print_line(format_args!("{unlisted} more faults are not shown."));
     }
-    let (bytes, rows, entries) = (HumanBytes(verified.bytes), HumanCount(verified.rows), HumanCount(verified.entries));
+    let (bytes, rows, entries) = (
+        HumanBytes(verified.bytes),
+        HumanCount(verified.rows),
+        HumanCount(verified.entries),
+    );
     print_line(format_args!("Checked {bytes}: {rows} rows and {entries} log entries."));
     print_line(match (points, verified.restorable.last()) {
         ([point], Some(_)) => format!("Point {} can be restored.", point.id),
         ([point], None) => format!("Point {} cannot be restored. Use --all to find one that can.", point.id),
         (_, None) => format!("None of the {} points can be restored.", points.len()),
         (_, Some(newest)) => {
-            format!("{} of {} points can be restored. The newest is {newest}.", verified.restorable.len(), points.len())
+            format!(
+                "{} of {} points can be restored. The newest is {newest}.",
+                verified.restorable.len(),
+                points.len()
+            )
         }
     });
-    if points.last().is_some_and(|last| !verified.restorable.contains(&last.id)) {
+    if points
+        .last()
+        .is_some_and(|last| !verified.restorable.contains(&last.id))
+    {
         print_line("`bristlecone backup run --full` stores a new backup that needs no older object.");
     }
 }

@@ -63,11 +63,16 @@ impl Client {
             retries: AtomicU64::new(0),
         };
         let client = Self { inner: Arc::new(inner) };
-        let request =
-            DescribeNamespaceRequest { namespace: namespace.to_string(), ..DescribeNamespaceRequest::default() };
-        let described =
-            client.call(&request, |mut service, request| async move { service.describe_namespace(request).await });
-        described.await.with_context(|| format!("namespace {namespace} at {}", targets.join(", ")))?;
+        let request = DescribeNamespaceRequest {
+            namespace: namespace.to_string(),
+            ..DescribeNamespaceRequest::default()
+        };
+        let described = client.call(&request, |mut service, request| async move {
+            service.describe_namespace(request).await
+        });
+        described
+            .await
+            .with_context(|| format!("namespace {namespace} at {}", targets.join(", ")))?;
         Ok(client)
     }
 
@@ -79,7 +84,10 @@ impl Client {
     pub fn service(&self) -> Service {
         let next = self.inner.next.fetch_add(1, Ordering::Relaxed);
         let services = &self.inner.services;
-        services.get(next % services.len().max(1)).cloned().expect("there is at least one target")
+        services
+            .get(next % services.len().max(1))
+            .cloned()
+            .expect("there is at least one target")
     }
 
     /// Returns a connection to the first node's operator service.

@@ -94,7 +94,10 @@ impl Args {
         Ok(Config {
             targets: connection.addresses,
             connector: connection.connector,
-            namespace: self.namespace.or(connection.namespace).unwrap_or_else(|| "default".to_string()),
+            namespace: self
+                .namespace
+                .or(connection.namespace)
+                .unwrap_or_else(|| "default".to_string()),
             scenario: self.scenario,
             count: self.count,
             warmup: self.warmup,
@@ -123,5 +126,9 @@ pub(crate) fn run(args: Args) -> anyhow::Result<Outcome> {
         Output::Table => print_line(&report),
         Output::Json => print_line(serde_json::to_string_pretty(&report)?),
     }
-    Ok(if report.is_correct() { Outcome::Done } else { Outcome::Unhealthy })
+    Ok(if report.is_correct() {
+        Outcome::Done
+    } else {
+        Outcome::Unhealthy
+    })
 }

@@ -70,7 +70,9 @@ pub async fn make_current(client: &Client, plan: &Plan) -> anyhow::Result<()> {
     let set = client.call(&request, |mut service, request| async move {
         service.set_worker_deployment_current_version(request).await
     });
-    set.await.map(drop).context("failed to make the workers' deployment version current")
+    set.await
+        .map(drop)
+        .context("failed to make the workers' deployment version current")
 }
 
 /// Polls the workflow and the activity queue once, which registers them.
@@ -90,19 +92,29 @@ async fn poll(client: &Client, plan: &Plan) -> Result<(), tonic::Status> {
     workflow.set_timeout(POLL_TIMEOUT);
     activity.set_timeout(POLL_TIMEOUT);
     let (mut first, mut second) = (client.service(), client.service());
-    tokio::try_join!(first.poll_workflow_task_queue(workflow), second.poll_activity_task_queue(activity)).map(drop)
+    tokio::try_join!(
+        first.poll_workflow_task_queue(workflow),
+        second.poll_activity_task_queue(activity)
+    )
+    .map(drop)
 }
 
 /// Waits until the version has both task queues.
 async fn registered(client: &Client, plan: &Plan) {
-    let version = WorkerDeploymentVersion { deployment_name: DEPLOYMENT.into(), build_id: plan.run.clone() };
+    let version = WorkerDeploymentVersion {
+        deployment_name: DEPLOYMENT.into(),
+        build_id: plan.run.clone(),
+    };
     let request = DescribeWorkerDeploymentVersionRequest {
         namespace: client.namespace(),
         deployment_version: Some(version),
         ..DescribeWorkerDeploymentVersionRequest::default()
     };
     loop {
-        let described = client.service().describe_worker_deployment_version(request.clone()).await;
+        let described = client
+            .service()
+            .describe_worker_deployment_version(request.clone())
+            .await;
         if described.is_ok_and(|described| described.get_ref().version_task_queues.len() >= 2) {
             return;
         }

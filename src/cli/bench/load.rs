@@ -120,7 +120,11 @@ pub async fn visit_all(
     let count = plan.workflows();
     let one = move |number: u64, _: Instant| {
         let (client, plan, outcomes) = (client.clone(), Arc::clone(&plan), Arc::clone(&outcomes));
-        async move { spread::complete(&client, &plan, number).await.map(|()| outcomes.completed(number)) }
+        async move {
+            spread::complete(&client, &plan, number)
+                .await
+                .map(|()| outcomes.completed(number))
+        }
     };
     drive(count, config.pollers, None, one).await
 }
@@ -217,24 +221,32 @@ async fn start(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<Stri
         priority: priority(plan.priority(number)),
         ..StartWorkflowExecutionRequest::default()
     };
-    let started =
-        client.call(&request, |mut service, request| async move { service.start_workflow_execution(request).await });
-    Ok(started.await.with_context(|| format!("starting {}", plan.workflow_id(number)))?.run_id)
+    let started = client.call(&request, |mut service, request| async move {
+        service.start_workflow_execution(request).await
+    });
+    Ok(started
+        .await
+        .with_context(|| format!("starting {}", plan.workflow_id(number)))?
+        .run_id)
 }
 
 async fn signal(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<()> {
     let workflow_id = plan.workflow_id(plan.receiver(number));
     let request = SignalWorkflowExecutionRequest {
         namespace: client.namespace(),
-        workflow_execution: Some(WorkflowExecution { workflow_id, run_id: String::new() }),
+        workflow_execution: Some(WorkflowExecution {
+            workflow_id,
+            run_id: String::new(),
+        }),
         signal_name: "bench".into(),
         input: Some(plan.payload(format!("{}-signal-{number}", plan.run))),
         identity: IDENTITY.into(),
         request_id: format!("{}-signal-{number}", plan.run),
         ..SignalWorkflowExecutionRequest::default()
     };
-    let signalled =
-        client.call(&request, |mut service, request| async move { service.signal_workflow_execution(request).await });
+    let signalled = client.call(&request, |mut service, request| async move {
+        service.signal_workflow_execution(request).await
+    });
     signalled.await.with_context(|| format!("signal {number}"))?;
     Ok(())
 }
@@ -245,18 +257,31 @@ async fn update(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<()>
     let input = plan.payload(&update_id);
     let request = UpdateWorkflowExecutionRequest {
         namespace: client.namespace(),
-        workflow_execution: Some(WorkflowExecution { workflow_id, run_id: String::new() }),
-        wait_policy: Some(WaitPolicy { lifecycle_stage: UpdateWorkflowExecutionLifecycleStage::Completed.into() }),
+        workflow_execution: Some(WorkflowExecution {
+            workflow_id,
+            run_id: String::new(),
+        }),
+        wait_policy: Some(WaitPolicy {
+            lifecycle_stage: UpdateWorkflowExecutionLifecycleStage::Completed.into(),
+        }),
         request: Some(update::Request {
-            meta: Some(Meta { update_id, identity: IDENTITY.into() }),
-            input: Some(update::Input { name: "bench".into(), args: Some(input.clone()), header: None }),
+            meta: Some(Meta {
+                update_id,
+                identity: IDENTITY.into(),
+            }),
+            input: Some(update::Input {
+                name: "bench".into(),
+                args: Some(input.clone()),
+                header: None,
+            }),
             ..update::Request::default()
         }),
         ..UpdateWorkflowExecutionRequest::default()
     };
     let outcome = loop {
-        let updated = client
-            .call(&request, |mut service, request| async move { service.update_workflow_execution(request).await });
+        let updated = client.call(&request, |mut service, request| async move {
+            service.update_workflow_execution(request).await
+        });
         // A response without an outcome means that the client should retry.
         if let Some(outcome) = updated.await.with_context(|| format!("update {number}"))?.outcome {
             break outcome;
@@ -270,7 +295,10 @@ async fn update(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<()>
 
 fn priority(key: u64) -> Option<Priority> {
     let priority_key = i32::try_from(key).unwrap_or(i32::MAX);
-    (key > 0).then(|| Priority { priority_key, ..Priority::default() })
+    (key > 0).then(|| Priority {
+        priority_key,
+        ..Priority::default()
+    })
 }
 
 /// The result of verifying workflow outcomes with the server.
@@ -292,19 +320,34 @@ pub async fn check(client: &Client, plan: &Arc<Plan>, outcomes: &Arc<Outcomes>, 
     let numbers: Vec<u64> = if all <= max {
         (0..all).collect()
     } else {
-        let (all, max) = (usize::try_from(all).unwrap_or(usize::MAX), usize::try_from(max).unwrap_or(usize::MAX));
-        sample(&mut rand::rng(), all, max).into_iter().map(|number| number as u64).collect()
+        let (all, max) = (
+            usize::try_from(all).unwrap_or(usize::MAX),
+            usize::try_from(max).unwrap_or(usize::MAX),
+        );
+        sample(&mut rand::rng(), all, max)
+            .into_iter()
+            .map(|number| number as u64)
+            .collect()
     };
-    let mut checked = Checked { workflows: numbers.len() as u64, ..Checked::default() };
+    let mut checked = Checked {
+        workflows: numbers.len() as u64,
+        ..Checked::default()
+    };
     let numbers = Arc::new(parking_lot::Mutex::new(numbers.into_iter()));
     let mut checkers = JoinSet::new();
     for _ in 0..CHECKERS {
-        let (client, plan, outcomes, numbers) =
-            (client.clone(), Arc::clone(plan), Arc::clone(outcomes), Arc::clone(&numbers));
+        let (client, plan, outcomes, numbers) = (
+            client.clone(),
+            Arc::clone(plan),
+            Arc::clone(outcomes),
+            Arc::clone(&numbers),
+        );
         checkers.spawn(async move {
             let mut wrong = Vec::new();
             loop {
-                let Some(number) = numbers.lock().next() else { return wrong };
+                let Some(number) = numbers.lock().next() else {
+                    return wrong;
+                };
                 if let Err(error) = outcome(&client, &plan, &outcomes, number).await {
                     wrong.push(format!("{}: {error:#}", plan.workflow_id(number)));
                 }
@@ -324,15 +367,23 @@ pub async fn check(client: &Client, plan: &Arc<Plan>, outcomes: &Arc<Outcomes>, 
 /// Checks that a run completed with the expected result or, if the scenario leaves runs open, that it exists.
 async fn outcome(client: &Client, plan: &Plan, outcomes: &Outcomes, number: u64) -> anyhow::Result<()> {
     let closes = !plan.scenario.leaves_open();
-    let filter = if closes { HistoryEventFilterType::CloseEvent } else { HistoryEventFilterType::AllEvent };
+    let filter = if closes {
+        HistoryEventFilterType::CloseEvent
+    } else {
+        HistoryEventFilterType::AllEvent
+    };
     let request = GetWorkflowExecutionHistoryRequest {
         namespace: spread::namespace(client, plan, number),
-        execution: Some(WorkflowExecution { workflow_id: plan.workflow_id(number), run_id: outcomes.run_id(number) }),
+        execution: Some(WorkflowExecution {
+            workflow_id: plan.workflow_id(number),
+            run_id: outcomes.run_id(number),
+        }),
         history_event_filter_type: filter.into(),
         ..GetWorkflowExecutionHistoryRequest::default()
     };
-    let history = client
-        .call(&request, |mut service, request| async move { service.get_workflow_execution_history(request).await });
+    let history = client.call(&request, |mut service, request| async move {
+        service.get_workflow_execution_history(request).await
+    });
     let history = match history.await {
         Ok(response) => response.history.unwrap_or_default(),
         Err(status) if status.code() == Code::NotFound => return Err(anyhow!("lost: {}", status.message())),
@@ -346,7 +397,10 @@ async fn outcome(client: &Client, plan: &Plan, outcomes: &Outcomes, number: u64)
             Ok(())
         }
         Some(_) if !closes => Ok(()),
-        Some(_) => Err(anyhow!("unexpected last event: {}", last.map_or("", |event| event.event_type().as_str_name()))),
+        Some(_) => Err(anyhow!(
+            "unexpected last event: {}",
+            last.map_or("", |event| event.event_type().as_str_name())
+        )),
         None => Err(anyhow!("unexpected last event: no event")),
     }
 }
@@ -354,10 +408,14 @@ async fn outcome(client: &Client, plan: &Plan, outcomes: &Outcomes, number: u64)
 async fn transitions(client: &Client, plan: &Plan) -> Option<u64> {
     let request = DescribeWorkflowExecutionRequest {
         namespace: spread::namespace(client, plan, 0),
-        execution: Some(WorkflowExecution { workflow_id: plan.workflow_id(0), run_id: String::new() }),
+        execution: Some(WorkflowExecution {
+            workflow_id: plan.workflow_id(0),
+            run_id: String::new(),
+        }),
     };
-    let described =
-        client.call(&request, |mut service, request| async move { service.describe_workflow_execution(request).await });
+    let described = client.call(&request, |mut service, request| async move {
+        service.describe_workflow_execution(request).await
+    });
     let count = described.await.ok()?.workflow_execution_info?.state_transition_count;
     u64::try_from(count).ok()
 }

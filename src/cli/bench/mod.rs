@@ -100,12 +100,20 @@ pub async fn run(config: Config) -> anyhow::Result<Report> {
         "count, concurrency, pollers and priorities must be at least 1"
     );
     ensure!(config.rate.is_none_or(|rate| rate > 0.0), "rate must be greater than 0");
-    ensure!(config.versioning.is_none() || !config.scenario.is_spread(), "this scenario has no versioned workers");
+    ensure!(
+        config.versioning.is_none() || !config.scenario.is_spread(),
+        "this scenario has no versioned workers"
+    );
     let config = Arc::new(config);
     let client = Client::connect(&config.connector, &config.targets, &config.namespace).await?;
     let servers = Servers::new(&config.server_pids, &config.server_dirs)?;
     if config.warmup > 0 && !config.scenario.leaves_open() && config.scenario != Scenario::Schedules {
-        let warm = Config { count: config.warmup, rate: None, quiet: true, ..(*config).clone() };
+        let warm = Config {
+            count: config.warmup,
+            rate: None,
+            quiet: true,
+            ..(*config).clone()
+        };
         let mut pass = Pass::new(Arc::new(warm), client.clone());
         pass.run(&Servers::default()).await.context("while warming up")?;
         pass.finish().await;
@@ -145,7 +153,14 @@ impl Pass {
     fn new(config: Arc<Config>, client: Client) -> Self {
         let plan = Arc::new(Plan::new(&config));
         let outcomes = Arc::new(Outcomes::new(plan.workflows()));
-        Self { config, client, plan, outcomes, workers: None, endpoint: None }
+        Self {
+            config,
+            client,
+            plan,
+            outcomes,
+            workers: None,
+            endpoint: None,
+        }
     }
 
     fn start_workers(&mut self) {
@@ -171,7 +186,10 @@ impl Pass {
         }
         if scenario == Scenario::Schedules {
             let wait = self.plan.until_first_due();
-            ensure!(!wait.is_zero(), "the first schedule was due before all were created; increase --lead");
+            ensure!(
+                !wait.is_zero(),
+                "the first schedule was due before all were created; increase --lead"
+            );
             tokio::time::sleep(wait).await;
         }
         let progress = report::progress(&self.config, &self.plan, &self.outcomes);
@@ -183,12 +201,16 @@ impl Pass {
         } else if scenario != Scenario::Schedules {
             self.start_all().await?;
         }
-        let mut measured = Measured { elapsed: started_at.elapsed(), ..Measured::default() };
+        let mut measured = Measured {
+            elapsed: started_at.elapsed(),
+            ..Measured::default()
+        };
         if scenario.is_backlog() {
             let filled = Instant::now();
             if scenario == Scenario::Priorities {
                 let numbers = 0..self.plan.workflows();
-                self.outcomes.expect_in_order(numbers.map(|number| self.plan.priority(number)));
+                self.outcomes
+                    .expect_in_order(numbers.map(|number| self.plan.priority(number)));
             }
             if scenario.is_spread() {
                 load::visit_all(&self.config, &self.client, &self.plan, &self.outcomes).await?;

@@ -19,12 +19,27 @@ use super::worker::POLL_TIMEOUT;
 /// # Errors
 /// The server rejects the endpoint, for example because the caller is not a cluster admin.
 pub async fn create_endpoint(client: &Client, plan: &Plan) -> Result<DeleteNexusEndpointRequest, Status> {
-    let worker = endpoint_target::Worker { namespace: client.namespace(), task_queue: plan.queue.clone() };
-    let target = EndpointTarget { variant: Some(endpoint_target::Variant::Worker(worker)) };
-    let spec = EndpointSpec { name: plan.queue.clone(), target: Some(target), description: None };
-    let created = client.operator().create_nexus_endpoint(CreateNexusEndpointRequest { spec: Some(spec) }).await?;
+    let worker = endpoint_target::Worker {
+        namespace: client.namespace(),
+        task_queue: plan.queue.clone(),
+    };
+    let target = EndpointTarget {
+        variant: Some(endpoint_target::Variant::Worker(worker)),
+    };
+    let spec = EndpointSpec {
+        name: plan.queue.clone(),
+        target: Some(target),
+        description: None,
+    };
+    let created = client
+        .operator()
+        .create_nexus_endpoint(CreateNexusEndpointRequest { spec: Some(spec) })
+        .await?;
     let endpoint = created.into_inner().endpoint.unwrap_or_default();
-    Ok(DeleteNexusEndpointRequest { id: endpoint.id, version: endpoint.version })
+    Ok(DeleteNexusEndpointRequest {
+        id: endpoint.id,
+        version: endpoint.version,
+    })
 }
 
 /// Polls for one Nexus task and responds to it.
@@ -43,7 +58,10 @@ pub async fn handle_task(client: &Client, plan: &Plan, identity: &str) -> Result
     let Some(request::Variant::StartOperation(start)) = task.request.and_then(|request| request.variant) else {
         return Ok(());
     };
-    let echo = Variant::SyncSuccess(Sync { payload: start.payload, links: Vec::new() });
+    let echo = Variant::SyncSuccess(Sync {
+        payload: start.payload,
+        links: Vec::new(),
+    });
     let variant = response::Variant::StartOperation(StartOperationResponse { variant: Some(echo) });
     let request = RespondNexusTaskCompletedRequest {
         namespace: client.namespace(),

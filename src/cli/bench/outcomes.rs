@@ -125,13 +125,21 @@ impl Outcomes {
     /// Records a successful signal, update or list call.
     pub fn called(&self, due: Instant) {
         self.called.fetch_add(1, Ordering::Relaxed);
-        self.inner.lock().latencies.call.saturating_record(micros(due.elapsed()));
+        self.inner
+            .lock()
+            .latencies
+            .call
+            .saturating_record(micros(due.elapsed()));
     }
 
     /// Records a successful count call.
     pub fn counted(&self, due: Instant) {
         self.called.fetch_add(1, Ordering::Relaxed);
-        self.inner.lock().latencies.count.saturating_record(micros(due.elapsed()));
+        self.inner
+            .lock()
+            .latencies
+            .count
+            .saturating_record(micros(due.elapsed()));
     }
 
     /// Records that a workflow started by a schedule reached a worker. `start_after` is how long after its due time the
@@ -158,7 +166,9 @@ impl Outcomes {
     /// higher priority are still undelivered.
     pub fn record_delivery(&self, priority: u64, concurrency: u64) {
         let mut inner = self.inner.lock();
-        let Some(waiting) = &mut inner.waiting_by_priority else { return };
+        let Some(waiting) = &mut inner.waiting_by_priority else {
+            return;
+        };
         if waiting.range(..priority).any(|(_, left)| *left > concurrency) {
             self.overtaken.fetch_add(1, Ordering::Relaxed);
         }
@@ -169,12 +179,21 @@ impl Outcomes {
 
     /// Records the schedule-to-start latency of a workflow task.
     pub fn task_arrived(&self, after: Duration) {
-        self.inner.lock().latencies.schedule_to_start.saturating_record(micros(after));
+        self.inner
+            .lock()
+            .latencies
+            .schedule_to_start
+            .saturating_record(micros(after));
     }
 
     /// Records that the server accepted a workflow's completion.
     pub fn completed(&self, number: u64) {
-        if self.inner.lock().at(number).is_some_and(|workflow| std::mem::replace(&mut workflow.acknowledged, true)) {
+        if self
+            .inner
+            .lock()
+            .at(number)
+            .is_some_and(|workflow| std::mem::replace(&mut workflow.acknowledged, true))
+        {
             self.duplicates.fetch_add(1, Ordering::Relaxed);
         }
         self.found_completed(number);
@@ -189,7 +208,10 @@ impl Outcomes {
             return;
         }
         let due = workflow.due.unwrap_or(now);
-        inner.latencies.completed.saturating_record(micros(now.saturating_sub(due)));
+        inner
+            .latencies
+            .completed
+            .saturating_record(micros(now.saturating_sub(due)));
         let waiting = inner.waiting.remove(&number);
         let all = inner.workflows.len() as u64;
         drop(inner);
@@ -212,7 +234,10 @@ impl Outcomes {
                 return Ok(());
             }
             if timeout(STALL_TIMEOUT, self.finished.notified()).await.is_err() && self.completed_count() == before {
-                bail!("{before} of {all} workflows have completed, and none in the last {} s", STALL_TIMEOUT.as_secs());
+                bail!(
+                    "{before} of {all} workflows have completed, and none in the last {} s",
+                    STALL_TIMEOUT.as_secs()
+                );
             }
         }
     }
@@ -243,7 +268,11 @@ impl Outcomes {
 
     /// Returns the workflow's run id, or an empty string if it has not started.
     pub fn run_id(&self, number: u64) -> String {
-        self.inner.lock().at(number).map(|workflow| workflow.run_id.clone()).unwrap_or_default()
+        self.inner
+            .lock()
+            .at(number)
+            .map(|workflow| workflow.run_id.clone())
+            .unwrap_or_default()
     }
 }
 
@@ -272,11 +301,21 @@ mod tests {
         outcomes.completed(0);
         done.await.expect("it completed");
         outcomes.completed(0);
-        assert_eq!((outcomes.completed_count(), outcomes.duplicates(), outcomes.run_id(0)), (1, 1, "run".into()));
+        assert_eq!(
+            (outcomes.completed_count(), outcomes.duplicates(), outcomes.run_id(0)),
+            (1, 1, "run".into())
+        );
         let latencies = outcomes.latencies();
         assert!((9_900..=10_100).contains(&latencies.start.max()));
         assert!((19_900..=20_100).contains(&latencies.completed.max()));
-        assert!(outcomes.wait_all().await.expect_err("one is missing").to_string().contains("1 of 2"));
+        assert!(
+            outcomes
+                .wait_all()
+                .await
+                .expect_err("one is missing")
+                .to_string()
+                .contains("1 of 2")
+        );
         outcomes.completed(1);
         outcomes.wait_all().await.expect("all");
     }

@@ -82,7 +82,10 @@ pub enum Scenario {
 impl Scenario {
     /// Returns whether workers run from the start.
     pub fn has_workers(self) -> bool {
-        !matches!(self, Self::StartOnly | Self::SignalOne | Self::SignalMany | Self::Search) && !self.is_backlog()
+        !matches!(
+            self,
+            Self::StartOnly | Self::SignalOne | Self::SignalMany | Self::Search
+        ) && !self.is_backlog()
     }
 
     /// Returns whether all workflows start before any worker runs.
@@ -127,7 +130,9 @@ impl Scenario {
 
     /// Returns the scenario's name on the command line.
     pub fn name(self) -> String {
-        self.to_possible_value().map(|value| value.get_name().to_string()).unwrap_or_default()
+        self.to_possible_value()
+            .map(|value| value.get_name().to_string())
+            .unwrap_or_default()
     }
 }
 
@@ -173,7 +178,10 @@ pub struct Decision {
 
 impl Plan {
     pub fn new(config: &Config) -> Self {
-        let run = uuid::Builder::from_random_bytes(rand::random()).into_uuid().simple().to_string();
+        let run = uuid::Builder::from_random_bytes(rand::random())
+            .into_uuid()
+            .simple()
+            .to_string();
         let run = run.get(..8).unwrap_or(&run).to_string();
         Self {
             scenario: config.scenario,
@@ -196,7 +204,13 @@ impl Plan {
         let words = (0..u64::MAX).map(|index| xxh3_64_with_seed(&index.to_le_bytes(), seed));
         let data: Bytes = words.flat_map(u64::to_le_bytes).take(self.payload_bytes).collect();
         let metadata = [("encoding".to_string(), Bytes::from_static(b"binary/plain"))].into();
-        Payloads { payloads: vec![Payload { metadata, data, ..Payload::default() }] }
+        Payloads {
+            payloads: vec![Payload {
+                metadata,
+                data,
+                ..Payload::default()
+            }],
+        }
     }
 
     /// Returns the result with which a workflow completes.
@@ -286,23 +300,30 @@ impl Plan {
 
     /// Decides a workflow's next commands. A child workflow completes immediately.
     pub fn decide(&self, workflow_id: &str, progress: &Progress) -> Decision {
-        let Some(number) = self.number(workflow_id) else { return self.complete(workflow_id) };
+        let Some(number) = self.number(workflow_id) else {
+            return self.complete(workflow_id);
+        };
         match self.scenario {
             Scenario::Activity => self.activities(workflow_id, 1, 1, progress),
             Scenario::Activities => self.activities(workflow_id, SEQUENCE, 1, progress),
             Scenario::FanOut => self.activities(workflow_id, FAN_OUT, FAN_OUT, progress),
-            Scenario::Timer if progress.timers == 0 => {
-                Decision { commands: self.first(progress, timer(self.timer)), ..Decision::default() }
-            }
-            Scenario::Open => {
-                Decision { commands: self.first(progress, timer(self.timer)), stays_open: true, ..Decision::default() }
-            }
-            Scenario::Child if progress.children == 0 => {
-                Decision { commands: self.first(progress, self.child(workflow_id)), ..Decision::default() }
-            }
-            Scenario::Nexus if progress.operations == 0 => {
-                Decision { commands: self.first(progress, self.operation(workflow_id)), ..Decision::default() }
-            }
+            Scenario::Timer if progress.timers == 0 => Decision {
+                commands: self.first(progress, timer(self.timer)),
+                ..Decision::default()
+            },
+            Scenario::Open => Decision {
+                commands: self.first(progress, timer(self.timer)),
+                stays_open: true,
+                ..Decision::default()
+            },
+            Scenario::Child if progress.children == 0 => Decision {
+                commands: self.first(progress, self.child(workflow_id)),
+                ..Decision::default()
+            },
+            Scenario::Nexus if progress.operations == 0 => Decision {
+                commands: self.first(progress, self.operation(workflow_id)),
+                ..Decision::default()
+            },
             // Complete only on the exact count, so that both lost and duplicated signals are detected.
             Scenario::SignalOne | Scenario::SignalMany if progress.signals != self.calls(number) => Decision::default(),
             Scenario::Update if progress.updates != self.calls(number) => Decision::default(),
@@ -332,8 +353,13 @@ impl Plan {
         if !progress.activities.is_multiple_of(concurrency) || (progress.activities == 0 && progress.tasks > 0) {
             return Decision::default();
         }
-        let commands = (0..concurrency).map(|n| self.activity(workflow_id, progress.activities + n)).collect();
-        Decision { commands, ..Decision::default() }
+        let commands = (0..concurrency)
+            .map(|n| self.activity(workflow_id, progress.activities + n))
+            .collect();
+        Decision {
+            commands,
+            ..Decision::default()
+        }
     }
 
     fn first(&self, progress: &Progress, command: Command) -> Vec<Command> {
@@ -341,12 +367,18 @@ impl Plan {
     }
 
     fn complete(&self, workflow_id: &str) -> Decision {
-        let attributes = CompleteWorkflowExecutionCommandAttributes { result: Some(self.result(workflow_id)) };
+        let attributes = CompleteWorkflowExecutionCommandAttributes {
+            result: Some(self.result(workflow_id)),
+        };
         let command = command(
             CommandType::CompleteWorkflowExecution,
             CommandAttributes::CompleteWorkflowExecutionCommandAttributes(attributes),
         );
-        Decision { commands: vec![command], completes: true, ..Decision::default() }
+        Decision {
+            commands: vec![command],
+            completes: true,
+            ..Decision::default()
+        }
     }
 
     fn activity(&self, workflow_id: &str, number: u64) -> Command {
@@ -390,7 +422,10 @@ impl Plan {
     }
 
     pub fn task_queue(&self) -> TaskQueue {
-        TaskQueue { name: self.queue.clone(), ..TaskQueue::default() }
+        TaskQueue {
+            name: self.queue.clone(),
+            ..TaskQueue::default()
+        }
     }
 }
 
@@ -417,7 +452,10 @@ fn timer(time: Duration) -> Command {
         timer_id: "1".into(),
         start_to_fire_timeout: prost_types::Duration::try_from(time).ok(),
     };
-    command(CommandType::StartTimer, CommandAttributes::StartTimerCommandAttributes(attributes))
+    command(
+        CommandType::StartTimer,
+        CommandAttributes::StartTimerCommandAttributes(attributes),
+    )
 }
 
 fn seconds_now() -> u64 {
@@ -425,7 +463,11 @@ fn seconds_now() -> u64 {
 }
 
 pub fn command(kind: CommandType, attributes: CommandAttributes) -> Command {
-    Command { command_type: kind.into(), attributes: Some(attributes), ..Command::default() }
+    Command {
+        command_type: kind.into(),
+        attributes: Some(attributes),
+        ..Command::default()
+    }
 }
 
 #[cfg(test)]
@@ -452,7 +494,10 @@ mod tests {
         let plan = plan(Scenario::Noop, 1);
         assert_eq!(plan.result("r-0"), plan.result("r-0"));
         let payloads = [plan.payload("r-0"), plan.payload("r-1"), plan.result("r-0")];
-        let data: Vec<u8> = payloads.iter().flat_map(|each| each.payloads[0].data.to_vec()).collect();
+        let data: Vec<u8> = payloads
+            .iter()
+            .flat_map(|each| each.payloads[0].data.to_vec())
+            .collect();
         assert_eq!(data.len(), 3 * 1_001);
         let distinct: std::collections::BTreeSet<_> = data.windows(6).collect();
         assert_eq!(distinct.len(), data.windows(6).count());
@@ -472,9 +517,40 @@ mod tests {
         progress.activities = SEQUENCE;
         assert!(plan.decide("r-0", &progress).completes);
         assert_eq!(fan.decide("r-0", &Progress::default()).commands.len(), 100);
-        assert!(fan.decide("r-0", &Progress { tasks: 1, ..Progress::default() }).commands.is_empty());
-        assert!(fan.decide("r-0", &Progress { activities: 99, tasks: 2, ..Progress::default() }).commands.is_empty());
-        assert!(fan.decide("r-0", &Progress { activities: 100, tasks: 3, ..Progress::default() }).completes);
+        assert!(
+            fan.decide(
+                "r-0",
+                &Progress {
+                    tasks: 1,
+                    ..Progress::default()
+                }
+            )
+            .commands
+            .is_empty()
+        );
+        assert!(
+            fan.decide(
+                "r-0",
+                &Progress {
+                    activities: 99,
+                    tasks: 2,
+                    ..Progress::default()
+                }
+            )
+            .commands
+            .is_empty()
+        );
+        assert!(
+            fan.decide(
+                "r-0",
+                &Progress {
+                    activities: 100,
+                    tasks: 3,
+                    ..Progress::default()
+                }
+            )
+            .completes
+        );
     }
 
     #[test]
@@ -490,7 +566,11 @@ mod tests {
             (0..count).for_each(|signal| got[usize::try_from(plan.receiver(signal)).expect("few")] += 1);
             let expected: Vec<u64> = (0..plan.workflows()).map(|number| plan.calls(number)).collect();
             assert_eq!(got, expected);
-            let seen = |calls| Progress { signals: calls, updates: calls, ..Progress::default() };
+            let seen = |calls| Progress {
+                signals: calls,
+                updates: calls,
+                ..Progress::default()
+            };
             assert!(plan.decide("r-0", &seen(plan.calls(0))).completes);
             assert!(!plan.decide("r-0", &seen(plan.calls(0) + 1)).completes);
         }
@@ -504,7 +584,10 @@ mod tests {
             (1_000_000_000, 1_000_000_000, 1_000_000_001, 1_000_000_059)
         );
         assert_eq!(plan.workflow_id(2), "r-2-2001-09-09T01:46:41Z");
-        assert_eq!((plan.number("r-2-2001-09-09T01:46:41Z"), plan.number("r-2")), (Some(2), None));
+        assert_eq!(
+            (plan.number("r-2-2001-09-09T01:46:41Z"), plan.number("r-2")),
+            (Some(2), None)
+        );
     }
 
     #[test]
@@ -512,7 +595,27 @@ mod tests {
         let plan = plan(Scenario::Child, 1);
         assert!(plan.decide("r-0-child", &Progress::default()).completes);
         assert_eq!(plan.decide("r-0", &Progress::default()).commands.len(), 1);
-        assert!(plan.decide("r-0", &Progress { tasks: 1, ..Progress::default() }).commands.is_empty());
-        assert!(plan.decide("r-0", &Progress { tasks: 1, children: 1, ..Progress::default() }).completes);
+        assert!(
+            plan.decide(
+                "r-0",
+                &Progress {
+                    tasks: 1,
+                    ..Progress::default()
+                }
+            )
+            .commands
+            .is_empty()
+        );
+        assert!(
+            plan.decide(
+                "r-0",
+                &Progress {
+                    tasks: 1,
+                    children: 1,
+                    ..Progress::default()
+                }
+            )
+            .completes
+        );
     }
 }

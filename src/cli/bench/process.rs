@@ -35,7 +35,11 @@ pub struct Usage {
 impl Usage {
     /// Returns the CPU time and disk space added since `before`. Peak memory is unchanged.
     pub fn since(&self, before: &Self) -> Self {
-        Self { cpu: self.cpu.saturating_sub(before.cpu), disk: self.disk - before.disk, ..*self }
+        Self {
+            cpu: self.cpu.saturating_sub(before.cpu),
+            disk: self.disk - before.disk,
+            ..*self
+        }
     }
 }
 
@@ -51,13 +55,20 @@ impl Servers {
         for dir in dirs {
             fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
         }
-        Ok(Self { pids: pids.to_vec(), dirs: dirs.to_vec() })
+        Ok(Self {
+            pids: pids.to_vec(),
+            dirs: dirs.to_vec(),
+        })
     }
 
     /// Reads the current usage.
     pub fn read(&self) -> Usage {
         let mut usage = Usage::default();
-        let children = if self.pids.is_empty() { HashMap::new() } else { children() };
+        let children = if self.pids.is_empty() {
+            HashMap::new()
+        } else {
+            children()
+        };
         for pid in &self.pids {
             let mut memory = 0;
             let mut tree = vec![*pid];
@@ -80,7 +91,12 @@ fn disk(path: &Path) -> i64 {
     if !meta.is_dir() {
         return own;
     }
-    own + fs::read_dir(path).into_iter().flatten().flatten().map(|entry| disk(&entry.path())).sum::<i64>()
+    own + fs::read_dir(path)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| disk(&entry.path()))
+        .sum::<i64>()
 }
 
 #[cfg(test)]

@@ -143,7 +143,9 @@ impl Report {
             drain_seconds: measured.drained_in.map(|time| time.as_secs_f64()),
             workflows_per_second: per_second(workflows),
             calls_per_second: (calls > 0).then(|| per_second(calls)),
-            drained_per_second: measured.drained_in.map(|time| workflows as f64 / time.as_secs_f64().max(1e-9)),
+            drained_per_second: measured
+                .drained_in
+                .map(|time| workflows as f64 / time.as_secs_f64().max(1e-9)),
             transitions_per_second: (transitions > 0 && calls == 0).then(|| per_second(transitions)),
             start: Percentiles::of(&latencies.start),
             schedule_to_start: Percentiles::of(&latencies.schedule_to_start),
@@ -151,7 +153,9 @@ impl Report {
             call: Percentiles::of(&latencies.call),
             count: Percentiles::of(&latencies.count),
             due_to_start: Percentiles::of(&latencies.due_to_start),
-            cpu_ms_each: measured.has_cpu().then(|| measured.usage.cpu.as_secs_f64() * 1e3 / each),
+            cpu_ms_each: measured
+                .has_cpu()
+                .then(|| measured.usage.cpu.as_secs_f64() * 1e3 / each),
             cpu_seconds: measured.has_cpu().then_some(measured.usage.cpu.as_secs_f64()),
             peak_memory_mib: measured.has_cpu().then(|| mib(measured.usage.peak_memory)),
             peak_memory_of_one_mib: measured.has_cpu().then(|| mib(measured.usage.peak_memory_of_one)),
@@ -185,7 +189,13 @@ impl Display for Report {
         let mut row = |name: &str, value: String| {
             figures.add_row([name.to_string(), value]);
         };
-        row("workflows", format!("{} in {:.2} s: {:.1}/s", self.workflows, self.seconds, self.workflows_per_second));
+        row(
+            "workflows",
+            format!(
+                "{} in {:.2} s: {:.1}/s",
+                self.workflows, self.seconds, self.workflows_per_second
+            ),
+        );
         if let Some(rate) = self.calls_per_second {
             row("calls", format!("{} in {:.2} s: {rate:.1}/s", self.calls, self.seconds));
         }
@@ -200,7 +210,10 @@ impl Display for Report {
             row("server CPU", format!("{each:.3} ms per {what} ({all:.2} s)"));
         }
         if let (Some(all), Some(one)) = (self.peak_memory_mib, self.peak_memory_of_one_mib) {
-            row("server memory", format!("{all:.0} MiB peak, {one:.0} MiB in the largest process tree"));
+            row(
+                "server memory",
+                format!("{all:.0} MiB peak, {one:.0} MiB in the largest process tree"),
+            );
         }
         if let Some(each) = self.disk_bytes_each {
             row("server disk", format!("{each:.0} bytes each"));
@@ -234,7 +247,10 @@ impl Display for Report {
 impl Report {
     fn verdict(&self) -> String {
         let mut verdict = if self.is_correct() {
-            format!("all outcomes correct ({} checked with the server)", self.verified_at_server)
+            format!(
+                "all outcomes correct ({} checked with the server)",
+                self.verified_at_server
+            )
         } else {
             format!(
                 "FAILED: {} missing, {} duplicated, {} wrong, {} out of order",
@@ -267,7 +283,11 @@ pub(super) fn progress(config: &Config, plan: &Plan, outcomes: &Arc<Outcomes>) -
         return None;
     }
     let scenario = config.scenario;
-    let all = if scenario.calls().is_some() { plan.count() } else { plan.workflows() };
+    let all = if scenario.calls().is_some() {
+        plan.count()
+    } else {
+        plan.workflows()
+    };
     let bar = ProgressBar::new(all);
     let style = ProgressStyle::with_template("{wide_bar} {pos}/{len} {per_sec} {eta}");
     bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));

@@ -38,16 +38,29 @@ pub async fn create(client: &Client, plan: &Plan, number: u64) -> anyhow::Result
         namespace: client.namespace(),
         schedule_id: plan.schedule_id(number),
         schedule: Some(Schedule {
-            spec: Some(ScheduleSpec { interval: vec![interval], ..ScheduleSpec::default() }),
-            action: Some(ScheduleAction { action: Some(Action::StartWorkflow(workflow)) }),
-            state: Some(ScheduleState { limited_actions: true, remaining_actions: 1, ..ScheduleState::default() }),
+            spec: Some(ScheduleSpec {
+                interval: vec![interval],
+                ..ScheduleSpec::default()
+            }),
+            action: Some(ScheduleAction {
+                action: Some(Action::StartWorkflow(workflow)),
+            }),
+            state: Some(ScheduleState {
+                limited_actions: true,
+                remaining_actions: 1,
+                ..ScheduleState::default()
+            }),
             policies: None,
         }),
         request_id: format!("{}-create", plan.schedule_id(number)),
         ..CreateScheduleRequest::default()
     };
-    let created = client.call(&request, |mut service, request| async move { service.create_schedule(request).await });
-    created.await.with_context(|| format!("schedule {}", plan.schedule_id(number)))?;
+    let created = client.call(&request, |mut service, request| async move {
+        service.create_schedule(request).await
+    });
+    created
+        .await
+        .with_context(|| format!("schedule {}", plan.schedule_id(number)))?;
     Ok(())
 }
 
@@ -61,7 +74,11 @@ pub async fn delete(client: &Client, plan: &Plan, number: u64) -> anyhow::Result
         schedule_id: plan.schedule_id(number),
         ..DeleteScheduleRequest::default()
     };
-    let deleted = client.call(&request, |mut service, request| async move { service.delete_schedule(request).await });
-    deleted.await.with_context(|| format!("schedule {}", plan.schedule_id(number)))?;
+    let deleted = client.call(&request, |mut service, request| async move {
+        service.delete_schedule(request).await
+    });
+    deleted
+        .await
+        .with_context(|| format!("schedule {}", plan.schedule_id(number)))?;
     Ok(())
 }

@@ -18,8 +18,11 @@ const DAY: std::time::Duration = std::time::Duration::from_secs(86_400);
 pub async fn page(client: &Client, number: u64) -> anyhow::Result<()> {
     let since = jiff::Timestamp::try_from(std::time::SystemTime::now() - DAY)?;
     // Alternate between closed and open workflows.
-    let (name, status) =
-        if number.is_multiple_of(2) { ("Completed", Status::Completed) } else { ("Running", Status::Running) };
+    let (name, status) = if number.is_multiple_of(2) {
+        ("Completed", Status::Completed)
+    } else {
+        ("Running", Status::Running)
+    };
     let request = ListWorkflowExecutionsRequest {
         namespace: client.namespace(),
         page_size: PAGE,
@@ -28,11 +31,19 @@ pub async fn page(client: &Client, number: u64) -> anyhow::Result<()> {
         ),
         ..ListWorkflowExecutionsRequest::default()
     };
-    let listed =
-        client.call(&request, |mut service, request| async move { service.list_workflow_executions(request).await });
+    let listed = client.call(&request, |mut service, request| async move {
+        service.list_workflow_executions(request).await
+    });
     let listed = listed.await.context("listing workflows")?;
-    let starts: Vec<_> = listed.executions.iter().map(|found| found.start_time.map(|t| (t.seconds, t.nanos))).collect();
-    ensure!(starts.is_sorted_by(|one, next| one >= next), "list results are out of order");
+    let starts: Vec<_> = listed
+        .executions
+        .iter()
+        .map(|found| found.start_time.map(|t| (t.seconds, t.nanos)))
+        .collect();
+    ensure!(
+        starts.is_sorted_by(|one, next| one >= next),
+        "list results are out of order"
+    );
     let fits = listed
         .executions
         .iter()
@@ -46,12 +57,19 @@ pub async fn page(client: &Client, number: u64) -> anyhow::Result<()> {
 /// # Errors
 /// Fails if the RPC fails permanently or the groups do not add up to the total.
 pub async fn count(client: &Client) -> anyhow::Result<()> {
-    let request =
-        CountWorkflowExecutionsRequest { namespace: client.namespace(), query: "GROUP BY ExecutionStatus".into() };
-    let counted =
-        client.call(&request, |mut service, request| async move { service.count_workflow_executions(request).await });
+    let request = CountWorkflowExecutionsRequest {
+        namespace: client.namespace(),
+        query: "GROUP BY ExecutionStatus".into(),
+    };
+    let counted = client.call(&request, |mut service, request| async move {
+        service.count_workflow_executions(request).await
+    });
     let counted = counted.await.context("counting workflows")?;
     let sum: i64 = counted.groups.iter().map(|group| group.count).sum();
-    ensure!(sum == counted.count, "group counts add up to {sum}, but the total is {}", counted.count);
+    ensure!(
+        sum == counted.count,
+        "group counts add up to {sum}, but the total is {}",
+        counted.count
+    );
     Ok(())
 }

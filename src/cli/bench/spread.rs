@@ -21,14 +21,21 @@ const POLLS_MAX: usize = 3;
 
 /// Returns the namespace of a workflow.
 pub fn namespace(client: &Client, plan: &Plan, number: u64) -> String {
-    if plan.scenario == Scenario::Namespaces { format!("{}-{number}", plan.queue) } else { client.namespace() }
+    if plan.scenario == Scenario::Namespaces {
+        format!("{}-{number}", plan.queue)
+    } else {
+        client.namespace()
+    }
 }
 
 /// Returns the task queue of a workflow.
 pub fn task_queue(plan: &Plan, number: u64) -> TaskQueue {
     let shared = plan.task_queue();
     if plan.scenario == Scenario::Queues {
-        TaskQueue { name: format!("{}-{number}", plan.queue), ..shared }
+        TaskQueue {
+            name: format!("{}-{number}", plan.queue),
+            ..shared
+        }
     } else {
         shared
     }
@@ -47,12 +54,15 @@ pub async fn register(client: &Client, plan: &Plan, number: u64) -> anyhow::Resu
         workflow_execution_retention_period: prost_types::Duration::try_from(RETENTION).ok(),
         ..RegisterNamespaceRequest::default()
     };
-    let registered =
-        client.call(&request, |mut service, request| async move { service.register_namespace(request).await });
+    let registered = client.call(&request, |mut service, request| async move {
+        service.register_namespace(request).await
+    });
     match registered.await {
         // An earlier attempt succeeded, but its response was lost.
         Err(status) if status.code() == Code::AlreadyExists => Ok(()),
-        registered => registered.map(drop).with_context(|| format!("registering {}", request.namespace)),
+        registered => registered
+            .map(drop)
+            .with_context(|| format!("registering {}", request.namespace)),
     }
 }
 
@@ -83,17 +93,28 @@ async fn try_complete(client: &Client, plan: &Plan, number: u64) -> anyhow::Resu
         request.set_timeout(POLL_TIMEOUT);
         async move { service.poll_workflow_task_queue(request).await }
     });
-    let task_token = polled.await.with_context(|| format!("polling for {workflow_id}"))?.task_token;
+    let task_token = polled
+        .await
+        .with_context(|| format!("polling for {workflow_id}"))?
+        .task_token;
     if task_token.is_empty() {
         return Ok(false);
     }
     let commands = plan.decide(&workflow_id, &Progress::default()).commands;
-    let request = RespondWorkflowTaskCompletedRequest { namespace, task_token, commands, ..Default::default() };
-    let completed = client
-        .call(&request, |mut service, request| async move { service.respond_workflow_task_completed(request).await });
+    let request = RespondWorkflowTaskCompletedRequest {
+        namespace,
+        task_token,
+        commands,
+        ..Default::default()
+    };
+    let completed = client.call(&request, |mut service, request| async move {
+        service.respond_workflow_task_completed(request).await
+    });
     match completed.await {
         Err(status) if status.code() == Code::NotFound => Ok(false),
-        completed => completed.map(|_| true).with_context(|| format!("completing {workflow_id}")),
+        completed => completed
+            .map(|_| true)
+            .with_context(|| format!("completing {workflow_id}")),
     }
 }
 
@@ -101,10 +122,17 @@ async fn is_closed(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<
     let workflow_id = plan.workflow_id(number);
     let request = DescribeWorkflowExecutionRequest {
         namespace: namespace(client, plan, number),
-        execution: Some(WorkflowExecution { workflow_id: workflow_id.clone(), run_id: String::new() }),
+        execution: Some(WorkflowExecution {
+            workflow_id: workflow_id.clone(),
+            run_id: String::new(),
+        }),
     };
-    let described =
-        client.call(&request, |mut service, request| async move { service.describe_workflow_execution(request).await });
-    let info = described.await.with_context(|| format!("describing {workflow_id}"))?.workflow_execution_info;
+    let described = client.call(&request, |mut service, request| async move {
+        service.describe_workflow_execution(request).await
+    });
+    let info = described
+        .await
+        .with_context(|| format!("describing {workflow_id}"))?
+        .workflow_execution_info;
     Ok(info.is_some_and(|info| info.close_time.is_some()))
 }

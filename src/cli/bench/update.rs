@@ -25,7 +25,9 @@ impl UpdateResponses {
     pub fn new(messages: &[Message]) -> Self {
         let mut responses = Self::default();
         for message in messages {
-            let Some(request) = message.body.as_ref().and_then(|body| body.to_msg::<Request>().ok()) else { continue };
+            let Some(request) = message.body.as_ref().and_then(|body| body.to_msg::<Request>().ok()) else {
+                continue;
+            };
             responses.count += 1;
             let acceptance = Acceptance {
                 accepted_request_message_id: message.id.clone(),
@@ -38,7 +40,9 @@ impl UpdateResponses {
             let result = request.input.and_then(|input| input.args).unwrap_or_default();
             let response = Response {
                 meta: request.meta,
-                outcome: Some(Outcome { value: Some(outcome::Value::Success(result)) }),
+                outcome: Some(Outcome {
+                    value: Some(outcome::Value::Success(result)),
+                }),
             };
             responses.push_message(message, "accept", &acceptance);
             responses.push_message(message, "complete", &response);
@@ -54,7 +58,10 @@ impl UpdateResponses {
         self.messages.push(Message {
             id,
             protocol_instance_id: to.protocol_instance_id.clone(),
-            body: Some(Any { type_url: format!("/{}", M::full_name()), value: body.encode_to_vec() }),
+            body: Some(Any {
+                type_url: format!("/{}", M::full_name()),
+                value: body.encode_to_vec(),
+            }),
             sequencing_id: None,
         });
     }

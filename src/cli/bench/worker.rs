@@ -114,16 +114,30 @@ impl Worker {
     }
 
     async fn workflow_task(&self, queue: &str, kind: TaskQueueKind) -> Result<(), Status> {
-        let normal_name = if kind == TaskQueueKind::Sticky { self.plan.queue.clone() } else { String::new() };
+        let normal_name = if kind == TaskQueueKind::Sticky {
+            self.plan.queue.clone()
+        } else {
+            String::new()
+        };
         let mut request = Request::new(PollWorkflowTaskQueueRequest {
             namespace: self.client.namespace(),
-            task_queue: Some(TaskQueue { name: queue.to_string(), kind: kind.into(), normal_name }),
+            task_queue: Some(TaskQueue {
+                name: queue.to_string(),
+                kind: kind.into(),
+                normal_name,
+            }),
             identity: self.identity.clone(),
             deployment_options: self.deployment.clone(),
             ..PollWorkflowTaskQueueRequest::default()
         });
         request.set_timeout(POLL_TIMEOUT);
-        let mut next = Some(self.client.service().poll_workflow_task_queue(request).await?.into_inner());
+        let mut next = Some(
+            self.client
+                .service()
+                .poll_workflow_task_queue(request)
+                .await?
+                .into_inner(),
+        );
         while let Some(task) = next.take() {
             if task.task_token.is_empty() {
                 return Ok(());
@@ -148,28 +162,34 @@ impl Worker {
         self.record_first_task(&task, &execution);
         let responses = update::UpdateResponses::new(&task.messages);
         // The updates completed here only appear in the next task's history, so count them now.
-        let with_updates = Progress { updates: progress.updates + responses.count, ..progress };
+        let with_updates = Progress {
+            updates: progress.updates + responses.count,
+            ..progress
+        };
         let mut decision = self.plan.decide(&execution.workflow_id, &with_updates);
         decision.commands.splice(..0, responses.commands);
-        let request = RespondWorkflowTaskCompletedRequest {
-            namespace: self.client.namespace(),
-            task_token: task.task_token,
-            identity: self.identity.clone(),
-            commands: decision.commands,
-            messages: responses.messages,
-            return_new_workflow_task: true,
-            versioning_behavior: self.behavior.into(),
-            sticky_attributes: self.cache.as_ref().filter(|_| !decision.completes).map(|_| StickyExecutionAttributes {
-                worker_task_queue: Some(TaskQueue {
-                    name: self.sticky_queue.clone(),
-                    kind: TaskQueueKind::Sticky.into(),
-                    normal_name: self.plan.queue.clone(),
+        let request =
+            RespondWorkflowTaskCompletedRequest {
+                namespace: self.client.namespace(),
+                task_token: task.task_token,
+                identity: self.identity.clone(),
+                commands: decision.commands,
+                messages: responses.messages,
+                return_new_workflow_task: true,
+                versioning_behavior: self.behavior.into(),
+                sticky_attributes: self.cache.as_ref().filter(|_| !decision.completes).map(|_| {
+                    StickyExecutionAttributes {
+                        worker_task_queue: Some(TaskQueue {
+                            name: self.sticky_queue.clone(),
+                            kind: TaskQueueKind::Sticky.into(),
+                            normal_name: self.plan.queue.clone(),
+                        }),
+                        schedule_to_start_timeout: prost_types::Duration::try_from(STICKY_TIMEOUT).ok(),
+                    }
                 }),
-                schedule_to_start_timeout: prost_types::Duration::try_from(STICKY_TIMEOUT).ok(),
-            }),
-            deployment_options: self.deployment.clone(),
-            ..RespondWorkflowTaskCompletedRequest::default()
-        };
+                deployment_options: self.deployment.clone(),
+                ..RespondWorkflowTaskCompletedRequest::default()
+            };
         if let Some(cache) = &self.cache {
             let mut cache = cache.lock();
             // This task's completion event arrives with the next task.
@@ -188,7 +208,9 @@ impl Worker {
             // The task timed out, or an earlier attempt succeeded but its response was lost.
             Err(status) if status.code() == Code::NotFound => {
                 if let Some(number) = finished
-                    && self.has_completed_task(task.workflow_execution, task.started_event_id).await?
+                    && self
+                        .has_completed_task(task.workflow_execution, task.started_event_id)
+                        .await?
                 {
                     self.outcomes.found_completed(number);
                 }
@@ -225,24 +247,37 @@ impl Worker {
 
     /// Records schedule latency or priority order, in the scenarios that measure them.
     fn record_first_task(&self, task: &PollWorkflowTaskQueueResponse, execution: &WorkflowExecution) {
-        let Some(number) = self.plan.number(&execution.workflow_id) else { return };
-        let started =
-            task.history.as_ref().and_then(|history| history.events.first()).and_then(|first| first.event_time);
+        let Some(number) = self.plan.number(&execution.workflow_id) else {
+            return;
+        };
+        let started = task
+            .history
+            .as_ref()
+            .and_then(|history| history.events.first())
+            .and_then(|first| first.event_time);
         match self.plan.scenario {
             Scenario::Schedules => {
                 let due = SystemTime::UNIX_EPOCH + Duration::from_secs(self.plan.due(number));
                 let started = started.and_then(|started| SystemTime::try_from(started).ok());
-                let after = started.and_then(|started| started.duration_since(due).ok()).unwrap_or_default();
+                let after = started
+                    .and_then(|started| started.duration_since(due).ok())
+                    .unwrap_or_default();
                 self.outcomes.record_scheduled_start(number, &execution.run_id, after);
             }
-            Scenario::Priorities => self.outcomes.record_delivery(self.plan.priority(number), self.concurrency),
+            Scenario::Priorities => self
+                .outcomes
+                .record_delivery(self.plan.priority(number), self.concurrency),
             _ => {}
         }
     }
 
     /// Returns the run's progress up to this task, or `None` on a sticky cache miss.
     async fn progress(&self, task: &PollWorkflowTaskQueueResponse, run_id: &str) -> Result<Option<Progress>, Status> {
-        let events = task.history.as_ref().map(|history| history.events.as_slice()).unwrap_or_default();
+        let events = task
+            .history
+            .as_ref()
+            .map(|history| history.events.as_slice())
+            .unwrap_or_default();
         let whole = events.first().is_none_or(|event| event.event_id == 1);
         let known = self.cache.as_ref().and_then(|cache| cache.lock().get(run_id).copied());
         let mut progress = match (whole, known) {
@@ -286,7 +321,11 @@ impl Worker {
             identity: self.identity.clone(),
             ..RespondWorkflowTaskFailedRequest::default()
         };
-        self.client.service().respond_workflow_task_failed(request).await.map(|_| ())
+        self.client
+            .service()
+            .respond_workflow_task_failed(request)
+            .await
+            .map(|_| ())
     }
 
     async fn activity_task(&self) -> Result<(), Status> {
@@ -298,7 +337,12 @@ impl Worker {
             ..PollActivityTaskQueueRequest::default()
         });
         request.set_timeout(POLL_TIMEOUT);
-        let task = self.client.service().poll_activity_task_queue(request).await?.into_inner();
+        let task = self
+            .client
+            .service()
+            .poll_activity_task_queue(request)
+            .await?
+            .into_inner();
         if !task.task_token.is_empty() {
             self.do_activity(task).await;
         }
@@ -322,5 +366,8 @@ impl Worker {
 }
 
 fn since(time: &prost_types::Timestamp) -> Duration {
-    SystemTime::try_from(*time).ok().and_then(|then| then.elapsed().ok()).unwrap_or_default()
+    SystemTime::try_from(*time)
+        .ok()
+        .and_then(|then| then.elapsed().ok())
+        .unwrap_or_default()
 }

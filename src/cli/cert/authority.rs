@@ -47,7 +47,13 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = new_key()?;
         let issued = Issued::new(&params.self_signed(&key)?, &key)?;
-        Ok((Self { issuer: Issuer::new(params, key), not_after: issued.info.not_after }, issued))
+        Ok((
+            Self {
+                issuer: Issuer::new(params, key),
+                not_after: issued.info.not_after,
+            },
+            issued,
+        ))
     }
 
     /// Loads `NAME.crt` and `NAME.key`. During a rotation the first holds several CAs, and the key selects one.
@@ -70,7 +76,10 @@ impl Authority {
         );
         let key =
             KeyPair::try_from(&key).with_context(|| format!("convert {key_name} to PKCS#8 with `openssl pkey`"))?;
-        Ok(Self { issuer: Issuer::from_ca_cert_der(&der, key)?, not_after })
+        Ok(Self {
+            issuer: Issuer::from_ca_cert_der(&der, key)?,
+            not_after,
+        })
     }
 
     /// Issues a certificate for `hosts` and the loopback addresses.
@@ -82,7 +91,12 @@ impl Authority {
                 names.push(name);
             }
         }
-        self.issue("Bristlecone server", names, ExtendedKeyUsagePurpose::ServerAuth, ttl_seconds)
+        self.issue(
+            "Bristlecone server",
+            names,
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ttl_seconds,
+        )
     }
 
     /// Issues a certificate whose common name is `name`.
@@ -118,7 +132,11 @@ impl Issued {
     }
 
     fn new(certificate: &rcgen::Certificate, key: &KeyPair) -> anyhow::Result<Self> {
-        Ok(Self { info: CertificateInfo::parse(certificate.der())?, cert: certificate.pem(), key: key.serialize_pem() })
+        Ok(Self {
+            info: CertificateInfo::parse(certificate.der())?,
+            cert: certificate.pem(),
+            key: key.serialize_pem(),
+        })
     }
 }
 

@@ -30,10 +30,18 @@ pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
     }
     let all = found.iter();
     match args.output {
-        Output::Table => print_line(all.map(|(path, info)| text(path, info, now)).collect::<Vec<_>>().join("\n\n")),
+        Output::Table => print_line(
+            all.map(|(path, info)| text(path, info, now))
+                .collect::<Vec<_>>()
+                .join("\n\n"),
+        ),
         Output::Json => print_json(&all.map(|(path, info)| json(path, info, now)).collect::<Value>()),
     }
-    Ok(if found.iter().all(|(_, info)| status(info, now) == VALID) { Outcome::Done } else { Outcome::Unhealthy })
+    Ok(if found.iter().all(|(_, info)| status(info, now) == VALID) {
+        Outcome::Done
+    } else {
+        Outcome::Unhealthy
+    })
 }
 
 fn text(path: &Path, info: &CertificateInfo, now: i64) -> String {
@@ -66,7 +74,11 @@ fn json(path: &Path, info: &CertificateInfo, now: i64) -> Value {
 }
 
 fn usages(info: &CertificateInfo) -> Vec<String> {
-    if info.is_ca { vec!["CA".to_string()] } else { info.purposes.iter().map(ToString::to_string).collect() }
+    if info.is_ca {
+        vec!["CA".to_string()]
+    } else {
+        info.purposes.iter().map(ToString::to_string).collect()
+    }
 }
 
 fn names(info: &CertificateInfo) -> Vec<String> {

@@ -77,7 +77,10 @@ fn instructions(args: &Args, server: &CertificateInfo) -> String {
         None => ("127.0.0.1", "127.0.0.1:7233".to_string()),
     };
     let (intro, cluster) = if listen == "127.0.0.1" {
-        ("Start a node on this machine", "--bootstrap-expect 1 --join 127.0.0.1:7234")
+        (
+            "Start a node on this machine",
+            "--bootstrap-expect 1 --join 127.0.0.1:7234",
+        )
     } else {
         (
             "Start three nodes. Put their names in --join, and let each advertise its own name",

@@ -69,7 +69,12 @@ pub(super) fn server(args: &ServerArgs) -> anyhow::Result<Outcome> {
 pub(super) fn client(args: &ClientArgs) -> anyhow::Result<Outcome> {
     let (Common { dir, ttl, force }, name) = (&args.common, &args.name);
     let issued = Authority::load(dir, CLIENT_CA)?.client(name, *ttl)?;
-    save(&issued, &args.out.clone().unwrap_or_else(|| dir.join(CLIENTS)), name, *force)?;
+    save(
+        &issued,
+        &args.out.clone().unwrap_or_else(|| dir.join(CLIENTS)),
+        name,
+        *force,
+    )?;
     print_line(format_args!(
         "\nA new name needs permissions in every node's auth.toml, for example:\n\
          [[certificate]]\ncommon-name = \"{name}\"\npermissions = [\"default:write\"]"
@@ -80,12 +85,20 @@ pub(super) fn client(args: &ClientArgs) -> anyhow::Result<Outcome> {
 fn save(issued: &Issued, out: &Path, name: &str, force: bool) -> anyhow::Result<()> {
     write_all(&issued.files(out, name), force)?;
     let expiry = format_time(issued.info.not_after);
-    print_line(format_args!("Wrote {name}.crt and {name}.key to {}, valid until {expiry}.", out.display()));
+    print_line(format_args!(
+        "Wrote {name}.crt and {name}.key to {}, valid until {expiry}.",
+        out.display()
+    ));
     Ok(())
 }
 
 fn current_hosts(path: &Path) -> anyhow::Result<Vec<String>> {
-    Ok(Files::read([path])?.pem(path).describe()?.first().map(CertificateInfo::hosts).unwrap_or_default())
+    Ok(Files::read([path])?
+        .pem(path)
+        .describe()?
+        .first()
+        .map(CertificateInfo::hosts)
+        .unwrap_or_default())
 }
 
 /// Accepts names that are also safe as file names.

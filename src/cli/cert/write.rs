@@ -21,7 +21,10 @@ pub(super) struct NewFile {
 /// One of them exists and `force` is not set, in which case nothing is written, or the file system fails.
 pub(super) fn write_all(files: &[NewFile], force: bool) -> anyhow::Result<()> {
     if !force && let Some(file) = files.iter().find(|file| file.path.symlink_metadata().is_ok()) {
-        bail!("{} already exists, so nothing was written; pass --force to replace it", file.path.display());
+        bail!(
+            "{} already exists, so nothing was written; pass --force to replace it",
+            file.path.display()
+        );
     }
     let suffix = format!("{:08x}.tmp", rand::random::<u32>());
     let temporary = |file: &NewFile| file.path.with_added_extension(&suffix);
@@ -30,28 +33,41 @@ pub(super) fn write_all(files: &[NewFile], force: bool) -> anyhow::Result<()> {
             step(file, &temporary(file)).with_context(|| format!("cannot write {}", file.path.display()))
         })
     };
-    for_all(NewFile::stage).and_then(|()| for_all(NewFile::commit)).inspect_err(|_| {
-        for file in files {
-            // It may never have been created, or have been renamed already.
-            drop(fs::remove_file(temporary(file)));
-        }
-    })
+    for_all(NewFile::stage)
+        .and_then(|()| for_all(NewFile::commit))
+        .inspect_err(|_| {
+            for file in files {
+                // It may never have been created, or have been renamed already.
+                drop(fs::remove_file(temporary(file)));
+            }
+        })
 }
 
 impl NewFile {
     /// Returns a file that everybody may read.
     pub fn public(path: PathBuf, text: &str) -> Self {
-        Self { path, text: text.to_string(), mode: 0o644 }
+        Self {
+            path,
+            text: text.to_string(),
+            mode: 0o644,
+        }
     }
 
     /// Returns a file that only its owner may read.
     pub fn secret(path: PathBuf, text: &str) -> Self {
-        Self { mode: 0o600, ..Self::public(path, text) }
+        Self {
+            mode: 0o600,
+            ..Self::public(path, text)
+        }
     }
 
     fn stage(&self, temporary: &Path) -> io::Result<()> {
         RealVfs.create_dir_all(self.dir())?;
-        let mut file = File::options().write(true).create_new(true).mode(self.mode).open(temporary)?;
+        let mut file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(self.mode)
+            .open(temporary)?;
         file.write_all(self.text.as_bytes())?;
         file.sync_all()
     }

@@ -66,10 +66,19 @@ pub(super) async fn run(command: Command) -> anyhow::Result<Outcome> {
     }
 }
 
-async fn rotate(RotateArgs { keep_tokens, timeout, target }: RotateArgs) -> anyhow::Result<Outcome> {
+async fn rotate(
+    RotateArgs {
+        keep_tokens,
+        timeout,
+        target,
+    }: RotateArgs,
+) -> anyhow::Result<Outcome> {
     let until = Instant::now() + timeout;
     let mut admin = target.connect(REQUEST_TIMEOUT).await?;
-    admin.rotate_ca(RotateCaRequest { keep_tokens }).await.map_err(rpc_error)?;
+    admin
+        .rotate_ca(RotateCaRequest { keep_tokens })
+        .await
+        .map_err(rpc_error)?;
     let mut status = describe(&mut admin).await?;
     while active(&status).is_some() && Instant::now() < until {
         sleep(POLL_INTERVAL).await;
@@ -83,43 +92,72 @@ async fn rotate(RotateArgs { keep_tokens, timeout, target }: RotateArgs) -> anyh
 }
 
 async fn describe(admin: &mut Admin) -> anyhow::Result<DescribeCaResponse> {
-    Ok(admin.describe_ca(DescribeCaRequest {}).await.map_err(rpc_error)?.into_inner())
+    Ok(admin
+        .describe_ca(DescribeCaRequest {})
+        .await
+        .map_err(rpc_error)?
+        .into_inner())
 }
 
 fn active(status: &DescribeCaResponse) -> Option<&CaRotation> {
-    status.rotation.as_ref().filter(|rotation| common_stage(rotation) < Stage::Complete)
+    status
+        .rotation
+        .as_ref()
+        .filter(|rotation| common_stage(rotation) < Stage::Complete)
 }
 
 fn print(status: DescribeCaResponse, output: Output) -> Outcome {
     let rotation = active(&status).cloned();
     let waiting_for: Vec<u64> = rotation.iter().flat_map(laggards).collect();
-    let rows: Vec<Row> = status.members.into_iter().map(|member| Row::new(member, rotation.as_ref())).collect();
+    let rows: Vec<Row> = status
+        .members
+        .into_iter()
+        .map(|member| Row::new(member, rotation.as_ref()))
+        .collect();
     match output {
         Output::Json => {
             print_json(&json!({ "nodes": rows, "rotating": rotation.is_some(), "waiting_for": waiting_for }));
         }
         Output::Table => print_table(rows, &waiting_for),
     }
-    if rotation.is_some() { Outcome::Unhealthy } else { Outcome::Done }
+    if rotation.is_some() {
+        Outcome::Unhealthy
+    } else {
+        Outcome::Done
+    }
 }
 
 fn print_table(rows: Vec<Row>, waiting_for: &[u64]) {
     let mut shown = table(&["NODE", "NAME", "TLS", "TRUSTED CAS", "CERTIFICATE EXPIRES", "ROTATION"]);
-    for Row { id, name, tls, cas, certificate_expires, rotation_stage } in rows {
+    for Row {
+        id,
+        name,
+        tls,
+        cas,
+        certificate_expires,
+        rotation_stage,
+    } in rows
+    {
         let [expires, stage] = [certificate_expires, rotation_stage].map(|cell| cell.unwrap_or_else(|| "-".into()));
         shown.add_row([id.to_string(), name, tls.into(), list(&cas), expires, stage]);
     }
     print_line(&shown);
     if !waiting_for.is_empty() {
         let nodes = list(waiting_for);
-        print_line(format_args!("the rotation is waiting for nodes {nodes}; start or remove any that are down"));
+        print_line(format_args!(
+            "the rotation is waiting for nodes {nodes}; start or remove any that are down"
+        ));
     }
 }
 
 /// Returns the members that the others are waiting for.
 fn laggards(rotation: &CaRotation) -> impl Iterator<Item = u64> {
     let common = i32::from(common_stage(rotation));
-    rotation.stages.iter().filter(move |(_, stage)| **stage == common).map(|(node_id, _)| *node_id)
+    rotation
+        .stages
+        .iter()
+        .filter(move |(_, stage)| **stage == common)
+        .map(|(node_id, _)| *node_id)
 }
 
 impl Row {

@@ -59,7 +59,11 @@ impl Target {
 
     /// Returns ` --address …` for a suggested command, or nothing if no address was given.
     pub(crate) fn address_flag(&self) -> String {
-        if self.address.is_empty() { String::new() } else { format!(" --address {}", self.address.join(",")) }
+        if self.address.is_empty() {
+            String::new()
+        } else {
+            format!(" --address {}", self.address.join(","))
+        }
     }
 
     /// Returns the addresses, and the settings to connect to them with.
@@ -100,8 +104,11 @@ impl Target {
 }
 
 async fn is_ready(channel: ApiChannel) -> bool {
-    let checked =
-        tokio::time::timeout(READINESS_TIMEOUT, HealthClient::new(channel).check(HealthCheckRequest::default())).await;
+    let checked = tokio::time::timeout(
+        READINESS_TIMEOUT,
+        HealthClient::new(channel).check(HealthCheckRequest::default()),
+    )
+    .await;
     matches!(checked, Ok(Ok(response)) if response.get_ref().status() == ServingStatus::Serving)
 }
 
@@ -117,7 +124,9 @@ pub(crate) async fn call_with_retries<T>(
     target: &Target,
     call: impl AsyncFn(&mut Admin) -> Result<Response<T>, Status>,
 ) -> anyhow::Result<T> {
-    retry(&mut target.connect(REQUEST_TIMEOUT).await?, call).await.map_err(rpc_error)
+    retry(&mut target.connect(REQUEST_TIMEOUT).await?, call)
+        .await
+        .map_err(rpc_error)
 }
 
 /// Like [`call_with_retries`], on an open connection.
@@ -165,22 +174,36 @@ fn is_retryable(status: &Status) -> bool {
 
 /// Fetches the cluster status as the connected node sees it.
 pub(crate) async fn status(admin: &mut Admin) -> anyhow::Result<ClusterStatusResponse> {
-    Ok(admin.cluster_status(ClusterStatusRequest::default()).await.map_err(rpc_error)?.into_inner())
+    Ok(admin
+        .cluster_status(ClusterStatusRequest::default())
+        .await
+        .map_err(rpc_error)?
+        .into_inner())
 }
 
 /// Like [`status`], but retries, so that a long wait survives a broken connection.
 pub(crate) async fn status_with_retries(admin: &mut Admin) -> anyhow::Result<ClusterStatusResponse> {
-    retry(admin, async |admin| admin.cluster_status(ClusterStatusRequest::default()).await).await.map_err(rpc_error)
+    retry(admin, async |admin| {
+        admin.cluster_status(ClusterStatusRequest::default()).await
+    })
+    .await
+    .map_err(rpc_error)
 }
 
 /// Resolves a node id or name to a member's id. Removed members can only be found by id.
 pub(crate) fn find(status: &ClusterStatusResponse, node: &str) -> anyhow::Result<u64> {
     use bristlecone_proto::record::member::State;
     if let Ok(id) = node.parse::<u64>() {
-        ensure!(status.members.iter().any(|member| member.node_id == id), "the cluster has no node {id}");
+        ensure!(
+            status.members.iter().any(|member| member.node_id == id),
+            "the cluster has no node {id}"
+        );
         return Ok(id);
     }
-    let mut named = status.members.iter().filter(|m| m.name == node && m.state() != State::Removed);
+    let mut named = status
+        .members
+        .iter()
+        .filter(|m| m.name == node && m.state() != State::Removed);
     match (named.next(), named.next()) {
         (Some(member), None) => Ok(member.node_id),
         (None, _) => bail!("the cluster has no node named {node}"),
@@ -199,7 +222,10 @@ pub(crate) fn rpc_error(status: Status) -> anyhow::Error {
         Code::Unavailable => anyhow!("unavailable: {message}"),
         Code::PermissionDenied | Code::Unauthenticated => anyhow!(
             "permission denied: {}; authenticate with --api-key or --tls-cert-path as a caller with the required role",
-            denial_reason(&status).as_deref().unwrap_or(message).trim_end_matches('.')
+            denial_reason(&status)
+                .as_deref()
+                .unwrap_or(message)
+                .trim_end_matches('.')
         ),
         code if message.is_empty() => anyhow!("{code}"),
         _ => anyhow!("{message}"),
@@ -209,7 +235,9 @@ pub(crate) fn rpc_error(status: Status) -> anyhow::Error {
 /// Returns the reason in the details of a denial. The message itself is always the same, as in Temporal.
 fn denial_reason(status: &Status) -> Option<String> {
     let details = rpc::Status::decode(status.details()).ok()?.details;
-    let reason = PermissionDeniedFailure::decode(details.first()?.value.as_slice()).ok()?.reason;
+    let reason = PermissionDeniedFailure::decode(details.first()?.value.as_slice())
+        .ok()?
+        .reason;
     (!reason.is_empty()).then_some(reason)
 }
 
@@ -219,7 +247,9 @@ pub(super) fn print_change(output: Output, node_id: u64, done: &str, left: u32, 
         Output::Json => print_json(&serde_json::json!({ "node_id": node_id, "done": left == 0, "left": left })),
         Output::Table if left == 0 => print_line(format_args!("node {node_id} {done}")),
         Output::Table => {
-            print_line(format_args!("node {node_id}: timed out with {left} {items} still moving; run again to wait"));
+            print_line(format_args!(
+                "node {node_id}: timed out with {left} {items} still moving; run again to wait"
+            ));
         }
     }
     if left == 0 { Outcome::Done } else { Outcome::Unhealthy }
@@ -245,7 +275,10 @@ mod tests {
             member(3, "b", State::Active),
             member(4, "b", State::Draining),
         ];
-        let status = ClusterStatusResponse { members, ..ClusterStatusResponse::default() };
+        let status = ClusterStatusResponse {
+            members,
+            ..ClusterStatusResponse::default()
+        };
         assert_eq!(find(&status, "a").expect("only one is not removed"), 2);
         assert_eq!(find(&status, "1").expect("by id"), 1);
         for (node, expected) in [("b", "use the node id"), ("c", "no node named c"), ("9", "no node 9")] {

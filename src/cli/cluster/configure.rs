@@ -54,7 +54,11 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 pub(super) async fn apply(target: &Target, change: ConfigurePlacement) -> anyhow::Result<Outcome> {
     let request = ConfigureClusterRequest { change: Some(change) };
     let response = call_with_retries(target, async |admin| admin.configure_cluster(request.clone()).await).await?;
-    print_settings(target.output, response.replication_factor, &response.placement.unwrap_or_default());
+    print_settings(
+        target.output,
+        response.replication_factor,
+        &response.placement.unwrap_or_default(),
+    );
     Ok(Outcome::Done)
 }
 
@@ -69,7 +73,11 @@ fn print_settings(output: Output, factor: u32, placement: &Placement) {
         })),
         Output::Table => print_line(format_args!(
             "replication factor: {factor}\npreferred region: {}\nrebuild after: {}\nplacement: {}",
-            if placement.preferred_region.is_empty() { "none" } else { placement.preferred_region.as_str() },
+            if placement.preferred_region.is_empty() {
+                "none"
+            } else {
+                placement.preferred_region.as_str()
+            },
             period(rebuild_after),
             if placement.is_frozen { "frozen" } else { "automatic" },
         )),

@@ -31,16 +31,28 @@ pub(crate) struct UndrainArgs {
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let mut admin = args.target.connect(args.timeout).await?;
     let node_id = find(&status(&mut admin).await?, &args.node)?;
-    let drain = async |time| admin.drain_node(with_deadline(DrainNodeRequest { node_id }, time)).await;
+    let drain = async |time| {
+        admin
+            .drain_node(with_deadline(DrainNodeRequest { node_id }, time))
+            .await
+    };
     let left = wait_with_retries(args.timeout, drain).await?.leaderships_left;
-    Ok(print_change(args.target.output, node_id, "is drained and leads no groups", left, "leaderships"))
+    Ok(print_change(
+        args.target.output,
+        node_id,
+        "is drained and leads no groups",
+        left,
+        "leaderships",
+    ))
 }
 
 pub(super) async fn undrain(args: UndrainArgs) -> anyhow::Result<Outcome> {
     let mut admin = args.target.connect(REQUEST_TIMEOUT).await?;
     let node_id = find(&status(&mut admin).await?, &args.node)?;
-    retry(&mut admin, async |admin| admin.undrain_node(UndrainNodeRequest { node_id }).await)
-        .await
-        .map_err(rpc_error)?;
+    retry(&mut admin, async |admin| {
+        admin.undrain_node(UndrainNodeRequest { node_id }).await
+    })
+    .await
+    .map_err(rpc_error)?;
     Ok(print_change(args.target.output, node_id, "is back in service", 0, ""))
 }

@@ -40,7 +40,11 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
             }));
         }
         Output::Table => {
-            let verdict = if view.healthy { vec!["healthy".to_string()] } else { problem_lines(&view) };
+            let verdict = if view.healthy {
+                vec!["healthy".to_string()]
+            } else {
+                problem_lines(&view)
+            };
             verdict.into_iter().chain(notes(&view)).for_each(print_line);
         }
     }
@@ -53,7 +57,11 @@ pub(super) fn problem_lines(view: &ClusterView) -> Vec<String> {
         return view.problems.clone();
     }
     let mut lines = Vec::new();
-    for finding in view.findings.iter().filter(|finding| finding.severity() != Severity::Warning) {
+    for finding in view
+        .findings
+        .iter()
+        .filter(|finding| finding.severity() != Severity::Warning)
+    {
         lines.push(finding.summary.clone());
         lines.extend(finding.details.iter().map(|detail| format!("  {detail}")));
     }
@@ -67,7 +75,10 @@ pub(super) fn notes(view: &ClusterView) -> Vec<String> {
         notes.push(format!("further node failures tolerated: {}", view.failures_tolerated));
         notes.push(format!("survives: {}", view.survives));
     }
-    let warnings = view.findings.iter().filter(|finding| finding.severity() == Severity::Warning);
+    let warnings = view
+        .findings
+        .iter()
+        .filter(|finding| finding.severity() == Severity::Warning);
     notes.extend(warnings.map(|warning| format!("warning: {}", warning.summary)));
     for finding in &view.findings {
         // Several nodes can have the same problem.

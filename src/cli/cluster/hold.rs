@@ -19,7 +19,9 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(Args { read_only, target }: Args) -> anyhow::Result<Outcome> {
-    let response = call_with_retries(&target, async |admin| admin.hold_cluster(HoldClusterRequest { read_only }).await);
+    let response = call_with_retries(&target, async |admin| {
+        admin.hold_cluster(HoldClusterRequest { read_only }).await
+    });
     let hold = response.await?.hold.unwrap_or_default();
     let since = hold.since.unwrap_or_default().to_string();
     match target.output {

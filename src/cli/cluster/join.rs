@@ -31,7 +31,12 @@ pub(crate) struct Args {
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let until = Instant::now() + args.timeout;
     let mut admin = args.target.connect(REQUEST_TIMEOUT).await?;
-    admin.join_node(JoinNodeRequest { seed: args.seed.clone() }).await.map_err(rpc_error)?;
+    admin
+        .join_node(JoinNodeRequest {
+            seed: args.seed.clone(),
+        })
+        .await
+        .map_err(rpc_error)?;
     let mut reported = Instant::now();
     // Until the node is a member, its status is an error that says what it is waiting for.
     let node_id = loop {

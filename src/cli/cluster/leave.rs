@@ -27,12 +27,22 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let node_id = find(&status(&mut admin).await?, &args.node)?;
     let mut left = 0;
     for step in [Step::Begin, Step::Wait] {
-        let request = LeaveNodeRequest { node_id, force: args.force, step: step.into() };
+        let request = LeaveNodeRequest {
+            node_id,
+            force: args.force,
+            step: step.into(),
+        };
         let leave = async |time| admin.leave_node(with_deadline(request, time)).await;
         left = wait_with_retries(args.timeout, leave).await?.replicas_left;
         if left == 0 {
             break;
         }
     }
-    Ok(print_change(args.target.output, node_id, "has left the cluster", left, "replicas"))
+    Ok(print_change(
+        args.target.output,
+        node_id,
+        "has left the cluster",
+        left,
+        "replicas",
+    ))
 }

@@ -14,14 +14,22 @@ pub(super) async fn run(target: Target) -> anyhow::Result<Outcome> {
     let localities: Vec<Vec<String>> = status
         .members
         .iter()
-        .map(|member| member.locality.iter().map(|(key, value)| format!("{key}={value}")).collect())
+        .map(|member| {
+            member
+                .locality
+                .iter()
+                .map(|(key, value)| format!("{key}={value}"))
+                .collect()
+        })
         .collect();
     let view = ClusterView::new(&status);
     if target.output == Output::Json {
         print_json(&json!(view.nodes));
         return Ok(Outcome::Done);
     }
-    let mut rows = table(&["NODE", "NAME", "STATE", "HEALTH", "API", "INTERNAL", "VERSION", "LOCALITY"]);
+    let mut rows = table(&[
+        "NODE", "NAME", "STATE", "HEALTH", "API", "INTERNAL", "VERSION", "LOCALITY",
+    ]);
     for (node, locality) in view.nodes.iter().zip(&localities) {
         rows.add_row([
             node.id.to_string(),

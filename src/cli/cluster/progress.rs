@@ -23,7 +23,12 @@ pub(crate) struct Progress {
 impl Progress {
     pub(crate) fn new(output: Output, timeout: Duration) -> Self {
         let now = Instant::now();
-        Self { output, deadline: now + timeout, shown: String::new(), next_report: now }
+        Self {
+            output,
+            deadline: now + timeout,
+            shown: String::new(),
+            next_report: now,
+        }
     }
 
     /// Shows `text` if it is new, unless the output is JSON, and waits until the next poll is due. Returns false once

@@ -36,7 +36,10 @@ pub(crate) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     if args.freeze || args.unfreeze {
-        let change = ConfigurePlacement { is_frozen: Some(args.freeze), ..ConfigurePlacement::default() };
+        let change = ConfigurePlacement {
+            is_frozen: Some(args.freeze),
+            ..ConfigurePlacement::default()
+        };
         return configure::apply(&args.target, change).await;
     }
     let mut admin = args.target.connect(REQUEST_TIMEOUT).await?;
@@ -47,14 +50,21 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         let is_halted = view.frozen && !plan.steps.iter().any(|step| step.is_in_progress);
         if args.dry_run || is_halted || is_balanced(&plan) || !progress.wait(progress_text(&plan, &view)).await {
             print_plan(args.target.output, &plan, &view);
-            return Ok(if args.dry_run || is_balanced(&plan) { Outcome::Done } else { Outcome::Unhealthy });
+            return Ok(if args.dry_run || is_balanced(&plan) {
+                Outcome::Done
+            } else {
+                Outcome::Unhealthy
+            });
         }
     }
 }
 
 async fn fetch(admin: &mut Admin) -> anyhow::Result<(PlanRebalanceResponse, ClusterView)> {
     let plan = retry(admin, async |admin| admin.plan_rebalance(PlanRebalanceRequest {}).await).await;
-    Ok((plan.map_err(rpc_error)?, ClusterView::new(&status_with_retries(admin).await?)))
+    Ok((
+        plan.map_err(rpc_error)?,
+        ClusterView::new(&status_with_retries(admin).await?),
+    ))
 }
 
 fn is_balanced(plan: &PlanRebalanceResponse) -> bool {
@@ -63,7 +73,11 @@ fn is_balanced(plan: &PlanRebalanceResponse) -> bool {
 
 fn progress_text(plan: &PlanRebalanceResponse, view: &ClusterView) -> String {
     let mut lines = vec![format!("steps left: {}", plan.steps.len())];
-    lines.extend(view.changes().into_iter().map(|(group, change)| format!("  {}: {change}", group_name(group))));
+    lines.extend(
+        view.changes()
+            .into_iter()
+            .map(|(group, change)| format!("  {}: {change}", group_name(group))),
+    );
     if !plan.obstacle.is_empty() {
         lines.push(format!("  waiting: {}", plan.obstacle));
     }
@@ -80,7 +94,11 @@ fn print_plan(output: Output, plan: &PlanRebalanceResponse, view: &ClusterView) 
     }
     for step in &plan.steps {
         let state = if step.is_in_progress { " (in progress)" } else { "" };
-        print_line(format_args!("{}: {}{state}", group_name(step.group_id), step_text(step, view)));
+        print_line(format_args!(
+            "{}: {}{state}",
+            group_name(step.group_id),
+            step_text(step, view)
+        ));
     }
     if is_balanced(plan) {
         print_line("the cluster is balanced");
@@ -95,7 +113,10 @@ fn print_plan(output: Output, plan: &PlanRebalanceResponse, view: &ClusterView) 
 fn step_text(step: &RebalanceStep, view: &ClusterView) -> String {
     let label = |node| view.node_label(node);
     match &step.kind {
-        Some(Kind::Split(split)) => format!("split off the slots from {} as shard {}", split.cut, split.child_group_id),
+        Some(Kind::Split(split)) => format!(
+            "split off the slots from {} as shard {}",
+            split.cut, split.child_group_id
+        ),
         Some(Kind::MoveReplica(change)) => match (change.source, change.target) {
             (0, target) => format!("add a replica on {}", label(target)),
             (source, 0) => format!("drop the replica on {}", label(source)),

@@ -60,11 +60,21 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     args.check_outside("--to", args.to.as_ref().and_then(BlobUri::directory).as_deref())?;
     args.check_outside("--temp-dir", args.temp_dir.as_deref())?;
     let (tasks, dirs) = (Tasks::threaded(), args.data_dir.clone());
-    let disks = tasks.blocking(move || dirs.iter().map(|dir| Disk::system(dir)).collect::<anyhow::Result<Vec<_>>>());
+    let disks = tasks.blocking(move || {
+        dirs.iter()
+            .map(|dir| Disk::system(dir))
+            .collect::<anyhow::Result<Vec<_>>>()
+    });
     let disks = disks.await?;
     let cluster_id = common_cluster(&disks)?;
     let open = |uri| -> anyhow::Result<Repository> {
-        Ok(Repository::new(&args.retry.open(uri)?, &cluster_id, keys.clone(), tasks.clone(), Arc::new(SystemEntropy)))
+        Ok(Repository::new(
+            &args.retry.open(uri)?,
+            &cluster_id,
+            keys.clone(),
+            tasks.clone(),
+            Arc::new(SystemEntropy),
+        ))
     };
     let mut download = None;
     if let Some(from) = &args.from {
@@ -79,13 +89,19 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
             );
             Download::open(repository.clone(), &point, &temp_dir).await
         };
-        download = Some(Arc::new(opened.await.with_context(|| format!("cannot use the backups in {from}"))?));
+        download = Some(Arc::new(
+            opened
+                .await
+                .with_context(|| format!("cannot use the backups in {from}"))?,
+        ));
     }
     let spinner = ProgressBar::new_spinner().with_message("Reading the metadata");
     spinner.enable_steady_tick(Duration::from_millis(200));
     let shared = download.as_ref().map(Arc::clone);
     let shown = spinner.clone();
-    let recovery = tasks.blocking(move || plan(disks, shared.as_deref(), &|step| shown.set_message(step))).await;
+    let recovery = tasks
+        .blocking(move || plan(disks, shared.as_deref(), &|step| shown.set_message(step)))
+        .await;
     spinner.finish_and_clear();
     let recovery = recovery?;
     let report = recovery.report();
@@ -100,7 +116,11 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
                 "{lost} slots are on none of these disks, and nothing was written; add the --data-dir of another node, \
                  or the backups with --from, or pass --accept-lost-slots to lose their workflows"
             );
-            Some(write(&recovery, &open(to)?, &tasks).await.with_context(|| format!("cannot write to {to}"))?)
+            Some(
+                write(&recovery, &open(to)?, &tasks)
+                    .await
+                    .with_context(|| format!("cannot write to {to}"))?,
+            )
         }
         None => None,
     };
@@ -116,10 +136,19 @@ impl Args {
     /// Rejects an output directory inside a surviving data directory, which must not change.
     fn check_outside(&self, flag: &str, place: Option<&Path>) -> anyhow::Result<()> {
         let Some(to) = place else { return Ok(()) };
-        let existing = to.ancestors().find_map(|dir| dir.canonicalize().ok()).unwrap_or_default();
+        let existing = to
+            .ancestors()
+            .find_map(|dir| dir.canonicalize().ok())
+            .unwrap_or_default();
         for dir in &self.data_dir {
-            let resolved = dir.canonicalize().with_context(|| format!("cannot access {}", dir.display()))?;
-            ensure!(!existing.starts_with(resolved), "{flag} is inside {}; choose another directory", dir.display());
+            let resolved = dir
+                .canonicalize()
+                .with_context(|| format!("cannot access {}", dir.display()))?;
+            ensure!(
+                !existing.starts_with(resolved),
+                "{flag} is inside {}; choose another directory",
+                dir.display()
+            );
         }
         Ok(())
     }
@@ -127,9 +156,19 @@ impl Args {
 
 /// Works out what can be recovered. Must run on a blocking thread.
 fn plan(disks: Vec<Disk>, download: Option<&Download>, progress: &dyn Fn(String)) -> anyhow::Result<Recovery> {
-    let Some(download) = download else { return Recovery::plan(disks, None, SystemClock.wall(), progress) };
+    let Some(download) = download else {
+        return Recovery::plan(disks, None, SystemClock.wall(), progress);
+    };
     let load = |group: &GroupPlan| Handle::current().block_on(download.load(group, Arc::new(|_| ())));
-    Recovery::plan(disks, Some(Backup { plan: &download.plan, load: &load }), SystemClock.wall(), progress)
+    Recovery::plan(
+        disks,
+        Some(Backup {
+            plan: &download.plan,
+            load: &load,
+        }),
+        SystemClock.wall(),
+        progress,
+    )
 }
 
 async fn write(recovery: &Recovery, to: &Repository, tasks: &Tasks) -> anyhow::Result<PointRef> {

@@ -26,9 +26,16 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let mut admin = args.target.connect(if args.force { FORCE_TIMEOUT } else { REQUEST_TIMEOUT }).await?;
+    let mut admin = args
+        .target
+        .connect(if args.force { FORCE_TIMEOUT } else { REQUEST_TIMEOUT })
+        .await?;
     let node_id = find(&status(&mut admin).await?, &args.node)?;
-    let request = RemoveNodeRequest { node_id, force: args.force, accept_data_loss: args.accept_data_loss };
+    let request = RemoveNodeRequest {
+        node_id,
+        force: args.force,
+        accept_data_loss: args.accept_data_loss,
+    };
     admin.remove_node(request).await.map_err(rpc_error)?;
     Ok(print_change(args.target.output, node_id, "was removed", 0, ""))
 }

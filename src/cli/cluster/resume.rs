@@ -45,16 +45,31 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let Args { take_over, no_take_over, force, delete_expired, allow_outbound, target } = args;
+    let Args {
+        take_over,
+        no_take_over,
+        force,
+        delete_expired,
+        allow_outbound,
+        target,
+    } = args;
     let replaced = take_over.unwrap_or_default();
     let mut admin = target.connect(RESUME_TIMEOUT).await?;
-    let restore = client::status(&mut admin).await?.cluster.and_then(|cluster| cluster.restore);
+    let restore = client::status(&mut admin)
+        .await?
+        .cluster
+        .and_then(|cluster| cluster.restore);
     let restored = restore.filter(|restore| restore.resumed.is_none() && !restore.is_clone);
     if let Some(restore) = restored.as_ref().filter(|_| !force) {
         check_source_nodes(&target, restore).await?;
     }
-    let request =
-        ResumeClusterRequest { force, allow_outbound, delete_expired, take_over: replaced.clone(), no_take_over };
+    let request = ResumeClusterRequest {
+        force,
+        allow_outbound,
+        delete_expired,
+        take_over: replaced.clone(),
+        no_take_over,
+    };
     let request = with_deadline(request, RESUME_TIMEOUT);
     let response = admin.resume_cluster(request).await.map_err(rpc_error)?.into_inner();
     for note in &response.notes {
@@ -70,7 +85,11 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         }));
         return Ok(Outcome::Done);
     }
-    print_line(if response.was_held { "the cluster was resumed" } else { "the cluster is not held" });
+    print_line(if response.was_held {
+        "the cluster was resumed"
+    } else {
+        "the cluster is not held"
+    });
     if response.is_takeover_recorded {
         print_line(format_args!(
             "The takeover is recorded: cluster {replaced} runs nothing once it reads its backups."
@@ -85,7 +104,9 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         None => {}
     }
     if let Some(uri) = backups {
-        print_line(format_args!("Scheduled backups continue to {uri}, under this cluster's new id."));
+        print_line(format_args!(
+            "Scheduled backups continue to {uri}, under this cluster's new id."
+        ));
     }
     Ok(Outcome::Done)
 }
@@ -119,10 +140,16 @@ async fn check_source_nodes(target: &Target, restore: &Restore) -> anyhow::Resul
         running.is_empty(),
         "cluster {source}, from which this one was restored, is still running at {}. Both would run the same \
          workflows. Stop it permanently and repeat the command, or pass --force",
-        running.into_iter().map(|(address, _)| address).collect::<Vec<_>>().join(", ")
+        running
+            .into_iter()
+            .map(|(address, _)| address)
+            .collect::<Vec<_>>()
+            .join(", ")
     );
     ensure!(
-        read_only.iter().all(|(_, cluster)| cluster.hold.and_then(|hold| hold.since) == restore.read_only_since),
+        read_only
+            .iter()
+            .all(|(_, cluster)| cluster.hold.and_then(|hold| hold.since) == restore.read_only_since),
         "cluster {source} accepted writes after point {}, from which this one was restored. Run `bristlecone backup \
          run` there, and start over from that point with a restore or a new standby. Or pass --force to lose those \
          writes",

@@ -42,7 +42,9 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 
 /// A number without a unit is in seconds, as for `watch -n`.
 fn parse_interval(text: &str) -> Result<Duration, &'static str> {
-    let interval = crate::duration::parse(text).or_else(|_| crate::duration::parse(&format!("{text}s"))).ok();
+    let interval = crate::duration::parse(text)
+        .or_else(|_| crate::duration::parse(&format!("{text}s")))
+        .ok();
     let interval = interval.filter(|interval| (INTERVAL_MIN..=INTERVAL_MAX).contains(interval));
     interval.ok_or("expected a duration from 100ms to 1h, such as 5s")
 }
@@ -54,7 +56,10 @@ mod tests {
     #[test]
     fn parses_intervals() {
         let millis = |text| parse_interval(text).ok().map(|interval| interval.as_millis());
-        assert_eq!(["2", "0.5", "250ms", "1m"].map(millis), [2_000, 500, 250, 60_000].map(Some));
+        assert_eq!(
+            ["2", "0.5", "250ms", "1m"].map(millis),
+            [2_000, 500, 250, 60_000].map(Some)
+        );
         assert_eq!(["0", "-1s", "1ms", "2h", "soon", ""].map(millis), [None; 6]);
     }
 }

@@ -51,7 +51,10 @@ pub(super) async fn run(command: Command) -> anyhow::Result<Outcome> {
 
 async fn create(ttl_seconds: u64, target: &Target) -> anyhow::Result<()> {
     let mut admin = target.connect(REQUEST_TIMEOUT).await?;
-    let response = admin.create_join_token(CreateJoinTokenRequest { ttl_seconds }).await.map_err(rpc_error)?;
+    let response = admin
+        .create_join_token(CreateJoinTokenRequest { ttl_seconds })
+        .await
+        .map_err(rpc_error)?;
     let response = response.into_inner();
     let info = response.info.unwrap_or_default();
     match target.output {
@@ -64,7 +67,12 @@ async fn create(ttl_seconds: u64, target: &Target) -> anyhow::Result<()> {
 
 async fn print_list(target: &Target) -> anyhow::Result<()> {
     let mut admin = target.connect(REQUEST_TIMEOUT).await?;
-    let tokens = admin.list_join_tokens(ListJoinTokensRequest {}).await.map_err(rpc_error)?.into_inner().tokens;
+    let tokens = admin
+        .list_join_tokens(ListJoinTokensRequest {})
+        .await
+        .map_err(rpc_error)?
+        .into_inner()
+        .tokens;
     if target.output == Output::Json {
         let row = |info: &JoinTokenInfo| json!({ "id": info.id, "expires": expiry(info), "nodes": info.node_ids });
         print_json(&tokens.iter().map(row).collect::<Value>());
@@ -72,7 +80,11 @@ async fn print_list(target: &Target) -> anyhow::Result<()> {
     }
     let mut rows = table(&["ID", "EXPIRES", "ACCEPTED BY"]);
     for info in &tokens {
-        let nodes = if info.node_ids.is_empty() { "all nodes".into() } else { list(&info.node_ids) };
+        let nodes = if info.node_ids.is_empty() {
+            "all nodes".into()
+        } else {
+            list(&info.node_ids)
+        };
         rows.add_row([info.id.clone(), expiry(info).unwrap_or_else(|| "never".into()), nodes]);
     }
     print_line(&rows);
@@ -81,9 +93,15 @@ async fn print_list(target: &Target) -> anyhow::Result<()> {
 
 async fn revoke(id: String, target: &Target) -> anyhow::Result<()> {
     // The server would write the argument to its audit log.
-    ensure!(token::parse(&id).is_err(), "this is a token, not its id; see `bristlecone cluster token list`");
+    ensure!(
+        token::parse(&id).is_err(),
+        "this is a token, not its id; see `bristlecone cluster token list`"
+    );
     let mut admin = target.connect(REQUEST_TIMEOUT).await?;
-    admin.revoke_join_token(RevokeJoinTokenRequest { id: id.clone() }).await.map_err(rpc_error)?;
+    admin
+        .revoke_join_token(RevokeJoinTokenRequest { id: id.clone() })
+        .await
+        .map_err(rpc_error)?;
     match target.output {
         Output::Json => print_json(&json!({ "id": id, "revoked": true })),
         Output::Table => print_line(format_args!("token {id} was revoked")),

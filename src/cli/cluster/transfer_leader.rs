@@ -23,8 +23,13 @@ pub(crate) struct Args {
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let mut admin = args.target.connect(REQUEST_TIMEOUT).await?;
     let node_id = find(&status(&mut admin).await?, &args.to)?;
-    let request = TransferLeaderRequest { group_id: args.group, node_id };
-    retry(&mut admin, async |admin| admin.transfer_leader(request).await).await.map_err(rpc_error)?;
+    let request = TransferLeaderRequest {
+        group_id: args.group,
+        node_id,
+    };
+    retry(&mut admin, async |admin| admin.transfer_leader(request).await)
+        .await
+        .map_err(rpc_error)?;
     match args.target.output {
         Output::Json => print_json(&json!({ "group_id": args.group, "leader": node_id })),
         Output::Table => print_line(format_args!("node {node_id} leads group {}", args.group)),

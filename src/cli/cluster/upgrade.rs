@@ -33,25 +33,41 @@ pub(super) async fn run(command: Command) -> anyhow::Result<Outcome> {
 
 async fn status(target: &Target) -> anyhow::Result<Outcome> {
     let mut admin = target.connect(REQUEST_TIMEOUT).await?;
-    let status = admin.upgrade_status(UpgradeStatusRequest {}).await.map_err(upgrade_error)?.into_inner();
+    let status = admin
+        .upgrade_status(UpgradeStatusRequest {})
+        .await
+        .map_err(upgrade_error)?
+        .into_inner();
     match target.output {
         Output::Json => print_json(&to_json(&status)),
         Output::Table => print_table(&status),
     }
-    Ok(if status.blockers.is_empty() { Outcome::Done } else { Outcome::Unhealthy })
+    Ok(if status.blockers.is_empty() {
+        Outcome::Done
+    } else {
+        Outcome::Unhealthy
+    })
 }
 
 async fn finalize(target: &Target) -> anyhow::Result<Outcome> {
     let mut admin = target.connect(REQUEST_TIMEOUT).await?;
-    let response = admin.finalize_upgrade(FinalizeUpgradeRequest {}).await.map_err(upgrade_error)?;
-    let FinalizeUpgradeResponse { previous_level, feature_level } = response.into_inner();
+    let response = admin
+        .finalize_upgrade(FinalizeUpgradeRequest {})
+        .await
+        .map_err(upgrade_error)?;
+    let FinalizeUpgradeResponse {
+        previous_level,
+        feature_level,
+    } = response.into_inner();
     match target.output {
         Output::Json => print_json(&json!({ "previous_level": previous_level, "feature_level": feature_level })),
         Output::Table if previous_level == feature_level => print_line(format_args!(
             "the cluster is already at feature level {feature_level}, the highest that its members support"
         )),
         Output::Table => {
-            print_line(format_args!("the cluster moved from feature level {previous_level} to {feature_level}"));
+            print_line(format_args!(
+                "the cluster moved from feature level {previous_level} to {feature_level}"
+            ));
         }
     }
     Ok(Outcome::Done)
@@ -106,19 +122,32 @@ fn print_table(status: &UpgradeStatusResponse) {
             member.node_id.to_string(),
             member.name.clone(),
             member.version.clone(),
-            if member.feature_level_locked.is_some() { "yes" } else { "no" }.to_string(),
+            if member.feature_level_locked.is_some() {
+                "yes"
+            } else {
+                "no"
+            }
+            .to_string(),
             member.feature_level_min.to_string(),
             member.feature_level_max.to_string(),
-            member.feature_level_locked.map_or("-".to_string(), |level| level.to_string()),
+            member
+                .feature_level_locked
+                .map_or("-".to_string(), |level| level.to_string()),
         ]);
     }
     let target = status.target_level;
     let summary = match State::of(status) {
         State::Finalized => "There is nothing to finalize.".to_string(),
         State::Ready => format!("Every member supports level {target}. Next: bristlecone cluster upgrade finalize"),
-        State::Blocked => format!("Level {target} cannot be finalized yet:\n  {}", status.blockers.join("\n  ")),
+        State::Blocked => format!(
+            "Level {target} cannot be finalized yet:\n  {}",
+            status.blockers.join("\n  ")
+        ),
     };
-    print_line(format_args!("Feature level: {}\n\n{rows}\n\n{summary}", status.feature_level));
+    print_line(format_args!(
+        "Feature level: {}\n\n{rows}\n\n{summary}",
+        status.feature_level
+    ));
 }
 
 fn upgrade_error(status: Status) -> anyhow::Error {

@@ -62,7 +62,11 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     }
     bar.finish_and_clear();
     print(args.target.output, &results)?;
-    Ok(if results.iter().all(|group| group.result == "equal") { Outcome::Done } else { Outcome::Unhealthy })
+    Ok(if results.iter().all(|group| group.result == "equal") {
+        Outcome::Done
+    } else {
+        Outcome::Unhealthy
+    })
 }
 
 async fn wanted_groups(args: &Args) -> anyhow::Result<Vec<u64>> {
@@ -70,11 +74,16 @@ async fn wanted_groups(args: &Args) -> anyhow::Result<Vec<u64>> {
         return Ok(vec![group]);
     }
     let status = args.target.status().await?;
-    Ok(std::iter::once(META_GROUP).chain(status.shards.iter().map(|shard| shard.group_id)).collect())
+    Ok(std::iter::once(META_GROUP)
+        .chain(status.shards.iter().map(|shard| shard.group_id))
+        .collect())
 }
 
 async fn check_group(target: &Target, group_id: u64, bar: &ProgressBar) -> anyhow::Result<GroupResult> {
-    let mut total = GroupResult { group: group_id, ..GroupResult::default() };
+    let mut total = GroupResult {
+        group: group_id,
+        ..GroupResult::default()
+    };
     let (mut start, mut is_disputed) = (Bytes::new(), false);
     loop {
         bar.set_message(format!("{} of {}", size(total.bytes), group_name(group_id)));
@@ -119,9 +128,24 @@ fn print(output: Output, results: &[GroupResult]) -> anyhow::Result<()> {
     }
     let nodes = |nodes: &BTreeSet<u64>| list(&nodes.iter().collect::<Vec<_>>());
     let mut rows = table(&["GROUP", "RESULT", "ROWS", "SIZE", "DIVERGED", "SKIPPED"]);
-    for GroupResult { group, result, rows: count, bytes, diverged, skipped } in results {
+    for GroupResult {
+        group,
+        result,
+        rows: count,
+        bytes,
+        diverged,
+        skipped,
+    } in results
+    {
         let (group, count) = (group.to_string(), count.to_string());
-        rows.add_row([group, (*result).to_string(), count, size(*bytes), nodes(diverged), nodes(skipped)]);
+        rows.add_row([
+            group,
+            (*result).to_string(),
+            count,
+            size(*bytes),
+            nodes(diverged),
+            nodes(skipped),
+        ]);
     }
     print_line(&rows);
     Ok(())

@@ -56,7 +56,11 @@ fn node_table(view: &ClusterView) -> Table {
             node.name.clone(),
             node.state.clone(),
             node.health.clone(),
-            if node.version.is_empty() { "-".to_string() } else { node.version.clone() },
+            if node.version.is_empty() {
+                "-".to_string()
+            } else {
+                node.version.clone()
+            },
             node.leads.to_string(),
             node.replicas.to_string(),
             node.api_address.clone(),
@@ -91,20 +95,31 @@ fn listed_groups(view: &ClusterView) -> Vec<&GroupView> {
 
 /// Returns a row for each of the [listed](listed_groups) Raft groups.
 fn group_table(view: &ClusterView) -> Table {
-    let mut rows =
-        table(&["GROUP", "KIND", "SLOTS", "LEADER", "TERM", "VOTERS", "LIVE", "SPARE", "LEARNERS", "BEHIND"]);
+    let mut rows = table(&[
+        "GROUP", "KIND", "SLOTS", "LEADER", "TERM", "VOTERS", "LIVE", "SPARE", "LEARNERS", "BEHIND",
+    ]);
     for group in listed_groups(view) {
         rows.add_row([
             group.id.to_string(),
             group.kind.to_string(),
-            if group.kind == "meta" { "-".to_string() } else { slots(group.first_slot, group.end_slot) },
+            if group.kind == "meta" {
+                "-".to_string()
+            } else {
+                slots(group.first_slot, group.end_slot)
+            },
             leader(group),
             group.term.to_string(),
             list(&group.voters),
             group.live_voters.len().to_string(),
-            if group.quorum_lost { "lost".to_string() } else { group.failures_tolerated.to_string() },
+            if group.quorum_lost {
+                "lost".to_string()
+            } else {
+                group.failures_tolerated.to_string()
+            },
             list(&group.learners),
-            group.behind().map_or_else(|| "-".to_string(), |entries| entries.to_string()),
+            group
+                .behind()
+                .map_or_else(|| "-".to_string(), |entries| entries.to_string()),
         ]);
     }
     rows
@@ -116,10 +131,20 @@ fn job_table(view: &ClusterView) -> Table {
     let ago = |seconds| format!("{} ago", period(seconds));
     for job in &view.jobs {
         let success = job.last_success_seconds.map(ago);
-        let error = job.last_error_seconds.map(|seconds| format!("{}: {}", ago(seconds), job.last_error));
-        let state =
-            if job.progress.is_empty() { job.state.into() } else { format!("{} ({})", job.state, job.progress) };
-        rows.add_row([job.name, &state, success.as_deref().unwrap_or("-"), error.as_deref().unwrap_or("-")]);
+        let error = job
+            .last_error_seconds
+            .map(|seconds| format!("{}: {}", ago(seconds), job.last_error));
+        let state = if job.progress.is_empty() {
+            job.state.into()
+        } else {
+            format!("{} ({})", job.state, job.progress)
+        };
+        rows.add_row([
+            job.name,
+            &state,
+            success.as_deref().unwrap_or("-"),
+            error.as_deref().unwrap_or("-"),
+        ]);
     }
     rows
 }
@@ -130,7 +155,9 @@ pub(crate) fn slots(first: u32, end: u32) -> String {
 }
 
 pub(crate) fn leader(group: &GroupView) -> String {
-    group.leader.map_or_else(|| "none".to_string(), |leader| leader.to_string())
+    group
+        .leader
+        .map_or_else(|| "none".to_string(), |leader| leader.to_string())
 }
 
 /// Joins items with commas, or returns `-` if there are none.
@@ -179,7 +206,10 @@ mod tests {
             row(&nodes, 0),
             "NODE NAME STATE HEALTH VERSION LEADS REPLICAS API INTERNAL DATA FREE MEMORY UP SEEN"
         );
-        assert_eq!(row(&nodes, 1), "1 n1 active ready 0.1.0 1 2 127.0.0.1:7233 127.0.0.1:7234 0B 0B 0B 61s now");
+        assert_eq!(
+            row(&nodes, 1),
+            "1 n1 active ready 0.1.0 1 2 127.0.0.1:7233 127.0.0.1:7234 0B 0B 0B 61s now"
+        );
         assert_eq!(row(&group_table(&view), 2), "2 shard 0-1023 1 4 1,2,3 3 1 - 3");
     }
 
@@ -189,7 +219,10 @@ mod tests {
         status.nodes.remove(&3);
         let view = ClusterView::new(&status);
         let node = row(&node_table(&view), 3);
-        assert_eq!(node, "3 n3 active unreachable 0.1.0 0 2 127.0.0.1:7433 127.0.0.1:7434 - - - - 45s ago");
+        assert_eq!(
+            node,
+            "3 n3 active unreachable 0.1.0 0 2 127.0.0.1:7433 127.0.0.1:7434 - - - - 45s ago"
+        );
         assert_eq!(row(&group_table(&view), 2), "2 shard 0-1023 1 4 1,2,3 2 0 - -");
     }
 
@@ -198,9 +231,15 @@ mod tests {
         let mut status = three_nodes();
         status.members[0].locality.insert("zone".into(), "a".into());
         for group_id in 3..=101 {
-            status.shards.push(Shard { group_id, ..status.shards[0].clone() });
+            status.shards.push(Shard {
+                group_id,
+                ..status.shards[0].clone()
+            });
             for reply in status.nodes.values_mut() {
-                reply.groups.push(GroupStatus { group_id, ..reply.groups[1].clone() });
+                reply.groups.push(GroupStatus {
+                    group_id,
+                    ..reply.groups[1].clone()
+                });
             }
         }
         let view = ClusterView::new(&status);
@@ -208,28 +247,45 @@ mod tests {
         assert!(render(&view).contains("and 100 more shards"));
         status.nodes.remove(&3);
         let text = render(&ClusterView::new(&status));
-        assert!(text.lines().count() < 50 && text.contains("! under-replicated: 101 groups"), "{text}");
+        assert!(
+            text.lines().count() < 50 && text.contains("! under-replicated: 101 groups"),
+            "{text}"
+        );
     }
 
     /// Returns one line of a table with single spaces between its cells.
     fn row(table: &Table, index: usize) -> String {
         let text = table.to_string();
-        text.lines().nth(index).expect("the row exists").split_whitespace().collect::<Vec<_>>().join(" ")
+        text.lines()
+            .nth(index)
+            .expect("the row exists")
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     #[test]
     fn leader_with_the_highest_term_wins() {
         let mut status = three_nodes();
-        let group =
-            status.nodes.get_mut(&2).and_then(|node| node.groups.get_mut(1)).expect("the shard's replica on node 2");
+        let group = status
+            .nodes
+            .get_mut(&2)
+            .and_then(|node| node.groups.get_mut(1))
+            .expect("the shard's replica on node 2");
         (group.leader, group.term) = (2, 9);
         let view = ClusterView::new(&status);
-        assert_eq!(view.groups.get(1).map(|group| (group.leader, group.term)), Some((Some(2), 9)));
+        assert_eq!(
+            view.groups.get(1).map(|group| (group.leader, group.term)),
+            Some((Some(2), 9))
+        );
     }
 
     #[test]
     fn formats_sizes_and_periods() {
-        assert_eq!([0, 9_999, 20_480, 5 << 30].map(size), ["0B", "9999B", "20KiB", "5120MiB"]);
+        assert_eq!(
+            [0, 9_999, 20_480, 5 << 30].map(size),
+            ["0B", "9999B", "20KiB", "5120MiB"]
+        );
         assert_eq!([5, 600, 10_000, 400_000].map(period), ["5s", "10m", "2h", "4d"]);
     }
 }

@@ -53,7 +53,11 @@ struct Failure {
 /// # Errors
 /// The connection settings are invalid, or the credentials are rejected before any status has been shown.
 pub(super) async fn run(target: &Target, criteria: Criteria, interval: Duration) -> anyhow::Result<Outcome> {
-    let mut source = Source { connection: target.resolve()?, current: None, latest: None };
+    let mut source = Source {
+        connection: target.resolve()?,
+        current: None,
+        latest: None,
+    };
     for address in &source.connection.addresses {
         source.connection.connector.channel(address, None)?;
     }
@@ -97,7 +101,10 @@ impl Source {
     async fn fetch(&mut self) -> Result<ClusterStatusResponse, Failure> {
         let mut fetched = None;
         if let Some(admin) = self.current.take() {
-            fetched = timeout(ATTEMPT_TIMEOUT, self.ask(admin)).await.ok().and_then(Result::ok);
+            fetched = timeout(ATTEMPT_TIMEOUT, self.ask(admin))
+                .await
+                .ok()
+                .and_then(Result::ok);
         }
         let (admin, status) = match fetched {
             Some(fetched) => fetched,
@@ -125,32 +132,51 @@ impl Source {
                 Ok(found) => return Ok(found),
                 Err(error) => error,
             };
-            let error = error.downcast::<Status>().map_or_else(std::convert::identity, |status| {
-                is_denied |= matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated);
-                rpc_error(status)
-            });
+            let error = error
+                .downcast::<Status>()
+                .map_or_else(std::convert::identity, |status| {
+                    is_denied |= matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated);
+                    rpc_error(status)
+                });
             reasons.push(format!("{address}: {error:#}"));
         }
         reasons.sort();
-        Err(Failure { error: anyhow!("cannot get the status from any node ({})", reasons.join("; ")), is_denied })
+        Err(Failure {
+            error: anyhow!("cannot get the status from any node ({})", reasons.join("; ")),
+            is_denied,
+        })
     }
 
     async fn connect_and_ask(&self, address: &String) -> anyhow::Result<(Admin, ClusterStatusResponse)> {
         let connector = &self.connection.connector;
         connector.check(address).await.map_err(|error| anyhow!("{error}"))?;
-        let (admin, status) = self.ask(AdminServiceClient::new(connector.channel(address, None)?)).await?;
+        let (admin, status) = self
+            .ask(AdminServiceClient::new(connector.channel(address, None)?))
+            .await?;
         // An advertised address may lead elsewhere from this machine.
         let cluster_id = |status: &ClusterStatusResponse| status.cluster.as_ref().map(|own| own.cluster_id.clone());
-        let is_expected = self.latest.as_ref().is_none_or(|latest| cluster_id(latest) == cluster_id(&status));
-        ensure!(is_expected || self.connection.addresses.contains(address), "the node belongs to another cluster");
+        let is_expected = self
+            .latest
+            .as_ref()
+            .is_none_or(|latest| cluster_id(latest) == cluster_id(&status));
+        ensure!(
+            is_expected || self.connection.addresses.contains(address),
+            "the node belongs to another cluster"
+        );
         Ok((admin, status))
     }
 
     async fn ask(&self, mut admin: Admin) -> Result<(Admin, ClusterStatusResponse), Status> {
         // Use the cluster's time, because this machine's clock may differ.
         let latest = self.latest.as_ref().and_then(|latest| latest.time);
-        let since = Timestamp { seconds: latest.map_or(0, |time| time.seconds - POINT_AGE_SECONDS_MAX), nanos: 0 };
-        let request = ClusterStatusRequest { statistics_since: Some(since), overview: false };
+        let since = Timestamp {
+            seconds: latest.map_or(0, |time| time.seconds - POINT_AGE_SECONDS_MAX),
+            nanos: 0,
+        };
+        let request = ClusterStatusRequest {
+            statistics_since: Some(since),
+            overview: false,
+        };
         let status = admin.cluster_status(request).await?.into_inner();
         Ok((admin, status))
     }
@@ -165,7 +191,10 @@ fn status_frame(
 ) -> anyhow::Result<String> {
     let view = ClusterView::judged(status, criteria);
     let oldest = status.time.unwrap_or_default().seconds - POINT_AGE_SECONDS_MAX;
-    let point = status.statistics.last().filter(|point| point.time.is_some_and(|time| time.seconds >= oldest));
+    let point = status
+        .statistics
+        .last()
+        .filter(|point| point.time.is_some_and(|time| time.seconds >= oldest));
     if output == Output::Json {
         let mut document = serde_json::to_value(&view)?;
         if let Some(fields) = document.as_object_mut() {
@@ -178,7 +207,11 @@ fn status_frame(
         Some(point) => activity_text(point, view.current_members().count()),
         None => "throughput and latency: no recent samples".to_string(),
     };
-    Ok(format!("{}\n{activity}\n{now}, as seen by {}", render(&view), view.node_label(view.answered_by)))
+    Ok(format!(
+        "{}\n{activity}\n{now}, as seen by {}",
+        render(&view),
+        view.node_label(view.answered_by)
+    ))
 }
 
 fn failure_frame(error: &anyhow::Error, last_success: Option<&str>, output: Output, now: &str) -> String {
@@ -207,7 +240,10 @@ fn activity_json(point: &StatisticsPoint) -> Value {
 
 fn activity_text(point: &StatisticsPoint, members: usize) -> String {
     let latency = |of: Option<Percentiles>| {
-        of.map_or_else(|| "-".to_string(), |of| format!("p50 {:.1} ms, p99 {:.1} ms", of.p50_ms, of.p99_ms))
+        of.map_or_else(
+            || "-".to_string(),
+            |of| format!("p50 {:.1} ms, p99 {:.1} ms", of.p50_ms, of.p99_ms),
+        )
     };
     let reporting = point.nodes.len();
     format!(
@@ -217,7 +253,11 @@ fn activity_text(point: &StatisticsPoint, members: usize) -> String {
         point.errors_per_second,
         point.workflows_started_per_second,
         point.workflows_closed_per_second,
-        if reporting < members { format!(" (from {reporting} of {members} nodes)") } else { String::new() },
+        if reporting < members {
+            format!(" (from {reporting} of {members} nodes)")
+        } else {
+            String::new()
+        },
         latency(point.request_latency),
         latency(point.commit_latency),
     )
@@ -236,16 +276,29 @@ mod tests {
             time: at(100),
             nodes: [1, 2].into_iter().map(|node| (node, Default::default())).collect(),
             requests_per_second: 12.3,
-            request_latency: Some(Percentiles { p50_ms: 1.5, p99_ms: 20.0 }),
+            request_latency: Some(Percentiles {
+                p50_ms: 1.5,
+                p99_ms: 20.0,
+            }),
             ..StatisticsPoint::default()
         };
         let frame = |seconds, output| {
-            let status = ClusterStatusResponse { time: at(seconds), statistics: vec![point.clone()], ..three_nodes() };
+            let status = ClusterStatusResponse {
+                time: at(seconds),
+                statistics: vec![point.clone()],
+                ..three_nodes()
+            };
             status_frame(&status, Criteria::default(), output, "now").expect("it can be formatted")
         };
         let text = frame(104, Output::Table);
-        assert!(text.contains("12.3 requests/s") && text.contains("(from 2 of 3 nodes)"), "{text}");
-        assert!(text.contains("latency: requests p50 1.5 ms, p99 20.0 ms; commits -"), "{text}");
+        assert!(
+            text.contains("12.3 requests/s") && text.contains("(from 2 of 3 nodes)"),
+            "{text}"
+        );
+        assert!(
+            text.contains("latency: requests p50 1.5 ms, p99 20.0 ms; commits -"),
+            "{text}"
+        );
         assert!(frame(104, Output::Json).contains(r#""requests_per_second":12.3,"#));
         assert!(frame(120, Output::Json).contains(r#""activity":null"#));
     }

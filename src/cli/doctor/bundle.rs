@@ -79,7 +79,10 @@ impl Bundle {
                 ..Manifest::default()
             },
             bytes: 0,
-            file: RemoveOnDrop { path: path.to_path_buf(), is_complete: false },
+            file: RemoveOnDrop {
+                path: path.to_path_buf(),
+                is_complete: false,
+            },
         })
     }
 
@@ -89,7 +92,12 @@ impl Bundle {
     /// The file cannot be written. The same holds for all other methods that add something.
     pub async fn add_cluster(&mut self, admin: &Admin, evidence: &Evidence, criteria: Criteria) -> anyhow::Result<()> {
         self.add_evidence(evidence, criteria)?;
-        let has_responded = |node: &u64| evidence.diagnosis.as_ref().is_ok_and(|found| found.nodes.contains_key(node));
+        let has_responded = |node: &u64| {
+            evidence
+                .diagnosis
+                .as_ref()
+                .is_ok_and(|found| found.nodes.contains_key(node))
+        };
         let nodes = evidence.members().map(|member| member.node_id).filter(has_responded);
         let fetches = nodes.map(|node| async move { (node, fetch_details(admin.clone(), node).await) });
         let mut fetched = futures::stream::iter(fetches).buffered(CONCURRENT_NODES);
@@ -105,8 +113,14 @@ impl Bundle {
     /// Adds the report, the status and the measurements.
     pub fn add_evidence(&mut self, evidence: &Evidence, criteria: Criteria) -> anyhow::Result<()> {
         // The problems in the response quote the nodes' error messages. The report derives them again, without those.
-        let status = scrubbed(&ClusterStatusResponse { problems: Vec::new(), ..evidence.status.clone() })?;
-        let evidence = Evidence { status: status.transcode_to()?, diagnosis: evidence.diagnosis.clone() };
+        let status = scrubbed(&ClusterStatusResponse {
+            problems: Vec::new(),
+            ..evidence.status.clone()
+        })?;
+        let evidence = Evidence {
+            status: status.transcode_to()?,
+            diagnosis: evidence.diagnosis.clone(),
+        };
         self.add_report(&Report::new(cluster_checks::all(&evidence, criteria)))?;
         self.add_json("cluster-status.json", &status)?;
         let Ok(diagnosis) = &evidence.diagnosis else {
@@ -116,8 +130,10 @@ impl Bundle {
         for (node, measurements) in &diagnosis.nodes {
             self.add_measurements(&node.to_string(), measurements)?;
         }
-        for (nodes, reason) in [(&diagnosis.silent, "no response"), (&diagnosis.unsupported, "the version is too old")]
-        {
+        for (nodes, reason) in [
+            (&diagnosis.silent, "no response"),
+            (&diagnosis.unsupported, "the version is too old"),
+        ] {
             for node in nodes {
                 self.note_missing(&format!("nodes/{node}"), reason);
             }
@@ -127,7 +143,13 @@ impl Bundle {
 
     /// Adds a report without its error messages.
     pub fn add_report(&mut self, report: &Report) -> anyhow::Result<()> {
-        let hide = |check: Check| if check.error.is_empty() { check } else { check.with_error(OMITTED) };
+        let hide = |check: Check| {
+            if check.error.is_empty() {
+                check
+            } else {
+                check.with_error(OMITTED)
+            }
+        };
         let report = Report::new(report.checks.iter().cloned().map(hide).collect());
         self.add("report.txt", format!("{report}\n").as_bytes())?;
         self.add_json("report.json", &report)
@@ -140,14 +162,21 @@ impl Bundle {
 
     /// Lists a part in the manifest as missing.
     pub fn note_missing(&mut self, part: &str, reason: &'static str) {
-        self.manifest.missing.push(Missing { part: part.to_string(), reason });
+        self.manifest.missing.push(Missing {
+            part: part.to_string(),
+            reason,
+        });
     }
 
     /// Adds the manifest and completes the file. Returns a summary for the operator.
     pub fn finish(mut self) -> anyhow::Result<String> {
         self.append("manifest.json", &serde_json::to_vec_pretty(&self.manifest)?)?;
         let path = self.file.path.display().to_string();
-        let written = self.archive.into_inner().and_then(GzEncoder::finish).and_then(|file| file.sync_all());
+        let written = self
+            .archive
+            .into_inner()
+            .and_then(GzEncoder::finish)
+            .and_then(|file| file.sync_all());
         written.with_context(|| format!("cannot write the bundle {path}"))?;
         self.file.is_complete = true;
         Ok(match self.manifest.missing.len() {
@@ -168,12 +197,18 @@ impl Bundle {
     }
 
     fn add_details(&mut self, node: u64, details: Details) -> anyhow::Result<()> {
-        let (warnings, metrics) = (format!("nodes/{node}/warnings.json"), format!("nodes/{node}/metrics.txt"));
+        let (warnings, metrics) = (
+            format!("nodes/{node}/warnings.json"),
+            format!("nodes/{node}/metrics.txt"),
+        );
         if details.keeps_warnings {
             let records: Vec<_> = details.warnings.iter().flat_map(proto_json::to_value).collect();
             self.add_json(&warnings, &records)?;
         } else {
-            self.note_missing(&warnings, "the node is embedded in an application, which has its own log");
+            self.note_missing(
+                &warnings,
+                "the node is embedded in an application, which has its own log",
+            );
         }
         if details.metrics_truncated {
             self.note_missing(&format!("the end of {metrics}"), "the metrics exceed their size limit");
@@ -200,7 +235,9 @@ impl Bundle {
         header.set_uid(0);
         header.set_gid(0);
         header.set_mtime(unix_now().unsigned_abs());
-        let appended = self.archive.append_data(&mut header, format!("{DIRECTORY}/{name}"), contents);
+        let appended = self
+            .archive
+            .append_data(&mut header, format!("{DIRECTORY}/{name}"), contents);
         appended.with_context(|| format!("cannot write the bundle {}", self.file.path.display()))
     }
 }

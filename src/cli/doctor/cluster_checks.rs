@@ -24,7 +24,11 @@ pub(super) fn all(evidence: &Evidence, criteria: Criteria) -> Vec<Check> {
     match &evidence.diagnosis {
         Ok(diagnosis) => {
             checks.extend(settings(evidence, diagnosis));
-            checks.extend(evidence.members().flat_map(|member| of_member(evidence, diagnosis, member.node_id)));
+            checks.extend(
+                evidence
+                    .members()
+                    .flat_map(|member| of_member(evidence, diagnosis, member.node_id)),
+            );
         }
         Err(check) => checks.push((**check).clone()),
     }
@@ -34,8 +38,14 @@ pub(super) fn all(evidence: &Evidence, criteria: Criteria) -> Vec<Check> {
 fn of_member(evidence: &Evidence, diagnosis: &DiagnoseResponse, node_id: u64) -> Vec<Check> {
     let checks = match diagnosis.nodes.get(&node_id) {
         Some(measured) => {
-            let network = [network_checks::clock(diagnosis, node_id), network_checks::peers(evidence, measured)];
-            network.into_iter().chain(node_checks::all(measured, is_development_server(&evidence.status))).collect()
+            let network = [
+                network_checks::clock(diagnosis, node_id),
+                network_checks::peers(evidence, measured),
+            ];
+            network
+                .into_iter()
+                .chain(node_checks::all(measured, is_development_server(&evidence.status)))
+                .collect()
         }
         None if diagnosis.unsupported.contains(&node_id) => {
             vec![Check::skipped("measurements", "the node's version has no diagnostics")]
@@ -49,7 +59,13 @@ fn of_member(evidence: &Evidence, diagnosis: &DiagnoseResponse, node_id: u64) ->
             )]
         }
     };
-    checks.into_iter().map(|check| Check { node: Some(evidence.name_of(node_id)), ..check }).collect()
+    checks
+        .into_iter()
+        .map(|check| Check {
+            node: Some(evidence.name_of(node_id)),
+            ..check
+        })
+        .collect()
 }
 
 fn problems(problems: Vec<Problem>) -> Vec<Check> {
@@ -58,7 +74,11 @@ fn problems(problems: Vec<Problem>) -> Vec<Check> {
         return vec![check("no problems".to_string())];
     }
     let of_problem = |problem: Problem| {
-        let status = if problem.severity() == Severity::Warning { Status::Warning } else { Status::Failed };
+        let status = if problem.severity() == Severity::Warning {
+            Status::Warning
+        } else {
+            Status::Failed
+        };
         let commands: String = problem.commands.iter().map(|command| format!(" `{command}`")).collect();
         let measured = [vec![problem.summary], problem.details].concat().join("; ");
         check(measured).raise(status, &(problem.remedy + &commands))
@@ -68,39 +88,83 @@ fn problems(problems: Vec<Problem>) -> Vec<Check> {
 
 /// Returns the version and feature levels that a member reports, or else those that it last recorded.
 fn release_of<'a>(evidence: &'a Evidence, member: &'a Member) -> (&'a str, FeatureLevels) {
-    let reported = evidence.status.nodes.get(&member.node_id).and_then(|reply| reply.node.as_ref());
+    let reported = evidence
+        .status
+        .nodes
+        .get(&member.node_id)
+        .and_then(|reply| reply.node.as_ref());
     // A node that is repairing its state store reports no version.
     match reported.filter(|node| !node.version.is_empty()) {
-        Some(node) => (&node.version, FeatureLevels { min: node.feature_level_min, max: node.feature_level_max }),
-        None => (&member.version, FeatureLevels { min: member.feature_level_min, max: member.feature_level_max }),
+        Some(node) => (
+            &node.version,
+            FeatureLevels {
+                min: node.feature_level_min,
+                max: node.feature_level_max,
+            },
+        ),
+        None => (
+            &member.version,
+            FeatureLevels {
+                min: member.feature_level_min,
+                max: member.feature_level_max,
+            },
+        ),
     }
 }
 
 fn versions(evidence: &Evidence) -> Check {
-    let groups = group(evidence, evidence.members().map(|member| (member.node_id, release_of(evidence, member).0)));
+    let groups = group(
+        evidence,
+        evidence
+            .members()
+            .map(|member| (member.node_id, release_of(evidence, member).0)),
+    );
     let nodes = match groups.keys().next() {
         Some(version) if groups.len() == 1 => format!("all nodes: {version}"),
         _ => describe_groups(&groups, |version| version),
     };
     Check::new("versions", format!("{nodes}; this CLI: {VERSION}"), "all equal")
-        .warn_if(groups.len() > 1, "Finish the rolling upgrade, or roll it back; see docs/operate/upgrades.md.")
-        .warn_if(!groups.contains_key(VERSION), "Use the CLI of the cluster's version. This one may miss problems.")
+        .warn_if(
+            groups.len() > 1,
+            "Finish the rolling upgrade, or roll it back; see docs/operate/upgrades.md.",
+        )
+        .warn_if(
+            !groups.contains_key(VERSION),
+            "Use the CLI of the cluster's version. This one may miss problems.",
+        )
 }
 
 fn feature_level(evidence: &Evidence) -> Check {
-    let level = evidence.status.cluster.as_ref().map_or(0, |cluster| cluster.feature_level);
-    let supported: Vec<_> = evidence.members().map(|member| release_of(evidence, member).1).collect();
+    let level = evidence
+        .status
+        .cluster
+        .as_ref()
+        .map_or(0, |cluster| cluster.feature_level);
+    let supported: Vec<_> = evidence
+        .members()
+        .map(|member| release_of(evidence, member).1)
+        .collect();
     let highest = supported.iter().map(|levels| levels.max);
     let (common, best) = (highest.clone().min().unwrap_or(level), highest.max().unwrap_or(level));
-    let range = if common == best { common.to_string() } else { format!("{common} to {best}") };
+    let range = if common == best {
+        common.to_string()
+    } else {
+        format!("{common} to {best}")
+    };
     let measured = format!("{level}; the nodes' highest: {range}; this CLI's: {FEATURE_LEVEL_MAX}");
     Check::new("feature-level", measured, "the highest of every node")
         .fail_if(
             supported.iter().any(|levels| !levels.contains(level)),
             "A node does not support the cluster's level. `bristlecone cluster upgrade status` names it.",
         )
-        .warn_if(common < best, "Upgrade the remaining nodes, or give all nodes the same --feature-level-max.")
-        .warn_if(level < common, "Once you no longer need to roll back, run `bristlecone cluster upgrade finalize`.")
+        .warn_if(
+            common < best,
+            "Upgrade the remaining nodes, or give all nodes the same --feature-level-max.",
+        )
+        .warn_if(
+            level < common,
+            "Once you no longer need to roll back, run `bristlecone cluster upgrade finalize`.",
+        )
         .warn_if(level > FEATURE_LEVEL_MAX, "Use a newer CLI.")
 }
 
@@ -112,9 +176,20 @@ fn backups(evidence: &Evidence) -> Check {
     if evidence.status.time.is_none() {
         return Check::skipped("backups", "the queried node is too old; ask a newer one");
     }
-    let is_scheduled = evidence.status.backup.as_ref().is_some_and(|backup| backup.is_scheduled);
-    Check::new("backups", if is_scheduled { "scheduled" } else { "not scheduled" }, "scheduled")
-        .warn_if(!is_scheduled, "Replication does not undo a mistake. Run `bristlecone backup schedule`.")
+    let is_scheduled = evidence
+        .status
+        .backup
+        .as_ref()
+        .is_some_and(|backup| backup.is_scheduled);
+    Check::new(
+        "backups",
+        if is_scheduled { "scheduled" } else { "not scheduled" },
+        "scheduled",
+    )
+    .warn_if(
+        !is_scheduled,
+        "Replication does not undo a mistake. Run `bristlecone backup schedule`.",
+    )
 }
 
 fn settings(evidence: &Evidence, diagnosis: &DiagnoseResponse) -> Vec<Check> {
@@ -124,12 +199,23 @@ fn settings(evidence: &Evidence, diagnosis: &DiagnoseResponse) -> Vec<Check> {
     if diagnosis.nodes.len() < 2 {
         return vec![Check::skipped("settings", "only one node to compare")];
     }
-    let nodes: Vec<_> =
-        diagnosis.nodes.iter().map(|(node_id, measured)| (*node_id, shared_settings(measured))).collect();
-    let names: BTreeSet<&str> = nodes.iter().flat_map(|(_, settings)| settings.keys().copied()).collect();
+    let nodes: Vec<_> = diagnosis
+        .nodes
+        .iter()
+        .map(|(node_id, measured)| (*node_id, shared_settings(measured)))
+        .collect();
+    let names: BTreeSet<&str> = nodes
+        .iter()
+        .flat_map(|(_, settings)| settings.keys().copied())
+        .collect();
     let difference = |name: &&str| {
         let values = nodes.iter().map(|(node_id, settings)| {
-            (*node_id, settings.get(name).map(|setting| (setting.value.as_str(), &setting.digest)))
+            (
+                *node_id,
+                settings
+                    .get(name)
+                    .map(|setting| (setting.value.as_str(), &setting.digest)),
+            )
         });
         let groups = group(evidence, values);
         let values = describe_groups(&groups, |value| value.map_or("default", |(shown, _)| shown));
@@ -138,13 +224,21 @@ fn settings(evidence: &Evidence, diagnosis: &DiagnoseResponse) -> Vec<Check> {
     };
     let differences: Vec<_> = names.iter().filter_map(difference).take(DIFFERENCES_MAX).collect();
     if differences.is_empty() {
-        return vec![Check::new("settings", format!("{} settings are equal", names.len()), THRESHOLD)];
+        return vec![Check::new(
+            "settings",
+            format!("{} settings are equal", names.len()),
+            THRESHOLD,
+        )];
     }
     differences
 }
 
 fn shared_settings(measured: &Measurements) -> BTreeMap<&str, &Setting> {
-    let shared = measured.settings.iter().chain(&measured.dynamic_config).filter(|setting| setting.is_shared);
+    let shared = measured
+        .settings
+        .iter()
+        .chain(&measured.dynamic_config)
+        .filter(|setting| setting.is_shared);
     shared.map(|setting| (setting.name.as_str(), setting)).collect()
 }
 
@@ -158,6 +252,8 @@ fn group<V: Ord>(evidence: &Evidence, values: impl Iterator<Item = (u64, V)>) ->
 }
 
 fn describe_groups<'a, V: Copy>(groups: &BTreeMap<V, Vec<String>>, show: impl Fn(V) -> &'a str) -> String {
-    let groups = groups.iter().map(|(value, nodes)| format!("{} on {}", show(*value), nodes.join(", ")));
+    let groups = groups
+        .iter()
+        .map(|(value, nodes)| format!("{} on {}", show(*value), nodes.join(", ")));
     groups.collect::<Vec<_>>().join("; ")
 }

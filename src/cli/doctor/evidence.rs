@@ -32,17 +32,28 @@ impl Evidence {
         let diagnosis = client::retry(&mut admin, async |admin| admin.diagnose(DiagnoseRequest {}).await).await;
         let status = async |admin: &mut Admin| admin.cluster_status(ClusterStatusRequest::default()).await;
         let status = client::retry(&mut admin, status).await.map_err(no_status)?;
-        Ok((admin, Self { status, diagnosis: diagnosis.map_err(|status| Box::new(no_diagnosis(status))) }))
+        Ok((
+            admin,
+            Self {
+                status,
+                diagnosis: diagnosis.map_err(|status| Box::new(no_diagnosis(status))),
+            },
+        ))
     }
 
     /// Returns the members that have not been removed.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
-        self.status.members.iter().filter(|member| member.state() != State::Removed)
+        self.status
+            .members
+            .iter()
+            .filter(|member| member.state() != State::Removed)
     }
 
     /// Returns a member's name.
     pub fn name_of(&self, node_id: u64) -> String {
-        let member = self.members().find(|member| member.node_id == node_id && !member.name.is_empty());
+        let member = self
+            .members()
+            .find(|member| member.node_id == node_id && !member.name.is_empty());
         member.map_or_else(|| format!("node {node_id}"), |member| member.name.clone())
     }
 }
@@ -55,7 +66,11 @@ fn no_status(status: Status) -> Check {
             "Pass --api-key, --api-key-file or --tls-cert-path with the cluster's admin role.",
         ),
         Code::Unimplemented => failed("connection", "the server is not a Bristlecone node", "Check --address."),
-        _ => failed("connection", "the node does not serve calls", &format!("Ask another node. {OFFLINE_ADVICE}")),
+        _ => failed(
+            "connection",
+            "the node does not serve calls",
+            &format!("Ask another node. {OFFLINE_ADVICE}"),
+        ),
     };
     check.with_error(client::rpc_error(status))
 }
@@ -63,9 +78,11 @@ fn no_status(status: Status) -> Check {
 fn no_diagnosis(status: Status) -> Check {
     let check = match status.code() {
         Code::Unimplemented => return Check::skipped("measurements", "the queried node is too old; ask a newer one"),
-        Code::PermissionDenied | Code::Unauthenticated => {
-            failed("measurements", "permission denied", "Use credentials with the cluster's admin role.")
-        }
+        Code::PermissionDenied | Code::Unauthenticated => failed(
+            "measurements",
+            "permission denied",
+            "Use credentials with the cluster's admin role.",
+        ),
         _ => failed("measurements", "the request failed", "Try again, or ask another node."),
     };
     check.with_error(client::rpc_error(status))

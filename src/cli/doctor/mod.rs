@@ -61,10 +61,17 @@ fn check_machine(examined: offline::Examined, args: &Args, mut bundle: Option<Bu
     if let Some(bundle) = &mut bundle {
         bundle.add_report(&report)?;
         bundle.add_measurements("local", &examined.measurements)?;
-        bundle.note_missing("cluster status, metrics and warnings", "--data-dir does not contact a running node");
+        bundle.note_missing(
+            "cluster status, metrics and warnings",
+            "--data-dir does not contact a running node",
+        );
     }
     finish(&report, args.target.output, bundle)?;
-    Ok(if report.healthy { Outcome::Done } else { Outcome::Unhealthy })
+    Ok(if report.healthy {
+        Outcome::Done
+    } else {
+        Outcome::Unhealthy
+    })
 }
 
 async fn check_cluster(args: &Args, mut bundle: Option<Bundle>) -> anyhow::Result<Outcome> {

@@ -21,22 +21,38 @@ const EXHAUSTED_PERCENT: u64 = 95;
 /// Runs all checks that need no other node.
 pub(super) fn all(measured: &Measurements, is_development: bool) -> Vec<Check> {
     let mut checks = match &measured.disk {
-        Some(disk) => vec![fsync(&disk.sync.clone().unwrap_or_default()), disk_space(disk), file_system(disk)],
-        None => ["fsync", "disk-space", "file-system"].map(|name| Check::skipped(name, "the data is in memory")).into(),
+        Some(disk) => vec![
+            fsync(&disk.sync.clone().unwrap_or_default()),
+            disk_space(disk),
+            file_system(disk),
+        ],
+        None => ["fsync", "disk-space", "file-system"]
+            .map(|name| Check::skipped(name, "the data is in memory"))
+            .into(),
     };
     checks.extend(measured.disk.as_ref().and_then(|disk| disk.mode).map(permissions));
     checks.extend(measured.open_files.map(open_files));
     checks.extend(measured.memory.map(|sizes| memory(sizes, is_development)));
-    checks.extend(certificates(&measured.certificates, measured.now.unwrap_or_default().seconds));
-    checks.extend(measured.protection.map(|turned_on| protection(turned_on, is_development)));
+    checks.extend(certificates(
+        &measured.certificates,
+        measured.now.unwrap_or_default().seconds,
+    ));
+    checks.extend(
+        measured
+            .protection
+            .map(|turned_on| protection(turned_on, is_development)),
+    );
     checks
 }
 
 pub(super) fn fsync(probe: &SyncProbe) -> Check {
     const SLOW: &str = "Every commit waits for a sync. Use an SSD, check the volume's IOPS limit, and move other busy \
                         programs off the disk.";
-    let threshold =
-        format!("median within {}; fails above {}", milliseconds(SYNC_WARNING_US), milliseconds(SYNC_FAILURE_US));
+    let threshold = format!(
+        "median within {}; fails above {}",
+        milliseconds(SYNC_WARNING_US),
+        milliseconds(SYNC_FAILURE_US)
+    );
     let check = |measured: String| Check::new("fsync", measured, threshold);
     if let Some(stuck_ms) = probe.stuck_ms {
         let remedy = "The disk hangs or is overloaded. Check the kernel's log, and the server of a network volume.";
@@ -48,9 +64,14 @@ pub(super) fn fsync(probe: &SyncProbe) -> Check {
         let remedy = "Check the directory's permissions, the free space, and the kernel's log for disk errors.";
         return check(format!("cannot write: {}", probe.error)).raise(Status::Failed, remedy);
     };
-    check(format!("median {}, slowest {} of {}", milliseconds(*median), milliseconds(*slowest), latencies.len()))
-        .warn_if(*median > SYNC_WARNING_US, SLOW)
-        .fail_if(*median > SYNC_FAILURE_US, SLOW)
+    check(format!(
+        "median {}, slowest {} of {}",
+        milliseconds(*median),
+        milliseconds(*slowest),
+        latencies.len()
+    ))
+    .warn_if(*median > SYNC_WARNING_US, SLOW)
+    .fail_if(*median > SYNC_FAILURE_US, SLOW)
 }
 
 pub(super) fn disk_space(disk: &Disk) -> Check {
@@ -61,9 +82,16 @@ pub(super) fn disk_space(disk: &Disk) -> Check {
     }
     let needed = free_min(Space { free, total });
     let threshold = format!("{FREE_SPACE_WARNING_PERCENT}% free; fails below {}", size(needed));
-    Check::new("disk-space", format!("{} of {} free", size(free), size(total)), threshold)
-        .warn_if(free < share(total, FREE_SPACE_WARNING_PERCENT), REMEDY)
-        .fail_if(free < needed, &format!("A node with so little space rejects new workflows. {REMEDY}"))
+    Check::new(
+        "disk-space",
+        format!("{} of {} free", size(free), size(total)),
+        threshold,
+    )
+    .warn_if(free < share(total, FREE_SPACE_WARNING_PERCENT), REMEDY)
+    .fail_if(
+        free < needed,
+        &format!("A node with so little space rejects new workflows. {REMEDY}"),
+    )
 }
 
 pub(super) fn file_system(disk: &Disk) -> Check {
@@ -74,7 +102,10 @@ pub(super) fn file_system(disk: &Disk) -> Check {
         "nfs" | "smb" | "ceph" | "9p" | "fuse" => Some("This file system may not honor syncs and locks."),
         _ => None,
     };
-    let remedy = format!("{} Put --data-dir on a block device with ext4 or xfs.", risk.unwrap_or_default());
+    let remedy = format!(
+        "{} Put --data-dir on a block device with ext4 or xfs.",
+        risk.unwrap_or_default()
+    );
     Check::new("file-system", &disk.file_system, "local and persistent").warn_if(risk.is_some(), &remedy)
 }
 
@@ -93,11 +124,22 @@ pub(super) fn open_files(OpenFiles { limit, used }: OpenFiles) -> Check {
         measured,
         format!("limit of {OPEN_FILES_ADVISED}, within {OPEN_FILES_WARNING_PERCENT}% in use"),
     )
-    .warn_if(limit < OPEN_FILES_ADVISED as u64 || uses(OPEN_FILES_WARNING_PERCENT), REMEDY)
+    .warn_if(
+        limit < OPEN_FILES_ADVISED as u64 || uses(OPEN_FILES_WARNING_PERCENT),
+        REMEDY,
+    )
     .fail_if(limit < OPEN_FILES_MIN as u64 || uses(EXHAUSTED_PERCENT), REMEDY)
 }
 
-pub(super) fn memory(Memory { limit, cgroup_limit, physical, resident }: Memory, is_development: bool) -> Check {
+pub(super) fn memory(
+    Memory {
+        limit,
+        cgroup_limit,
+        physical,
+        resident,
+    }: Memory,
+    is_development: bool,
+) -> Check {
     const REMEDY: &str =
         "The kernel may kill the node. Provide more memory, or restart it with a lower --memory-limit.";
     let (owner, available) = cgroup_limit.map_or(("machine", physical), |bytes| ("cgroup", bytes));
@@ -108,29 +150,64 @@ pub(super) fn memory(Memory { limit, cgroup_limit, physical, resident }: Memory,
     measured.extend((resident > 0).then(|| format!(", {} in use", size(resident))));
     // A development server has a fixed limit, and seldom reaches it.
     let is_enforced = cgroup_limit.is_some() && !is_development;
-    Check::new("memory", measured, format!("use within the limit, limit within the {owner}'s"))
-        .warn_if(limit > available, REMEDY)
-        .warn_if(resident > limit, "Raise --memory-limit, or reduce the load; see docs/reference/memory.md.")
-        .fail_if(is_enforced && (limit > available || resident > share(available, EXHAUSTED_PERCENT)), REMEDY)
+    Check::new(
+        "memory",
+        measured,
+        format!("use within the limit, limit within the {owner}'s"),
+    )
+    .warn_if(limit > available, REMEDY)
+    .warn_if(
+        resident > limit,
+        "Raise --memory-limit, or reduce the load; see docs/reference/memory.md.",
+    )
+    .fail_if(
+        is_enforced && (limit > available || resident > share(available, EXHAUSTED_PERCENT)),
+        REMEDY,
+    )
 }
 
 /// Returns one check for each purpose that has certificates. `now` is the node's time, in Unix seconds.
 pub(super) fn certificates(certificates: &[Certificate], now: i64) -> Vec<Check> {
     let purposes = [
-        (Purpose::Api, "api-certificate", "Renew the certificate in --tls-cert or --tls-dir."),
-        (Purpose::ClientCa, "client-ca", "Replace the CA in --tls-client-ca or --tls-dir."),
-        (Purpose::Node, "node-certificate", "Renew --peer-cert. With the built-in CA, check the node's log."),
+        (
+            Purpose::Api,
+            "api-certificate",
+            "Renew the certificate in --tls-cert or --tls-dir.",
+        ),
+        (
+            Purpose::ClientCa,
+            "client-ca",
+            "Replace the CA in --tls-client-ca or --tls-dir.",
+        ),
+        (
+            Purpose::Node,
+            "node-certificate",
+            "Renew --peer-cert. With the built-in CA, check the node's log.",
+        ),
         (Purpose::NodeCa, "node-ca", "Replace the CA in --peer-ca."),
     ];
     let of_purpose = |(purpose, name, remedy): (Purpose, &'static str, &str)| {
-        let own = certificates.iter().filter(|certificate| certificate.purpose() == purpose);
-        let checks: Vec<_> = own.map(|certificate| (validity(name, certificate, now, remedy), certificate)).collect();
+        let own = certificates
+            .iter()
+            .filter(|certificate| certificate.purpose() == purpose);
+        let checks: Vec<_> = own
+            .map(|certificate| (validity(name, certificate, now, remedy), certificate))
+            .collect();
         // All certificates of a chain are needed, but of several CAs one may be enough.
         let has_valid_ca = matches!(purpose, Purpose::ClientCa | Purpose::NodeCa)
             && checks.iter().any(|(check, _)| check.status != Status::Failed);
         let expiry = |certificate: &Certificate| certificate.not_after.unwrap_or_default().seconds;
-        let (worst, _) = checks.into_iter().max_by_key(|(check, certificate)| (check.status, -expiry(certificate)))?;
-        Some(if has_valid_ca { Check { status: worst.status.min(Status::Warning), ..worst } } else { worst })
+        let (worst, _) = checks
+            .into_iter()
+            .max_by_key(|(check, certificate)| (check.status, -expiry(certificate)))?;
+        Some(if has_valid_ca {
+            Check {
+                status: worst.status.min(Status::Warning),
+                ..worst
+            }
+        } else {
+            worst
+        })
     };
     purposes.into_iter().filter_map(of_purpose).collect()
 }
@@ -143,13 +220,24 @@ fn validity(name: &'static str, certificate: &Certificate, now: i64, remedy: &st
         now if now > not_after => format!("expired at {}", format_time(not_after)),
         now => format!("expires in {}, at {}", period(not_after - now), format_time(not_after)),
     };
-    let expires_soon = CertificateInfo { not_before, not_after, ..CertificateInfo::default() }.expires_soon(now);
-    let threshold =
-        if certificate.renews_itself { "valid; renewed automatically" } else { "30d or 20% of its life left" };
+    let expires_soon = CertificateInfo {
+        not_before,
+        not_after,
+        ..CertificateInfo::default()
+    }
+    .expires_soon(now);
+    let threshold = if certificate.renews_itself {
+        "valid; renewed automatically"
+    } else {
+        "30d or 20% of its life left"
+    };
     Check::new(name, measured, threshold)
         .warn_if(expires_soon, remedy)
         .fail_if(now > not_after, remedy)
-        .fail_if(now < not_before, "Check the clocks of the node and of the certificate's issuer.")
+        .fail_if(
+            now < not_before,
+            "Check the clocks of the node and of the certificate's issuer.",
+        )
 }
 
 pub(super) fn protection(turned_on: Protection, is_development: bool) -> Check {

@@ -52,22 +52,40 @@ pub(super) async fn examine(dir: &Path, flags: &[OsString]) -> anyhow::Result<Ex
     let argv = [&["bristlecone start".into(), "--data-dir".into(), dir.into()], flags].concat();
     let (StartFlags { start }, _) = environment::parse(&argv).map_err(|(error, _)| anyhow!("{error}"))?;
     let node = start.settings().and_then(Settings::into_config).ok();
-    let supported = node.as_ref().map_or(FeatureLevels::SUPPORTED, NodeConfig::feature_levels);
+    let supported = node
+        .as_ref()
+        .map_or(FeatureLevels::SUPPORTED, NodeConfig::feature_levels);
     let holder = platform::lock_holder(&dir.join("LOCK"));
     let mut checks = configuration(config::problems(start));
     checks.push(data_directory(dir, supported, holder));
-    checks.push(node.as_ref().map_or_else(|| needs_configuration("ports"), |node| ports(node, holder.is_some())));
+    checks.push(
+        node.as_ref()
+            .map_or_else(|| needs_configuration("ports"), |node| ports(node, holder.is_some())),
+    );
     checks.push(Check::skipped("clock", "no other clock to compare with"));
     let measurements = measure(dir, node.as_ref()).await;
     checks.extend(node_checks::all(&measurements, false));
-    checks.extend(["memory", "security"].into_iter().filter(|_| node.is_none()).map(needs_configuration));
+    checks.extend(
+        ["memory", "security"]
+            .into_iter()
+            .filter(|_| node.is_none())
+            .map(needs_configuration),
+    );
     Ok(Examined { checks, measurements })
 }
 
 async fn measure(dir: &Path, node: Option<&NodeConfig>) -> Measurements {
-    let only_disk = || Profile { log_dir: Some(dir.join("log")), ..Profile::default() };
-    let measured =
-        Inspector::new(node.map_or_else(only_disk, NodeConfig::profile), None, Tasks::threaded()).measure().await;
+    let only_disk = || Profile {
+        log_dir: Some(dir.join("log")),
+        ..Profile::default()
+    };
+    let measured = Inspector::new(
+        node.map_or_else(only_disk, NodeConfig::profile),
+        None,
+        Tasks::threaded(),
+    )
+    .measure()
+    .await;
     // The limits are those that a node would have, but the use is only this command's.
     Measurements {
         now: Some(SystemTime::now().into()),
@@ -86,19 +104,33 @@ fn needs_configuration(name: &'static str) -> Check {
 fn configuration(problems: Vec<(Severity, String)>) -> Vec<Check> {
     let check = |measured| Check::new("configuration", measured, "valid");
     let of_problem = |(severity, text)| match severity {
-        Severity::Error => Some(check("invalid").raise(Status::Failed, "Correct the setting.").with_error(text)),
-        Severity::Warning => Some(check("suspicious").raise(Status::Warning, "Check the setting.").with_error(text)),
+        Severity::Error => Some(
+            check("invalid")
+                .raise(Status::Failed, "Correct the setting.")
+                .with_error(text),
+        ),
+        Severity::Warning => Some(
+            check("suspicious")
+                .raise(Status::Warning, "Check the setting.")
+                .with_error(text),
+        ),
         Severity::Note => None,
     };
     let checks: Vec<_> = problems.into_iter().filter_map(of_problem).collect();
-    if checks.is_empty() { vec![check("valid")] } else { checks }
+    if checks.is_empty() {
+        vec![check("valid")]
+    } else {
+        checks
+    }
 }
 
 fn data_directory(dir: &Path, supported: FeatureLevels, holder: Option<u32>) -> Check {
     let check = |measured: String| Check::new("data-directory", measured, "writable, and new or a node's");
     if let Err(error) = require_writable(dir) {
         let remedy = "Run this command as the node's user, and give that user the directory and all that is in it.";
-        return check("not a writable directory".to_string()).raise(Status::Failed, remedy).with_error(error);
+        return check("not a writable directory".to_string())
+            .raise(Status::Failed, remedy)
+            .with_error(error);
     }
     let mut measured = match DataDir::existing(Arc::new(RealVfs), dir).inspect(supported) {
         Ok(Some(identity)) => format!("node {} at feature level {}", identity.node_id, identity.feature_level),
@@ -106,12 +138,16 @@ fn data_directory(dir: &Path, supported: FeatureLevels, holder: Option<u32>) -> 
         Err(error) => {
             let remedy = "Check that this is the right directory, and that its volume is mounted; see \
                           docs/reference/durability.md.";
-            return check("a node would refuse it".to_string()).raise(Status::Failed, remedy).with_error(error);
+            return check("a node would refuse it".to_string())
+                .raise(Status::Failed, remedy)
+                .with_error(error);
         }
     };
     measured.extend(holder.map(|pid| format!("; in use by process {pid}")));
-    check(measured)
-        .warn_if(holder.is_some(), "A second node cannot start here. Use --address to check the running one.")
+    check(measured).warn_if(
+        holder.is_some(),
+        "A second node cannot start here. Use --address to check the running one.",
+    )
 }
 
 /// Fails unless this user may write the directory and the node's entries in it, or create it.
@@ -119,8 +155,15 @@ fn require_writable(dir: &Path) -> anyhow::Result<()> {
     let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
     anyhow::ensure!(existing.is_dir(), "{} is not a directory", existing.display());
     let entries = ["LOCK", "log", "log.mark", "state"].map(|name| dir.join(name));
-    for path in entries.iter().map(PathBuf::as_path).filter(|path| path.exists()).chain([existing]) {
-        access(path, Access::WRITE_OK).map_err(io::Error::from).with_context(|| path.display().to_string())?;
+    for path in entries
+        .iter()
+        .map(PathBuf::as_path)
+        .filter(|path| path.exists())
+        .chain([existing])
+    {
+        access(path, Access::WRITE_OK)
+            .map_err(io::Error::from)
+            .with_context(|| path.display().to_string())?;
     }
     Ok(())
 }
@@ -131,17 +174,36 @@ fn ports(node: &NodeConfig, is_running: bool) -> Check {
     }
     let http = node.http_listen.filter(|_| !node.is_http_optional);
     let console = node.console.as_ref().map(|console| console.listen);
-    let addresses = [Some(node.listen), Some(node.internal_listen), http, console, node.metrics_listen];
+    let addresses = [
+        Some(node.listen),
+        Some(node.internal_listen),
+        http,
+        console,
+        node.metrics_listen,
+    ];
     let problems: Vec<String> = addresses.into_iter().flatten().filter_map(port_problem).collect();
-    Check::new("ports", if problems.is_empty() { "free".to_string() } else { problems.join("; ") }, "local and free")
-        .fail_if(!problems.is_empty(), "Stop the program that uses the port, or give the node another address.")
+    Check::new(
+        "ports",
+        if problems.is_empty() {
+            "free".to_string()
+        } else {
+            problems.join("; ")
+        },
+        "local and free",
+    )
+    .fail_if(
+        !problems.is_empty(),
+        "Stop the program that uses the port, or give the node another address.",
+    )
 }
 
 fn port_problem(address: SocketAddr) -> Option<String> {
     if TcpListener::bind((address.ip(), 0)).is_err() {
         return Some(format!("{} is not an address of this machine", address.ip()));
     }
-    TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok().then(|| format!("{address} is in use"))
+    TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)
+        .is_ok()
+        .then(|| format!("{address} is in use"))
 }
 
 /// Reads the certificate files. The check of the configuration reports those that are unreadable.
@@ -152,7 +214,10 @@ fn certificates(node: &NodeConfig) -> Vec<Certificate> {
     };
     let files = [
         (Purpose::Api, node.tls.as_ref().map(|tls| &tls.cert)),
-        (Purpose::ClientCa, node.tls.as_ref().and_then(|tls| tls.client_ca.as_ref())),
+        (
+            Purpose::ClientCa,
+            node.tls.as_ref().and_then(|tls| tls.client_ca.as_ref()),
+        ),
         (Purpose::Node, external.map(|files| &files.cert)),
         (Purpose::NodeCa, external.map(|files| &files.ca)),
     ];

@@ -49,7 +49,10 @@ pub(super) enum Status {
 
 impl Report {
     pub fn new(checks: Vec<Check>) -> Self {
-        Self { healthy: checks.iter().all(|check| check.status != Status::Failed), checks }
+        Self {
+            healthy: checks.iter().all(|check| check.status != Status::Failed),
+            checks,
+        }
     }
 }
 
@@ -57,36 +60,80 @@ impl Check {
     /// Returns a check that has passed so far.
     pub fn new(name: &'static str, measured: impl Into<String>, threshold: impl Into<String>) -> Self {
         let (measured, threshold) = (measured.into(), threshold.into());
-        Self { name, node: None, status: Status::Ok, measured, threshold, remedy: String::new(), error: String::new() }
+        Self {
+            name,
+            node: None,
+            status: Status::Ok,
+            measured,
+            threshold,
+            remedy: String::new(),
+            error: String::new(),
+        }
     }
 
     pub fn skipped(name: &'static str, reason: &str) -> Self {
-        Self { status: Status::Skipped, ..Self::new(name, reason, "") }
+        Self {
+            status: Status::Skipped,
+            ..Self::new(name, reason, "")
+        }
     }
 
     /// Turns the check into a warning if `condition` holds, unless it has an earlier warning or a failure.
     pub fn warn_if(self, condition: bool, remedy: &str) -> Self {
-        if condition { self.raise(Status::Warning, remedy) } else { self }
+        if condition {
+            self.raise(Status::Warning, remedy)
+        } else {
+            self
+        }
     }
 
     /// Turns the check into a failure if `condition` holds, unless it has an earlier failure.
     pub fn fail_if(self, condition: bool, remedy: &str) -> Self {
-        if condition { self.raise(Status::Failed, remedy) } else { self }
+        if condition {
+            self.raise(Status::Failed, remedy)
+        } else {
+            self
+        }
     }
 
     /// Sets the status and the remedy, unless the check is already as severe.
     pub fn raise(self, status: Status, remedy: &str) -> Self {
-        if status > self.status { Self { status, remedy: remedy.to_string(), ..self } } else { self }
+        if status > self.status {
+            Self {
+                status,
+                remedy: remedy.to_string(),
+                ..self
+            }
+        } else {
+            self
+        }
     }
 
     pub fn with_error(self, error: impl Display) -> Self {
-        Self { error: format!("{error:#}"), ..self }
+        Self {
+            error: format!("{error:#}"),
+            ..self
+        }
     }
 
     fn write_finding(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let place = self.node.as_deref().map(|node| format!(" on {}", printable(node))).unwrap_or_default();
-        writeln!(f, "\n{}: {}{place}: {}", self.status, self.name, printable(&self.measured))?;
-        let lines = [("error", &self.error), ("expected", &self.threshold), ("remedy", &self.remedy)];
+        let place = self
+            .node
+            .as_deref()
+            .map(|node| format!(" on {}", printable(node)))
+            .unwrap_or_default();
+        writeln!(
+            f,
+            "\n{}: {}{place}: {}",
+            self.status,
+            self.name,
+            printable(&self.measured)
+        )?;
+        let lines = [
+            ("error", &self.error),
+            ("expected", &self.threshold),
+            ("remedy", &self.remedy),
+        ];
         let mut lines = lines.into_iter().filter(|(_, text)| !text.is_empty());
         lines.try_for_each(|(label, text)| writeln!(f, "  {label}: {}", printable(text)))
     }
@@ -96,14 +143,39 @@ impl Check {
 impl Display for Report {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let mut shown = table(&["STATUS", "CHECK", "NODE", "MEASURED", "THRESHOLD"]);
-        for Check { name, node, status, measured, threshold, .. } in &self.checks {
-            shown.add_row([&status.to_string(), *name, node.as_deref().unwrap_or("-"), measured, threshold].map(cell));
+        for Check {
+            name,
+            node,
+            status,
+            measured,
+            threshold,
+            ..
+        } in &self.checks
+        {
+            shown.add_row(
+                [
+                    &status.to_string(),
+                    *name,
+                    node.as_deref().unwrap_or("-"),
+                    measured,
+                    threshold,
+                ]
+                .map(cell),
+            );
         }
         writeln!(f, "{}", shown.trim_fmt())?;
         let with = |status| self.checks.iter().filter(move |check| check.status == status);
-        with(Status::Failed).chain(with(Status::Warning)).try_for_each(|check| check.write_finding(f))?;
+        with(Status::Failed)
+            .chain(with(Status::Warning))
+            .try_for_each(|check| check.write_finding(f))?;
         let totals = [Status::Ok, Status::Warning, Status::Failed, Status::Skipped];
-        write!(f, "\n{}", totals.map(|status| format!("{status} {}", with(status).count())).join(", "))
+        write!(
+            f,
+            "\n{}",
+            totals
+                .map(|status| format!("{status} {}", with(status).count()))
+                .join(", ")
+        )
     }
 }
 
@@ -131,7 +203,10 @@ fn cell(text: &str) -> String {
     if text.chars().count() <= CELL_CHARS_MAX {
         return text;
     }
-    text.chars().take(CELL_CHARS_MAX - "...".len()).chain("...".chars()).collect()
+    text.chars()
+        .take(CELL_CHARS_MAX - "...".len())
+        .chain("...".chars())
+        .collect()
 }
 
 /// Replaces control characters, so that a name or a message cannot send commands to the terminal.

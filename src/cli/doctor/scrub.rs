@@ -77,9 +77,13 @@ mod tests {
     fn every_allowed_field_is_text() {
         for name in SHOWN {
             let (message, field) = name.rsplit_once('.').expect("a full name");
-            let field =
-                proto_json::pool().get_message_by_name(message).and_then(|message| message.get_field_by_name(field));
-            assert!(field.is_some_and(|field| field.kind() == Kind::String || field.is_map()), "{name}");
+            let field = proto_json::pool()
+                .get_message_by_name(message)
+                .and_then(|message| message.get_field_by_name(field));
+            assert!(
+                field.is_some_and(|field| field.kind() == Kind::String || field.is_map()),
+                "{name}"
+            );
         }
     }
 }

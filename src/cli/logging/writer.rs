@@ -39,7 +39,10 @@ pub(super) struct Line {
 
 impl Lines {
     pub(super) fn new(format: LogFormat) -> Self {
-        Self { format, windows: Mutex::default() }
+        Self {
+            format,
+            windows: Mutex::default(),
+        }
     }
 
     fn admit(&self, statement: &Metadata<'_>) -> bool {
@@ -66,14 +69,23 @@ impl MakeWriter<'_> for Lines {
     type Writer = Line;
 
     fn make_writer(&self) -> Line {
-        Line { format: self.format, urgency: Some(Urgency::Normal) }
+        Line {
+            format: self.format,
+            urgency: Some(Urgency::Normal),
+        }
     }
 
     fn make_writer_for(&self, statement: &Metadata<'_>) -> Line {
         let is_administrative = statement.target() == AUDIT_TARGET && *statement.level() == Level::INFO;
-        let urgency =
-            if *statement.level() == Level::ERROR || is_administrative { Urgency::High } else { Urgency::Normal };
-        Line { format: self.format, urgency: self.admit(statement).then_some(urgency) }
+        let urgency = if *statement.level() == Level::ERROR || is_administrative {
+            Urgency::High
+        } else {
+            Urgency::Normal
+        };
+        Line {
+            format: self.format,
+            urgency: self.admit(statement).then_some(urgency),
+        }
     }
 }
 
@@ -99,7 +111,10 @@ fn truncate(line: &[u8], format: LogFormat) -> Cow<'_, [u8]> {
     let head = String::from_utf8_lossy(head);
     let text = match format {
         LogFormat::Pretty => format!("{head}... truncated_bytes={}\n", cut.len()),
-        LogFormat::Json => format!("{}\n", serde_json::json!({ "message": head, "truncated_bytes": cut.len() })),
+        LogFormat::Json => format!(
+            "{}\n",
+            serde_json::json!({ "message": head, "truncated_bytes": cut.len() })
+        ),
     };
     text.into_bytes().into()
 }
@@ -122,8 +137,12 @@ mod tests {
     #[test]
     fn each_statement_has_its_own_rate_limit() {
         let statements = tracing::subscriber::with_default(tracing_subscriber::registry(), || {
-            [tracing::warn_span!("one"), tracing::warn_span!("other"), tracing::debug_span!("debug")]
-                .map(|span| span.metadata().expect("enabled"))
+            [
+                tracing::warn_span!("one"),
+                tracing::warn_span!("other"),
+                tracing::debug_span!("debug"),
+            ]
+            .map(|span| span.metadata().expect("enabled"))
         });
         let lines = Lines::new(LogFormat::Pretty);
         let admitted = statements.map(|statement| (0..150).filter(|_| lines.admit(statement)).count());

@@ -29,12 +29,17 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         let runs = runs_of_namespace(target, &namespace).await?;
         args.confirmation.ask(format!("{deletion} {runs}.")).await?;
     }
-    let request = AbortMigrationRequest { namespace: namespace.clone(), stop_forwarding: args.stop_forwarding };
+    let request = AbortMigrationRequest {
+        namespace: namespace.clone(),
+        stop_forwarding: args.stop_forwarding,
+    };
     let status = call_with_retries(target, async |admin| admin.abort_migration(request.clone()).await).await?;
     match (args.stop_forwarding, target.output) {
         (true, Output::Json) => print_json(&json!({ "namespace": namespace, "deleted": true })),
         (true, Output::Table) => {
-            print_line(format_args!("namespace {namespace} was deleted here, and is no longer forwarded"));
+            print_line(format_args!(
+                "namespace {namespace} was deleted here, and is no longer forwarded"
+            ));
         }
         (false, output) => {
             let is_busy = |it: &Migration| matches!(it.phase(), Phase::Discarding | Phase::ExportUndoing);
@@ -48,14 +53,26 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 /// Says what the command deletes, in a text that ends before the namespace's runs. Returns `None` if that is nothing.
 async fn describe_deletion(args: &Args, namespace: &str) -> anyhow::Result<Option<String>> {
     if args.stop_forwarding {
-        return Ok(Some(format!("This deletes namespace {namespace} in this cluster, where it has")));
+        return Ok(Some(format!(
+            "This deletes namespace {namespace} in this cluster, where it has"
+        )));
     }
-    let request = ListMigrationsRequest { namespace: namespace.to_owned() };
-    let mut listed =
-        call_with_retries(&args.scope.target, async |admin| admin.list_migrations(request.clone()).await).await?;
-    let migration = listed.migrations.pop().and_then(|status| status.migration).unwrap_or_default();
+    let request = ListMigrationsRequest {
+        namespace: namespace.to_owned(),
+    };
+    let mut listed = call_with_retries(&args.scope.target, async |admin| {
+        admin.list_migrations(request.clone()).await
+    })
+    .await?;
+    let migration = listed
+        .migrations
+        .pop()
+        .and_then(|status| status.migration)
+        .unwrap_or_default();
     Ok(if migration.phase().is_importing() {
-        Some(format!("Temporal keeps namespace {namespace}. This deletes its copy in this cluster, which has"))
+        Some(format!(
+            "Temporal keeps namespace {namespace}. This deletes its copy in this cluster, which has"
+        ))
     } else if migration.phase().is_exporting() {
         let copy = &migration.remote_namespace;
         Some(format!(

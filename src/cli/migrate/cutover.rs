@@ -51,7 +51,11 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     };
     if args.without_temporal {
         let (name, runs) = (&request.namespace, runs_of_namespace(target, &request.namespace).await?);
-        let known = status::fetch(target, name).await?.pop().and_then(|it| it.migration?.progress).unwrap_or_default();
+        let known = status::fetch(target, name)
+            .await?
+            .pop()
+            .and_then(|it| it.migration?.progress)
+            .unwrap_or_default();
         let question = format!(
             "This serves the copy of namespace {name}, which has {runs}. Temporal last had {} runs, and at least {} \
              had changes that were not copied. Those and all later changes are lost, and their activities run again.",
@@ -67,5 +71,9 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let status = status::wait(target, status, has_ended).await?;
     let failure = status.migration.as_ref().map(of).unwrap_or_default().failure;
     status::print(target.output, &[status]);
-    Ok(if failure.is_empty() { Outcome::Done } else { Outcome::Unhealthy })
+    Ok(if failure.is_empty() {
+        Outcome::Done
+    } else {
+        Outcome::Unhealthy
+    })
 }

@@ -67,7 +67,10 @@ impl TemporalFlags {
             || self.temporal_tls_cert_path.is_some()
             || self.temporal_tls_server_name.is_some();
         let tls = self.temporal_tls.unwrap_or(has_setting || !api_key.is_empty());
-        anyhow::ensure!(tls || !has_setting, "--temporal-tls=false cannot be used with other --temporal-tls flags");
+        anyhow::ensure!(
+            tls || !has_setting,
+            "--temporal-tls=false cannot be used with other --temporal-tls flags"
+        );
         Ok(TemporalEndpoint {
             address: self.temporal_address.clone(),
             api_key,
@@ -82,7 +85,9 @@ impl TemporalFlags {
 
 impl fmt::Debug for TemporalFlags {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TemporalFlags").field("address", &self.temporal_address).finish_non_exhaustive()
+        f.debug_struct("TemporalFlags")
+            .field("address", &self.temporal_address)
+            .finish_non_exhaustive()
     }
 }
 

@@ -71,7 +71,10 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     }
     let has_ended = |it: &Migration| matches!(it.phase(), Phase::Exported | Phase::ExportStopped);
     let status = status::wait(target, status, has_ended).await?;
-    let is_done = status.migration.as_ref().is_some_and(|it| it.phase() == Phase::Exported);
+    let is_done = status
+        .migration
+        .as_ref()
+        .is_some_and(|it| it.phase() == Phase::Exported);
     status::print(target.output, &[status]);
     Ok(if is_done { Outcome::Done } else { Outcome::Unhealthy })
 }

@@ -28,7 +28,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 #[command(after_help = EXIT_CODES)]
 pub(crate) struct Flags {
     /// Name of the namespace in Temporal.
-    #[arg(short, long, env = "TEMPORAL_NAMESPACE", default_value = "default", value_name = "NAME")]
+    #[arg(
+        short,
+        long,
+        env = "TEMPORAL_NAMESPACE",
+        default_value = "default",
+        value_name = "NAME"
+    )]
     namespace: String,
     /// Use only Temporal's public API. Needed if its admin service is not accessible.
     #[arg(long)]
@@ -52,7 +58,9 @@ pub(crate) struct Flags {
 pub(super) async fn run(flags: Flags) -> anyhow::Result<Outcome> {
     let endpoint = flags.temporal.endpoint()?;
     check_connection(&endpoint).await.map_err(anyhow::Error::msg)?;
-    let connection = SystemDialer.dial(&endpoint).map_err(|status| anyhow!("{}", status.message()))?;
+    let connection = SystemDialer
+        .dial(&endpoint)
+        .map_err(|status| anyhow!("{}", status.message()))?;
     let now = SystemClock.wall();
     let options = Options {
         now,
@@ -60,15 +68,18 @@ pub(super) async fn run(flags: Flags) -> anyhow::Result<Outcome> {
         public_only: flags.public_api,
         is_thorough: flags.thorough,
         rate: flags.rate,
-        closed_since: flags
-            .closed_within
-            .map_or(0, |within| now.saturating_sub(i64::try_from(within.as_nanos()).unwrap_or(i64::MAX))),
+        closed_since: flags.closed_within.map_or(0, |within| {
+            now.saturating_sub(i64::try_from(within.as_nanos()).unwrap_or(i64::MAX))
+        }),
     };
     let reported = Cell::new(Instant::now());
     let report = |plan: &Plan| {
         if reported.get().elapsed() >= PROGRESS_INTERVAL {
             reported.set(Instant::now());
-            output::note(format_args!("read {} open and {} closed runs so far", plan.open.count, plan.closed.count));
+            output::note(format_args!(
+                "read {} open and {} closed runs so far",
+                plan.open.count, plan.closed.count
+            ));
         }
     };
     let plan = plan::build(connection, &options, report).await.map_err(explain)?;
@@ -76,7 +87,11 @@ pub(super) async fn run(flags: Flags) -> anyhow::Result<Outcome> {
         Output::Table => print_table(&options, &plan),
         Output::Json => print_json(&to_json(&options, &plan)),
     }
-    Ok(if plan.is_blocked() { Outcome::Unhealthy } else { Outcome::Done })
+    Ok(if plan.is_blocked() {
+        Outcome::Unhealthy
+    } else {
+        Outcome::Done
+    })
 }
 
 fn explain(error: Error) -> anyhow::Error {
@@ -89,7 +104,10 @@ fn explain(error: Error) -> anyhow::Error {
 }
 
 fn print_table(options: &Options, plan: &Plan) {
-    print_line(format_args!("Namespace {} ({}) on Temporal {}\n", options.namespace, plan.namespace_id, plan.version));
+    print_line(format_args!(
+        "Namespace {} ({}) on Temporal {}\n",
+        options.namespace, plan.namespace_id, plan.version
+    ));
     let mut shown = table(&["TO COPY", "COUNT", "HISTORY"]);
     for (name, runs) in [("Open runs", plan.open), ("Closed runs", plan.closed)] {
         shown.add_row([name.to_owned(), runs.count.to_string(), size(runs.bytes)]);
@@ -105,15 +123,25 @@ fn print_table(options: &Options, plan: &Plan) {
     }
     print_line(format_args!("{shown}\n"));
     let copy_time = period(i64::try_from(plan.copy_time.as_secs()).unwrap_or(i64::MAX));
-    print_line(format_args!("Copying:   at least {copy_time}, at {} calls per second", options.rate));
-    print_line(format_args!("Pause:     about {:.1}s, with {} busy runs", plan.pause.as_secs_f64(), plan.busy_runs));
+    print_line(format_args!(
+        "Copying:   at least {copy_time}, at {} calls per second",
+        options.rate
+    ));
+    print_line(format_args!(
+        "Pause:     about {:.1}s, with {} busy runs",
+        plan.pause.as_secs_f64(),
+        plan.busy_runs
+    ));
     match &plan.export_blocker {
         Some(reason) => print_line(format_args!("Export:    not possible. {reason}")),
         None => {
             print_line("Export:    Temporal accepts it. After the move, `migrate export --dry-run` checks the runs");
         }
     }
-    print_line(format_args!("           With today's open runs, it would pause calls for {}", plan.export_pause));
+    print_line(format_args!(
+        "           With today's open runs, it would pause calls for {}",
+        plan.export_pause
+    ));
     let is_sample = !options.is_thorough && plan.histories_read < plan.open.count + plan.closed.count;
     let hint = if is_sample { "; --thorough reads all" } else { "" };
     print_line(format_args!("Histories: {} checked{hint}", plan.histories_read));
@@ -123,14 +151,28 @@ fn print_table(options: &Options, plan: &Plan) {
         }
     }
     if !plan.is_blocked() {
-        print_line(if is_sample { "\nThere are no blockers in what was read." } else { "\nThere are no blockers." });
+        print_line(if is_sample {
+            "\nThere are no blockers in what was read."
+        } else {
+            "\nThere are no blockers."
+        });
     }
 }
 
 /// Findings of one kind are either all blockers or all notes.
 fn print_findings(findings: &Findings, is_blocking: bool) {
-    let Some(first) = findings.examples.first().filter(|first| first.is_blocking == is_blocking) else { return };
-    print_line(format_args!("\n{} ({}):", if is_blocking { "Blocker" } else { "Note" }, first.kind));
+    let Some(first) = findings
+        .examples
+        .first()
+        .filter(|first| first.is_blocking == is_blocking)
+    else {
+        return;
+    };
+    print_line(format_args!(
+        "\n{} ({}):",
+        if is_blocking { "Blocker" } else { "Note" },
+        first.kind
+    ));
     for finding in &findings.examples {
         // Ids come from Temporal's users, who must not control the terminal.
         let line = format!("{}: {}", finding.subject, finding.problem);
@@ -145,14 +187,21 @@ fn print_findings(findings: &Findings, is_blocking: bool) {
 
 fn to_json(options: &Options, plan: &Plan) -> serde_json::Value {
     let runs = |runs: Runs| json!({ "count": runs.count, "history_bytes": runs.bytes });
-    let findings = plan.findings.values().flat_map(|findings| &findings.examples).map(|it| {
-        json!({
-            "kind": it.kind, "subject": it.subject, "problem": it.problem, "remedy": it.remedy,
-            "is_blocking": it.is_blocking,
-        })
-    });
-    let counts: serde_json::Map<_, _> =
-        plan.findings.iter().map(|(kind, it)| (kind.clone(), json!(it.count))).collect();
+    let findings = plan
+        .findings
+        .values()
+        .flat_map(|findings| &findings.examples)
+        .map(|it| {
+            json!({
+                "kind": it.kind, "subject": it.subject, "problem": it.problem, "remedy": it.remedy,
+                "is_blocking": it.is_blocking,
+            })
+        });
+    let counts: serde_json::Map<_, _> = plan
+        .findings
+        .iter()
+        .map(|(kind, it)| (kind.clone(), json!(it.count)))
+        .collect();
     let findings: Vec<_> = findings.collect();
     json!({
         "namespace": options.namespace,

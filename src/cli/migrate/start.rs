@@ -54,7 +54,11 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         ignore_handover: args.ignore_handover,
     };
     let mut admin = target.connect(TIMEOUT).await?;
-    let mut status = admin.start_migration(with_deadline(request, TIMEOUT)).await.map_err(rpc_error)?.into_inner();
+    let mut status = admin
+        .start_migration(with_deadline(request, TIMEOUT))
+        .await
+        .map_err(rpc_error)?
+        .into_inner();
     if args.wait {
         let is_copied = |it: &Migration| it.progress.as_ref().is_some_and(|progress| progress.is_first_pass_done);
         status = status::wait(target, status, |it| it.phase() != Phase::Copying || is_copied(it)).await?;

@@ -32,7 +32,10 @@ pub(crate) struct Args {
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let namespace = args.namespace.unwrap_or_default();
     let migrations = fetch(&args.target, &namespace).await?;
-    ensure!(namespace.is_empty() || !migrations.is_empty(), "namespace {namespace} has no migration");
+    ensure!(
+        namespace.is_empty() || !migrations.is_empty(),
+        "namespace {namespace} has no migration"
+    );
     print(args.target.output, &migrations);
     Ok(Outcome::Done)
 }
@@ -53,9 +56,14 @@ pub(super) async fn wait(
     let (mut last_healthy, mut known) = (Instant::now(), status.migration.clone().unwrap_or_default());
     let (mut reported, mut has_named_worker) = (String::new(), false);
     while !is_done(&known) {
-        let awaits_workers =
-            known.cutover.as_ref().is_some_and(|it| it.finished.is_none() && !it.ignores_direct_workers);
-        if let Some(worker) = known.findings.iter().find(|it| it.kind() == Kind::DirectWorker && awaits_workers)
+        let awaits_workers = known
+            .cutover
+            .as_ref()
+            .is_some_and(|it| it.finished.is_none() && !it.ignores_direct_workers);
+        if let Some(worker) = known
+            .findings
+            .iter()
+            .find(|it| it.kind() == Kind::DirectWorker && awaits_workers)
             && !std::mem::replace(&mut has_named_worker, true)
         {
             let subject = worker.subject.escape_debug();
@@ -74,7 +82,10 @@ pub(super) async fn wait(
                 bar.set_length(progress.runs_total);
                 bar.set_position(progress.runs_copied);
                 bar.set_message(migration.phase().label());
-                let has_advanced = known.progress.as_ref().is_some_and(|it| it.bytes_copied != progress.bytes_copied);
+                let has_advanced = known
+                    .progress
+                    .as_ref()
+                    .is_some_and(|it| it.bytes_copied != progress.bytes_copied);
                 // The node that responded may be behind the one that took the request.
                 if migration.attempt >= known.attempt {
                     (status, known) = (latest, migration);
@@ -116,10 +127,20 @@ pub(super) fn print_dry_run(output: Output, status: MigrationStatus) -> Outcome 
     match output {
         Output::Json => print_json(&json!({ "namespace": status.namespace, "findings": findings_json(&findings) })),
         Output::Table => {
-            let verdict = if is_blocked { "cannot be exported now" } else { "has no blockers" };
-            print_line(format_args!("Namespace {} {verdict}. {}", status.namespace, status.summary));
+            let verdict = if is_blocked {
+                "cannot be exported now"
+            } else {
+                "has no blockers"
+            };
+            print_line(format_args!(
+                "Namespace {} {verdict}. {}",
+                status.namespace, status.summary
+            ));
             for finding in &findings {
-                print_line(line(labels(finding).1, &format!("{}: {}", finding.subject, finding.message)));
+                print_line(line(
+                    labels(finding).1,
+                    &format!("{}: {}", finding.subject, finding.message),
+                ));
             }
         }
     }
@@ -128,8 +149,15 @@ pub(super) fn print_dry_run(output: Output, status: MigrationStatus) -> Outcome 
 
 /// Returns the migration of a namespace, or all if the name is empty.
 pub(super) async fn fetch(target: &Target, namespace: &str) -> anyhow::Result<Vec<MigrationStatus>> {
-    let request = ListMigrationsRequest { namespace: namespace.to_owned() };
-    let response = target.connect(REQUEST_TIMEOUT).await?.list_migrations(request).await.map_err(rpc_error)?;
+    let request = ListMigrationsRequest {
+        namespace: namespace.to_owned(),
+    };
+    let response = target
+        .connect(REQUEST_TIMEOUT)
+        .await?
+        .list_migrations(request)
+        .await
+        .map_err(rpc_error)?;
     Ok(response.into_inner().migrations)
 }
 
@@ -140,8 +168,17 @@ fn to_text(status: &MigrationStatus) -> String {
     let mut add = |label: &str, text: String| lines.push(line(label, &text));
     if let Some(progress) = &migration.progress {
         let (copied, total) = (HumanCount(progress.runs_copied), HumanCount(progress.runs_total));
-        add("Runs", format!("{copied} of {total} ({} transferred)", HumanBytes(progress.bytes_copied)));
-        add("Schedules", format!("{} of {}", progress.schedules_copied, progress.schedules_total));
+        add(
+            "Runs",
+            format!(
+                "{copied} of {total} ({} transferred)",
+                HumanBytes(progress.bytes_copied)
+            ),
+        );
+        add(
+            "Schedules",
+            format!("{} of {}", progress.schedules_copied, progress.schedules_total),
+        );
         if migration.phase().is_importing() {
             add("Backlog", format!("{} to copy", HumanCount(progress.backlog)));
         }
@@ -162,7 +199,14 @@ fn to_text(status: &MigrationStatus) -> String {
 }
 
 fn describe_verification(verification: &Verification) -> String {
-    let Verification { finished, runs_equal, runs_behind, runs_different, failure, .. } = verification;
+    let Verification {
+        finished,
+        runs_equal,
+        runs_behind,
+        runs_different,
+        failure,
+        ..
+    } = verification;
     match finished.as_ref().map(nanos).map(format_time) {
         None => "running".into(),
         Some(_) if !failure.is_empty() => format!("failed: {failure}"),

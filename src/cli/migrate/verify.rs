@@ -31,17 +31,29 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(Args { workflow_ids, scope }: Args) -> anyhow::Result<Outcome> {
-    let (target, request) = (&scope.target, VerifyMigrationRequest { namespace: scope.namespace()? });
+    let (target, request) = (
+        &scope.target,
+        VerifyMigrationRequest {
+            namespace: scope.namespace()?,
+        },
+    );
     if let Some(path) = &workflow_ids {
         describe_all(target, &request.namespace, path).await?;
     }
     let status = call_with_retries(target, async |admin| admin.verify_migration(request.clone()).await).await?;
     let of = |migration: &Migration| migration.verification.clone().unwrap_or_default();
     let number = status.migration.as_ref().map_or(0, |it| of(it).number);
-    let status = status::wait(target, status, |it| of(it).number >= number && of(it).finished.is_some()).await?;
+    let status = status::wait(target, status, |it| {
+        of(it).number >= number && of(it).finished.is_some()
+    })
+    .await?;
     let result = status.migration.as_ref().map(of).unwrap_or_default();
     status::print(target.output, &[status]);
-    Ok(if result.runs_different == 0 && result.failure.is_empty() { Outcome::Done } else { Outcome::Unhealthy })
+    Ok(if result.runs_different == 0 && result.failure.is_empty() {
+        Outcome::Done
+    } else {
+        Outcome::Unhealthy
+    })
 }
 
 /// Describes the workflows in a file through the cluster, which copies whatever a forwarded read finds.
@@ -52,19 +64,36 @@ async fn describe_all(target: &Target, namespace: &str, path: &Path) -> anyhow::
         .max_decoding_message_size(RESPONSE_BYTES_MAX);
     let describe = async |line: std::io::Result<String>| {
         let id = line.with_context(unreadable)?;
-        let execution = Some(WorkflowExecution { workflow_id: id.clone(), run_id: String::new() });
-        let request = DescribeWorkflowExecutionRequest { namespace: namespace.to_owned(), execution };
-        match retry(&mut client.clone(), async |client| client.describe_workflow_execution(request.clone()).await).await
+        let execution = Some(WorkflowExecution {
+            workflow_id: id.clone(),
+            run_id: String::new(),
+        });
+        let request = DescribeWorkflowExecutionRequest {
+            namespace: namespace.to_owned(),
+            execution,
+        };
+        match retry(&mut client.clone(), async |client| {
+            client.describe_workflow_execution(request.clone()).await
+        })
+        .await
         {
             Err(status) if status.code() == Code::NotFound => {
                 output::note(format_args!("Temporal has no workflow {id:?}"));
             }
             described => {
-                drop(described.map_err(rpc_error).with_context(|| format!("cannot describe workflow {id:?}"))?);
+                drop(
+                    described
+                        .map_err(rpc_error)
+                        .with_context(|| format!("cannot describe workflow {id:?}"))?,
+                );
             }
         }
         anyhow::Ok(())
     };
     let ids = lines.filter(|line| !line.as_ref().is_ok_and(String::is_empty));
-    stream::iter(ids).map(&describe).buffer_unordered(CONCURRENT_READS).try_collect().await
+    stream::iter(ids)
+        .map(&describe)
+        .buffer_unordered(CONCURRENT_READS)
+        .try_collect()
+        .await
 }

@@ -22,11 +22,22 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let Args { namespace, confirmation, target } = args;
+    let Args {
+        namespace,
+        confirmation,
+        target,
+    } = args;
     let runs = runs_of_namespace(&target, &namespace).await?;
-    confirmation.ask(format!("This stops namespace {namespace} until it is undeleted. It has {runs}.")).await?;
+    confirmation
+        .ask(format!(
+            "This stops namespace {namespace} until it is undeleted. It has {runs}."
+        ))
+        .await?;
     let mut operator = OperatorServiceClient::new(target.channel(REQUEST_TIMEOUT).await?);
-    let request = SoftDeleteNamespaceRequest { namespace: namespace.clone(), ..Default::default() };
+    let request = SoftDeleteNamespaceRequest {
+        namespace: namespace.clone(),
+        ..Default::default()
+    };
     operator.soft_delete_namespace(request).await.map_err(rpc_error)?;
     match target.output {
         Output::Json => print_json(&json!({ "namespace": namespace, "soft_deleted": true })),

@@ -24,17 +24,31 @@ pub(crate) struct Args {
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let Args { namespace, target } = args;
     let channel = target.channel(REQUEST_TIMEOUT).await?;
-    let describe = DescribeNamespaceRequest { namespace: namespace.clone(), ..Default::default() };
-    let described = WorkflowServiceClient::new(channel.clone()).describe_namespace(describe).await;
+    let describe = DescribeNamespaceRequest {
+        namespace: namespace.clone(),
+        ..Default::default()
+    };
+    let described = WorkflowServiceClient::new(channel.clone())
+        .describe_namespace(describe)
+        .await;
     let info = described.ok().and_then(|response| response.into_inner().namespace_info);
     // The namespace's own admin may undo a soft deletion. The admin service needs the cluster's admin role.
     let namespace = if info.is_some_and(|info| info.state() == NamespaceState::SoftDeleted) {
-        let restore = RestoreNamespaceRequest { namespace: namespace.clone(), ..Default::default() };
-        OperatorServiceClient::new(channel).restore_namespace(restore).await.map_err(rpc_error)?;
+        let restore = RestoreNamespaceRequest {
+            namespace: namespace.clone(),
+            ..Default::default()
+        };
+        OperatorServiceClient::new(channel)
+            .restore_namespace(restore)
+            .await
+            .map_err(rpc_error)?;
         namespace
     } else {
         let mut admin = target.connect(REQUEST_TIMEOUT).await?;
-        let response = admin.undelete_namespace(UndeleteNamespaceRequest { namespace }).await.map_err(rpc_error)?;
+        let response = admin
+            .undelete_namespace(UndeleteNamespaceRequest { namespace })
+            .await
+            .map_err(rpc_error)?;
         response.into_inner().namespace
     };
     match target.output {

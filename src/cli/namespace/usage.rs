@@ -19,7 +19,9 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(Args { namespace, target }: Args) -> anyhow::Result<Outcome> {
-    let request = DescribeUsageRequest { namespace: namespace.unwrap_or_default() };
+    let request = DescribeUsageRequest {
+        namespace: namespace.unwrap_or_default(),
+    };
     let described = call_with_retries(&target, async |admin| admin.describe_usage(request.clone()).await).await?;
     match target.output {
         Output::Json => print_json(&described.namespaces.iter().map(as_json).collect::<Value>()),
@@ -31,7 +33,9 @@ pub(super) async fn run(Args { namespace, target }: Args) -> anyhow::Result<Outc
                     size(usage.stored_bytes),
                     usage.stored_bytes_max.map_or_else(|| "none".to_owned(), size),
                     usage.open_workflows.to_string(),
-                    usage.open_workflows_max.map_or_else(|| "none".to_owned(), |max| max.to_string()),
+                    usage
+                        .open_workflows_max
+                        .map_or_else(|| "none".to_owned(), |max| max.to_string()),
                 ]);
             }
             print_line(&rows);

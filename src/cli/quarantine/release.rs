@@ -22,7 +22,10 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let Args { workflow_id, scope } = args;
     let (namespace, target) = (scope.namespace()?, scope.target);
     let mut admin = target.connect(REQUEST_TIMEOUT).await?;
-    let request = ReleaseWorkflowRequest { namespace, workflow_id: workflow_id.clone() };
+    let request = ReleaseWorkflowRequest {
+        namespace,
+        workflow_id: workflow_id.clone(),
+    };
     admin.release_workflow(request).await.map_err(rpc_error)?;
     match target.output {
         Output::Json => print_json(&json!({ "workflow_id": workflow_id, "released": true })),

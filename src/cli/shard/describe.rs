@@ -22,15 +22,26 @@ pub(crate) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let view = ClusterView::new(&args.target.status().await?);
-    let shard = view.shards().find(|shard| shard.id == args.shard).with_context(|| unknown_shard(args.shard))?;
+    let shard = view
+        .shards()
+        .find(|shard| shard.id == args.shard)
+        .with_context(|| unknown_shard(args.shard))?;
     if args.target.output == Output::Json {
         let current_move = view.moves.iter().find(|current| current.group == shard.id);
         let split = view.splits.iter().find(|current| current.group == shard.id);
         print_json(&json!({ "shard": shard, "move": current_move, "split": split }));
         return Ok(Outcome::Done);
     }
-    print_line(format_args!("{}\n\n{}\n", shard_table(&view, &[shard]), replica_table(&view, shard)));
-    let term = if shard.replicas.is_empty() { "unknown".to_string() } else { shard.term.to_string() };
+    print_line(format_args!(
+        "{}\n\n{}\n",
+        shard_table(&view, &[shard]),
+        replica_table(&view, shard)
+    ));
+    let term = if shard.replicas.is_empty() {
+        "unknown".to_string()
+    } else {
+        shard.term.to_string()
+    };
     print_line(format_args!(
         "generation {}, term {term}, preferred leader: {}",
         shard.generation,

@@ -27,7 +27,10 @@ pub(super) async fn run(target: Target) -> anyhow::Result<Outcome> {
 /// Prints a line for each of `shards` that has lost its quorum.
 pub(super) fn print_lost_quorums(shards: &[&GroupView]) {
     for shard in shards.iter().filter(|shard| shard.quorum_lost) {
-        print_line(format_args!("! shard {} has lost its quorum; see `bristlecone cluster health`", shard.id));
+        print_line(format_args!(
+            "! shard {} has lost its quorum; see `bristlecone cluster health`",
+            shard.id
+        ));
     }
 }
 

@@ -46,7 +46,11 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
 
 /// Returns a shard's entry in the map.
 fn find_shard(status: &ClusterStatusResponse, id: u64) -> anyhow::Result<&Shard> {
-    status.shards.iter().find(|shard| shard.group_id == id).with_context(|| unknown_shard(id))
+    status
+        .shards
+        .iter()
+        .find(|shard| shard.group_id == id)
+        .with_context(|| unknown_shard(id))
 }
 
 fn unknown_shard(id: u64) -> String {

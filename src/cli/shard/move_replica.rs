@@ -36,8 +36,14 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let before = status(&mut admin).await?;
     let (group_id, source, target) = (args.shard, find(&before, &args.from)?, find(&before, &args.to)?);
     let version = find_shard(&before, group_id)?.version;
-    let request = MoveShardRequest { group_id, source, target };
-    retry(&mut admin, async |admin| admin.move_shard(request).await).await.map_err(rpc_error)?;
+    let request = MoveShardRequest {
+        group_id,
+        source,
+        target,
+    };
+    retry(&mut admin, async |admin| admin.move_shard(request).await)
+        .await
+        .map_err(rpc_error)?;
     let progress = Progress::new(args.target.output, args.timeout);
     let is_done = follow(&mut admin, request, version, progress).await?;
     match args.target.output {
@@ -47,7 +53,9 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
             let (source, target) = (view.node_label(source), view.node_label(target));
             print_line(format_args!("shard {group_id} moved from {source} to {target}"));
         }
-        Output::Table => print_line(format_args!("shard {group_id}: timed out, but the replica is still moving")),
+        Output::Table => print_line(format_args!(
+            "shard {group_id}: timed out, but the replica is still moving"
+        )),
     }
     Ok(if is_done { Outcome::Done } else { Outcome::Unhealthy })
 }
@@ -55,7 +63,11 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 /// Waits for the end of a move, and returns false after the timeout. `version` is that of the shard before the request.
 async fn follow(
     admin: &mut Admin,
-    MoveShardRequest { group_id, source, target }: MoveShardRequest,
+    MoveShardRequest {
+        group_id,
+        source,
+        target,
+    }: MoveShardRequest,
     version: u64,
     mut progress: Progress,
 ) -> anyhow::Result<bool> {
@@ -69,9 +81,18 @@ async fn follow(
         let is_moving = shard.version == version || shard.current_move.is_some_and(|current| current.target == target);
         let view = ClusterView::new(&status);
         let label = view.node_label(target);
-        ensure!(is_moving, "the move was aborted; check {label} with `bristlecone cluster status`");
+        ensure!(
+            is_moving,
+            "the move was aborted; check {label} with `bristlecone cluster status`"
+        );
         let change = view.changes().remove(&group_id);
-        if !progress.wait(format!("shard {group_id}: {}", change.as_deref().unwrap_or("starting the move"))).await {
+        if !progress
+            .wait(format!(
+                "shard {group_id}: {}",
+                change.as_deref().unwrap_or("starting the move")
+            ))
+            .await
+        {
             return Ok(false);
         }
     }

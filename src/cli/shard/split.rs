@@ -28,7 +28,10 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let mut admin = args.target.connect(args.timeout).await?;
     // Name the generation, so that a retry does not split the shard a second time.
     let generation = Some(find_shard(&status(&mut admin).await?, args.shard)?.generation);
-    let request = SplitShardRequest { group_id: args.shard, generation };
+    let request = SplitShardRequest {
+        group_id: args.shard,
+        generation,
+    };
     let split = async |time| admin.split_shard(with_deadline(request, time)).await;
     let response = wait_with_retries(args.timeout, split).await?;
     let (parent, child) = (response.parent.unwrap_or_default(), response.child.unwrap_or_default());
@@ -38,8 +41,13 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
             print_json(&json!({ "parent": half(&parent), "child": half(&child) }));
         }
         Output::Table => {
-            let half =
-                |of: &Shard| format!("shard {} has the slots {}", of.group_id, slots(of.first_slot, of.end_slot));
+            let half = |of: &Shard| {
+                format!(
+                    "shard {} has the slots {}",
+                    of.group_id,
+                    slots(of.first_slot, of.end_slot)
+                )
+            };
             print_line(format_args!("{}, and {}", half(&parent), half(&child)));
         }
     }

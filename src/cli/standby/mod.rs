@@ -34,7 +34,11 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
 /// Describes the outcome of a promotion, and the next step.
 fn cluster_text(cluster: &PromotedCluster, target: &Target) -> String {
     let restore = cluster.restore.clone().unwrap_or_default();
-    let (id, source, time) = (&cluster.cluster_id, &restore.source_cluster_id, restore.point_time.unwrap_or_default());
+    let (id, source, time) = (
+        &cluster.cluster_id,
+        &restore.source_cluster_id,
+        restore.point_time.unwrap_or_default(),
+    );
     let content = match restore.read_only_since {
         Some(since) => format!("It has every write, unless that cluster's read-only hold of {since} has ended"),
         None => format!("It has the writes that were acknowledged before {time}"),
@@ -46,7 +50,10 @@ fn cluster_text(cluster: &PromotedCluster, target: &Target) -> String {
         None if restore.is_clone => format!("It is a clone, and is held. Next:\n  {resume}"),
         None => format!("It is held. Start its workers, and then:\n  {resume} --take-over {source}"),
     };
-    format!("cluster {id} was created from point {} of cluster {source}\n{content}.\n{next}", restore.point_id)
+    format!(
+        "cluster {id} was created from point {} of cluster {source}\n{content}.\n{next}",
+        restore.point_id
+    )
 }
 
 fn cluster_json(cluster: &PromotedCluster) -> Value {

@@ -45,13 +45,20 @@ pub(crate) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let mut admin = args.target.connect(CALL_TIMEOUT).await?;
-    let status = wait_with_retries(args.timeout, async |_| admin.standby_status(StandbyStatusRequest {}).await).await?;
+    let status = wait_with_retries(args.timeout, async |_| {
+        admin.standby_status(StandbyStatusRequest {}).await
+    })
+    .await?;
     if status.cluster.is_none() {
         problems(&status).iter().for_each(output::warn);
         args.confirmation.ask(summary(&args, &status)?).await?;
     }
     let point_id = status.point.map(|point| point.id).unwrap_or_default();
-    let request = PromoteStandbyRequest { point_id, is_switchover: args.switchover, is_clone: args.clone };
+    let request = PromoteStandbyRequest {
+        point_id,
+        is_switchover: args.switchover,
+        is_clone: args.clone,
+    };
     let cluster = await_cluster(&args, request).await?;
     if cluster.replicas_min < status.quorum.min(2) {
         output::warn(
@@ -85,7 +92,9 @@ fn summary(args: &Args, status: &StandbyStatusResponse) -> anyhow::Result<String
     } else if point.read_only_since.is_some() {
         lines.push("The primary was read-only then, so nothing is lost unless it has been resumed since.".into());
     } else {
-        lines.push(format!("The primary's writes after {time} are lost, and later activities run again."));
+        lines.push(format!(
+            "The primary's writes after {time} are lost, and later activities run again."
+        ));
         let hint = "If the primary accepted writes for long after that, and its disks survive, `bristlecone cluster \
                     recover` loses less.";
         lines.extend((age > OLD_POINT_SECONDS).then(|| hint.to_owned()));
@@ -100,7 +109,11 @@ async fn await_cluster(args: &Args, request: PromoteStandbyRequest) -> anyhow::R
     loop {
         let reason = match args.target.connect(CALL_TIMEOUT).await {
             Err(error) => format!("{error:#}"),
-            Ok(mut admin) => match admin.promote_standby(request.clone()).await.map(tonic::Response::into_inner) {
+            Ok(mut admin) => match admin
+                .promote_standby(request.clone())
+                .await
+                .map(tonic::Response::into_inner)
+            {
                 Ok(response) => match response.cluster {
                     Some(cluster) => return Ok(cluster),
                     None => format!("waiting for {}", response.waiting_for),
@@ -120,7 +133,10 @@ async fn await_cluster(args: &Args, request: PromoteStandbyRequest) -> anyhow::R
         }
         if reason != last {
             (last, unreported_since) = (reason, Some(Instant::now()));
-        } else if unreported_since.take_if(|since| since.elapsed() >= REPORT_AFTER).is_some() {
+        } else if unreported_since
+            .take_if(|since| since.elapsed() >= REPORT_AFTER)
+            .is_some()
+        {
             output::note(&last);
         }
         retries.pause().await;

@@ -20,23 +20,46 @@ const LAG_SECONDS_MAX: i64 = 60;
 const BACKUP_AGE_SECONDS_MAX: i64 = 420;
 
 pub(super) async fn run(target: Target) -> anyhow::Result<Outcome> {
-    let status = call_with_retries(&target, async |admin| admin.standby_status(StandbyStatusRequest {}).await).await?;
-    let problems = if status.cluster.is_some() { Vec::new() } else { problems(&status) };
+    let status = call_with_retries(&target, async |admin| {
+        admin.standby_status(StandbyStatusRequest {}).await
+    })
+    .await?;
+    let problems = if status.cluster.is_some() {
+        Vec::new()
+    } else {
+        problems(&status)
+    };
     match (target.output, &status.cluster) {
         (Output::Json, _) => print_json(&to_json(&status, &problems)),
         (Output::Table, Some(cluster)) => {
-            print_line(format_args!("not a standby any more: {}", cluster_text(cluster, &target)));
+            print_line(format_args!(
+                "not a standby any more: {}",
+                cluster_text(cluster, &target)
+            ));
         }
         (Output::Table, None) => print_table(&status, &problems),
     }
-    Ok(if problems.is_empty() { Outcome::Done } else { Outcome::Unhealthy })
+    Ok(if problems.is_empty() {
+        Outcome::Done
+    } else {
+        Outcome::Unhealthy
+    })
 }
 
 /// Returns what would make a failover fail, or lose more than it should.
 pub(super) fn problems(status: &StandbyStatusResponse) -> Vec<String> {
-    let mut found = Vec::from_iter(status.silent.iter().map(|(address, reason)| format!("{address}: {reason}")));
+    let mut found = Vec::from_iter(
+        status
+            .silent
+            .iter()
+            .map(|(address, reason)| format!("{address}: {reason}")),
+    );
     if status.nodes.len() < status.quorum as usize {
-        found.push(format!("a promotion needs {} nodes, but only {} respond", status.quorum, status.nodes.len()));
+        found.push(format!(
+            "a promotion needs {} nodes, but only {} respond",
+            status.quorum,
+            status.nodes.len()
+        ));
     }
     for node in &status.nodes {
         let (name, lag) = (name_of(node), age(status, node.behind_since).unwrap_or(0));
@@ -47,18 +70,36 @@ pub(super) fn problems(status: &StandbyStatusResponse) -> Vec<String> {
             _ => (lag > LAG_SECONDS_MAX).then(|| format!("{name}: it is {} behind the backup", period(lag))),
         });
         let others = [
-            ("cannot check whether the primary has been replaced", &node.takeover_problem),
-            ("cannot write to the backup store, so a takeover could not stop the primary", &node.write_problem),
+            (
+                "cannot check whether the primary has been replaced",
+                &node.takeover_problem,
+            ),
+            (
+                "cannot write to the backup store, so a takeover could not stop the primary",
+                &node.write_problem,
+            ),
         ];
         // An outage of the store would otherwise be reported three times.
-        let others = others.into_iter().filter(|(_, reason)| node.problem.is_empty() && !reason.is_empty());
+        let others = others
+            .into_iter()
+            .filter(|(_, reason)| node.problem.is_empty() && !reason.is_empty());
         found.extend(others.map(|(problem, reason)| format!("{name}: {problem}: {reason}")));
     }
     let distinct = |value: fn(&StandbyNode) -> &str| {
-        Vec::from_iter(status.nodes.iter().map(value).filter(|it| !it.is_empty()).collect::<BTreeSet<_>>())
+        Vec::from_iter(
+            status
+                .nodes
+                .iter()
+                .map(value)
+                .filter(|it| !it.is_empty())
+                .collect::<BTreeSet<_>>(),
+        )
     };
     if distinct(source_of).len() > 1 {
-        found.push(format!("the nodes follow different clusters: {}", distinct(source_of).join(", ")));
+        found.push(format!(
+            "the nodes follow different clusters: {}",
+            distinct(source_of).join(", ")
+        ));
     }
     if distinct(|node| &node.version).len() > 1 {
         found.push("the nodes have different versions, so only some of them could keep their rows".into());
@@ -66,7 +107,11 @@ pub(super) fn problems(status: &StandbyStatusResponse) -> Vec<String> {
     found.extend(distinct(|node| &node.successor_id).into_iter().map(|successor| {
         format!("cluster {successor} has replaced the primary; to follow that one, start with empty data directories")
     }));
-    let newest = status.nodes.iter().filter_map(|node| age(status, node.newest_point_time)).min();
+    let newest = status
+        .nodes
+        .iter()
+        .filter_map(|node| age(status, node.newest_point_time))
+        .min();
     found.extend(newest.filter(|age| *age > BACKUP_AGE_SECONDS_MAX).map(|age| {
         format!(
             "the newest point in the backup is {} old; check `bristlecone backup status` on the primary",
@@ -83,7 +128,11 @@ pub(super) fn age(status: &StandbyStatusResponse, time: Option<Timestamp>) -> Op
 
 fn print_table(status: &StandbyStatusResponse, problems: &[String]) {
     if let Some(node) = status.nodes.iter().find(|node| !source_of(node).is_empty()) {
-        print_line(format_args!("Standby of cluster {}, from {}\n", source_of(node), node.uri));
+        print_line(format_args!(
+            "Standby of cluster {}, from {}\n",
+            source_of(node),
+            node.uri
+        ));
     }
     let mut shown = table(&["NODE", "STATE", "POINT", "AGE", "UNAPPLIED", "VERSION"]);
     for node in &status.nodes {
@@ -91,7 +140,10 @@ fn print_table(status: &StandbyStatusResponse, problems: &[String]) {
             0 => phase_of(node).to_owned(),
             bytes => format!("loading, {} of {}", size(node.loaded_bytes), size(bytes)),
         };
-        let point = node.point.as_ref().map_or_else(|| "-".to_owned(), |point| point.id.clone());
+        let point = node
+            .point
+            .as_ref()
+            .map_or_else(|| "-".to_owned(), |point| point.id.clone());
         let age = age(status, time_of(node.point.as_ref())).map_or_else(|| "-".to_owned(), period);
         shown.add_row([
             name_of(node).to_owned(),
@@ -155,7 +207,11 @@ fn phase_of(node: &StandbyNode) -> &'static str {
 }
 
 fn is_read_only(status: &StandbyStatusResponse) -> bool {
-    status.point.as_ref().and_then(|point| point.content.as_ref()?.read_only_since).is_some()
+    status
+        .point
+        .as_ref()
+        .and_then(|point| point.content.as_ref()?.read_only_since)
+        .is_some()
 }
 
 fn time_of(point: Option<&NamedPoint>) -> Option<Timestamp> {
@@ -167,7 +223,13 @@ fn source_of(node: &StandbyNode) -> &str {
 }
 
 fn name_of(node: &StandbyNode) -> &str {
-    node.member.as_ref().map_or("", |it| if it.name.is_empty() { &it.internal_address } else { &it.name })
+    node.member.as_ref().map_or("", |it| {
+        if it.name.is_empty() {
+            &it.internal_address
+        } else {
+            &it.name
+        }
+    })
 }
 
 #[cfg(test)]
@@ -176,12 +238,24 @@ mod tests {
 
     #[test]
     fn a_stalled_follower_and_a_stalled_backup_are_problems_but_an_idle_primary_is_not() {
-        let ago = |seconds: i64| Timestamp { seconds: 1_000 - seconds, nanos: 0 };
+        let ago = |seconds: i64| Timestamp {
+            seconds: 1_000 - seconds,
+            nanos: 0,
+        };
         let found = |newest, behind: Option<i64>| {
             let (point, newest_point_time) = (Some(NamedPoint::default()), Some(ago(newest)));
-            let nodes =
-                vec![StandbyNode { point, newest_point_time, behind_since: behind.map(ago), ..Default::default() }];
-            problems(&StandbyStatusResponse { nodes, time: Some(ago(0)), ..StandbyStatusResponse::default() }).concat()
+            let nodes = vec![StandbyNode {
+                point,
+                newest_point_time,
+                behind_since: behind.map(ago),
+                ..Default::default()
+            }];
+            problems(&StandbyStatusResponse {
+                nodes,
+                time: Some(ago(0)),
+                ..StandbyStatusResponse::default()
+            })
+            .concat()
         };
         assert_eq!([found(300, None), found(1, Some(6))], ["", ""]);
         assert!(found(1, Some(90)).contains("behind the backup") && found(600, None).contains("newest point"));

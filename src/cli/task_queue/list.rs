@@ -30,9 +30,20 @@ pub(crate) struct Args {
     scope: Scope,
 }
 
-pub(super) async fn run(Args { prefix, page_size, scope }: Args) -> anyhow::Result<Outcome> {
+pub(super) async fn run(
+    Args {
+        prefix,
+        page_size,
+        scope,
+    }: Args,
+) -> anyhow::Result<Outcome> {
     let (namespace, name_prefix) = (scope.namespace()?, prefix.unwrap_or_default());
-    let mut request = ListTaskQueuesRequest { namespace, name_prefix, page_size, ..Default::default() };
+    let mut request = ListTaskQueuesRequest {
+        namespace,
+        name_prefix,
+        page_size,
+        ..Default::default()
+    };
     let (mut admin, mut queues) = (scope.target.connect(REQUEST_TIMEOUT).await?, Vec::new());
     loop {
         let page = retry(&mut admin, async |admin| admin.list_task_queues(request.clone()).await).await;
@@ -47,7 +58,15 @@ pub(super) async fn run(Args { prefix, page_size, scope }: Args) -> anyhow::Resu
     match scope.target.output {
         Output::Json => print_json(&queues.iter().map(|(queue, now)| as_json(queue, *now)).collect()),
         Output::Table => {
-            let mut rows = table(&["TASK QUEUE", "TYPE", "BACKLOG", "OLDEST", "POLLERS", "LAST POLL", "STATE"]);
+            let mut rows = table(&[
+                "TASK QUEUE",
+                "TYPE",
+                "BACKLOG",
+                "OLDEST",
+                "POLLERS",
+                "LAST POLL",
+                "STATE",
+            ]);
             rows.add_rows(queues.iter().map(|(queue, now)| as_row(queue, *now)));
             print_line(&rows);
         }
@@ -58,17 +77,28 @@ pub(super) async fn run(Args { prefix, page_size, scope }: Args) -> anyhow::Resu
 fn as_row(queue: &ListedQueue, now: UnixNanos) -> [String; 7] {
     let total = queue.total.unwrap_or_default();
     let age = |time| age_seconds(time, now).map_or_else(|| "-".to_owned(), period);
-    let unserved = queue.versions.iter().filter(|(_, load)| load.backlog_count > 0 && load.pollers == 0);
+    let unserved = queue
+        .versions
+        .iter()
+        .filter(|(_, load)| load.backlog_count > 0 && load.pollers == 0);
     let unserved = unserved.map(|(version, _)| if version.is_empty() { "unversioned" } else { version });
     let unserved: Vec<_> = unserved.map(str::escape_debug).collect();
     let is_versioned = queue.versions.keys().any(|version| !version.is_empty());
-    let detail = if is_versioned && !unserved.is_empty() { format!(" ({})", list(&unserved)) } else { String::new() };
+    let detail = if is_versioned && !unserved.is_empty() {
+        format!(" ({})", list(&unserved))
+    } else {
+        String::new()
+    };
     [
         queue.name.escape_debug().to_string(),
         type_name(queue.kind()).to_owned(),
         format!("{}{}", total.backlog_count, if queue.is_lower_bound { "+" } else { "" }),
         age(total.oldest_task_time),
-        if queue.state() == State::Unknown && total.pollers == 0 { "?".into() } else { total.pollers.to_string() },
+        if queue.state() == State::Unknown && total.pollers == 0 {
+            "?".into()
+        } else {
+            total.pollers.to_string()
+        },
         age(total.last_poll_time),
         format!("{}{detail}", state_name(queue.state())),
     ]

@@ -137,9 +137,17 @@ pub(super) async fn set(args: SetArgs<impl Subject>) -> anyhow::Result<Outcome> 
         key_max: args.key.into_iter().collect(),
         reason: args.reason.unwrap_or_default(),
     };
-    let set =
-        call_with_retries(&scope.target, async |admin| admin.set_concurrency_limit(request.clone()).await).await?;
-    view::print_limit(scope.target.output, &LimitedQueue { limit: set.limit, ..subject.clone() });
+    let set = call_with_retries(&scope.target, async |admin| {
+        admin.set_concurrency_limit(request.clone()).await
+    })
+    .await?;
+    view::print_limit(
+        scope.target.output,
+        &LimitedQueue {
+            limit: set.limit,
+            ..subject.clone()
+        },
+    );
     unused::warn_if_unused(&scope.target, request.namespace, &subject).await;
     Ok(Outcome::Done)
 }
@@ -156,9 +164,17 @@ pub(super) async fn unset(args: UnsetArgs<impl Subject>) -> anyhow::Result<Outco
         all: args.all,
         reason: args.reason.unwrap_or_default(),
     };
-    let left =
-        call_with_retries(&scope.target, async |admin| admin.unset_concurrency_limit(request.clone()).await).await?;
-    view::print_limit(scope.target.output, &LimitedQueue { limit: left.limit, ..subject });
+    let left = call_with_retries(&scope.target, async |admin| {
+        admin.unset_concurrency_limit(request.clone()).await
+    })
+    .await?;
+    view::print_limit(
+        scope.target.output,
+        &LimitedQueue {
+            limit: left.limit,
+            ..subject
+        },
+    );
     Ok(Outcome::Done)
 }
 
@@ -170,8 +186,10 @@ pub(super) async fn describe(args: DescribeArgs<impl Subject>) -> anyhow::Result
         workflow_type: subject.workflow_type.clone(),
         fairness_keys: args.key,
     };
-    let described =
-        call_with_retries(&scope.target, async |admin| admin.describe_concurrency_limit(request.clone()).await).await?;
+    let described = call_with_retries(&scope.target, async |admin| {
+        admin.describe_concurrency_limit(request.clone()).await
+    })
+    .await?;
     match &described.queue {
         Some(queue) => view::print_queue(scope.target.output, queue),
         None => view::print_limit(scope.target.output, &subject),
@@ -181,10 +199,16 @@ pub(super) async fn describe(args: DescribeArgs<impl Subject>) -> anyhow::Result
 
 /// Lists the limits on workflows, or those of task queues.
 pub(super) async fn list(scope: Scope, of_workflows: bool) -> anyhow::Result<Outcome> {
-    let mut request = ListConcurrencyLimitsRequest { namespace: scope.namespace()?, ..Default::default() };
+    let mut request = ListConcurrencyLimitsRequest {
+        namespace: scope.namespace()?,
+        ..Default::default()
+    };
     let (mut admin, mut limits) = (scope.target.connect(REQUEST_TIMEOUT).await?, Vec::new());
     loop {
-        let page = retry(&mut admin, async |admin| admin.list_concurrency_limits(request.clone()).await).await;
+        let page = retry(&mut admin, async |admin| {
+            admin.list_concurrency_limits(request.clone()).await
+        })
+        .await;
         let page = page.map_err(rpc_error)?;
         limits.extend(if of_workflows { page.workflows } else { page.queues });
         if page.next_page_token.is_empty() {
@@ -199,13 +223,23 @@ pub(super) async fn list(scope: Scope, of_workflows: bool) -> anyhow::Result<Out
 
 impl Subject for QueueArgs {
     fn into_parts(self) -> (LimitedQueue, Scope) {
-        (LimitedQueue { task_queue: self.task_queue, ..LimitedQueue::default() }, self.scope)
+        (
+            LimitedQueue {
+                task_queue: self.task_queue,
+                ..LimitedQueue::default()
+            },
+            self.scope,
+        )
     }
 }
 
 impl Scope {
     pub(super) fn namespace(&self) -> anyhow::Result<String> {
-        Ok(self.namespace.clone().or(self.target.profile_namespace()?).unwrap_or_else(|| "default".to_owned()))
+        Ok(self
+            .namespace
+            .clone()
+            .or(self.target.profile_namespace()?)
+            .unwrap_or_else(|| "default".to_owned()))
     }
 }
 

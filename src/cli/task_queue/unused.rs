@@ -24,7 +24,10 @@ pub(super) async fn warn_if_unused(target: &Target, namespace: String, subject: 
         ),
         None => (
             has_task_queue(target, namespace, &subject.task_queue).await,
-            format!("task queue {:?} has no waiting task and no recent poller", subject.task_queue),
+            format!(
+                "task queue {:?} has no waiting task and no recent poller",
+                subject.task_queue
+            ),
         ),
     };
     if matches!(is_used, Ok(false)) {
@@ -33,16 +36,36 @@ pub(super) async fn warn_if_unused(target: &Target, namespace: String, subject: 
 }
 
 async fn has_workflow(target: &Target, namespace: String, workflow_type: &str) -> anyhow::Result<bool> {
-    let query = format!("WorkflowType = {}", bristlecone_query::Value::Text(workflow_type.to_owned()));
-    let request = ListWorkflowExecutionsRequest { namespace, query, page_size: 1, ..Default::default() };
+    let query = format!(
+        "WorkflowType = {}",
+        bristlecone_query::Value::Text(workflow_type.to_owned())
+    );
+    let request = ListWorkflowExecutionsRequest {
+        namespace,
+        query,
+        page_size: 1,
+        ..Default::default()
+    };
     let mut service = WorkflowServiceClient::new(target.channel(TIMEOUT).await?);
-    let page = service.list_workflow_executions(with_deadline(request, TIMEOUT)).await?.into_inner();
+    let page = service
+        .list_workflow_executions(with_deadline(request, TIMEOUT))
+        .await?
+        .into_inner();
     Ok(!page.executions.is_empty() || !page.next_page_token.is_empty())
 }
 
 async fn has_task_queue(target: &Target, namespace: String, name: &str) -> anyhow::Result<bool> {
-    let request =
-        ListTaskQueuesRequest { namespace, name_prefix: name.to_owned(), page_size: QUEUES_MAX, ..Default::default() };
-    let page = target.connect(TIMEOUT).await?.list_task_queues(with_deadline(request, TIMEOUT)).await?.into_inner();
+    let request = ListTaskQueuesRequest {
+        namespace,
+        name_prefix: name.to_owned(),
+        page_size: QUEUES_MAX,
+        ..Default::default()
+    };
+    let page = target
+        .connect(TIMEOUT)
+        .await?
+        .list_task_queues(with_deadline(request, TIMEOUT))
+        .await?
+        .into_inner();
     Ok(page.queues.iter().any(|queue| queue.name == name))
 }

@@ -27,7 +27,11 @@ pub(super) fn print_limit(output: Output, queue: &LimitedQueue) {
     match (output, queue.limit.as_ref()) {
         (Output::Json, limit) => print_json(&json!({ field: name, "limit": limit.map(limit_json) })),
         (Output::Table, None) => {
-            print_line(format_args!("{} {} has no limit", label.to_lowercase(), name_text(name)));
+            print_line(format_args!(
+                "{} {} has no limit",
+                label.to_lowercase(),
+                name_text(name)
+            ));
         }
         (Output::Table, Some(limit)) => {
             print_fields(limit_fields(queue, limit));
@@ -47,7 +51,9 @@ pub(super) fn print_queue(output: Output, queue: &LimitedQueue) {
     }
     let mut fields = limit_fields(queue, &queue.limit.clone().unwrap_or_default());
     fields.push(("State", state_text(queue)));
-    let Some(status) = &queue.status else { return print_fields(fields) };
+    let Some(status) = &queue.status else {
+        return print_fields(fields);
+    };
     fields.push(("Running", status.running.to_string()));
     fields.push(("Waiting", status.waiting.to_string()));
     fields.push(("Keys at limit", status.keys_at_limit.to_string()));
@@ -74,7 +80,16 @@ pub(super) fn print_list(output: Output, title: &str, queues: &[LimitedQueue]) {
     if output == Output::Json {
         return print_json(&queues.iter().map(queue_json).collect::<Value>());
     }
-    let mut rows = table(&[title, "MAX", "PER KEY", "NAMED KEYS", "RUNNING", "WAITING", "KEYS AT LIMIT", "STATE"]);
+    let mut rows = table(&[
+        title,
+        "MAX",
+        "PER KEY",
+        "NAMED KEYS",
+        "RUNNING",
+        "WAITING",
+        "KEYS AT LIMIT",
+        "STATE",
+    ]);
     for queue @ LimitedQueue { limit, status, .. } in queues {
         let limit = limit.clone().unwrap_or_default();
         let count = |of: fn(&LimitStatus) -> u64| status.as_ref().map_or("?".to_owned(), |it| of(it).to_string());
@@ -101,7 +116,11 @@ fn subject(queue: &LimitedQueue) -> (&'static str, &'static str, &str) {
 }
 
 fn name_text(name: &str) -> String {
-    if name.is_empty() { "(all types)".to_owned() } else { name.escape_debug().to_string() }
+    if name.is_empty() {
+        "(all types)".to_owned()
+    } else {
+        name.escape_debug().to_string()
+    }
 }
 
 fn limit_fields(queue: &LimitedQueue, limit: &ConcurrencyLimit) -> Vec<(&'static str, String)> {
@@ -132,7 +151,11 @@ fn state_text(queue: &LimitedQueue) -> String {
         Throttle::None | Throttle::Key => "has free permits",
     };
     let shards: Vec<String> = status.uncounted_shards.iter().map(u64::to_string).collect();
-    if shards.is_empty() { state.to_owned() } else { format!("{state}; waiting for shard {}", shards.join(", ")) }
+    if shards.is_empty() {
+        state.to_owned()
+    } else {
+        format!("{state}; waiting for shard {}", shards.join(", "))
+    }
 }
 
 fn queue_json(queue: &LimitedQueue) -> Value {
@@ -194,5 +217,9 @@ fn max_text(max: Option<u32>) -> String {
 
 /// Applications choose fairness keys, so they may contain control characters.
 fn key_text(key: &str) -> String {
-    if key.is_empty() { "(no key)".to_owned() } else { key.escape_debug().to_string() }
+    if key.is_empty() {
+        "(no key)".to_owned()
+    } else {
+        key.escape_debug().to_string()
+    }
 }

@@ -48,7 +48,17 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
 
 impl Subject for TypeArgs {
     fn into_parts(self) -> (LimitedQueue, Scope) {
-        let workflow_type = if self.all_types { Some(String::new()) } else { self.workflow_type };
-        (LimitedQueue { workflow_type, ..LimitedQueue::default() }, self.scope)
+        let workflow_type = if self.all_types {
+            Some(String::new())
+        } else {
+            self.workflow_type
+        };
+        (
+            LimitedQueue {
+                workflow_type,
+                ..LimitedQueue::default()
+            },
+            self.scope,
+        )
     }
 }

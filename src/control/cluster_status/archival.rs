@@ -25,7 +25,10 @@ pub(super) fn warnings(status: &ClusterStatusResponse) -> Vec<String> {
     let mut backlogs: BTreeMap<&str, Backlog> = BTreeMap::new();
     for (node_id, reply) in &status.nodes {
         if let Some(node) = reply.node.as_ref().filter(|node| !node.archival_problem.is_empty()) {
-            warnings.push(format!("node {node_id} cannot use its --archival-uri: {}", node.archival_problem));
+            warnings.push(format!(
+                "node {node_id} cannot use its --archival-uri: {}",
+                node.archival_problem
+            ));
         }
         for backlog in reply.shards.iter().flat_map(|shard| &shard.archive_backlogs) {
             let total = backlogs.entry(&backlog.namespace).or_default();
@@ -36,19 +39,32 @@ pub(super) fn warnings(status: &ClusterStatusResponse) -> Vec<String> {
             }
         }
     }
-    let mut troubled = backlogs.into_iter().filter_map(|(namespace, backlog)| describe(namespace, backlog));
+    let mut troubled = backlogs
+        .into_iter()
+        .filter_map(|(namespace, backlog)| describe(namespace, backlog));
     warnings.extend(troubled.by_ref().take(NAMESPACES_MAX));
     let more = troubled.count();
     if more > 0 {
-        warnings.push(format!("archival of {more} more namespaces is delayed (see `bristlecone archive status`)"));
+        warnings.push(format!(
+            "archival of {more} more namespaces is delayed (see `bristlecone archive status`)"
+        ));
     }
     warnings
 }
 
-fn describe(namespace: &str, Backlog { runs, oldest_age_ms, error }: Backlog) -> Option<String> {
+fn describe(
+    namespace: &str,
+    Backlog {
+        runs,
+        oldest_age_ms,
+        error,
+    }: Backlog,
+) -> Option<String> {
     let waiting = format!("backlog: {runs}, oldest: {} s", oldest_age_ms / 1_000);
     match error {
-        Some(error) => Some(format!("archival of namespace {namespace} is failing ({waiting}) {error}")),
+        Some(error) => Some(format!(
+            "archival of namespace {namespace} is failing ({waiting}) {error}"
+        )),
         None if oldest_age_ms > BEHIND_MS => Some(format!("archival of namespace {namespace} is behind ({waiting})")),
         None => None,
     }

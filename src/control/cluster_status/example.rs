@@ -29,14 +29,27 @@ pub fn three_nodes() -> ClusterStatusResponse {
     };
     let uptime = Some(prost_types::Duration { seconds: 61, nanos: 0 });
     let reply = |node_id| StatusReply {
-        node: Some(NodeStatus { node_id, ready: true, uptime, ..NodeStatus::default() }),
+        node: Some(NodeStatus {
+            node_id,
+            ready: true,
+            uptime,
+            ..NodeStatus::default()
+        }),
         groups: vec![group(META_GROUP, 2, node_id), group(META_GROUP + 1, 1, node_id)],
         ..StatusReply::default()
     };
     ClusterStatusResponse {
-        cluster: Some(Cluster { replication_factor: 3, ..Cluster::default() }),
+        cluster: Some(Cluster {
+            replication_factor: 3,
+            ..Cluster::default()
+        }),
         members: (1..=3).map(member).collect(),
-        shards: vec![Shard { group_id: META_GROUP + 1, end_slot: 1024, replicas: vec![1, 2, 3], ..Shard::default() }],
+        shards: vec![Shard {
+            group_id: META_GROUP + 1,
+            end_slot: 1024,
+            replicas: vec![1, 2, 3],
+            ..Shard::default()
+        }],
         nodes: (1..=3).map(|node| (node, reply(node))).collect(),
         answered_by: 1,
         last_seen_ms: [(1, 0), (2, 300), (3, 45_000)].into_iter().collect(),

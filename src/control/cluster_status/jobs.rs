@@ -41,7 +41,9 @@ pub(super) fn all(status: &ClusterStatusResponse, groups: &[GroupView], is_held:
     let view = |job: Job| {
         let reports = || status.nodes.values().filter_map(move |reply| report(reply, job));
         let failed = reports().max_by_key(|report| report.last_error_time.map(|time| (time.seconds, time.nanos)))?;
-        let running = leader.and_then(|reply| report(reply, job)).filter(|report| report.is_running);
+        let running = leader
+            .and_then(|reply| report(reply, job))
+            .filter(|report| report.is_running);
         let failing_seconds = running.and_then(|report| report.failing_seconds);
         // The clock of an earlier leader may be ahead.
         let failed = running.filter(|_| failing_seconds.is_some()).unwrap_or(failed);
@@ -67,8 +69,13 @@ pub(super) fn all(status: &ClusterStatusResponse, groups: &[GroupView], is_held:
 
 /// Returns a warning if the job keeps failing.
 pub(super) fn warning(job: &JobView) -> Option<Finding> {
-    let seconds = job.failing_seconds.filter(|seconds| *seconds >= FAILING_SECONDS_MAX && !job.has_own_warnings)?;
-    Some(kinds::JOB_FAILING.found(format!("the job {} has been failing for {seconds} s: {}", job.name, job.last_error)))
+    let seconds = job
+        .failing_seconds
+        .filter(|seconds| *seconds >= FAILING_SECONDS_MAX && !job.has_own_warnings)?;
+    Some(kinds::JOB_FAILING.found(format!(
+        "the job {} has been failing for {seconds} s: {}",
+        job.name, job.last_error
+    )))
 }
 
 fn report(reply: &StatusReply, job: Job) -> Option<&JobStatus> {
@@ -90,7 +97,10 @@ mod tests {
 
     /// Returns the view at second 100, in which an earlier leader of `job` failed at 50 and succeeded at 60.
     fn view(job: Job, on_leader: JobStatus, hold: Option<Hold>) -> ClusterView {
-        let mut status = ClusterStatusResponse { time: at(100), ..three_nodes() };
+        let mut status = ClusterStatusResponse {
+            time: at(100),
+            ..three_nodes()
+        };
         status.cluster.as_mut().unwrap().hold = hold;
         let leader = ClusterView::new(&status).groups[0].leader;
         let earlier = JobStatus {
@@ -101,20 +111,33 @@ mod tests {
         };
         for (node, reply) in &mut status.nodes {
             let report = if Some(*node) == leader { &on_leader } else { &earlier };
-            reply.jobs.push(JobStatus { name: job.name().into(), ..report.clone() });
+            reply.jobs.push(JobStatus {
+                name: job.name().into(),
+                ..report.clone()
+            });
         }
         ClusterView::new(&status)
     }
 
     #[test]
     fn the_state_is_the_leaders_and_the_outcomes_are_the_latest_of_any_node() {
-        let running = JobStatus { is_running: true, last_success_time: at(99), ..JobStatus::default() };
+        let running = JobStatus {
+            is_running: true,
+            last_success_time: at(99),
+            ..JobStatus::default()
+        };
         let job = view(Job::Exports, running, None).jobs.remove(0);
-        assert_eq!((job.state, job.last_success_seconds, job.last_error_seconds), ("ok", Some(1), Some(50)));
+        assert_eq!(
+            (job.state, job.last_success_seconds, job.last_error_seconds),
+            ("ok", Some(1), Some(50))
+        );
         assert_eq!(job.last_error, "earlier");
         let state = |job, hold| view(job, JobStatus::default(), hold).jobs[0].state;
         let held = Some(Hold::default());
-        assert_eq!([state(Job::Exports, None), state(Job::Exports, held)], ["stopped", "held"]);
+        assert_eq!(
+            [state(Job::Exports, None), state(Job::Exports, held)],
+            ["stopped", "held"]
+        );
         assert_eq!(state(Job::Backup, held), "stopped");
     }
 
@@ -122,12 +145,20 @@ mod tests {
     fn a_job_that_keeps_failing_causes_one_warning() {
         let warnings = |job, seconds| {
             let (failing_seconds, last_error) = (Some(seconds), "no quorum".into());
-            let failing = JobStatus { is_running: true, failing_seconds, last_error, ..JobStatus::default() };
+            let failing = JobStatus {
+                is_running: true,
+                failing_seconds,
+                last_error,
+                ..JobStatus::default()
+            };
             let view = view(job, failing, None);
             assert!(view.healthy && view.jobs[0].state == "failing");
             view.findings.into_iter().map(|found| found.summary).collect::<Vec<_>>()
         };
-        assert_eq!(warnings(Job::Placement, 60), ["the job placement has been failing for 60 s: no quorum"]);
+        assert_eq!(
+            warnings(Job::Placement, 60),
+            ["the job placement has been failing for 60 s: no quorum"]
+        );
         assert!(warnings(Job::Placement, 59).is_empty() && warnings(Job::Backup, 60).is_empty());
     }
 }

@@ -182,11 +182,18 @@ impl Finding {
 pub(super) fn combine(findings: Vec<Finding>) -> Vec<Problem> {
     let mut combined: Vec<(Finding, usize)> = Vec::new();
     for finding in findings {
-        let same = combined.iter_mut().find(|(first, _)| first.kind.name == finding.kind.name);
+        let same = combined
+            .iter_mut()
+            .find(|(first, _)| first.kind.name == finding.kind.name);
         match (same, finding.kind.several) {
             (Some((first, count)), Some(several)) => {
                 *count += 1;
-                absorb(&mut first.problem, finding.problem, several.replace("{}", &count.to_string()), *count);
+                absorb(
+                    &mut first.problem,
+                    finding.problem,
+                    several.replace("{}", &count.to_string()),
+                    *count,
+                );
             }
             _ => combined.push((finding, 1)),
         }
@@ -202,7 +209,11 @@ fn absorb(first: &mut Problem, other: Problem, summary: String, count: usize) {
         first.details.push(previous);
     }
     first.details.truncate(DETAILS_MAX);
-    first.details.push(if count > DETAILS_MAX { format!("and {} more", count - DETAILS_MAX) } else { other.summary });
+    first.details.push(if count > DETAILS_MAX {
+        format!("and {} more", count - DETAILS_MAX)
+    } else {
+        other.summary
+    });
     for command in other.commands {
         if first.commands.len() < COMMANDS_MAX && !first.commands.contains(&command) {
             first.commands.push(command);

@@ -34,7 +34,11 @@ pub struct MoveView {
 pub(super) fn in_progress(status: &ClusterStatusResponse, groups: &[GroupView]) -> Vec<MoveView> {
     let meta = groups.iter().find(|group| group.id == META_GROUP);
     let report = meta.and_then(|meta| status.nodes.get(&meta.leader?));
-    report.iter().flat_map(|report| &report.moves).map(MoveView::new).collect()
+    report
+        .iter()
+        .flat_map(|report| &report.moves)
+        .map(MoveView::new)
+        .collect()
 }
 
 impl MoveView {
@@ -44,7 +48,11 @@ impl MoveView {
             group: status.group_id,
             source: Some(status.source).filter(|node| *node != 0),
             target: Some(status.target).filter(|node| *node != 0),
-            phase: status.snapshot.map(|_| "copying").or(status.lag.map(|_| "catching-up")).unwrap_or("waiting"),
+            phase: status
+                .snapshot
+                .map(|_| "copying")
+                .or(status.lag.map(|_| "catching-up"))
+                .unwrap_or("waiting"),
             sent_bytes: snapshot.sent_bytes,
             estimated_bytes: snapshot.estimated_bytes.max(snapshot.sent_bytes),
             lag: status.lag.filter(|_| status.snapshot.is_none()),

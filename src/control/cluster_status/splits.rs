@@ -40,10 +40,19 @@ impl fmt::Display for SplitView {
 pub(super) fn in_progress(status: &ClusterStatusResponse) -> Vec<SplitView> {
     let view = |shard: &Shard| {
         let split = shard.current_split.as_ref()?;
-        let reported = status.nodes.values().filter_map(|reply| reply.split_seconds.get(&split.child_group_id));
+        let reported = status
+            .nodes
+            .values()
+            .filter_map(|reply| reply.split_seconds.get(&split.child_group_id));
         let seconds = reported.max().copied().unwrap_or(0);
         let stuck = seconds >= SPLIT_SECONDS_MAX;
-        Some(SplitView { group: shard.group_id, child: split.child_group_id, cut: split.cut, seconds, stuck })
+        Some(SplitView {
+            group: shard.group_id,
+            child: split.child_group_id,
+            cut: split.cut,
+            seconds,
+            stuck,
+        })
     };
     status.shards.iter().filter_map(view).collect()
 }
@@ -53,7 +62,10 @@ pub(super) fn owners(status: &ClusterStatusResponse, shard: &Shard) -> Vec<Shard
     let reports = status.nodes.values().flat_map(|reply| &reply.groups);
     let is_newer = |group: &&GroupStatus| group.generation > shard.generation && !group.voters.is_empty();
     let slots = shard.first_slot..shard.end_slot;
-    let newer: Vec<&GroupStatus> = reports.filter(is_newer).filter(|it| slots.contains(&it.first_slot)).collect();
+    let newer: Vec<&GroupStatus> = reports
+        .filter(is_newer)
+        .filter(|it| slots.contains(&it.first_slot))
+        .collect();
     let mut first_slots: BTreeMap<u32, u64> = newer.iter().map(|group| (group.first_slot, group.group_id)).collect();
     // The parent has split, but no node may have opened the child yet.
     if let Some(split) = shard.current_split.as_ref().filter(|_| !newer.is_empty()) {

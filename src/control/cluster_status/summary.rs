@@ -9,7 +9,10 @@ use super::{ClusterView, GroupView, shard_status};
 /// Returns the overview of `status`, whose view is `view`. `is_archiving` says whether any namespace archives its runs.
 pub fn summarize(view: &ClusterView, status: &ClusterStatusResponse, is_archiving: bool) -> Overview {
     // Only the leader's report counts, because two nodes may report the same shard during a failover.
-    let shards = view.groups.iter().filter_map(|group| shard_status(status, group.leader?, group.id));
+    let shards = view
+        .groups
+        .iter()
+        .filter_map(|group| shard_status(status, group.leader?, group.id));
     let backlogs = shards.flat_map(|shard| &shard.archive_backlogs);
     let nodes = view.current_members().map(|node| Node {
         node_id: node.id,

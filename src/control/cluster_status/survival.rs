@@ -43,7 +43,10 @@ impl Domain {
 
     /// Returns the domain of each of `nodes` that has the label, by node id.
     fn index<'a>(self, nodes: impl IntoIterator<Item = &'a NodeView>) -> BTreeMap<u64, String> {
-        nodes.into_iter().filter_map(|node| Some((node.id, self.of(node)?))).collect()
+        nodes
+            .into_iter()
+            .filter_map(|node| Some((node.id, self.of(node)?)))
+            .collect()
     }
 }
 
@@ -52,8 +55,13 @@ pub(super) fn survives(nodes: &[NodeView], groups: &[GroupView]) -> String {
     let (mut claims, mut implied) = (Vec::new(), 0);
     for domain in [Domain::Region, Domain::Zone, Domain::Node] {
         let domains = domain.index(nodes);
-        let sets = groups.iter().flat_map(|group| group.voter_sets.iter().map(move |set| (group, set)));
-        let count = sets.map(|(group, set)| tolerated(set, &group.reliable_voters, &domains)).min().unwrap_or(0);
+        let sets = groups
+            .iter()
+            .flat_map(|group| group.voter_sets.iter().map(move |set| (group, set)));
+        let count = sets
+            .map(|(group, set)| tolerated(set, &group.reliable_voters, &domains))
+            .min()
+            .unwrap_or(0);
         // Surviving a region implies surviving a zone, and so on.
         if count > implied {
             implied = count;
@@ -64,7 +72,11 @@ pub(super) fn survives(nodes: &[NodeView], groups: &[GroupView]) -> String {
             });
         }
     }
-    if claims.is_empty() { "no failure".to_string() } else { claims.join(" or ") }
+    if claims.is_empty() {
+        "no failure".to_string()
+    } else {
+        claims.join(" or ")
+    }
 }
 
 /// Returns how many domains may fail, the fullest first, before `voters` has no live majority.
@@ -100,7 +112,11 @@ pub(super) fn warnings(view: &ClusterView) -> Vec<Finding> {
     }
     if view.frozen {
         let summary = "placement is frozen, so new nodes get no shards, and busy shards are not split".to_string();
-        found.push(kinds::PLACEMENT_FROZEN.found(summary).command("cluster rebalance --unfreeze"));
+        found.push(
+            kinds::PLACEMENT_FROZEN
+                .found(summary)
+                .command("cluster rebalance --unfreeze"),
+        );
     }
     let region = &view.preferred_region;
     let can_lead = |node: &NodeView| node.region == *region && node.responded && node.state == "active";
@@ -127,14 +143,25 @@ fn concentrations(view: &ClusterView, domain: Domain) -> Vec<Finding> {
         return Vec::new();
     }
     // During a change, `voters` has both the old and the new ones.
-    let settled = view.groups.iter().filter(|group| group.voter_sets.len() == 1 && group.voters.len() >= SPREAD_MIN);
+    let settled = view
+        .groups
+        .iter()
+        .filter(|group| group.voter_sets.len() == 1 && group.voters.len() >= SPREAD_MIN);
     let check = |group: &GroupView| {
         let voters = group.voters.len();
-        let (name, count) =
-            count_by_domain(&group.voters, &domains).into_iter().find(|(_, held)| *held * 2 >= voters)?;
-        let summary =
-            format!("{} {name} holds {count} of the {voters} voters of {}", domain.name(), group_name(group.id));
-        Some(kinds::ZONE_MAJORITY.found(summary).command("cluster rebalance --dry-run"))
+        let (name, count) = count_by_domain(&group.voters, &domains)
+            .into_iter()
+            .find(|(_, held)| *held * 2 >= voters)?;
+        let summary = format!(
+            "{} {name} holds {count} of the {voters} voters of {}",
+            domain.name(),
+            group_name(group.id)
+        );
+        Some(
+            kinds::ZONE_MAJORITY
+                .found(summary)
+                .command("cluster rebalance --dry-run"),
+        )
     };
     settled.filter_map(check).collect()
 }

@@ -30,7 +30,10 @@ fn reports_a_dead_leader() {
 #[test]
 fn a_removed_node_that_is_still_a_voter_is_a_problem() {
     let mut status = three_nodes();
-    status.nodes.values_mut().for_each(|reply| reply.groups[1].voters.push(4));
+    status
+        .nodes
+        .values_mut()
+        .for_each(|reply| reply.groups[1].voters.push(4));
     assert_eq!(problems_of(status), ["shard 2 is still replacing its voter on node 4"]);
 }
 
@@ -41,9 +44,15 @@ fn a_shard_that_cannot_commit_is_a_problem_and_quarantined_workflows_are_a_warni
         status.nodes.get_mut(&1).expect("the leader").shards = vec![ShardStatus { group_id: 2, ..shard }];
         ClusterView::new(&status)
     };
-    let stuck = view(ShardStatus { problem: "its actor is stuck".into(), ..ShardStatus::default() });
+    let stuck = view(ShardStatus {
+        problem: "its actor is stuck".into(),
+        ..ShardStatus::default()
+    });
     assert_eq!(stuck.problems, ["shard 2 cannot commit: its actor is stuck"]);
-    let quarantined = view(ShardStatus { quarantined_count: 3, ..ShardStatus::default() });
+    let quarantined = view(ShardStatus {
+        quarantined_count: 3,
+        ..ShardStatus::default()
+    });
     assert!(quarantined.healthy);
     assert_eq!(quarantined.quarantined_workflows, 3);
 }
@@ -82,7 +91,11 @@ fn a_joint_configuration_needs_both_majorities() {
 fn reports_diverged_replicas() {
     let mut status = three_nodes();
     for (node, hash) in [(1, 7), (2, 8)] {
-        let group = status.nodes.get_mut(&node).and_then(|node| node.groups.get_mut(1)).expect("the shard");
+        let group = status
+            .nodes
+            .get_mut(&node)
+            .and_then(|node| node.groups.get_mut(1))
+            .expect("the shard");
         (group.applied_index, group.state_hash) = (10, hash);
     }
     assert_eq!(problems_of(status), ["shard 2: replicas differ at index 10"]);
@@ -92,7 +105,9 @@ fn reports_diverged_replicas() {
 fn reports_shedding_unready_and_stopping_nodes() {
     let mut status = three_nodes();
     change_node(&mut status, 1, |node| node.shedding = "the disk is nearly full".into());
-    change_node(&mut status, 2, |node| (node.ready, node.unready_reason) = (false, "it is behind".into()));
+    change_node(&mut status, 2, |node| {
+        (node.ready, node.unready_reason) = (false, "it is behind".into())
+    });
     change_node(&mut status, 3, |node| (node.ready, node.stopping) = (false, true));
     assert_eq!(
         problems_of(status),
@@ -119,14 +134,24 @@ fn the_map_describes_a_shard_without_a_running_replica() {
 fn reports_replicas_that_lag_or_need_a_snapshot() {
     let problems = |last_index, purged_index, matched: [u64; 2]| {
         let mut status = three_nodes();
-        let leader = status.nodes.get_mut(&1).and_then(|node| node.groups.get_mut(1)).expect("the shard");
+        let leader = status
+            .nodes
+            .get_mut(&1)
+            .and_then(|node| node.groups.get_mut(1))
+            .expect("the shard");
         (leader.last_index, leader.purged_index) = (last_index, purged_index);
         leader.matched = [2, 3].into_iter().zip(matched).collect();
         problems_of(status)
     };
     assert_eq!(problems(5_000, 0, [5_000, 4_900]), Vec::<String>::new());
-    assert_eq!(problems(5_000, 0, [5_000, 100]), ["shard 2: the replica on node 3 (n3) is 4900 entries behind"]);
-    assert_eq!(problems(50, 30, [20, 50]), ["shard 2: the replica on node 2 (n2) is 30 entries behind"]);
+    assert_eq!(
+        problems(5_000, 0, [5_000, 100]),
+        ["shard 2: the replica on node 3 (n3) is 4900 entries behind"]
+    );
+    assert_eq!(
+        problems(50, 30, [20, 50]),
+        ["shard 2: the replica on node 2 (n2) is 30 entries behind"]
+    );
     // Just after an election.
     assert_eq!(problems(10, 5, [0, 0]), Vec::<String>::new());
 }
@@ -152,19 +177,39 @@ fn a_replica_that_needs_a_snapshot_is_no_redundancy() {
 fn a_node_that_only_responds_is_no_redundancy() {
     type Fault = fn(&mut ClusterStatusResponse);
     let faults: [(&str, usize, Fault); 6] = [
-        ("node-slow", 3, |status| change_node(status, 3, |node| node.delay_ms = 900)),
-        ("disk-hung", 2, |status| change_node(status, 3, |node| node.disk_hung_ms = 9_000)),
-        ("disk-full", 3, |status| change_node(status, 3, |node| node.shedding = "the disk is full".into())),
-        ("replica-stalled", 2, |status| status.nodes.get_mut(&1).unwrap().groups[1].stalled_ms = [(3, 9_000)].into()),
-        ("link-down", 3, |status| change_node(status, 1, |node| node.relays = [(3, 2)].into())),
-        ("link-down", 3, |status| change_node(status, 3, |node| node.unreachable_peers = vec![1])),
+        ("node-slow", 3, |status| {
+            change_node(status, 3, |node| node.delay_ms = 900)
+        }),
+        ("disk-hung", 2, |status| {
+            change_node(status, 3, |node| node.disk_hung_ms = 9_000)
+        }),
+        ("disk-full", 3, |status| {
+            change_node(status, 3, |node| node.shedding = "the disk is full".into())
+        }),
+        ("replica-stalled", 2, |status| {
+            status.nodes.get_mut(&1).unwrap().groups[1].stalled_ms = [(3, 9_000)].into()
+        }),
+        ("link-down", 3, |status| {
+            change_node(status, 1, |node| node.relays = [(3, 2)].into())
+        }),
+        ("link-down", 3, |status| {
+            change_node(status, 3, |node| node.unreachable_peers = vec![1])
+        }),
     ];
     for (kind, live, fault) in faults {
         let mut status = three_nodes();
         fault(&mut status);
         let view = ClusterView::new(&status);
-        assert_eq!((view.survives.as_str(), view.groups[1].live_voters.len()), ("no failure", live), "{kind}");
-        assert_eq!(kinds_of(&status).iter().filter(|found| *found == kind).count(), 1, "{kind}");
+        assert_eq!(
+            (view.survives.as_str(), view.groups[1].live_voters.len()),
+            ("no failure", live),
+            "{kind}"
+        );
+        assert_eq!(
+            kinds_of(&status).iter().filter(|found| *found == kind).count(),
+            1,
+            "{kind}"
+        );
         status.nodes.remove(&2);
         assert_eq!(ClusterView::new(&status).quorum_lost, live == 2, "{kind}");
     }
@@ -176,7 +221,11 @@ fn warns_of_the_days_that_are_left_on_a_large_disk() {
     change_node(&mut status, 1, |node| {
         (node.disk_bytes, node.free_bytes, node.disk_full_in_seconds) = (8 << 40, 2 << 40, Some(9 * 86_400));
     });
-    assert!(problems(&status)[0].summary.ends_with("will be full in 9 days at its present growth"));
+    assert!(
+        problems(&status)[0]
+            .summary
+            .ends_with("will be full in 9 days at its present growth")
+    );
 }
 
 #[test]
@@ -187,14 +236,32 @@ fn removing_a_dead_node_leaves_the_cluster_under_replicated() {
     for group in status.nodes.values_mut().flat_map(|node| &mut node.groups) {
         group.voters = vec![1, 2];
     }
-    status.members.push(Member { node_id: 3, state: State::Removed.into(), ..Member::default() });
-    let allowed = ClusterView::judged(&status, Criteria { allow_too_few_nodes: true });
+    status.members.push(Member {
+        node_id: 3,
+        state: State::Removed.into(),
+        ..Member::default()
+    });
+    let allowed = ClusterView::judged(
+        &status,
+        Criteria {
+            allow_too_few_nodes: true,
+        },
+    );
     assert!(allowed.healthy && allowed.under_replicated && allowed.failures_tolerated == 0);
-    assert_eq!(problems_of(status), ["under-replicated: the cluster has 2 of the 3 nodes that it needs; add nodes"]);
+    assert_eq!(
+        problems_of(status),
+        ["under-replicated: the cluster has 2 of the 3 nodes that it needs; add nodes"]
+    );
 }
 
 fn change_node(status: &mut ClusterStatusResponse, id: u64, change: impl FnOnce(&mut NodeStatus)) {
-    change(status.nodes.get_mut(&id).and_then(|reply| reply.node.as_mut()).expect("the node responded"));
+    change(
+        status
+            .nodes
+            .get_mut(&id)
+            .and_then(|reply| reply.node.as_mut())
+            .expect("the node responded"),
+    );
 }
 
 fn kinds_of(status: &ClusterStatusResponse) -> Vec<String> {
@@ -213,14 +280,26 @@ fn suggests_removing_a_dead_node_only_after_minutes_and_with_a_quorum() {
         ([None, None], false),
         ([None, Some(400_000)], true),
     ] {
-        for (node, ms) in status.nodes.values_mut().flat_map(|reply| &mut reply.node).zip(last_seen_ms) {
+        for (node, ms) in status
+            .nodes
+            .values_mut()
+            .flat_map(|reply| &mut reply.node)
+            .zip(last_seen_ms)
+        {
             node.last_seen_ms = ms.map(|ms| (3, ms)).into_iter().chain([(node.node_id, 0)]).collect();
         }
-        assert_eq!(problems(&status)[0].commands == ["bristlecone cluster remove 3"], is_suggested, "{last_seen_ms:?}");
+        assert_eq!(
+            problems(&status)[0].commands == ["bristlecone cluster remove 3"],
+            is_suggested,
+            "{last_seen_ms:?}"
+        );
     }
     status.nodes.remove(&2);
     let found = problems(&status);
-    assert_eq!(kinds_of(&status), ["quorum-lost", "node-unreachable", "node-unreachable"]);
+    assert_eq!(
+        kinds_of(&status),
+        ["quorum-lost", "node-unreachable", "node-unreachable"]
+    );
     assert!(found[0].severity() == Severity::Critical && found[0].remedy.contains("node 1 (n1) is cut off"));
     assert!(found.iter().all(|problem| problem.commands.is_empty()));
 }
@@ -229,9 +308,15 @@ fn suggests_removing_a_dead_node_only_after_minutes_and_with_a_quorum() {
 fn one_dead_node_among_many_shards_is_a_short_list() {
     let mut status = three_nodes();
     for group_id in 3..=257 {
-        status.shards.push(Shard { group_id, ..status.shards[0].clone() });
+        status.shards.push(Shard {
+            group_id,
+            ..status.shards[0].clone()
+        });
         for reply in status.nodes.values_mut() {
-            reply.groups.push(GroupStatus { group_id, ..reply.groups[1].clone() });
+            reply.groups.push(GroupStatus {
+                group_id,
+                ..reply.groups[1].clone()
+            });
         }
     }
     status.nodes.remove(&3);
@@ -240,15 +325,25 @@ fn one_dead_node_among_many_shards_is_a_short_list() {
         (found.len(), found[1].summary.as_str()),
         (2, "under-replicated: 257 groups have too few live replicas")
     );
-    assert_eq!(found[1].details[0], "under-replicated: the metadata group has 2 of 3 replicas");
+    assert_eq!(
+        found[1].details[0],
+        "under-replicated: the metadata group has 2 of 3 replicas"
+    );
     assert_eq!(found[1].details[8..], ["and 249 more"]);
 }
 
 #[test]
 fn warnings_leave_the_cluster_healthy() {
     let at = |seconds| Some(prost_types::Timestamp { seconds, nanos: 0 });
-    let mut status = ClusterStatusResponse { time: at(100), backup_warnings: vec!["overdue".into()], ..three_nodes() };
-    let restore = Restore { point_time: at(0), ..Restore::default() };
+    let mut status = ClusterStatusResponse {
+        time: at(100),
+        backup_warnings: vec!["overdue".into()],
+        ..three_nodes()
+    };
+    let restore = Restore {
+        point_time: at(0),
+        ..Restore::default()
+    };
     status.cluster.as_mut().expect("it is set").restore = Some(restore);
     status.members[2].state = State::Draining.into();
     change_node(&mut status, 1, |node| {
@@ -257,14 +352,22 @@ fn warnings_leave_the_cluster_healthy() {
     });
     change_node(&mut status, 2, |node| {
         node.clock_offset_us = Some(-700_000);
-        node.certificate = Some(ServedCertificate { path: "api.crt".into(), expires: at(60), expires_soon: true });
+        node.certificate = Some(ServedCertificate {
+            path: "api.crt".into(),
+            expires: at(60),
+            expires_soon: true,
+        });
     });
     // Neither value is a problem.
     change_node(&mut status, 3, |node| {
         (node.free_bytes, node.disk_bytes, node.clock_offset_us) = (300 << 30, 4_000 << 30, Some(400_000));
     });
     let reply = status.nodes.get_mut(&3).expect("the node responded");
-    reply.repair = Some(RepairStatus { recent_repairs: 1, reason: "a checksum".into(), ..RepairStatus::default() });
+    reply.repair = Some(RepairStatus {
+        recent_repairs: 1,
+        reason: "a checksum".into(),
+        ..RepairStatus::default()
+    });
     reply.peer_tls = Some(PeerTlsStatus {
         is_external: true,
         certificate_expires: at(120),
@@ -272,9 +375,18 @@ fn warnings_leave_the_cluster_healthy() {
         ..PeerTlsStatus::default()
     });
     let view = ClusterView::new(&status);
-    assert!(view.healthy && view.findings.iter().all(|finding| finding.severity() == Severity::Warning));
+    assert!(
+        view.healthy
+            && view
+                .findings
+                .iter()
+                .all(|finding| finding.severity() == Severity::Warning)
+    );
     assert_eq!(
-        view.findings.iter().map(|finding| finding.summary.as_str()).collect::<Vec<_>>()[1..],
+        view.findings
+            .iter()
+            .map(|finding| finding.summary.as_str())
+            .collect::<Vec<_>>()[1..],
         [
             "node 1 cannot use its --archival-uri: denied",
             "overdue",
@@ -288,7 +400,11 @@ fn warnings_leave_the_cluster_healthy() {
             "the certificate of node 3 (n3) in --peer-cert, or one of its issuers, expires at 1970-01-01T00:02:00Z",
         ]
     );
-    assert!(view.findings[0].summary.contains("bristlecone cluster resume --take-over"));
+    assert!(
+        view.findings[0]
+            .summary
+            .contains("bristlecone cluster resume --take-over")
+    );
 }
 
 #[test]
@@ -312,8 +428,15 @@ fn the_overview_has_the_role_and_lag_of_each_replica() {
     let overview = summarize(&ClusterView::new(&status), &status, false);
     let replicas = overview.groups[1].replicas.iter();
     assert_eq!(
-        replicas.map(|replica| (replica.role.as_str(), replica.lag, replica.is_far_behind)).collect::<Vec<_>>(),
-        [("leader", Some(0), false), ("follower", Some(4_900), true), ("down", Some(10), false), ("down", None, false)]
+        replicas
+            .map(|replica| (replica.role.as_str(), replica.lag, replica.is_far_behind))
+            .collect::<Vec<_>>(),
+        [
+            ("leader", Some(0), false),
+            ("follower", Some(4_900), true),
+            ("down", Some(10), false),
+            ("down", None, false)
+        ]
     );
 }
 
@@ -326,9 +449,17 @@ fn located(labels: &[&str], voters: &[u64]) -> ClusterStatusResponse {
     }
     status.members.clear();
     for (node_id, text) in (1..).zip(labels) {
-        let pairs = ["region", "zone"].into_iter().zip(text.split('/')).filter(|(_, value)| !value.is_empty());
+        let pairs = ["region", "zone"]
+            .into_iter()
+            .zip(text.split('/'))
+            .filter(|(_, value)| !value.is_empty());
         let locality = pairs.map(|(key, value)| (key.to_string(), value.to_string())).collect();
-        status.members.push(Member { node_id, name: format!("n{node_id}"), locality, ..member.clone() });
+        status.members.push(Member {
+            node_id,
+            name: format!("n{node_id}"),
+            locality,
+            ..member.clone()
+        });
         status.nodes.insert(node_id, reply.clone());
     }
     status
@@ -380,18 +511,32 @@ fn dead_voters_joint_configurations_and_the_meta_group_limit_what_is_survived() 
         reply.groups[0].voters = vec![1, 2, 4];
     }
     assert_eq!(survives(&meta), "any one node");
-    assert_eq!(problems(&meta)[0].summary, "zone a holds 2 of the 3 voters of the metadata group");
+    assert_eq!(
+        problems(&meta)[0].summary,
+        "zone a holds 2 of the 3 voters of the metadata group"
+    );
 }
 
 #[test]
 fn warns_about_labels_a_freeze_and_a_preferred_region_that_is_down() {
-    assert_eq!(problems(&located(&["/a", "/a", "/b"], &[1, 2, 3])), [], "two zones cannot do better");
+    assert_eq!(
+        problems(&located(&["/a", "/a", "/b"], &[1, 2, 3])),
+        [],
+        "two zones cannot do better"
+    );
     let mixed = located(&["x/a", "x/b", "x/"], &[1, 2, 3]);
     assert_eq!(kinds_of(&mixed), ["labels-missing"]);
-    assert_eq!(problems(&mixed)[0].summary, "no zone label on 1 of 3 members, such as node 3 (n3)");
+    assert_eq!(
+        problems(&mixed)[0].summary,
+        "no zone label on 1 of 3 members, such as node 3 (n3)"
+    );
 
     let mut status = located(&["x/a", "y/a", "z/a"], &[1, 2, 3]);
-    let placement = Placement { is_frozen: true, preferred_region: "z".into(), ..Placement::default() };
+    let placement = Placement {
+        is_frozen: true,
+        preferred_region: "z".into(),
+        ..Placement::default()
+    };
     status.cluster.as_mut().expect("it is set").placement = Some(placement);
     assert!(ClusterView::new(&status).healthy);
     assert_eq!(kinds_of(&status), ["placement-frozen"]);
@@ -404,23 +549,39 @@ fn follows_a_split_before_the_map_has_the_child() {
     let slots = |status: &ClusterStatusResponse| {
         let view = ClusterView::new(status);
         assert_eq!(view.survives, "any one node");
-        view.shards().map(|shard| (shard.id, shard.first_slot, shard.end_slot)).collect::<Vec<_>>()
+        view.shards()
+            .map(|shard| (shard.id, shard.first_slot, shard.end_slot))
+            .collect::<Vec<_>>()
     };
     let mut status = three_nodes();
-    status.shards[0].current_split = Some(Split { child_group_id: 3, cut: 512 });
+    status.shards[0].current_split = Some(Split {
+        child_group_id: 3,
+        cut: 512,
+    });
     assert_eq!((slots(&status), problems(&status)), (vec![(2, 0, 1024)], Vec::new()));
 
     // The leader has applied the split, and no node has opened the child.
-    let (halves, groups) = ([(2, 0, 512), (3, 512, 1024)], &mut status.nodes.get_mut(&1).expect("the leader").groups);
+    let (halves, groups) = (
+        [(2, 0, 512), (3, 512, 1024)],
+        &mut status.nodes.get_mut(&1).expect("the leader").groups,
+    );
     (groups[1].generation, groups[1].end_slot) = (1, 512);
-    let child = GroupStatus { group_id: 3, first_slot: 512, end_slot: 1024, ..groups[1].clone() };
+    let child = GroupStatus {
+        group_id: 3,
+        first_slot: 512,
+        end_slot: 1024,
+        ..groups[1].clone()
+    };
     assert_eq!(slots(&status), halves);
     assert_eq!(kinds_of(&status), ["no-leader"]);
 
     let leader = status.nodes.get_mut(&1).expect("the leader");
     leader.groups.push(child);
     leader.split_seconds.insert(3, SPLIT_SECONDS_MAX);
-    assert_eq!(problems_of(status.clone()), ["shard 2: still splitting off the slots from 512 as shard 3 after 60 s"]);
+    assert_eq!(
+        problems_of(status.clone()),
+        ["shard 2: still splitting off the slots from 512 as shard 3 after 60 s"]
+    );
 
     // The responding node's map may not even have the intent.
     status.shards[0].current_split = None;
@@ -433,7 +594,11 @@ fn judges_the_actual_voters_after_a_change_of_the_replication_factor() {
     for (factor, is_healthy) in [(1, true), (3, true), (5, false)] {
         status.cluster.as_mut().expect("it is set").replication_factor = factor;
         let view = ClusterView::new(&status);
-        assert_eq!((view.healthy, view.survives.as_str()), (is_healthy, "any one node"), "{factor}");
+        assert_eq!(
+            (view.healthy, view.survives.as_str()),
+            (is_healthy, "any one node"),
+            "{factor}"
+        );
     }
     assert_eq!(kinds_of(&status), ["under-replicated"]);
 }
@@ -443,7 +608,11 @@ fn every_kind_is_documented_and_refers_to_existing_pages() {
     let root = std::path::Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
     let docs = std::fs::read_to_string(root.join("docs/operate/health.md")).expect("it is in the repository");
     for kind in kinds::ALL {
-        assert!(docs.contains(&format!("`{}`", kind.name)), "{} is not documented", kind.name);
+        assert!(
+            docs.contains(&format!("`{}`", kind.name)),
+            "{} is not documented",
+            kind.name
+        );
         let remedy = kind.found(String::new()).problem.remedy;
         for page in remedy.split(' ').filter(|word| word.starts_with("docs/")) {
             assert!(root.join(page.trim_end_matches('.')).exists(), "{page} does not exist");

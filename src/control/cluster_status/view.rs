@@ -229,7 +229,11 @@ impl ClusterView {
     /// Creates the view, with the problems that count under `criteria`.
     pub fn judged(status: &ClusterStatusResponse, criteria: Criteria) -> Self {
         let groups = groups(status);
-        let nodes: Vec<_> = status.members.iter().map(|member| NodeView::new(member, status, &groups)).collect();
+        let nodes: Vec<_> = status
+            .members
+            .iter()
+            .map(|member| NodeView::new(member, status, &groups))
+            .collect();
         let cluster = status.cluster.clone().unwrap_or_default();
         let settings = cluster.placement.unwrap_or_default();
         let held = status.cluster.as_ref().and_then(HoldKind::of).is_some() || status.replaced_by.is_some();
@@ -274,7 +278,9 @@ impl ClusterView {
 
     /// Returns the members that have not been removed.
     pub fn current_members(&self) -> impl Iterator<Item = &NodeView> {
-        self.nodes.iter().filter(|node| node.state != state_name(State::Removed))
+        self.nodes
+            .iter()
+            .filter(|node| node.state != state_name(State::Removed))
     }
 
     /// Returns the groups other than the meta group.
@@ -285,19 +291,31 @@ impl ClusterView {
     /// Describes the move or split of each shard that has one, by group id.
     pub fn changes(&self) -> BTreeMap<u64, String> {
         let moves = self.moves.iter().map(|current| (current.group, current.describe(self)));
-        moves.chain(self.splits.iter().map(|current| (current.group, current.to_string()))).collect()
+        moves
+            .chain(self.splits.iter().map(|current| (current.group, current.to_string())))
+            .collect()
     }
 
     /// Returns how messages refer to a node, such as `node 3 (n3)`.
     pub fn node_label(&self, id: u64) -> String {
-        node_label(id, self.nodes.iter().find(|node| node.id == id).map_or("", |node| node.name.as_str()))
+        node_label(
+            id,
+            self.nodes
+                .iter()
+                .find(|node| node.id == id)
+                .map_or("", |node| node.name.as_str()),
+        )
     }
 }
 
 impl NodeView {
     /// Returns the node's region and zone, such as `west/a`, or the one of them that it has.
     pub fn location(&self) -> String {
-        let separator = if self.region.is_empty() || self.zone.is_empty() { "" } else { "/" };
+        let separator = if self.region.is_empty() || self.zone.is_empty() {
+            ""
+        } else {
+            "/"
+        };
         format!("{}{separator}{}", self.region, self.zone)
     }
 
@@ -305,8 +323,17 @@ impl NodeView {
         let id = member.node_id;
         let node = status.nodes.get(&id).and_then(|reply| reply.node.clone());
         let responded = node.is_some();
-        let repair = status.nodes.get(&id).and_then(|reply| reply.repair.clone()).unwrap_or_default();
-        let failure = status.connection_failures.get(&id).filter(|_| !responded).cloned().unwrap_or_default();
+        let repair = status
+            .nodes
+            .get(&id)
+            .and_then(|reply| reply.repair.clone())
+            .unwrap_or_default();
+        let failure = status
+            .connection_failures
+            .get(&id)
+            .filter(|_| !responded)
+            .cloned()
+            .unwrap_or_default();
         let has_no_quorum = groups.iter().any(|group| group.id == META_GROUP && group.quorum_lost);
         let health = match &node {
             _ if member.state() == State::Removed => "-",
@@ -320,7 +347,9 @@ impl NodeView {
             Some(node) if !node.shedding.is_empty() => "shedding",
             Some(_) => "ready",
         };
-        let replicas = groups.iter().filter(|group| group.voters.contains(&id) || group.learners.contains(&id));
+        let replicas = groups
+            .iter()
+            .filter(|group| group.voters.contains(&id) || group.learners.contains(&id));
         let replicas = replicas.count();
         let uptime_seconds = node.as_ref().and_then(|node| node.uptime).map(|uptime| uptime.seconds);
         let node = node.unwrap_or_default();
@@ -343,7 +372,11 @@ impl NodeView {
             recent_repairs: repair.recent_repairs,
             api_address: member.api_address.clone(),
             internal_address: member.internal_address.clone(),
-            version: if node.version.is_empty() { member.version.clone() } else { node.version },
+            version: if node.version.is_empty() {
+                member.version.clone()
+            } else {
+                node.version
+            },
             joined: member.joined.map(|joined| joined.seconds),
             uptime_seconds,
             last_seen_seconds: status.last_seen_ms.get(&id).map(|ms| (ms / 1_000).cast_signed()),
@@ -364,13 +397,22 @@ impl GroupView {
         if self.leader.is_none() || !self.voters.iter().all(|voter| self.replicas.contains_key(voter)) {
             return None;
         }
-        let slowest = self.voters.iter().filter_map(|voter| Some(self.replicas.get(voter)?.applied_index)).min()?;
+        let slowest = self
+            .voters
+            .iter()
+            .filter_map(|voter| Some(self.replicas.get(voter)?.applied_index))
+            .min()?;
         Some(self.last_index.saturating_sub(slowest))
     }
 
     /// Returns the nodes that vote or learn.
     pub fn holders(&self) -> BTreeSet<u64> {
-        self.live_voters.iter().chain(&self.missing_voters).chain(&self.learners).copied().collect()
+        self.live_voters
+            .iter()
+            .chain(&self.missing_voters)
+            .chain(&self.learners)
+            .copied()
+            .collect()
     }
 
     /// Returns `leader`, `follower`, `learner`, `suspended`, `stalled` or `down` for one of the [holders](Self::holders).
@@ -401,7 +443,11 @@ impl GroupView {
         // A partitioned leader may not know that it was deposed, so the highest term wins.
         let leads = |(node, group): &&(u64, &GroupStatus)| group.leader == *node;
         let leader = reports.iter().filter(leads).max_by_key(|(_, group)| group.term);
-        let best = leader.or_else(|| reports.iter().max_by_key(|(_, group)| (group.term, group.applied_index)));
+        let best = leader.or_else(|| {
+            reports
+                .iter()
+                .max_by_key(|(_, group)| (group.term, group.applied_index))
+        });
         let best = best.map(|(_, group)| (*group).clone()).unwrap_or_default();
         let state = |node| replica_state(&best, node, [id, mapped], status);
         let (voter_sets, redundancy) = redundancy(&best, id != mapped, shard, status, state);
@@ -410,17 +456,34 @@ impl GroupView {
         let factor = status.cluster.as_ref().map_or(0, |cluster| cluster.replication_factor);
         let led = leader.and_then(|(node, _)| shard_status(status, *node, id));
         let replica = |(node, group): &(u64, &GroupStatus)| {
-            (*node, ReplicaView { applied_index: group.applied_index, state_hash: group.state_hash })
+            (
+                *node,
+                ReplicaView {
+                    applied_index: group.applied_index,
+                    state_hash: group.state_hash,
+                },
+            )
         };
         let far_behind = reports.iter().filter(|_| leader.is_some());
-        let far_behind = far_behind.filter_map(|(node, own)| Some((*node, large_lag(&best, *node, own)?))).collect();
+        let far_behind = far_behind
+            .filter_map(|(node, own)| Some((*node, large_lag(&best, *node, own)?)))
+            .collect();
         let replicas = best.voters.iter().chain(&best.learners).filter(|_| leader.is_some());
         let own_report = |node: u64| reports.iter().find(|(of, _)| *of == node).map(|(_, own)| *own);
-        let lag = replicas.filter_map(|node| Some((*node, lag(&best, *node, own_report(*node))?))).collect();
-        let sound = redundancy.live.iter().copied().filter(|node| state(*node) == ReplicaState::Sound);
+        let lag = replicas
+            .filter_map(|node| Some((*node, lag(&best, *node, own_report(*node))?)))
+            .collect();
+        let sound = redundancy
+            .live
+            .iter()
+            .copied()
+            .filter(|node| state(*node) == ReplicaState::Sound);
         // Whatever keeps a group from electing a leader may outlast the next failure. A new child has had no time.
         let sound = sound.filter(|_| leader.is_some() || id != mapped);
-        let (sets, linked) = (Vec::from_iter(voter_sets.iter().map(Vec::as_slice)), linked(sound.collect(), status));
+        let (sets, linked) = (
+            Vec::from_iter(voter_sets.iter().map(Vec::as_slice)),
+            linked(sound.collect(), status),
+        );
         let reliable = Redundancy::of_voters(&sets, |node| linked.contains(&node));
         let holders = best.voters.iter().chain(&best.learners).copied();
         let stalled = holders.filter(|node| state(*node) == ReplicaState::Stalled).collect();
@@ -468,7 +531,9 @@ impl GroupView {
 /// which each node opens by itself.
 fn replica_state(best: &GroupStatus, node: u64, groups: [u64; 2], status: &ClusterStatusResponse) -> ReplicaState {
     let reply = status.nodes.get(&node);
-    let own = groups.into_iter().find_map(|group| reply?.groups.iter().find(|own| own.group_id == group));
+    let own = groups
+        .into_iter()
+        .find_map(|group| reply?.groups.iter().find(|own| own.group_id == group));
     ReplicaState::of(best, node, own, reply.and_then(|reply| reply.node.as_ref()))
 }
 
@@ -480,9 +545,16 @@ fn linked(mut nodes: Vec<u64>, status: &ClusterStatusResponse) -> Vec<u64> {
         report.is_some_and(|it| it.unreachable_peers.contains(to) || it.relays.contains_key(to))
     };
     loop {
-        let broken = |node: &u64| nodes.iter().filter(|other| fails(node, other) || fails(other, node)).count();
+        let broken = |node: &u64| {
+            nodes
+                .iter()
+                .filter(|other| fails(node, other) || fails(other, node))
+                .count()
+        };
         let worst = nodes.iter().copied().filter(|node| broken(node) > 0).max_by_key(broken);
-        let Some(worst) = worst.filter(|_| !planted!(RespondingCountsAsLive)) else { return nodes };
+        let Some(worst) = worst.filter(|_| !planted!(RespondingCountsAsLive)) else {
+            return nodes;
+        };
         nodes.retain(|node| *node != worst);
     }
 }
@@ -498,12 +570,17 @@ fn redundancy(
     let is_live = |voter: u64| state(voter).is_live();
     if !best.voters.is_empty() {
         let sets = voter_sets(best);
-        return (sets.iter().map(|set| set.to_vec()).collect(), Redundancy::of_voters(&sets, is_live));
+        return (
+            sets.iter().map(|set| set.to_vec()).collect(),
+            Redundancy::of_voters(&sets, is_live),
+        );
     }
     // If no replica knows the voters, only the metadata can name them.
     let members = status.members.iter().filter(|member| member.state() != State::Removed);
-    let assigned: Vec<u64> =
-        shard.map_or_else(|| members.map(|member| member.node_id).collect(), |shard| shard.replicas.clone());
+    let assigned: Vec<u64> = shard.map_or_else(
+        || members.map(|member| member.node_id).collect(),
+        |shard| shard.replicas.clone(),
+    );
     let redundancy = Redundancy::of_voters(&[&assigned], |voter| is_new_child && is_live(voter));
     (vec![assigned], redundancy)
 }
@@ -511,7 +588,12 @@ fn redundancy(
 /// Returns whether the only member is a development server.
 pub fn is_development_server(status: &ClusterStatusResponse) -> bool {
     let members = status.members.iter().filter(|member| member.state() != State::Removed);
-    members.count() == 1 && status.nodes.values().flat_map(|reply| &reply.node).any(|node| node.is_development)
+    members.count() == 1
+        && status
+            .nodes
+            .values()
+            .flat_map(|reply| &reply.node)
+            .any(|node| node.is_development)
 }
 
 /// Returns how many of the leader's entries a replica lacks, if the leader or the replica's `own` report tells.
@@ -521,7 +603,11 @@ fn lag(leader: &GroupStatus, node: u64, own: Option<&GroupStatus>) -> Option<u64
     }
     // A new leader does not know its followers' match indexes yet.
     let matched = leader.matched.get(&node).copied().filter(|index| *index > 0);
-    Some(leader.last_index.saturating_sub(matched.max(own.map(|own| own.applied_index))?))
+    Some(
+        leader
+            .last_index
+            .saturating_sub(matched.max(own.map(|own| own.applied_index))?),
+    )
 }
 
 /// Returns a voter's lag in entries, if it is far behind.
@@ -533,7 +619,12 @@ fn large_lag(leader: &GroupStatus, node: u64, own: &GroupStatus) -> Option<u64> 
 
 /// Returns a node's report on a shard that it leads.
 pub fn shard_status(status: &ClusterStatusResponse, node: u64, group_id: u64) -> Option<&ShardStatus> {
-    status.nodes.get(&node)?.shards.iter().find(|shard| shard.group_id == group_id)
+    status
+        .nodes
+        .get(&node)?
+        .shards
+        .iter()
+        .find(|shard| shard.group_id == group_id)
 }
 
 fn groups(status: &ClusterStatusResponse) -> Vec<GroupView> {
@@ -541,7 +632,9 @@ fn groups(status: &ClusterStatusResponse) -> Vec<GroupView> {
         let owners = splits::owners(status, mapped).into_iter();
         owners.map(move |shard| GroupView::new(shard.group_id, mapped.group_id, Some(&shard), status))
     });
-    std::iter::once(GroupView::new(META_GROUP, META_GROUP, None, status)).chain(shards).collect()
+    std::iter::once(GroupView::new(META_GROUP, META_GROUP, None, status))
+        .chain(shards)
+        .collect()
 }
 
 fn state_name(state: State) -> &'static str {

@@ -30,7 +30,13 @@ pub(super) fn warnings(view: &ClusterView, status: &ClusterStatusResponse) -> Ve
     found.extend(backup.map(|warning| kinds::BACKUP.found(warning).command("backup status")));
     let migrations = status.migration_warnings.iter().cloned();
     found.extend(migrations.map(|warning| kinds::MIGRATION.found(warning).command("migrate status")));
-    found.extend(status.retention_warnings.iter().cloned().map(|warning| kinds::RETENTION_SHORTENED.found(warning)));
+    found.extend(
+        status
+            .retention_warnings
+            .iter()
+            .cloned()
+            .map(|warning| kinds::RETENTION_SHORTENED.found(warning)),
+    );
     found.extend(view.jobs.iter().filter_map(super::jobs::warning));
     found.extend(unfinished_upgrade(view, status));
     found.extend(ignored_entries(view, status));
@@ -53,7 +59,10 @@ pub(super) fn warnings(view: &ClusterView, status: &ClusterStatusResponse) -> Ve
 fn hold(view: &ClusterView, status: &ClusterStatusResponse) -> Option<Finding> {
     let cluster = status.cluster.as_ref().filter(|_| status.replaced_by.is_none())?;
     if let Some(hold) = cluster.hold {
-        let summary = format!("held: an operator stopped all workflows at {}", hold.since.unwrap_or_default());
+        let summary = format!(
+            "held: an operator stopped all workflows at {}",
+            hold.since.unwrap_or_default()
+        );
         return Some(match hold.is_read_only {
             true => kinds::HELD.found(format!(
                 "{summary}, and made the cluster read-only for a move. Finish that at the other site, with \
@@ -63,35 +72,65 @@ fn hold(view: &ClusterView, status: &ClusterStatusResponse) -> Option<Finding> {
             false => kinds::HELD.found(summary).command("cluster resume"),
         });
     }
-    let (time, restore) = (&view.restored_from.as_ref().filter(|_| view.held)?.time, cluster.restore.as_ref()?);
+    let (time, restore) = (
+        &view.restored_from.as_ref().filter(|_| view.held)?.time,
+        cluster.restore.as_ref()?,
+    );
     let summary = format!("held: the cluster was restored to {time}, and runs no workflows until");
     Some(match restore.is_clone {
-        true => kinds::HELD.found(format!("{summary} `bristlecone cluster resume`")).command("cluster resume"),
+        true => kinds::HELD
+            .found(format!("{summary} `bristlecone cluster resume`"))
+            .command("cluster resume"),
         // This stops another cluster, so it is not offered as a command to paste.
-        false => kinds::HELD
-            .found(format!("{summary} `bristlecone cluster resume --take-over {}`", restore.source_cluster_id)),
+        false => kinds::HELD.found(format!(
+            "{summary} `bristlecone cluster resume --take-over {}`",
+            restore.source_cluster_id
+        )),
     })
 }
 
 fn unfinished_upgrade(view: &ClusterView, status: &ClusterStatusResponse) -> Option<Finding> {
-    let versions = view.current_members().map(|node| node.version.as_str()).filter(|version| !version.is_empty());
+    let versions = view
+        .current_members()
+        .map(|node| node.version.as_str())
+        .filter(|version| !version.is_empty());
     let versions = Vec::from_iter(versions.collect::<BTreeSet<_>>());
     let level = status.cluster.as_ref()?.feature_level;
-    let supported = status.nodes.values().flat_map(|reply| &reply.node).map(|node| node.feature_level_max);
+    let supported = status
+        .nodes
+        .values()
+        .flat_map(|reply| &reply.node)
+        .map(|node| node.feature_level_max);
     let (lowest, highest) = (supported.clone().min()?, supported.max()?);
-    let found = |state| kinds::UPGRADE.found(format!("unfinished upgrade: {state}")).command("cluster upgrade status");
+    let found = |state| {
+        kinds::UPGRADE
+            .found(format!("unfinished upgrade: {state}"))
+            .command("cluster upgrade status")
+    };
     if versions.len() > 1 {
-        return Some(found(format!("the nodes run different versions ({})", versions.join(", "))));
+        return Some(found(format!(
+            "the nodes run different versions ({})",
+            versions.join(", ")
+        )));
     }
     let finding = (highest > level).then(|| found(format!("the cluster is at feature level {level} of {highest}")))?;
-    Some(if lowest == highest { finding.command("cluster upgrade finalize") } else { finding })
+    Some(if lowest == highest {
+        finding.command("cluster upgrade finalize")
+    } else {
+        finding
+    })
 }
 
 /// Reports each entry once, because nodes usually share their dynamic configuration.
 fn ignored_entries(view: &ClusterView, status: &ClusterStatusResponse) -> Vec<Finding> {
     let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
     for node in status.nodes.values().flat_map(|reply| &reply.node) {
-        for entry in node.file_problems.iter().flat_map(|files| &files.ignored).filter(|entry| seen.insert(*entry)) {
+        for entry in node
+            .file_problems
+            .iter()
+            .flat_map(|files| &files.ignored)
+            .filter(|entry| seen.insert(*entry))
+        {
             let summary = format!("dynamic configuration of {}: {entry}", view.node_label(node.node_id));
             found.push(kinds::CONFIG_IGNORED.found(summary));
         }
@@ -128,7 +167,9 @@ fn resources(label: &str, node: &NodeStatus) -> Vec<Finding> {
             Some(hours @ 2..48) => format!(", and will be full in {hours} hours at its present growth"),
             Some(hours) => format!(", and will be full in {} days at its present growth", hours / 24),
         };
-        found.push(kinds::DISK_LOW.found(format!("the disk of {label} has only {free} of {size} MiB free{growth}")));
+        found.push(kinds::DISK_LOW.found(format!(
+            "the disk of {label} has only {free} of {size} MiB free{growth}"
+        )));
     }
     if node.is_under_memory_pressure {
         let (used, limit) = (node.memory_bytes >> 20, node.memory_limit_bytes >> 20);
@@ -141,7 +182,10 @@ fn resources(label: &str, node: &NodeStatus) -> Vec<Finding> {
     }
     let offset_us = node.clock_offset_us.unwrap_or(0);
     if offset_us.unsigned_abs() > CLOCK_SKEW_NANOS_MAX.unsigned_abs() / 1_000 {
-        let (ms, direction) = (offset_us.unsigned_abs() / 1_000, if offset_us > 0 { "ahead of" } else { "behind" });
+        let (ms, direction) = (
+            offset_us.unsigned_abs() / 1_000,
+            if offset_us > 0 { "ahead of" } else { "behind" },
+        );
         let summary = format!("the clock of {label} is {ms} ms {direction} the other nodes");
         found.push(kinds::CLOCK_SKEW.found(summary).command("doctor"));
     }
@@ -149,13 +193,24 @@ fn resources(label: &str, node: &NodeStatus) -> Vec<Finding> {
 }
 
 fn certificates(label: &str, reply: &StatusReply, now: Timestamp) -> impl Iterator<Item = Finding> {
-    let served = reply.node.as_ref().and_then(|node| node.certificate.as_ref()).filter(|served| served.expires_soon);
+    let served = reply
+        .node
+        .as_ref()
+        .and_then(|node| node.certificate.as_ref())
+        .filter(|served| served.expires_soon);
     let served = served.and_then(|served| Some((served.path.as_str(), served.expires?)));
     // A node renews a certificate of the built-in CA by itself.
-    let peer = reply.peer_tls.as_ref().filter(|tls| tls.is_external && tls.certificate_expires_soon);
+    let peer = reply
+        .peer_tls
+        .as_ref()
+        .filter(|tls| tls.is_external && tls.certificate_expires_soon);
     let peer = peer.and_then(|tls| Some(("--peer-cert, or one of its issuers,", tls.certificate_expires?)));
     served.into_iter().chain(peer).map(move |(file, expires)| {
-        let verb = if expires.seconds < now.seconds { "expired" } else { "expires" };
+        let verb = if expires.seconds < now.seconds {
+            "expired"
+        } else {
+            "expires"
+        };
         let time = format_time(expires.seconds);
         kinds::CERTIFICATE.found(format!("the certificate of {label} in {file} {verb} at {time}"))
     })

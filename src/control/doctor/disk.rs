@@ -45,7 +45,11 @@ struct Run {
 impl DiskProbe {
     /// Creates a probe for `dir` or, as long as that does not exist, for its nearest ancestor that does.
     pub fn new(dir: PathBuf, tasks: Tasks) -> Self {
-        Self { dir, tasks, latest: Mutex::default() }
+        Self {
+            dir,
+            tasks,
+            latest: Mutex::default(),
+        }
     }
 
     /// Returns the result of a new or recent probe.
@@ -53,7 +57,13 @@ impl DiskProbe {
         let Run { started, result } = self.current_run();
         timeout_at(started + STUCK_AFTER, result).await.unwrap_or_else(|_| {
             let stuck_ms = Some(u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX));
-            Disk { sync: Some(SyncProbe { stuck_ms, ..SyncProbe::default() }), ..Disk::default() }
+            Disk {
+                sync: Some(SyncProbe {
+                    stuck_ms,
+                    ..SyncProbe::default()
+                }),
+                ..Disk::default()
+            }
         })
     }
 
@@ -64,7 +74,9 @@ impl DiskProbe {
             let (dir, tasks) = (self.dir.clone(), self.tasks.clone());
             Run {
                 started: Instant::now(),
-                result: async move { tasks.blocking(move || probe(&dir)).await }.boxed().shared(),
+                result: async move { tasks.blocking(move || probe(&dir)).await }
+                    .boxed()
+                    .shared(),
             }
         });
         latest.insert(run).clone()
@@ -73,13 +85,22 @@ impl DiskProbe {
 
 fn probe(dir: &Path) -> Disk {
     // A mounted volume often belongs to root.
-    let own = dir.parent().and_then(|data| data.metadata().ok()).filter(|data| data.uid() == geteuid().as_raw());
+    let own = dir
+        .parent()
+        .and_then(|data| data.metadata().ok())
+        .filter(|data| data.uid() == geteuid().as_raw());
     let mode = own.or_else(|| dir.metadata().ok()).map(|found| found.mode() & 0o777);
     let dir = dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
     let (total_bytes, free_bytes) = RealVfs.space(dir).map_or((0, 0), |space| (space.total, space.free));
     let sync = match time_writes(dir) {
-        Ok(latencies_us) => SyncProbe { latencies_us, ..SyncProbe::default() },
-        Err(error) => SyncProbe { error: error.to_string(), ..SyncProbe::default() },
+        Ok(latencies_us) => SyncProbe {
+            latencies_us,
+            ..SyncProbe::default()
+        },
+        Err(error) => SyncProbe {
+            error: error.to_string(),
+            ..SyncProbe::default()
+        },
     };
     Disk {
         file_system: file_system(dir).unwrap_or_default().to_string(),
@@ -103,7 +124,10 @@ fn time_writes(dir: &Path) -> io::Result<Vec<u64>> {
     // The first write allocates the block, and so takes longer.
     write()?;
     let started = std::time::Instant::now();
-    (0..WRITES_MAX).take_while(|count| *count == 0 || started.elapsed() < WRITING_TIME).map(|_| write()).collect()
+    (0..WRITES_MAX)
+        .take_while(|count| *count == 0 || started.elapsed() < WRITING_TIME)
+        .map(|_| write())
+        .collect()
 }
 
 #[cfg(test)]
@@ -115,7 +139,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let disk = probe(&dir.path().join("missing/log"));
         let sync = disk.sync.expect("probed");
-        assert!(sync.error.is_empty() && (1..=WRITES_MAX).contains(&sync.latencies_us.len()), "{sync:?}");
+        assert!(
+            sync.error.is_empty() && (1..=WRITES_MAX).contains(&sync.latencies_us.len()),
+            "{sync:?}"
+        );
         assert!(disk.total_bytes > 0);
         assert_eq!(std::fs::read_dir(&dir).expect("listed").count(), 0);
     }
@@ -130,7 +157,10 @@ mod tests {
         tokio::time::advance(INTERVAL).await;
         assert!(probe.current_run().started > started);
 
-        *probe.latest.lock() = Some(Run { started: Instant::now(), result: std::future::pending().boxed().shared() });
+        *probe.latest.lock() = Some(Run {
+            started: Instant::now(),
+            result: std::future::pending().boxed().shared(),
+        });
         tokio::time::advance(Duration::from_secs(60)).await;
         assert!(probe.measure().await.sync.and_then(|sync| sync.stuck_ms) >= Some(60_000));
     }

@@ -71,14 +71,23 @@ pub(super) fn scrub(metrics: &str) -> Scrubbed {
                 return whole.to_string();
             }
             let next = numbers.len() + 1;
-            format!("{name}=\"omitted-{}\"", numbers.entry(value.to_string()).or_insert(next))
+            format!(
+                "{name}=\"omitted-{}\"",
+                numbers.entry(value.to_string()).or_insert(next)
+            )
         });
         if text.len() + line.len() >= METRICS_BYTES_MAX {
-            return Scrubbed { text, is_truncated: true };
+            return Scrubbed {
+                text,
+                is_truncated: true,
+            };
         }
         text.extend([&*line, "\n"]);
     }
-    Scrubbed { text, is_truncated: false }
+    Scrubbed {
+        text,
+        is_truncated: false,
+    }
 }
 
 #[cfg(test)]

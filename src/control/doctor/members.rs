@@ -48,14 +48,23 @@ enum Missing {
 impl Diagnoser {
     /// Creates the service of node `me`.
     pub fn new(me: u64, router: Router, inspector: Arc<Inspector>, clocks: Arc<Clocks>, clock: Arc<dyn Clock>) -> Self {
-        Self { me, router, inspector, clocks, clock }
+        Self {
+            me,
+            router,
+            inspector,
+            clocks,
+            clock,
+        }
     }
 
     /// Returns the measurements of each member that responds in time.
     pub async fn measure_all(&self, deadline: Instant) -> DiagnoseResponse {
         let deadline = deadline.min(Instant::now() + MEASURE_TIMEOUT);
         let Responses { by_node, silent } = ask_members(self.members(), |node| self.measure(node, deadline)).await;
-        let mut response = DiagnoseResponse { nodes: by_node, ..DiagnoseResponse::default() };
+        let mut response = DiagnoseResponse {
+            nodes: by_node,
+            ..DiagnoseResponse::default()
+        };
         for (node, missing) in silent {
             match missing {
                 Missing::Silent(reason) => {
@@ -81,9 +90,10 @@ impl Diagnoser {
         }
         match self.ask(node, request::Kind::Collect(Collect {}), deadline).await {
             Ok(response::Kind::Details(details)) => Ok(details),
-            Err(Missing::Unsupported) => {
-                Err(reply::plain(reply::code::UNIMPLEMENTED, format!("the version of node {node} has no diagnostics")))
-            }
+            Err(Missing::Unsupported) => Err(reply::plain(
+                reply::code::UNIMPLEMENTED,
+                format!("the version of node {node} has no diagnostics"),
+            )),
             Ok(_) | Err(Missing::Silent(_)) => Err(unavailable(&format!("node {node} does not respond"))),
         }
     }
@@ -93,9 +103,16 @@ impl Diagnoser {
         let others: Vec<u64> = self.members().into_iter().filter(|node| *node != self.me).collect();
         let pings = ask_members(others.clone(), |node| self.ping(node));
         let (mut measured, pings) = join(self.inspector.measure(), pings).await;
-        let peers = others.into_iter().map(|node| self.peer(node, pings.by_node.get(&node))).collect();
+        let peers = others
+            .into_iter()
+            .map(|node| self.peer(node, pings.by_node.get(&node)))
+            .collect();
         measured.certificates.extend(self.node_certificates());
-        Measurements { now: Some(timestamp(self.clock.wall())), peers, ..measured }
+        Measurements {
+            now: Some(timestamp(self.clock.wall())),
+            peers,
+            ..measured
+        }
     }
 
     pub(crate) async fn local_details(&self) -> Details {
@@ -134,21 +151,35 @@ impl Diagnoser {
 
     fn peer(&self, node_id: u64, round_trip: Option<&Duration>) -> Peer {
         let round_trip_us = round_trip.map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
-        Peer { node_id, round_trip_us, clock_ahead_us: self.clocks.offset_of(node_id).map(|nanos| nanos / 1_000) }
+        Peer {
+            node_id,
+            round_trip_us,
+            clock_ahead_us: self.clocks.offset_of(node_id).map(|nanos| nanos / 1_000),
+        }
     }
 
     async fn ping(&self, node: u64) -> std::result::Result<Duration, PeerError> {
         let started = Instant::now();
-        self.router.peers().ask(node, request::Kind::Ping(Done {}), started + PING_TIMEOUT).await?;
+        self.router
+            .peers()
+            .ask(node, request::Kind::Ping(Done {}), started + PING_TIMEOUT)
+            .await?;
         Ok(started.elapsed())
     }
 
     fn node_certificates(&self) -> Vec<Certificate> {
-        let Some(credentials) = self.router.peers().tls_credentials() else { return Vec::new() };
+        let Some(credentials) = self.router.peers().tls_credentials() else {
+            return Vec::new();
+        };
         let (chain, authorities) = credentials.certificates();
         let renews_itself = credentials.required_name.is_none();
         let chain = doctor::certificates(Purpose::Node, &chain).into_iter();
-        let chain = chain.map(|certificate| Certificate { renews_itself, ..certificate });
-        chain.chain(doctor::certificates(Purpose::NodeCa, &authorities)).collect()
+        let chain = chain.map(|certificate| Certificate {
+            renews_itself,
+            ..certificate
+        });
+        chain
+            .chain(doctor::certificates(Purpose::NodeCa, &authorities))
+            .collect()
     }
 }

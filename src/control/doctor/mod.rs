@@ -76,16 +76,28 @@ impl Inspector {
     /// Creates an inspector for a node that is `running`, or else for the machine on which one would run.
     pub fn new(profile: Profile, running: Option<Running>, tasks: Tasks) -> Self {
         let disk = profile.log_dir.clone().map(|dir| DiskProbe::new(dir, tasks.clone()));
-        Self { profile, disk, running, tasks, formatting: Arc::default() }
+        Self {
+            profile,
+            disk,
+            running,
+            tasks,
+            formatting: Arc::default(),
+        }
     }
 
     /// Measures everything except the time, the peers and the certificates for node TLS. A disk that hangs delays the
     /// result by at most three seconds.
     pub async fn measure(&self) -> Measurements {
         let disk = futures::future::OptionFuture::from(self.disk.as_ref().map(DiskProbe::measure));
-        let (limit, dynamic) = (self.profile.memory_limit, self.running.as_ref().map(|node| Arc::clone(&node.dynamic)));
+        let (limit, dynamic) = (
+            self.profile.memory_limit,
+            self.running.as_ref().map(|node| Arc::clone(&node.dynamic)),
+        );
         let rest = self.format(move || Measurements {
-            open_files: Some(OpenFiles { limit: FileBudget::current().limit as u64, used: platform::open_files() }),
+            open_files: Some(OpenFiles {
+                limit: FileBudget::current().limit as u64,
+                used: platform::open_files(),
+            }),
             memory: Some(Memory {
                 limit,
                 cgroup_limit: platform::cgroup_memory_bytes(),
@@ -100,7 +112,11 @@ impl Inspector {
         let (chain, client_cas) = tls.map(ServerTls::certificates).unwrap_or_default();
         Measurements {
             disk,
-            certificates: [certificates(Purpose::Api, &chain), certificates(Purpose::ClientCa, &client_cas)].concat(),
+            certificates: [
+                certificates(Purpose::Api, &chain),
+                certificates(Purpose::ClientCa, &client_cas),
+            ]
+            .concat(),
             protection: Some(self.profile.protection),
             settings: self.profile.settings.clone(),
             ..rest
@@ -110,7 +126,9 @@ impl Inspector {
     /// Returns the metrics and the recent warnings, without the names and messages that applications choose.
     pub async fn collect(&self) -> Details {
         let render = self.running.as_ref().map(|node| node.render_metrics);
-        let metrics = self.format(move || render.and_then(|render| render()).map(|text| labels::scrub(&text))).await;
+        let metrics = self
+            .format(move || render.and_then(|render| render()).map(|text| labels::scrub(&text)))
+            .await;
         let warnings = warnings::recent();
         Details {
             metrics_truncated: metrics.as_ref().is_some_and(|metrics| metrics.is_truncated),
@@ -136,8 +154,14 @@ impl Inspector {
 pub fn certificates(purpose: Purpose, certificates: &[CertificateInfo]) -> Vec<Certificate> {
     let describe = |info: &CertificateInfo| Certificate {
         purpose: purpose.into(),
-        not_before: Some(Timestamp { seconds: info.not_before, nanos: 0 }),
-        not_after: Some(Timestamp { seconds: info.not_after, nanos: 0 }),
+        not_before: Some(Timestamp {
+            seconds: info.not_before,
+            nanos: 0,
+        }),
+        not_after: Some(Timestamp {
+            seconds: info.not_after,
+            nanos: 0,
+        }),
         renews_itself: false,
     };
     certificates.iter().take(CERTIFICATES_MAX).map(describe).collect()

@@ -13,22 +13,35 @@ const DYNAMIC_MAX: usize = 2_000;
 
 /// Returns a setting that may differ between nodes. Its value must never hold a secret.
 pub fn local(name: &str, value: impl ToString) -> Setting {
-    Setting { name: name.to_string(), value: value.to_string(), ..Setting::default() }
+    Setting {
+        name: name.to_string(),
+        value: value.to_string(),
+        ..Setting::default()
+    }
 }
 
 /// Returns a setting that all nodes should have in common. Its value must never hold a secret.
 pub fn shared(name: &str, value: impl ToString) -> Setting {
-    Setting { is_shared: true, ..local(name, value) }
+    Setting {
+        is_shared: true,
+        ..local(name, value)
+    }
 }
 
 /// Like [`shared`], but shows only `shown`. Nodes are compared by a digest of the `whole` value.
 pub fn shared_in_part(name: &str, shown: &str, whole: &str) -> Setting {
-    Setting { digest: Sha256::digest(whole).to_vec().into(), ..shared(name, shown) }
+    Setting {
+        digest: Sha256::digest(whole).to_vec().into(),
+        ..shared(name, shown)
+    }
 }
 
 /// Returns the scheme, host and port of a URL. Its other parts may hold credentials.
 pub fn origin(url: &str) -> String {
-    let origin = Url::parse(url).ok().map(|url| url.origin()).filter(url::Origin::is_tuple);
+    let origin = Url::parse(url)
+        .ok()
+        .map(|url| url.origin())
+        .filter(url::Origin::is_tuple);
     origin.map_or_else(|| OMITTED.to_string(), |origin| origin.ascii_serialization())
 }
 
@@ -36,7 +49,11 @@ pub fn origin(url: &str) -> String {
 pub(super) fn dynamic(config: &DynamicConfig) -> Vec<Setting> {
     let describe = |setting: Override| {
         let (name, value) = (qualified_name(&setting), setting.value);
-        if is_plain(&value) { shared(&name, value) } else { shared_in_part(&name, OMITTED, &value) }
+        if is_plain(&value) {
+            shared(&name, value)
+        } else {
+            shared_in_part(&name, OMITTED, &value)
+        }
     };
     config.overrides(DYNAMIC_MAX).into_iter().map(describe).collect()
 }
@@ -49,12 +66,21 @@ fn qualified_name(Override { key, constraints, .. }: &Override) -> String {
     let constraints = [
         ("namespace", constraints.namespace.clone()),
         ("taskQueueName", constraints.task_queue.clone()),
-        ("taskType", constraints.task_type.map(|task_type| format!("{task_type:?}"))),
+        (
+            "taskType",
+            constraints.task_type.map(|task_type| format!("{task_type:?}")),
+        ),
         ("destination", constraints.destination.as_ref().map(destination)),
     ];
-    let listed: Vec<_> =
-        constraints.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?))).collect();
-    if listed.is_empty() { key.to_string() } else { format!("{key}{{{}}}", listed.join(",")) }
+    let listed: Vec<_> = constraints
+        .into_iter()
+        .filter_map(|(name, value)| Some(format!("{name}={}", value?)))
+        .collect();
+    if listed.is_empty() {
+        key.to_string()
+    } else {
+        format!("{key}{{{}}}", listed.join(","))
+    }
 }
 
 /// Returns whether a value in the syntax of `--set` is a number, a duration, a flag, or a map of numbers.
@@ -86,7 +112,10 @@ frontend.httpAllowedHosts: [{value: [canary]}]
 "#;
         std::fs::write(&file, text).expect("written");
         let settings = dynamic(&DynamicConfig::from_file(Settings::default(), file.path().into()).expect("valid"));
-        let mut lines: Vec<_> = settings.iter().map(|setting| format!("{} {}", setting.name, setting.value)).collect();
+        let mut lines: Vec<_> = settings
+            .iter()
+            .map(|setting| format!("{} {}", setting.name, setting.value))
+            .collect();
         lines.sort();
         let expected = [
             "component.callbacks.request.timeout{destination=https://host} 3s",
@@ -97,12 +126,23 @@ frontend.httpAllowedHosts: [{value: [canary]}]
             "matching.longPollExpirationInterval{namespace=a,taskQueueName=q,taskType=Activity} 1500ms",
         ];
         assert_eq!(lines, expected);
-        assert!(settings.iter().all(|setting| setting.digest.is_empty() == (setting.value != OMITTED)));
+        assert!(
+            settings
+                .iter()
+                .all(|setting| setting.digest.is_empty() == (setting.value != OMITTED))
+        );
     }
 
     #[test]
     fn text_that_is_no_web_address_has_no_origin() {
-        assert_eq!(origin("http://user:canary@host:4317/canary?canary#canary"), "http://host:4317");
-        assert!(["user:canary@host", "canary", "data:canary"].iter().all(|text| origin(text) == OMITTED));
+        assert_eq!(
+            origin("http://user:canary@host:4317/canary?canary#canary"),
+            "http://host:4317"
+        );
+        assert!(
+            ["user:canary@host", "canary", "data:canary"]
+                .iter()
+                .all(|text| origin(text) == OMITTED)
+        );
     }
 }

@@ -23,8 +23,17 @@ const RECORDS_MAX: usize = 256;
 const RECORDS_PER_SOURCE_MAX: usize = 8;
 const TEXT_CHARS_MAX: usize = 200;
 /// The text fields whose values are namespaces, or come from our own source code.
-const SHOWN: [&str; 9] =
-    ["location", "namespace", "namespace_id", "operation", "port", "step", "table", "threshold", "took"];
+const SHOWN: [&str; 9] = [
+    "location",
+    "namespace",
+    "namespace_id",
+    "operation",
+    "port",
+    "step",
+    "table",
+    "threshold",
+    "took",
+];
 
 /// Set once the layer exists. A process has one log, which all of its nodes share.
 static RECENT: OnceLock<Mutex<Ring>> = OnceLock::new();
@@ -73,9 +82,18 @@ struct Ring(VecDeque<LogRecord>);
 impl Ring {
     /// Appends a record. It absorbs an equal one, or else the oldest of its source if that has too many.
     fn push(&mut self, mut record: LogRecord) {
-        let of_source = || self.0.iter().enumerate().filter(|(_, known)| known.source == record.source);
+        let of_source = || {
+            self.0
+                .iter()
+                .enumerate()
+                .filter(|(_, known)| known.source == record.source)
+        };
         let equal = of_source().find(|(_, known)| known.fields == record.fields);
-        let absorbed = equal.or_else(|| of_source().next().filter(|_| of_source().count() >= RECORDS_PER_SOURCE_MAX));
+        let absorbed = equal.or_else(|| {
+            of_source()
+                .next()
+                .filter(|_| of_source().count() >= RECORDS_PER_SOURCE_MAX)
+        });
         match absorbed.map(|(index, _)| index) {
             Some(index) => record.count += self.0.remove(index).map_or(0, |known| known.count),
             None if self.0.len() == RECORDS_MAX => drop(self.0.pop_front()),
@@ -90,11 +108,18 @@ struct Fields<'a>(&'a mut LogRecord);
 
 impl Fields<'_> {
     fn insert(&mut self, field: &Field, value: impl ToString) {
-        self.0.fields.insert(field.name().to_string(), value.to_string().chars().take(TEXT_CHARS_MAX).collect());
+        self.0.fields.insert(
+            field.name().to_string(),
+            value.to_string().chars().take(TEXT_CHARS_MAX).collect(),
+        );
     }
 
     fn insert_text(&mut self, field: &Field, text: impl fmt::Display) {
-        if SHOWN.contains(&field.name()) { self.insert(field, text) } else { self.insert(field, OMITTED) }
+        if SHOWN.contains(&field.name()) {
+            self.insert(field, text)
+        } else {
+            self.insert(field, OMITTED)
+        }
     }
 }
 
@@ -165,8 +190,15 @@ mod tests {
         });
         let messages: Vec<_> = records.iter().map(|record| record.message.as_str()).collect();
         assert_eq!(messages, ["a step failed", "panic: <omitted>"]);
-        let fields: Vec<_> = records[0].fields.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        assert_eq!(fields, ["error=<omitted>", "group=3", "namespace=shop", "workflow=<omitted>"]);
+        let fields: Vec<_> = records[0]
+            .fields
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect();
+        assert_eq!(
+            fields,
+            ["error=<omitted>", "group=3", "namespace=shop", "workflow=<omitted>"]
+        );
         assert!(!format!("{records:?}").contains("canary"));
     }
 
@@ -178,7 +210,10 @@ mod tests {
                 tracing::warn!(number, "a flood");
             }
         });
-        assert_eq!((records.len(), records[0].message.as_str()), (1 + RECORDS_PER_SOURCE_MAX, "the first cause"));
+        assert_eq!(
+            (records.len(), records[0].message.as_str()),
+            (1 + RECORDS_PER_SOURCE_MAX, "the first cause")
+        );
         assert_eq!(records.iter().map(|record| record.count).sum::<u64>(), 1_001);
     }
 
@@ -186,7 +221,10 @@ mod tests {
     fn the_oldest_record_makes_room() {
         let mut ring = Ring::default();
         for line in 0..=RECORDS_MAX {
-            ring.push(LogRecord { source: line.to_string(), ..LogRecord::default() });
+            ring.push(LogRecord {
+                source: line.to_string(),
+                ..LogRecord::default()
+            });
         }
         assert_eq!((ring.0.len(), ring.0[0].source.as_str()), (RECORDS_MAX, "1"));
     }

@@ -81,7 +81,11 @@ impl ClusterControl {
     pub fn compare_replicas(&self, group_id: u64, range: KeyRange) -> Result<Comparison<'_>> {
         let view = self.router.meta();
         let (nodes, generation, rest) = match view.shard(group_id) {
-            Some(shard) => (shard.replicas.clone(), Some(shard.generation), range.within(&keys_of(shard))),
+            Some(shard) => (
+                shard.replicas.clone(),
+                Some(shard.generation),
+                range.within(&keys_of(shard)),
+            ),
             None if group_id == META_GROUP => (view.present_nodes().collect(), None, range),
             None => return Err(reply::not_found(format!("the cluster has no group {group_id}"))),
         };
@@ -106,29 +110,57 @@ impl ClusterControl {
 
     /// Serves a request for a hash of this node's rows.
     pub(crate) async fn serve_hash_rows(&self, request: HashRows) -> response::Kind {
-        self.hash_rows(request).await.map_or_else(response::Kind::Failed, response::Kind::RowHash)
+        self.hash_rows(request)
+            .await
+            .map_or_else(response::Kind::Failed, response::Kind::RowHash)
     }
 
     /// Serves the report that one of this node's replicas is in the minority.
     pub(crate) fn serve_repair_replica(&self, request: RepairReplica) -> response::Kind {
         let repair = &self.health.repair;
-        if let Some(divergence) = request.divergence.filter(|_| request.incarnation == repair.incarnation()) {
+        if let Some(divergence) = request
+            .divergence
+            .filter(|_| request.incarnation == repair.incarnation())
+        {
             repair.report_divergence(divergence);
         }
         response::Kind::Done(Done {})
     }
 
     async fn hash_rows(&self, request: HashRows) -> Result<RowHash> {
-        let HashRows { group_id, index, start, end, bytes_max } = request;
+        let HashRows {
+            group_id,
+            index,
+            start,
+            end,
+            bytes_max,
+        } = request;
         let group = self.groups.group(group_id);
         let group = group.ok_or_else(|| reply::not_found(format!("this node has no replica of group {group_id}")))?;
         let hashed = match index {
             0 => Ok(None),
-            _ => group.hash_rows(index, KeyRange::new(start, end), bytes_max.min(STEP_BYTES), INDEX_WAIT).await,
+            _ => {
+                group
+                    .hash_rows(index, KeyRange::new(start, end), bytes_max.min(STEP_BYTES), INDEX_WAIT)
+                    .await
+            }
         };
         let digest = hashed.map_err(|error| unavailable(&error.to_string()))?;
-        let digest =
-            digest.map(|RowDigest { hash, rows, bytes, next, voters }| Digest { hash, rows, bytes, next, voters });
+        let digest = digest.map(
+            |RowDigest {
+                 hash,
+                 rows,
+                 bytes,
+                 next,
+                 voters,
+             }| Digest {
+                hash,
+                rows,
+                bytes,
+                next,
+                voters,
+            },
+        );
         let generation = group.extent().map_or(0, |extent| extent.generation);
         Ok(RowHash {
             digest,
@@ -172,7 +204,11 @@ impl Comparison<'_> {
             let digests = sample.digests.values().map(|(digest, _)| digest);
             let shortest = digests.min_by_key(|digest| (digest.next.is_empty(), digest.next.clone()));
             let Digest { next, rows, bytes, .. } = shortest.cloned().unwrap_or_default();
-            let end = if next.is_empty() { self.rest.end.clone() } else { next.clone() };
+            let end = if next.is_empty() {
+                self.rest.end.clone()
+            } else {
+                next.clone()
+            };
             let compared = KeyRange::new(std::mem::replace(&mut self.rest.start, end.clone()), end);
             self.report.next = next;
             self.report.rows += rows;
@@ -197,7 +233,10 @@ impl Comparison<'_> {
             }
             previous = verdict;
         }
-        Err(unavailable(&format!("comparing {} gave a different result each time; retry", group_name(self.group_id))))
+        Err(unavailable(&format!(
+            "comparing {} gave a different result each time; retry",
+            group_name(self.group_id)
+        )))
     }
 
     async fn sample(&mut self) -> Result<Sample> {
@@ -207,11 +246,17 @@ impl Comparison<'_> {
             let newest = newest.ok_or_else(|| unavailable(&format!("no replica of {name} responds; retry")))?;
             let index = newest.saturating_add(self.margin);
             let replies = self.ask_all(index).await;
-            if self.generation.is_some_and(|known| replies.values().any(|reply| reply.generation > known)) {
+            if self
+                .generation
+                .is_some_and(|known| replies.values().any(|reply| reply.generation > known))
+            {
                 (self.is_overtaken, self.report.next) = (true, self.rest.start.clone());
                 return Err(unavailable(&format!("{name} has split during the comparison; retry")));
             }
-            if replies.values().any(|reply| reply.digest.is_none() && reply.applied_index >= index) {
+            if replies
+                .values()
+                .any(|reply| reply.digest.is_none() && reply.applied_index >= index)
+            {
                 self.margin = self.margin.saturating_mul(4).max(2);
             } else if replies.values().all(|reply| reply.digest.is_none()) {
                 // The group has become idle.
@@ -223,15 +268,25 @@ impl Comparison<'_> {
                 return Ok(Sample { index, digests });
             }
         }
-        Err(unavailable(&format!("the replicas of {name} could not be hashed at the same index; retry")))
+        Err(unavailable(&format!(
+            "the replicas of {name} could not be hashed at the same index; retry"
+        )))
     }
 
     /// Asks each replica for a hash at `index`, and skips those that do not respond.
     async fn ask_all(&mut self, index: u64) -> BTreeMap<u64, RowHash> {
         let (control, KeyRange { start, end }) = (self.control, self.rest.clone());
-        let request = HashRows { group_id: self.group_id, index, start, end, bytes_max: STEP_BYTES };
-        let Responses { by_node: replies, silent } =
-            ask_members(self.nodes.clone(), |node| ask(control, node, request.clone())).await;
+        let request = HashRows {
+            group_id: self.group_id,
+            index,
+            start,
+            end,
+            bytes_max: STEP_BYTES,
+        };
+        let Responses {
+            by_node: replies,
+            silent,
+        } = ask_members(self.nodes.clone(), |node| ask(control, node, request.clone())).await;
         if !silent.is_empty() {
             tracing::debug!(group = self.group_id, ?silent, "the comparison skips some replicas");
         }
@@ -248,9 +303,18 @@ impl Comparison<'_> {
 
     async fn request_repairs(&mut self, sample: &Sample, nodes: Vec<u64>) {
         let (control, group_id, index) = (self.control, self.group_id, sample.index);
-        tracing::error!(group = group_id, index, ?nodes, "replicas differ from the majority and will be repaired");
+        tracing::error!(
+            group = group_id,
+            index,
+            ?nodes,
+            "replicas differ from the majority and will be repaired"
+        );
         counter!("replica_check_differences_total", "outcome" => "repair").increment(1);
-        let divergence = Divergence { group_id, index, node_ids: nodes.clone() };
+        let divergence = Divergence {
+            group_id,
+            index,
+            node_ids: nodes.clone(),
+        };
         let me = control.info.node_id;
         let request = |node: u64| RepairReplica {
             divergence: Some(divergence.clone()),
@@ -259,7 +323,13 @@ impl Comparison<'_> {
         for node in nodes.iter().copied().filter(|node| *node != me) {
             // The node may restart before it responds. If the request is lost, the next pass repeats it.
             let kind = request::Kind::RepairReplica(request(node));
-            drop(control.router.peers().ask(node, kind, Instant::now() + INDEX_WAIT).await);
+            drop(
+                control
+                    .router
+                    .peers()
+                    .ask(node, kind, Instant::now() + INDEX_WAIT)
+                    .await,
+            );
         }
         // Last, because this node stops at once.
         if nodes.contains(&me) {
@@ -270,10 +340,18 @@ impl Comparison<'_> {
     }
 
     fn report_dispute(&mut self, sample: &Sample, range: KeyRange) {
-        let hashes: BTreeMap<u64, u64> =
-            sample.digests.iter().map(|(node, (digest, _))| (*node, digest.hash)).collect();
+        let hashes: BTreeMap<u64, u64> = sample
+            .digests
+            .iter()
+            .map(|(node, (digest, _))| (*node, digest.hash))
+            .collect();
         let (group, index) = (self.group_id, sample.index);
-        tracing::error!(group, index, ?hashes, "replicas differ and no majority agrees, so none is repaired");
+        tracing::error!(
+            group,
+            index,
+            ?hashes,
+            "replicas differ and no majority agrees, so none is repaired"
+        );
         counter!("replica_check_differences_total", "outcome" => "dispute").increment(1);
         self.control.health.repair.add_dispute(group, range);
         self.report.is_disputed = true;
@@ -285,7 +363,10 @@ impl Sample {
         let digests = || self.digests.iter().map(|(node, (digest, _))| (*node, digest));
         let majorities = digests().filter_map(|(_, candidate)| {
             let (agreeing, others): (Vec<_>, Vec<_>) = digests().partition(|(_, digest)| *digest == candidate);
-            let votes = agreeing.iter().filter(|(node, _)| candidate.voters.contains(node)).count();
+            let votes = agreeing
+                .iter()
+                .filter(|(node, _)| candidate.voters.contains(node))
+                .count();
             let is_majority = agreeing.len() >= 2 && votes > candidate.voters.len() / 2;
             (is_majority || others.is_empty()).then(|| others.into_iter().map(|(node, _)| node).collect::<Vec<_>>())
         });
@@ -310,7 +391,10 @@ async fn ask(control: &ClusterControl, node: u64, request: HashRows) -> std::res
     if peers.is_silent(node) {
         return Err("it is presumed down".to_string());
     }
-    match peers.ask(node, request::Kind::HashRows(request), Instant::now() + CALL_TIMEOUT).await {
+    match peers
+        .ask(node, request::Kind::HashRows(request), Instant::now() + CALL_TIMEOUT)
+        .await
+    {
         Ok(Some(response::Kind::RowHash(reply))) => Ok(reply),
         other => Err(reason_of(other)),
     }
@@ -322,9 +406,22 @@ mod tests {
 
     /// Returns the verdict on nodes 1, 2, ... with these hashes. A hash of 0 means that the node was skipped.
     fn verdict(voters: u64, hashes: &[u64]) -> Verdict {
-        let digest = |hash| (Digest { hash, voters: (1..=voters).collect(), ..Digest::default() }, 1);
+        let digest = |hash| {
+            (
+                Digest {
+                    hash,
+                    voters: (1..=voters).collect(),
+                    ..Digest::default()
+                },
+                1,
+            )
+        };
         let hashes = (1..).zip(hashes).filter(|(_, hash)| **hash != 0);
-        Sample { index: 1, digests: hashes.map(|(node, hash)| (node, digest(*hash))).collect() }.verdict()
+        Sample {
+            index: 1,
+            digests: hashes.map(|(node, hash)| (node, digest(*hash))).collect(),
+        }
+        .verdict()
     }
 
     #[test]
@@ -333,11 +430,19 @@ mod tests {
         assert_eq!(verdict(3, &[7, 0, 0]), Verdict::Equal);
         assert_eq!(verdict(3, &[8, 7, 7]), Verdict::Minority(vec![1]));
         assert_eq!(verdict(5, &[7, 8, 7, 9, 7]), Verdict::Minority(vec![2, 4]));
-        assert_eq!(verdict(3, &[7, 7, 0, 8]), Verdict::Minority(vec![4]), "a learner is repaired too");
+        assert_eq!(
+            verdict(3, &[7, 7, 0, 8]),
+            Verdict::Minority(vec![4]),
+            "a learner is repaired too"
+        );
         assert_eq!(verdict(3, &[7, 8, 9]), Verdict::Disputed);
         assert_eq!(verdict(3, &[7, 8, 0]), Verdict::Disputed);
         assert_eq!(verdict(5, &[7, 7, 8, 0, 0]), Verdict::Disputed);
-        assert_eq!(verdict(3, &[7, 8, 0, 7]), Verdict::Disputed, "a learner may be a copy of the wrong replica");
+        assert_eq!(
+            verdict(3, &[7, 8, 0, 7]),
+            Verdict::Disputed,
+            "a learner may be a copy of the wrong replica"
+        );
         assert_eq!(verdict(1, &[7, 8]), Verdict::Disputed);
     }
 }

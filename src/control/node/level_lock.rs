@@ -35,7 +35,12 @@ impl ClusterControl {
         if node_id == self.info.node_id {
             return self.info.levels.lock(level).await;
         }
-        match self.router.peers().ask(node_id, request::Kind::LockFeatureLevel(level), deadline).await {
+        match self
+            .router
+            .peers()
+            .ask(node_id, request::Kind::LockFeatureLevel(level), deadline)
+            .await
+        {
             Ok(Some(response::Kind::Done(_))) => Ok(()),
             Ok(Some(response::Kind::Failed(rejection))) => Err(rejection),
             Ok(_) => Err(unavailable("it sent an unexpected response")),

@@ -43,7 +43,12 @@ impl Reports {
     pub fn new(mut nodes: BTreeMap<u64, StatusReply>) -> Self {
         let mut groups = BTreeMap::new();
         for (node, reply) in &mut nodes {
-            groups.extend(reply.groups.drain(..).map(|replica| ((replica.group_id, *node), replica)));
+            groups.extend(
+                reply
+                    .groups
+                    .drain(..)
+                    .map(|replica| ((replica.group_id, *node), replica)),
+            );
         }
         Self { nodes, groups }
     }
@@ -52,21 +57,46 @@ impl Reports {
     pub fn observe(&self, view: &MetaView) -> Observed {
         // A node that is starting or repairing its store responds before it can take a replica.
         let can_receive = |node: &&NodeStatus| !node.stopping && self.groups.contains_key(&(META_GROUP, node.node_id));
-        let hung = self.statuses().filter(|node| node.disk_hung_ms > 0 && !planted!(RespondingCountsAsLive));
-        let hung: BTreeMap<_, _> = hung.map(|node| (node.node_id, Duration::from_millis(node.disk_hung_ms))).collect();
+        let hung = self
+            .statuses()
+            .filter(|node| node.disk_hung_ms > 0 && !planted!(RespondingCountsAsLive));
+        let hung: BTreeMap<_, _> = hung
+            .map(|node| (node.node_id, Duration::from_millis(node.disk_hung_ms)))
+            .collect();
         let mut live: BTreeSet<u64> = self.statuses().filter(can_receive).map(|node| node.node_id).collect();
         live.retain(|node| !hung.contains_key(node));
         let absent = view.present_nodes().filter(|node| !live.contains(node));
         let mut silent: BTreeMap<_, _> = absent.map(|node| (node, silence(self.statuses(), node))).collect();
         // After a restart of all nodes, a silence counts from that restart.
-        let expected = silent.iter().filter(|(node, time)| **time < RETURN_GRACE && !hung.contains_key(node));
+        let expected = silent
+            .iter()
+            .filter(|(node, time)| **time < RETURN_GRACE && !hung.contains_key(node));
         let expected = expected.map(|(node, _)| *node).collect();
         silent.extend(hung);
         let resources = |node: &NodeStatus| {
-            let NodeStatus { node_id, cores, disk_bytes, free_bytes, working_bytes, is_development, .. } = *node;
-            (node_id, ObservedNode { cores, disk_bytes, free_bytes, working_bytes, is_development })
+            let NodeStatus {
+                node_id,
+                cores,
+                disk_bytes,
+                free_bytes,
+                working_bytes,
+                is_development,
+                ..
+            } = *node;
+            (
+                node_id,
+                ObservedNode {
+                    cores,
+                    disk_bytes,
+                    free_bytes,
+                    working_bytes,
+                    is_development,
+                },
+            )
         };
-        let shards = view.shards().filter_map(|shard| Some((shard.group_id, self.shard(shard.group_id)?)));
+        let shards = view
+            .shards()
+            .filter_map(|shard| Some((shard.group_id, self.shard(shard.group_id)?)));
         let mut shards: BTreeMap<u64, ObservedShard> = shards.collect();
         for shard in shards.values_mut() {
             shard.unreachable.retain(|node| live.contains(node));
@@ -75,7 +105,11 @@ impl Reports {
             silent,
             live,
             expected,
-            full: self.statuses().filter(|node| !node.shedding.is_empty()).map(|node| node.node_id).collect(),
+            full: self
+                .statuses()
+                .filter(|node| !node.shedding.is_empty())
+                .map(|node| node.node_id)
+                .collect(),
             nodes: self.statuses().map(resources).collect(),
             shards,
             stable_for: Duration::ZERO,
@@ -87,7 +121,9 @@ impl Reports {
     pub fn of_leader(&self, group: u64) -> Option<&GroupStatus> {
         let known = self.replicas(group).map(|(_, status)| (status.term, status.leader));
         let (_, leader) = known.filter(|(_, leader)| *leader != 0).max()?;
-        self.groups.get(&(group, leader)).filter(|status| status.leader == leader)
+        self.groups
+            .get(&(group, leader))
+            .filter(|status| status.leader == leader)
     }
 
     /// Like [`Reports::of_leader`], but returns `None` during a joint membership.
@@ -97,26 +133,40 @@ impl Reports {
 
     /// Returns whether a member has found that a group's replicas differ, and that no majority of them agrees.
     pub fn is_disputed(&self, group: u64) -> bool {
-        self.nodes.values().flat_map(|reply| &reply.repair).any(|repair| repair.disputed_groups.contains(&group))
+        self.nodes
+            .values()
+            .flat_map(|reply| &reply.repair)
+            .any(|repair| repair.disputed_groups.contains(&group))
     }
 
     /// Returns the leader that a `later` report of a replica names, unless other replicas know better. 0 means none.
     pub fn leader_after(&self, later: &GroupStatus) -> u64 {
         let known = self.replicas(later.group_id).map(|(_, replica)| replica).chain([later]);
-        known.max_by_key(|replica| (replica.term, replica.leader != 0)).map_or(0, |replica| replica.leader)
+        known
+            .max_by_key(|replica| (replica.term, replica.leader != 0))
+            .map_or(0, |replica| replica.leader)
     }
 
     /// Returns whether so many of a group's voters have a nearly full disk that the others are no quorum. A split
     /// would then wait for a flush, without end, while it excludes the moves that could free those disks.
     pub fn lacks_room_to_split(&self, group: u64) -> bool {
-        let is_full = |voter: &&u64| self.statuses().any(|node| node.node_id == **voter && !node.shedding.is_empty());
-        let voters = self.of_leader(group).map(|led| led.voters.as_slice()).unwrap_or_default();
+        let is_full = |voter: &&u64| {
+            self.statuses()
+                .any(|node| node.node_id == **voter && !node.shedding.is_empty())
+        };
+        let voters = self
+            .of_leader(group)
+            .map(|led| led.voters.as_slice())
+            .unwrap_or_default();
         !voters.is_empty() && voters.iter().filter(is_full).count() * 2 >= voters.len()
     }
 
     /// Returns the number of announced leadership transfers to `node`.
     pub fn transfers_to(&self, node: u64) -> usize {
-        self.statuses().flat_map(|status| &status.transfer_targets).filter(|target| **target == node).count()
+        self.statuses()
+            .flat_map(|status| &status.transfer_targets)
+            .filter(|target| **target == node)
+            .count()
     }
 
     fn shard(&self, group: u64) -> Option<ObservedShard> {
@@ -124,7 +174,9 @@ impl Reports {
         let reply = self.nodes.get(&led.leader)?;
         let status = reply.shards.iter().find(|status| status.group_id == group);
         let seen = reply.node.iter().flat_map(|node| &node.last_seen_ms);
-        let unheard = seen.filter(|(_, ms)| Duration::from_millis(**ms) > RETURN_GRACE).map(|(peer, _)| peer);
+        let unheard = seen
+            .filter(|(_, ms)| Duration::from_millis(**ms) > RETURN_GRACE)
+            .map(|(peer, _)| peer);
         let stalled = self.replicas(group).filter(|(node, own)| {
             let status = self.nodes.get(node).and_then(|reply| reply.node.as_ref());
             ReplicaState::of(led, *node, Some(own), status) == ReplicaState::Stalled
@@ -137,7 +189,13 @@ impl Reports {
             generation: led.generation,
             holders: self.replicas(group).map(|(node, _)| node).collect(),
             suspended: led.suspended.iter().copied().collect(),
-            unreachable: reply.node.iter().flat_map(|node| &node.unreachable_peers).chain(unheard).copied().collect(),
+            unreachable: reply
+                .node
+                .iter()
+                .flat_map(|node| &node.unreachable_peers)
+                .chain(unheard)
+                .copied()
+                .collect(),
             is_stuck: false,
             cannot_split: self.is_disputed(group) || self.lacks_room_to_split(group),
             data_bytes: status.map_or(0, |status| status.data_bytes),
@@ -153,7 +211,9 @@ impl Reports {
 
     /// Returns the node id and status of each replica of a group.
     fn replicas(&self, group: u64) -> impl Iterator<Item = (u64, &GroupStatus)> {
-        self.groups.range((group, 0)..=(group, u64::MAX)).map(|((_, node), status)| (*node, status))
+        self.groups
+            .range((group, 0)..=(group, u64::MAX))
+            .map(|((_, node), status)| (*node, status))
     }
 }
 
@@ -166,8 +226,20 @@ mod tests {
         let leader = |replicas: &[(u64, u64, usize)]| {
             let replies = (1..).zip(replicas).map(|(node, &(leader, term, configs))| {
                 let joint_configs = vec![Default::default(); configs];
-                let groups = vec![GroupStatus { group_id: 2, leader, term, joint_configs, ..Default::default() }];
-                (node, StatusReply { groups, ..Default::default() })
+                let groups = vec![GroupStatus {
+                    group_id: 2,
+                    leader,
+                    term,
+                    joint_configs,
+                    ..Default::default()
+                }];
+                (
+                    node,
+                    StatusReply {
+                        groups,
+                        ..Default::default()
+                    },
+                )
             });
             Reports::new(replies.collect()).shard(2).map(|shard| shard.leader)
         };
@@ -180,10 +252,30 @@ mod tests {
     fn a_shard_splits_only_if_a_quorum_of_its_voters_has_room() {
         let cannot_split = |full: &[u64]| {
             let replies = (1..=4).map(|node_id| {
-                let shedding = if full.contains(&node_id) { "the disk is full".to_string() } else { String::new() };
-                let node = Some(NodeStatus { node_id, shedding, ..Default::default() });
-                let groups = vec![GroupStatus { group_id: 2, leader: 1, voters: vec![1, 2, 3], ..Default::default() }];
-                (node_id, StatusReply { node, groups, ..Default::default() })
+                let shedding = if full.contains(&node_id) {
+                    "the disk is full".to_string()
+                } else {
+                    String::new()
+                };
+                let node = Some(NodeStatus {
+                    node_id,
+                    shedding,
+                    ..Default::default()
+                });
+                let groups = vec![GroupStatus {
+                    group_id: 2,
+                    leader: 1,
+                    voters: vec![1, 2, 3],
+                    ..Default::default()
+                }];
+                (
+                    node_id,
+                    StatusReply {
+                        node,
+                        groups,
+                        ..Default::default()
+                    },
+                )
             });
             Reports::new(replies.collect()).shard(2).map(|shard| shard.cannot_split)
         };

@@ -261,10 +261,16 @@ impl Brokers {
     /// Registers a poll and returns the new matches. Idempotent. Unless [`Brokers::has_room_for_poll`], call
     /// [`Brokers::make_room_for_poll`] first.
     pub fn add_poll(&self, register: PollRegister, now: Instant, wall: UnixNanos) -> Vec<Match> {
-        let (Some(key), Some(poll)) = (register.queue, register.poll) else { return Vec::new() };
+        let (Some(key), Some(poll)) = (register.queue, register.poll) else {
+            return Vec::new();
+        };
         let until = now + Duration::from_millis(register.left_ms);
         let Some(mut queue) = self.lock(&key) else {
-            self.work.lock().followups.push(Followup::Reject { queue: key, node: poll.node_id, poll_id: poll.poll_id });
+            self.work.lock().followups.push(Followup::Reject {
+                queue: key,
+                node: poll.node_id,
+                poll_id: poll.poll_id,
+            });
             return Vec::new();
         };
         let id = (poll.node_id, poll.poll_id);
@@ -274,7 +280,11 @@ impl Brokers {
             // The latest poll sets the requested rate limit, and clears it if it has none.
             queue.requested_rate = poll.tasks_per_second_max;
             queue.set_rate(now);
-            queue.pool(pool::of_poll(&poll), now).polls.push_back(Waiting { poll, since: now, until });
+            queue.pool(pool::of_poll(&poll), now).polls.push_back(Waiting {
+                poll,
+                since: now,
+                until,
+            });
         }
         if std::mem::take(&mut queue.lacks_offers) {
             self.work.lock().followups.push(Followup::RequestOffers(key.clone()));
@@ -312,8 +322,13 @@ impl Brokers {
     /// Makes a task with an undecided claim available again, unless a new offer has done so already.
     pub fn retry(&self, undecided: Undecided, now: Instant) -> Vec<Match> {
         let Undecided { queue: key, order } = undecided;
-        let Some(mut queue) = self.lock(&key) else { return Vec::new() };
-        if queue.claimed_tasks.get(&order).is_some_and(|kept| is_paused(kept.as_ref()))
+        let Some(mut queue) = self.lock(&key) else {
+            return Vec::new();
+        };
+        if queue
+            .claimed_tasks
+            .get(&order)
+            .is_some_and(|kept| is_paused(kept.as_ref()))
             && let Some(offered) = queue.claimed_tasks.remove(&order).flatten()
         {
             queue.keep(order, offered, now);
@@ -323,13 +338,17 @@ impl Brokers {
 
     /// Handles a queue's timer: a rate limit may now allow more matches, or a withdrawal may be due.
     pub fn wake(&self, key: &QueueKey, now: Instant) -> Vec<Match> {
-        let Some(mut queue) = self.lock(key) else { return Vec::new() };
+        let Some(mut queue) = self.lock(key) else {
+            return Vec::new();
+        };
         queue.timer = queue.timer.filter(|at| *at > now);
         self.matches_in(key, &mut queue, now)
     }
 
     fn matches(&self, key: &QueueKey, now: Instant) -> Vec<Match> {
-        self.lock(key).map(|mut queue| self.matches_in(key, &mut queue, now)).unwrap_or_default()
+        self.lock(key)
+            .map(|mut queue| self.matches_in(key, &mut queue, now))
+            .unwrap_or_default()
     }
 
     fn matches_in(&self, key: &QueueKey, queue: &mut Queue, now: Instant) -> Vec<Match> {
@@ -353,7 +372,12 @@ impl Brokers {
         if pause.or(withdrawal_pause).is_some() || !withdrawn.is_empty() {
             let mut work = self.work.lock();
             work.withdrawn.append(&mut withdrawn);
-            work.timers.extend(pause.into_iter().chain(withdrawal_pause).map(|pause| (key.clone(), pause)));
+            work.timers.extend(
+                pause
+                    .into_iter()
+                    .chain(withdrawal_pause)
+                    .map(|pause| (key.clone(), pause)),
+            );
         }
         matches
     }
@@ -362,9 +386,14 @@ impl Brokers {
     pub fn cancel(&self, key: &QueueKey, node: u64, poll_ids: &[u64]) {
         if let Some(mut queue) = self.lock(key) {
             let queue = &mut *queue;
-            queue.pools.values_mut().for_each(|pool| pool.polls.remove(node, poll_ids));
+            queue
+                .pools
+                .values_mut()
+                .for_each(|pool| pool.polls.remove(node, poll_ids));
             // A poll with a claim in flight must not be requeued if the claim fails.
-            queue.claimed_polls.retain(|(at, id)| *at != node || !poll_ids.contains(id));
+            queue
+                .claimed_polls
+                .retain(|(at, id)| *at != node || !poll_ids.contains(id));
             // A departing worker is gone once its last poll is canceled.
             queue.abandoned |= queue.leaving && !queue.has_polls() && queue.claimed_polls.is_empty();
         }
@@ -381,8 +410,12 @@ impl Brokers {
     /// Adds a shard's offer. Returns the new matches, and any offered sticky tasks whose worker is gone. Unless
     /// [`Brokers::has_room_for_offer`], call [`Brokers::make_room_for_offer`] first.
     pub fn add_offer(&self, node: u64, mut offer: Offer, now: Instant) -> (Vec<Match>, Vec<OfferedTask>) {
-        let Some(key) = offer.queue.take() else { return (Vec::new(), Vec::new()) };
-        let Some(mut queue) = self.lock(&key) else { return (Vec::new(), Vec::new()) };
+        let Some(key) = offer.queue.take() else {
+            return (Vec::new(), Vec::new());
+        };
+        let Some(mut queue) = self.lock(&key) else {
+            return (Vec::new(), Vec::new());
+        };
         let queue = &mut *queue;
         if !queue.follow_splits(&offer) {
             return (Vec::new(), Vec::new());
@@ -404,7 +437,12 @@ impl Brokers {
                 continue;
             }
             let order = TaskOrder::of(&task);
-            let offered = Offered { node, group_id: offer.group_id, task, claims: 0 };
+            let offered = Offered {
+                node,
+                group_id: offer.group_id,
+                task,
+                claims: 0,
+            };
             match queue.claimed_tasks.get_mut(&order) {
                 // The offer shows that the task has a leader again, as after a split or a transfer.
                 Some(kept) if is_paused(kept.as_ref()) => {
@@ -417,17 +455,37 @@ impl Brokers {
         }
         let group_id = offer.group_id;
         if !offer.digest.is_empty() && !queue.apply_digest(node, group_id, &offer.digest, now) {
-            self.work.lock().followups.push(Followup::RequestMissing { queue: key.clone(), node, group_id });
+            self.work.lock().followups.push(Followup::RequestMissing {
+                queue: key.clone(),
+                node,
+                group_id,
+            });
         }
         (self.matches_in(&key, queue, now), orphans)
     }
 
     /// Applies the outcome of a match's claim, and returns the new matches.
     pub fn settle(&self, matched: Match, outcome: Outcome, now: Instant) -> Vec<Match> {
-        let Match { queue: key, poll, task, node, group_id, backlog_count, claims, since, until, .. } = matched;
-        self.unsettled.lock().entry(poll.node_id).and_modify(|count| *count = count.saturating_sub(1));
+        let Match {
+            queue: key,
+            poll,
+            task,
+            node,
+            group_id,
+            backlog_count,
+            claims,
+            since,
+            until,
+            ..
+        } = matched;
+        self.unsettled
+            .lock()
+            .entry(poll.node_id)
+            .and_modify(|count| *count = count.saturating_sub(1));
         // A queue with a claim in flight is never removed.
-        let Some(mut queue) = self.lock(&key) else { return Vec::new() };
+        let Some(mut queue) = self.lock(&key) else {
+            return Vec::new();
+        };
         let queue = &mut *queue;
         // The worker receives the backlog hint only now. If the commit was slow, that is long after the match.
         queue.note_hint(task.sticky, backlog_count, now);
@@ -452,10 +510,26 @@ impl Brokers {
                 queue.keep(order, reoffered, now);
             }
             (Outcome::Retry, None) if claims < CLAIMS_MAX => {
-                tracing::debug!(peer = node, group_id, queue = key.name, "task claim was not decided; will retry");
+                tracing::debug!(
+                    peer = node,
+                    group_id,
+                    queue = key.name,
+                    "task claim was not decided; will retry"
+                );
                 // The task is paused until the retry, or until it is offered again.
-                queue.claimed_tasks.insert(order.clone(), Some(Offered { node, group_id, task, claims }));
-                self.work.lock().undecided.push(Undecided { queue: key.clone(), order });
+                queue.claimed_tasks.insert(
+                    order.clone(),
+                    Some(Offered {
+                        node,
+                        group_id,
+                        task,
+                        claims,
+                    }),
+                );
+                self.work.lock().undecided.push(Undecided {
+                    queue: key.clone(),
+                    order,
+                });
             }
             _ => {}
         }
@@ -469,7 +543,10 @@ impl Brokers {
             | Outcome::NoPermit
             | Outcome::Unspecified
             | Outcome::Retry => {
-                queue.pool(pool::of_poll(&poll), now).polls.push_front(Waiting { poll, since, until });
+                queue
+                    .pool(pool::of_poll(&poll), now)
+                    .polls
+                    .push_front(Waiting { poll, since, until });
             }
         }
         self.matches_in(&key, queue, now)
@@ -477,11 +554,15 @@ impl Brokers {
 
     /// Records that a sticky queue's worker has shut down. Removes and returns its tasks, as (node, group, task).
     pub fn abandon(&mut self, key: &QueueKey, now: Instant) -> Vec<(u64, u64, OfferedTask)> {
-        let Some(queue) = self.queue(key, now) else { return Vec::new() };
+        let Some(queue) = self.queue(key, now) else {
+            return Vec::new();
+        };
         queue.abandoned = true;
         queue.leaving = true;
         let tasks = queue.pools.values_mut().flat_map(|pool| pool.tasks.take());
-        tasks.map(|offered| (offered.node, offered.group_id, offered.task)).collect()
+        tasks
+            .map(|offered| (offered.node, offered.group_id, offered.task))
+            .collect()
     }
 
     /// Removes expired polls, stale backlog reports and idle queues, from a batch of the first `left` queues. Returns
@@ -491,9 +572,13 @@ impl Brokers {
         let start = end.saturating_sub(EXPIRE_BATCH);
         // Backwards, because a removal moves the last queue into the gap.
         for index in (start..end).rev() {
-            let Some((key, queue)) = self.queues.get_index_mut(index) else { continue };
+            let Some((key, queue)) = self.queues.get_index_mut(index) else {
+                continue;
+            };
             let queue = queue.get_mut();
-            queue.backlogs.retain(|_, backlog| now.duration_since(backlog.reported_at) < REPORT_RETENTION);
+            queue
+                .backlogs
+                .retain(|_, backlog| now.duration_since(backlog.reported_at) < REPORT_RETENTION);
             queue.expire_pools(now);
             queue.weight = Some(queue.bytes(key));
             let idle = !queue.has_polls() && !queue.has_tasks() && queue.claimed_tasks.is_empty();
@@ -572,7 +657,10 @@ impl Queue {
             *counts.entry(version).or_default() += 1;
         }
         let is_last = |version: &str| counts.get(version) == Some(&1) && self.pools.contains_key(version);
-        let oldest = self.pollers.iter().min_by_key(|((_, version), (at, _))| (is_last(version), *at));
+        let oldest = self
+            .pollers
+            .iter()
+            .min_by_key(|((_, version), (at, _))| (is_last(version), *at));
         if let Some(oldest) = oldest.map(|(poller, _)| poller.clone()) {
             self.pollers.remove(&oldest);
         }
@@ -581,7 +669,10 @@ impl Queue {
     /// Records the backlog that a shard reports with an offer, and counts and returns the number of added tasks.
     fn note_backlog(&mut self, offer: &Offer, now: Instant) -> u64 {
         let unnamed = if offer.is_backlog_by_target { "" } else { UNPINNED };
-        let others = offer.backlog.iter().map(|(priority, backlog)| ((unnamed.to_owned(), *priority), *backlog));
+        let others = offer
+            .backlog
+            .iter()
+            .map(|(priority, backlog)| ((unnamed.to_owned(), *priority), *backlog));
         let named = offer.version_backlogs.iter();
         let named = named.map(|of| ((of.key_version.clone(), of.priority), of.backlog.unwrap_or_default()));
         let levels: BTreeMap<LevelKey, LevelBacklog> = others.chain(named).collect();
@@ -589,13 +680,20 @@ impl Queue {
             self.throughput(level.clone(), now).added.add(backlog.added, now);
         }
         let added = levels.values().map(|backlog| u64::from(backlog.added)).sum();
-        let backlog = self.backlogs.entry(offer.group_id).or_insert_with(|| Backlog::empty(now));
+        let backlog = self
+            .backlogs
+            .entry(offer.group_id)
+            .or_insert_with(|| Backlog::empty(now));
         (backlog.is_crowded, backlog.has_spilled_flows) = (offer.is_crowded, offer.has_spilled_flows);
         backlog.reported_at = now;
         backlog.slots = offer.first_slot..offer.end_slot;
         // A query is offered on its own, without a backlog report.
         if levels.is_empty() {
-            let version = offer.tasks.first().map(|task| task.target_version.clone()).unwrap_or_default();
+            let version = offer
+                .tasks
+                .first()
+                .map(|task| task.target_version.clone())
+                .unwrap_or_default();
             self.throughput((version, 0), now).added.add(1, now);
         } else {
             (backlog.levels, backlog.is_by_target) = (levels, offer.is_backlog_by_target);
@@ -607,7 +705,12 @@ impl Queue {
     fn throughput(&mut self, (version, priority): LevelKey, now: Instant) -> &mut Throughput {
         self.throughput
             .entry((version, if priority == 0 { LEVEL_DEFAULT } else { priority }))
-            .or_insert_with(|| Box::new(Throughput { added: Meter::new(now), dispatched: Meter::new(now) }))
+            .or_insert_with(|| {
+                Box::new(Throughput {
+                    added: Meter::new(now),
+                    dispatched: Meter::new(now),
+                })
+            })
     }
 
     fn configure(&mut self, config: Option<Arc<TaskQueueConfig>>, now: Instant) {
@@ -620,7 +723,10 @@ impl Queue {
 
     /// Returns the rate limit and its source. An operator's limit takes precedence over a worker's.
     fn effective_rate(&self) -> (Option<f64>, RateLimitSource) {
-        let set = self.config.as_ref().and_then(|config| rate_of(config.queue_rate_limit.as_ref()));
+        let set = self
+            .config
+            .as_ref()
+            .and_then(|config| rate_of(config.queue_rate_limit.as_ref()));
         match (set, self.requested_rate) {
             (Some(set), _) => (Some(set), RateLimitSource::Api),
             (None, Some(asked)) => (Some(asked), RateLimitSource::Worker),
@@ -638,7 +744,9 @@ impl Queue {
 
     /// Removes and returns a version's most urgent task whose fairness key has room, and is within its rate limit.
     fn next(&mut self, version: &str, has_room: impl Fn(&str) -> bool, now: Instant) -> Next<TaskOrder, Offered> {
-        let Some(pool) = self.pools.get_mut(version) else { return Next::Empty };
+        let Some(pool) = self.pools.get_mut(version) else {
+            return Next::Empty;
+        };
         let config = self.config.clone().unwrap_or_default();
         let per_key = rate_of(config.fairness_keys_rate_limit_default.as_ref());
         let set = |key: &str| config.fairness_weight_overrides.get(key).copied();
@@ -649,7 +757,9 @@ impl Queue {
         let rates = &mut self.key_rates;
         let next = pool.tasks.next(has_room, weight, |key, offered| {
             let per_second = per_key? * weight(key, offered);
-            let rate = rates.entry(key.to_owned()).or_insert_with(|| RateLimiter::new(per_second, now));
+            let rate = rates
+                .entry(key.to_owned())
+                .or_insert_with(|| RateLimiter::new(per_second, now));
             // Tasks with the same key may have different weights.
             rate.set_rate(per_second, now);
             rate.delay(now)
@@ -675,10 +785,14 @@ impl Queue {
         now: Instant,
     ) -> (Vec<Match>, Option<Duration>) {
         let (mut matches, mut blocked, mut pauses) = (Vec::new(), Vec::new(), Vec::new());
-        while limiter.as_deref().is_none_or(|limiter| limiter.queue_throttle() == Throttle::None)
+        while limiter
+            .as_deref()
+            .is_none_or(|limiter| limiter.queue_throttle() == Throttle::None)
             && let Some(version) = self.next_version(&blocked)
         {
-            let Some(waiting) = self.pool(&version, now).polls.pop() else { break };
+            let Some(waiting) = self.pool(&version, now).polls.pop() else {
+                break;
+            };
             if waiting.until <= now {
                 continue;
             }
@@ -703,8 +817,9 @@ impl Queue {
                 pool.polls.push_front(waiting);
                 continue;
             }
-            let ticket =
-                limiter.as_deref_mut().map(|limiter| limiter.issue(offered.group_id, &offered.task.fairness_key));
+            let ticket = limiter
+                .as_deref_mut()
+                .map(|limiter| limiter.issue(offered.group_id, &offered.task.fairness_key));
             if let Some(rate) = &mut self.rate
                 && let Err(pause) = rate.take(now)
             {
@@ -727,7 +842,10 @@ impl Queue {
                 until: waiting.until,
             });
         }
-        (matches, pauses.into_iter().min().and_then(|pause| self.set_timer(pause, now)))
+        (
+            matches,
+            pauses.into_iter().min().and_then(|pause| self.set_timer(pause, now)),
+        )
     }
 
     /// Returns `pause` if a new timer is needed, or `None` if an existing timer fires by then.
@@ -755,7 +873,10 @@ impl Queue {
 
     /// Returns the non-empty backlog of each shard and level, as last reported.
     fn reported(&self) -> impl Iterator<Item = (&LevelKey, &LevelBacklog)> {
-        self.backlogs.values().flat_map(|backlog| &backlog.levels).filter(|(_, level)| level.count > 0)
+        self.backlogs
+            .values()
+            .flat_map(|backlog| &backlog.levels)
+            .filter(|(_, level)| level.count > 0)
     }
 }
 
@@ -768,12 +889,16 @@ fn config_of(configs: &QueueConfigs, key: &QueueKey) -> Option<Arc<TaskQueueConf
     if configs.is_empty() {
         return None;
     }
-    configs.get(&(key.namespace_id.clone(), key.kind, key.name.clone())).cloned()
+    configs
+        .get(&(key.namespace_id.clone(), key.kind, key.name.clone()))
+        .cloned()
 }
 
 /// Returns the configured rate per second, if any.
 pub fn rate_of(limit: Option<&RateLimitConfig>) -> Option<f64> {
-    limit.and_then(|limit| limit.rate_limit.as_ref()).map(|rate| f64::from(rate.requests_per_second))
+    limit
+        .and_then(|limit| limit.rate_limit.as_ref())
+        .map(|rate| f64::from(rate.requests_per_second))
 }
 
 impl TaskOrder {

@@ -40,23 +40,36 @@ struct Sent {
 impl Claims {
     /// `first_id` must differ at each start of the node, because outcomes for the previous process may still arrive.
     pub fn new(first_id: u64) -> Self {
-        Self { unsent: BTreeMap::new(), batches: BTreeMap::new(), last_batch_id: first_id }
+        Self {
+            unsent: BTreeMap::new(),
+            batches: BTreeMap::new(),
+            last_batch_id: first_id,
+        }
     }
 
     fn add_batch(&mut self, matches: Vec<Match>) -> ClaimBatch {
         let claims: Vec<Claim> = matches.iter().map(claim_of).collect();
         let timers = claims.iter().map(ClaimTimer::start);
-        let sent = matches.into_iter().zip(timers).map(|(matched, timer)| Some(Sent { matched, timer })).collect();
+        let sent = matches
+            .into_iter()
+            .zip(timers)
+            .map(|(matched, timer)| Some(Sent { matched, timer }))
+            .collect();
         self.last_batch_id += 1;
         self.batches.insert(self.last_batch_id, sent);
-        ClaimBatch { batch_id: self.last_batch_id, claims }
+        ClaimBatch {
+            batch_id: self.last_batch_id,
+            claims,
+        }
     }
 
     /// Takes out the claims that `outcomes` is the first to decide.
     fn take_decided(&mut self, outcomes: &ClaimOutcomes) -> Vec<(Sent, Outcome)> {
         let claims = self.batches.get_mut(&outcomes.batch_id).into_iter().flatten();
         let decided = claims.zip(&outcomes.outcomes).filter_map(|(sent, outcome)| {
-            let outcome = Outcome::try_from(*outcome).ok().filter(|outcome| *outcome != Outcome::Unspecified)?;
+            let outcome = Outcome::try_from(*outcome)
+                .ok()
+                .filter(|outcome| *outcome != Outcome::Unspecified)?;
             Some((sent.take()?, outcome))
         });
         decided.collect()
@@ -67,7 +80,10 @@ impl Queues {
     /// Serves `claim_batch` for the node `broker`.
     pub async fn serve_claims(&self, broker: u64, batch: ClaimBatch) -> ClaimOutcomes {
         let outcomes = vec![i32::from(Outcome::Unspecified); batch.claims.len()];
-        let mut known = ClaimOutcomes { batch_id: batch.batch_id, outcomes };
+        let mut known = ClaimOutcomes {
+            batch_id: batch.batch_id,
+            outcomes,
+        };
         let mut undecided = FuturesUnordered::new();
         for (index, claim) in batch.claims.into_iter().enumerate() {
             undecided.push(async move { (index, self.decide(claim).await) });
@@ -102,7 +118,9 @@ impl Queues {
             return Outcome::Retry;
         }
         let timer = ClaimTimer::start(&claim);
-        let Some(outcome) = self.inner.shards.submit_claim(claim) else { return Outcome::Retry };
+        let Some(outcome) = self.inner.shards.submit_claim(claim) else {
+            return Outcome::Retry;
+        };
         let outcome = outcome.await.unwrap_or(Outcome::Retry);
         if let Some(timer) = timer {
             timer.served();
@@ -132,7 +150,14 @@ impl Queues {
     }
 
     async fn send_claims(self, node: u64) {
-        let mut unsent = self.inner.claims.lock().unsent.remove(&node).unwrap_or_default().into_iter();
+        let mut unsent = self
+            .inner
+            .claims
+            .lock()
+            .unsent
+            .remove(&node)
+            .unwrap_or_default()
+            .into_iter();
         let can_batch = node != self.inner.me;
         let mut requests = FuturesUnordered::new();
         while !unsent.as_slice().is_empty() {
@@ -156,7 +181,12 @@ impl Queues {
     async fn send_batch(&self, node: u64, matches: Vec<Match>) {
         let batch = self.inner.claims.lock().add_batch(matches);
         let (batch_id, deadline) = (batch.batch_id, Instant::now() + CLAIM_TIMEOUT);
-        let of_the_rest = match self.inner.peers.ask(node, request::Kind::ClaimBatch(batch), deadline).await {
+        let of_the_rest = match self
+            .inner
+            .peers
+            .ask(node, request::Kind::ClaimBatch(batch), deadline)
+            .await
+        {
             Ok(Some(response::Kind::ClaimOutcomes(outcomes))) => {
                 self.handle_outcomes(&outcomes);
                 Outcome::Unspecified
@@ -175,7 +205,12 @@ impl Queues {
         if node == self.inner.me {
             return self.decide(claim).await;
         }
-        match self.inner.peers.ask(node, request::Kind::Claim(claim), Instant::now() + CLAIM_TIMEOUT).await {
+        match self
+            .inner
+            .peers
+            .ask(node, request::Kind::Claim(claim), Instant::now() + CLAIM_TIMEOUT)
+            .await
+        {
             Ok(Some(response::Kind::Claimed(result))) => result.outcome(),
             Err(error) if error.outcome_unknown() => Outcome::Unspecified,
             _ => Outcome::Retry,
@@ -199,7 +234,10 @@ impl Queues {
     /// poll, in which case no other poll can get it.
     async fn repeat(&self, matched: &Match) -> Outcome {
         // Only the first claim carries the ticket. If that start is undone, a repetition must not start the task again.
-        let claim = Claim { ticket: None, ..claim_of(matched) };
+        let claim = Claim {
+            ticket: None,
+            ..claim_of(matched)
+        };
         let mut retries = CLAIM_RETRY.begin();
         while retries.has_next() {
             retries.pause().await;
@@ -216,14 +254,21 @@ impl Queues {
         if let Some(timer) = sent.timer {
             timer.returned(outcome);
         }
-        let outcome = if outcome == Outcome::NoPermit { Outcome::Retry } else { outcome };
+        let outcome = if outcome == Outcome::NoPermit {
+            Outcome::Retry
+        } else {
+            outcome
+        };
         let matches = self.inner.brokers.read().settle(sent.matched, outcome, Instant::now());
         self.claim_all(matches);
     }
 
     /// Returns the leader of the shard that holds a task now, if this node has a replica that knows it.
     fn leader_of(&self, task: &OfferedTask) -> Option<u64> {
-        self.inner.shards.group_of(task.entity.as_ref()?).and_then(|group| group.leadership().borrow().leader)
+        self.inner
+            .shards
+            .group_of(task.entity.as_ref()?)
+            .and_then(|group| group.leadership().borrow().leader)
     }
 }
 
@@ -257,10 +302,25 @@ mod tests {
 
     /// Matches a task of shard 2 with a poll on the node that has the same number.
     fn matched(queues: &Queues, key: &QueueKey, number: u64) -> Match {
-        let poll = Some(Poll { node_id: number, ..Poll::default() });
-        let register = PollRegister { queue: Some(key.clone()), poll, left_ms: 60_000 };
-        let tasks = vec![OfferedTask { run_id: number.to_string(), ..OfferedTask::default() }];
-        let offer = Offer { queue: Some(key.clone()), group_id: 2, tasks, ..Offer::default() };
+        let poll = Some(Poll {
+            node_id: number,
+            ..Poll::default()
+        });
+        let register = PollRegister {
+            queue: Some(key.clone()),
+            poll,
+            left_ms: 60_000,
+        };
+        let tasks = vec![OfferedTask {
+            run_id: number.to_string(),
+            ..OfferedTask::default()
+        }];
+        let offer = Offer {
+            queue: Some(key.clone()),
+            group_id: 2,
+            tasks,
+            ..Offer::default()
+        };
         let (mut brokers, now) = (queues.inner.brokers.write(), Instant::now());
         brokers.make_room_for_poll(&register, now);
         brokers.add_poll(register, now, 0);
@@ -278,7 +338,16 @@ mod tests {
         let mut served = pin!(queues.serve_claims(1, batch));
         assert!(timeout(WAIT, &mut served).await.is_err());
         assert_eq!(unsettled(), [true, true]);
-        let decide_last = |outcome| shards.claims.lock().pop().expect("a claim").1.send(outcome).expect("awaited");
+        let decide_last = |outcome| {
+            shards
+                .claims
+                .lock()
+                .pop()
+                .expect("a claim")
+                .1
+                .send(outcome)
+                .expect("awaited")
+        };
         decide_last(Outcome::Stale);
         assert!(timeout(WAIT, &mut served).await.is_err());
         assert_eq!(unsettled(), [true, false]);
@@ -293,7 +362,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_batch_that_cannot_be_sent_is_settled() {
         let (queues, key) = queues_with(Arc::default());
-        queues.send_batch(9, Vec::from([7, 8].map(|number| matched(&queues, &key, number)))).await;
+        queues
+            .send_batch(9, Vec::from([7, 8].map(|number| matched(&queues, &key, number))))
+            .await;
         assert!(!queues.inner.brokers.read().has_claims(|_| true));
         assert!(queues.inner.claims.lock().batches.is_empty());
     }

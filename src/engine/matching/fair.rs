@@ -56,7 +56,10 @@ struct Tasks<K, V> {
 
 impl<K, V> Default for FairScheduler<K, V> {
     fn default() -> Self {
-        Self { levels: BTreeMap::new(), len: 0 }
+        Self {
+            levels: BTreeMap::new(),
+            len: 0,
+        }
     }
 }
 
@@ -71,12 +74,24 @@ impl<K: Ord + Clone, V> FairScheduler<K, V> {
 
     /// Inserts a task, replacing any with the same sort key. Returns whether the task is new.
     pub fn insert(&mut self, priority: u32, fairness_key: &str, order: K, task: V) -> bool {
-        let level = self.levels.entry(priority).or_insert_with(|| Level { keys: BTreeMap::new(), clock: 0.0, len: 0 });
+        let level = self.levels.entry(priority).or_insert_with(|| Level {
+            keys: BTreeMap::new(),
+            clock: 0.0,
+            len: 0,
+        });
         let clock = level.clock;
         if !level.keys.contains_key(fairness_key) {
-            level.keys.insert(fairness_key.to_owned(), Tasks { tasks: BTreeMap::new(), pass: clock });
+            level.keys.insert(
+                fairness_key.to_owned(),
+                Tasks {
+                    tasks: BTreeMap::new(),
+                    pass: clock,
+                },
+            );
         }
-        let Some(key) = level.keys.get_mut(fairness_key) else { return false };
+        let Some(key) = level.keys.get_mut(fairness_key) else {
+            return false;
+        };
         if key.tasks.is_empty() {
             key.pass = key.pass.max(clock);
         }
@@ -125,8 +140,15 @@ impl<K: Ord + Clone, V> FairScheduler<K, V> {
 
     /// Removes a task, if it is held.
     pub fn remove(&mut self, priority: u32, fairness_key: &str, order: &K) {
-        let Some(level) = self.levels.get_mut(&priority) else { return };
-        if level.keys.get_mut(fairness_key).and_then(|key| key.tasks.remove(order)).is_some() {
+        let Some(level) = self.levels.get_mut(&priority) else {
+            return;
+        };
+        if level
+            .keys
+            .get_mut(fairness_key)
+            .and_then(|key| key.tasks.remove(order))
+            .is_some()
+        {
             level.len -= 1;
             self.len -= 1;
         }
@@ -137,8 +159,12 @@ impl<K: Ord + Clone, V> FairScheduler<K, V> {
 
     /// Removes the tasks of one key that `selects` accepts.
     pub fn remove_of_key(&mut self, priority: u32, fairness_key: &str, selects: impl Fn(&V) -> bool) {
-        let Some(level) = self.levels.get_mut(&priority) else { return };
-        let Some(key) = level.keys.get_mut(fairness_key) else { return };
+        let Some(level) = self.levels.get_mut(&priority) else {
+            return;
+        };
+        let Some(key) = level.keys.get_mut(fairness_key) else {
+            return;
+        };
         let before = key.tasks.len();
         key.tasks.retain(|_, task| !selects(task));
         level.len -= before - key.tasks.len();
@@ -153,7 +179,9 @@ impl<K: Ord + Clone, V> FairScheduler<K, V> {
 
     /// Drops one task of the lowest priority: the newest task of the key with the most tasks.
     pub fn pop_last(&mut self) {
-        let Some(mut level) = self.levels.last_entry() else { return };
+        let Some(mut level) = self.levels.last_entry() else {
+            return;
+        };
         let most = level.get_mut().keys.values_mut().max_by_key(|key| key.tasks.len());
         if most.and_then(|key| key.tasks.pop_last()).is_some() {
             level.get_mut().len -= 1;
@@ -178,7 +206,10 @@ impl<K: Ord + Clone, V> FairScheduler<K, V> {
             keys.sort_by(|a, b| a.pass.total_cmp(&b.pass));
             level.len = 0;
             for key in keys {
-                key.tasks = std::mem::take(&mut key.tasks).into_iter().take(each.min(left)).collect();
+                key.tasks = std::mem::take(&mut key.tasks)
+                    .into_iter()
+                    .take(each.min(left))
+                    .collect();
                 level.len += key.tasks.len();
                 left -= key.tasks.len();
             }
@@ -196,7 +227,11 @@ impl<K: Ord + Clone, V> FairScheduler<K, V> {
 
     /// Returns all tasks, in no particular order.
     pub fn values(&self) -> impl Iterator<Item = &V> {
-        self.levels.values().flat_map(|level| level.keys.values()).flat_map(|key| key.tasks.values()).map(Box::as_ref)
+        self.levels
+            .values()
+            .flat_map(|level| level.keys.values())
+            .flat_map(|key| key.tasks.values())
+            .map(Box::as_ref)
     }
 
     /// Removes and returns all tasks.
@@ -209,7 +244,10 @@ impl<K: Ord + Clone, V> FairScheduler<K, V> {
     /// Drops the tasks that `keeps` rejects.
     pub fn retain(&mut self, mut keeps: impl FnMut(&V) -> bool) {
         for level in self.levels.values_mut() {
-            level.keys.values_mut().for_each(|key| key.tasks.retain(|_, task| keeps(task)));
+            level
+                .keys
+                .values_mut()
+                .for_each(|key| key.tasks.retain(|_, task| keeps(task)));
             level.len = level.keys.values().map(|key| key.tasks.len()).sum();
         }
         self.levels.retain(|_, level| level.len > 0);
@@ -231,7 +269,8 @@ impl<K: Ord + Clone, V> FairScheduler<K, V> {
     /// Returns each fairness key of each priority with its number of tasks, unless that is 0.
     pub fn keys(&self) -> impl Iterator<Item = (&str, usize)> {
         let keys = self.levels.values().flat_map(|level| &level.keys);
-        keys.map(|(name, key)| (name.as_str(), key.tasks.len())).filter(|(_, tasks)| *tasks > 0)
+        keys.map(|(name, key)| (name.as_str(), key.tasks.len()))
+            .filter(|(_, tasks)| *tasks > 0)
     }
 }
 
@@ -258,7 +297,9 @@ impl<K: Ord + Clone, V> Level<K, V> {
     /// Returns the keys that have tasks.
     fn candidates(&self) -> impl Iterator<Item = Candidate<'_, K, V>> {
         self.keys.iter().filter_map(|(name, key)| {
-            key.tasks.first_key_value().map(|(order, task)| (name, key.pass, (order, &**task)))
+            key.tasks
+                .first_key_value()
+                .map(|(order, task)| (name, key.pass, (order, &**task)))
         })
     }
 
@@ -272,7 +313,8 @@ impl<K: Ord + Clone, V> Level<K, V> {
         let clock = self.clock;
         // Forget empty keys that are not ahead of the clock, because very many keys can appear over time.
         let remembers = self.keys.len() <= self.len + IDLE_KEYS_MAX;
-        self.keys.retain(|_, key| !key.tasks.is_empty() || (remembers && key.pass > clock));
+        self.keys
+            .retain(|_, key| !key.tasks.is_empty() || (remembers && key.pass > clock));
         Some((order, *task))
     }
 }
@@ -313,7 +355,10 @@ mod tests {
         }
         let first = served(&mut fair, 60);
         let heavy = first.iter().filter(|task| **task < 1_000).count();
-        assert!((39..=41).contains(&heavy), "the key with twice the weight gets two thirds: {heavy}");
+        assert!(
+            (39..=41).contains(&heavy),
+            "the key with twice the weight gets two thirds: {heavy}"
+        );
     }
 
     #[test]

@@ -57,7 +57,10 @@ impl Queues {
             if self.inner.undos.count() < UNDOS_MAX
                 && let Ok(permit) = sender.try_reserve()
             {
-                return permit.send(Undo { undelivered, operation: self.inner.undos.begin() });
+                return permit.send(Undo {
+                    undelivered,
+                    operation: self.inner.undos.begin(),
+                });
             }
             ::metrics::counter!("task_undos_not_retried").increment(1);
         }
@@ -71,7 +74,9 @@ impl Queues {
         let mut delivered = self.inner.delivered.lock();
         let delivered = delivered.entry(to).or_default();
         while delivered.len() >= DELIVERED_MAX
-            || delivered.front().is_some_and(|(at, ..)| now - *at > DELIVERY_CONFIRM_TIME)
+            || delivered
+                .front()
+                .is_some_and(|(at, ..)| now - *at > DELIVERY_CONFIRM_TIME)
         {
             delivered.pop_front();
         }
@@ -82,9 +87,17 @@ impl Queues {
     pub(super) fn check_unconfirmed(&self, node: u64) {
         let delivered = self.inner.delivered.lock().remove(&node).unwrap_or_default();
         let mut starts = Vec::new();
-        for (_, poll_id, back) in delivered.into_iter().filter(|(at, ..)| at.elapsed() <= DELIVERY_CONFIRM_TIME) {
+        for (_, poll_id, back) in delivered
+            .into_iter()
+            .filter(|(at, ..)| at.elapsed() <= DELIVERY_CONFIRM_TIME)
+        {
             if back.undo.is_some() {
-                starts.push(Deliver { poll_id, entity: back.entity, undo: back.undo, ..Deliver::default() });
+                starts.push(Deliver {
+                    poll_id,
+                    entity: back.entity,
+                    undo: back.undo,
+                    ..Deliver::default()
+                });
             } else {
                 self.undelivered(back);
             }
@@ -109,7 +122,9 @@ impl Queues {
     async fn request_check(&self, node: u64, deliveries: &[Deliver], deadline: Instant) -> bool {
         let mut retries = CHECK_RETRY.begin().until(deadline);
         while retries.has_next() && !self.inner.peers.is_silent(node) {
-            let check = request::Kind::CheckDeliveries(CheckDeliveries { deliveries: deliveries.to_vec() });
+            let check = request::Kind::CheckDeliveries(CheckDeliveries {
+                deliveries: deliveries.to_vec(),
+            });
             match self.inner.peers.ask(node, check, deadline).await {
                 Ok(response) => return matches!(response, Some(response::Kind::Done(_))),
                 Err(PeerError::Unreachable(_)) => return false,

@@ -44,7 +44,11 @@ struct Ranks(BTreeMap<u32, u32>);
 /// Returns the name under which a permit is counted. Peers parse it, so a change of this function is a format change.
 pub fn counted_as(permit: &Permit) -> String {
     if permit.task_queue == start_queue::QUEUE {
-        class(permit.parent_at_depth.unwrap_or(CHILDLESS), &permit.workflow_type, &permit.fairness_key)
+        class(
+            permit.parent_at_depth.unwrap_or(CHILDLESS),
+            &permit.workflow_type,
+            &permit.fairness_key,
+        )
     } else {
         permit.fairness_key.clone()
     }
@@ -63,13 +67,17 @@ pub(super) fn key_of_class(class: &str) -> &str {
 impl Holders {
     /// Returns counts without any holder.
     pub fn none() -> &'static Self {
-        static NONE: Holders = Holders { by_type: BTreeMap::new() };
+        static NONE: Holders = Holders {
+            by_type: BTreeMap::new(),
+        };
         &NONE
     }
 
     /// Replaces one addend of a class's counts, `old`, with `new`.
     pub fn replace(&mut self, class: &str, old: u32, new: u32) {
-        let Some((rank, workflow_type, key)) = parse(class) else { return };
+        let Some((rank, workflow_type, key)) = parse(class) else {
+            return;
+        };
         for name in types_of(workflow_type) {
             let counts = self.by_type.entry(name.to_owned()).or_default();
             counts.total.replace(rank, old, new);
@@ -91,7 +99,9 @@ impl Holders {
     /// Returns whether a run with this fairness key may begin, given that its lane is not full.
     pub fn allows(&self, limits: &ConcurrencyLimit, lane: Lane<'_>, key: &str) -> bool {
         let of_type = |name| limits.workflow_types.get(name);
-        let mut covering = types_of(lane.workflow_type).filter_map(of_type).filter(|it| start_queue::covers(it, key));
+        let mut covering = types_of(lane.workflow_type)
+            .filter_map(of_type)
+            .filter(|it| start_queue::covers(it, key));
         !self.is_at_key_limit(limits, lane, key)
             && covering.all(|limit| !limit.is_counting && self.total(ALL_TYPES, lane.depth) < RUNNING_MAX)
     }
@@ -104,24 +114,43 @@ impl Holders {
 
     /// Returns the number of a type's holders that count against a run at `depth`. At depth 0, all of them do.
     pub fn total(&self, workflow_type: &str, depth: u32) -> u32 {
-        self.by_type.get(workflow_type).map_or(0, |counts| counts.total.against(depth))
+        self.by_type
+            .get(workflow_type)
+            .map_or(0, |counts| counts.total.against(depth))
     }
 
     /// Returns the fairness keys of a type's holders, each with their number.
     pub fn running(&self, workflow_type: &str) -> impl Iterator<Item = (&str, u32)> + use<'_> {
-        let by_key = self.by_type.get(workflow_type).into_iter().flat_map(|counts| &counts.by_key);
+        let by_key = self
+            .by_type
+            .get(workflow_type)
+            .into_iter()
+            .flat_map(|counts| &counts.by_key);
         by_key.map(|(key, ranks)| (key.as_str(), ranks.against(0)))
     }
 
     /// Describes a fairness key under the limit of a type. The throttle is only that of the key's own limit.
     pub fn describe_key(&self, workflow_type: &str, limit: &ConcurrencyLimit, key: &str) -> KeyStatus {
         let (running, max) = (self.of_key(workflow_type, key, 0), start_queue::key_max(limit, key));
-        let throttle = if max.is_some_and(|max| running >= max) { Throttle::Key } else { Throttle::None };
-        KeyStatus { fairness_key: key.to_owned(), running: running.into(), waiting: 0, max, throttle: throttle.into() }
+        let throttle = if max.is_some_and(|max| running >= max) {
+            Throttle::Key
+        } else {
+            Throttle::None
+        };
+        KeyStatus {
+            fairness_key: key.to_owned(),
+            running: running.into(),
+            waiting: 0,
+            max,
+            throttle: throttle.into(),
+        }
     }
 
     fn of_key(&self, workflow_type: &str, key: &str, depth: u32) -> u32 {
-        self.by_type.get(workflow_type).and_then(|counts| counts.by_key.get(key)).map_or(0, |it| it.against(depth))
+        self.by_type
+            .get(workflow_type)
+            .and_then(|counts| counts.by_key.get(key))
+            .map_or(0, |it| it.against(depth))
     }
 }
 
@@ -133,7 +162,12 @@ impl Ranks {
 
     /// Replaces one addend of a rank's count. Returns whether no holder is left.
     fn replace(&mut self, rank: u32, old: u32, new: u32) -> bool {
-        let count = self.0.remove(&rank).unwrap_or(0).saturating_sub(old).saturating_add(new);
+        let count = self
+            .0
+            .remove(&rank)
+            .unwrap_or(0)
+            .saturating_sub(old)
+            .saturating_add(new);
         if count > 0 {
             self.0.insert(rank, count);
         }

@@ -105,7 +105,10 @@ struct Used {
 impl LimitedQueue {
     /// Creates the id of the activity queue `name`.
     pub fn new(namespace_id: &str, name: &str) -> Self {
-        Self { namespace_id: namespace_id.to_owned(), name: name.to_owned() }
+        Self {
+            namespace_id: namespace_id.to_owned(),
+            name: name.to_owned(),
+        }
     }
 
     /// Returns the id of an activity queue.
@@ -116,7 +119,11 @@ impl LimitedQueue {
     /// Returns the key that matching uses for the queue.
     pub fn key(&self) -> QueueKey {
         let kind = crate::metadata::concurrency::limited_kind(&self.name).into();
-        QueueKey { namespace_id: self.namespace_id.clone(), name: self.name.clone(), kind }
+        QueueKey {
+            namespace_id: self.namespace_id.clone(),
+            name: self.name.clone(),
+            kind,
+        }
     }
 }
 
@@ -130,7 +137,13 @@ impl Limiter {
     pub fn new(limit: Arc<ConcurrencyLimit>, ballot: Ballot, groups: &[u64], ask_at: Instant) -> Self {
         let shards = groups.iter().map(|id| (*id, Shard::uncounted(ask_at))).collect();
         let holders = (!limit.workflow_types.is_empty()).then(Holders::default);
-        let (tickets, used) = (BTreeMap::new(), Used { holders, ..Used::default() });
+        let (tickets, used) = (
+            BTreeMap::new(),
+            Used {
+                holders,
+                ..Used::default()
+            },
+        );
         Self {
             limit,
             ballot,
@@ -162,7 +175,9 @@ impl Limiter {
                 self.spilled.on_all_freed();
             }
             for group_id in groups {
-                self.shards.entry(*group_id).or_insert_with(|| Shard::uncounted(self.first_ask_at));
+                self.shards
+                    .entry(*group_id)
+                    .or_insert_with(|| Shard::uncounted(self.first_ask_at));
             }
         }
         continues
@@ -229,7 +244,8 @@ impl Limiter {
     /// Recalls the spilled flows whose keys have got room. Incomplete counts would show room for too many.
     pub fn recall_flows(&mut self, now: Instant) {
         if self.is_covered() {
-            self.spilled.recall(|version, key| self.used.is_at_key_limit(&self.limit, version, key), now);
+            self.spilled
+                .recall(|version, key| self.used.is_at_key_limit(&self.limit, version, key), now);
         }
     }
 
@@ -245,7 +261,9 @@ impl Limiter {
     /// Returns whether tickets may be issued for a shard's tasks. Otherwise a shard that does not respond would collect
     /// all free permits.
     pub fn trusts(&self, group_id: u64) -> bool {
-        self.shards.get(&group_id).is_some_and(|shard| shard.awaits_floor.is_none())
+        self.shards
+            .get(&group_id)
+            .is_some_and(|shard| shard.awaits_floor.is_none())
     }
 
     /// Takes a permit. The caller has checked [`Limiter::queue_throttle`], [`Limiter::has_room_for`] and
@@ -255,7 +273,11 @@ impl Limiter {
         self.next_ticket += 1;
         self.tickets.insert(number, (group_id, key.to_owned()));
         self.used.replace(key, 0, 1);
-        Ticket { ballot: Some(self.ballot), number, version: self.limit.version }
+        Ticket {
+            ballot: Some(self.ballot),
+            number,
+            version: self.limit.version,
+        }
     }
 
     /// Frees the permit of a ticket that certainly started nothing.
@@ -268,7 +290,11 @@ impl Limiter {
     /// Begins a recount of a shard, unless one is in progress. That one covers all tickets, because none is issued for
     /// the shard in the meantime.
     pub fn recount(&mut self, group_id: u64) {
-        if let Some(shard) = self.shards.get_mut(&group_id).filter(|shard| shard.awaits_floor.is_none()) {
+        if let Some(shard) = self
+            .shards
+            .get_mut(&group_id)
+            .filter(|shard| shard.awaits_floor.is_none())
+        {
             shard.awaits_floor = Some(self.next_ticket + 1);
             self.spilled.forget_shard(group_id);
             metrics::counter!("concurrency_limit_recounts").increment(1);
@@ -278,7 +304,11 @@ impl Limiter {
     /// Returns the count request that is due, if any.
     pub fn take_request(&mut self, queue: &LimitedQueue, now: Instant) -> Option<CountPermits> {
         let mut group_ids = Vec::new();
-        for (id, shard) in self.shards.iter_mut().filter(|(_, it)| it.awaits_floor.is_some() && it.ask_at <= now) {
+        for (id, shard) in self
+            .shards
+            .iter_mut()
+            .filter(|(_, it)| it.awaits_floor.is_some() && it.ask_at <= now)
+        {
             (shard.ask_at, shard.pause) = (now + shard.pause, COUNT_PAUSE_MAX.min(2 * shard.pause));
             group_ids.push(*id);
         }
@@ -292,9 +322,17 @@ impl Limiter {
         }
         // Each request has its own floor, which identifies the stream of reports that it begins.
         self.next_ticket += 1;
-        let owner =
-            LimitOwner { generation: self.limit.generation, ballot: Some(self.ballot), floor: self.next_ticket };
-        Some(CountPermits { queue: Some(queue.key()), owner: Some(owner), group_ids, known_group_ids })
+        let owner = LimitOwner {
+            generation: self.limit.generation,
+            ballot: Some(self.ballot),
+            floor: self.next_ticket,
+        };
+        Some(CountPermits {
+            queue: Some(queue.key()),
+            owner: Some(owner),
+            group_ids,
+            known_group_ids,
+        })
     }
 
     /// Returns when [`Limiter::take_request`] has the next request.
@@ -305,16 +343,25 @@ impl Limiter {
 
     /// Applies a shard's report. Reports may be lost, repeated or out of order.
     pub fn on_report(&mut self, report: PermitReport, now: Instant) {
-        let Some(owner) = report.owner.filter(|owner| owner.generation == self.limit.generation) else { return };
+        let Some(owner) = report.owner.filter(|owner| owner.generation == self.limit.generation) else {
+            return;
+        };
         let group_id = report.group_id;
-        self.shards.entry(group_id).or_insert_with(|| Shard::uncounted(self.first_ask_at));
+        self.shards
+            .entry(group_id)
+            .or_insert_with(|| Shard::uncounted(self.first_ask_at));
         if rank(owner.ballot) > rank(Some(self.ballot)) {
-            let ballot = Ballot { term: rank(owner.ballot).0.saturating_add(1), ..self.ballot };
+            let ballot = Ballot {
+                term: rank(owner.ballot).0.saturating_add(1),
+                ..self.ballot
+            };
             let groups: Vec<u64> = self.shards.keys().copied().collect();
             *self = Self::new(Arc::clone(&self.limit), ballot, &groups, now + TAKEOVER_PAUSE);
             return;
         }
-        let Some(shard) = self.shards.get(&group_id).filter(|_| owner.ballot == Some(self.ballot)) else { return };
+        let Some(shard) = self.shards.get(&group_id).filter(|_| owner.ballot == Some(self.ballot)) else {
+            return;
+        };
         let (floor, sequence) = shard.stream.unwrap_or_default();
         if owner.floor > floor && report.sequence == 1 {
             self.begin_stream(&report, owner.floor, now);
@@ -334,7 +381,11 @@ impl Limiter {
 
     /// Returns the fairness keys that use a permit or have a limit of their own. A key may be returned twice.
     pub fn keys(&self) -> impl Iterator<Item = &str> {
-        self.used.by_key.keys().chain(self.limit.key_max.keys()).map(String::as_str)
+        self.used
+            .by_key
+            .keys()
+            .chain(self.limit.key_max.keys())
+            .map(String::as_str)
     }
 
     /// Returns the fairness keys that use permits, each with their number.
@@ -344,9 +395,19 @@ impl Limiter {
 
     /// Describes a fairness key for which the broker holds `waiting` tasks.
     pub fn describe_key(&self, key: &str, waiting: usize) -> KeyStatus {
-        let throttle = if self.has_room_for(key) { self.queue_throttle() } else { Throttle::Key };
+        let throttle = if self.has_room_for(key) {
+            self.queue_throttle()
+        } else {
+            Throttle::Key
+        };
         let (running, waiting) = (self.used.of(key).into(), waiting as u64);
-        KeyStatus { fairness_key: key.to_owned(), running, waiting, max: self.max_of(key), throttle: throttle.into() }
+        KeyStatus {
+            fairness_key: key.to_owned(),
+            running,
+            waiting,
+            max: self.max_of(key),
+            throttle: throttle.into(),
+        }
     }
 
     fn max_of(&self, key: &str) -> Option<u32> {
@@ -356,7 +417,9 @@ impl Limiter {
     /// Drops what a full report replaces: the shard's extent and counts, and its tickets below `floor`.
     fn begin_stream(&mut self, report: &PermitReport, floor: u64, now: Instant) {
         let group_id = report.group_id;
-        let Some(shard) = self.shards.get_mut(&group_id) else { return };
+        let Some(shard) = self.shards.get_mut(&group_id) else {
+            return;
+        };
         shard.extent = report.extent;
         self.spilled.forget_shard(group_id);
         self.spilled.on_all_freed();
@@ -373,7 +436,9 @@ impl Limiter {
     }
 
     fn apply(&mut self, floor: u64, report: PermitReport) {
-        let Some(shard) = self.shards.get_mut(&report.group_id) else { return };
+        let Some(shard) = self.shards.get_mut(&report.group_id) else {
+            return;
+        };
         shard.stream = Some((floor, report.sequence));
         for (key, count) in report.running {
             self.used.replace(&key, shard.running.remove(&key).unwrap_or(0), count);
@@ -394,7 +459,10 @@ impl Limiter {
     /// Decides whether the counts cover each slot exactly once, and asks for those that are outdated or missing.
     fn check_coverage(&mut self, now: Instant) {
         let mut extents: Vec<Extent> = self.shards.values().filter_map(|shard| shard.extent).collect();
-        if extents.iter().all(|extent| extent.generation <= slots::FIRST_GENERATION) {
+        if extents
+            .iter()
+            .all(|extent| extent.generation <= slots::FIRST_GENERATION)
+        {
             // All counts are from before the first split, and every map has the shards of that time.
             self.is_covered = self.shards.values().all(|shard| shard.stream.is_some());
             return;
@@ -402,14 +470,23 @@ impl Limiter {
         extents.sort_by_key(|extent| extent.first_slot);
         // A shard keeps its lower slots, so of two extents that overlap, the one that starts first is the older.
         let neighbors = extents.iter().zip(extents.iter().skip(1));
-        let mut outdated: Vec<u64> =
-            neighbors.filter(|(low, high)| low.end_slot > high.first_slot).map(|(low, _)| low.group_id).collect();
-        outdated.extend(self.shards.iter().filter(|(_, shard)| shard.extent.is_none()).map(|(id, _)| *id));
+        let mut outdated: Vec<u64> = neighbors
+            .filter(|(low, high)| low.end_slot > high.first_slot)
+            .map(|(low, _)| low.group_id)
+            .collect();
+        outdated.extend(
+            self.shards
+                .iter()
+                .filter(|(_, shard)| shard.extent.is_none())
+                .map(|(id, _)| *id),
+        );
         for group_id in outdated {
             self.recount(group_id);
         }
         let mut ranges = extents.iter().map(slots::of_extent);
-        let end = ranges.try_fold(slots::ALL.start, |next, range| (range.start == next).then_some(range.end));
+        let end = ranges.try_fold(slots::ALL.start, |next, range| {
+            (range.start == next).then_some(range.end)
+        });
         self.is_covered = end == Some(slots::ALL.end);
         self.search_at = (!self.is_covered).then(|| self.search_at.unwrap_or(now + COUNT_PAUSE_MIN));
     }
@@ -426,14 +503,25 @@ impl Shard {
     /// Returns a shard that is asked for its counts from `ask_at` on.
     fn uncounted(ask_at: Instant) -> Self {
         let running = BTreeMap::new();
-        Self { stream: None, extent: None, running, awaits_floor: Some(0), ask_at, pause: COUNT_PAUSE_MIN }
+        Self {
+            stream: None,
+            extent: None,
+            running,
+            awaits_floor: Some(0),
+            ask_at,
+            pause: COUNT_PAUSE_MIN,
+        }
     }
 }
 
 impl Used {
     /// Returns the fairness key of a name under which permits are counted.
     fn fairness_key<'a>(&self, name: &'a str) -> &'a str {
-        if self.holders.is_some() { key_of_class(name) } else { name }
+        if self.holders.is_some() {
+            key_of_class(name)
+        } else {
+            name
+        }
     }
 
     fn is_at_key_limit(&self, limit: &ConcurrencyLimit, version: &str, key: &str) -> bool {

@@ -54,12 +54,21 @@ impl Queues {
             let brokers = self.inner.brokers.read();
             if queue.kind() == TaskKind::StartQueue {
                 let types = request.workflow_types.iter();
-                return types.map(|name| brokers.describe_workflow_limit(queue, name, request)).collect();
+                return types
+                    .map(|name| brokers.describe_workflow_limit(queue, name, request))
+                    .collect();
             }
             vec![brokers.describe_limit(queue, &request.fairness_keys, request.keys_max as usize, now, wall)]
         };
         let statuses = request.queues.iter().flat_map(describe);
-        LimitStatuses { statuses: statuses.map(|status| LimitStatus { broker: self.inner.me, ..status }).collect() }
+        LimitStatuses {
+            statuses: statuses
+                .map(|status| LimitStatus {
+                    broker: self.inner.me,
+                    ..status
+                })
+                .collect(),
+        }
     }
 
     pub(super) fn handle_permit_report(&self, report: PermitReport) {
@@ -79,7 +88,10 @@ impl Queues {
 
     /// Updates the limiters, and sends their count requests. Returns when the next request is due.
     fn maintain_limiters(&self, view: &MetaView) -> Option<Instant> {
-        let ballot = Ballot { term: self.inner.clock.wall().unsigned_abs(), node_id: self.inner.me };
+        let ballot = Ballot {
+            term: self.inner.clock.wall().unsigned_abs(),
+            node_id: self.inner.me,
+        };
         let mut mine = Vec::new();
         // A held cluster sends nothing.
         for (namespace_id, name, _) in view.concurrency_limits().iter().filter(|_| !view.is_held()) {
@@ -98,7 +110,12 @@ impl Queues {
         );
         self.claim_all(work.matches);
         let subscriptions = work.released.into_iter().map(|key| subscription(key, None));
-        for kind in work.requests.into_iter().map(notice::Kind::CountPermits).chain(subscriptions) {
+        for kind in work
+            .requests
+            .into_iter()
+            .map(notice::Kind::CountPermits)
+            .chain(subscriptions)
+        {
             self.broadcast(&kind);
         }
         work.request_at
@@ -110,10 +127,18 @@ impl Queues {
         for queue in queues.extract_if(.., |queue| queue.kind() == TaskKind::StartQueue) {
             self.add_workflow_gauges(view, queue, gauges);
         }
-        let request = DescribeLimits { queues, ..DescribeLimits::default() };
+        let request = DescribeLimits {
+            queues,
+            ..DescribeLimits::default()
+        };
         for (queue, status) in request.queues.iter().zip(self.describe_limits(&request).statuses) {
-            let Some(namespace) = view.namespace_by_id(&queue.namespace_id) else { continue };
-            let max = view.concurrency_limits().of_queue(queue).and_then(|limit| limit.queue_max);
+            let Some(namespace) = view.namespace_by_id(&queue.namespace_id) else {
+                continue;
+            };
+            let max = view
+                .concurrency_limits()
+                .of_queue(queue)
+                .and_then(|limit| limit.queue_max);
             add_gauges(gauges, &namespace.metrics, &queue.name, &status, max.unwrap_or(0));
         }
         gauges.publish();
@@ -121,17 +146,30 @@ impl Queues {
 
     fn add_workflow_gauges(&self, view: &MetaView, queue: QueueKey, gauges: &mut SampledGauges) {
         let limits = view.concurrency_limits().of_queue(&queue);
-        let Some((limits, namespace)) = limits.zip(view.namespace_by_id(&queue.namespace_id)) else { return };
+        let Some((limits, namespace)) = limits.zip(view.namespace_by_id(&queue.namespace_id)) else {
+            return;
+        };
         let workflow_types = limits.workflow_types.keys().cloned().collect();
-        let request = DescribeLimits { queues: vec![queue], workflow_types, ..DescribeLimits::default() };
-        for ((name, limit), status) in limits.workflow_types.iter().zip(self.describe_limits(&request).statuses) {
+        let request = DescribeLimits {
+            queues: vec![queue],
+            workflow_types,
+            ..DescribeLimits::default()
+        };
+        for ((name, limit), status) in limits
+            .workflow_types
+            .iter()
+            .zip(self.describe_limits(&request).statuses)
+        {
             let label = [("workflow_type", if name.is_empty() { "__all__" } else { name.as_str() })];
             for (gauge, value) in [
                 ("workflow_limit_max", limit.queue_max.unwrap_or(0).into()),
                 ("workflow_limit_running", status.running),
                 ("workflow_limit_waiting", status.waiting),
                 ("workflow_limit_keys_reached", status.keys_at_limit),
-                ("workflow_limit_counting", (status.throttle() == Throttle::Counting).into()),
+                (
+                    "workflow_limit_counting",
+                    (status.throttle() == Throttle::Counting).into(),
+                ),
             ] {
                 gauges.add(&namespace.metrics, gauge, [&[], &label], value as f64);
             }
@@ -144,9 +182,15 @@ fn add_gauges(gauges: &mut SampledGauges, namespace: &Namespace, queue: &str, st
         ("concurrency_limit_max", max.into()),
         ("concurrency_limit_running", status.running),
         ("concurrency_limit_waiting", status.waiting),
-        ("concurrency_limit_reached", (status.throttle() == Throttle::Queue).into()),
+        (
+            "concurrency_limit_reached",
+            (status.throttle() == Throttle::Queue).into(),
+        ),
         ("concurrency_limit_keys_reached", status.keys_at_limit),
-        ("concurrency_limit_uncounted_shards", status.uncounted_shards.len() as u64),
+        (
+            "concurrency_limit_uncounted_shards",
+            status.uncounted_shards.len() as u64,
+        ),
     ] {
         gauges.add(namespace, name, [&[], &[("task_queue", queue)]], value as f64);
     }

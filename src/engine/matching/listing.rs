@@ -30,12 +30,23 @@ pub struct Listing {
 impl Listing {
     /// Creates an empty page.
     pub fn new(selection: QueueSelection) -> Self {
-        Self { selection, queues: BTreeMap::new(), last: None, lacks_attempts: false }
+        Self {
+            selection,
+            queues: BTreeMap::new(),
+            last: None,
+            lacks_attempts: false,
+        }
     }
 
     /// Returns whether a queue belongs to the page, as far as is known yet.
     pub fn admits(&self, key: &QueueKey) -> bool {
-        let QueueSelection { namespace_id, name_prefix, after_name, after_kind, .. } = &self.selection;
+        let QueueSelection {
+            namespace_id,
+            name_prefix,
+            after_name,
+            after_kind,
+            ..
+        } = &self.selection;
         key.namespace_id == *namespace_id
             && key.name.starts_with(name_prefix)
             && (&key.name, key.kind) > (after_name, *after_kind)
@@ -46,7 +57,9 @@ impl Listing {
 
     /// Returns whether the page ends before this queue, and therefore before all later ones.
     pub fn ends_before(&self, name: &str, kind: i32) -> bool {
-        self.last.as_ref().is_some_and(|(last_name, last_kind)| (last_name.as_str(), *last_kind) < (name, kind))
+        self.last
+            .as_ref()
+            .is_some_and(|(last_name, last_kind)| (last_name.as_str(), *last_kind) < (name, kind))
     }
 
     /// Returns the entry of a queue, which is created if needed, or `None` if it does not belong to the page.
@@ -56,7 +69,11 @@ impl Listing {
         }
         let position = (key.name.clone(), key.kind);
         if !self.queues.contains_key(&position) {
-            let queue = ListedQueue { name: key.name.clone(), kind: key.kind, ..ListedQueue::default() };
+            let queue = ListedQueue {
+                name: key.name.clone(),
+                kind: key.kind,
+                ..ListedQueue::default()
+            };
             self.queues.insert(position.clone(), queue);
         }
         if self.queues.len() > self.selection.limit.max(1) as usize {
@@ -69,25 +86,54 @@ impl Listing {
     /// Adds `count` waiting tasks for the workers of `version`. `oldest` is 0 if it is unknown.
     pub fn add_tasks(&mut self, key: &QueueKey, version: &str, count: u64, oldest: UnixNanos) {
         let oldest_task_time = (oldest != 0).then(|| timestamp(oldest));
-        self.add(key, version, &QueueLoad { backlog_count: count, oldest_task_time, ..QueueLoad::default() });
+        self.add(
+            key,
+            version,
+            &QueueLoad {
+                backlog_count: count,
+                oldest_task_time,
+                ..QueueLoad::default()
+            },
+        );
     }
 
     /// Records that a worker of `version`, which sends no heartbeats, has a long attempt of the queue.
     pub fn add_silent_attempt(&mut self, key: &QueueKey, version: &str) {
-        self.add(key, version, &QueueLoad { has_silent_attempts: true, ..QueueLoad::default() });
+        self.add(
+            key,
+            version,
+            &QueueLoad {
+                has_silent_attempts: true,
+                ..QueueLoad::default()
+            },
+        );
     }
 
     /// Adds the page of another source, which must be for the same selection.
     pub fn merge(&mut self, page: QueuePage) {
         self.lacks_attempts |= page.lacks_attempts;
-        if let Some(last) = page.queues.last().filter(|last| page.has_more && !self.ends_before(&last.name, last.kind))
+        if let Some(last) = page
+            .queues
+            .last()
+            .filter(|last| page.has_more && !self.ends_before(&last.name, last.kind))
         {
             let last = (last.name.clone(), last.kind);
             self.queues.retain(|position, _| *position <= last);
             self.last = Some(last);
         }
-        for ListedQueue { name, kind, versions, is_lower_bound, .. } in page.queues {
-            let key = QueueKey { namespace_id: self.selection.namespace_id.clone(), name, kind };
+        for ListedQueue {
+            name,
+            kind,
+            versions,
+            is_lower_bound,
+            ..
+        } in page.queues
+        {
+            let key = QueueKey {
+                namespace_id: self.selection.namespace_id.clone(),
+                name,
+                kind,
+            };
             for (version, load) in &versions {
                 self.add(&key, version, load);
             }
@@ -103,7 +149,12 @@ impl Listing {
         let fitting = rows_in_page(&queues, Message::encoded_len);
         let has_more = self.last.is_some() || fitting < queues.len();
         queues.truncate(fitting);
-        QueuePage { queues, has_more, slots: None, lacks_attempts: self.lacks_attempts }
+        QueuePage {
+            queues,
+            has_more,
+            slots: None,
+            lacks_attempts: self.lacks_attempts,
+        }
     }
 
     /// Adds what one source knows about a version. Sources have different tasks, but a queue's former broker may still
@@ -111,7 +162,10 @@ impl Listing {
     pub(super) fn add(&mut self, key: &QueueKey, version: &str, load: &QueueLoad) {
         let Some(queue) = self.entry(key) else { return };
         let known = queue.versions.entry(version.to_owned()).or_default();
-        *known = QueueLoad { pollers: known.pollers.max(load.pollers), ..sum_of_loads([&*known, load]) };
+        *known = QueueLoad {
+            pollers: known.pollers.max(load.pollers),
+            ..sum_of_loads([&*known, load])
+        };
     }
 }
 
@@ -132,9 +186,21 @@ mod tests {
     use super::*;
 
     fn page(names: &[&str], limit: u32) -> QueuePage {
-        let mut listing = Listing::new(QueueSelection { limit, ..QueueSelection::default() });
+        let mut listing = Listing::new(QueueSelection {
+            limit,
+            ..QueueSelection::default()
+        });
         for name in names {
-            listing.add_tasks(&QueueKey { name: (*name).into(), kind: 1, ..QueueKey::default() }, "", 1, 0);
+            listing.add_tasks(
+                &QueueKey {
+                    name: (*name).into(),
+                    kind: 1,
+                    ..QueueKey::default()
+                },
+                "",
+                1,
+                0,
+            );
         }
         listing.into_page()
     }
@@ -143,13 +209,22 @@ mod tests {
     fn a_page_ends_where_its_shortest_source_does() {
         let (short, long) = (page(&["d", "b", "c", "a"], 2), page(&["b", "c", "e"], 9));
         for sources in [[&short, &long], [&long, &short]] {
-            let mut listing = Listing::new(QueueSelection { limit: 9, ..QueueSelection::default() });
+            let mut listing = Listing::new(QueueSelection {
+                limit: 9,
+                ..QueueSelection::default()
+            });
             for source in sources {
                 listing.merge(source.clone());
             }
             let merged = listing.into_page();
-            let counts = merged.queues.iter().map(|it| (it.name.as_str(), it.versions[""].backlog_count));
-            assert_eq!((counts.collect::<Vec<_>>(), merged.has_more), (vec![("a", 1), ("b", 2)], true));
+            let counts = merged
+                .queues
+                .iter()
+                .map(|it| (it.name.as_str(), it.versions[""].backlog_count));
+            assert_eq!(
+                (counts.collect::<Vec<_>>(), merged.has_more),
+                (vec![("a", 1), ("b", 2)], true)
+            );
         }
         assert!(!page(&["a", "b", "a"], 2).has_more);
     }

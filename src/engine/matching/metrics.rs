@@ -60,7 +60,9 @@ impl QueueSeries {
 
     /// Records a poll that ended after `waited`, with a task or without one.
     pub fn record_poll(&self, task: Option<&deliver::Task>, waited: Duration) {
-        let Some(task) = task else { return self.timed_out.increment(1) };
+        let Some(task) = task else {
+            return self.timed_out.increment(1);
+        };
         self.matched.increment(1);
         match time_in_queue(task) {
             Some(age) if age > waited => self.async_latency.record(age),
@@ -109,7 +111,11 @@ impl ClaimTimer {
             TaskKind::Activity => ("RecordActivityTaskStarted", "HistoryClientRecordActivityTaskStarted"),
             _ => ("RecordWorkflowTaskStarted", "HistoryClientRecordWorkflowTaskStarted"),
         };
-        Some(Self { namespace: prometheus::namespace(&queue.namespace_id), operation, began: Instant::now() })
+        Some(Self {
+            namespace: prometheus::namespace(&queue.namespace_id),
+            operation,
+            began: Instant::now(),
+        })
     }
 
     /// Records that a shard on this node has decided the claim.
@@ -126,7 +132,13 @@ impl ClaimTimer {
             Outcome::Retry | Outcome::Unspecified => Some(code::UNAVAILABLE),
         };
         let (took, failure) = (self.began.elapsed(), code.map(|code| plain(code, "")));
-        Service::Matching.record_sent(Service::History, &self.namespace, self.operation.1, took, failure.as_ref());
+        Service::Matching.record_sent(
+            Service::History,
+            &self.namespace,
+            self.operation.1,
+            took,
+            failure.as_ref(),
+        );
     }
 }
 
@@ -140,9 +152,22 @@ impl Queues {
         for (queue, count, age) in backlogs.iter().filter(|(queue, ..)| is_reported(queue)) {
             let namespace = prometheus::namespace(&queue.namespace_id);
             let [operation, service] = Service::Matching.labels("TaskQueuePartitionManager");
-            let (fixed, chosen) = ([operation, service, task_type(queue.kind())], [("taskqueue", queue.name.as_str())]);
-            gauges.add(&namespace, "approximate_backlog_count", [&fixed, &chosen], *count as f64);
-            gauges.max(&namespace, "approximate_backlog_age_seconds", [&fixed, &chosen], age.as_secs_f64());
+            let (fixed, chosen) = (
+                [operation, service, task_type(queue.kind())],
+                [("taskqueue", queue.name.as_str())],
+            );
+            gauges.add(
+                &namespace,
+                "approximate_backlog_count",
+                [&fixed, &chosen],
+                *count as f64,
+            );
+            gauges.max(
+                &namespace,
+                "approximate_backlog_age_seconds",
+                [&fixed, &chosen],
+                age.as_secs_f64(),
+            );
         }
     }
 }
@@ -167,7 +192,9 @@ pub(super) fn count_throttled(queue: &QueueKey) {
 
 /// Returns whether a poll is for the queue of a single worker: its sticky queue, or its queue of commands.
 pub(super) fn is_private(poll: &Poll) -> bool {
-    poll.queue.as_ref().is_some_and(|queue| !matches!(queue.kind(), TaskQueueKind::Unspecified | TaskQueueKind::Normal))
+    poll.queue
+        .as_ref()
+        .is_some_and(|queue| !matches!(queue.kind(), TaskQueueKind::Unspecified | TaskQueueKind::Normal))
 }
 
 fn task_type(kind: TaskKind) -> (&'static str, &'static str) {
@@ -190,5 +217,7 @@ fn time_in_queue(task: &deliver::Task) -> Option<Duration> {
         deliver::Task::Activity(task) => (task.current_attempt_scheduled_time?, task.started_time?),
         deliver::Task::Query(_) | deliver::Task::Nexus(_) => return None,
     };
-    Some(Duration::from_nanos(u64::try_from(nanos(&started).saturating_sub(nanos(&scheduled))).unwrap_or(0)))
+    Some(Duration::from_nanos(
+        u64::try_from(nanos(&started).saturating_sub(nanos(&scheduled))).unwrap_or(0),
+    ))
 }

@@ -281,7 +281,9 @@ impl Queues {
     /// Notifies all brokers that a local shard has evicted queues of these namespaces. Each broker then requests new
     /// offers for its queues that have waiting polls.
     pub fn announce_evicted(&self, namespace_ids: &[String]) {
-        self.broadcast(&notice::Kind::QueuesEvicted(QueuesEvicted { namespace_ids: namespace_ids.to_vec() }));
+        self.broadcast(&notice::Kind::QueuesEvicted(QueuesEvicted {
+            namespace_ids: namespace_ids.to_vec(),
+        }));
     }
 
     /// Sends a task that a local shard has started to node `to`, where its poll waits. If the task cannot be sent, its
@@ -353,7 +355,11 @@ impl Queues {
                 self.reoffer_queue(&queue.unwrap_or_default(), group_id);
             }
             notice::Kind::QueuesEvicted(evicted) => {
-                let polled = self.inner.brokers.write().note_evicted(&evicted.namespace_ids, Instant::now());
+                let polled = self
+                    .inner
+                    .brokers
+                    .write()
+                    .note_evicted(&evicted.namespace_ids, Instant::now());
                 for queue in polled {
                     self.send_notice(from, subscription(queue, None));
                 }
@@ -373,14 +379,20 @@ impl Queues {
         const NANOS_PER_MS: u64 = 1_000_000;
         let (queue, wall) = (request.queue.unwrap_or_default(), self.inner.clock.wall());
         if let Some(poll) = request.announced {
-            self.handle_announcement(&PollRegister { queue: Some(queue.clone()), poll: Some(*poll), left_ms: 0 });
+            self.handle_announcement(&PollRegister {
+                queue: Some(queue.clone()),
+                poll: Some(*poll),
+                left_ms: 0,
+            });
         }
         let brokers = self.inner.brokers.read();
         let mut described = brokers.describe_version(&queue, request.version.as_ref(), Instant::now(), wall);
         described.is_reassigning = brokers.is_reassigning(Instant::now());
         if request.poller_history_ms > 0 {
             let oldest = wall.saturating_sub_unsigned(request.poller_history_ms.saturating_mul(NANOS_PER_MS));
-            described.pollers.retain(|poller| poller.last_access_time.as_ref().is_some_and(|at| nanos(at) >= oldest));
+            described
+                .pollers
+                .retain(|poller| poller.last_access_time.as_ref().is_some_and(|at| nanos(at) >= oldest));
         }
         described
     }
@@ -388,7 +400,10 @@ impl Queues {
     /// Lists the pollers that this node has seen as a broker, and the Nexus tasks that wait on it.
     pub fn list(&self, selection: QueueSelection) -> QueuePage {
         let mut listing = Listing::new(selection);
-        self.inner.brokers.read().list_pollers(&mut listing, self.inner.clock.wall());
+        self.inner
+            .brokers
+            .read()
+            .list_pollers(&mut listing, self.inner.clock.wall());
         self.list_nexus_tasks(&mut listing);
         listing.into_page()
     }
@@ -456,7 +471,10 @@ impl Queues {
 
     /// Notifies the broker that a poll on this node has ended.
     fn cancel(&self, queue: &QueueKey, poll_id: u64) {
-        let cancel = PollCancel { queue: Some(queue.clone()), poll_ids: vec![poll_id] };
+        let cancel = PollCancel {
+            queue: Some(queue.clone()),
+            poll_ids: vec![poll_id],
+        };
         self.send_notice(self.broker_of(queue), notice::Kind::PollCancel(cancel));
     }
 
@@ -489,7 +507,9 @@ impl Queues {
 
     fn handle_registration(&self, register: PollRegister) {
         let now = Instant::now();
-        let Some(brokers) = self.brokers_for_poll(&register, now) else { return };
+        let Some(brokers) = self.brokers_for_poll(&register, now) else {
+            return;
+        };
         let matches = brokers.add_poll(register, now, self.inner.clock.wall());
         drop(brokers);
         self.claim_all(matches);
@@ -541,23 +561,41 @@ impl Queues {
             }
             return self.inner.polls.return_empty(delivery.poll_id);
         }
-        let Err(delivery) = self.inner.polls.deliver(from, delivery) else { return };
-        tracing::debug!(poll = delivery.poll_id, "poll ended before its task arrived; undoing the start");
+        let Err(delivery) = self.inner.polls.deliver(from, delivery) else {
+            return;
+        };
+        tracing::debug!(
+            poll = delivery.poll_id,
+            "poll ended before its task arrived; undoing the start"
+        );
         self.give_back(from, polls::give_back(&delivery));
     }
 
     /// Claims the matched tasks, and does the brokers' other work.
     fn claim_all(&self, matches: Vec<broker::Match>) {
-        let broker::Work { timers, withdrawn, undecided, followups } = self.inner.brokers.read().take_work();
+        let broker::Work {
+            timers,
+            withdrawn,
+            undecided,
+            followups,
+        } = self.inner.brokers.read().take_work();
         for (node, poll_id) in withdrawn {
             ::metrics::counter!("task_queue_polls_withdrawn").increment(1);
-            self.send_notice(node, notice::Kind::Deliver(Box::new(Deliver { poll_id, ..Deliver::default() })));
+            self.send_notice(
+                node,
+                notice::Kind::Deliver(Box::new(Deliver {
+                    poll_id,
+                    ..Deliver::default()
+                })),
+            );
         }
         for (queue, pause) in timers {
             self.match_later(pause, move |brokers, now| brokers.wake(&queue, now));
         }
         for undecided in undecided {
-            self.match_later(CLAIM_RETRY.pause_after(1), move |brokers, now| brokers.retry(undecided, now));
+            self.match_later(CLAIM_RETRY.pause_after(1), move |brokers, now| {
+                brokers.retry(undecided, now)
+            });
         }
         for matched in matches {
             self.claim(matched);
@@ -583,7 +621,10 @@ impl Queues {
     fn follow_up(&self, followup: broker::Followup) {
         match followup {
             broker::Followup::Reject { queue, node, poll_id } => {
-                let rejected = PollCancel { queue: Some(queue), poll_ids: vec![poll_id] };
+                let rejected = PollCancel {
+                    queue: Some(queue),
+                    poll_ids: vec![poll_id],
+                };
                 self.send_notice(node, notice::Kind::PollRejected(rejected));
             }
             broker::Followup::Spill(request) => self.broadcast(&notice::Kind::Spill(request)),
@@ -614,7 +655,10 @@ impl Queues {
 
 /// Builds the request for a queue's offers, from one shard or from all.
 fn subscription(queue: QueueKey, group_id: Option<u64>) -> notice::Kind {
-    notice::Kind::Subscribe(Subscribe { queue: Some(queue), group_id })
+    notice::Kind::Subscribe(Subscribe {
+        queue: Some(queue),
+        group_id,
+    })
 }
 
 fn notice(kind: notice::Kind) -> Notice {
@@ -634,7 +678,12 @@ mod tests {
 
     impl Policy for Alone {
         fn identity(&self) -> Identity {
-            Identity { cluster_id: "c".into(), node_id: 1, incarnation: 1, boot: 1 }
+            Identity {
+                cluster_id: "c".into(),
+                node_id: 1,
+                incarnation: 1,
+                boot: 1,
+            }
         }
 
         fn is_removed(&self, _: u64) -> bool {
@@ -651,8 +700,15 @@ mod tests {
     pub(super) fn queues_with(shards: Arc<local_shards::FakeShards>) -> (Queues, QueueKey) {
         let tasks = Tasks::single_threaded();
         let peers = Peers::new(Arc::new(TcpNetwork), Arc::new(Alone), tasks.clone());
-        let key = QueueKey { namespace_id: "n".into(), name: "q".into(), kind: 1 };
-        (Queues::new(1, peers, shards, tasks, Arc::new(SystemClock), CacheShare::default()), key)
+        let key = QueueKey {
+            namespace_id: "n".into(),
+            name: "q".into(),
+            kind: 1,
+        };
+        (
+            Queues::new(1, peers, shards, tasks, Arc::new(SystemClock), CacheShare::default()),
+            key,
+        )
     }
 
     #[tokio::test]
@@ -668,11 +724,23 @@ mod tests {
                 worker_instance_key: name.into(),
                 ..Poll::default()
             };
-            let register = PollRegister { queue: Some(key.clone()), poll: Some(poll), left_ms: 60_000 };
+            let register = PollRegister {
+                queue: Some(key.clone()),
+                poll: Some(poll),
+                left_ms: 60_000,
+            };
             queues.notice(2, notice::Kind::PollRegister(register));
         }
-        let request = DescribeQueue { queue: Some(key), ..DescribeQueue::default() };
-        let listed: Vec<String> = queues.describe(request).pollers.into_iter().map(|poller| poller.identity).collect();
+        let request = DescribeQueue {
+            queue: Some(key),
+            ..DescribeQueue::default()
+        };
+        let listed: Vec<String> = queues
+            .describe(request)
+            .pollers
+            .into_iter()
+            .map(|poller| poller.identity)
+            .collect();
         assert_eq!(listed, ["alive"]);
     }
 
@@ -681,7 +749,10 @@ mod tests {
         let (queues, key) = queues();
         let begun = Instant::now();
         let parked = queues.park(key, Poll::default(), begun + REFRESH_INTERVAL);
-        let withdrawal = Deliver { poll_id: queues.polls().ids()[0], ..Deliver::default() };
+        let withdrawal = Deliver {
+            poll_id: queues.polls().ids()[0],
+            ..Deliver::default()
+        };
         queues.notice(2, notice::Kind::Deliver(Box::new(withdrawal)));
         assert!(matches!(parked.wait().await, Ok(None)));
         assert_eq!(begun.elapsed(), Duration::ZERO);
@@ -692,9 +763,15 @@ mod tests {
         let (queues, key) = queues();
         queues.withdraw().await;
         let began = Instant::now();
-        let poll = Poll { identity: "late".into(), ..Poll::default() };
+        let poll = Poll {
+            identity: "late".into(),
+            ..Poll::default()
+        };
         let parked = queues.park(key.clone(), poll, began + REFRESH_INTERVAL);
-        let request = DescribeQueue { queue: Some(key.clone()), ..DescribeQueue::default() };
+        let request = DescribeQueue {
+            queue: Some(key.clone()),
+            ..DescribeQueue::default()
+        };
         assert!(queues.describe(request).pollers.is_empty());
         assert!(parked.wait().await.expect("not an error").is_none());
         assert!((Duration::from_millis(100)..Duration::from_secs(1)).contains(&began.elapsed()));
@@ -707,8 +784,12 @@ mod tests {
         let [served, waiting] =
             [(); 2].map(|()| queues.park(key.clone(), Poll::default(), Instant::now() + REFRESH_INTERVAL));
         let ids = queues.polls().ids();
-        let sent =
-            |poll_id| Deliver { poll_id, query_id: poll_id, undo: Some(Default::default()), ..Deliver::default() };
+        let sent = |poll_id| Deliver {
+            poll_id,
+            query_id: poll_id,
+            undo: Some(Default::default()),
+            ..Deliver::default()
+        };
         let task = Some(deliver::Task::Workflow(Box::default()));
         queues.notice(2, notice::Kind::Deliver(Box::new(Deliver { task, ..sent(ids[0]) })));
         let of_earlier_process = ids[0] - 1;
@@ -722,7 +803,13 @@ mod tests {
     async fn a_poll_that_the_broker_rejects_fails() {
         let (queues, key) = queues();
         let parked = queues.park(key.clone(), Poll::default(), Instant::now() + REFRESH_INTERVAL);
-        queues.notice(2, notice::Kind::PollRejected(PollCancel { queue: Some(key), poll_ids: queues.polls().ids() }));
+        queues.notice(
+            2,
+            notice::Kind::PollRejected(PollCancel {
+                queue: Some(key),
+                poll_ids: queues.polls().ids(),
+            }),
+        );
         assert!(parked.wait().await.is_err());
     }
 }

@@ -85,16 +85,27 @@ impl Queues {
             ..OfferedTask::default()
         };
         let (sender, result) = oneshot::channel();
-        let waiting = Box::new(Waiting { queue, offered, task, claimed_by: None, result: sender });
+        let waiting = Box::new(Waiting {
+            queue,
+            offered,
+            task,
+            claimed_by: None,
+            result: sender,
+        });
         let offer = waiting.offer(1);
         tasks.waiting.lock().insert(id, waiting);
         self.offer(offer);
-        PendingNexusTask { queues: self.clone(), id, result }
+        PendingNexusTask {
+            queues: self.clone(),
+            id,
+            result,
+        }
     }
 
     /// Passes a worker's result to the task's caller. Returns `false` if no such task is waiting on this node.
     pub fn complete_nexus_task(&self, task_id: u64, outcome: Outcome) -> bool {
-        self.remove_nexus_task(task_id).is_some_and(|result| result.send(outcome).is_ok())
+        self.remove_nexus_task(task_id)
+            .is_some_and(|result| result.send(outcome).is_ok())
     }
 
     /// Decides a claim and delivers its task, or returns `None` if the claim is for a shard's task.
@@ -118,9 +129,25 @@ impl Queues {
 
     /// Adds the unclaimed tasks on this node.
     pub(super) fn list_nexus_tasks(&self, listing: &mut Listing) {
-        for waiting in self.inner.nexus.waiting.lock().values().filter(|waiting| waiting.claimed_by.is_none()) {
-            let OfferedTask { target_version, scheduled_time, .. } = &waiting.offered;
-            listing.add_tasks(&waiting.queue, target_version, 1, scheduled_time.as_ref().map_or(0, nanos));
+        for waiting in self
+            .inner
+            .nexus
+            .waiting
+            .lock()
+            .values()
+            .filter(|waiting| waiting.claimed_by.is_none())
+        {
+            let OfferedTask {
+                target_version,
+                scheduled_time,
+                ..
+            } = &waiting.offered;
+            listing.add_tasks(
+                &waiting.queue,
+                target_version,
+                1,
+                scheduled_time.as_ref().map_or(0, nanos),
+            );
         }
     }
 
@@ -149,7 +176,9 @@ impl Queues {
     fn reoffer_nexus_tasks(&self, selects: impl Fn(&QueueKey) -> bool) {
         let offers: Vec<Offer> = {
             let waiting = self.inner.nexus.waiting.lock();
-            let unclaimed = waiting.values().filter(|waiting| waiting.claimed_by.is_none() && selects(&waiting.queue));
+            let unclaimed = waiting
+                .values()
+                .filter(|waiting| waiting.claimed_by.is_none() && selects(&waiting.queue));
             unclaimed.map(|waiting| waiting.offer(0)).collect()
         };
         for offer in offers {
@@ -188,7 +217,8 @@ impl Queues {
 impl PendingNexusTask {
     /// Moves the task to the workers of another version, unless it has been delivered.
     pub fn reroute(&self, version: String) {
-        self.queues.change_nexus_task(self.id, |waiting| waiting.offered.target_version = version);
+        self.queues
+            .change_nexus_task(self.id, |waiting| waiting.offered.target_version = version);
     }
 
     /// Waits for the worker's result, without a time limit. Cancel-safe.
@@ -207,13 +237,18 @@ impl NexusTasks {
     /// Creates an empty set. `first_id` must differ at each start of the node, because workers may still hold tokens of
     /// the previous process.
     pub(super) fn new(first_id: u64) -> Self {
-        Self { waiting: Mutex::default(), last_id: AtomicU64::new(first_id) }
+        Self {
+            waiting: Mutex::default(),
+            last_id: AtomicU64::new(first_id),
+        }
     }
 
     /// Assigns a task to the claim's poll, and returns the poll's node and the delivery. Otherwise returns the outcome
     /// of a claim that needs no delivery.
     fn claim(&self, me: u64, claim: &Claim) -> Result<(u64, Box<Deliver>), ClaimOutcome> {
-        let (Some(offered), Some(poll)) = (&claim.task, &claim.poll) else { return Err(ClaimOutcome::Stale) };
+        let (Some(offered), Some(poll)) = (&claim.task, &claim.poll) else {
+            return Err(ClaimOutcome::Stale);
+        };
         let (now, claimant) = (Instant::now(), (poll.node_id, poll.poll_id));
         let mut tasks = self.waiting.lock();
         let waiting = tasks.get_mut(&offered.query_id).ok_or(ClaimOutcome::Stale)?;
@@ -230,8 +265,15 @@ impl NexusTasks {
         }
         waiting.claimed_by = Some(claimant);
         let namespace_id = waiting.queue.namespace_id.clone();
-        let token = NexusTaskToken { namespace_id, node_id: me, task_id: offered.query_id };
-        let task = NexusDelivery { token: Some(token), request: Some(waiting.task.request_at(now)) };
+        let token = NexusTaskToken {
+            namespace_id,
+            node_id: me,
+            task_id: offered.query_id,
+        };
+        let task = NexusDelivery {
+            token: Some(token),
+            request: Some(waiting.task.request_at(now)),
+        };
         let delivery = Deliver {
             poll_id: poll.poll_id,
             task: Some(deliver::Task::Nexus(Box::new(task))),
@@ -248,7 +290,10 @@ impl NexusTask {
     fn request_at(&self, now: Instant) -> Request {
         let mut request = self.request.clone();
         let mut set = |name: &str, until: Instant| {
-            request.header.insert(name.to_owned(), header::format_duration(until.saturating_duration_since(now)));
+            request.header.insert(
+                name.to_owned(),
+                header::format_duration(until.saturating_duration_since(now)),
+            );
         };
         set(header::REQUEST_TIMEOUT, self.deadline);
         set(REQUEST_TIMEOUT_CAPITALIZED, self.deadline);
@@ -267,7 +312,14 @@ impl Waiting {
             queue: Some(self.queue.clone()),
             group_id: NO_GROUP,
             tasks: vec![self.offered.clone()],
-            backlog: [(LEVEL_DEFAULT, LevelBacklog { added, ..LevelBacklog::default() })].into(),
+            backlog: [(
+                LEVEL_DEFAULT,
+                LevelBacklog {
+                    added,
+                    ..LevelBacklog::default()
+                },
+            )]
+            .into(),
             ..Offer::default()
         }
     }
@@ -285,7 +337,13 @@ mod tests {
 
     fn queues() -> (Queues, QueueKey) {
         let (queues, key) = tests::queues();
-        (queues, QueueKey { kind: TaskKind::Nexus.into(), ..key })
+        (
+            queues,
+            QueueKey {
+                kind: TaskKind::Nexus.into(),
+                ..key
+            },
+        )
     }
 
     fn add(queues: &Queues, key: &QueueKey, version: &str) -> PendingNexusTask {
@@ -299,8 +357,15 @@ mod tests {
     }
 
     async fn poll(queues: &Queues, key: &QueueKey, version: &str) -> Option<Delivered> {
-        let poll = Poll { worker_version: version.into(), ..Poll::default() };
-        queues.park(key.clone(), poll, Instant::now() + Duration::from_secs(1)).wait().await.unwrap()
+        let poll = Poll {
+            worker_version: version.into(),
+            ..Poll::default()
+        };
+        queues
+            .park(key.clone(), poll, Instant::now() + Duration::from_secs(1))
+            .wait()
+            .await
+            .unwrap()
     }
 
     #[tokio::test(start_paused = true)]
@@ -311,9 +376,14 @@ mod tests {
         queues.reoffer();
         assert!(poll(&queues, &key, "").await.is_none());
         queues.decline(delivered);
-        let deliver::Task::Nexus(task) = poll(&queues, &key, "").await.unwrap().task else { panic!("another kind") };
+        let deliver::Task::Nexus(task) = poll(&queues, &key, "").await.unwrap().task else {
+            panic!("another kind")
+        };
         let header = task.request.unwrap().header;
-        assert_eq!((&*header["request-timeout"], &*header["operation-timeout"]), ("8000ms", "0ms"));
+        assert_eq!(
+            (&*header["request-timeout"], &*header["operation-timeout"]),
+            ("8000ms", "0ms")
+        );
 
         let (id, outcome) = (task.token.unwrap().task_id, Outcome::Response(Response::default()));
         assert!(queues.complete_nexus_task(id, outcome.clone()));

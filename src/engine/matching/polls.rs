@@ -86,7 +86,11 @@ impl Polls {
     /// Creates an empty set of polls. `first_id` must differ at each start of the node, because brokers may still hold
     /// polls of the previous process.
     pub(super) fn new(first_id: u64) -> Self {
-        Self { last_id: AtomicU64::new(first_id), forgotten_id: AtomicU64::new(first_id), ..Self::default() }
+        Self {
+            last_id: AtomicU64::new(first_id),
+            forgotten_id: AtomicU64::new(first_id),
+            ..Self::default()
+        }
     }
 
     /// Assigns an id to a poll and adds it to the waiting polls. The poll ends immediately if its worker has shut down,
@@ -101,10 +105,25 @@ impl Polls {
             drop(deliver.send(None));
         } else if waiting.len() < POLLS_MAX {
             // Beyond the limit the sender is dropped, which rejects the poll.
-            waiting.insert(id, Waiting { queue: queue.clone(), poll: poll.clone(), until, deliver });
+            waiting.insert(
+                id,
+                Waiting {
+                    queue: queue.clone(),
+                    poll: poll.clone(),
+                    until,
+                    deliver,
+                },
+            );
         }
         drop(waiting);
-        Parked { queues, queue, id, poll, until, delivered }
+        Parked {
+            queues,
+            queue,
+            id,
+            poll,
+            until,
+            delivered,
+        }
     }
 
     /// Returns the ids of the waiting polls, oldest first.
@@ -118,7 +137,10 @@ impl Polls {
     pub(super) fn registrations(&self, ids: &[u64]) -> Vec<PollRegister> {
         let now = Instant::now();
         let waiting = self.waiting.lock();
-        ids.iter().filter_map(|id| waiting.get(id)).map(|w| registration(&w.queue, &w.poll, w.until, now)).collect()
+        ids.iter()
+            .filter_map(|id| waiting.get(id))
+            .map(|w| registration(&w.queue, &w.poll, w.until, now))
+            .collect()
     }
 
     /// Fails polls for which the broker has no capacity.
@@ -146,10 +168,14 @@ impl Polls {
         let Some(waiting) = self.waiting.lock().remove(&delivery.poll_id) else {
             // If the worker already has this task, undoing the start would run the attempt twice.
             let undo = encoded_undo(&delivery);
-            let known = served.iter().any(|(id, known)| *id == delivery.poll_id && *known == undo);
+            let known = served
+                .iter()
+                .any(|(id, known)| *id == delivery.poll_id && *known == undo);
             return if known { Ok(()) } else { Err(delivery) };
         };
-        let Some(task) = delivery.task.take() else { return Ok(()) };
+        let Some(task) = delivery.task.take() else {
+            return Ok(());
+        };
         if delivery.undo.is_some() {
             if served.len() >= SERVED_MAX
                 && let Some((id, _)) = served.pop_front()
@@ -212,14 +238,22 @@ impl Polls {
     pub(super) fn is_gone(&self, queue: &QueueKey, instance: &str) -> bool {
         let gone = self.gone.lock();
         // The map is usually empty, so avoid allocating a key.
-        let since = if gone.is_empty() { None } else { gone.get(&(queue.clone(), instance.to_string())) };
+        let since = if gone.is_empty() {
+            None
+        } else {
+            gone.get(&(queue.clone(), instance.to_string()))
+        };
         since.is_some_and(|since| since.elapsed() <= SHUTDOWN_RETENTION)
     }
 
     /// Ends the selected polls with an empty response. Returns their queues and ids, so that brokers can be notified.
     pub(super) fn end(&self, matches: impl Fn(&QueueKey, &Poll) -> bool) -> Vec<(QueueKey, u64)> {
         let mut waiting = self.waiting.lock();
-        let ended: Vec<u64> = waiting.iter().filter(|(_, w)| matches(&w.queue, &w.poll)).map(|(id, _)| *id).collect();
+        let ended: Vec<u64> = waiting
+            .iter()
+            .filter(|(_, w)| matches(&w.queue, &w.poll))
+            .map(|(id, _)| *id)
+            .collect();
         let ended = ended.into_iter().filter_map(|id| {
             let Waiting { queue, deliver, .. } = waiting.remove(&id)?;
             // If the receiver was dropped, the poll has already ended.
@@ -290,7 +324,11 @@ impl Queues {
 
 /// Builds the message that makes the shard undo a delivery.
 pub(super) fn give_back(delivery: &Deliver) -> Box<Undelivered> {
-    Box::new(Undelivered { entity: delivery.entity.clone(), undo: delivery.undo.clone(), query_id: delivery.query_id })
+    Box::new(Undelivered {
+        entity: delivery.entity.clone(),
+        undo: delivery.undo.clone(),
+        query_id: delivery.query_id,
+    })
 }
 
 fn encoded_undo(delivery: &Deliver) -> Vec<u8> {

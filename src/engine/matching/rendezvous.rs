@@ -29,7 +29,11 @@ struct Location {
 /// Returns the one of the `live` members that ranks first for `queue`, or `None` if there are none.
 pub fn first(queue: &QueueKey, live: &[u64], topology: &Topology) -> Option<u64> {
     let own = seed(queue, queue.kind);
-    let avoided = if queue.kind() == TaskKind::Activity { topology.first_for_workflows(queue) } else { None };
+    let avoided = if queue.kind() == TaskKind::Activity {
+        topology.first_for_workflows(queue)
+    } else {
+        None
+    };
     live.iter().copied().max_by_key(|member| {
         let location = topology.0.get(member).copied().unwrap_or_default();
         let distance = avoided.map(|(node, zone)| (location.zone != zone, *member != node));
@@ -44,14 +48,20 @@ impl Topology {
     }
 
     fn new(members: impl Iterator<Item = u64>, domains: &Domains) -> Self {
-        let location = |node| Location { is_preferred: domains.is_home(node), zone: domains.place(node).1 };
+        let location = |node| Location {
+            is_preferred: domains.is_home(node),
+            zone: domains.place(node).1,
+        };
         Self(members.map(|node| (node, location(node))).collect())
     }
 
     /// Returns the node and the zone that rank first for the workflow queue with the name of `queue`.
     fn first_for_workflows(&self, queue: &QueueKey) -> Option<(u64, u64)> {
         let workflows = seed(queue, TaskKind::Workflow.into());
-        let first = self.0.iter().max_by_key(|(member, location)| (location.is_preferred, score(workflows, **member)));
+        let first = self
+            .0
+            .iter()
+            .max_by_key(|(member, location)| (location.is_preferred, score(workflows, **member)));
         first.map(|(member, location)| (*member, location.zone))
     }
 }
@@ -77,10 +87,16 @@ mod tests {
         let member = |(node_id, (region, zone)): (u64, &(&str, &str))| {
             let locality =
                 [("region", *region), ("zone", *zone)].map(|(key, value)| (key.to_owned(), value.to_owned()));
-            Member { node_id, locality: locality.into(), ..Member::default() }
+            Member {
+                node_id,
+                locality: locality.into(),
+                ..Member::default()
+            }
         };
         let members: Vec<Member> = (1..).zip(locations).map(member).collect();
-        let home = members.iter().filter(|member| locality::region(member) == preferred_region);
+        let home = members
+            .iter()
+            .filter(|member| locality::region(member) == preferred_region);
         let domains = Domains::new(members.iter(), home.map(|member| member.node_id).collect());
         Topology::new(members.iter().map(|member| member.node_id), &domains)
     }
@@ -88,7 +104,11 @@ mod tests {
     /// Returns the brokers of the workflow queue and the activity queue of one name.
     fn brokers(name: u32, live: &[u64], topology: &Topology) -> [u64; 2] {
         [TaskKind::Workflow, TaskKind::Activity].map(|kind| {
-            let queue = QueueKey { namespace_id: "ns".into(), name: format!("q{name}"), kind: kind.into() };
+            let queue = QueueKey {
+                namespace_id: "ns".into(),
+                name: format!("q{name}"),
+                kind: kind.into(),
+            };
             first(&queue, live, topology).expect("members")
         })
     }
@@ -104,13 +124,19 @@ mod tests {
                     assert!(all == 3 || all == without);
                 }
             }
-            assert!(counts[1..].iter().all(|count| (1_800..2_200).contains(count)), "{counts:?}");
+            assert!(
+                counts[1..].iter().all(|count| (1_800..2_200).contains(count)),
+                "{counts:?}"
+            );
         }
     }
 
     #[test]
     fn the_queues_of_one_name_get_different_nodes_and_zones() {
-        let (plain, zoned) = (topology(&[("", ""); 2], ""), topology(&[("", "a"), ("", "b")].repeat(2), ""));
+        let (plain, zoned) = (
+            topology(&[("", ""); 2], ""),
+            topology(&[("", "a"), ("", "b")].repeat(2), ""),
+        );
         for name in 0..100 {
             let [workflows, activities] = brokers(name, &[1, 2], &plain);
             assert_ne!(workflows, activities);

@@ -20,7 +20,11 @@ impl Meter {
     pub const SPAN: Duration = Duration::from_secs(Self::SECONDS as u64);
 
     pub fn new(now: Instant) -> Self {
-        Self { start: now, seconds: [0; Self::SECONDS], last: 0 }
+        Self {
+            start: now,
+            seconds: [0; Self::SECONDS],
+            last: 0,
+        }
     }
 
     /// Counts `times` events at `now`.
@@ -39,13 +43,18 @@ impl Meter {
     pub fn recent(&self, now: Instant) -> u64 {
         let second = self.second(now);
         let oldest = (second + 1).saturating_sub(Self::SECONDS as u64);
-        (oldest..=second.min(self.last)).map(|second| u64::from(self.get(second))).sum()
+        (oldest..=second.min(self.last))
+            .map(|second| u64::from(self.get(second)))
+            .sum()
     }
 
     /// Returns the average rate over the window, or since the meter was created if that is more recent.
     pub fn per_second(&self, now: Instant) -> f32 {
         let counted = self.recent(now);
-        let age = now.saturating_duration_since(self.start).as_secs_f32().clamp(1.0, Self::SPAN.as_secs_f32());
+        let age = now
+            .saturating_duration_since(self.start)
+            .as_secs_f32()
+            .clamp(1.0, Self::SPAN.as_secs_f32());
         counted as f32 / age
     }
 
@@ -147,17 +156,49 @@ mod tests {
         let now = Instant::now();
         let mut scaling = PollerScaler::new(now);
         let ms = Duration::from_millis;
-        let aged = |age| Demand { backlog_age: Some(ms(age)), has_backlog: true, ..Demand::default() };
-        let idle = Demand { waited: ms(1_000), ..Demand::default() };
+        let aged = |age| Demand {
+            backlog_age: Some(ms(age)),
+            has_backlog: true,
+            ..Demand::default()
+        };
+        let idle = Demand {
+            waited: ms(1_000),
+            ..Demand::default()
+        };
         for (demand, expected) in [
             (Demand { outpaced: true, ..idle }, -1),
             (aged(201), 1),
             (aged(200), 0),
-            (Demand { outpaced: true, ..aged(200) }, 1),
+            (
+                Demand {
+                    outpaced: true,
+                    ..aged(200)
+                },
+                1,
+            ),
             (Demand::default(), 0),
-            (Demand { waited: ms(1_000), ..aged(10) }, 0),
-            (Demand { rate_limited: true, ..aged(900) }, 0),
-            (Demand { waited: ms(1_000), rate_limited: true, ..aged(900) }, -1),
+            (
+                Demand {
+                    waited: ms(1_000),
+                    ..aged(10)
+                },
+                0,
+            ),
+            (
+                Demand {
+                    rate_limited: true,
+                    ..aged(900)
+                },
+                0,
+            ),
+            (
+                Demand {
+                    waited: ms(1_000),
+                    rate_limited: true,
+                    ..aged(900)
+                },
+                -1,
+            ),
         ] {
             assert_eq!(scaling.advice(demand, 1, now), expected, "{demand:?}");
         }
@@ -165,7 +206,11 @@ mod tests {
         assert_eq!(given, 8, "ten a second");
         let given: i32 = (0..20).map(|_| scaling.advice(aged(500), 2, now)).sum();
         assert_eq!(given, 10, "and ten more for another worker");
-        assert_eq!(scaling.advice(idle, 1, now), -1, "scale-down advice is not rate limited");
+        assert_eq!(
+            scaling.advice(idle, 1, now),
+            -1,
+            "scale-down advice is not rate limited"
+        );
         assert_eq!(scaling.advice(aged(500), 1, now + ms(1_000)), 1);
     }
 }

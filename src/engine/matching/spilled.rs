@@ -71,7 +71,10 @@ impl SpilledFlows {
 
     /// Returns the fairness key, the key version and the approximate number of tasks of each flow.
     pub fn tasks(&self) -> impl Iterator<Item = (&str, &str, u32)> {
-        let flows = self.by_key.iter().flat_map(|(key, entries)| entries.iter().map(move |entry| (key, entry)));
+        let flows = self
+            .by_key
+            .iter()
+            .flat_map(|(key, entries)| entries.iter().map(move |entry| (key, entry)));
         flows.map(|(key, entry)| (&**key, &*entry.flow.key_version, entry.tasks))
     }
 
@@ -83,31 +86,59 @@ impl SpilledFlows {
     /// Asks a shard to spill the flow of a task, unless it has been asked already.
     pub fn spill(&mut self, group_id: u64, task: &OfferedTask, now: Instant) {
         let key_version = task.key_version.as_str().into();
-        let flow = Flow { group_id, key_version, priority: task.priority, is_ramped: task.is_ramped };
+        let flow = Flow {
+            group_id,
+            key_version,
+            priority: task.priority,
+            is_ramped: task.is_ramped,
+        };
         let key = &task.fairness_key;
         if self.recalls.contains_key(key.as_str()) || self.asked.get(key).is_some_and(|asked| asked.contains(&flow)) {
             return;
         }
-        self.requests.entry(group_id).or_default().spill.push(flow.with_key(key));
+        self.requests
+            .entry(group_id)
+            .or_default()
+            .spill
+            .push(flow.with_key(key));
         self.asked.entry(key.clone()).or_default().push(flow);
         self.asked_until.get_or_insert(now + SPILL_RETRY_PAUSE);
     }
 
     /// Applies a shard's report on one flow.
     pub fn on_report(&mut self, group_id: u64, report: SpilledFlow) {
-        let FlowKey { fairness_key, key_version, priority, is_ramped } = report.flow.unwrap_or_default();
-        let flow = Flow { group_id, key_version: key_version.into(), priority, is_ramped };
+        let FlowKey {
+            fairness_key,
+            key_version,
+            priority,
+            is_ramped,
+        } = report.flow.unwrap_or_default();
+        let flow = Flow {
+            group_id,
+            key_version: key_version.into(),
+            priority,
+            is_ramped,
+        };
         if let Some(asked) = self.asked.get_mut(&fairness_key) {
             asked.retain(|asked| *asked != flow);
         }
-        let (key, mut entries) =
-            self.by_key.remove_entry(fairness_key.as_str()).unwrap_or_else(|| (fairness_key.into(), Vec::new()));
+        let (key, mut entries) = self
+            .by_key
+            .remove_entry(fairness_key.as_str())
+            .unwrap_or_else(|| (fairness_key.into(), Vec::new()));
         self.len -= entries.len();
-        let known = entries.iter().position(|entry| entry.flow == flow).map(|index| entries.swap_remove(index));
+        let known = entries
+            .iter()
+            .position(|entry| entry.flow == flow)
+            .map(|index| entries.swap_remove(index));
         let is_new = known.is_none() && report.tasks.is_some();
         if let Some(tasks) = report.tasks {
             entries.reserve_exact(1);
-            entries.push(Entry { flow, tasks, is_recalled: known.is_some_and(|known| known.is_recalled) });
+            entries.push(Entry {
+                flow,
+                tasks,
+                is_recalled: known.is_some_and(|known| known.is_recalled),
+            });
         }
         self.put(Arc::clone(&key), entries);
         // The key may have got room while the request was on its way.
@@ -137,7 +168,12 @@ impl SpilledFlows {
 
     /// Records that any key may have got room.
     pub fn on_all_freed(&mut self) {
-        self.freed.extend(self.by_key.keys().filter(|key| self.is_freed.insert(Arc::clone(key))).cloned());
+        self.freed.extend(
+            self.by_key
+                .keys()
+                .filter(|key| self.is_freed.insert(Arc::clone(key)))
+                .cloned(),
+        );
     }
 
     /// Recalls the flows that have got room. `is_at_limit` is given a flow's key version and fairness key.
@@ -149,7 +185,11 @@ impl SpilledFlows {
             let entries = self.by_key.get_mut(&key).into_iter().flatten();
             for entry in entries.filter(|entry| !entry.is_recalled && !is_at_limit(&entry.flow.key_version, &key)) {
                 entry.is_recalled = true;
-                self.requests.entry(entry.flow.group_id).or_default().recall.push(entry.flow.with_key(&key));
+                self.requests
+                    .entry(entry.flow.group_id)
+                    .or_default()
+                    .recall
+                    .push(entry.flow.with_key(&key));
                 self.recalls.insert(Arc::clone(&key), now + RECALL_TIMEOUT);
             }
         }
@@ -157,19 +197,27 @@ impl SpilledFlows {
 
     /// Returns the requests to send, without their queue.
     pub fn take_requests(&mut self) -> impl Iterator<Item = SpillRequest> + use<> {
-        std::mem::take(&mut self.requests).into_iter().map(|(group_id, request)| SpillRequest { group_id, ..request })
+        std::mem::take(&mut self.requests)
+            .into_iter()
+            .map(|(group_id, request)| SpillRequest { group_id, ..request })
     }
 
     /// Forgets the requests to spill if they are old, and returns whether it did.
     pub fn expire_spill_requests(&mut self, now: Instant) -> bool {
-        self.asked_until.take_if(|until| *until <= now).inspect(|_| self.asked.clear()).is_some()
+        self.asked_until
+            .take_if(|until| *until <= now)
+            .inspect(|_| self.asked.clear())
+            .is_some()
     }
 
     /// Returns the shards that have not confirmed a recall in time.
     pub fn late_shards(&self, now: Instant) -> BTreeSet<u64> {
         let late = self.recalls.iter().filter(|(_, deadline)| **deadline <= now);
         let entries = late.filter_map(|(key, _)| self.by_key.get(key)).flatten();
-        entries.filter(|entry| entry.is_recalled).map(|entry| entry.flow.group_id).collect()
+        entries
+            .filter(|entry| entry.is_recalled)
+            .map(|entry| entry.flow.group_id)
+            .collect()
     }
 
     fn put(&mut self, key: Arc<str>, entries: Vec<Entry>) {
@@ -186,6 +234,11 @@ impl SpilledFlows {
 impl Flow {
     fn with_key(&self, fairness_key: &str) -> FlowKey {
         let (fairness_key, key_version) = (fairness_key.to_owned(), self.key_version.to_string());
-        FlowKey { fairness_key, key_version, priority: self.priority, is_ramped: self.is_ramped }
+        FlowKey {
+            fairness_key,
+            key_version,
+            priority: self.priority,
+            is_ramped: self.is_ramped,
+        }
     }
 }

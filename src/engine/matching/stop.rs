@@ -75,8 +75,15 @@ impl Queues {
         self.inner.brokers.write().close();
         self.choose_brokers();
         let own_claims = wait_until(|| !self.inner.brokers.read().has_claims(|_| true));
-        tokio::join!(own_claims, self.call_peers(request::Kind::WithdrawPolls(Done {})), self.inner.starts.barrier());
-        tokio::join!(self.call_peers(request::Kind::FlushDeliveries(Done {})), self.inner.starts.barrier());
+        tokio::join!(
+            own_claims,
+            self.call_peers(request::Kind::WithdrawPolls(Done {})),
+            self.inner.starts.barrier()
+        );
+        tokio::join!(
+            self.call_peers(request::Kind::FlushDeliveries(Done {})),
+            self.inner.starts.barrier()
+        );
     }
 
     /// Ends every waiting poll with an empty response. Brokers are not notified, so the node must have withdrawn.
@@ -140,7 +147,12 @@ impl Queues {
         let changed = {
             let mut members = self.inner.members.write();
             members.staying = members.live.iter().copied().filter(stays).collect();
-            let fit: Vec<u64> = members.staying.iter().copied().filter(|node| !members.unfit.contains(node)).collect();
+            let fit: Vec<u64> = members
+                .staying
+                .iter()
+                .copied()
+                .filter(|node| !members.unfit.contains(node))
+                .collect();
             let brokers = if fit.is_empty() { members.staying.clone() } else { fit };
             members.departure = match members.staying.len() < members.live.len() {
                 true => Some(Instant::now()),
@@ -148,8 +160,12 @@ impl Queues {
             };
             let changed = members.brokers != brokers;
             let before = std::mem::replace(&mut members.brokers, brokers.clone());
-            members.former.extend(before.into_iter().map(|node| (node, Instant::now())));
-            members.former.retain(|node, at| !brokers.contains(node) && at.elapsed() < PRESENCE_TIME);
+            members
+                .former
+                .extend(before.into_iter().map(|node| (node, Instant::now())));
+            members
+                .former
+                .retain(|node, at| !brokers.contains(node) && at.elapsed() < PRESENCE_TIME);
             changed
         };
         if changed {
@@ -170,13 +186,22 @@ impl Queues {
         if !self.is_member_departing() {
             return false;
         }
-        let status = self.inner.shards.group(group_id).map(|group| group.status()).unwrap_or_default();
+        let status = self
+            .inner
+            .shards
+            .group(group_id)
+            .map(|group| group.status())
+            .unwrap_or_default();
         !has_quorum_among(&status, self.inner.me, &self.inner.members.read().staying)
     }
 
     /// Returns the deadline for a new poll, which is shortened once this node has withdrawn.
     pub(super) fn limit_wait(&self, until: Instant) -> Instant {
-        if *self.inner.withdrawn.read() { until.min(Instant::now() + LATE_POLL_TIME) } else { until }
+        if *self.inner.withdrawn.read() {
+            until.min(Instant::now() + LATE_POLL_TIME)
+        } else {
+            until
+        }
     }
 
     async fn call_peers(&self, kind: request::Kind) {
@@ -204,8 +229,16 @@ impl Queues {
 /// Returns whether a group can commit promptly with only the `staying` nodes. `status` is that of its `leader`. A
 /// replica that is far behind acknowledges no new entry until it has caught up.
 fn has_quorum_among(status: &GroupStatus, leader: u64, staying: &[u64]) -> bool {
-    let follows = |voter| status.matched.get(&voter).is_some_and(|held| !is_far_behind(status, *held));
-    Redundancy::of_group(status, |voter| staying.contains(&voter) && (voter == leader || follows(voter))).has_quorum()
+    let follows = |voter| {
+        status
+            .matched
+            .get(&voter)
+            .is_some_and(|held| !is_far_behind(status, *held))
+    };
+    Redundancy::of_group(status, |voter| {
+        staying.contains(&voter) && (voter == leader || follows(voter))
+    })
+    .has_quorum()
 }
 
 #[cfg(test)]
@@ -226,11 +259,22 @@ mod tests {
 
     #[test]
     fn a_replica_that_is_far_behind_does_not_count_towards_the_quorum() {
-        for (purged_index, held, counts) in
-            [(4_990, 4_990, true), (4_990, 4_989, false), (0, 4_000, true), (0, 3_999, false)]
-        {
-            let status = GroupStatus { purged_index, matched: [(2, 5_000), (3, held)].into(), ..in_sync() };
-            assert_eq!(has_quorum_among(&status, 1, &[1, 3]), counts, "purged to {purged_index}, holds {held}");
+        for (purged_index, held, counts) in [
+            (4_990, 4_990, true),
+            (4_990, 4_989, false),
+            (0, 4_000, true),
+            (0, 3_999, false),
+        ] {
+            let status = GroupStatus {
+                purged_index,
+                matched: [(2, 5_000), (3, held)].into(),
+                ..in_sync()
+            };
+            assert_eq!(
+                has_quorum_among(&status, 1, &[1, 3]),
+                counts,
+                "purged to {purged_index}, holds {held}"
+            );
             assert!(has_quorum_among(&status, 1, &[1, 2]));
         }
         assert!(!has_quorum_among(&in_sync(), 1, &[1]));
@@ -238,13 +282,23 @@ mod tests {
 
     #[test]
     fn a_quarantined_replica_does_not_count_towards_the_quorum() {
-        assert!(!has_quorum_among(&GroupStatus { suspended: vec![3], ..in_sync() }, 1, &[1, 3]));
+        assert!(!has_quorum_among(
+            &GroupStatus {
+                suspended: vec![3],
+                ..in_sync()
+            },
+            1,
+            &[1, 3]
+        ));
     }
 
     #[test]
     fn a_membership_change_needs_a_quorum_of_both_configurations() {
         let joint_configs = [vec![1, 2], vec![1, 2, 3]].map(|voters| Config { voters }).into();
-        let status = GroupStatus { joint_configs, ..in_sync() };
+        let status = GroupStatus {
+            joint_configs,
+            ..in_sync()
+        };
         assert!(has_quorum_among(&status, 1, &[1, 2]));
         assert!(!has_quorum_among(&status, 1, &[1, 3]));
     }

@@ -52,12 +52,21 @@ struct Heartbeats {
 impl WorkerRegistry {
     /// Creates an empty registry that charges its heartbeats to `account`.
     pub fn new(meta: Meta, queues: Queues, account: Account) -> Self {
-        Self { meta, queues, account, known: Mutex::default(), restarted: None }
+        Self {
+            meta,
+            queues,
+            account,
+            known: Mutex::default(),
+            restarted: None,
+        }
     }
 
     /// Records that the node has just restarted, and has thereby lost its polls and heartbeats.
     pub fn after_restart(self) -> Self {
-        Self { restarted: Some((Instant::now(), self.queues.wall())), ..self }
+        Self {
+            restarted: Some((Instant::now(), self.queues.wall())),
+            ..self
+        }
     }
 
     /// Stores heartbeats on this node.
@@ -84,7 +93,9 @@ impl WorkerRegistry {
                 charge.try_resize(bytes, Priority::Normal)?;
                 (*at, **known) = (now, heartbeat);
             } else {
-                let charge = self.account.try_charge(Tenant::of(namespace_id), bytes, Priority::Normal)?;
+                let charge = self
+                    .account
+                    .try_charge(Tenant::of(namespace_id), bytes, Priority::Normal)?;
                 workers.insert(key, (now, Box::new(heartbeat), charge));
             }
         }
@@ -97,7 +108,11 @@ impl WorkerRegistry {
             return false;
         }
         let key = (namespace_id.to_owned(), instance_key.to_owned());
-        self.known.lock().workers.get(&key).is_some_and(|(at, ..)| at.elapsed() < PRESENCE_TIME)
+        self.known
+            .lock()
+            .workers
+            .get(&key)
+            .is_some_and(|(at, ..)| at.elapsed() < PRESENCE_TIME)
     }
 
     /// Returns copies of a namespace's heartbeats on this node, charged to the current call.
@@ -145,29 +160,60 @@ impl WorkerRegistry {
                 latest.insert(heartbeat.worker_instance_key.clone(), heartbeat);
             }
         }
-        let heartbeats = latest.into_values().filter(|it| it.status() != WorkerStatus::Shutdown).collect();
-        Ok(WorkerList { heartbeats, is_incomplete })
+        let heartbeats = latest
+            .into_values()
+            .filter(|it| it.status() != WorkerStatus::Shutdown)
+            .collect();
+        Ok(WorkerList {
+            heartbeats,
+            is_incomplete,
+        })
     }
 
     /// Returns whether this node may have lost polls or heartbeats that their workers have not repeated yet.
     fn has_forgotten(&self, namespace_id: &str) -> bool {
-        let created = self.meta.view().namespace_by_id(namespace_id).and_then(|entry| entry.record.created);
-        let restarted = self.restarted.filter(|(_, wall)| created.is_none_or(|created| nanos(&created) < *wall));
+        let created = self
+            .meta
+            .view()
+            .namespace_by_id(namespace_id)
+            .and_then(|entry| entry.record.created);
+        let restarted = self
+            .restarted
+            .filter(|(_, wall)| created.is_none_or(|created| nanos(&created) < *wall));
         let displaced = self.queues.inner.brokers.read().displaced_at(namespace_id);
-        restarted.map(|(at, _)| at).max(displaced).is_some_and(|at| at.elapsed() < PRESENCE_TIME)
+        restarted
+            .map(|(at, _)| at)
+            .max(displaced)
+            .is_some_and(|at| at.elapsed() < PRESENCE_TIME)
     }
 
     /// Returns whether a node that has recently served workers is missing from the responses.
     fn lacks_node(&self, has_responded: impl Fn(u64) -> bool) -> bool {
         let members = self.queues.inner.members.read();
-        let former = members.former.iter().filter(|(_, at)| at.elapsed() < PRESENCE_TIME).map(|(node, _)| node);
-        members.live.iter().chain(former).any(|node| *node != self.queues.inner.me && !has_responded(*node))
+        let former = members
+            .former
+            .iter()
+            .filter(|(_, at)| at.elapsed() < PRESENCE_TIME)
+            .map(|(node, _)| node);
+        members
+            .live
+            .iter()
+            .chain(former)
+            .any(|node| *node != self.queues.inner.me && !has_responded(*node))
     }
 
     /// Returns a member's heartbeats, charged to the current call. The inner error is a lack of memory on either node.
     async fn remote_heartbeats(&self, node: u64, namespace_id: &str) -> Result<Result<WorkerList, Rejection>, String> {
-        let list = request::Kind::ListWorkers(ListWorkersRequest { namespace_id: namespace_id.to_string() });
-        match self.queues.inner.peers.ask(node, list, Instant::now() + PEER_TIMEOUT).await {
+        let list = request::Kind::ListWorkers(ListWorkersRequest {
+            namespace_id: namespace_id.to_string(),
+        });
+        match self
+            .queues
+            .inner
+            .peers
+            .ask(node, list, Instant::now() + PEER_TIMEOUT)
+            .await
+        {
             Ok(Some(response::Kind::Workers(list))) => {
                 Ok(memory::hold(weigh(&list)).map(|()| list).map_err(Into::into))
             }
@@ -181,7 +227,9 @@ impl WorkerRegistry {
     /// Ends a worker's polls of one task queue on every node, and closes its sticky queue. The worker's polls of other
     /// queues continue, because a worker also sends this request when it replaces its client and keeps running.
     pub async fn shutdown_worker(&self, namespace_id: &str, request: ShutdownWorkerRequest) {
-        let mut kinds = [TaskKind::Workflow, TaskKind::Activity, TaskKind::Nexus].map(i32::from).to_vec();
+        let mut kinds = [TaskKind::Workflow, TaskKind::Activity, TaskKind::Nexus]
+            .map(i32::from)
+            .to_vec();
         // `TaskKind` uses the API's enum values. An empty list means all types.
         kinds.retain(|kind| request.task_queue_types.is_empty() || request.task_queue_types.contains(kind));
         let shut = WorkerShutdown {
@@ -193,8 +241,11 @@ impl WorkerRegistry {
             kinds,
         };
         let others = ask_members(self.other_members(), |node| {
-            let request =
-                Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::WorkerShutdown(shut.clone())) };
+            let request = Request {
+                timeout_ms: 0,
+                trace: None,
+                kind: Some(request::Kind::WorkerShutdown(shut.clone())),
+            };
             self.queues.inner.peers.call(node, request, PEER_TIMEOUT)
         });
         self.serve_worker_shutdown(&shut);
@@ -205,8 +256,11 @@ impl WorkerRegistry {
     /// Applies a worker's shutdown to the polls and queues on this node.
     pub fn serve_worker_shutdown(&self, shut: &WorkerShutdown) {
         let instance = &shut.worker_instance_key;
-        let queue =
-            |name: &str, kind: i32| QueueKey { namespace_id: shut.namespace_id.clone(), name: name.to_owned(), kind };
+        let queue = |name: &str, kind: i32| QueueKey {
+            namespace_id: shut.namespace_id.clone(),
+            name: name.to_owned(),
+            kind,
+        };
         let sticky = queue(&shut.sticky_queue, TaskKind::Workflow.into());
         let mut queues: Vec<QueueKey> = shut.kinds.iter().map(|kind| queue(&shut.task_queue, *kind)).collect();
         queues.push(sticky.clone());
@@ -231,9 +285,10 @@ impl WorkerRegistry {
     /// Responds to another node's request for the heartbeats that this node holds for a namespace.
     pub fn serve_list_workers(&self, namespace_id: &str) -> response::Kind {
         match self.local_heartbeats(namespace_id) {
-            Ok(heartbeats) => {
-                response::Kind::Workers(WorkerList { heartbeats, is_incomplete: self.has_forgotten(namespace_id) })
-            }
+            Ok(heartbeats) => response::Kind::Workers(WorkerList {
+                heartbeats,
+                is_incomplete: self.has_forgotten(namespace_id),
+            }),
             Err(rejection) => response::Kind::Failed(rejection),
         }
     }

@@ -66,10 +66,15 @@ impl KeyState {
 /// Returns the keys in use that expire within 14 days or have expired within a day, the earliest first. A revoked key
 /// is never among them.
 pub fn expiring(view: &MetaView, now: UnixNanos) -> Vec<&ApiKey> {
-    let is_used = |key: &ApiKey| key.last_used.is_some_and(|last| now.saturating_sub(nanos(&last)) < IN_USE_NANOS);
+    let is_used = |key: &ApiKey| {
+        key.last_used
+            .is_some_and(|last| now.saturating_sub(nanos(&last)) < IN_USE_NANOS)
+    };
     let is_near = |key: &ApiKey| (-EXPIRED_WARNING_NANOS..=WARNING_NANOS).contains(&end_of(key).saturating_sub(now));
     let keys = view.api_keys().values().map(|key| &**key);
-    let mut keys: Vec<_> = keys.filter(|key| key.revoked.is_none() && is_used(key) && is_near(key)).collect();
+    let mut keys: Vec<_> = keys
+        .filter(|key| key.revoked.is_none() && is_used(key) && is_near(key))
+        .collect();
     keys.sort_by_key(|key| end_of(key));
     keys
 }
@@ -77,9 +82,16 @@ pub fn expiring(view: &MetaView, now: UnixNanos) -> Vec<&ApiKey> {
 /// Returns a message for each [`expiring`] key.
 pub fn warnings(view: &MetaView, now: UnixNanos) -> Vec<String> {
     let describe = |key: &ApiKey| {
-        let verb = if KeyState::of(key, now) == KeyState::Active { "expires" } else { "expired" };
+        let verb = if KeyState::of(key, now) == KeyState::Active {
+            "expires"
+        } else {
+            "expired"
+        };
         let [end, used] = [key.expires, key.last_used].map(|time| format_time(time.unwrap_or_default().seconds));
-        format!("API key {} ({}) {verb} at {end}, and was last used at {used}", key.id, key.name)
+        format!(
+            "API key {} ({}) {verb} at {end}, and was last used at {used}",
+            key.id, key.name
+        )
     };
     expiring(view, now).into_iter().map(describe).collect()
 }
@@ -94,20 +106,31 @@ pub(super) fn create(
     let key = request.key.unwrap_or_default();
     match view.api_keys().get(&key.id) {
         Some(known) if known.digest != key.digest => {
-            return Err(reply::plain(reply::code::ALREADY_EXISTS, format!("another API key has the id {}", key.id)));
+            return Err(reply::plain(
+                reply::code::ALREADY_EXISTS,
+                format!("another API key has the id {}", key.id),
+            ));
         }
         Some(known) if !planted!(RevokedKeyRecreated) => return Ok((**known).clone()),
         _ => make_room(view, rows, now)?,
     }
     let expires = now.saturating_add(duration_nanos(request.ttl.as_ref()));
-    let key = ApiKey { created: Some(timestamp(now)), expires: Some(timestamp(expires)), revoked: None, ..key };
+    let key = ApiKey {
+        created: Some(timestamp(now)),
+        expires: Some(timestamp(expires)),
+        revoked: None,
+        ..key
+    };
     rows.put_row(META_SLOT, &row_of(&key), &key);
     Ok(key)
 }
 
 /// Revokes a key. Idempotent.
 pub(super) fn revoke(view: &MetaView, rows: &mut BatchBuilder, id: &str, now: UnixNanos) -> Result<ApiKey, Rejection> {
-    let known = view.api_keys().get(id).ok_or_else(|| reply::not_found(format!("there is no API key {id}")))?;
+    let known = view
+        .api_keys()
+        .get(id)
+        .ok_or_else(|| reply::not_found(format!("there is no API key {id}")))?;
     let mut key = (**known).clone();
     if key.revoked.is_none() {
         key.revoked = Some(timestamp(now));
@@ -118,20 +141,37 @@ pub(super) fn revoke(view: &MetaView, rows: &mut BatchBuilder, id: &str, now: Un
 
 /// Records the use of keys.
 pub(super) fn note_use(view: &MetaView, rows: &mut BatchBuilder, ids: &[String], now: UnixNanos) {
-    for key in ids.iter().filter_map(|id| view.api_keys().get(id)).filter(|key| is_use_news(key, now)) {
-        rows.put_row(META_SLOT, &row_of(key), &ApiKey { last_used: Some(timestamp(now)), ..(**key).clone() });
+    for key in ids
+        .iter()
+        .filter_map(|id| view.api_keys().get(id))
+        .filter(|key| is_use_news(key, now))
+    {
+        rows.put_row(
+            META_SLOT,
+            &row_of(key),
+            &ApiKey {
+                last_used: Some(timestamp(now)),
+                ..(**key).clone()
+            },
+        );
     }
 }
 
 /// Returns whether a use of `key` at `now` should be recorded.
 pub fn is_use_news(key: &ApiKey, now: UnixNanos) -> bool {
-    key.last_used.as_ref().is_none_or(|last| now.saturating_sub(nanos(last)) >= 5 * MINUTE_NANOS)
+    key.last_used
+        .as_ref()
+        .is_none_or(|last| now.saturating_sub(nanos(last)) >= 5 * MINUTE_NANOS)
 }
 
 /// Deletes the records that are past their retention, and fails if there is still no room for another one.
 fn make_room(view: &MetaView, rows: &mut BatchBuilder, now: UnixNanos) -> Result<(), Rejection> {
     let keys = view.api_keys();
-    let retention = if keys.len() < KEYS_MAX { RETENTION_NANOS } else { RETENTION_WHEN_FULL_NANOS };
+    let retention = if keys.len() < KEYS_MAX {
+        RETENTION_NANOS
+    } else {
+        RETENTION_WHEN_FULL_NANOS
+    };
     let mut kept = keys.len();
     for key in keys.values().filter(|key| end_of(key).saturating_add(retention) <= now) {
         rows.delete(&row_of(key).encode(META_SLOT));
@@ -153,7 +193,9 @@ fn end_of(key: &ApiKey) -> UnixNanos {
 }
 
 fn row_of(key: &ApiKey) -> Key<'_> {
-    Key::ApiKey { id: key.id.as_str().into() }
+    Key::ApiKey {
+        id: key.id.as_str().into(),
+    }
 }
 
 #[cfg(test)]
@@ -165,13 +207,22 @@ mod tests {
     use crate::metadata::decide::decide;
 
     fn creation(id: &str, digest: &'static [u8]) -> Kind {
-        let key = ApiKey { id: id.into(), digest: digest.into(), ..ApiKey::default() };
-        Kind::CreateApiKey(CreateApiKey { key: Some(key), ttl: Some(duration(60 * MINUTE_NANOS)) })
+        let key = ApiKey {
+            id: id.into(),
+            digest: digest.into(),
+            ..ApiKey::default()
+        };
+        Kind::CreateApiKey(CreateApiKey {
+            key: Some(key),
+            ttl: Some(duration(60 * MINUTE_NANOS)),
+        })
     }
 
     fn apply(view: &mut MetaView, change: Kind, now: UnixNanos) -> Result<KeyState, i32> {
         let (rows, reply) = decide(view, change, now).map_err(|rejection| rejection.code)?;
-        *view = view.after(view.index + 1, &rows.finish().expect("small")).expect("own rows");
+        *view = view
+            .after(view.index + 1, &rows.finish().expect("small"))
+            .expect("own rows");
         Ok(KeyState::of(&reply.api_key.expect("the reply has the key"), now))
     }
 
@@ -180,10 +231,22 @@ mod tests {
         let view = &mut MetaView::default();
         assert_eq!(apply(view, creation("a", b"1"), 0), Ok(KeyState::Active));
         assert_eq!(apply(view, creation("a", b"2"), 1), Err(reply::code::ALREADY_EXISTS));
-        assert_eq!(apply(view, creation("a", b"1"), 60 * MINUTE_NANOS), Ok(KeyState::Expired));
-        assert_eq!(apply(view, Kind::RevokeApiKey("a".into()), 61 * MINUTE_NANOS), Ok(KeyState::Revoked));
-        assert_eq!(apply(view, creation("a", b"1"), 62 * MINUTE_NANOS), Ok(KeyState::Revoked));
-        assert_eq!(apply(view, Kind::RevokeApiKey("b".into()), 0), Err(reply::code::NOT_FOUND));
+        assert_eq!(
+            apply(view, creation("a", b"1"), 60 * MINUTE_NANOS),
+            Ok(KeyState::Expired)
+        );
+        assert_eq!(
+            apply(view, Kind::RevokeApiKey("a".into()), 61 * MINUTE_NANOS),
+            Ok(KeyState::Revoked)
+        );
+        assert_eq!(
+            apply(view, creation("a", b"1"), 62 * MINUTE_NANOS),
+            Ok(KeyState::Revoked)
+        );
+        assert_eq!(
+            apply(view, Kind::RevokeApiKey("b".into()), 0),
+            Err(reply::code::NOT_FOUND)
+        );
     }
 
     #[test]
@@ -193,10 +256,19 @@ mod tests {
             apply(view, creation(&number.to_string(), b"1"), 0).expect("there is room");
         }
         apply(view, Kind::RevokeApiKey("0".into()), 0).expect("the key exists");
-        assert_eq!(apply(view, creation("new", b"1"), 1), Err(reply::code::RESOURCE_EXHAUSTED));
-        assert_eq!(apply(view, creation("new", b"1"), RETENTION_WHEN_FULL_NANOS), Ok(KeyState::Active));
+        assert_eq!(
+            apply(view, creation("new", b"1"), 1),
+            Err(reply::code::RESOURCE_EXHAUSTED)
+        );
+        assert_eq!(
+            apply(view, creation("new", b"1"), RETENTION_WHEN_FULL_NANOS),
+            Ok(KeyState::Active)
+        );
         assert_eq!(view.api_keys().len(), KEYS_MAX);
-        assert_eq!(apply(view, creation("last", b"1"), 2 * RETENTION_NANOS), Ok(KeyState::Active));
+        assert_eq!(
+            apply(view, creation("last", b"1"), 2 * RETENTION_NANOS),
+            Ok(KeyState::Active)
+        );
         assert_eq!(view.api_keys().len(), 1);
     }
 }

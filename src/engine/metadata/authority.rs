@@ -78,7 +78,10 @@ pub(super) fn decide_as(
         (Kind::UpdateQueueConfig(update), _) => (owner(update.queue.as_ref()), of_queue(update, &reply)),
         (_, Some(after)) => {
             let before = known(&after.id);
-            (before, before.map(|before| of_namespace(before, after)).unwrap_or_default())
+            (
+                before,
+                before.map(|before| of_namespace(before, after)).unwrap_or_default(),
+            )
         }
         (_, None) => (None, Touched::new()),
     };
@@ -120,13 +123,23 @@ pub(super) fn decide_as(
         release(&mut reserved, &name)?;
     }
     if !reserved.iter().eq(&after.operator_settings) {
-        if reserved.iter().filter(|name| *name != STATE).map(String::len).sum::<usize>() > RESERVED_BYTES_MAX {
+        if reserved
+            .iter()
+            .filter(|name| *name != STATE)
+            .map(String::len)
+            .sum::<usize>()
+            > RESERVED_BYTES_MAX
+        {
             let text = format!("the namespace has too many reserved settings; release some with {RELEASE_KEY}");
             return Err(reply::plain(code::RESOURCE_EXHAUSTED, text));
         }
         let operator_settings = reserved.into_iter().collect();
         // This replaces any row that the change has written.
-        let namespace = Namespace { operator_settings, version: before.version, ..after.clone() };
+        let namespace = Namespace {
+            operator_settings,
+            version: before.version,
+            ..after.clone()
+        };
         reply.namespace = Some(put_next_version(&mut rows, namespace));
     }
     Ok((rows, reply))
@@ -148,7 +161,9 @@ fn release(reserved: &mut BTreeSet<String>, name: &str) -> Result<(), Rejection>
         reserved.clear();
     } else if !reserved.remove(name) {
         let listed = list(reserved);
-        return Err(reply::invalid_argument(format!("{RELEASE_KEY} must be `all` or a reserved setting: [{listed}]")));
+        return Err(reply::invalid_argument(format!(
+            "{RELEASE_KEY} must be `all` or a reserved setting: [{listed}]"
+        )));
     }
     Ok(())
 }
@@ -158,7 +173,9 @@ fn check_name(view: &MetaView, name: &str) -> Result<(), Rejection> {
     let is_reserved =
         |it: &NamespaceEntry| it.record.former.is_some() && it.record.operator_settings.iter().any(|it| it == STATE);
     if view.deleted_namespaces(name).any(is_reserved) {
-        return Err(denied(format!("a cluster admin has deleted the namespace {name}, and may still restore it")));
+        return Err(denied(format!(
+            "a cluster admin has deleted the namespace {name}, and may still restore it"
+        )));
     }
     Ok(())
 }
@@ -177,19 +194,33 @@ fn check_registration(view: &MetaView, name: &str) -> Result<(), Rejection> {
 fn check_deletion(call: &Kind, deleted: &Namespace, reserved: &BTreeSet<String>) -> Result<(), Rejection> {
     if !reserved.is_empty() {
         let listed = list(reserved);
-        return Err(denied(format!("only a cluster admin can delete this namespace, because one has set: {listed}")));
+        return Err(denied(format!(
+            "only a cluster admin can delete this namespace, because one has set: {listed}"
+        )));
     }
     if deleted.migration_phase().is_held() || deleted.migration_phase().is_exporting() {
-        return Err(denied("only a cluster admin can delete a namespace that is being moved or restored".to_owned()));
+        return Err(denied(
+            "only a cluster admin can delete a namespace that is being moved or restored".to_owned(),
+        ));
     }
-    let Kind::DeleteNamespace(delete) = call else { return Ok(()) };
-    let (min, max) = (delete.configured_delay_nanos, delete.configured_delay_nanos.max(TENANT_DELAY_NANOS_MAX));
+    let Kind::DeleteNamespace(delete) = call else {
+        return Ok(());
+    };
+    let (min, max) = (
+        delete.configured_delay_nanos,
+        delete.configured_delay_nanos.max(TENANT_DELAY_NANOS_MAX),
+    );
     let bound = match duration_nanos(deleted.delete_delay.as_ref()).max(0) {
-        delay if delay < min => format!("below {} (frontend.deleteNamespaceNamespaceDeleteDelay)", format_period(min)),
+        delay if delay < min => format!(
+            "below {} (frontend.deleteNamespaceNamespaceDeleteDelay)",
+            format_period(min)
+        ),
         delay if delay > max => format!("above {}", format_period(max)),
         _ => return Ok(()),
     };
-    Err(denied(format!("only a cluster admin can choose a deletion delay {bound}")))
+    Err(denied(format!(
+        "only a cluster admin can choose a deletion delay {bound}"
+    )))
 }
 
 fn of_namespace(before: &Namespace, after: &Namespace) -> Touched {
@@ -205,22 +236,45 @@ fn of_namespace(before: &Namespace, after: &Namespace) -> Touched {
     let confirms_archival =
         (old.archived_history, old.archived_visibility) != (new.archived_history, new.archived_visibility);
     let mut touched = select([
-        (STATE.to_owned(), state(before) != state(after), after.state() != NamespaceState::Registered),
-        ("retention".to_owned(), retention(before) != retention(after) || old.periods != new.periods, true),
-        ("archival".to_owned(), archival(before) != archival(after) || confirms_archival, true),
+        (
+            STATE.to_owned(),
+            state(before) != state(after),
+            after.state() != NamespaceState::Registered,
+        ),
+        (
+            "retention".to_owned(),
+            retention(before) != retention(after) || old.periods != new.periods,
+            true,
+        ),
+        (
+            "archival".to_owned(),
+            archival(before) != archival(after) || confirms_archival,
+            true,
+        ),
     ]);
     touched.extend(of_entries("bad binary", &before.bad_binaries, &after.bad_binaries));
-    touched.extend(of_entries("workflow rule", &before.workflow_rules, &after.workflow_rules));
+    touched.extend(of_entries(
+        "workflow rule",
+        &before.workflow_rules,
+        &after.workflow_rules,
+    ));
     touched
 }
 
 fn of_entries<V: PartialEq>(what: &str, before: &BTreeMap<String, V>, after: &BTreeMap<String, V>) -> Touched {
-    let changed = before.keys().chain(after.keys()).filter(|key| before.get(*key) != after.get(*key));
-    changed.map(|key| (format!("{what} {key}"), after.contains_key(key))).collect()
+    let changed = before
+        .keys()
+        .chain(after.keys())
+        .filter(|key| before.get(*key) != after.get(*key));
+    changed
+        .map(|key| (format!("{what} {key}"), after.contains_key(key)))
+        .collect()
 }
 
 fn of_limit(change: &ChangeConcurrencyLimit, reply: &MetaReply) -> Touched {
-    let (Some(queue), after) = (&change.queue, reply.concurrency_limit.as_ref()) else { return Touched::new() };
+    let (Some(queue), after) = (&change.queue, reply.concurrency_limit.as_ref()) else {
+        return Touched::new();
+    };
     let of_type = after.and_then(|it| it.workflow_types.get(&change.workflow_type));
     let (subject, after) = match (queue.kind(), change.workflow_type.as_str()) {
         (TaskKind::StartQueue, "") => ("all workflows".to_owned(), of_type),
@@ -235,8 +289,16 @@ fn of_limit(change: &ChangeConcurrencyLimit, reply: &MetaReply) -> Touched {
     let (set, all) = (change.set.as_ref(), change.unset_all);
     let unsets_keys = all || change.unset_key_default_max || !change.unset_keys.is_empty();
     select([
-        (format!("concurrency limit of {subject}"), has_total(set) || all || change.unset_queue_max, has_total(after)),
-        (format!("per-key concurrency limit of {subject}"), has_keys(set) || unsets_keys, has_keys(after)),
+        (
+            format!("concurrency limit of {subject}"),
+            has_total(set) || all || change.unset_queue_max,
+            has_total(after),
+        ),
+        (
+            format!("per-key concurrency limit of {subject}"),
+            has_keys(set) || unsets_keys,
+            has_keys(after),
+        ),
     ])
 }
 
@@ -254,19 +316,34 @@ fn of_queue(update: &UpdateQueueConfig, reply: &MetaReply) -> Touched {
         has_rate(after.fairness_keys_rate_limit_default.as_ref()) || !after.fairness_weight_overrides.is_empty();
     let changes_concurrency = request.update_queue_concurrency_limit.is_some();
     select([
-        (name("concurrency limit"), changes_concurrency, after.queue_concurrency_limit.is_some()),
-        (name("rate limit"), request.update_queue_rate_limit.is_some(), has_rate(after.queue_rate_limit.as_ref())),
+        (
+            name("concurrency limit"),
+            changes_concurrency,
+            after.queue_concurrency_limit.is_some(),
+        ),
+        (
+            name("rate limit"),
+            request.update_queue_rate_limit.is_some(),
+            has_rate(after.queue_rate_limit.as_ref()),
+        ),
         (name("fairness"), changes_fairness, has_fairness),
     ])
 }
 
 /// Takes the name of each setting, whether it is touched, and whether it has a value afterwards.
 fn select<const N: usize>(settings: [(String, bool, bool); N]) -> Touched {
-    settings.into_iter().filter_map(|(name, is_touched, has_value)| is_touched.then_some((name, has_value))).collect()
+    settings
+        .into_iter()
+        .filter_map(|(name, is_touched, has_value)| is_touched.then_some((name, has_value)))
+        .collect()
 }
 
 fn queue_name(queue: &QueueKey) -> String {
-    let kind = queue.kind().as_str_name().trim_start_matches("TASK_KIND_").to_lowercase();
+    let kind = queue
+        .kind()
+        .as_str_name()
+        .trim_start_matches("TASK_KIND_")
+        .to_lowercase();
     format!("{kind} queue {}", queue.name)
 }
 
@@ -274,9 +351,19 @@ fn queue_name(queue: &QueueKey) -> String {
 fn list(names: &BTreeSet<String>) -> String {
     const LISTED_MAX: usize = 5;
     let more = (names.len() > LISTED_MAX).then(|| format!("and {} more", names.len() - LISTED_MAX));
-    names.iter().take(LISTED_MAX).cloned().chain(more).collect::<Vec<_>>().join(", ")
+    names
+        .iter()
+        .take(LISTED_MAX)
+        .cloned()
+        .chain(more)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn denied(reason: String) -> Rejection {
-    reply::with_detail(code::PERMISSION_DENIED, reason.clone(), &PermissionDeniedFailure { reason })
+    reply::with_detail(
+        code::PERMISSION_DENIED,
+        reason.clone(),
+        &PermissionDeniedFailure { reason },
+    )
 }

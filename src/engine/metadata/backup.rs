@@ -50,8 +50,10 @@ pub fn takeover_targets(state: &State) -> impl Iterator<Item = &Target> {
 /// are turned off.
 pub fn dropped_target_warning(state: &State, uri: &str) -> Option<String> {
     let is_full = takeover_targets(state).count() > FORMER_TARGETS_MAX;
-    let dropped =
-        state.former_targets.first().filter(|_| is_full && takeover_targets(state).all(|it| it.uri != uri))?;
+    let dropped = state
+        .former_targets
+        .first()
+        .filter(|_| is_full && takeover_targets(state).all(|it| it.uri != uri))?;
     Some(format!(
         "a cluster remembers only {FORMER_TARGETS_MAX} former destinations, so a takeover record in {} no longer stops \
          this one",
@@ -63,25 +65,49 @@ pub fn dropped_target_warning(state: &State, uri: &str) -> Option<String> {
 pub fn full_interval(state: &State) -> Option<i64> {
     let schedule = state.schedule?;
     // A base holds deleted data, which must not outlive the retention by much.
-    let default = schedule.keep.map_or(i64::MAX, |keep| duration_nanos(Some(&keep))).min(7 * DAY);
-    Some(schedule.full_every.map_or(default, |every| duration_nanos(Some(&every))))
+    let default = schedule
+        .keep
+        .map_or(i64::MAX, |keep| duration_nanos(Some(&keep)))
+        .min(7 * DAY);
+    Some(
+        schedule
+            .full_every
+            .map_or(default, |every| duration_nanos(Some(&every))),
+    )
 }
 
 /// Returns the nanoseconds between verifications.
 pub fn verify_interval(state: &State) -> i64 {
-    state.schedule.and_then(|schedule| schedule.verify_every).map_or(DAY, |every| duration_nanos(Some(&every)))
+    state
+        .schedule
+        .and_then(|schedule| schedule.verify_every)
+        .map_or(DAY, |every| duration_nanos(Some(&every)))
 }
 
 /// Returns the first and last time of each period with usable restore points, oldest first. The newest stored point has
 /// all writes up to `stored_until`.
 pub fn restorable_periods(progress: &Progress, stored_until: Option<UnixNanos>) -> Vec<(UnixNanos, UnixNanos)> {
-    let oldest = progress.oldest.or(progress.point.as_ref().and_then(|point| point.time)).as_ref().map(nanos);
+    let oldest = progress
+        .oldest
+        .or(progress.point.as_ref().and_then(|point| point.time))
+        .as_ref()
+        .map(nanos);
     let mut periods = Vec::from_iter(oldest.zip(stored_until).map(|(from, until)| (from.min(until), until)));
     let damaged = progress.damage.iter().filter_map(|damage| damage.gap.as_ref());
-    for gap in damaged.chain(&progress.interruptions).chain(progress.gap.iter().filter(|gap| gap.until.is_some())) {
-        let (after, before) = (gap.from.as_ref().map_or(i64::MIN, nanos), gap.until.as_ref().map_or(i64::MAX, nanos));
+    for gap in damaged
+        .chain(&progress.interruptions)
+        .chain(progress.gap.iter().filter(|gap| gap.until.is_some()))
+    {
+        let (after, before) = (
+            gap.from.as_ref().map_or(i64::MIN, nanos),
+            gap.until.as_ref().map_or(i64::MAX, nanos),
+        );
         let split = |(from, until): (i64, i64)| [(from, until.min(after)), (from.max(before), until)];
-        periods = periods.into_iter().flat_map(split).filter(|(from, until)| from <= until).collect();
+        periods = periods
+            .into_iter()
+            .flat_map(split)
+            .filter(|(from, until)| from <= until)
+            .collect();
     }
     periods
 }
@@ -90,7 +116,9 @@ pub fn restorable_periods(progress: &Progress, stored_until: Option<UnixNanos>) 
 pub fn is_key_needed(progress: &Progress, key: &RetiredKey) -> bool {
     // The store has the times of points in whole milliseconds.
     let millis = |time| nanos(&time) / 1_000_000;
-    key.needed_before.zip(progress.oldest).is_none_or(|(before, oldest)| millis(oldest) < millis(before))
+    key.needed_before
+        .zip(progress.oldest)
+        .is_none_or(|(before, oldest)| millis(oldest) < millis(before))
 }
 
 /// Forgets the bases and the stored log, so that the next restore point needs a new base. If `gap_from` is set, it also
@@ -99,7 +127,11 @@ pub fn end_chain(progress: &mut Progress, gap_from: Option<UnixNanos>, reason: &
     (progress.base, progress.upload) = (None, None);
     progress.shipped.clear();
     if gap_from.is_some() && progress.gap.as_ref().is_none_or(|gap| gap.until.is_some()) {
-        progress.gap = Some(Gap { from: gap_from.map(timestamp), until: None, reason: reason.to_string() });
+        progress.gap = Some(Gap {
+            from: gap_from.map(timestamp),
+            until: None,
+            reason: reason.to_string(),
+        });
     }
 }
 
@@ -109,9 +141,15 @@ pub fn end_chain(progress: &mut Progress, gap_from: Option<UnixNanos>, reason: &
 /// The store cannot be read, or a row cannot be decoded.
 pub fn saved_chunks(store: &dyn StateStore) -> anyhow::Result<BTreeMap<u64, Vec<Chunk>>> {
     let key = |number| Key::BackupChunk { group: number, number }.encode(META_SLOT);
-    let all = Limit { rows: usize::MAX, bytes: usize::MAX };
+    let all = Limit {
+        rows: usize::MAX,
+        bytes: usize::MAX,
+    };
     let mut chunks = BTreeMap::<u64, Vec<Chunk>>::new();
-    for (key, value) in store.page(&KeyRange::new(key(0), key(u64::MAX)), Direction::Forward, all)?.rows {
+    for (key, value) in store
+        .page(&KeyRange::new(key(0), key(u64::MAX)), Direction::Forward, all)?
+        .rows
+    {
         if let (_, Key::BackupChunk { group, .. }) = Key::parse(&key)? {
             chunks.entry(group).or_default().push(Chunk::decode(value)?);
         }
@@ -146,7 +184,10 @@ pub(super) fn change(
                 state.full_run = state.requested_run;
             }
         }
-        change::Kind::SetSchedule(SetSchedule { target: Some(target), schedule }) => {
+        change::Kind::SetSchedule(SetSchedule {
+            target: Some(target),
+            schedule,
+        }) => {
             set_target(&mut state, target)?;
             (state.schedule, state.inherited) = (schedule, None);
         }
@@ -191,7 +232,10 @@ pub(super) fn change(
     }
     // After the deletions, because a new upload uses the same keys.
     for numbered in chunks {
-        let key = Key::BackupChunk { group: numbered.group_id, number: numbered.number };
+        let key = Key::BackupChunk {
+            group: numbered.group_id,
+            number: numbered.number,
+        };
         rows.put_row(META_SLOT, &key, &numbered.chunk.unwrap_or_default());
     }
     if state != *before {
@@ -251,7 +295,10 @@ fn retire_key(progress: &mut Progress, old: &str, new: &str) {
     }
     let keys = &mut progress.retired_keys;
     keys.retain(|key| key.id != new);
-    keys.push(RetiredKey { id: old.to_owned(), needed_before: None });
+    keys.push(RetiredKey {
+        id: old.to_owned(),
+        needed_before: None,
+    });
     keys.drain(..keys.len().saturating_sub(RETIRED_KEYS_MAX));
 }
 
@@ -283,20 +330,35 @@ mod tests {
     fn apply(view: &MetaView, kind: change::Kind) -> Result<MetaView, String> {
         let mut rows = BatchBuilder::new();
         change(view, &mut rows, Change { kind: Some(kind) }, 0).map_err(|rejection| rejection.message)?;
-        Ok(view.after(view.index + 1, &rows.finish().expect("small")).expect("own rows"))
+        Ok(view
+            .after(view.index + 1, &rows.finish().expect("small"))
+            .expect("own rows"))
     }
 
     fn target(uri: &str, key_id: &str) -> Option<Target> {
-        Some(Target { uri: uri.into(), key_id: key_id.into() })
+        Some(Target {
+            uri: uri.into(),
+            key_id: key_id.into(),
+        })
     }
 
     fn run(uri: &str, key_id: &str) -> change::Kind {
-        change::Kind::RequestRun(RequestRun { target: target(uri, key_id), full: false })
+        change::Kind::RequestRun(RequestRun {
+            target: target(uri, key_id),
+            full: false,
+        })
     }
 
     fn save(revision: u64) -> change::Kind {
-        let progress = Some(Progress { shipped: [(2, 7)].into(), ..Progress::default() });
-        change::Kind::SaveProgress(SaveProgress { revision, progress, chunks: Vec::new() })
+        let progress = Some(Progress {
+            shipped: [(2, 7)].into(),
+            ..Progress::default()
+        });
+        change::Kind::SaveProgress(SaveProgress {
+            revision,
+            progress,
+            chunks: Vec::new(),
+        })
     }
 
     #[test]
@@ -307,18 +369,38 @@ mod tests {
         assert!(apply(&saved, save(revision)).is_err(), "a second coordinator");
         for (change, cancelled_run) in [(run("b", ""), 1), (run("a", "key"), 0)] {
             let changed = apply(&saved, change).expect("accepted");
-            assert!(changed.backup.progress.as_ref().is_none_or(|progress| progress.shipped.is_empty()));
-            assert_eq!((changed.backup.requested_run, changed.backup.cancelled_run), (2, cancelled_run));
+            assert!(
+                changed
+                    .backup
+                    .progress
+                    .as_ref()
+                    .is_none_or(|progress| progress.shipped.is_empty())
+            );
+            assert_eq!(
+                (changed.backup.requested_run, changed.backup.cancelled_run),
+                (2, cancelled_run)
+            );
             assert!(apply(&changed, save(revision + 1)).is_err());
         }
     }
 
     #[test]
     fn a_run_cannot_redirect_the_schedule_or_drop_the_key() {
-        let schedule = SetSchedule { target: target("a", "key"), schedule: Some(Schedule::default()) };
+        let schedule = SetSchedule {
+            target: target("a", "key"),
+            schedule: Some(Schedule::default()),
+        };
         let view = apply(&MetaView::default(), change::Kind::SetSchedule(schedule)).expect("accepted");
-        assert!(apply(&view, run("b", "key")).expect_err("rejected").contains("one destination"));
-        assert!(apply(&view, run("a", "")).expect_err("rejected").contains("--backup-key-file"));
+        assert!(
+            apply(&view, run("b", "key"))
+                .expect_err("rejected")
+                .contains("one destination")
+        );
+        assert!(
+            apply(&view, run("a", ""))
+                .expect_err("rejected")
+                .contains("--backup-key-file")
+        );
     }
 
     #[test]
@@ -328,11 +410,19 @@ mod tests {
             view = apply(&view, change).expect("accepted");
             String::from_iter(takeover_targets(&view.backup).map(|target| target.uri.as_str()))
         };
-        assert_eq!(["a", "b", "a", "c"].map(|uri| watched_after(run(uri, ""))), ["a", "ba", "ab", "cba"]);
+        assert_eq!(
+            ["a", "b", "a", "c"].map(|uri| watched_after(run(uri, ""))),
+            ["a", "ba", "ab", "cba"]
+        );
         assert_eq!(watched_after(run("c", "key")), "cba");
         assert_eq!(watched_after(change::Kind::SetSchedule(SetSchedule::default())), "bac");
         assert_eq!(watched_after(change::Kind::ForgetTarget("a".into())), "bc");
-        let watch = |uri: char| change::Kind::WatchTarget(Target { uri: uri.into(), ..Target::default() });
+        let watch = |uri: char| {
+            change::Kind::WatchTarget(Target {
+                uri: uri.into(),
+                ..Target::default()
+            })
+        };
         let watched = Vec::from_iter("defghijc".chars().map(watch).map(watched_after));
         assert_eq!(watched[7], "cdefghij");
     }
@@ -342,11 +432,22 @@ mod tests {
         let watched = |view: &MetaView| Vec::from_iter(takeover_targets(&view.backup).map(|it| it.uri.clone()));
         let (mut view, mut dropped) = (MetaView::default(), String::new());
         for uri in "a b c d e f g h i i b j  k l".split(' ') {
-            let change = if uri.is_empty() { change::Kind::SetSchedule(SetSchedule::default()) } else { run(uri, "") };
-            let (warning, after) = (dropped_target_warning(&view.backup, uri), apply(&view, change).expect("accepted"));
+            let change = if uri.is_empty() {
+                change::Kind::SetSchedule(SetSchedule::default())
+            } else {
+                run(uri, "")
+            };
+            let (warning, after) = (
+                dropped_target_warning(&view.backup, uri),
+                apply(&view, change).expect("accepted"),
+            );
             let lost = watched(&view).into_iter().find(|uri| !watched(&after).contains(uri));
             assert_eq!(warning.is_some(), lost.is_some(), "{uri}");
-            assert!(warning.zip(lost.as_ref()).is_none_or(|(warning, lost)| warning.contains(&format!("in {lost} "))));
+            assert!(
+                warning
+                    .zip(lost.as_ref())
+                    .is_none_or(|(warning, lost)| warning.contains(&format!("in {lost} ")))
+            );
             dropped.extend(lost);
             view = after;
         }

@@ -44,7 +44,8 @@ impl ConcurrencyLimits {
 
     /// Returns the limit that applies to a queue. Only activity queues and start queues have one.
     pub fn of_queue(&self, queue: &QueueKey) -> Option<&Arc<ConcurrencyLimit>> {
-        self.get(&queue.namespace_id, &queue.name).filter(|_| queue.kind() == limited_kind(&queue.name))
+        self.get(&queue.namespace_id, &queue.name)
+            .filter(|_| queue.kind() == limited_kind(&queue.name))
     }
 
     /// Returns the record with a namespace's limits on running workflows.
@@ -62,7 +63,9 @@ impl ConcurrencyLimits {
 
     /// Returns all limits, each with its namespace id and task queue name.
     pub fn iter(&self) -> impl Iterator<Item = (&String, &String, &Arc<ConcurrencyLimit>)> {
-        self.namespaces.iter().flat_map(|(id, queues)| queues.iter().map(move |(queue, limit)| (id, queue, limit)))
+        self.namespaces
+            .iter()
+            .flat_map(|(id, queues)| queues.iter().map(move |(queue, limit)| (id, queue, limit)))
     }
 
     /// Returns whether no task queue has a limit.
@@ -71,7 +74,10 @@ impl ConcurrencyLimits {
     }
 
     pub(crate) fn put(&mut self, namespace_id: String, queue: String, limit: ConcurrencyLimit) {
-        Arc::make_mut(&mut self.namespaces).entry(namespace_id).or_default().insert(queue, Arc::new(limit));
+        Arc::make_mut(&mut self.namespaces)
+            .entry(namespace_id)
+            .or_default()
+            .insert(queue, Arc::new(limit));
     }
 
     pub(super) fn remove(&mut self, namespace_id: &str, queue: &str) {
@@ -85,7 +91,11 @@ impl ConcurrencyLimits {
 
 /// Returns the kind of the queue that a limit with this queue name applies to.
 pub(crate) fn limited_kind(name: &str) -> TaskKind {
-    if name == start_queue::QUEUE { TaskKind::StartQueue } else { TaskKind::Activity }
+    if name == start_queue::QUEUE {
+        TaskKind::StartQueue
+    } else {
+        TaskKind::Activity
+    }
 }
 
 /// Applies a change, and returns the queue's limit after it. A change that is already in effect writes nothing.
@@ -96,13 +106,19 @@ pub(super) fn change(
     now: UnixNanos,
 ) -> Result<Option<ConcurrencyLimit>, Rejection> {
     let queue = change.queue.clone().unwrap_or_default();
-    if view.namespace_by_id(&queue.namespace_id).is_none_or(|namespace| namespace.is_deleted()) {
+    if view
+        .namespace_by_id(&queue.namespace_id)
+        .is_none_or(|namespace| namespace.is_deleted())
+    {
         return Err(reply::not_found("Namespace not found."));
     }
     if queue.kind() == TaskKind::StartQueue {
         return workflows::change(view, rows, &queue.namespace_id, change, now);
     }
-    let known = view.concurrency_limits().get(&queue.namespace_id, &queue.name).map(|known| (**known).clone());
+    let known = view
+        .concurrency_limits()
+        .get(&queue.namespace_id, &queue.name)
+        .map(|known| (**known).clone());
     let mut limit = changed(known.clone().unwrap_or_default(), change);
     let row = row(&queue.namespace_id, &queue.name);
     if limit.queue_max.is_none() && limit.key_default_max.is_none() && limit.key_max.is_empty() {
@@ -141,11 +157,24 @@ pub(super) fn update_queue_max(
     if queue.kind() != TaskKind::Activity {
         return Ok(None);
     }
-    let queue_max = update.concurrency_limit.map(|limit| limit.concurrent_tasks.unsigned_abs());
+    let queue_max = update
+        .concurrency_limit
+        .map(|limit| limit.concurrent_tasks.unsigned_abs());
     let (updated_by, reason) = (identity.to_owned(), update.reason);
-    let set = ConcurrencyLimit { queue_max, updated_by, reason, is_writable: true, ..Default::default() };
+    let set = ConcurrencyLimit {
+        queue_max,
+        updated_by,
+        reason,
+        is_writable: true,
+        ..Default::default()
+    };
     let (queue, unset_queue_max) = (Some(queue.clone()), queue_max.is_none());
-    let requested = ChangeConcurrencyLimit { queue, set: Some(set), unset_queue_max, ..Default::default() };
+    let requested = ChangeConcurrencyLimit {
+        queue,
+        set: Some(set),
+        unset_queue_max,
+        ..Default::default()
+    };
     Ok(change(view, rows, requested, now)?.as_ref().and_then(for_api))
 }
 
@@ -175,18 +204,30 @@ fn changed(mut limit: ConcurrencyLimit, change: ChangeConcurrencyLimit) -> Concu
     if set.queue_max.is_some() {
         limit.is_writable = set.is_writable;
     }
-    limit.queue_max = set.queue_max.or(limit.queue_max).filter(|_| !all && !change.unset_queue_max);
-    limit.key_default_max =
-        set.key_default_max.or(limit.key_default_max).filter(|_| !all && !change.unset_key_default_max);
+    limit.queue_max = set
+        .queue_max
+        .or(limit.queue_max)
+        .filter(|_| !all && !change.unset_queue_max);
+    limit.key_default_max = set
+        .key_default_max
+        .or(limit.key_default_max)
+        .filter(|_| !all && !change.unset_key_default_max);
     limit.key_max.retain(|key, _| !all && !change.unset_keys.contains(key));
     limit.key_max.extend(set.key_max);
-    ConcurrencyLimit { updated_by: set.updated_by, reason: set.reason, ..limit }
+    ConcurrencyLimit {
+        updated_by: set.updated_by,
+        reason: set.reason,
+        ..limit
+    }
 }
 
 /// Checks that one more task queue of the namespace may have a limit.
 fn check_new(view: &MetaView, namespace_id: &str) -> Result<(), Rejection> {
     let limits = view.concurrency_limits();
-    let own = view.namesakes(namespace_id).flat_map(|id| limits.of_namespace(id)).count();
+    let own = view
+        .namesakes(namespace_id)
+        .flat_map(|id| limits.of_namespace(id))
+        .count();
     let (scope, max) = if own >= NAMESPACE_QUEUES_MAX {
         ("namespace", NAMESPACE_QUEUES_MAX)
     } else if limits.iter().count() >= QUEUES_MAX {
@@ -201,7 +242,10 @@ fn check_new(view: &MetaView, namespace_id: &str) -> Result<(), Rejection> {
 }
 
 fn row<'a>(namespace_id: &'a str, queue: &'a str) -> Key<'a> {
-    Key::ConcurrencyLimit { namespace: Id::new(namespace_id), queue: queue.into() }
+    Key::ConcurrencyLimit {
+        namespace: Id::new(namespace_id),
+        queue: queue.into(),
+    }
 }
 
 #[cfg(test)]
@@ -215,23 +259,38 @@ mod tests {
 
     fn apply(view: &MetaView, call: Kind) -> Result<MetaView, i32> {
         let (rows, _) = decide(view, call, 7).map_err(|rejection| rejection.code)?;
-        Ok(view.after(view.index + 1, &rows.finish().expect("small")).expect("own rows"))
+        Ok(view
+            .after(view.index + 1, &rows.finish().expect("small"))
+            .expect("own rows"))
     }
 
     fn namespace() -> Namespace {
-        Namespace { id: "n".into(), name: "shop".into(), ..Namespace::default() }
+        Namespace {
+            id: "n".into(),
+            name: "shop".into(),
+            ..Namespace::default()
+        }
     }
 
     fn cluster() -> MetaView {
         let rows = bootstrap_rows(&Cluster::default(), &Member::default(), &[]);
-        let view = MetaView::default().after(1, &rows.finish().expect("small")).expect("own rows");
+        let view = MetaView::default()
+            .after(1, &rows.finish().expect("small"))
+            .expect("own rows");
         apply(&view, Kind::PutNamespace(namespace())).expect("registered")
     }
 
     fn set(name: &str, queue_max: u32) -> Kind {
         Kind::ChangeConcurrencyLimit(ChangeConcurrencyLimit {
-            queue: Some(QueueKey { namespace_id: "n".into(), name: name.into(), kind: TaskKind::Activity.into() }),
-            set: Some(ConcurrencyLimit { queue_max: Some(queue_max), ..ConcurrencyLimit::default() }),
+            queue: Some(QueueKey {
+                namespace_id: "n".into(),
+                name: name.into(),
+                kind: TaskKind::Activity.into(),
+            }),
+            set: Some(ConcurrencyLimit {
+                queue_max: Some(queue_max),
+                ..ConcurrencyLimit::default()
+            }),
             ..ChangeConcurrencyLimit::default()
         })
     }
@@ -251,9 +310,18 @@ mod tests {
         let add = |view: MetaView, number: usize| apply(&view, set(&number.to_string(), 1)).expect("set");
         let view = (0..NAMESPACE_QUEUES_MAX).fold(cluster(), add);
         assert_eq!(apply(&view, set("another", 1)).err(), Some(code::RESOURCE_EXHAUSTED));
-        let deleted = Namespace { state: NamespaceState::Deleted.into(), version: 1, ..namespace() };
+        let deleted = Namespace {
+            state: NamespaceState::Deleted.into(),
+            version: 1,
+            ..namespace()
+        };
         let view = apply(&view, Kind::PutNamespace(deleted)).expect("deleted");
         assert_eq!(apply(&view, set("0", 2)).err(), Some(code::NOT_FOUND));
-        assert!(apply(&view, Kind::RemoveNamespace("n".into())).expect("removed").concurrency_limits().is_empty());
+        assert!(
+            apply(&view, Kind::RemoveNamespace("n".into()))
+                .expect("removed")
+                .concurrency_limits()
+                .is_empty()
+        );
     }
 }

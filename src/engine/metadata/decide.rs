@@ -44,7 +44,10 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         _ => None,
     };
     let mut rows = BatchBuilder::new();
-    let mut reply = MetaReply { cluster: Some(view.cluster.clone()), ..MetaReply::default() };
+    let mut reply = MetaReply {
+        cluster: Some(view.cluster.clone()),
+        ..MetaReply::default()
+    };
     match call {
         meta_call::Kind::PutNamespace(namespace) => reply.namespace = Some(put_namespace(view, &mut rows, namespace)?),
         meta_call::Kind::RenameNamespace(rename) => reply.namespace = Some(rename_namespace(view, &mut rows, rename)?),
@@ -125,13 +128,25 @@ fn update_queue_config(
     let mut request = update.request.unwrap_or_default();
     let concurrency_limit = match request.update_queue_concurrency_limit.take() {
         Some(update) => concurrency::update_queue_max(view, rows, &queue, update, &request.identity, now)?,
-        None => view.concurrency_limits().of_queue(&queue).and_then(|limit| concurrency::for_api(limit)),
+        None => view
+            .concurrency_limits()
+            .of_queue(&queue)
+            .and_then(|limit| concurrency::for_api(limit)),
     };
     let known = view.queue_config(&queue);
     if known.is_none() {
         let owners: Vec<&str> = view.namesakes(&queue.namespace_id).collect();
-        let own = view.queue_configs().keys().filter(|(namespace, ..)| owners.contains(&namespace.as_str())).count();
-        size::check_share(own + 1, view.queue_configs().len() + 1, QUEUE_CONFIGS_MAX, "task queue configurations")?;
+        let own = view
+            .queue_configs()
+            .keys()
+            .filter(|(namespace, ..)| owners.contains(&namespace.as_str()))
+            .count();
+        size::check_share(
+            own + 1,
+            view.queue_configs().len() + 1,
+            QUEUE_CONFIGS_MAX,
+            "task queue configurations",
+        )?;
     }
     let mut config = known.map(|config| (**config).clone()).unwrap_or_default();
     let limit = |update: RateLimitUpdate| RateLimitConfig {
@@ -151,8 +166,13 @@ fn update_queue_config(
     for key in &request.unset_fairness_weight_overrides {
         config.fairness_weight_overrides.remove(key);
     }
-    config.fairness_weight_overrides.extend(request.set_fairness_weight_overrides);
-    if update.overrides_max.is_some_and(|limit| config.fairness_weight_overrides.len() as u64 > limit) {
+    config
+        .fairness_weight_overrides
+        .extend(request.set_fairness_weight_overrides);
+    if update
+        .overrides_max
+        .is_some_and(|limit| config.fairness_weight_overrides.len() as u64 > limit)
+    {
         return Err(reply::invalid_argument(
             "fairness weight overrides update rejected: exceeding maximum key size \
              (setting: matching.maxFairnessKeyWeightOverrides)",
@@ -168,7 +188,10 @@ fn update_queue_config(
     } else {
         rows.put_row(META_SLOT, &row, &config);
     }
-    Ok(TaskQueueConfig { queue_concurrency_limit: concurrency_limit, ..config })
+    Ok(TaskQueueConfig {
+        queue_concurrency_limit: concurrency_limit,
+        ..config
+    })
 }
 
 /// Writes the initial metadata. All first members request this, and only the first request has an effect.
@@ -191,7 +214,15 @@ fn initialize(rows: &mut BatchBuilder, founding: record::Founding) -> record::Cl
 pub fn bootstrap_rows(cluster: &record::Cluster, first: &record::Member, shards: &[record::Shard]) -> BatchBuilder {
     let mut rows = BatchBuilder::new();
     let (cluster, members, shards) = (Some(cluster.clone()), vec![first.clone()], shards.to_vec());
-    initialize(&mut rows, record::Founding { cluster, members, shards, ..record::Founding::default() });
+    initialize(
+        &mut rows,
+        record::Founding {
+            cluster,
+            members,
+            shards,
+            ..record::Founding::default()
+        },
+    );
     rows
 }
 
@@ -203,7 +234,11 @@ pub(super) fn put_namespace(
 ) -> Result<record::Namespace, Rejection> {
     if namespace.version == 0 && view.namespace(&namespace.name).is_some() {
         let detail = NamespaceAlreadyExistsFailure {};
-        return Err(reply::with_detail(reply::code::ALREADY_EXISTS, "Namespace already exists.", &detail));
+        return Err(reply::with_detail(
+            reply::code::ALREADY_EXISTS,
+            "Namespace already exists.",
+            &detail,
+        ));
     }
     let known = view.namespace_by_id(&namespace.id);
     match known {
@@ -219,7 +254,10 @@ pub(super) fn put_namespace(
             return Ok(create_namespace(rows, namespace));
         }
         Some(known) if known.record.version != namespace.version => {
-            return Err(reply::plain(reply::code::UNAVAILABLE, "the namespace was changed concurrently; retry"));
+            return Err(reply::plain(
+                reply::code::UNAVAILABLE,
+                "the namespace was changed concurrently; retry",
+            ));
         }
         Some(known) if known.record.name != namespace.name => {
             return Err(reply::invalid_argument("an update cannot rename a namespace"));
@@ -231,14 +269,26 @@ pub(super) fn put_namespace(
 
 /// Writes the rows of a new namespace. The caller has checked that its name and id are free.
 pub fn create_namespace(rows: &mut BatchBuilder, namespace: record::Namespace) -> record::Namespace {
-    rows.put(&Key::NamespaceName { name: namespace.name.as_str().into() }.encode(META_SLOT), namespace.id.as_bytes());
+    rows.put(
+        &Key::NamespaceName {
+            name: namespace.name.as_str().into(),
+        }
+        .encode(META_SLOT),
+        namespace.id.as_bytes(),
+    );
     put_next_version(rows, namespace)
 }
 
 /// Increments a namespace's version, writes its row, and returns it.
 pub(super) fn put_next_version(rows: &mut BatchBuilder, mut namespace: record::Namespace) -> record::Namespace {
     namespace.version += 1;
-    rows.put_row(META_SLOT, &Key::Namespace { namespace: Id::new(&namespace.id) }, &namespace);
+    rows.put_row(
+        META_SLOT,
+        &Key::Namespace {
+            namespace: Id::new(&namespace.id),
+        },
+        &namespace,
+    );
     namespace
 }
 
@@ -280,7 +330,9 @@ fn undelete_namespace(
 }
 
 pub(super) fn known_namespace(view: &MetaView, id: &str) -> Result<record::Namespace, Rejection> {
-    view.namespace_by_id(id).map(|known| known.record.clone()).ok_or_else(|| reply::not_found("Namespace not found."))
+    view.namespace_by_id(id)
+        .map(|known| known.record.clone())
+        .ok_or_else(|| reply::not_found("Namespace not found."))
 }
 
 /// Writes the next version of a namespace under `name`, unless another namespace has that name.
@@ -290,20 +342,39 @@ pub(super) fn put_named(
     mut namespace: record::Namespace,
     name: String,
 ) -> Result<record::Namespace, Rejection> {
-    if view.namespace(&name).is_some_and(|other| other.record.id != namespace.id) {
-        return Err(reply::plain(reply::code::ALREADY_EXISTS, format!("another namespace has the name {name}")));
+    if view
+        .namespace(&name)
+        .is_some_and(|other| other.record.id != namespace.id)
+    {
+        return Err(reply::plain(
+            reply::code::ALREADY_EXISTS,
+            format!("another namespace has the name {name}"),
+        ));
     }
-    rows.delete(&Key::NamespaceName { name: namespace.name.as_str().into() }.encode(META_SLOT));
+    rows.delete(
+        &Key::NamespaceName {
+            name: namespace.name.as_str().into(),
+        }
+        .encode(META_SLOT),
+    );
     namespace.name = name;
     let id = namespace.id.clone().into_bytes();
-    rows.put(&Key::NamespaceName { name: namespace.name.as_str().into() }.encode(META_SLOT), &id);
+    rows.put(
+        &Key::NamespaceName {
+            name: namespace.name.as_str().into(),
+        }
+        .encode(META_SLOT),
+        &id,
+    );
     Ok(put_next_version(rows, namespace))
 }
 
 /// Removes the record of a deleted namespace whose data is gone. Idempotent. If the namespace has very many worker
 /// deployments, a call removes only some of them, and keeps the record. An aborted migration's record is kept too.
 fn remove_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str, now: UnixNanos) -> Result<(), Rejection> {
-    let Some(known) = view.namespace_by_id(id) else { return Ok(()) };
+    let Some(known) = view.namespace_by_id(id) else {
+        return Ok(());
+    };
     let is_deleted = known.record.state() == NamespaceState::Deleted;
     if !is_deleted && known.record.migration_phase() != Phase::Discarding {
         return Err(reply::failed_precondition("only a deleted namespace can be removed"));
@@ -312,7 +383,12 @@ fn remove_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str, now: Uni
         return Ok(());
     }
     if is_deleted {
-        rows.delete(&Key::NamespaceName { name: known.record.name.as_str().into() }.encode(META_SLOT));
+        rows.delete(
+            &Key::NamespaceName {
+                name: known.record.name.as_str().into(),
+            }
+            .encode(META_SLOT),
+        );
         rows.delete(&Key::Namespace { namespace: Id::new(id) }.encode(META_SLOT));
     } else {
         migration::discarded(rows, known.record.clone(), now);
@@ -321,7 +397,14 @@ fn remove_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str, now: Uni
     // Delete the namespace's queue configurations too. They would be unreachable, but still count toward the limit.
     for (_, kind, queue) in view.queue_configs().keys().filter(|(namespace, ..)| namespace == id) {
         let (namespace, kind) = (Id::new(id), u8::try_from(*kind).unwrap_or_default());
-        rows.delete(&Key::QueueConfig { namespace, kind, queue: queue.as_str().into() }.encode(META_SLOT));
+        rows.delete(
+            &Key::QueueConfig {
+                namespace,
+                kind,
+                queue: queue.as_str().into(),
+            }
+            .encode(META_SLOT),
+        );
     }
     Ok(())
 }
@@ -332,11 +415,16 @@ fn allocate_node(
     request: AllocateNode,
     now: UnixNanos,
 ) -> Result<record::Member, Rejection> {
-    let mut member = request.member.ok_or_else(|| reply::invalid_argument("the join request has no member record"))?;
+    let mut member = request
+        .member
+        .ok_or_else(|| reply::invalid_argument("the join request has no member record"))?;
     // Check a retry too, because it may come from another binary.
     feature_level::check_join(view, &member)?;
     peer_credentials::check_join(view, &request.token_id, now)?;
-    if let Some(member) = view.node_for_request(&request.request_key).and_then(|node| view.member(node)) {
+    if let Some(member) = view
+        .node_for_request(&request.request_key)
+        .and_then(|node| view.member(node))
+    {
         return Ok((**member).clone());
     }
     if let Some(taken) = view.present_members().find(|known| {
@@ -368,7 +456,10 @@ fn allocate_node(
     rows.put_row(META_SLOT, &Key::Cluster, &cluster);
     rows.put_row(META_SLOT, &Key::Member { node: member.node_id }, &member);
     rows.put(
-        &Key::NodeRequest { request: request.request_key.as_str().into() }.encode(META_SLOT),
+        &Key::NodeRequest {
+            request: request.request_key.as_str().into(),
+        }
+        .encode(META_SLOT),
         &member.node_id.to_be_bytes(),
     );
     Ok(member)
@@ -380,8 +471,13 @@ impl MetaView {
     /// # Errors
     /// `FAILED_PRECONDITION` if they are fewer than the replication factor.
     pub fn check_replication_without(&self, node_id: u64, is_up: impl Fn(u64) -> bool) -> Result<(), Rejection> {
-        let others = self.members().map(|member| member.node_id).filter(|other| *other != node_id);
-        let left = others.filter(|other| self.keeps_replicas(*other) && is_up(*other)).count();
+        let others = self
+            .members()
+            .map(|member| member.node_id)
+            .filter(|other| *other != node_id);
+        let left = others
+            .filter(|other| self.keeps_replicas(*other) && is_up(*other))
+            .count();
         let factor = self.cluster.replication_factor;
         if left >= factor as usize {
             return Ok(());
@@ -411,7 +507,10 @@ fn set_member_state(
     let mut member = (**known).clone();
     if member.state() != wanted {
         if request.only_if_leaving && member.state() != State::Leaving {
-            return Err(reply::plain(reply::code::ABORTED, format!("node {} is no longer leaving", member.node_id)));
+            return Err(reply::plain(
+                reply::code::ABORTED,
+                format!("node {} is no longer leaving", member.node_id),
+            ));
         }
         check_concurrent_changes(view, &member, &request.relies_on)?;
         if request.keeps_replication_factor {
@@ -473,8 +572,14 @@ mod member_tests {
 
     fn active(count: u64) -> MetaView {
         (1..=count).fold(MetaView::default(), |view, node_id| {
-            let member = record::Member { node_id, state: State::Active.into(), ..record::Member::default() };
-            let rows = bootstrap_rows(&record::Cluster::default(), &member, &[]).finish().expect("small");
+            let member = record::Member {
+                node_id,
+                state: State::Active.into(),
+                ..record::Member::default()
+            };
+            let rows = bootstrap_rows(&record::Cluster::default(), &member, &[])
+                .finish()
+                .expect("small");
             view.after(node_id, &rows).expect("own rows")
         })
     }
@@ -488,7 +593,9 @@ mod member_tests {
             only_if_leaving: false,
         };
         let (rows, _) = decide(view, meta_call::Kind::SetMemberState(change), 0).map_err(|rejection| rejection.code)?;
-        Ok(view.after(view.index + 1, &rows.finish().expect("small")).expect("own rows"))
+        Ok(view
+            .after(view.index + 1, &rows.finish().expect("small"))
+            .expect("own rows"))
     }
 
     #[test]
@@ -503,7 +610,10 @@ mod member_tests {
         let mut view = active(4);
         view.cluster.replication_factor = 3;
         let view = set(&view, 4, State::Leaving, &[]).expect("three stay");
-        assert_eq!(set(&view, 3, State::Leaving, &[]).err(), Some(reply::code::FAILED_PRECONDITION));
+        assert_eq!(
+            set(&view, 3, State::Leaving, &[]).err(),
+            Some(reply::code::FAILED_PRECONDITION)
+        );
     }
 
     #[test]

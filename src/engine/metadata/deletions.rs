@@ -20,7 +20,10 @@ pub struct Deletions {
 
 impl Deletions {
     pub(super) fn new(view: watch::Receiver<Arc<MetaView>>) -> Self {
-        Self { view, signal: watch::Sender::new(()) }
+        Self {
+            view,
+            signal: watch::Sender::new(()),
+        }
     }
 
     /// Returns `true` once the view shows the namespace with this id as deleted, or no longer has it. Returns `false`
@@ -28,7 +31,9 @@ impl Deletions {
     pub async fn wait(&self, namespace_id: &str, interrupts: fn(Phase) -> bool) -> bool {
         let mut signal = self.signal.subscribe();
         loop {
-            let Some(phase) = live_phase(&self.view.borrow(), namespace_id) else { return true };
+            let Some(phase) = live_phase(&self.view.borrow(), namespace_id) else {
+                return true;
+            };
             if interrupts(phase) {
                 return false;
             }
@@ -53,9 +58,12 @@ impl Deletions {
 }
 
 fn live_phase(view: &MetaView, namespace_id: &str) -> Option<Phase> {
-    view.namespace_by_id(namespace_id).filter(|entry| !entry.is_deleted()).map(|entry| entry.record.migration_phase())
+    view.namespace_by_id(namespace_id)
+        .filter(|entry| !entry.is_deleted())
+        .map(|entry| entry.record.migration_phase())
 }
 
 fn phases(view: &MetaView) -> impl Iterator<Item = (&str, Phase)> {
-    view.moving_namespaces().map(|entry| (entry.record.id.as_str(), entry.record.migration_phase()))
+    view.moving_namespaces()
+        .map(|entry| (entry.record.id.as_str(), entry.record.migration_phase()))
 }

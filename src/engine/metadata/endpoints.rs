@@ -62,7 +62,10 @@ pub fn update(
 ) -> Result<Endpoint, Rejection> {
     let spec = to_stored(view, requested.spec)?;
     let known = view.endpoints().get(&requested.id).ok_or_else(|| {
-        reply::not_found(format!("error updating Nexus endpoint. endpoint ID {} not found", requested.id))
+        reply::not_found(format!(
+            "error updating Nexus endpoint. endpoint ID {} not found",
+            requested.id
+        ))
     })?;
     if known.version != requested.version {
         return Err(reply::failed_precondition(format!(
@@ -103,7 +106,9 @@ pub(super) fn set_callers(view: &MetaView, rows: &mut BatchBuilder, set: &SetEnd
     if !view.endpoints().contains_key(&set.endpoint_id) {
         return Err(reply::not_found("the Nexus endpoint was deleted"));
     }
-    let row = Key::EndpointCallers { endpoint: Id::new(&set.endpoint_id) };
+    let row = Key::EndpointCallers {
+        endpoint: Id::new(&set.endpoint_id),
+    };
     match &set.callers {
         Some(callers) => rows.put_row(META_SLOT, &row, callers),
         None => rows.delete(&row.encode(META_SLOT)),
@@ -113,7 +118,8 @@ pub(super) fn set_callers(view: &MetaView, rows: &mut BatchBuilder, set: &SetEnd
 
 /// Returns whether a namespace may start operations on an endpoint.
 pub fn allows(view: &MetaView, endpoint_id: &str, namespace_id: &str) -> bool {
-    view.endpoint_callers(endpoint_id).is_none_or(|callers| callers.namespace_ids.iter().any(|id| id == namespace_id))
+    view.endpoint_callers(endpoint_id)
+        .is_none_or(|callers| callers.namespace_ids.iter().any(|id| id == namespace_id))
 }
 
 /// Checks that no endpoint targets a namespace, before that namespace is deleted.
@@ -137,7 +143,10 @@ pub fn check_no_target(view: &MetaView, namespace_id: &str) -> Result<(), Reject
 
 /// Returns the endpoint with this name, in its stored form.
 pub fn find<'a>(view: &'a MetaView, wanted: &str) -> Option<&'a Endpoint> {
-    view.endpoints().values().map(AsRef::as_ref).find(|endpoint| name(endpoint) == wanted)
+    view.endpoints()
+        .values()
+        .map(AsRef::as_ref)
+        .find(|endpoint| name(endpoint) == wanted)
 }
 
 /// Converts a stored endpoint to its API form. If the target namespace was removed, its id is shown instead of a name.
@@ -156,11 +165,13 @@ fn to_stored(view: &MetaView, spec: Option<EndpointSpec>) -> Result<EndpointSpec
     let mut spec = spec.unwrap_or_default();
     if let Some(worker) = worker_of(&mut spec) {
         let namespace = view.namespace(&worker.namespace).map(|namespace| &namespace.record);
-        let namespace = namespace.filter(|record| record.state() != NamespaceState::Deleted).ok_or_else(|| {
-            let reason = reply::namespace_not_found(&worker.namespace).message;
-            let text = format!("could not verify namespace referenced by target exists: {reason}");
-            reply::failed_precondition(text)
-        })?;
+        let namespace = namespace
+            .filter(|record| record.state() != NamespaceState::Deleted)
+            .ok_or_else(|| {
+                let reason = reply::namespace_not_found(&worker.namespace).message;
+                let text = format!("could not verify namespace referenced by target exists: {reason}");
+                reply::failed_precondition(text)
+            })?;
         worker.namespace.clone_from(&namespace.id);
     }
     Ok(spec)
@@ -183,7 +194,13 @@ fn name_taken(doing: &str, name: &str) -> Rejection {
 }
 
 fn put(view: &MetaView, rows: &mut BatchBuilder, endpoint: &Endpoint) -> Endpoint {
-    rows.put_row(META_SLOT, &Key::NexusEndpoint { endpoint: Id::new(&endpoint.id) }, endpoint);
+    rows.put_row(
+        META_SLOT,
+        &Key::NexusEndpoint {
+            endpoint: Id::new(&endpoint.id),
+        },
+        endpoint,
+    );
     to_api(view, endpoint)
 }
 
@@ -205,25 +222,41 @@ mod tests {
         /// Creates a registry with the namespace `shop`, whose id is `1`.
         fn new() -> Self {
             let mut registry = Self(MetaView::default());
-            registry.call(meta_call::Kind::PutNamespace(shop(0, NamespaceState::Registered))).expect("a namespace");
+            registry
+                .call(meta_call::Kind::PutNamespace(shop(0, NamespaceState::Registered)))
+                .expect("a namespace");
             registry
         }
 
         fn call(&mut self, call: meta_call::Kind) -> Result<MetaReply, (i32, String)> {
             let index = self.0.index + 1;
             let (rows, reply) = decide(&self.0, call, index.cast_signed()).map_err(|no| (no.code, no.message))?;
-            self.0 = self.0.after(index, &rows.finish().expect("small")).expect("rows of the metadata");
+            self.0 = self
+                .0
+                .after(index, &rows.finish().expect("small"))
+                .expect("rows of the metadata");
             Ok(reply)
         }
 
         fn create(&mut self, id: &str, spec: EndpointSpec) -> Result<Endpoint, (i32, String)> {
-            let requested = Endpoint { id: id.into(), spec: Some(spec), ..Endpoint::default() };
-            self.call(meta_call::Kind::CreateEndpoint(requested)).map(|reply| reply.endpoint.expect("an endpoint"))
+            let requested = Endpoint {
+                id: id.into(),
+                spec: Some(spec),
+                ..Endpoint::default()
+            };
+            self.call(meta_call::Kind::CreateEndpoint(requested))
+                .map(|reply| reply.endpoint.expect("an endpoint"))
         }
 
         fn update(&mut self, id: &str, version: i64, spec: EndpointSpec) -> Result<Endpoint, (i32, String)> {
-            let requested = Endpoint { id: id.into(), version, spec: Some(spec), ..Endpoint::default() };
-            self.call(meta_call::Kind::UpdateEndpoint(requested)).map(|reply| reply.endpoint.expect("an endpoint"))
+            let requested = Endpoint {
+                id: id.into(),
+                version,
+                spec: Some(spec),
+                ..Endpoint::default()
+            };
+            self.call(meta_call::Kind::UpdateEndpoint(requested))
+                .map(|reply| reply.endpoint.expect("an endpoint"))
         }
 
         fn delete_shop(&mut self, allow_targets: bool) -> Result<(), (i32, String)> {
@@ -244,42 +277,83 @@ mod tests {
 
     fn shop(version: u64, state: NamespaceState) -> record::Namespace {
         let (id, name) = ("1".into(), "shop".into());
-        record::Namespace { id, name, version, state: state.into(), ..record::Namespace::default() }
+        record::Namespace {
+            id,
+            name,
+            version,
+            state: state.into(),
+            ..record::Namespace::default()
+        }
     }
 
     fn spec(name: &str, variant: Variant) -> EndpointSpec {
         let target = Some(EndpointTarget { variant: Some(variant) });
-        EndpointSpec { name: name.into(), target, ..EndpointSpec::default() }
+        EndpointSpec {
+            name: name.into(),
+            target,
+            ..EndpointSpec::default()
+        }
     }
 
     fn queue(name: &str, namespace: &str) -> EndpointSpec {
-        spec(name, Variant::Worker(Worker { namespace: namespace.into(), task_queue: "q".into() }))
+        spec(
+            name,
+            Variant::Worker(Worker {
+                namespace: namespace.into(),
+                task_queue: "q".into(),
+            }),
+        )
     }
 
     fn url(name: &str) -> EndpointSpec {
-        spec(name, Variant::External(External { url: "https://example.com".into() }))
+        spec(
+            name,
+            Variant::External(External {
+                url: "https://example.com".into(),
+            }),
+        )
     }
 
     #[test]
     fn creates_updates_and_deletes_an_endpoint() {
         let mut registry = Registry::new();
         let created = registry.create("a", queue("pay", "shop")).expect("created");
-        assert_eq!((created.version, created.spec.as_ref()), (1, Some(&queue("pay", "shop"))));
+        assert_eq!(
+            (created.version, created.spec.as_ref()),
+            (1, Some(&queue("pay", "shop")))
+        );
         assert_eq!(created.url_prefix, "/nexus/endpoints/a/services");
         assert!(created.created_time.is_some() && created.last_modified_time.is_none());
         assert_eq!(registry.get("a"), Some(created.clone()));
 
         let updated = registry.update("a", 1, url("pay")).expect("updated");
         assert!(updated.last_modified_time.is_some());
-        let expected = Endpoint { version: 2, spec: Some(url("pay")), last_modified_time: None, ..created };
-        assert_eq!(Endpoint { last_modified_time: None, ..updated.clone() }, expected);
+        let expected = Endpoint {
+            version: 2,
+            spec: Some(url("pay")),
+            last_modified_time: None,
+            ..created
+        };
+        assert_eq!(
+            Endpoint {
+                last_modified_time: None,
+                ..updated.clone()
+            },
+            expected
+        );
         assert_eq!(registry.get("a"), Some(updated));
         let stale = "nexus endpoint version mismatch. received: 1 expected 2".to_owned();
-        assert_eq!(registry.update("a", 1, url("pay")), Err((code::FAILED_PRECONDITION, stale)));
+        assert_eq!(
+            registry.update("a", 1, url("pay")),
+            Err((code::FAILED_PRECONDITION, stale))
+        );
 
         let mut delete = || registry.call(meta_call::Kind::DeleteEndpoint("a".into())).map(|_| ());
         assert_eq!(delete(), Ok(()));
-        assert_eq!(delete(), Err((code::NOT_FOUND, "error deleting nexus endpoint with ID: a".into())));
+        assert_eq!(
+            delete(),
+            Err((code::NOT_FOUND, "error deleting nexus endpoint with ID: a".into()))
+        );
         assert_eq!(registry.get("a"), None);
         let unknown = "error updating Nexus endpoint. endpoint ID a not found".to_owned();
         assert_eq!(registry.update("a", 2, url("pay")), Err((code::NOT_FOUND, unknown)));
@@ -297,7 +371,10 @@ mod tests {
         };
         assert_eq!(registry.create("c", url("pay")), taken("creating"));
         assert_eq!(registry.update("b", 1, url("pay")), taken("updating"));
-        assert!(registry.update("a", 1, url("pay")).is_ok(), "an endpoint may keep its name");
+        assert!(
+            registry.update("a", 1, url("pay")).is_ok(),
+            "an endpoint may keep its name"
+        );
         assert!(registry.update("a", 2, url("bill")).is_ok());
         assert!(registry.update("b", 1, url("pay")).is_ok());
     }
@@ -310,13 +387,23 @@ mod tests {
         assert_eq!(registry.delete_shop(false), Err((code::FAILED_PRECONDITION, stored)));
         assert_eq!(registry.delete_shop(true), Ok(()));
         let text = "could not verify namespace referenced by target exists: Namespace shop is not found.";
-        assert_eq!(registry.create("b", queue("ship", "shop")), Err((code::FAILED_PRECONDITION, text.into())));
+        assert_eq!(
+            registry.create("b", queue("ship", "shop")),
+            Err((code::FAILED_PRECONDITION, text.into()))
+        );
 
         let target = |registry: &Registry| registry.get("a").and_then(|endpoint| endpoint.spec);
-        let rename = RenameNamespace { id: "1".into(), new_name: "shop-deleted-1".into() };
-        registry.call(meta_call::Kind::RenameNamespace(rename)).expect("renamed");
+        let rename = RenameNamespace {
+            id: "1".into(),
+            new_name: "shop-deleted-1".into(),
+        };
+        registry
+            .call(meta_call::Kind::RenameNamespace(rename))
+            .expect("renamed");
         assert_eq!(target(&registry), Some(queue("pay", "shop-deleted-1")));
-        registry.call(meta_call::Kind::RemoveNamespace("1".into())).expect("removed");
+        registry
+            .call(meta_call::Kind::RemoveNamespace("1".into()))
+            .expect("removed");
         assert_eq!(target(&registry), Some(queue("pay", "1")));
     }
 
@@ -324,8 +411,14 @@ mod tests {
     fn a_delayed_update_does_not_recreate_a_namespace() {
         let mut registry = Registry::new();
         registry.delete_shop(false).expect("deleted");
-        registry.call(meta_call::Kind::RemoveNamespace("1".into())).expect("removed");
-        assert!(registry.call(meta_call::Kind::PutNamespace(shop(1, NamespaceState::Registered))).is_err());
+        registry
+            .call(meta_call::Kind::RemoveNamespace("1".into()))
+            .expect("removed");
+        assert!(
+            registry
+                .call(meta_call::Kind::PutNamespace(shop(1, NamespaceState::Registered)))
+                .is_err()
+        );
     }
 
     #[test]

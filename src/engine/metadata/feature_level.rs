@@ -18,7 +18,10 @@ use crate::put_row::PutRow;
 
 /// Returns the feature levels in a member's record.
 pub fn reported_by(member: &record::Member) -> FeatureLevels {
-    FeatureLevels { min: member.feature_level_min, max: member.feature_level_max }
+    FeatureLevels {
+        min: member.feature_level_min,
+        max: member.feature_level_max,
+    }
 }
 
 /// Raises the cluster's level, unless it is that high already, and returns the cluster record.
@@ -31,13 +34,19 @@ pub(super) fn raise(
     if feature_level <= view.cluster.feature_level {
         return Ok(view.cluster.clone());
     }
-    if let Some(member) = view.present_members().find(|member| !request.locked_nodes.contains(&member.node_id)) {
+    if let Some(member) = view
+        .present_members()
+        .find(|member| !request.locked_nodes.contains(&member.node_id))
+    {
         return Err(reply::failed_precondition(format!(
             "node {} ({}) joined while the upgrade was being finalized; finalize again",
             member.node_id, member.name
         )));
     }
-    let cluster = record::Cluster { feature_level, ..view.cluster.clone() };
+    let cluster = record::Cluster {
+        feature_level,
+        ..view.cluster.clone()
+    };
     rows.put_row(META_SLOT, &Key::Cluster, &cluster);
     Ok(cluster)
 }
@@ -65,7 +74,9 @@ mod tests {
 
     fn apply(view: &MetaView, call: meta_call::Kind) -> Result<MetaView, Rejection> {
         let (rows, _) = decide(view, call, 0)?;
-        Ok(view.after(view.index + 1, &rows.finish().expect("small")).expect("own rows"))
+        Ok(view
+            .after(view.index + 1, &rows.finish().expect("small"))
+            .expect("own rows"))
     }
 
     fn join(view: &MetaView, name: &str, feature_level_max: u32) -> Result<MetaView, Rejection> {
@@ -86,12 +97,22 @@ mod tests {
     }
 
     fn raise_to(view: &MetaView, feature_level: u32, locked_nodes: &[u64]) -> Result<MetaView, Rejection> {
-        let request = RaiseFeatureLevel { feature_level, locked_nodes: locked_nodes.to_vec() };
+        let request = RaiseFeatureLevel {
+            feature_level,
+            locked_nodes: locked_nodes.to_vec(),
+        };
         apply(view, meta_call::Kind::RaiseFeatureLevel(request))
     }
 
     fn set_state(view: &MetaView, node_id: u64, state: i32) -> Result<MetaView, Rejection> {
-        apply(view, meta_call::Kind::SetMemberState(SetMemberState { node_id, state, ..Default::default() }))
+        apply(
+            view,
+            meta_call::Kind::SetMemberState(SetMemberState {
+                node_id,
+                state,
+                ..Default::default()
+            }),
+        )
     }
 
     /// Returns a cluster at level 0 with the nodes 0 and 1, which both report level 1.
@@ -104,21 +125,33 @@ mod tests {
         let error = raise_to(&pair(), 1, &[0]).expect_err("a report is not a lock");
         assert!(error.message.contains("node 1 (b)"), "{error:?}");
         let removed = set_state(&pair(), 1, State::Removed.into()).expect("removed");
-        assert_eq!(raise_to(&removed, 1, &[0]).expect("a removed member does not count").cluster.feature_level, 1);
+        assert_eq!(
+            raise_to(&removed, 1, &[0])
+                .expect("a removed member does not count")
+                .cluster
+                .feature_level,
+            1
+        );
     }
 
     #[test]
     fn a_feature_is_available_once_its_level_is_raised() {
         let level = Feature::TestOnly.level();
         let at = |level| raise_to(&pair(), level, &[0, 1]).expect("all are locked");
-        assert_eq!([level - 1, level].map(|level| at(level).has_feature(Feature::TestOnly)), [false, true]);
+        assert_eq!(
+            [level - 1, level].map(|level| at(level).has_feature(Feature::TestOnly)),
+            [false, true]
+        );
     }
 
     #[test]
     fn a_repeated_or_delayed_request_changes_nothing() {
         let raised = raise_to(&pair(), 1, &[0, 1]).expect("all are locked");
         for level in [0, 1] {
-            assert_eq!(raise_to(&raised, level, &[]).expect("idempotent").cluster.feature_level, 1);
+            assert_eq!(
+                raise_to(&raised, level, &[]).expect("idempotent").cluster.feature_level,
+                1
+            );
         }
     }
 
@@ -134,9 +167,19 @@ mod tests {
 
     #[test]
     fn an_unknown_member_state_is_neither_stored_nor_read() {
-        assert_eq!(set_state(&pair(), 1, 99).expect_err("unknown").code, reply::code::UNAVAILABLE);
+        assert_eq!(
+            set_state(&pair(), 1, 99).expect_err("unknown").code,
+            reply::code::UNAVAILABLE
+        );
         let mut rows = BatchBuilder::new();
-        rows.put_row(META_SLOT, &Key::Member { node: 1 }, &record::Member { state: 99, ..Default::default() });
+        rows.put_row(
+            META_SLOT,
+            &Key::Member { node: 1 },
+            &record::Member {
+                state: 99,
+                ..Default::default()
+            },
+        );
         assert!(pair().after(9, &rows.finish().expect("small")).is_err());
     }
 }

@@ -47,14 +47,22 @@ struct Generation {
 impl Forwarded {
     pub(super) fn new() -> Self {
         let generations = || Arc::new(Mutex::new([Generation::new(), Generation::new()]));
-        Self { in_flight: watch::Sender::new(Counts::new()), writers: generations(), pollers: generations() }
+        Self {
+            in_flight: watch::Sender::new(Counts::new()),
+            writers: generations(),
+            pollers: generations(),
+        }
     }
 
     /// Counts a write or a poll. Call this before reading the phase that allows forwarding it.
     pub fn begin(&self, namespace_id: &str, is_poll: bool) -> ForwardedCall {
         let key = (namespace_id.to_owned(), is_poll);
-        self.in_flight.send_modify(|counts| *counts.entry(key.clone()).or_default() += 1);
-        ForwardedCall { in_flight: self.in_flight.clone(), key }
+        self.in_flight
+            .send_modify(|counts| *counts.entry(key.clone()).or_default() += 1);
+        ForwardedCall {
+            in_flight: self.in_flight.clone(),
+            key,
+        }
     }
 
     /// Remembers the fingerprints of a write. Call this before forwarding it.
@@ -74,9 +82,16 @@ impl Forwarded {
 impl Meta {
     /// Responds to a migration's question about this node's forwarded calls. Waits at most until `deadline`.
     pub async fn serve_migration_proxy(&self, ask: AskMigrationProxy, deadline: Instant) -> MigrationProxyReply {
-        let AskMigrationProxy { namespace_id, meta_index, awaits_polls, awaits_writes, mut writers } = ask;
+        let AskMigrationProxy {
+            namespace_id,
+            meta_index,
+            awaits_polls,
+            awaits_writes,
+            mut writers,
+        } = ask;
         if awaits_polls || awaits_writes {
-            self.await_index(meta_index, deadline.saturating_duration_since(Instant::now())).await;
+            self.await_index(meta_index, deadline.saturating_duration_since(Instant::now()))
+                .await;
             let is_awaited = |(id, is_poll): &(String, bool)| {
                 *id == namespace_id && if *is_poll { awaits_polls } else { awaits_writes }
             };
@@ -84,15 +99,26 @@ impl Meta {
             drop(tokio::time::timeout_at(deadline, counts.wait_for(|counts| !counts.keys().any(is_awaited))).await);
         }
         let (generations, pollers) = (self.forwarded().writers.lock(), self.forwarded().pollers.lock());
-        writers.retain(|writer| generations.iter().chain(&*pollers).any(|it| it.writers.contains(writer)));
+        writers.retain(|writer| {
+            generations
+                .iter()
+                .chain(&*pollers)
+                .any(|it| it.writers.contains(writer))
+        });
         let [_, older] = &*generations;
-        MigrationProxyReply { writers, memory_ms: u64::try_from(older.began.elapsed().as_millis()).unwrap_or(u64::MAX) }
+        MigrationProxyReply {
+            writers,
+            memory_ms: u64::try_from(older.began.elapsed().as_millis()).unwrap_or(u64::MAX),
+        }
     }
 }
 
 impl Generation {
     fn new() -> Self {
-        Self { began: Instant::now(), writers: BTreeSet::new() }
+        Self {
+            began: Instant::now(),
+            writers: BTreeSet::new(),
+        }
     }
 }
 

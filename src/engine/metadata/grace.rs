@@ -32,9 +32,18 @@ const FROZEN_POSTPONEMENT: i64 = 1_000 * NANOS_PER_MS;
 /// Returns the time before which no timeout of a namespace fires, if that is after `now`.
 pub fn timeouts_postponed_until(view: &MetaView, namespace_id: &str, now: UnixNanos) -> Option<UnixNanos> {
     let namespace = &view.namespace_by_id(namespace_id)?.record;
-    let stored = [view.cluster.timeouts_postponed_until, namespace.timeouts_postponed_until];
+    let stored = [
+        view.cluster.timeouts_postponed_until,
+        namespace.timeouts_postponed_until,
+    ];
     let frozen = (is_frozen(namespace) || view.is_held()).then(|| now.saturating_add(FROZEN_POSTPONEMENT));
-    stored.iter().flatten().map(nanos).chain(frozen).max().filter(|until| *until > now)
+    stored
+        .iter()
+        .flatten()
+        .map(nanos)
+        .chain(frozen)
+        .max()
+        .filter(|until| *until > now)
 }
 
 /// Returns whether a namespace is held, or is deleted in a way that can be undone.
@@ -52,7 +61,11 @@ pub(super) fn begin(
     if rows.is_empty() {
         return (rows, reply);
     }
-    if let Some(cluster) = reply.cluster.as_mut().filter(|cluster| view.is_held() && HoldKind::of(cluster).is_none()) {
+    if let Some(cluster) = reply
+        .cluster
+        .as_mut()
+        .filter(|cluster| view.is_held() && HoldKind::of(cluster).is_none())
+    {
         cluster.timeouts_postponed_until = end_of(config.global().grace.resume_ms, now);
         rows.put_row(META_SLOT, &Key::Cluster, &*cluster);
     }
@@ -64,11 +77,21 @@ pub(super) fn begin(
             Some(known) => begin_in(&known.record, namespace, settings, now),
             // A restored or imported record may come with the periods of another cluster.
             None => {
-                (namespace.timeouts_postponed_until, namespace.stopped, namespace.retention_grace) = (None, None, None);
+                (
+                    namespace.timeouts_postponed_until,
+                    namespace.stopped,
+                    namespace.retention_grace,
+                ) = (None, None, None);
             }
         }
         if decided != periods(namespace) {
-            rows.put_row(META_SLOT, &Key::Namespace { namespace: Id::new(&namespace.id) }, &*namespace);
+            rows.put_row(
+                META_SLOT,
+                &Key::Namespace {
+                    namespace: Id::new(&namespace.id),
+                },
+                &*namespace,
+            );
         }
     }
     (rows, reply)
@@ -77,11 +100,18 @@ pub(super) fn begin(
 fn begin_in(before: &Namespace, after: &mut Namespace, settings: GraceSettings, now: UnixNanos) {
     let thaws = is_frozen(before) && !is_frozen(after);
     after.timeouts_postponed_until = match thaws {
-        true => end_of(settings.resume_ms.min(cutover_pause_ms(before, now).unwrap_or(i64::MAX)), now),
+        true => end_of(
+            settings
+                .resume_ms
+                .min(cutover_pause_ms(before, now).unwrap_or(i64::MAX)),
+            now,
+        ),
         false => before.timeouts_postponed_until,
     };
     // Nobody can undo a change in a frozen namespace, so its grace period starts again when it thaws.
-    after.retention_grace.take_if(|grace| !is_frozen(before) && grace.until.as_ref().map_or(0, nanos) <= now);
+    after
+        .retention_grace
+        .take_if(|grace| !is_frozen(before) && grace.until.as_ref().map_or(0, nanos) <= now);
     let is_shortened = retention::follow_change(before, after);
     after.stopped = can_be_undeleted(after).then(|| before.stopped.unwrap_or(timestamp(now)));
     if let Some(length) = before.stopped.map(|since| now.saturating_sub(nanos(&since)))
@@ -89,7 +119,10 @@ fn begin_in(before: &Namespace, after: &mut Namespace, settings: GraceSettings, 
         && after.state() != NamespaceState::Deleted
         && retention::is_long_stop(length, &retention::configured(after))
     {
-        retention::keep_longer(after, length.saturating_add(settings.retention_ms.saturating_mul(NANOS_PER_MS)));
+        retention::keep_longer(
+            after,
+            length.saturating_add(settings.retention_ms.saturating_mul(NANOS_PER_MS)),
+        );
     }
     if let Some(grace) = after.retention_grace.as_mut().filter(|_| is_shortened || thaws) {
         grace.until = end_of(settings.retention_ms, now);
@@ -104,7 +137,10 @@ fn can_be_undeleted(namespace: &Namespace) -> bool {
 /// Returns how long a cutover from Temporal has made writes wait. Workers stay connected during it, so they need only
 /// that time back.
 fn cutover_pause_ms(namespace: &Namespace, now: UnixNanos) -> Option<i64> {
-    let migration = namespace.migration.as_deref().filter(|migration| migration.phase() == Phase::Sealed)?;
+    let migration = namespace
+        .migration
+        .as_deref()
+        .filter(|migration| migration.phase() == Phase::Sealed)?;
     Some(now.saturating_sub(nanos(migration.cutover.as_ref()?.paused.as_ref()?)) / NANOS_PER_MS)
 }
 
@@ -129,7 +165,15 @@ mod tests {
     fn change(before: &Namespace, at: i64, edit: impl FnOnce(&mut Namespace)) -> Namespace {
         let mut after = before.clone();
         edit(&mut after);
-        begin_in(before, &mut after, GraceSettings { resume_ms: 30_000, retention_ms: 100_000 }, at * SECOND);
+        begin_in(
+            before,
+            &mut after,
+            GraceSettings {
+                resume_ms: 30_000,
+                retention_ms: 100_000,
+            },
+            at * SECOND,
+        );
         after
     }
 
@@ -139,7 +183,10 @@ mod tests {
 
     /// Returns the former retention of failed runs, and the second until which it applies.
     fn kept(namespace: &Namespace) -> Option<(i64, i64)> {
-        namespace.retention_grace.as_ref().map(|grace| (grace.periods["failed"], grace.until.unwrap().seconds))
+        namespace
+            .retention_grace
+            .as_ref()
+            .map(|grace| (grace.periods["failed"], grace.until.unwrap().seconds))
     }
 
     #[test]
@@ -147,7 +194,11 @@ mod tests {
         let first = retain(&retain(&Namespace::default(), 0, 90), 0, 30);
         assert_eq!(kept(&first), Some((90, 100)));
         assert_eq!(kept(&retain(&first, 99, 1)), Some((90, 199)));
-        assert_eq!(kept(&retain(&first, 100, 1)), Some((30, 200)), "the first had taken effect");
+        assert_eq!(
+            kept(&retain(&first, 100, 1)),
+            Some((30, 200)),
+            "the first had taken effect"
+        );
         assert_eq!(
             [30, 60, 90].map(|period| kept(&retain(&first, 50, period))),
             [Some((90, 100)), Some((90, 100)), None]
@@ -159,17 +210,28 @@ mod tests {
         let first = retain(&retain(&Namespace::default(), 0, 2_000 * SECOND), 0, 1_000 * SECOND);
         let deleted = change(&first, 50, |it| it.set_state(NamespaceState::SoftDeleted));
         let undelete = |at| kept(&change(&deleted, at, |it| it.set_state(NamespaceState::Registered)));
-        assert_eq!([500, 1_050].map(undelete), [Some((2_000 * SECOND, 600)), Some((3_101 * SECOND, 1_150))]);
+        assert_eq!(
+            [500, 1_050].map(undelete),
+            [Some((2_000 * SECOND, 600)), Some((3_101 * SECOND, 1_150))]
+        );
     }
 
     #[test]
     fn a_tenant_cannot_end_the_grace_period_of_an_operators_change() {
         let operator_settings = vec!["retention".to_owned()];
-        let reserved = Namespace { id: "1".into(), name: "a".into(), operator_settings, ..Namespace::default() };
+        let reserved = Namespace {
+            id: "1".into(),
+            name: "a".into(),
+            operator_settings,
+            ..Namespace::default()
+        };
         let mut rows = BatchBuilder::new();
         let stored = create_namespace(&mut rows, retain(&retain(&reserved, 0, 90), 0, 30));
         let view = MetaView::default().after(1, &rows.finish().unwrap()).unwrap();
-        let confirm = Kind::PutNamespace(Namespace { retention_grace: None, ..stored });
+        let confirm = Kind::PutNamespace(Namespace {
+            retention_grace: None,
+            ..stored
+        });
         let is_accepted = |authority| decide_as(authority, &view, confirm.clone(), 0).is_ok();
         assert_eq!([Authority::Tenant, Authority::Operator].map(is_accepted), [false, true]);
     }
@@ -177,13 +239,35 @@ mod tests {
     #[test]
     fn every_thaw_postpones_timeouts() {
         let held = |phase: Phase| {
-            let cutover = Some(Cutover { paused: Some(timestamp(8 * SECOND)), ..Cutover::default() });
-            let migration = Migration { phase: phase.into(), cutover, ..Migration::default() };
-            Namespace { migration: Some(migration.into()), ..Namespace::default() }
+            let cutover = Some(Cutover {
+                paused: Some(timestamp(8 * SECOND)),
+                ..Cutover::default()
+            });
+            let migration = Migration {
+                phase: phase.into(),
+                cutover,
+                ..Migration::default()
+            };
+            Namespace {
+                migration: Some(migration.into()),
+                ..Namespace::default()
+            }
         };
         for (before, until) in [
-            (Namespace { state: NamespaceState::SoftDeleted.into(), ..Namespace::default() }, Some(40)),
-            (Namespace { former: Some(FormerNamespace::default()), ..Namespace::default() }, Some(40)),
+            (
+                Namespace {
+                    state: NamespaceState::SoftDeleted.into(),
+                    ..Namespace::default()
+                },
+                Some(40),
+            ),
+            (
+                Namespace {
+                    former: Some(FormerNamespace::default()),
+                    ..Namespace::default()
+                },
+                Some(40),
+            ),
             (held(Phase::Restoring), Some(40)),
             (held(Phase::ExportHeld), Some(40)),
             (held(Phase::ExportSuspended), Some(40)),
@@ -192,7 +276,11 @@ mod tests {
         ] {
             let thawed = change(&before, 10, |it| *it = Namespace::default());
             let updated = change(&thawed, 11, |it| *it = Namespace::default());
-            assert_eq!(updated.timeouts_postponed_until.map(|it| it.seconds), until, "{before:?}");
+            assert_eq!(
+                updated.timeouts_postponed_until.map(|it| it.seconds),
+                until,
+                "{before:?}"
+            );
         }
     }
 }

@@ -25,7 +25,10 @@ fn a_cluster_is_initialized_only_once() {
 #[test]
 fn a_removal_is_permanent_and_a_cancelled_leave_removes_nothing() {
     let view = with(namespace());
-    let end_of_leave = SetMemberState { only_if_leaving: true, ..set_state(State::Removed) };
+    let end_of_leave = SetMemberState {
+        only_if_leaving: true,
+        ..set_state(State::Removed)
+    };
     assert_refused(&view, Kind::SetMemberState(end_of_leave), "no longer leaving");
     let view = apply(&view, Kind::SetMemberState(set_state(State::Removed)));
     assert_refused(&view, Kind::SetMemberState(set_state(State::Active)), "permanent");
@@ -34,19 +37,48 @@ fn a_removal_is_permanent_and_a_cancelled_leave_removes_nothing() {
 #[test]
 fn a_join_adds_one_member_and_takes_no_name_or_address_of_another() {
     let join = |member| {
-        Kind::AllocateNode(AllocateNode { member: Some(member), request_key: "key".into(), ..Default::default() })
+        Kind::AllocateNode(AllocateNode {
+            member: Some(member),
+            request_key: "key".into(),
+            ..Default::default()
+        })
     };
     let view = with(namespace());
-    assert_refused(&view, join(Member { name: member(1).name, ..member(3) }), "already has");
-    assert_refused(&view, join(Member { name: member(3).name, ..member(1) }), "already has");
-    assert_eq!(apply(&apply(&view, join(member(3))), join(member(3))).members().count(), 3);
+    assert_refused(
+        &view,
+        join(Member {
+            name: member(1).name,
+            ..member(3)
+        }),
+        "already has",
+    );
+    assert_refused(
+        &view,
+        join(Member {
+            name: member(3).name,
+            ..member(1)
+        }),
+        "already has",
+    );
+    assert_eq!(
+        apply(&apply(&view, join(member(3))), join(member(3))).members().count(),
+        3
+    );
 }
 
 #[test]
 fn a_revoked_token_adds_no_member() {
     let mut view = with(namespace());
-    view.peer_credentials = PeerCredentials { revoked_token_ids: vec!["token".into()], ..Default::default() }.into();
-    let join = AllocateNode { member: Some(member(3)), token_id: "token".into(), ..Default::default() };
+    view.peer_credentials = PeerCredentials {
+        revoked_token_ids: vec!["token".into()],
+        ..Default::default()
+    }
+    .into();
+    let join = AllocateNode {
+        member: Some(member(3)),
+        token_id: "token".into(),
+        ..Default::default()
+    };
     assert_refused(&view, Kind::AllocateNode(join), "was revoked");
 }
 
@@ -54,14 +86,36 @@ fn a_revoked_token_adds_no_member() {
 fn a_namespace_that_is_not_deleted_keeps_its_record_and_its_name() {
     let view = with(namespace());
     assert_refused(&view, Kind::RemoveNamespace(ID.into()), "only a deleted namespace");
-    let rename = RenameNamespace { id: ID.into(), new_name: "other".into() };
+    let rename = RenameNamespace {
+        id: ID.into(),
+        new_name: "other".into(),
+    };
     assert_refused(&view, Kind::RenameNamespace(rename), "undeleted concurrently");
-    let namesake = Namespace { id: "other".into(), ..namespace() };
+    let namesake = Namespace {
+        id: "other".into(),
+        ..namespace()
+    };
     assert_refused(&view, Kind::PutNamespace(namesake.clone()), "already exists");
-    let replace = Begin { namespace: Some(namesake), replaces: ID.into() };
+    let replace = Begin {
+        namespace: Some(namesake),
+        replaces: ID.into(),
+    };
     assert_refused(&view, change(Change::Begin(replace)), "changed concurrently");
-    assert_refused(&view, Kind::PutNamespace(Namespace { version: 7, ..deleted() }), "changed concurrently");
-    let held = apply(&view, Kind::Hold(Hold { is_read_only: true, ..Hold::default() }));
+    assert_refused(
+        &view,
+        Kind::PutNamespace(Namespace {
+            version: 7,
+            ..deleted()
+        }),
+        "changed concurrently",
+    );
+    let held = apply(
+        &view,
+        Kind::Hold(Hold {
+            is_read_only: true,
+            ..Hold::default()
+        }),
+    );
     assert_refused(&held, delete(), "read-only");
 }
 
@@ -72,15 +126,35 @@ fn a_namespace_whose_removal_has_begun_does_not_return() {
     assert_refused(&view, import(), "has not been removed yet");
     assert_refused(&view, change(Change::BeginExport(Migration::default())), "not found");
     let view = apply(&view, Kind::RemoveNamespace(ID.into()));
-    assert_refused(&view, Kind::PutNamespace(Namespace { version: 1, ..namespace() }), "not found");
+    assert_refused(
+        &view,
+        Kind::PutNamespace(Namespace {
+            version: 1,
+            ..namespace()
+        }),
+        "not found",
+    );
 }
 
 #[test]
 fn an_undeleted_namespace_does_not_take_the_name_of_its_successor() {
-    let mut old = Namespace { name: "shop-deleted".into(), ..deleted() };
+    let mut old = Namespace {
+        name: "shop-deleted".into(),
+        ..deleted()
+    };
     old.former.get_or_insert_default().name = namespace().name;
-    let view = apply(&with(old), Kind::PutNamespace(Namespace { id: "other".into(), ..namespace() }));
-    assert_refused(&view, Kind::UndeleteNamespace(ID.into()), "another namespace has the name");
+    let view = apply(
+        &with(old),
+        Kind::PutNamespace(Namespace {
+            id: "other".into(),
+            ..namespace()
+        }),
+    );
+    assert_refused(
+        &view,
+        Kind::UndeleteNamespace(ID.into()),
+        "another namespace has the name",
+    );
 }
 
 #[test]
@@ -110,34 +184,86 @@ fn no_migration_command_deletes_or_overwrites_a_namespace_that_is_served_here() 
 fn an_incomplete_copy_never_becomes_the_owner() {
     let view = migrating(Phase::Copying, |_| {});
     for to in [Phase::Preparing, Phase::Watching] {
-        let step = Advance { from: Phase::Copying.into(), to: to.into(), failure: String::new() };
+        let step = Advance {
+            from: Phase::Copying.into(),
+            to: to.into(),
+            failure: String::new(),
+        };
         assert_refused(&view, change(Change::Advance(step)), "no longer in that phase");
     }
-    assert_refused(&view, change(Change::BeginExport(Migration::default())), "cannot be exported");
-    for call in [change(Change::EndRestore(Done {})), Kind::PutNamespace(Namespace { version: 1, ..namespace() })] {
-        assert_eq!(apply(&view, call).namespace_by_id(ID).unwrap().record.migration_phase(), Phase::Copying);
+    assert_refused(
+        &view,
+        change(Change::BeginExport(Migration::default())),
+        "cannot be exported",
+    );
+    for call in [
+        change(Change::EndRestore(Done {})),
+        Kind::PutNamespace(Namespace {
+            version: 1,
+            ..namespace()
+        }),
+    ] {
+        assert_eq!(
+            apply(&view, call).namespace_by_id(ID).unwrap().record.migration_phase(),
+            Phase::Copying
+        );
     }
     let cut_over = change(Change::RequestCutover(Cutover::default()));
     assert_refused(&migrating(Phase::Suspended, |_| {}), cut_over, "cannot be cut over");
     let later = migrating(Phase::Copying, |migration| migration.attempt = 2);
-    assert_refused(&later, change(Change::ResumedSchedules(Done {})), "no longer in that phase");
+    assert_refused(
+        &later,
+        change(Change::ResumedSchedules(Done {})),
+        "no longer in that phase",
+    );
 }
 
 #[test]
 fn a_namespace_that_an_endpoint_targets_is_not_deleted() {
-    let worker = Worker { namespace: namespace().name, task_queue: "queue".into() };
-    let target = Some(EndpointTarget { variant: Some(Variant::Worker(worker)) });
-    let spec = Some(EndpointSpec { name: "orders".into(), target, ..EndpointSpec::default() });
-    let create = Kind::CreateEndpoint(Endpoint { id: "endpoint".into(), spec, ..Endpoint::default() });
-    assert_refused(&apply(&with(namespace()), create.clone()), delete(), "target of a Nexus endpoint");
+    let worker = Worker {
+        namespace: namespace().name,
+        task_queue: "queue".into(),
+    };
+    let target = Some(EndpointTarget {
+        variant: Some(Variant::Worker(worker)),
+    });
+    let spec = Some(EndpointSpec {
+        name: "orders".into(),
+        target,
+        ..EndpointSpec::default()
+    });
+    let create = Kind::CreateEndpoint(Endpoint {
+        id: "endpoint".into(),
+        spec,
+        ..Endpoint::default()
+    });
+    assert_refused(
+        &apply(&with(namespace()), create.clone()),
+        delete(),
+        "target of a Nexus endpoint",
+    );
     let forwarding = apply(&migrating(Phase::Forwarding, |_| {}), create);
-    assert_refused(&forwarding, change(Change::StopForwarding(Done {})), "target of a Nexus endpoint");
+    assert_refused(
+        &forwarding,
+        change(Change::StopForwarding(Done {})),
+        "target of a Nexus endpoint",
+    );
 }
 
 #[test]
 fn a_source_with_the_id_of_another_namespace_does_not_take_over_its_migration() {
-    let begin = Begin { namespace: Some(Namespace { name: "other".into(), ..namespace() }), replaces: String::new() };
-    assert_refused(&migrating(Phase::Copying, |_| {}), change(Change::Begin(begin)), "another name");
+    let begin = Begin {
+        namespace: Some(Namespace {
+            name: "other".into(),
+            ..namespace()
+        }),
+        replaces: String::new(),
+    };
+    assert_refused(
+        &migrating(Phase::Copying, |_| {}),
+        change(Change::Begin(begin)),
+        "another name",
+    );
 }
 
 #[track_caller]
@@ -158,43 +284,90 @@ fn with(namespace: Namespace) -> MetaView {
 }
 
 fn migrating(phase: Phase, adjust: fn(&mut Migration)) -> MetaView {
-    let mut migration = Migration { phase: phase.into(), ..Migration::default() };
+    let mut migration = Migration {
+        phase: phase.into(),
+        ..Migration::default()
+    };
     adjust(&mut migration);
-    with(Namespace { migration: Some(Box::new(migration)), ..namespace() })
+    with(Namespace {
+        migration: Some(Box::new(migration)),
+        ..namespace()
+    })
 }
 
 fn initialize(namespace: Namespace) -> Kind {
-    let cluster = Some(Cluster { cluster_id: "cluster".into(), next_node_id: 3, ..Cluster::default() });
+    let cluster = Some(Cluster {
+        cluster_id: "cluster".into(),
+        next_node_id: 3,
+        ..Cluster::default()
+    });
     let (members, namespaces) = (vec![member(1), member(2)], vec![namespace]);
-    Kind::Initialize(Founding { cluster, members, namespaces, ..Founding::default() })
+    Kind::Initialize(Founding {
+        cluster,
+        members,
+        namespaces,
+        ..Founding::default()
+    })
 }
 
 fn member(node_id: u64) -> Member {
     let (name, internal_address) = (format!("n{node_id}"), format!("n{node_id}:7234"));
-    Member { node_id, name, internal_address, state: State::Active.into(), ..Member::default() }
+    Member {
+        node_id,
+        name,
+        internal_address,
+        state: State::Active.into(),
+        ..Member::default()
+    }
 }
 
 fn set_state(state: State) -> SetMemberState {
-    SetMemberState { node_id: 2, state: state.into(), ..SetMemberState::default() }
+    SetMemberState {
+        node_id: 2,
+        state: state.into(),
+        ..SetMemberState::default()
+    }
 }
 
 fn namespace() -> Namespace {
-    Namespace { id: ID.into(), name: "shop".into(), state: NamespaceState::Registered.into(), ..Namespace::default() }
+    Namespace {
+        id: ID.into(),
+        name: "shop".into(),
+        state: NamespaceState::Registered.into(),
+        ..Namespace::default()
+    }
 }
 
 fn deleted() -> Namespace {
-    Namespace { state: NamespaceState::Deleted.into(), deleted: Some(Timestamp::default()), ..namespace() }
+    Namespace {
+        state: NamespaceState::Deleted.into(),
+        deleted: Some(Timestamp::default()),
+        ..namespace()
+    }
 }
 
 fn delete() -> Kind {
-    let namespace = Some(Namespace { version: 1, ..deleted() });
-    Kind::DeleteNamespace(DeleteNamespace { namespace, ..DeleteNamespace::default() })
+    let namespace = Some(Namespace {
+        version: 1,
+        ..deleted()
+    });
+    Kind::DeleteNamespace(DeleteNamespace {
+        namespace,
+        ..DeleteNamespace::default()
+    })
 }
 
 fn import() -> Kind {
-    change(Change::Begin(Begin { namespace: Some(namespace()), replaces: String::new() }))
+    change(Change::Begin(Begin {
+        namespace: Some(namespace()),
+        replaces: String::new(),
+    }))
 }
 
 fn change(kind: Change) -> Kind {
-    Kind::Migration(Box::new(MigrationChange { namespace_id: ID.into(), attempt: 0, kind: Some(kind) }))
+    Kind::Migration(Box::new(MigrationChange {
+        namespace_id: ID.into(),
+        attempt: 0,
+        kind: Some(kind),
+    }))
 }

@@ -35,8 +35,18 @@ pub enum HoldKind {
 impl HoldKind {
     /// Returns the strictest hold that `cluster` records, if it has any.
     pub fn of(cluster: &Cluster) -> Option<Self> {
-        let restored = cluster.restore.as_ref().filter(|restore| restore.resumed.is_none()).map(|_| Self::Restored);
-        restored.max(cluster.hold.map(|hold| if hold.is_read_only { Self::ReadOnly } else { Self::Operator }))
+        let restored = cluster
+            .restore
+            .as_ref()
+            .filter(|restore| restore.resumed.is_none())
+            .map(|_| Self::Restored);
+        restored.max(cluster.hold.map(|hold| {
+            if hold.is_read_only {
+                Self::ReadOnly
+            } else {
+                Self::Operator
+            }
+        }))
     }
 
     /// Returns the `UNAVAILABLE` for a call that this hold does not accept.
@@ -51,7 +61,10 @@ impl HoldKind {
                 return reply::plain(code::UNAVAILABLE, message);
             }
         };
-        reply::plain(code::UNAVAILABLE, format!("the cluster {state} until `bristlecone cluster resume`"))
+        reply::plain(
+            code::UNAVAILABLE,
+            format!("the cluster {state} until `bristlecone cluster resume`"),
+        )
     }
 }
 
@@ -86,9 +99,17 @@ pub(super) fn check_writable(view: &MetaView, call: &Kind) -> Result<(), Rejecti
 pub(super) fn begin(view: &MetaView, rows: &mut BatchBuilder, wanted: Hold, now: UnixNanos) -> Cluster {
     change(view, rows, |cluster| {
         if wanted.since.is_some() {
-            cluster.hold = cluster.hold.map(|hold| if hold.since == wanted.since { wanted } else { hold });
-        } else if cluster.hold.is_none_or(|hold| wanted.is_read_only && !hold.is_read_only) {
-            cluster.hold = Some(Hold { since: Some(timestamp(now)), ..wanted });
+            cluster.hold = cluster
+                .hold
+                .map(|hold| if hold.since == wanted.since { wanted } else { hold });
+        } else if cluster
+            .hold
+            .is_none_or(|hold| wanted.is_read_only && !hold.is_read_only)
+        {
+            cluster.hold = Some(Hold {
+                since: Some(timestamp(now)),
+                ..wanted
+            });
         }
     })
 }

@@ -16,7 +16,10 @@ pub(super) fn record_progress(view: &MetaView, rows: &mut BatchBuilder, progress
     if version <= cluster.index_version || next_slot <= cluster.index_built_slots {
         return;
     }
-    let mut cluster = Cluster { index_built_slots: next_slot, ..cluster.clone() };
+    let mut cluster = Cluster {
+        index_built_slots: next_slot,
+        ..cluster.clone()
+    };
     if next_slot >= u32::from(SLOTS) {
         (cluster.index_version, cluster.index_built_slots, cluster.index_built) = (version, 0, Some(timestamp(now)));
     }

@@ -150,7 +150,11 @@ impl Job {
             Self::NamespaceDeletion | Self::WorkflowLimits | Self::Indexing => (500, 2_000),
             Self::WorkerDeployments => (1_000, 1_000),
         };
-        RetryPolicy::exponential(self.name(), Duration::from_millis(first_ms), Duration::from_millis(max_ms))
+        RetryPolicy::exponential(
+            self.name(),
+            Duration::from_millis(first_ms),
+            Duration::from_millis(max_ms),
+        )
     }
 }
 
@@ -160,7 +164,12 @@ impl Jobs {
         leadership: watch::Receiver<Leadership>,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { view, leadership, clock, records: Arc::default() }
+        Self {
+            view,
+            leadership,
+            clock,
+            records: Arc::default(),
+        }
     }
 
     /// Runs `work` whenever it is this node's turn. Never completes.
@@ -189,7 +198,11 @@ impl Jobs {
             Ok(()) => {
                 status.last_success_time = now;
                 if let Some(since) = failing_since.take() {
-                    tracing::info!(job = job.name(), failed_ms = since.elapsed().as_millis(), "job recovered");
+                    tracing::info!(
+                        job = job.name(),
+                        failed_ms = since.elapsed().as_millis(),
+                        "job recovered"
+                    );
                 }
             }
             Err(reason) => {
@@ -214,7 +227,11 @@ impl Jobs {
         let status = |job: Job| {
             let Record { status, failing_since } = records.entry(job).or_default();
             let failing_seconds = failing_since.map(|since| since.elapsed().as_secs());
-            JobStatus { name: job.name().to_owned(), failing_seconds, ..status.clone() }
+            JobStatus {
+                name: job.name().to_owned(),
+                failing_seconds,
+                ..status.clone()
+            }
         };
         Job::ALL.map(status).into()
     }

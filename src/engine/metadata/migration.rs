@@ -40,8 +40,14 @@ impl Meta {
         kind: Kind,
         deadline: Instant,
     ) -> Result<Namespace, Rejection> {
-        let change = MigrationChange { namespace_id: namespace_id.to_owned(), attempt, kind: Some(kind) };
-        let reply = self.call(meta_call::Kind::Migration(Box::new(change)), deadline).await?;
+        let change = MigrationChange {
+            namespace_id: namespace_id.to_owned(),
+            attempt,
+            kind: Some(kind),
+        };
+        let reply = self
+            .call(meta_call::Kind::Migration(Box::new(change)), deadline)
+            .await?;
         Ok(reply.namespace.unwrap_or_default())
     }
 }
@@ -75,15 +81,30 @@ pub(super) fn change(
         }
         kind => {
             let none = || reply::not_found(format!("namespace {} has no migration", known.name));
-            edit(namespace.migration.as_deref_mut().ok_or_else(none)?, change.attempt, kind, now)?;
+            edit(
+                namespace.migration.as_deref_mut().ok_or_else(none)?,
+                change.attempt,
+                kind,
+                now,
+            )?;
             // The version stays, so that progress reports do not make an update of the namespace fail.
             if namespace != known {
-                rows.put_row(META_SLOT, &Key::Namespace { namespace: Id::new(&namespace.id) }, &namespace);
+                rows.put_row(
+                    META_SLOT,
+                    &Key::Namespace {
+                        namespace: Id::new(&namespace.id),
+                    },
+                    &namespace,
+                );
             }
             return Ok(namespace);
         }
     }
-    Ok(if namespace == known { namespace } else { put_next_version(rows, namespace) })
+    Ok(if namespace == known {
+        namespace
+    } else {
+        put_next_version(rows, namespace)
+    })
 }
 
 /// Copies the current migration from the stored record `known` into its update `namespace`, which may have an older
@@ -140,7 +161,10 @@ pub fn copy_settings(namespace: &mut Namespace, source: Namespace) {
     namespace.search_attributes = source.search_attributes;
     namespace.bad_binaries = source.bad_binaries;
     namespace.workflow_rules = source.workflow_rules;
-    if matches!(NamespaceState::try_from(source.state), Ok(NamespaceState::Registered | NamespaceState::Deprecated)) {
+    if matches!(
+        NamespaceState::try_from(source.state),
+        Ok(NamespaceState::Registered | NamespaceState::Deprecated)
+    ) {
         namespace.state = source.state;
     }
 }
@@ -163,7 +187,12 @@ fn begin(view: &MetaView, rows: &mut BatchBuilder, request: Begin, now: UnixNano
         return Ok(super::decide::create_namespace(rows, source));
     };
     let mut namespace = known.record.clone();
-    let refuse = |problem: &str| Err(reply::failed_precondition(format!("namespace {} {problem}", known.record.name)));
+    let refuse = |problem: &str| {
+        Err(reply::failed_precondition(format!(
+            "namespace {} {problem}",
+            known.record.name
+        )))
+    };
     match namespace.migration.as_deref_mut() {
         _ if known.is_deleted() => return refuse("has the same id, and has not been removed yet; retry later"),
         // The source chooses the id. It must not get the forwarded calls of another namespace.
@@ -189,7 +218,10 @@ fn begin(view: &MetaView, rows: &mut BatchBuilder, request: Begin, now: UnixNano
 fn replace(view: &MetaView, rows: &mut BatchBuilder, id: &str, name: &str) -> Result<(), Rejection> {
     let empty = known_namespace(view, id)?;
     if empty.name != name || empty.deleted.is_none() {
-        return Err(reply::plain(code::ABORTED, format!("namespace {name} was changed concurrently; retry")));
+        return Err(reply::plain(
+            code::ABORTED,
+            format!("namespace {name} was changed concurrently; retry"),
+        ));
     }
     let new_name = format!("{name}{DELETED_INFIX}{id}");
     put_named(view, rows, Namespace { former: None, ..empty }, new_name).map(drop)
@@ -227,10 +259,21 @@ fn begin_restore(
         Some(known) if known.record.migration_phase() == Phase::Restoring && !known.is_deleted() => {
             Ok(known.record.clone())
         }
-        Some(known) => Err(reply::plain(code::ALREADY_EXISTS, format!("namespace {} has that id", known.record.name))),
+        Some(known) => Err(reply::plain(
+            code::ALREADY_EXISTS,
+            format!("namespace {} has that id", known.record.name),
+        )),
         None => {
             let migration = Some(first_attempt(view, None, Migration::default(), Phase::Restoring, now)?);
-            put_namespace(view, rows, Namespace { migration, version: 0, ..namespace })
+            put_namespace(
+                view,
+                rows,
+                Namespace {
+                    migration,
+                    version: 0,
+                    ..namespace
+                },
+            )
         }
     }
 }
@@ -244,7 +287,11 @@ fn first_attempt(
     now: UnixNanos,
 ) -> Result<Box<Migration>, Rejection> {
     let phases = view.namespaces().map(|entry| entry.record.migration_phase());
-    if phases.filter(|phase| phase.is_importing() || phase.is_exporting()).count() >= COPIES_MAX {
+    if phases
+        .filter(|phase| phase.is_importing() || phase.is_exporting())
+        .count()
+        >= COPIES_MAX
+    {
         let message = format!("{COPIES_MAX} namespaces are being migrated, which is the limit; finish one first");
         return Err(reply::plain(code::RESOURCE_EXHAUSTED, message));
     }
@@ -299,8 +346,15 @@ fn edit(migration: &mut Migration, attempt: u64, kind: Kind, now: UnixNanos) -> 
             (migration.progress, migration.findings) = (report.progress, report.findings);
         }
         Kind::Verified(result) => {
-            if let Some(asked) = migration.verification.as_mut().filter(|asked| asked.number == result.number) {
-                *asked = Verification { finished: Some(timestamp(now)), ..result };
+            if let Some(asked) = migration
+                .verification
+                .as_mut()
+                .filter(|asked| asked.number == result.number)
+            {
+                *asked = Verification {
+                    finished: Some(timestamp(now)),
+                    ..result
+                };
             }
         }
         Kind::RefuseCutover(reason) if migration.phase() == Phase::Copying => end_cutover(migration, reason, now),
@@ -314,9 +368,16 @@ fn request_verification(migration: &mut Migration) -> Result<(), Rejection> {
     if migration.phase() != Phase::Copying {
         return Err(wrong_phase(migration, "verified"));
     }
-    if migration.verification.as_ref().is_none_or(|last| last.finished.is_some()) {
+    if migration
+        .verification
+        .as_ref()
+        .is_none_or(|last| last.finished.is_some())
+    {
         let number = migration.verification.as_ref().map_or(0, |last| last.number) + 1;
-        migration.verification = Some(Verification { number, ..Verification::default() });
+        migration.verification = Some(Verification {
+            number,
+            ..Verification::default()
+        });
     }
     Ok(())
 }
@@ -325,7 +386,10 @@ fn request_cutover(migration: &mut Migration, wanted: Cutover, now: UnixNanos) -
     if matches!(migration.phase(), Phase::Watching | Phase::Completed) {
         return Ok(());
     }
-    let wanted = Cutover { number: migration.cutover.as_ref().map_or(0, |last| last.number) + 1, ..wanted };
+    let wanted = Cutover {
+        number: migration.cutover.as_ref().map_or(0, |last| last.number) + 1,
+        ..wanted
+    };
     if wanted.is_without_temporal {
         return seal_without_temporal(migration, wanted, now);
     }
@@ -340,18 +404,27 @@ fn request_cutover(migration: &mut Migration, wanted: Cutover, now: UnixNanos) -
 
 /// Begins a cutover that copies nothing more, because Temporal is lost.
 fn seal_without_temporal(migration: &mut Migration, wanted: Cutover, now: UnixNanos) -> Result<(), Rejection> {
-    let is_failing = migration.progress.as_ref().is_some_and(|progress| !progress.error.is_empty());
+    let is_failing = migration
+        .progress
+        .as_ref()
+        .is_some_and(|progress| !progress.error.is_empty());
     match migration.phase() {
         Phase::Sealed if migration.is_without_temporal() => return Ok(()),
         Phase::Copying if !is_failing => {
-            return Err(reply::failed_precondition("Temporal responds; run a normal cutover, which loses nothing"));
+            return Err(reply::failed_precondition(
+                "Temporal responds; run a normal cutover, which loses nothing",
+            ));
         }
         // A backup of an aborted migration has no progress, and at most a part of the copy.
         Phase::Copying | Phase::Suspended if migration.progress.is_some() => {}
         _ => return Err(wrong_phase(migration, "cut over")),
     }
     migration.attempt += 1;
-    migration.cutover = Some(Cutover { attempts: 1, paused: Some(timestamp(now)), ..wanted });
+    migration.cutover = Some(Cutover {
+        attempts: 1,
+        paused: Some(timestamp(now)),
+        ..wanted
+    });
     enter(migration, Phase::Sealed, now);
     Ok(())
 }
@@ -393,12 +466,20 @@ fn advance(migration: &mut Migration, attempt: u64, step: Advance, now: UnixNano
         return Err(superseded());
     }
     migration.attempt = next_attempt;
-    if let Some(cutover) = migration.cutover.as_mut().filter(|_| from.pauses_writes() && !to.pauses_writes()) {
+    if let Some(cutover) = migration
+        .cutover
+        .as_mut()
+        .filter(|_| from.pauses_writes() && !to.pauses_writes())
+    {
         cutover.pause = cutover.paused.map(|since| duration(now.saturating_sub(nanos(&since))));
     }
     match to {
         Phase::Preparing => {
-            let cutover = migration.cutover.as_mut().filter(|it| it.finished.is_none()).ok_or_else(superseded)?;
+            let cutover = migration
+                .cutover
+                .as_mut()
+                .filter(|it| it.finished.is_none())
+                .ok_or_else(superseded)?;
             cutover.attempts += 1;
             migration.has_paused_schedules = true;
         }
@@ -409,7 +490,9 @@ fn advance(migration: &mut Migration, attempt: u64, step: Advance, now: UnixNano
             // Temporal's schedules stay paused permanently.
             migration.has_paused_schedules = false;
             // From now on, a direct write is one that this cluster lacks.
-            migration.findings.retain(|finding| finding.kind() == finding::Kind::Note);
+            migration
+                .findings
+                .retain(|finding| finding.kind() == finding::Kind::Note);
             end_cutover(migration, String::new(), now);
         }
         Phase::ExportUndoing => migration.failure = step.failure,
@@ -430,7 +513,11 @@ fn enter(migration: &mut Migration, phase: Phase, now: UnixNanos) {
     migration.set_phase(phase);
     migration.changed = Some(timestamp(now));
     let is_over = !phase.is_importing();
-    if let Some(asked) = migration.verification.as_mut().filter(|asked| is_over && asked.finished.is_none()) {
+    if let Some(asked) = migration
+        .verification
+        .as_mut()
+        .filter(|asked| is_over && asked.finished.is_none())
+    {
         (asked.finished, asked.failure) = (Some(timestamp(now)), "the copying has ended".into());
     }
 }
@@ -459,10 +546,20 @@ mod tests {
 
     use super::*;
 
-    const CUTOVER: [Phase; 5] = [Phase::Copying, Phase::Preparing, Phase::Draining, Phase::Paused, Phase::Sealed];
+    const CUTOVER: [Phase; 5] = [
+        Phase::Copying,
+        Phase::Preparing,
+        Phase::Draining,
+        Phase::Paused,
+        Phase::Sealed,
+    ];
 
     fn step(migration: &mut Migration, attempt: u64, from: Phase, to: Phase) -> Result<(), i32> {
-        let step = Advance { from: from.into(), to: to.into(), failure: String::new() };
+        let step = Advance {
+            from: from.into(),
+            to: to.into(),
+            failure: String::new(),
+        };
         edit(migration, attempt, Kind::Advance(step), 0).map_err(|rejection| rejection.code)
     }
 
@@ -477,22 +574,42 @@ mod tests {
 
     #[test]
     fn an_attempt_that_was_rolled_back_cannot_commit() {
-        let mut migration = Migration { phase: Phase::Copying.into(), attempt: 1, ..Migration::default() };
+        let mut migration = Migration {
+            phase: Phase::Copying.into(),
+            attempt: 1,
+            ..Migration::default()
+        };
         seal(&mut migration);
         step(&mut migration, 2, Phase::Sealed, Phase::Copying).expect("a rollback");
         seal(&mut migration);
-        assert_eq!(step(&mut migration, 2, Phase::Sealed, Phase::Watching), Err(code::ABORTED));
+        assert_eq!(
+            step(&mut migration, 2, Phase::Sealed, Phase::Watching),
+            Err(code::ABORTED)
+        );
         assert_eq!(step(&mut migration, 3, Phase::Sealed, Phase::Watching), Ok(()));
-        assert_eq!(step(&mut migration, 3, Phase::Sealed, Phase::Copying), Err(code::ABORTED));
-        assert!(edit(&mut migration, 0, Kind::Abort(Done {}), 0).is_err(), "the commit is final");
+        assert_eq!(
+            step(&mut migration, 3, Phase::Sealed, Phase::Copying),
+            Err(code::ABORTED)
+        );
+        assert!(
+            edit(&mut migration, 0, Kind::Abort(Done {}), 0).is_err(),
+            "the commit is final"
+        );
     }
 
     #[test]
     fn an_abort_prevents_the_commit_and_remembers_the_schedules() {
-        let mut migration = Migration { phase: Phase::Copying.into(), attempt: 1, ..Migration::default() };
+        let mut migration = Migration {
+            phase: Phase::Copying.into(),
+            attempt: 1,
+            ..Migration::default()
+        };
         seal(&mut migration);
         edit(&mut migration, 0, Kind::Abort(Done {}), 0).expect("not committed yet");
-        assert_eq!(step(&mut migration, 2, Phase::Sealed, Phase::Watching), Err(code::ABORTED));
+        assert_eq!(
+            step(&mut migration, 2, Phase::Sealed, Phase::Watching),
+            Err(code::ABORTED)
+        );
         assert!(migration.has_paused_schedules);
     }
 
@@ -500,22 +617,47 @@ mod tests {
     fn a_restored_migration_has_no_work_in_temporal_whatever_its_phase() {
         for phase in (0..100).filter_map(|number| Phase::try_from(number).ok()) {
             let has_paused_schedules = phase.is_remote();
-            let mut migration = Migration { phase: phase.into(), has_paused_schedules, ..Migration::default() };
+            let mut migration = Migration {
+                phase: phase.into(),
+                has_paused_schedules,
+                ..Migration::default()
+            };
             suspend(&mut migration, 0);
-            assert!(!has_remote_work(&migration) && !migration.phase().is_remote(), "{phase:?}");
-            assert_eq!(migration.phase().is_held(), phase.is_held() || phase.is_exporting(), "{phase:?}");
+            assert!(
+                !has_remote_work(&migration) && !migration.phase().is_remote(),
+                "{phase:?}"
+            );
+            assert_eq!(
+                migration.phase().is_held(),
+                phase.is_held() || phase.is_exporting(),
+                "{phase:?}"
+            );
         }
     }
 
     #[test]
     fn only_a_copy_whose_source_is_lost_is_served_as_it_is() {
         let outcome = |phase: Phase, error: &str| {
-            let mut migration = Migration { phase: phase.into(), ..Migration::default() };
+            let mut migration = Migration {
+                phase: phase.into(),
+                ..Migration::default()
+            };
             migration.progress.get_or_insert_default().error = error.into();
-            let wanted = Cutover { is_without_temporal: true, ..Cutover::default() };
-            edit(&mut migration, 0, Kind::RequestCutover(wanted), 0).ok().map(|()| migration.phase())
+            let wanted = Cutover {
+                is_without_temporal: true,
+                ..Cutover::default()
+            };
+            edit(&mut migration, 0, Kind::RequestCutover(wanted), 0)
+                .ok()
+                .map(|()| migration.phase())
         };
-        assert_eq!([outcome(Phase::Suspended, ""), outcome(Phase::Copying, "down")], [Some(Phase::Sealed); 2]);
-        assert_eq!([outcome(Phase::Copying, ""), outcome(Phase::Discarding, "down")], [None; 2]);
+        assert_eq!(
+            [outcome(Phase::Suspended, ""), outcome(Phase::Copying, "down")],
+            [Some(Phase::Sealed); 2]
+        );
+        assert_eq!(
+            [outcome(Phase::Copying, ""), outcome(Phase::Discarding, "down")],
+            [None; 2]
+        );
     }
 }

@@ -52,16 +52,28 @@ pub const META_VOTERS_MAX: usize = 5;
 /// Returns how many of `nodes` members vote in the meta group. Four voters would tolerate no more failures than three.
 /// Two members both vote, so that every change is on two disks.
 pub fn meta_voter_count(nodes: usize) -> usize {
-    if nodes >= META_VOTERS_MAX { META_VOTERS_MAX } else { nodes.min(3) }
+    if nodes >= META_VOTERS_MAX {
+        META_VOTERS_MAX
+    } else {
+        nodes.min(3)
+    }
 }
 
 /// Returns how messages refer to a Raft group, such as `shard 3`.
 pub fn group_name(group_id: u64) -> String {
-    if group_id == META_GROUP { "the metadata group".to_string() } else { format!("shard {group_id}") }
+    if group_id == META_GROUP {
+        "the metadata group".to_string()
+    } else {
+        format!("shard {group_id}")
+    }
 }
 
 /// Returns the number of live voters below which a group is under-replicated.
 pub fn voters_wanted(group_id: u64, replication_factor: u32) -> usize {
     let factor = usize::try_from(replication_factor).unwrap_or(usize::MAX);
-    if group_id == META_GROUP { meta_voter_count(factor) } else { factor }
+    if group_id == META_GROUP {
+        meta_voter_count(factor)
+    } else {
+        factor
+    }
 }

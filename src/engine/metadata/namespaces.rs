@@ -46,7 +46,12 @@ impl Namespaces {
 
     /// Returns the deleted namespaces whose original name is `name`.
     pub fn deleted(&self, name: &str) -> impl Iterator<Item = &NamespaceEntry> + use<'_> {
-        self.deleted.get(name).into_iter().flatten().filter_map(|id| self.by_id(id)).map(|entry| &**entry)
+        self.deleted
+            .get(name)
+            .into_iter()
+            .flatten()
+            .filter_map(|id| self.by_id(id))
+            .map(|entry| &**entry)
     }
 
     /// Returns the number of namespaces.
@@ -57,7 +62,11 @@ impl Namespaces {
     /// Returns all namespaces, ordered by name.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<NamespaceEntry>> {
         let sorted = self.sorted.get_or_init(|| {
-            let mut all: Vec<_> = self.by_id.values().flat_map(|bucket| bucket.values().cloned()).collect();
+            let mut all: Vec<_> = self
+                .by_id
+                .values()
+                .flat_map(|bucket| bucket.values().cloned())
+                .collect();
             all.sort_by(|a, b| a.record.name.cmp(&b.record.name));
             all
         });
@@ -69,7 +78,9 @@ impl Namespaces {
         let entry = Arc::new(entry);
         self.unlist_deleted(&entry.record.id);
         if entry.record.deleted.is_some() {
-            let ids = Arc::make_mut(&mut self.deleted).entry(entry.original_name().to_owned()).or_default();
+            let ids = Arc::make_mut(&mut self.deleted)
+                .entry(entry.original_name().to_owned())
+                .or_default();
             ids.insert(entry.record.id.clone());
         }
         self.set_frozen(&entry.record.id, entry.is_frozen());
@@ -148,7 +159,12 @@ mod tests {
 
     fn with(before: &Namespaces, id: &str, name: &str, state: NamespaceState) -> Namespaces {
         let mut namespaces = before.clone();
-        let record = record::Namespace { id: id.into(), name: name.into(), state: state.into(), ..Default::default() };
+        let record = record::Namespace {
+            id: id.into(),
+            name: name.into(),
+            state: state.into(),
+            ..Default::default()
+        };
         namespaces.put(NamespaceEntry::new(record));
         namespaces
     }

@@ -30,7 +30,10 @@ const REVOKED_TOKENS_MAX: usize = 4_096;
 /// Returns the latest rotation, without the members that were removed since it started.
 pub fn latest_rotation(view: &MetaView) -> Option<CaRotation> {
     let mut rotation = view.peer_credentials.rotation.clone()?;
-    rotation.stages.retain(|node_id, _| view.member(*node_id).is_some_and(|member| member.state() != State::Removed));
+    rotation.stages.retain(|node_id, _| {
+        view.member(*node_id)
+            .is_some_and(|member| member.state() != State::Removed)
+    });
     Some(rotation)
 }
 
@@ -41,12 +44,20 @@ pub fn active_rotation(view: &MetaView) -> Option<CaRotation> {
 
 /// Returns the stage that all members have reached.
 pub fn common_stage(rotation: &CaRotation) -> Stage {
-    rotation.stages.values().min().map_or(Stage::Complete, |stage| Stage::try_from(*stage).unwrap_or_default())
+    rotation
+        .stages
+        .values()
+        .min()
+        .map_or(Stage::Complete, |stage| Stage::try_from(*stage).unwrap_or_default())
 }
 
 /// Returns the members that have stored the new CA.
 pub fn holders(rotation: &CaRotation) -> impl Iterator<Item = u64> {
-    rotation.stages.iter().filter(|(_, stage)| **stage >= i32::from(Stage::Trusted)).map(|(node_id, _)| *node_id)
+    rotation
+        .stages
+        .iter()
+        .filter(|(_, stage)| **stage >= i32::from(Stage::Trusted))
+        .map(|(node_id, _)| *node_id)
 }
 
 /// Writes the row that results from `change`, unless it changes nothing.
@@ -57,8 +68,13 @@ pub(super) fn change(
     now: UnixNanos,
 ) -> Result<(), Rejection> {
     let mut credentials = (*view.peer_credentials).clone();
-    credentials.tokens.retain(|_, token| !token::has_expired(token, timestamp(now).seconds));
-    match change.kind.ok_or_else(|| reply::invalid_argument("the change of peer credentials is empty"))? {
+    credentials
+        .tokens
+        .retain(|_, token| !token::has_expired(token, timestamp(now).seconds));
+    match change
+        .kind
+        .ok_or_else(|| reply::invalid_argument("the change of peer credentials is empty"))?
+    {
         peer_credentials_change::Kind::CreateToken(token) => create_token(view, &mut credentials, token, now)?,
         peer_credentials_change::Kind::RevokeToken(id) => revoke_token(&mut credentials, id),
         peer_credentials_change::Kind::StartRotation(keep_tokens) => {
@@ -77,7 +93,10 @@ pub(super) fn change(
 pub(super) fn check_join(view: &MetaView, token_id: &str, now: UnixNanos) -> Result<(), Rejection> {
     let credentials = &view.peer_credentials;
     let is_valid = if token::is_expiring(token_id) {
-        credentials.tokens.get(token_id).is_some_and(|token| !token::has_expired(token, timestamp(now).seconds))
+        credentials
+            .tokens
+            .get(token_id)
+            .is_some_and(|token| !token::has_expired(token, timestamp(now).seconds))
     } else {
         !credentials.revoked_token_ids.iter().any(|revoked| revoked == token_id)
     };
@@ -100,7 +119,11 @@ fn create_token(
 ) -> Result<(), Rejection> {
     // Until all members are pinned, a removed node could pose as a member and create a token for itself.
     // A token with a nonce must also be derived from the new CA.
-    let stage = if token.nonce.is_empty() { Stage::Pinned } else { Stage::Switched };
+    let stage = if token.nonce.is_empty() {
+        Stage::Pinned
+    } else {
+        Stage::Switched
+    };
     if active_rotation(view).is_some_and(|rotation| common_stage(&rotation) < stage) {
         return Err(rotation_in_progress());
     }
@@ -108,7 +131,13 @@ fn create_token(
         let message = format!("the cluster has reached its limit of {EXPIRING_TOKENS_MAX} join tokens; revoke one");
         return Err(reply::plain(reply::code::RESOURCE_EXHAUSTED, message));
     }
-    credentials.tokens.insert(token.id.clone(), JoinToken { created: Some(timestamp(now)), ..token });
+    credentials.tokens.insert(
+        token.id.clone(),
+        JoinToken {
+            created: Some(timestamp(now)),
+            ..token
+        },
+    );
     Ok(())
 }
 
@@ -137,7 +166,10 @@ fn start_rotation(view: &MetaView, credentials: &mut PeerCredentials, keep_token
     }
     credentials.rotation = Some(CaRotation {
         number: credentials.rotation.as_ref().map_or(0, |last| last.number) + 1,
-        stages: view.present_members().map(|member| (member.node_id, Stage::Started.into())).collect(),
+        stages: view
+            .present_members()
+            .map(|member| (member.node_id, Stage::Started.into()))
+            .collect(),
         authority_id: String::new(),
         keep_tokens,
     });
@@ -146,7 +178,9 @@ fn start_rotation(view: &MetaView, credentials: &mut PeerCredentials, keep_token
 
 /// Advances a member by one stage. A report that does not fit the rotation's state is stale, and is ignored.
 fn record_report(view: &MetaView, credentials: &mut PeerCredentials, report: RotationReport) {
-    let Some(mut rotation) = active_rotation(view).filter(|rotation| rotation.number == report.number) else { return };
+    let Some(mut rotation) = active_rotation(view).filter(|rotation| rotation.number == report.number) else {
+        return;
+    };
     let common = i32::from(common_stage(&rotation));
     if rotation.stages.get(&report.node_id) != Some(&common) || report.stage != common + 1 {
         return;

@@ -148,14 +148,24 @@ impl Changes {
 pub fn changes(view: &MetaView, observed: &Observed) -> Changes {
     let (mut plan, mut shards) = Plan::new(view, observed);
     // The shards with the fewest voters are closest to losing data, so they go first.
-    shards.sort_by_key(|shard| shard.replicas.iter().filter(|node| observed.live.contains(node)).count());
+    shards.sort_by_key(|shard| {
+        shard
+            .replicas
+            .iter()
+            .filter(|node| observed.live.contains(node))
+            .count()
+    });
     plan.start_moves(&mut shards, Plan::needed_move);
     let sizing = sizing::plan(&plan, &mut shards);
     let balances = !plan.is_frozen && !sizing.holds_balancing;
     if balances {
         // Moving a follower costs no change of leader.
-        plan.start_moves(&mut shards, |plan, shard, actual| plan.improving_move(shard, actual, false));
-        plan.start_moves(&mut shards, |plan, shard, actual| plan.improving_move(shard, actual, true));
+        plan.start_moves(&mut shards, |plan, shard, actual| {
+            plan.improving_move(shard, actual, false)
+        });
+        plan.start_moves(&mut shards, |plan, shard, actual| {
+            plan.improving_move(shard, actual, true)
+        });
     }
     leaders::replace(&plan, &mut shards);
     if balances {
@@ -163,7 +173,8 @@ pub fn changes(view: &MetaView, observed: &Observed) -> Changes {
     }
     // A shard that this round splits is only marked as splitting.
     let is_changed = |shard: &Shard| {
-        view.shard(shard.group_id).is_some_and(|known| known.current_split == shard.current_split && **known != *shard)
+        view.shard(shard.group_id)
+            .is_some_and(|known| known.current_split == shard.current_split && **known != *shard)
     };
     Changes {
         shards: shards.into_iter().filter(is_changed).collect(),
@@ -177,7 +188,13 @@ pub fn changes(view: &MetaView, observed: &Observed) -> Changes {
 /// Returns the voters that a shard will have after its move.
 pub fn planned_voters(shard: &Shard) -> BTreeSet<u64> {
     let Move { source, target } = shard.current_move.unwrap_or_default();
-    shard.replicas.iter().copied().chain([target]).filter(|node| ![0, source].contains(node)).collect()
+    shard
+        .replicas
+        .iter()
+        .copied()
+        .chain([target])
+        .filter(|node| ![0, source].contains(node))
+        .collect()
 }
 
 /// Returns whether `node` is one of a shard's voters, or the target of its move.
@@ -189,17 +206,29 @@ pub fn is_assigned(shard: &Shard, node: u64) -> bool {
 pub fn remaining_move(view: &MetaView, shard: &Shard, voters: &BTreeSet<u64>) -> Option<Move> {
     let mut planned = planned_voters(shard);
     planned.retain(|node| view.state_of(*node) != State::Removed);
-    new_move(voters.difference(&planned).next().copied(), planned.difference(voters).next().copied())
+    new_move(
+        voters.difference(&planned).next().copied(),
+        planned.difference(voters).next().copied(),
+    )
 }
 
 /// Replaces a shard's record, provided that the stored version is the same.
 pub(super) fn put(view: &MetaView, rows: &mut BatchBuilder, mut shard: Shard) -> Result<(), Rejection> {
     let group = shard.group_id;
-    let known = view.shard(group).ok_or_else(|| reply::not_found(format!("there is no shard {group}")))?;
+    let known = view
+        .shard(group)
+        .ok_or_else(|| reply::not_found(format!("there is no shard {group}")))?;
     // A node that began to leave after the move was planned may already count as empty, and be about to be removed.
     let is_refused = |node: &u64| !is_assigned(known, *node) && !view.keeps_replicas(*node);
-    if known.version != shard.version || shard.current_move.is_some_and(|m| m.target != 0 && is_refused(&m.target)) {
-        return Err(reply::plain(reply::code::UNAVAILABLE, format!("shard {group} was changed concurrently; retry")));
+    if known.version != shard.version
+        || shard
+            .current_move
+            .is_some_and(|m| m.target != 0 && is_refused(&m.target))
+    {
+        return Err(reply::plain(
+            reply::code::UNAVAILABLE,
+            format!("shard {group} was changed concurrently; retry"),
+        ));
     }
     if **known != shard {
         shard.version += 1;
@@ -209,5 +238,8 @@ pub(super) fn put(view: &MetaView, rows: &mut BatchBuilder, mut shard: Shard) ->
 }
 
 fn new_move(source: Option<u64>, target: Option<u64>) -> Option<Move> {
-    source.or(target).map(|_| Move { source: source.unwrap_or(0), target: target.unwrap_or(0) })
+    source.or(target).map(|_| Move {
+        source: source.unwrap_or(0),
+        target: target.unwrap_or(0),
+    })
 }

@@ -43,7 +43,9 @@ pub(super) fn keep_longer(namespace: &mut Namespace, nanos: i64) {
 /// Returns the configured retention of every outcome.
 pub fn configured(namespace: &Namespace) -> Periods {
     let (own, default) = (of_data(&namespace.data), duration_nanos(namespace.retention.as_ref()));
-    OUTCOMES.map(|(status, name)| (name.to_owned(), own.get(&status).copied().unwrap_or(default))).into()
+    OUTCOMES
+        .map(|(status, name)| (name.to_owned(), own.get(&status).copied().unwrap_or(default)))
+        .into()
 }
 
 /// Updates `after.retention_grace` for the change from `before`, except for its end. Returns whether the change
@@ -52,15 +54,26 @@ pub fn follow_change(before: &Namespace, after: &mut Namespace) -> bool {
     let (mut grace, periods) = (after.retention_grace.take().unwrap_or_default(), configured(after));
     let is_longer = |outcome: &String, former: i64| periods.get(outcome).is_some_and(|period| former > *period);
     let mut is_shortened = false;
-    for (outcome, former) in configured(before).into_iter().filter(|(outcome, former)| is_longer(outcome, *former)) {
+    for (outcome, former) in configured(before)
+        .into_iter()
+        .filter(|(outcome, former)| is_longer(outcome, *former))
+    {
         grace.periods.entry(outcome).or_insert(former);
         is_shortened = true;
     }
     grace.periods.retain(|outcome, former| is_longer(outcome, *former));
     grace.default_period = grace.default_period.max(duration_nanos(before.retention.as_ref()));
     for (is_pending, old, new) in [
-        (&mut grace.archived_history, before.history_archival_state(), after.history_archival_state()),
-        (&mut grace.archived_visibility, before.visibility_archival_state(), after.visibility_archival_state()),
+        (
+            &mut grace.archived_history,
+            before.history_archival_state(),
+            after.history_archival_state(),
+        ),
+        (
+            &mut grace.archived_visibility,
+            before.visibility_archival_state(),
+            after.visibility_archival_state(),
+        ),
     ] {
         let (was_on, is_off) = (old == ArchivalState::Enabled, new != ArchivalState::Enabled);
         is_shortened |= was_on && is_off;
@@ -80,12 +93,27 @@ pub fn describe(namespace: &Namespace, grace: &RetentionGrace) -> Vec<String> {
         }
     }
     let shortened = by_change.into_iter().map(|((former, period), outcomes)| {
-        let outcomes = if outcomes.len() == OUTCOMES.len() { "all outcomes".to_owned() } else { outcomes.join(", ") };
-        let cause = if grace.follows_undeletion { " (extended by the undeletion)" } else { "" };
-        format!("{outcomes} from {}{cause} to {}", format_period(former), format_period(period))
+        let outcomes = if outcomes.len() == OUTCOMES.len() {
+            "all outcomes".to_owned()
+        } else {
+            outcomes.join(", ")
+        };
+        let cause = if grace.follows_undeletion {
+            " (extended by the undeletion)"
+        } else {
+            ""
+        };
+        format!(
+            "{outcomes} from {}{cause} to {}",
+            format_period(former),
+            format_period(period)
+        )
     });
     let history = grace.archived_history.then(|| "history archival off".to_owned());
-    shortened.chain(history).chain(grace.archived_visibility.then(|| "visibility archival off".to_owned())).collect()
+    shortened
+        .chain(history)
+        .chain(grace.archived_visibility.then(|| "visibility archival off".to_owned()))
+        .collect()
 }
 
 /// Returns the request that restores the settings in `grace`. It shortens nothing.
@@ -93,11 +121,23 @@ pub fn undo(namespace: &Namespace, grace: &RetentionGrace) -> UpdateNamespaceReq
     let key = |outcome: &String| format!("{KEY_PREFIX}{outcome}");
     let (by_default, own): (Vec<_>, Vec<_>) = (grace.periods.iter())
         .partition(|(outcome, former)| **former == grace.default_period && !namespace.data.contains_key(&key(outcome)));
-    let data = own.into_iter().map(|(outcome, former)| (key(outcome), format_period(*former))).collect();
-    let state = |was_on| if was_on { ArchivalState::Enabled } else { ArchivalState::Unspecified };
+    let data = own
+        .into_iter()
+        .map(|(outcome, former)| (key(outcome), format_period(*former)))
+        .collect();
+    let state = |was_on| {
+        if was_on {
+            ArchivalState::Enabled
+        } else {
+            ArchivalState::Unspecified
+        }
+    };
     UpdateNamespaceRequest {
         namespace: namespace.name.clone(),
-        update_info: Some(UpdateNamespaceInfo { data, ..Default::default() }),
+        update_info: Some(UpdateNamespaceInfo {
+            data,
+            ..Default::default()
+        }),
         config: Some(NamespaceConfig {
             workflow_execution_retention_ttl: (!by_default.is_empty()).then(|| duration(grace.default_period)),
             history_archival_state: state(grace.archived_history).into(),

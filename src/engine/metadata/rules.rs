@@ -49,9 +49,17 @@ pub fn create(
         let text = format!("Workflow Rule is longer than {RULE_BYTES_MAX} bytes.");
         return Err(reply::invalid_argument(text));
     }
-    let count = |rule: Rule| rule.workflow.iter().chain([&rule.activity]).map(Condition::comparisons).sum();
+    let count = |rule: Rule| {
+        rule.workflow
+            .iter()
+            .chain([&rule.activity])
+            .map(Condition::comparisons)
+            .sum()
+    };
     if read(&created).map_or(0, count) > COMPARISONS_MAX {
-        return Err(reply::invalid_argument(format!("Workflow Rule has more than {COMPARISONS_MAX} comparisons.")));
+        return Err(reply::invalid_argument(format!(
+            "Workflow Rule has more than {COMPARISONS_MAX} comparisons."
+        )));
     }
     let rules = &mut namespace.workflow_rules;
     let known = rules.get(&id);
@@ -91,7 +99,9 @@ pub fn not_found() -> Rejection {
 
 /// Removes the rule that expired first, if any has expired.
 fn remove_first_expired(rules: &mut BTreeMap<String, record::WorkflowRule>, now: UnixNanos) {
-    let expired = rules.iter().filter_map(|(id, rule)| Some((expires(rule).filter(|at| *at < now)?, id.clone())));
+    let expired = rules
+        .iter()
+        .filter_map(|(id, rule)| Some((expires(rule).filter(|at| *at < now)?, id.clone())));
     if let Some((_, id)) = expired.min() {
         rules.remove(&id);
     }
@@ -115,7 +125,10 @@ pub fn read(stored: &record::WorkflowRule) -> Option<Rule> {
         identity: rule.created_by_identity.clone(),
         description: rule.description.clone(),
         expires: expires(stored),
-        pauses: spec.actions.iter().any(|action| matches!(action.variant, Some(Variant::ActivityPause(_)))),
+        pauses: spec
+            .actions
+            .iter()
+            .any(|action| matches!(action.variant, Some(Variant::ActivityPause(_)))),
         workflow: (!spec.visibility_query.is_empty()).then(|| condition(&spec.visibility_query, Subject::Workflow)),
         activity,
     })
@@ -181,7 +194,9 @@ fn comparison(test: &Test, subject: Subject) -> Option<Condition> {
         | Operator::IsNull
         | Operator::IsNotNull => return None,
     };
-    let [literal] = test.literals.as_slice() else { return None };
+    let [literal] = test.literals.as_slice() else {
+        return None;
+    };
     let prefix = matches!(compare, Compare::StartsWith | Compare::NotStartsWith);
     let equality = matches!(compare, Compare::Equal | Compare::NotEqual);
     let is = match field {
@@ -205,8 +220,14 @@ fn comparison(test: &Test, subject: Subject) -> Option<Condition> {
 
 /// Compiles `BETWEEN`, which is supported only for times.
 fn between(field: Field, test: &Test) -> Option<Condition> {
-    let [from, to] = test.literals.as_slice() else { return None };
-    let is = Predicate::Between { from: time(from)?, to: time(to)?, not: test.operator == Operator::NotBetween };
+    let [from, to] = test.literals.as_slice() else {
+        return None;
+    };
+    let is = Predicate::Between {
+        from: time(from)?,
+        to: time(to)?,
+        not: test.operator == Operator::NotBetween,
+    };
     matches!(field, Field::StartTime | Field::StartedTime).then_some(Condition::Test(field, is))
 }
 
@@ -249,13 +270,24 @@ mod tests {
     fn rule(id: &str, predicate: &str, expires: Option<i64>) -> record::WorkflowRule {
         let spec = WorkflowRuleSpec {
             id: id.into(),
-            trigger: Some(Trigger::ActivityStart(ActivityStartingTrigger { predicate: predicate.into() })),
-            actions: vec![WorkflowRuleAction { variant: Some(Variant::ActivityPause(ActionActivityPause {})) }],
+            trigger: Some(Trigger::ActivityStart(ActivityStartingTrigger {
+                predicate: predicate.into(),
+            })),
+            actions: vec![WorkflowRuleAction {
+                variant: Some(Variant::ActivityPause(ActionActivityPause {})),
+            }],
             expiration_time: expires.map(timestamp),
             ..WorkflowRuleSpec::default()
         };
-        let rule = WorkflowRule { spec: Some(spec), description: "why".into(), ..WorkflowRule::default() };
-        record::WorkflowRule { rule: Some(rule), request_id: format!("request-{id}") }
+        let rule = WorkflowRule {
+            spec: Some(spec),
+            description: "why".into(),
+            ..WorkflowRule::default()
+        };
+        record::WorkflowRule {
+            rule: Some(rule),
+            request_id: format!("request-{id}"),
+        }
     }
 
     fn view(rules: &[record::WorkflowRule]) -> MetaView {
@@ -263,17 +295,32 @@ mod tests {
         let namespace = record::Namespace {
             id: "1".into(),
             name: "shop".into(),
-            workflow_rules: rules.iter().map(|rule| (id(rule).expect("a rule"), rule.clone())).collect(),
+            workflow_rules: rules
+                .iter()
+                .map(|rule| (id(rule).expect("a rule"), rule.clone()))
+                .collect(),
             ..record::Namespace::default()
         };
         let mut rows = BatchBuilder::new();
-        rows.put_row(META_SLOT, &Key::Namespace { namespace: Id::new("1") }, &namespace);
-        MetaView::default().after(1, &rows.finish().expect("small")).expect("a namespace")
+        rows.put_row(
+            META_SLOT,
+            &Key::Namespace {
+                namespace: Id::new("1"),
+            },
+            &namespace,
+        );
+        MetaView::default()
+            .after(1, &rows.finish().expect("small"))
+            .expect("a namespace")
     }
 
     /// Creates a rule. Returns the resulting rule ids and the number of rows written.
     fn create_in(view: &MetaView, rule: record::WorkflowRule, now: i64) -> Result<(Vec<String>, usize), String> {
-        let requested = CreateRule { namespace_id: "1".into(), rule: Some(rule), rules_max: 2 };
+        let requested = CreateRule {
+            namespace_id: "1".into(),
+            rule: Some(rule),
+            rules_max: 2,
+        };
         let mut rows = BatchBuilder::new();
         match create(view, &mut rows, requested, now) {
             Ok(namespace) => Ok((namespace.workflow_rules.into_keys().collect(), rows.len())),
@@ -283,7 +330,10 @@ mod tests {
 
     #[test]
     fn the_limit_counts_only_unexpired_rules() {
-        let rules = [rule("a", "Attempts > 1", None), rule("b", "Attempts > 1", Some(5 * SECOND))];
+        let rules = [
+            rule("a", "Attempts > 1", None),
+            rule("b", "Attempts > 1", Some(5 * SECOND)),
+        ];
         let create = |id: &str, now: i64| create_in(&view(&rules), rule(id, "Attempts > 1", None), now);
         assert_eq!(
             create("c", 5 * SECOND),
@@ -292,9 +342,18 @@ mod tests {
         assert_eq!(create("c", 6 * SECOND), Ok((vec!["a".into(), "c".into()], 1)));
         assert_eq!(create("", 0), Err("Workflow Rule ID is not set.".into()));
         let one = view(&rules[..1]);
-        let other = record::WorkflowRule { request_id: "other".into(), ..rule("a", "Attempts > 2", None) };
-        assert_eq!(create_in(&one, other, 0), Err("Workflow Rule with this ID already exists.".into()));
-        assert_eq!(create_in(&one, rule("a", "Attempts > 1", None), 0), Ok((vec!["a".into()], 0)));
+        let other = record::WorkflowRule {
+            request_id: "other".into(),
+            ..rule("a", "Attempts > 2", None)
+        };
+        assert_eq!(
+            create_in(&one, other, 0),
+            Err("Workflow Rule with this ID already exists.".into())
+        );
+        assert_eq!(
+            create_in(&one, rule("a", "Attempts > 1", None), 0),
+            Ok((vec!["a".into()], 0))
+        );
         let long = rule("long", &"x".repeat(RULE_BYTES_MAX), None);
         assert!(create_in(&one, long, 0).is_err_and(|text| text.contains("65536")));
         let many = rule("many", &["Attempts > 1"; 501].join(" OR "), None);
@@ -305,10 +364,16 @@ mod tests {
     fn deletes_a_rule() {
         let rules = view(&[rule("a", "Attempts > 1", None)]);
         let delete = |id: &str| {
-            let wanted = DeleteRule { namespace_id: "1".into(), rule_id: id.into() };
+            let wanted = DeleteRule {
+                namespace_id: "1".into(),
+                rule_id: id.into(),
+            };
             delete(&rules, &mut BatchBuilder::new(), &wanted)
         };
-        assert_eq!(delete("a").map(|namespace| (namespace.workflow_rules.len(), namespace.version)), Ok((0, 1)));
+        assert_eq!(
+            delete("a").map(|namespace| (namespace.workflow_rules.len(), namespace.version)),
+            Ok((0, 1))
+        );
         assert_eq!(delete("b"), Err(not_found()));
     }
 
@@ -330,7 +395,14 @@ mod tests {
         );
         assert_eq!(
             of_activity("StartedTime not between '1970-01-01T00:00:01Z' and 2000000000"),
-            Test(Field::StartedTime, Predicate::Between { from: SECOND, to: 2 * SECOND, not: true })
+            Test(
+                Field::StartedTime,
+                Predicate::Between {
+                    from: SECOND,
+                    to: 2 * SECOND,
+                    not: true
+                }
+            )
         );
         assert_eq!(
             condition("ExecutionStatus != 'Paused'", Subject::Workflow),
@@ -371,6 +443,9 @@ mod tests {
             spec.visibility_query = "x".into();
         }
         let read = read(&stored).expect("the rule has a spec");
-        assert_eq!((read.activity, read.workflow, read.pauses), (Condition::Invalid, Some(Condition::Invalid), false));
+        assert_eq!(
+            (read.activity, read.workflow, read.pauses),
+            (Condition::Invalid, Some(Condition::Invalid), false)
+        );
     }
 }

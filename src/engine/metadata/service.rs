@@ -61,7 +61,12 @@ impl MetaObserver {
     /// Fails if the metadata rows cannot be read or decoded.
     pub fn new(store: Arc<dyn StateStore>, fatal: mpsc::UnboundedSender<FatalError>) -> anyhow::Result<Self> {
         let view = MetaView::load(&*store, 0).context(UNREADABLE)?;
-        Ok(Self { store, view: watch::Sender::new(Arc::new(view)), has_failed: AtomicBool::new(false), fatal })
+        Ok(Self {
+            store,
+            view: watch::Sender::new(Arc::new(view)),
+            has_failed: AtomicBool::new(false),
+            fatal,
+        })
     }
 
     /// Returns a receiver of the current view and its updates.
@@ -75,7 +80,10 @@ impl MetaObserver {
             let is_new = !view.takeovers.contains(&takeover);
             if is_new {
                 tracing::info!(successor = takeover.successor_id, "found a takeover record");
-                let kept = view.takeovers.iter().skip(usize::from(view.takeovers.len() >= TAKEOVERS_MAX));
+                let kept = view
+                    .takeovers
+                    .iter()
+                    .skip(usize::from(view.takeovers.len() >= TAKEOVERS_MAX));
                 Arc::make_mut(view).takeovers = kept.cloned().chain([takeover]).collect();
             }
             is_new
@@ -93,7 +101,10 @@ impl MetaObserver {
                 self.has_failed.store(true, Ordering::Relaxed);
                 self.fatal(
                     Some(META_GROUP),
-                    &FatalError { message: format!("{UNREADABLE}: {error:#}"), ..FatalError::of(&*error) },
+                    &FatalError {
+                        message: format!("{UNREADABLE}: {error:#}"),
+                        ..FatalError::of(&*error)
+                    },
                 );
             }
         }
@@ -185,7 +196,21 @@ impl Meta {
             deletions: deletions.clone(),
         };
         let (barriers, lost_quorums, forwarded) = (Arc::default(), LostQuorums::default(), Forwarded::new());
-        (Self { me, view, group, peers, mailbox: sender, barriers, lost_quorums, deletions, forwarded, jobs }, actor)
+        (
+            Self {
+                me,
+                view,
+                group,
+                peers,
+                mailbox: sender,
+                barriers,
+                lost_quorums,
+                deletions,
+                forwarded,
+                jobs,
+            },
+            actor,
+        )
     }
 
     /// Returns this node's current view, which may be stale; see [`Meta::catch_up`].
@@ -266,9 +291,13 @@ impl Meta {
                 self.barriers.next(round).await;
             };
             // Box the barrier. It rarely runs, but would otherwise enlarge the future of every request.
-            let passed = timeout_at(deadline, Box::pin(self.unless_quorum_lost(barrier))).await.unwrap_or_else(|_| {
-                Err(unavailable("this node cannot confirm that its copy of the cluster's metadata is current; retry"))
-            });
+            let passed = timeout_at(deadline, Box::pin(self.unless_quorum_lost(barrier)))
+                .await
+                .unwrap_or_else(|_| {
+                    Err(unavailable(
+                        "this node cannot confirm that its copy of the cluster's metadata is current; retry",
+                    ))
+                });
             passed.inspect_err(|_| metrics::counter!("metadata_barrier_failures").increment(1))
         })
     }
@@ -315,9 +344,10 @@ impl Meta {
     pub async fn serve(&self, call: meta_call::Kind, authority: Authority) -> response::Kind {
         match self.call_local(call, authority).await {
             Ok(reply) => response::Kind::Meta(reply),
-            Err(ChangeError::Rejected(rejection)) => {
-                response::Kind::Meta(MetaReply { rejected: Some(rejection), ..MetaReply::default() })
-            }
+            Err(ChangeError::Rejected(rejection)) => response::Kind::Meta(MetaReply {
+                rejected: Some(rejection),
+                ..MetaReply::default()
+            }),
             Err(ChangeError::NotLeader) => response::Kind::NotLeader(bristlecone_proto::node::NotLeader {
                 node_id: self.group.leadership().borrow().leader.unwrap_or(0),
             }),
@@ -332,16 +362,26 @@ impl Meta {
 
     async fn call_local(&self, call: meta_call::Kind, authority: Authority) -> Result<MetaReply, ChangeError> {
         let (respond, reply) = oneshot::channel();
-        self.mailbox.try_send(Change { authority, call, respond }).map_err(|_| ChangeError::NotLeader)?;
+        self.mailbox
+            .try_send(Change {
+                authority,
+                call,
+                respond,
+            })
+            .map_err(|_| ChangeError::NotLeader)?;
         reply.await.unwrap_or(Err(ChangeError::Unknown))
     }
 
     async fn call_remote(&self, node: u64, call: meta_call::Kind, deadline: Instant) -> Result<MetaReply, ChangeError> {
-        let call = MetaCall { kind: Some(call), authority: authority::current().into() };
+        let call = MetaCall {
+            kind: Some(call),
+            authority: authority::current().into(),
+        };
         match self.peers.ask(node, request::Kind::Meta(call), deadline).await {
-            Ok(Some(response::Kind::Meta(MetaReply { rejected: Some(rejection), .. }))) => {
-                Err(ChangeError::Rejected(rejection))
-            }
+            Ok(Some(response::Kind::Meta(MetaReply {
+                rejected: Some(rejection),
+                ..
+            }))) => Err(ChangeError::Rejected(rejection)),
             Ok(Some(response::Kind::Meta(reply))) => Ok(reply),
             Ok(Some(response::Kind::NotLeader(_))) => Err(ChangeError::NotLeader),
             Ok(_) => Err(ChangeError::Unknown),
@@ -357,9 +397,15 @@ impl Meta {
         let can_apply = |node: &u64| *node != self.me && !self.peers.is_disk_hung(*node);
         let members: Vec<u64> = self.view().present_nodes().filter(can_apply).collect();
         let others = ask_members(members, |node| self.await_remote_index(node, index, until));
-        let silent = futures::future::join(self.await_index(index, wait), others).await.1.silent;
+        let silent = futures::future::join(self.await_index(index, wait), others)
+            .await
+            .1
+            .silent;
         if !silent.is_empty() {
-            tracing::debug!(?silent, "failed to confirm that all members have applied a metadata change");
+            tracing::debug!(
+                ?silent,
+                "failed to confirm that all members have applied a metadata change"
+            );
         }
     }
 
@@ -367,7 +413,9 @@ impl Meta {
     /// from a node that just started can arrive before it accepts calls.
     async fn await_remote_index(&self, node: u64, index: u64, until: Instant) -> Result<(), PeerError> {
         let ask = || self.peers.ask(node, request::Kind::AwaitMetaIndex(index), until);
-        let retries = RetryPolicy::constant("metadata_propagation", RETRY_PAUSE).begin().until(until);
+        let retries = RetryPolicy::constant("metadata_propagation", RETRY_PAUSE)
+            .begin()
+            .until(until);
         retries.run(ask, |_| self.peers.heard_lately(node)).await.map(drop)
     }
 }
@@ -423,7 +471,14 @@ impl MetaActor {
                     continue;
                 }
             };
-            let Some(Change { authority, call, respond }) = change else { return };
+            let Some(Change {
+                authority,
+                call,
+                respond,
+            }) = change
+            else {
+                return;
+            };
             // A caller that has timed out does not expect its change to be applied later.
             if respond.is_closed() {
                 continue;
@@ -442,7 +497,11 @@ impl MetaActor {
                 Err(rejection) => {
                     // Confirm leadership first, because a deposed leader could reject based on a stale view.
                     let confirmed = self.group.confirm(&epoch).await.is_ok();
-                    let error = if confirmed { ChangeError::Rejected(rejection) } else { ChangeError::NotLeader };
+                    let error = if confirmed {
+                        ChangeError::Rejected(rejection)
+                    } else {
+                        ChangeError::NotLeader
+                    };
                     drop(respond.send(Err(error)));
                     continue;
                 }
@@ -452,7 +511,11 @@ impl MetaActor {
                 let confirmed = self.group.confirm(&epoch).await.is_ok();
                 // A node that has applied this index has every change that was committed before this reply.
                 reply.index = self.group.applied();
-                drop(respond.send(if confirmed { Ok(reply) } else { Err(ChangeError::NotLeader) }));
+                drop(respond.send(if confirmed {
+                    Ok(reply)
+                } else {
+                    Err(ChangeError::NotLeader)
+                }));
                 continue;
             }
             number += 1;
@@ -487,7 +550,9 @@ impl MetaActor {
             None if bytes > max => format!("{bytes} bytes: the limit is {max}"),
             None => return Ok((rows, reply)),
         };
-        Err(reply::invalid_argument(format!("The change exceeds a storage limit ({problem}).")))
+        Err(reply::invalid_argument(format!(
+            "The change exceeds a storage limit ({problem})."
+        )))
     }
 
     async fn propose(
@@ -499,7 +564,13 @@ impl MetaActor {
         rows: BatchBuilder,
     ) -> Result<u64, ProposeError> {
         let mutations = rows.finish().map_err(|_| ProposeError::Rejected)?;
-        let decision = Decision { number, time, meta_index: 0, feature_level, mutations };
+        let decision = Decision {
+            number,
+            time,
+            meta_index: 0,
+            feature_level,
+            mutations,
+        };
         self.group.propose(epoch, decision).await.map(|applied| applied.index)
     }
 }

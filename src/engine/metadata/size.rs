@@ -31,22 +31,48 @@ pub(super) fn check(view: &MetaView, changed: &MetaReply, owner: Option<&str>) -
     // How much the length of an embedded message may grow.
     const LENGTH_BYTES: usize = 2;
     let (what, weight) = match changed {
-        MetaReply { namespace: Some(namespace), .. } => {
-            let before = view.namespace_by_id(&namespace.id).map_or(0, |known| known.record.encoded_len());
+        MetaReply {
+            namespace: Some(namespace),
+            ..
+        } => {
+            let before = view
+                .namespace_by_id(&namespace.id)
+                .map_or(0, |known| known.record.encoded_len());
             let is_deleted = matches!(namespace.state(), NamespaceState::Deleted | NamespaceState::SoftDeleted);
             // A migration must be able to end. Its own record has limits.
             let of_migration = |it: &Namespace| it.migration.as_ref().map_or(0, Message::encoded_len);
-            let migration_before = view.namespace_by_id(&namespace.id).map_or(0, |known| of_migration(&known.record));
+            let migration_before = view
+                .namespace_by_id(&namespace.id)
+                .map_or(0, |known| of_migration(&known.record));
             let before = before + of_migration(namespace).saturating_sub(migration_before);
             let before = before + if namespace.migration.is_some() { LENGTH_BYTES } else { 0 };
-            if namespace.encoded_len() <= before + if is_deleted { SLACK_BYTES + 2 * namespace.name.len() } else { 0 } {
+            if namespace.encoded_len()
+                <= before
+                    + if is_deleted {
+                        SLACK_BYTES + 2 * namespace.name.len()
+                    } else {
+                        0
+                    }
+            {
                 return Ok(());
             }
-            ("namespace, with its data, search attributes and rules,", weigh(namespace))
+            (
+                "namespace, with its data, search attributes and rules,",
+                weigh(namespace),
+            )
         }
-        MetaReply { endpoint: Some(endpoint), .. } => ("Nexus endpoint", weigh(endpoint)),
-        MetaReply { concurrency_limit: Some(limit), .. } => ("concurrency limit", weigh(limit)),
-        MetaReply { queue_config: Some(config), .. } => ("task queue configuration", weigh(config)),
+        MetaReply {
+            endpoint: Some(endpoint),
+            ..
+        } => ("Nexus endpoint", weigh(endpoint)),
+        MetaReply {
+            concurrency_limit: Some(limit),
+            ..
+        } => ("concurrency limit", weigh(limit)),
+        MetaReply {
+            queue_config: Some(config),
+            ..
+        } => ("task queue configuration", weigh(config)),
         _ => return Ok(()),
     };
     if weight > RECORD_BYTES_MAX {
@@ -57,18 +83,34 @@ pub(super) fn check(view: &MetaView, changed: &MetaReply, owner: Option<&str>) -
     if weight <= ORDINARY_BYTES {
         return Ok(());
     }
-    let owner = changed.namespace.as_ref().map(|namespace| namespace.id.as_str()).or(owner);
+    let owner = changed
+        .namespace
+        .as_ref()
+        .map(|namespace| namespace.id.as_str())
+        .or(owner);
     // A new namespace is not in the view yet.
-    let deleted = changed.namespace.iter().flat_map(|it| view.deleted_namespaces(&it.name));
+    let deleted = changed
+        .namespace
+        .iter()
+        .flat_map(|it| view.deleted_namespaces(&it.name));
     let owners = owner.into_iter().flat_map(|id| view.namesakes(id));
     let owners: BTreeSet<&str> = owners.chain(deleted.map(|entry| entry.record.id.as_str())).collect();
     let (mut own, mut total) = (weight, weight);
     for (namespace_id, bytes) in large_records(view) {
         total += bytes;
-        own += if namespace_id.is_some_and(|id| owners.contains(id)) { bytes } else { 0 };
+        own += if namespace_id.is_some_and(|id| owners.contains(id)) {
+            bytes
+        } else {
+            0
+        };
     }
     // Endpoints belong to the operator, who has no share.
-    check_share(if owner.is_some() { own } else { 0 }, total, TOTAL_BYTES_MAX, "bytes of metadata")
+    check_share(
+        if owner.is_some() { own } else { 0 },
+        total,
+        TOTAL_BYTES_MAX,
+        "bytes of metadata",
+    )
 }
 
 /// Checks that a namespace may hold `own` of a resource, of which the cluster then uses `total`. It may hold seven
@@ -87,9 +129,21 @@ pub(super) fn check_share(own: usize, total: usize, limit: usize, what: &str) ->
 
 /// Returns the namespace id and the in-memory size of each record that exceeds [`ORDINARY_BYTES`].
 fn large_records(view: &MetaView) -> impl Iterator<Item = (Option<&str>, usize)> {
-    let namespaces = view.namespaces().map(|entry| (Some(entry.record.id.as_str()), weigh(&entry.record)));
+    let namespaces = view
+        .namespaces()
+        .map(|entry| (Some(entry.record.id.as_str()), weigh(&entry.record)));
     let endpoints = view.endpoints().values().map(|endpoint| (None, weigh(&**endpoint)));
-    let configs = view.queue_configs().iter().map(|((id, ..), config)| (Some(id.as_str()), weigh(&**config)));
-    let limits = view.concurrency_limits().iter().map(|(id, _, limit)| (Some(id.as_str()), weigh(&**limit)));
-    namespaces.chain(limits).chain(endpoints).chain(configs).filter(|(_, bytes)| *bytes > ORDINARY_BYTES)
+    let configs = view
+        .queue_configs()
+        .iter()
+        .map(|((id, ..), config)| (Some(id.as_str()), weigh(&**config)));
+    let limits = view
+        .concurrency_limits()
+        .iter()
+        .map(|(id, _, limit)| (Some(id.as_str()), weigh(&**limit)));
+    namespaces
+        .chain(limits)
+        .chain(endpoints)
+        .chain(configs)
+        .filter(|(_, bytes)| *bytes > ORDINARY_BYTES)
 }

@@ -29,7 +29,10 @@ pub fn of_message(range: SlotRange) -> Range<Slot> {
 
 /// Returns the message that names `slots`.
 pub fn to_message(slots: &Range<Slot>) -> SlotRange {
-    SlotRange { first_slot: slots.start.into(), end_slot: slots.end.into() }
+    SlotRange {
+        first_slot: slots.start.into(),
+        end_slot: slots.end.into(),
+    }
 }
 
 /// Returns the part of `first..end` that is within [`ALL`]. It never ends before it starts.

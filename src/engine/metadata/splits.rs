@@ -27,7 +27,10 @@ pub const SHARDS_MAX: usize = 256;
 /// `FAILED_PRECONDITION` with the reason why it cannot be split.
 pub fn cut_of(view: &MetaView, shard: &Shard) -> Result<u32, Rejection> {
     let slots = shard.end_slot.saturating_sub(shard.first_slot);
-    let shards: usize = view.shards().map(|other| 1 + usize::from(other.current_split.is_some())).sum();
+    let shards: usize = view
+        .shards()
+        .map(|other| 1 + usize::from(other.current_split.is_some()))
+        .sum();
     let reason = if shard.current_split.is_some() {
         "it is being split already".to_string()
     } else if slots < 2 {
@@ -39,7 +42,10 @@ pub fn cut_of(view: &MetaView, shard: &Shard) -> Result<u32, Rejection> {
     } else {
         return Ok(shard.first_slot + slots / 2);
     };
-    Err(reply::failed_precondition(format!("shard {} cannot be split: {reason}", shard.group_id)))
+    Err(reply::failed_precondition(format!(
+        "shard {} cannot be split: {reason}",
+        shard.group_id
+    )))
 }
 
 /// Records the intent to split a shard, provided that the stored version is that of `expected`. It changes nothing if
@@ -51,11 +57,27 @@ pub(super) fn begin(view: &MetaView, rows: &mut BatchBuilder, expected: &Shard) 
     }
     let cut = cut_of(view, known)?;
     if known.version != expected.version {
-        return Err(reply::plain(reply::code::UNAVAILABLE, format!("shard {group} was changed concurrently; retry")));
+        return Err(reply::plain(
+            reply::code::UNAVAILABLE,
+            format!("shard {group} was changed concurrently; retry"),
+        ));
     }
     let child_group_id = view.cluster.next_group_id;
-    rows.put_row(META_SLOT, &Key::Cluster, &Cluster { next_group_id: child_group_id + 1, ..view.cluster.clone() });
-    put(rows, Shard { current_split: Some(Split { child_group_id, cut }), ..known.clone() });
+    rows.put_row(
+        META_SLOT,
+        &Key::Cluster,
+        &Cluster {
+            next_group_id: child_group_id + 1,
+            ..view.cluster.clone()
+        },
+    );
+    put(
+        rows,
+        Shard {
+            current_split: Some(Split { child_group_id, cut }),
+            ..known.clone()
+        },
+    );
     Ok(())
 }
 
@@ -63,7 +85,11 @@ pub(super) fn begin(view: &MetaView, rows: &mut BatchBuilder, expected: &Shard) 
 pub(super) fn finish(view: &MetaView, rows: &mut BatchBuilder, parent: &Shard) -> Result<(), Rejection> {
     let known = known_shard(view, parent.group_id)?;
     if let Some(Split { child_group_id, cut }) = known.current_split.filter(|_| known.generation == parent.generation) {
-        let half = Shard { generation: known.generation + 1, current_split: None, ..known.clone() };
+        let half = Shard {
+            generation: known.generation + 1,
+            current_split: None,
+            ..known.clone()
+        };
         put(rows, child_of(&half, Split { child_group_id, cut }));
         put(rows, Shard { end_slot: cut, ..half });
     }
@@ -84,17 +110,27 @@ pub(super) fn child_of(parent: &Shard, Split { child_group_id, cut }: Split) -> 
 /// Rejects a replacement of a shard's record that would interfere with a split. One that is based on another version
 /// passes, because its compare-and-set fails.
 pub(super) fn check_replacement(view: &MetaView, shard: &Shard) -> Result<(), Rejection> {
-    let Some(known) = view.shard(shard.group_id).filter(|known| known.version == shard.version) else { return Ok(()) };
+    let Some(known) = view
+        .shard(shard.group_id)
+        .filter(|known| known.version == shard.version)
+    else {
+        return Ok(());
+    };
     let dropped = shard.current_move.filter(|current| current.target == 0);
     let can_wait = dropped.is_some_and(|current| view.state_of(current.source) != State::Leaving);
     if known.current_split == shard.current_split && (known.current_split.is_none() || !can_wait) {
         return Ok(());
     }
-    Err(reply::failed_precondition(format!("shard {} is being split; retry in a moment", shard.group_id)))
+    Err(reply::failed_precondition(format!(
+        "shard {} is being split; retry in a moment",
+        shard.group_id
+    )))
 }
 
 fn known_shard(view: &MetaView, group: u64) -> Result<&Shard, Rejection> {
-    view.shard(group).map(AsRef::as_ref).ok_or_else(|| reply::not_found(format!("there is no shard {group}")))
+    view.shard(group)
+        .map(AsRef::as_ref)
+        .ok_or_else(|| reply::not_found(format!("there is no shard {group}")))
 }
 
 fn put(rows: &mut BatchBuilder, mut shard: Shard) {
@@ -111,18 +147,31 @@ mod tests {
     use crate::metadata::decide::{bootstrap_rows, decide};
 
     fn whole() -> Shard {
-        Shard { group_id: 2, generation: 1, end_slot: 1024, replicas: vec![1], ..Shard::default() }
+        Shard {
+            group_id: 2,
+            generation: 1,
+            end_slot: 1024,
+            replicas: vec![1],
+            ..Shard::default()
+        }
     }
 
     fn view_of(shards: &[Shard]) -> MetaView {
-        let cluster = Cluster { next_group_id: 3, ..Cluster::default() };
-        let rows = bootstrap_rows(&cluster, &Member::default(), shards).finish().expect("small");
+        let cluster = Cluster {
+            next_group_id: 3,
+            ..Cluster::default()
+        };
+        let rows = bootstrap_rows(&cluster, &Member::default(), shards)
+            .finish()
+            .expect("small");
         MetaView::default().after(1, &rows).expect("own rows")
     }
 
     fn apply(view: &MetaView, call: Kind) -> Result<MetaView, String> {
         let (rows, _) = decide(view, call, 0).map_err(|rejection| rejection.message)?;
-        Ok(view.after(view.index + 1, &rows.finish().expect("small")).expect("own rows"))
+        Ok(view
+            .after(view.index + 1, &rows.finish().expect("small"))
+            .expect("own rows"))
     }
 
     fn record(view: &MetaView, group: u64) -> Shard {
@@ -136,19 +185,36 @@ mod tests {
         for call in [&finish, &begin, &begin, &finish, &finish, &begin] {
             view = apply(&view, call.clone()).expect("accepted");
         }
-        let halves = view.shards().map(|it| (it.group_id, it.generation, it.first_slot, it.end_slot, it.current_split));
+        let halves = view
+            .shards()
+            .map(|it| (it.group_id, it.generation, it.first_slot, it.end_slot, it.current_split));
         assert_eq!(Vec::from_iter(halves), [(2, 2, 0, 512, None), (3, 2, 512, 1024, None)]);
-        assert_eq!([511, 512].map(|slot| view.shard_of(slot).map(|shard| shard.group_id)), [Some(2), Some(3)]);
+        assert_eq!(
+            [511, 512].map(|slot| view.shard_of(slot).map(|shard| shard.group_id)),
+            [Some(2), Some(3)]
+        );
 
         view = apply(&view, Kind::BeginSplit(record(&view, 2))).expect("the next generation");
         view = apply(&view, finish).expect("a late repetition");
-        assert_eq!(record(&view, 2).current_split, Some(Split { child_group_id: 4, cut: 256 }));
+        assert_eq!(
+            record(&view, 2).current_split,
+            Some(Split {
+                child_group_id: 4,
+                cut: 256
+            })
+        );
     }
 
     #[test]
     fn a_refusal_names_its_reason() {
-        let moving = Shard { current_move: Some(Move { source: 1, target: 2 }), ..whole() };
-        let many: Vec<_> = (2..).take(SHARDS_MAX).map(|group_id| Shard { group_id, ..whole() }).collect();
+        let moving = Shard {
+            current_move: Some(Move { source: 1, target: 2 }),
+            ..whole()
+        };
+        let many: Vec<_> = (2..)
+            .take(SHARDS_MAX)
+            .map(|group_id| Shard { group_id, ..whole() })
+            .collect();
         for (view, reason) in [
             (view_of(&[moving]), "is moving"),
             (view_of(&[Shard { end_slot: 1, ..whole() }]), "only one slot"),
@@ -165,9 +231,28 @@ mod tests {
         let view = apply(&view_of(&[whole()]), Kind::BeginSplit(whole())).expect("accepted");
         let put = |shard| apply(&view, Kind::PutShard(shard));
         assert!(put(whole()).is_err());
-        assert!(put(Shard { current_split: None, ..record(&view, 2) }).is_err());
-        assert!(put(Shard { current_move: Some(Move { source: 1, target: 0 }), ..record(&view, 2) }).is_err());
-        let changed = put(Shard { preferred_leader: 1, ..record(&view, 2) }).expect("accepted");
-        assert_eq!(record(&apply(&changed, Kind::FinishSplit(whole())).expect("accepted"), 3).preferred_leader, 1);
+        assert!(
+            put(Shard {
+                current_split: None,
+                ..record(&view, 2)
+            })
+            .is_err()
+        );
+        assert!(
+            put(Shard {
+                current_move: Some(Move { source: 1, target: 0 }),
+                ..record(&view, 2)
+            })
+            .is_err()
+        );
+        let changed = put(Shard {
+            preferred_leader: 1,
+            ..record(&view, 2)
+        })
+        .expect("accepted");
+        assert_eq!(
+            record(&apply(&changed, Kind::FinishSplit(whole())).expect("accepted"), 3).preferred_leader,
+            1
+        );
     }
 }

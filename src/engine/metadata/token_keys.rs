@@ -22,14 +22,19 @@ const OLD_KEYS_MAX: usize = 16;
 
 /// Gives `tokens` the keys of `cluster` that are valid at `now`.
 pub fn apply(tokens: &Tokens, cluster: &Cluster, now: UnixNanos) {
-    let others =
-        cluster.other_token_keys.iter().filter(|other| other.expires.as_ref().is_none_or(|at| nanos(at) > now));
+    let others = cluster
+        .other_token_keys
+        .iter()
+        .filter(|other| other.expires.as_ref().is_none_or(|at| nanos(at) > now));
     tokens.set_keys(&cluster.token_key, others.map(|other| &other.key[..]));
 }
 
 /// Returns whether the key that signed at the time `issued` is valid at `now`. No key outlives a newer one.
 pub fn accepts_tokens_from(cluster: &Cluster, issued: UnixNanos, now: UnixNanos) -> bool {
-    let mut old = cluster.other_token_keys.iter().filter(|key| key.expires.as_ref().is_some_and(|at| nanos(at) > now));
+    let mut old = cluster
+        .other_token_keys
+        .iter()
+        .filter(|key| key.expires.as_ref().is_some_and(|at| nanos(at) > now));
     cluster.token_key_since <= issued || old.any(|key| key.since <= issued)
 }
 
@@ -41,7 +46,11 @@ pub(super) fn change(
     now: UnixNanos,
 ) -> Result<(), Rejection> {
     let mut cluster = view.cluster.clone();
-    let known = cluster.other_token_keys.iter().find(|other| other.key == key).map(|other| other.expires);
+    let known = cluster
+        .other_token_keys
+        .iter()
+        .find(|other| other.key == key)
+        .map(|other| other.expires);
     if key == cluster.token_key || known.flatten().is_some() {
         return Ok(());
     }
@@ -49,12 +58,20 @@ pub(super) fn change(
     let others = &mut cluster.other_token_keys;
     others.retain(|other| other.expires.as_ref().is_some_and(|at| nanos(at) > now));
     match keep {
-        None => others.push(OtherTokenKey { key, expires: None, since: 0 }),
+        None => others.push(OtherTokenKey {
+            key,
+            expires: None,
+            since: 0,
+        }),
         Some(_) if known.is_none() => return Err(reply::plain(code::ABORTED, "another rotation has begun; retry")),
         Some(keep) => {
             let end = now.saturating_add(duration_nanos(Some(&keep)));
             let since = std::mem::replace(&mut cluster.token_key_since, now);
-            others.push(OtherTokenKey { key: std::mem::replace(&mut cluster.token_key, key), expires: None, since });
+            others.push(OtherTokenKey {
+                key: std::mem::replace(&mut cluster.token_key, key),
+                expires: None,
+                since,
+            });
             for other in others.iter_mut() {
                 other.expires = Some(timestamp(other.expires.as_ref().map_or(end, |at| nanos(at).min(end))));
             }

@@ -76,15 +76,22 @@ impl MetaView {
     /// # Errors
     /// Fails if the store cannot be read, or a row is not valid metadata.
     pub fn load(store: &(impl Read + ?Sized), index: u64) -> anyhow::Result<Self> {
-        let mut view = Self { index, ..Self::default() };
+        let mut view = Self {
+            index,
+            ..Self::default()
+        };
         let mut failed = None;
-        store.scan(&keys::one_slot(META_SLOT), Direction::Forward, &mut |key, value| match view.put(key, value) {
-            Ok(()) => ControlFlow::Continue(()),
-            Err(error) => {
-                failed = Some(error);
-                ControlFlow::Break(())
-            }
-        })?;
+        store.scan(
+            &keys::one_slot(META_SLOT),
+            Direction::Forward,
+            &mut |key, value| match view.put(key, value) {
+                Ok(()) => ControlFlow::Continue(()),
+                Err(error) => {
+                    failed = Some(error);
+                    ControlFlow::Break(())
+                }
+            },
+        )?;
         failed.map_or(Ok(view), Err)
     }
 
@@ -118,12 +125,16 @@ impl MetaView {
 
     /// Returns why the cluster is held, if it is.
     pub fn hold(&self) -> Option<HoldKind> {
-        self.replaced_by().map(|_| HoldKind::Replaced).or_else(|| HoldKind::of(&self.cluster))
+        self.replaced_by()
+            .map(|_| HoldKind::Replaced)
+            .or_else(|| HoldKind::of(&self.cluster))
     }
 
     /// Returns the latest takeover of this cluster that no operator has undone.
     pub fn replaced_by(&self) -> Option<&backup::Takeover> {
-        self.takeovers.iter().rfind(|takeover| !self.backup.undone_takeovers.contains(&takeover.id))
+        self.takeovers
+            .iter()
+            .rfind(|takeover| !self.backup.undone_takeovers.contains(&takeover.id))
     }
 
     /// Returns whether the cluster is held, and so does nothing on its own initiative.
@@ -138,13 +149,22 @@ impl MetaView {
 
     /// Returns whether the cluster is a clone that may not reach other systems.
     pub fn is_isolated(&self) -> bool {
-        self.cluster.restore.as_ref().is_some_and(|restore| restore.is_clone && !restore.allows_outbound)
+        self.cluster
+            .restore
+            .as_ref()
+            .is_some_and(|restore| restore.is_clone && !restore.allows_outbound)
     }
 
     /// Returns the rows that are stored of a backup's unfinished base. A split could make that base start over.
     pub fn unfinished_base_rows(&self) -> u64 {
-        let upload = self.backup.progress.as_ref().and_then(|progress| progress.upload.as_ref());
-        upload.filter(|upload| upload.finished.is_none()).map_or(0, |upload| upload.rows)
+        let upload = self
+            .backup
+            .progress
+            .as_ref()
+            .and_then(|progress| progress.upload.as_ref());
+        upload
+            .filter(|upload| upload.finished.is_none())
+            .map_or(0, |upload| upload.rows)
     }
 
     /// Describes the cluster for its restore points.
@@ -180,7 +200,10 @@ impl MetaView {
 
     /// Returns whether a node is a member that is not leaving.
     pub fn keeps_replicas(&self, node_id: u64) -> bool {
-        matches!(self.state_of(node_id), record::member::State::Active | record::member::State::Draining)
+        matches!(
+            self.state_of(node_id),
+            record::member::State::Active | record::member::State::Draining
+        )
     }
 
     /// Returns all members, including removed ones.
@@ -190,7 +213,8 @@ impl MetaView {
 
     /// Returns the members that have not been removed, including those that are joining.
     pub fn present_members(&self) -> impl Iterator<Item = &Arc<record::Member>> {
-        self.members().filter(|member| member.state() != record::member::State::Removed)
+        self.members()
+            .filter(|member| member.state() != record::member::State::Removed)
     }
 
     /// Returns the node ids of [`MetaView::present_members`].
@@ -210,14 +234,19 @@ impl MetaView {
 
     /// Like [`MetaView::shard`], but for the child of a split in progress returns its parent, which has the same nodes.
     pub fn shard_or_parent(&self, group_id: u64) -> Option<&Arc<record::Shard>> {
-        let parent = || self.shards().find(|it| it.current_split.is_some_and(|split| split.child_group_id == group_id));
+        let parent = || {
+            self.shards()
+                .find(|it| it.current_split.is_some_and(|split| split.child_group_id == group_id))
+        };
         self.shard(group_id).or_else(parent)
     }
 
     /// Returns the shard that owns a slot, or `None` if there is no shard map yet.
     pub fn shard_of(&self, slot: Slot) -> Option<&Arc<record::Shard>> {
         let slot = u32::from(slot % SLOTS);
-        self.shards.values().find(|shard| shard.first_slot <= slot && slot < shard.end_slot)
+        self.shards
+            .values()
+            .find(|shard| shard.first_slot <= slot && slot < shard.end_slot)
     }
 
     /// Returns the namespace that currently has this name. It may be in the deleted state.
@@ -249,8 +278,14 @@ impl MetaView {
     /// quotas, so that deleting and registering a namespace renews none.
     pub fn namesakes<'a>(&'a self, id: &'a str) -> impl Iterator<Item = &'a str> {
         let name = self.namespace_by_id(id).map_or("", |entry| entry.original_name());
-        let live = self.namespace(name).map(|entry| &**entry).filter(|entry| entry.record.deleted.is_none());
-        let all = self.deleted_namespaces(name).chain(live).map(|entry| entry.record.id.as_str());
+        let live = self
+            .namespace(name)
+            .map(|entry| &**entry)
+            .filter(|entry| entry.record.deleted.is_none());
+        let all = self
+            .deleted_namespaces(name)
+            .chain(live)
+            .map(|entry| entry.record.id.as_str());
         all.filter(move |other| *other != id).chain([id])
     }
 
@@ -271,7 +306,8 @@ impl MetaView {
 
     /// Returns a task queue's configuration, if an operator has set one.
     pub fn queue_config(&self, queue: &QueueKey) -> Option<&Arc<TaskQueueConfig>> {
-        self.queue_configs.get(&(queue.namespace_id.clone(), queue.kind, queue.name.clone()))
+        self.queue_configs
+            .get(&(queue.namespace_id.clone(), queue.kind, queue.name.clone()))
     }
 
     /// Returns the concurrency limits of all task queues.
@@ -327,14 +363,17 @@ impl MetaView {
                 self.node_requests.insert(request.into_owned(), node);
             }
             Key::Deployment { namespace, name } => {
-                self.deployments.set_deployment(&namespace.to_string(), &name, Some(value))?;
+                self.deployments
+                    .set_deployment(&namespace.to_string(), &name, Some(value))?;
             }
             Key::DeploymentVersion { namespace, name, build } => {
-                self.deployments.set_version(&namespace.to_string(), &name, &build, Some(value))?;
+                self.deployments
+                    .set_version(&namespace.to_string(), &name, &build, Some(value))?;
             }
             Key::ConcurrencyLimit { namespace, queue } => {
                 let limit = record::ConcurrencyLimit::decode(value)?;
-                self.concurrency_limits.put(namespace.to_string(), queue.into_owned(), limit);
+                self.concurrency_limits
+                    .put(namespace.to_string(), queue.into_owned(), limit);
             }
             Key::ApiKey { id } => {
                 Arc::make_mut(&mut self.api_keys).insert(id.into_owned(), Arc::new(record::ApiKey::decode(value)?));
@@ -375,7 +414,8 @@ impl MetaView {
                 self.deployments.set_deployment(&namespace.to_string(), &name, None)?;
             }
             Key::DeploymentVersion { namespace, name, build } => {
-                self.deployments.set_version(&namespace.to_string(), &name, &build, None)?;
+                self.deployments
+                    .set_version(&namespace.to_string(), &name, &build, None)?;
             }
             Key::ConcurrencyLimit { namespace, queue } => {
                 self.concurrency_limits.remove(&namespace.to_string(), &queue);
@@ -402,13 +442,20 @@ impl MetaView {
 
 /// Returns how messages refer to a node, such as `node 3 (n3)`. `name` may be empty.
 pub fn node_label(node_id: u64, name: &str) -> String {
-    if name.is_empty() { format!("node {node_id}") } else { format!("node {node_id} ({name})") }
+    if name.is_empty() {
+        format!("node {node_id}")
+    } else {
+        format!("node {node_id} ({name})")
+    }
 }
 
 impl NamespaceEntry {
     /// Returns whether the namespace is deleted, even if only softly, or if it can still be undeleted.
     pub fn is_deleted(&self) -> bool {
-        matches!(self.record.state(), NamespaceState::Deleted | NamespaceState::SoftDeleted)
+        matches!(
+            self.record.state(),
+            NamespaceState::Deleted | NamespaceState::SoftDeleted
+        )
     }
 
     /// Returns whether the namespace's timers, outbound calls and retention are stopped.
@@ -423,13 +470,23 @@ impl NamespaceEntry {
 
     /// Returns whether the namespace is soft-deleted, or would be again if it were undeleted.
     pub fn is_soft_deleted(&self) -> bool {
-        let state = self.record.former.as_ref().map_or(self.record.state(), record::FormerNamespace::state);
+        let state = self
+            .record
+            .former
+            .as_ref()
+            .map_or(self.record.state(), record::FormerNamespace::state);
         state == NamespaceState::SoftDeleted
     }
 
     /// Returns the name without the suffix that a deletion adds. Settings and quotas go by this name.
     pub fn original_name(&self) -> &str {
-        let record::Namespace { id, name, deleted, former, .. } = &self.record;
+        let record::Namespace {
+            id,
+            name,
+            deleted,
+            former,
+            ..
+        } = &self.record;
         match (former, deleted.and_then(|_| name.rsplit_once(DELETED_INFIX))) {
             (Some(former), _) => &former.name,
             (None, Some((original, part))) if id.starts_with(part) => original,
@@ -440,7 +497,10 @@ impl NamespaceEntry {
     /// Returns whether the namespace is deleted but still has its original name.
     pub fn awaits_rename(&self) -> bool {
         let record::Namespace { id, name, deleted, .. } = &self.record;
-        let has_suffix = || name.rsplit_once(DELETED_INFIX).is_some_and(|(_, part)| id.starts_with(part));
+        let has_suffix = || {
+            name.rsplit_once(DELETED_INFIX)
+                .is_some_and(|(_, part)| id.starts_with(part))
+        };
         deleted.is_some() && !has_suffix()
     }
 
@@ -466,7 +526,11 @@ impl NamespaceEntry {
             None => prometheus::register_namespace(&record.id, &record.name),
             Some(_) => prometheus::unknown_namespace(),
         };
-        Self { record, for_machine, metrics }
+        Self {
+            record,
+            for_machine,
+            metrics,
+        }
     }
 }
 
@@ -485,7 +549,9 @@ impl machine::context::NamespaceLookup for MetaView {
     }
 
     fn queue_route(&self, namespace_id: &str, kind: TaskKind, queue: &str) -> Route {
-        self.queue_routing(namespace_id, kind, queue).map(QueueRouting::route).unwrap_or_default()
+        self.queue_routing(namespace_id, kind, queue)
+            .map(QueueRouting::route)
+            .unwrap_or_default()
     }
 
     fn is_in_ramp(&self, workflow_id: &str, percentage: f32) -> bool {

@@ -37,7 +37,11 @@ impl MigrationScanner {
         count_max: u64,
         deadline: Instant,
     ) -> Result<DirtyMarkerPage> {
-        let first = if after.is_empty() { 0 } else { slot_of(namespace_id, after) };
+        let first = if after.is_empty() {
+            0
+        } else {
+            slot_of(namespace_id, after)
+        };
         let list = ListDirtyMarkers {
             namespace_id: namespace_id.into(),
             after: after.into(),
@@ -51,7 +55,13 @@ impl MigrationScanner {
             Ok(())
         };
         let parts = divide(&self.router.meta(), first..keys::SLOTS);
-        fan_out(parts, usize::MAX, |asked| self.markers_of_shard(asked, &list, deadline), take).await?;
+        fan_out(
+            parts,
+            usize::MAX,
+            |asked| self.markers_of_shard(asked, &list, deadline),
+            take,
+        )
+        .await?;
         pages.sort_by_key(|page| page.slots.map(|slots| slots.first_slot));
         let mut all = DirtyMarkerPage::default();
         for page in pages {
@@ -72,9 +82,17 @@ impl MigrationScanner {
         deadline: Instant,
     ) -> Result<(Option<SlotRange>, DirtyMarkerPage)> {
         let group_id = self.router.owner_of(asked.start)?;
-        let list = ListDirtyMarkers { group_id, slots: Some(slots::to_message(&asked)), ..list.clone() };
+        let list = ListDirtyMarkers {
+            group_id,
+            slots: Some(slots::to_message(&asked)),
+            ..list.clone()
+        };
         let serve = |list| self.serve_dirty_markers(list);
-        match self.router.ask_leader(group_id, list, request::Kind::ListDirtyMarkers, serve, deadline).await? {
+        match self
+            .router
+            .ask_leader(group_id, list, request::Kind::ListDirtyMarkers, serve, deadline)
+            .await?
+        {
             response::Kind::DirtyMarkerPage(page) => Ok((page.slots, page)),
             _ => Err(unexpected_response(group_id)),
         }
@@ -102,14 +120,19 @@ impl MigrationScanner {
 }
 
 fn scan(store: &dyn Read, owned: Range<Slot>, list: &ListDirtyMarkers) -> std::result::Result<DirtyMarkerPage, Error> {
-    let mut page = DirtyMarkerPage { slots: Some(slots::to_message(&owned)), ..DirtyMarkerPage::default() };
+    let mut page = DirtyMarkerPage {
+        slots: Some(slots::to_message(&owned)),
+        ..DirtyMarkerPage::default()
+    };
     let (enough, mut bytes) = (list.count_max.max(u64::from(list.limit) + 1), 0);
     let after_slot = (!list.after.is_empty()).then(|| slot_of(&list.namespace_id, &list.after));
     for slot in owned {
         let mut range = keys::dirty_markers(slot, &list.namespace_id);
         if after_slot == Some(slot) {
-            let after =
-                Key::DirtyMarker { namespace: Id::new(&list.namespace_id), workflow: list.after.as_str().into() };
+            let after = Key::DirtyMarker {
+                namespace: Id::new(&list.namespace_id),
+                workflow: list.after.as_str().into(),
+            };
             range.start = KeyRange::one(after.encode(slot)).end;
         }
         store.scan(&range, Direction::Forward, &mut |key, value| {
@@ -121,9 +144,16 @@ fn scan(store: &dyn Read, owned: Range<Slot>, list: &ListDirtyMarkers) -> std::r
                 bytes += key.len() + value.len();
                 // A row that cannot be decoded must not hide its entity.
                 let dirty_marker = Some(DirtyMarker::decode(value).unwrap_or_default());
-                page.items.push(dirty_marker_page::Item { encoded_id: workflow.into_owned(), dirty_marker });
+                page.items.push(dirty_marker_page::Item {
+                    encoded_id: workflow.into_owned(),
+                    dirty_marker,
+                });
             }
-            if page.count < enough { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            if page.count < enough {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
         })?;
         if page.count >= enough {
             break;

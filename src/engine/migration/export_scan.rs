@@ -67,7 +67,12 @@ impl MigrationScanner {
         cursors: &BTreeMap<u32, Cursor>,
         deadline: Instant,
     ) -> Result<ScannedRuns> {
-        let namespace = self.router.meta().namespace_by_id(namespace_id).filter(|_| part == Part::Blockers).cloned();
+        let namespace = self
+            .router
+            .meta()
+            .namespace_by_id(namespace_id)
+            .filter(|_| part == Part::Blockers)
+            .cloned();
         let mut all = ScannedRuns::default();
         let take = |of_shard: ScannedRuns| -> Result<()> {
             all.runs.extend(of_shard.runs);
@@ -102,7 +107,11 @@ impl MigrationScanner {
     ) -> Result<(Option<SlotRange>, ScannedRuns)> {
         let group_id = self.router.owner_of(first)?;
         let (scan, serve) = (ScanRuns { group_id, ..scan }, |scan| self.serve_scan(scan));
-        match self.router.ask_leader(group_id, scan, request::Kind::ScanRuns, serve, deadline).await? {
+        match self
+            .router
+            .ask_leader(group_id, scan, request::Kind::ScanRuns, serve, deadline)
+            .await?
+        {
             response::Kind::ScannedRuns(scanned) => Ok((scanned.slots, scanned)),
             _ => Err(unexpected_response(group_id)),
         }
@@ -111,13 +120,19 @@ impl MigrationScanner {
     /// Scans a shard that this node leads.
     pub async fn serve_scan(&self, scan: ScanRuns) -> response::Kind {
         let asked = scan.slots.map(slots::of_message);
-        let group_id = match self.router.confirm_leader(scan.group_id, asked.as_ref().map(|asked| asked.start)).await {
+        let group_id = match self
+            .router
+            .confirm_leader(scan.group_id, asked.as_ref().map(|asked| asked.start))
+            .await
+        {
             Ok(shard) => shard.group.id(),
             Err(redirect) => return redirect,
         };
         let scanned = self.store.read(move |store| {
             let view = store.view();
-            owned_slots(&*view, group_id, asked)?.map(|owned| scan_slots(&*view, owned, &scan)).transpose()
+            owned_slots(&*view, group_id, asked)?
+                .map(|owned| scan_slots(&*view, owned, &scan))
+                .transpose()
         });
         match scanned.await {
             Ok(Some(scanned)) => response::Kind::ScannedRuns(scanned),
@@ -129,11 +144,18 @@ impl MigrationScanner {
 }
 
 fn scan_slots(rows: &dyn Read, owned: Range<Slot>, request: &ScanRuns) -> std::result::Result<ScannedRuns, LoadError> {
-    let mut found = ScannedRuns { slots: Some(slots::to_message(&owned)), ..ScannedRuns::default() };
+    let mut found = ScannedRuns {
+        slots: Some(slots::to_message(&owned)),
+        ..ScannedRuns::default()
+    };
     let (mut bytes, beginning) = (0, Cursor::default());
     for slot in owned {
-        let scan =
-            Scan { rows, slot, namespace_id: &request.namespace_id, search_attributes: &request.search_attributes };
+        let scan = Scan {
+            rows,
+            slot,
+            namespace_id: &request.namespace_id,
+            search_attributes: &request.search_attributes,
+        };
         if request.part() == Part::Blockers {
             scan.find_blockers(&mut found.blockers)?;
             continue;
@@ -169,7 +191,11 @@ impl Scan<'_> {
                     found.push((time, run_id));
                 }
             }
-            if found.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            if found.len() < limit {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
         })?;
         Ok(found)
     }
@@ -196,7 +222,11 @@ impl Scan<'_> {
         } else {
             let run = self.load(&id, &run_id)?;
             scanned.next_event_id = run.head.next_event_id;
-            scanned.activities = run.activities.iter().filter_map(|(_, activity)| if_changed(activity)).collect();
+            scanned.activities = run
+                .activities
+                .iter()
+                .filter_map(|(_, activity)| if_changed(activity))
+                .collect();
             scanned.family_timeout = family_timeout(&run).unwrap_or(0);
         }
         Ok(scanned_runs::Run { run_id, ..scanned })
@@ -204,8 +234,16 @@ impl Scan<'_> {
 
     fn find_blockers(&self, found: &mut Vec<Blocker>) -> std::result::Result<(), LoadError> {
         let mut add = |kind: Kind, encoded_id: &str, time: i64| add_blocker(found, kind, encoded_id, time);
-        let Self { rows, slot, namespace_id, .. } = *self;
-        let waiting = [keys::outbox_of_namespace(slot, namespace_id), keys::calls_of_namespace(slot, namespace_id)];
+        let Self {
+            rows,
+            slot,
+            namespace_id,
+            ..
+        } = *self;
+        let waiting = [
+            keys::outbox_of_namespace(slot, namespace_id),
+            keys::calls_of_namespace(slot, namespace_id),
+        ];
         for range in waiting.into_iter().chain([keys::quarantined(slot)]) {
             rows.scan(&range, Direction::Forward, &mut |key, _| {
                 match Key::parse(key) {
@@ -248,7 +286,9 @@ impl Scan<'_> {
         match id.kind() {
             EntityKind::Activity | EntityKind::NexusOperation => kinds.push(Kind::Standalone),
             EntityKind::Schedule => {
-                let Some(schedule) = loader::entity(self.rows, self.slot, id)?.schedule else { return Ok(timed) };
+                let Some(schedule) = loader::entity(self.rows, self.slot, id)?.schedule else {
+                    return Ok(timed);
+                };
                 let jitter = duration_nanos(schedule.definition.spec.as_ref().and_then(|spec| spec.jitter.as_ref()));
                 let is_paused = schedule.head.state.as_ref().is_some_and(|state| state.paused);
                 kinds.extend(schedule.head.time_skipping.is_some().then_some(Kind::TimeSkipping));
@@ -260,16 +300,25 @@ impl Scan<'_> {
                 kinds = blockers_of_run(&run, self.namespace_id);
                 kinds.extend(self.has_inherited_child(&run)?.then_some(Kind::InheritedChild));
                 has_removed_attribute |= self.has_removed_attribute(run.started.search_attributes.as_ref());
-                timed.extend(run.activities.iter().filter_map(|(_, activity)| start_deadline(&run, activity)));
-                let started =
-                    run.activities.iter().filter_map(|(_, activity)| activity.started_time.as_ref().map(nanos));
+                timed.extend(
+                    run.activities
+                        .iter()
+                        .filter_map(|(_, activity)| start_deadline(&run, activity)),
+                );
+                let started = run
+                    .activities
+                    .iter()
+                    .filter_map(|(_, activity)| activity.started_time.as_ref().map(nanos));
                 timed.extend(started.min().map(|time| (Kind::RunningActivity, time)));
                 // A retry has no events, and SDKs let it time out if it fails again. Temporal makes the next one.
                 let is_retry = run.head.workflow_task.as_ref().is_some_and(|task| task.attempt > 1);
                 if (run.has_started_task() && !is_retry) || !run.buffered.is_empty() {
                     // This time stays the same while a worker renews the task for a local activity.
-                    let first =
-                        run.head.workflow_task.as_ref().and_then(|it| it.original_scheduled_time.or(it.scheduled_time));
+                    let first = run
+                        .head
+                        .workflow_task
+                        .as_ref()
+                        .and_then(|it| it.original_scheduled_time.or(it.scheduled_time));
                     timed.push((Kind::RunningWorkflowTask, first.as_ref().map_or(0, nanos)));
                 }
             }
@@ -287,20 +336,37 @@ impl Scan<'_> {
     /// no event links that run to this one.
     fn has_inherited_child(&self, run: &Run) -> std::result::Result<bool, Error> {
         let oldest = run.children.iter().map(|(_, child)| child.initiated_batch_id).min();
-        let Some((reset, batch_id)) = run.head.reset_start_time.zip(oldest) else { return Ok(false) };
+        let Some((reset, batch_id)) = run.head.reset_start_time.zip(oldest) else {
+            return Ok(false);
+        };
         let batch = self.rows.get(&Key::history(&run.id, batch_id).encode(self.slot))?;
         let initiated = batch.and_then(|batch| History::decode(batch).ok()?.events.first()?.event_time);
         Ok(initiated.is_none_or(|time| nanos(&time) < nanos(&reset)))
     }
 
     fn listing(&self, run_id: &str) -> std::result::Result<(EntityId, record::Visibility), LoadError> {
-        let key = Key::Visibility { namespace: Id::new(self.namespace_id), run: Id::new(run_id) };
-        let listed = self.rows.get(&key.encode(self.slot))?.and_then(|row| record::Visibility::decode(row).ok());
+        let key = Key::Visibility {
+            namespace: Id::new(self.namespace_id),
+            run: Id::new(run_id),
+        };
+        let listed = self
+            .rows
+            .get(&key.encode(self.slot))?
+            .and_then(|row| record::Visibility::decode(row).ok());
         let listed = listed.ok_or_else(|| {
-            LoadError::Corrupt(format!("run {run_id} has no visibility record; run `bristlecone visibility rebuild`"))
+            LoadError::Corrupt(format!(
+                "run {run_id} has no visibility record; run `bristlecone visibility rebuild`"
+            ))
         })?;
         let (namespace_id, encoded_id) = (self.namespace_id.to_owned(), listed.workflow_id.clone());
-        Ok((EntityId { namespace_id, encoded_id, namespace: String::new() }, listed))
+        Ok((
+            EntityId {
+                namespace_id,
+                encoded_id,
+                namespace: String::new(),
+            },
+            listed,
+        ))
     }
 
     fn load(&self, id: &EntityId, run_id: &str) -> std::result::Result<Run, LoadError> {
@@ -315,9 +381,15 @@ impl Scan<'_> {
 
 /// Keeps the few blockers of each kind that have the lowest times, and one for each entity.
 fn add_blocker(found: &mut Vec<Blocker>, kind: Kind, encoded_id: &str, time: i64) {
-    let new = || Blocker { kind: kind.into(), encoded_id: encoded_id.to_owned(), time };
+    let new = || Blocker {
+        kind: kind.into(),
+        encoded_id: encoded_id.to_owned(),
+        time,
+    };
     let is_full = found.iter().filter(|known| known.kind() == kind).count() >= BLOCKERS_PER_KIND;
-    let rivals = found.iter_mut().filter(|known| known.kind() == kind && (is_full || known.encoded_id == encoded_id));
+    let rivals = found
+        .iter_mut()
+        .filter(|known| known.kind() == kind && (is_full || known.encoded_id == encoded_id));
     match rivals.max_by_key(|known| (known.encoded_id == encoded_id, known.time)) {
         Some(rival) if time < rival.time => *rival = new(),
         Some(_) => {}
@@ -331,11 +403,22 @@ fn start_deadline(run: &Run, activity: &record::Activity) -> Option<(Kind, i64)>
     let scheduled = nanos(&activity.first_scheduled_time.or(activity.scheduled_time)?);
     let own = [activity.schedule_to_start_timeout, activity.schedule_to_close_timeout];
     let of_run = run_expiration(run).map(|time| time.saturating_sub(scheduled));
-    let timeout =
-        own.iter().map(|it| duration_nanos(it.as_ref())).chain(of_run).filter(|timeout| *timeout > 0).min()?;
+    let timeout = own
+        .iter()
+        .map(|it| duration_nanos(it.as_ref()))
+        .chain(of_run)
+        .filter(|timeout| *timeout > 0)
+        .min()?;
     let is_running = activity.started_time.is_some();
-    let kind = if is_running { Kind::RunningActivityDeadline } else { Kind::WaitingActivityDeadline };
-    Some((kind, scheduled.saturating_add(timeout - (timeout / 2).min(START_MARGIN_MAX))))
+    let kind = if is_running {
+        Kind::RunningActivityDeadline
+    } else {
+        Kind::WaitingActivityDeadline
+    };
+    Some((
+        kind,
+        scheduled.saturating_add(timeout - (timeout / 2).min(START_MARGIN_MAX)),
+    ))
 }
 
 fn blockers_of_run(run: &Run, namespace_id: &str) -> Vec<Kind> {
@@ -361,17 +444,32 @@ fn blockers_of_run(run: &Run, namespace_id: &str) -> Vec<Kind> {
     let is_capped = |time: i64| execution_expiration(run).is_some_and(|cap| cap - time < 1_000 * NANOS_PER_MS);
     let checks = [
         (Kind::NexusOperation, !run.nexus_operations.is_empty()),
-        (Kind::Session, activities().any(|it| it.started_time.is_some() && it.activity_type == SESSION_ACTIVITY_TYPE)),
+        (
+            Kind::Session,
+            activities().any(|it| it.started_time.is_some() && it.activity_type == SESSION_ACTIVITY_TYPE),
+        ),
         (Kind::Cron, !run.started.cron_schedule.is_empty()),
-        (Kind::BatchJob, run.started.workflow_type.as_ref().is_some_and(|it| it.name.starts_with(BATCH_JOB_TYPE))),
+        (
+            Kind::BatchJob,
+            run.started
+                .workflow_type
+                .as_ref()
+                .is_some_and(|it| it.name.starts_with(BATCH_JOB_TYPE)),
+        ),
         (Kind::TimeSkipping, run.head.time_skipping.is_some()),
         (Kind::OtherNamespace, has_local_caller || has_relative_elsewhere),
         (Kind::LargeHistory, is_large),
         (Kind::RetryWithStartTimeout, activities().any(would_time_out)),
         (Kind::Paused, run.is_paused()),
-        (Kind::RunTimeout, run_expiration(run).is_some_and(|time| !is_capped(time))),
+        (
+            Kind::RunTimeout,
+            run_expiration(run).is_some_and(|time| !is_capped(time)),
+        ),
     ];
-    checks.into_iter().filter_map(|(kind, applies)| applies.then_some(kind)).collect()
+    checks
+        .into_iter()
+        .filter_map(|(kind, applies)| applies.then_some(kind))
+        .collect()
 }
 
 fn if_changed(activity: &record::Activity) -> Option<record::Activity> {
@@ -386,11 +484,22 @@ fn if_changed(activity: &record::Activity) -> Option<record::Activity> {
 fn family_timeout(run: &Run) -> Option<i64> {
     let has_family = run.started.parent_workflow_execution.is_some() || !run.children.is_empty();
     let of_run = Some(duration_nanos(run.started.workflow_run_timeout.as_ref())).filter(|timeout| *timeout > 0);
-    let of_chain = run.started.workflow_execution_expiration_time.as_ref().map(nanos).filter(|time| *time > 0);
-    let times = of_run.map(|timeout| run.start_time.saturating_add(timeout)).into_iter().chain(of_chain);
+    let of_chain = run
+        .started
+        .workflow_execution_expiration_time
+        .as_ref()
+        .map(nanos)
+        .filter(|time| *time > 0);
+    let times = of_run
+        .map(|timeout| run.start_time.saturating_add(timeout))
+        .into_iter()
+        .chain(of_chain);
     times.min().filter(|_| has_family)
 }
 
 fn unreadable(id: &EntityId, reason: &str) -> LoadError {
-    LoadError::Corrupt(format!("a run of {:?} cannot be read ({reason}); delete it", id.business_id()))
+    LoadError::Corrupt(format!(
+        "a run of {:?} cannot be read ({reason}); delete it",
+        id.business_id()
+    ))
 }

@@ -75,7 +75,9 @@ impl Router {
     /// # Errors
     /// As [`Router::call`].
     pub async fn inspect_import(&self, entity: &EntityId, run_id: &str, deadline: Instant) -> Result<ImportProgress> {
-        Ok(*self.call(entity, InspectImport { run_id: run_id.into() }, deadline).await?)
+        Ok(*self
+            .call(entity, InspectImport { run_id: run_id.into() }, deadline)
+            .await?)
     }
 
     /// Begins to copy a run. It needs only the events that [`Router::inspect_import`] reports as missing.
@@ -103,7 +105,9 @@ impl Router {
         marker_counter: u64,
         schedule: ImportSchedule,
     ) -> Result<()> {
-        self.send_import(entity, marker_counter, Kind::Schedule(schedule.into())).await.map(drop)
+        self.send_import(entity, marker_counter, Kind::Schedule(schedule.into()))
+            .await
+            .map(drop)
     }
 
     /// Deletes the copy of a run, or of the entity's schedule, if there is one. Nobody is notified.
@@ -111,7 +115,9 @@ impl Router {
     /// # Errors
     /// As [`RunImport::finish`].
     pub async fn remove_copy(&self, entity: &EntityId, run_id: &str, marker_counter: u64) -> Result<()> {
-        self.send_import(entity, marker_counter, Kind::Remove(run_id.into())).await.map(drop)
+        self.send_import(entity, marker_counter, Kind::Remove(run_id.into()))
+            .await
+            .map(drop)
     }
 
     async fn send_import(&self, entity: &EntityId, marker_counter: u64, kind: Kind) -> Result<ImportProgress> {
@@ -119,7 +125,12 @@ impl Router {
         let send = || self.call(entity, import.clone(), deadline);
         // Only an operator can make room, so the migration's status must say so at once.
         let is_retried = |rejection: &Rejection| reply::is_transient(rejection) && rejection.cause() != Cause::NoRoom;
-        RETRY.begin().until(deadline).run(send, is_retried).await.map(|progress| *progress)
+        RETRY
+            .begin()
+            .until(deadline)
+            .run(send, is_retried)
+            .await
+            .map(|progress| *progress)
     }
 }
 
@@ -129,14 +140,18 @@ impl RunImport {
     /// # Errors
     /// As [`RunImport::finish`]. The import has then ended.
     pub async fn push(&mut self, batch: History) -> Result<()> {
-        let (Some(first), Some(last)) = (batch.events.first(), batch.events.last()) else { return Ok(()) };
+        let (Some(first), Some(last)) = (batch.events.first(), batch.events.last()) else {
+            return Ok(());
+        };
         // The entity would ignore an event with an earlier id as a duplicate, so the order is checked here.
         if let Some(previous) = self.last_event_id.replace(last.event_id)
             && previous.checked_add(1) != Some(first.event_id)
         {
             self.discard().await;
             let id = first.event_id;
-            return Err(reply::invalid_argument(format!("the history has event {id} after event {previous}")));
+            return Err(reply::invalid_argument(format!(
+                "the history has event {id} after event {previous}"
+            )));
         }
         let (bytes, events) = (batch.encoded_len(), batch.events.len());
         if !self.chunk.is_empty()
@@ -161,7 +176,9 @@ impl RunImport {
     /// - Those of [`Router::call`], after 30 seconds of retries.
     pub async fn finish(mut self, mut state: RunState) -> Result<ImportProgress> {
         if planted!(BufferedSignalDropped) {
-            state.buffered_events.retain(|event| event.event_type() != EventType::WorkflowExecutionSignaled);
+            state
+                .buffered_events
+                .retain(|event| event.event_type() != EventType::WorkflowExecutionSignaled);
         }
         self.send(Some(state)).await
     }
@@ -170,9 +187,20 @@ impl RunImport {
         let batches = std::mem::take(&mut self.chunk);
         (self.chunk_bytes, self.chunk_events) = (0, 0);
         self.has_sent |= state.is_none();
-        let part = ImportRun { run_id: self.run_id.clone(), batches, state, ..ImportRun::default() };
-        let outcome = self.router.send_import(&self.entity, self.marker_counter, Kind::Run(part.into())).await;
-        if outcome.as_ref().is_err_and(|rejection| rejection.code == code::INVALID_ARGUMENT) {
+        let part = ImportRun {
+            run_id: self.run_id.clone(),
+            batches,
+            state,
+            ..ImportRun::default()
+        };
+        let outcome = self
+            .router
+            .send_import(&self.entity, self.marker_counter, Kind::Run(part.into()))
+            .await;
+        if outcome
+            .as_ref()
+            .is_err_and(|rejection| rejection.code == code::INVALID_ARGUMENT)
+        {
             self.discard().await;
         }
         outcome
@@ -182,7 +210,11 @@ impl RunImport {
         if self.has_sent {
             let discard = copy(0, Kind::Discard(self.run_id.clone()));
             // If this fails too, the staged run expires.
-            drop(self.router.call(&self.entity, discard, Instant::now() + INPUT_TIMEOUT).await);
+            drop(
+                self.router
+                    .call(&self.entity, discard, Instant::now() + INPUT_TIMEOUT)
+                    .await,
+            );
         }
     }
 }
@@ -192,10 +224,15 @@ pub fn into_batches(events: Vec<HistoryEvent>) -> Vec<History> {
     let (mut batches, mut batch, mut bytes) = (Vec::new(), Vec::new(), 0);
     for event in events {
         bytes += event.encoded_len();
-        let is_task = matches!(event.event_type(), EventType::WorkflowTaskScheduled | EventType::WorkflowTaskStarted);
+        let is_task = matches!(
+            event.event_type(),
+            EventType::WorkflowTaskScheduled | EventType::WorkflowTaskStarted
+        );
         batch.push(event);
         if is_task || bytes > CHUNK_BYTES {
-            batches.push(History { events: std::mem::take(&mut batch) });
+            batches.push(History {
+                events: std::mem::take(&mut batch),
+            });
             bytes = 0;
         }
     }
@@ -205,5 +242,10 @@ pub fn into_batches(events: Vec<HistoryEvent>) -> Vec<History> {
 
 fn copy(marker_counter: u64, kind: Kind) -> Import {
     // All copies share one import id, so that any copier can continue another's import.
-    Import { id: 1, is_copy: true, marker_counter, kind: Some(kind) }
+    Import {
+        id: 1,
+        is_copy: true,
+        marker_counter,
+        kind: Some(kind),
+    }
 }

@@ -40,12 +40,22 @@ pub fn request(base_url: &str, request: &Request, timeout: Duration) -> Result<h
         }
         Some(Variant::CancelOperation(cancel)) => {
             header::set(&mut headers, header::OPERATION_TOKEN, &cancel.operation_token)?;
-            (join(base_url, &[cancel.service.as_str(), cancel.operation.as_str(), "cancel"])?, Bytes::new())
+            (
+                join(
+                    base_url,
+                    &[cancel.service.as_str(), cancel.operation.as_str(), "cancel"],
+                )?,
+                Bytes::new(),
+            )
         }
         None => return Err(Malformed("the request is neither a start nor a cancellation".into())),
     };
     header::set(&mut headers, header::REQUEST_TIMEOUT, &header::format_duration(timeout))?;
-    if request.capabilities.as_ref().is_some_and(|capabilities| capabilities.temporal_failure_responses) {
+    if request
+        .capabilities
+        .as_ref()
+        .is_some_and(|capabilities| capabilities.temporal_failure_responses)
+    {
         header::set(&mut headers, header::FAILURE_SUPPORT, "true")?;
     }
     header::set_all(&mut headers, "", &request.header)?;
@@ -64,11 +74,20 @@ pub fn start_reply(response: &Response<Bytes>) -> Result<Reply, CallError> {
     let (headers, body) = (response.headers(), response.body());
     let links = link::from_headers(headers)?;
     match response.status() {
-        StatusCode::OK => Ok(Reply::Completed { result: payload::from_content(headers, body.clone())?, links }),
-        StatusCode::CREATED => Ok(Reply::Started { token: operation_token(response)?, links }),
+        StatusCode::OK => Ok(Reply::Completed {
+            result: payload::from_content(headers, body.clone())?,
+            links,
+        }),
+        StatusCode::CREATED => Ok(Reply::Started {
+            token: operation_token(response)?,
+            links,
+        }),
         StatusCode::FAILED_DEPENDENCY => {
             let state = header::text(headers, header::OPERATION_STATE);
-            Ok(Reply::Unsuccessful(OperationError::received(failure_of(response)?, &state)?))
+            Ok(Reply::Unsuccessful(OperationError::received(
+                failure_of(response)?,
+                &state,
+            )?))
         }
         _ => Err(error_of(response)),
     }
@@ -79,7 +98,11 @@ pub fn start_reply(response: &Response<Bytes>) -> Result<Reply, CallError> {
 /// # Errors
 /// The handler responded with an error, or the response does not follow the protocol.
 pub fn cancel_reply(response: &Response<Bytes>) -> Result<Reply, CallError> {
-    if response.status() == StatusCode::ACCEPTED { Ok(Reply::CancelAccepted) } else { Err(error_of(response)) }
+    if response.status() == StatusCode::ACCEPTED {
+        Ok(Reply::CancelAccepted)
+    } else {
+        Err(error_of(response))
+    }
 }
 
 /// Decodes the response to a [`Completion`](super::Completion).
@@ -87,7 +110,11 @@ pub fn cancel_reply(response: &Response<Bytes>) -> Result<Reply, CallError> {
 /// # Errors
 /// The status is not 2xx.
 pub fn completion_reply(response: &Response<Bytes>) -> Result<(), CallError> {
-    if response.status().is_success() { Ok(()) } else { Err(error_of(response)) }
+    if response.status().is_success() {
+        Ok(())
+    } else {
+        Err(error_of(response))
+    }
 }
 
 pub(super) fn parse_url(url: &str) -> Result<Url, Malformed> {
@@ -101,7 +128,10 @@ pub(super) fn parse_url(url: &str) -> Result<Url, Malformed> {
 pub(super) fn post(url: &Url, headers: HeaderMap, body: Bytes) -> Result<http::Request<Bytes>, Malformed> {
     let mut request = http::Request::new(body);
     *request.method_mut() = Method::POST;
-    *request.uri_mut() = url.as_str().parse().map_err(|error| Malformed(format!("invalid URL: {error}")))?;
+    *request.uri_mut() = url
+        .as_str()
+        .parse()
+        .map_err(|error| Malformed(format!("invalid URL: {error}")))?;
     *request.headers_mut() = headers;
     Ok(request)
 }
@@ -125,7 +155,10 @@ fn operation_token(response: &Response<Bytes>) -> Result<String, Malformed> {
     header::expect_json(response.headers(), "response")?;
     let info: OperationInfo = serde_json::from_slice(response.body()).map_err(|error| Malformed(error.to_string()))?;
     if info.state != "running" {
-        return Err(Malformed(format!("invalid operation state in response info: {:?}", info.state)));
+        return Err(Malformed(format!(
+            "invalid operation state in response info: {:?}",
+            info.state
+        )));
     }
     if info.token.is_empty() {
         return Err(Malformed("empty operation token in response".into()));
@@ -141,7 +174,11 @@ fn failure_of(response: &Response<Bytes>) -> Result<NexusFailure, Malformed> {
 fn error_of(response: &Response<Bytes>) -> CallError {
     let is_from_worker = header::text(response.headers(), header::FAILURE_SOURCE) == "worker";
     match handler_error(response) {
-        Ok(error) => HandlerError { is_from_worker, ..error }.into(),
+        Ok(error) => HandlerError {
+            is_from_worker,
+            ..error
+        }
+        .into(),
         Err(malformed) => malformed.into(),
     }
 }
@@ -165,8 +202,14 @@ fn handler_error(response: &Response<Bytes>) -> Result<HandlerError, Malformed> 
     let Some(error_type) = ErrorType::of_status(response.status().as_u16()) else {
         let message = cause.map(|cause| cause.message).filter(|message| !message.is_empty());
         let suffix = message.map(|message| format!(": {message}")).unwrap_or_default();
-        return Err(Malformed(format!("unexpected response status: \"{}\"{suffix}", response.status())));
+        return Err(Malformed(format!(
+            "unexpected response status: \"{}\"{suffix}",
+            response.status()
+        )));
     };
-    let retryable = header::text(response.headers(), header::RETRYABLE).to_ascii_lowercase().parse().ok();
+    let retryable = header::text(response.headers(), header::RETRYABLE)
+        .to_ascii_lowercase()
+        .parse()
+        .ok();
     Ok(HandlerError::caused_by(error_type.name(), retryable, cause))
 }

@@ -68,8 +68,16 @@ impl Completion {
         if !self.operation_token.is_empty() {
             header::set(&mut headers, header::OPERATION_TOKEN, &self.operation_token)?;
         }
-        if let Some(nanos) = self.start_time.as_ref().and_then(|start| u64::try_from(time::nanos(start)).ok()) {
-            header::set(&mut headers, START_TIME, &httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_nanos(nanos)))?;
+        if let Some(nanos) = self
+            .start_time
+            .as_ref()
+            .and_then(|start| u64::try_from(time::nanos(start)).ok())
+        {
+            header::set(
+                &mut headers,
+                START_TIME,
+                &httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_nanos(nanos)),
+            )?;
         }
         if let Some(close_time) = &self.close_time {
             header::set(&mut headers, CLOSE_TIME, &close_time.to_string())?;
@@ -135,5 +143,9 @@ fn outcome(headers: &HeaderMap, body: Bytes) -> Result<Outcome, HandlerError> {
         .and_then(|failure| OperationError::received(failure, &state))
         .and_then(|error| OperationError { is_canceled, ..error }.cause())
         .map_err(|_| bad_request("failed to decode Failure from request body"))?;
-    Ok(if is_canceled { Outcome::Canceled(Box::new(cause)) } else { Outcome::Failed(Box::new(cause)) })
+    Ok(if is_canceled {
+        Outcome::Canceled(Box::new(cause))
+    } else {
+        Outcome::Failed(Box::new(cause))
+    })
 }

@@ -102,7 +102,11 @@ impl CallError {
                 non_retryable: !self.is_retryable(),
                 ..ApplicationFailureInfo::default()
             };
-            Failure { message, failure_info: Some(FailureInfo::ApplicationFailureInfo(info)), ..Failure::default() }
+            Failure {
+                message,
+                failure_info: Some(FailureInfo::ApplicationFailureInfo(info)),
+                ..Failure::default()
+            }
         })
     }
 }
@@ -133,7 +137,11 @@ impl HandlerError {
 
     /// Converts the rejection of a completion. The handler learns why its operation is gone, and no other details.
     pub fn of_completion(rejection: &Rejection) -> Self {
-        if rejection.code == code::NOT_FOUND { Self::exposing(rejection) } else { Self::concealing(rejection) }
+        if rejection.code == code::NOT_FOUND {
+            Self::exposing(rejection)
+        } else {
+            Self::concealing(rejection)
+        }
     }
 
     /// Returns the error's type, or `None` if the specification does not define it.
@@ -143,7 +151,8 @@ impl HandlerError {
 
     /// Returns whether the request should be made again. Errors of an unknown type are retried.
     pub fn is_retryable(&self) -> bool {
-        self.retryable.unwrap_or_else(|| self.error_type().is_none_or(ErrorType::is_retryable))
+        self.retryable
+            .unwrap_or_else(|| self.error_type().is_none_or(ErrorType::is_retryable))
     }
 
     /// Returns the error's message, or that of its cause if it has none.
@@ -157,7 +166,10 @@ impl HandlerError {
     /// Creates an error without a message of its own, as handlers of the older protocol report it.
     pub(super) fn caused_by(type_name: &str, retryable: Option<bool>, cause: Option<NexusFailure>) -> Self {
         let details = failure::HandlerDetails::new(type_name, retryable);
-        let failure = NexusFailure { cause: cause.map(Box::new), ..failure::typed(failure::HANDLER_ERROR, &details) };
+        let failure = NexusFailure {
+            cause: cause.map(Box::new),
+            ..failure::typed(failure::HANDLER_ERROR, &details)
+        };
         Self {
             type_name: type_name.to_owned(),
             retryable,
@@ -174,8 +186,17 @@ impl OperationError {
     /// # Errors
     /// The failure's details do not match the type that it declares.
     pub fn cause(&self) -> Result<Failure, Malformed> {
-        let is_wrapper = self.failure.metadata.get(WRAPPER_KEY).is_some_and(|value| value == "true");
-        let cause = self.failure.cause.as_ref().filter(|_| is_wrapper).unwrap_or(&self.failure);
+        let is_wrapper = self
+            .failure
+            .metadata
+            .get(WRAPPER_KEY)
+            .is_some_and(|value| value == "true");
+        let cause = self
+            .failure
+            .cause
+            .as_ref()
+            .filter(|_| is_wrapper)
+            .unwrap_or(&self.failure);
         let cause = failure::to_temporal(cause)?;
         if !self.is_canceled || matches!(cause.failure_info, Some(FailureInfo::CanceledFailureInfo(_))) {
             return Ok(cause);
@@ -194,20 +215,32 @@ impl OperationError {
     /// operation state takes precedence.
     pub(super) fn received(failure: NexusFailure, state: &str) -> Result<Self, Malformed> {
         if failure::type_of(&failure) != failure::OPERATION_ERROR {
-            return Ok(Self::wrapping(is_canceled(state)?, "nexus operation completed unsuccessfully", failure));
+            return Ok(Self::wrapping(
+                is_canceled(state)?,
+                "nexus operation completed unsuccessfully",
+                failure,
+            ));
         }
         let details: failure::OperationDetails = failure::details(&failure, "OperationError")?;
-        Ok(Self { is_canceled: is_canceled(&details.state)?, failure: Box::new(failure) })
+        Ok(Self {
+            is_canceled: is_canceled(&details.state)?,
+            failure: Box::new(failure),
+        })
     }
 
     /// Creates an error that only carries `cause`, and that Temporal callers remove again.
     pub(super) fn wrapping(is_canceled: bool, message: &str, cause: NexusFailure) -> Self {
-        let details = failure::OperationDetails { state: state_name(is_canceled).into() };
+        let details = failure::OperationDetails {
+            state: state_name(is_canceled).into(),
+        };
         let mut failure = failure::typed(failure::OPERATION_ERROR, &details);
         failure.message = message.into();
         failure.metadata.insert(WRAPPER_KEY.into(), "true".into());
         failure.cause = Some(Box::new(cause));
-        Self { is_canceled, failure: Box::new(failure) }
+        Self {
+            is_canceled,
+            failure: Box::new(failure),
+        }
     }
 }
 

@@ -122,7 +122,11 @@ pub(super) fn type_of(failure: &NexusFailure) -> &str {
 /// Creates a failure with the given type and details, and no message.
 pub(super) fn typed(type_name: &str, details: &impl Serialize) -> NexusFailure {
     let metadata = [("type".to_owned(), type_name.to_owned())].into();
-    NexusFailure { metadata, details: encode(details), ..NexusFailure::default() }
+    NexusFailure {
+        metadata,
+        details: encode(details),
+        ..NexusFailure::default()
+    }
 }
 
 /// Decodes a failure's details. `name` appears in the error.
@@ -132,7 +136,9 @@ pub(super) fn details<T: DeserializeOwned>(failure: &NexusFailure, name: &str) -
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Bytes {
-    serde_json::to_vec(value).expect("only called with values whose map keys are strings").into()
+    serde_json::to_vec(value)
+        .expect("only called with values whose map keys are strings")
+        .into()
 }
 
 /// Converts a chain. Older receivers read the causes from the details, so the outermost failure that has protobuf
@@ -155,10 +161,17 @@ fn convert_chain(failure: &Failure, embeds_causes: bool) -> Result<NexusFailure,
                 failure_info: info.clone(),
                 ..Failure::default()
             };
-            (typed(TEMPORAL_FAILURE, &proto_json::to_value(&rest).map_err(Malformed)?), false)
+            (
+                typed(TEMPORAL_FAILURE, &proto_json::to_value(&rest).map_err(Malformed)?),
+                false,
+            )
         }
     };
-    let cause = failure.cause.as_deref().map(|cause| convert_chain(cause, embeds_causes)).transpose()?;
+    let cause = failure
+        .cause
+        .as_deref()
+        .map(|cause| convert_chain(cause, embeds_causes))
+        .transpose()?;
     Ok(NexusFailure {
         message: failure.message.clone(),
         stack_trace: failure.stack_trace.clone(),
@@ -199,10 +212,15 @@ fn handler_failure(details: HandlerDetails) -> Result<Failure, Malformed> {
         Some(true) => RetryBehavior::Retryable,
         Some(false) => RetryBehavior::NonRetryable,
     };
-    let info = NexusHandlerFailureInfo { r#type: details.type_name, retry_behavior: retry_behavior.into() };
+    let info = NexusHandlerFailureInfo {
+        r#type: details.type_name,
+        retry_behavior: retry_behavior.into(),
+    };
     let mut failure = with_info(FailureInfo::NexusHandlerFailureInfo(info));
     if !details.encoded_attributes.is_empty() {
-        let json = URL_SAFE_NO_PAD.decode(&details.encoded_attributes).map_err(|error| error.to_string());
+        let json = URL_SAFE_NO_PAD
+            .decode(&details.encoded_attributes)
+            .map_err(|error| error.to_string());
         let attributes = json
             .and_then(|json| proto_json::from_slice(&json))
             .map_err(|error| Malformed(format!("failed to deserialize HandlerError attributes: {error}")))?;
@@ -232,13 +250,18 @@ fn foreign_failure(failure: &NexusFailure, embeds_causes: bool) -> Failure {
     };
     with_info(FailureInfo::ApplicationFailureInfo(ApplicationFailureInfo {
         r#type: "NexusFailure".into(),
-        details: Some(Payloads { payloads: vec![payload::encoded_as("json/plain", to_json(&original))] }),
+        details: Some(Payloads {
+            payloads: vec![payload::encoded_as("json/plain", to_json(&original))],
+        }),
         ..ApplicationFailureInfo::default()
     }))
 }
 
 fn with_info(info: FailureInfo) -> Failure {
-    Failure { failure_info: Some(info), ..Failure::default() }
+    Failure {
+        failure_info: Some(info),
+        ..Failure::default()
+    }
 }
 
 /// Keeps `null` as a value, where the default would treat it as an absent field.
@@ -248,7 +271,11 @@ fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Value>, 
 
 impl HandlerDetails {
     pub(super) fn new(type_name: &str, retryable_override: Option<bool>) -> Self {
-        Self { type_name: type_name.to_owned(), retryable_override, encoded_attributes: String::new() }
+        Self {
+            type_name: type_name.to_owned(),
+            retryable_override,
+            encoded_attributes: String::new(),
+        }
     }
 }
 

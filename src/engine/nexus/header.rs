@@ -43,7 +43,9 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
         return None;
     }
     // The syntax is valid, so the parser can only fail by overflowing.
-    Some(Duration::from_nanos(time::parse_duration(text, Units::Go).unwrap_or(i64::MAX).unsigned_abs()))
+    Some(Duration::from_nanos(
+        time::parse_duration(text, Units::Go).unwrap_or(i64::MAX).unsigned_abs(),
+    ))
 }
 
 /// Returns the first value of a header, or the empty string.
@@ -53,13 +55,20 @@ pub fn text(headers: &HeaderMap, name: &str) -> String {
 
 /// Converts the names in a header map to lower case.
 pub fn lower_case(header: &mut BTreeMap<String, String>) {
-    *header = std::mem::take(header).into_iter().map(|(name, value)| (name.to_ascii_lowercase(), value)).collect();
+    *header = std::mem::take(header)
+        .into_iter()
+        .map(|(name, value)| (name.to_ascii_lowercase(), value))
+        .collect();
 }
 
 /// Returns the headers whose names start with `prefix`, without that prefix.
 pub(super) fn with_prefix(headers: &HeaderMap, prefix: &str) -> BTreeMap<String, String> {
-    let names = headers.keys().filter_map(|name| Some((name.as_str().strip_prefix(prefix)?, name.as_str())));
-    names.map(|(stripped, name)| (stripped.to_owned(), text(headers, name))).collect()
+    let names = headers
+        .keys()
+        .filter_map(|name| Some((name.as_str().strip_prefix(prefix)?, name.as_str())));
+    names
+        .map(|(stripped, name)| (stripped.to_owned(), text(headers, name)))
+        .collect()
 }
 
 /// Sets a header, replacing its previous values.
@@ -67,7 +76,10 @@ pub(super) fn set(headers: &mut HeaderMap, name: &str, value: &str) -> Result<()
     let invalid = |part: &str| Malformed(format!("invalid header field {part} {name:?}"));
     let key = HeaderName::from_bytes(name.as_bytes()).map_err(|_| invalid("name"))?;
     let value = HeaderValue::from_bytes(value.as_bytes()).map_err(|_| invalid("value for"))?;
-    headers.try_insert(key, value).map(drop).map_err(|_| Malformed("too many headers".into()))
+    headers
+        .try_insert(key, value)
+        .map(drop)
+        .map_err(|_| Malformed("too many headers".into()))
 }
 
 /// Sets the headers that a user supplied, with `prefix` before each name. Headers that frame the message or select the
@@ -78,8 +90,15 @@ pub(super) fn set_all(
     prefix: &str,
     values: &BTreeMap<String, String>,
 ) -> Result<(), Malformed> {
-    const RESERVED: [&str; 7] =
-        ["connection", "content-length", "host", "te", "trailer", "transfer-encoding", "upgrade"];
+    const RESERVED: [&str; 7] = [
+        "connection",
+        "content-length",
+        "host",
+        "te",
+        "trailer",
+        "transfer-encoding",
+        "upgrade",
+    ];
     for (name, value) in values {
         let name = format!("{prefix}{name}").to_ascii_lowercase();
         if !RESERVED.contains(&name.as_str()) && (name == "user-agent" || !headers.contains_key(&name)) {

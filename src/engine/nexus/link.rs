@@ -34,12 +34,19 @@ const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC
 
 /// Converts Temporal links to Nexus links. Links to batch jobs and callbacks have no URL, and are dropped.
 pub fn from_temporal(links: &[Link]) -> Vec<NexusLink> {
-    links.iter().filter_map(|link| format_link(link.variant.as_ref()?)).collect()
+    links
+        .iter()
+        .filter_map(|link| format_link(link.variant.as_ref()?))
+        .collect()
 }
 
 /// Converts Nexus links to Temporal links. Links of other types and malformed links are dropped.
 pub fn to_temporal(links: &[NexusLink]) -> Vec<Link> {
-    links.iter().filter_map(parse_link).map(|variant| Link { variant: Some(variant) }).collect()
+    links
+        .iter()
+        .filter_map(parse_link)
+        .map(|variant| Link { variant: Some(variant) })
+        .collect()
 }
 
 /// Decodes the `Nexus-Link` headers, each of which is a comma-separated list of `<url>; type="name"`.
@@ -67,7 +74,10 @@ pub(super) fn to_headers(links: &[NexusLink], headers: &mut HeaderMap) {
 
 /// Decodes a percent-encoded path segment. Returns `None` if an escape is incomplete or the result is not UTF-8.
 pub fn unescape(segment: &str) -> Option<String> {
-    has_valid_escapes(segment).then(|| percent_decode_str(segment).decode_utf8().ok()).flatten().map(String::from)
+    has_valid_escapes(segment)
+        .then(|| percent_decode_str(segment).decode_utf8().ok())
+        .flatten()
+        .map(String::from)
 }
 
 /// Percent-encodes a path segment.
@@ -95,12 +105,17 @@ fn decode(text: &str) -> Option<NexusLink> {
     }
     let is_valid =
         |name: &&str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "_./".contains(c));
-    Some(NexusLink { url: url.to_owned(), r#type: type_name.filter(is_valid)?.to_owned() })
+    Some(NexusLink {
+        url: url.to_owned(),
+        r#type: type_name.filter(is_valid)?.to_owned(),
+    })
 }
 
 /// Returns whether every `%` starts an escape. The decoder itself passes other `%` signs through.
 fn has_valid_escapes(text: &str) -> bool {
-    text.split('%').skip(1).all(|rest| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2)
+    text.split('%')
+        .skip(1)
+        .all(|rest| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2)
 }
 
 fn format_link(link: &Variant) -> Option<NexusLink> {
@@ -108,16 +123,34 @@ fn format_link(link: &Variant) -> Option<NexusLink> {
     let (type_name, [namespace, id, run_id], collection, page) = match link {
         Variant::WorkflowEvent(to) => {
             query.extend_pairs(to.reference.iter().flat_map(reference_parameters));
-            ("WorkflowEvent", [&to.namespace, &to.workflow_id, &to.run_id], "workflows", "/history")
+            (
+                "WorkflowEvent",
+                [&to.namespace, &to.workflow_id, &to.run_id],
+                "workflows",
+                "/history",
+            )
         }
         Variant::Workflow(to) => {
             query.extend_pairs(Some(("reason", &to.reason)).filter(|_| !to.reason.is_empty()));
-            ("Workflow", [&to.namespace, &to.workflow_id, &to.run_id], "workflows", "")
+            (
+                "Workflow",
+                [&to.namespace, &to.workflow_id, &to.run_id],
+                "workflows",
+                "",
+            )
         }
-        Variant::Activity(to) => ("Activity", [&to.namespace, &to.activity_id, &to.run_id], "activities", "/details"),
-        Variant::NexusOperation(to) => {
-            ("NexusOperation", [&to.namespace, &to.operation_id, &to.run_id], "nexus-operations", "/details")
-        }
+        Variant::Activity(to) => (
+            "Activity",
+            [&to.namespace, &to.activity_id, &to.run_id],
+            "activities",
+            "/details",
+        ),
+        Variant::NexusOperation(to) => (
+            "NexusOperation",
+            [&to.namespace, &to.operation_id, &to.run_id],
+            "nexus-operations",
+            "/details",
+        ),
         Variant::BatchJob(_) | Variant::Callback(_) => return None,
     };
     let (namespace, id, run_id, query) = (escape(namespace), escape(id), escape(run_id), query.finish());
@@ -131,40 +164,69 @@ fn format_link(link: &Variant) -> Option<NexusLink> {
 /// Returns the query parameters of a reference, sorted by name.
 fn reference_parameters(reference: &Reference) -> BTreeMap<&'static str, String> {
     let (kind, event_type, id) = match reference {
-        Reference::EventRef(to) => {
-            ("EventReference", to.event_type(), (to.event_id > 0).then(|| ("eventID", to.event_id.to_string())))
-        }
-        Reference::RequestIdRef(to) => {
-            ("RequestIdReference", to.event_type(), Some(("requestID", to.request_id.clone())))
-        }
+        Reference::EventRef(to) => (
+            "EventReference",
+            to.event_type(),
+            (to.event_id > 0).then(|| ("eventID", to.event_id.to_string())),
+        ),
+        Reference::RequestIdRef(to) => (
+            "RequestIdReference",
+            to.event_type(),
+            Some(("requestID", to.request_id.clone())),
+        ),
     };
     let name = event_type.as_str_name().trim_start_matches(EVENT_TYPE_PREFIX);
     let event_type = bristlecone_machine::camel(name);
-    [("referenceType", kind.to_owned()), ("eventType", event_type)].into_iter().chain(id).collect()
+    [("referenceType", kind.to_owned()), ("eventType", event_type)]
+        .into_iter()
+        .chain(id)
+        .collect()
 }
 
 fn parse_link(link: &NexusLink) -> Option<Variant> {
     let url = Url::parse(&link.url).ok().filter(|url| url.scheme() == "temporal")?;
     let segments: Vec<&str> = url.path_segments()?.collect();
-    let ["namespaces", namespace, collection, id, run_id, page @ ..] = segments.as_slice() else { return None };
+    let ["namespaces", namespace, collection, id, run_id, page @ ..] = segments.as_slice() else {
+        return None;
+    };
     let (namespace, id, run_id) = (unescape(namespace)?, unescape(id)?, unescape(run_id)?);
     if namespace.is_empty() || id.is_empty() {
         return None;
     }
-    let parameter = |name: &str| url.query_pairs().find(|(key, _)| key == name).map(|(_, value)| value.into_owned());
+    let parameter = |name: &str| {
+        url.query_pairs()
+            .find(|(key, _)| key == name)
+            .map(|(_, value)| value.into_owned())
+    };
     Some(match (link.r#type.strip_prefix(TYPE_PREFIX)?, *collection, page) {
         ("WorkflowEvent", "workflows", ["history"]) if !run_id.is_empty() => {
             let reference = Some(parse_reference(parameter)?);
-            Variant::WorkflowEvent(WorkflowEvent { namespace, workflow_id: id, run_id, reference })
+            Variant::WorkflowEvent(WorkflowEvent {
+                namespace,
+                workflow_id: id,
+                run_id,
+                reference,
+            })
         }
         ("Workflow", "workflows", []) => {
             let reason = parameter("reason").unwrap_or_default();
-            Variant::Workflow(Workflow { namespace, workflow_id: id, run_id, reason })
+            Variant::Workflow(Workflow {
+                namespace,
+                workflow_id: id,
+                run_id,
+                reason,
+            })
         }
-        ("Activity", "activities", ["details"]) => Variant::Activity(Activity { namespace, activity_id: id, run_id }),
-        ("NexusOperation", "nexus-operations", ["details"]) => {
-            Variant::NexusOperation(NexusOperation { namespace, operation_id: id, run_id })
-        }
+        ("Activity", "activities", ["details"]) => Variant::Activity(Activity {
+            namespace,
+            activity_id: id,
+            run_id,
+        }),
+        ("NexusOperation", "nexus-operations", ["details"]) => Variant::NexusOperation(NexusOperation {
+            namespace,
+            operation_id: id,
+            run_id,
+        }),
         _ => return None,
     })
 }
@@ -173,7 +235,9 @@ fn parse_reference(parameter: impl Fn(&str) -> Option<String>) -> Option<Referen
     let event_type = parse_event_type(&parameter("eventType")?)?.into();
     match parameter("referenceType")?.as_str() {
         "EventReference" => {
-            let event_id = parameter("eventID").filter(|id| !id.is_empty()).map_or(Some(0), |id| id.parse().ok())?;
+            let event_id = parameter("eventID")
+                .filter(|id| !id.is_empty())
+                .map_or(Some(0), |id| id.parse().ok())?;
             Some(Reference::EventRef(EventReference { event_id, event_type }))
         }
         "RequestIdReference" => {

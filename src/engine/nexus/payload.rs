@@ -29,15 +29,23 @@ pub fn null() -> Payload {
 /// Creates a payload whose only metadata is its encoding.
 pub fn encoded_as(encoding: &'static str, data: Bytes) -> Payload {
     let metadata = [(ENCODING.to_owned(), Bytes::from_static(encoding.as_bytes()))].into();
-    Payload { metadata, data, ..Payload::default() }
+    Payload {
+        metadata,
+        data,
+        ..Payload::default()
+    }
 }
 
 /// Encodes a message that the server itself sends to an SDK. The marker tells the SDK to apply the user's codec to the
 /// payloads inside the message, and not to the message.
 pub fn system_message(message: &impl Message, full_name: &str) -> Payload {
     let mut payload = encoded_as("binary/protobuf", message.encode_to_vec().into());
-    payload.metadata.insert(MESSAGE_TYPE.into(), full_name.to_owned().into());
-    payload.metadata.insert("__temporal_system_payload".into(), Bytes::from_static(b"true"));
+    payload
+        .metadata
+        .insert(MESSAGE_TYPE.into(), full_name.to_owned().into());
+    payload
+        .metadata
+        .insert("__temporal_system_payload".into(), Bytes::from_static(b"true"));
     payload
 }
 
@@ -53,15 +61,23 @@ pub fn from_content(headers: &HeaderMap, body: Bytes) -> Result<Payload, Malform
     if content.is_empty() && body.is_empty() {
         return Ok(null());
     }
-    let media_type = content.get("type").filter(|_| content.len() == 1).and_then(|text| text.parse::<Mime>().ok());
-    if media_type.as_ref().is_some_and(|media_type| media_type.essence_str() == WHOLE_PAYLOAD) {
+    let media_type = content
+        .get("type")
+        .filter(|_| content.len() == 1)
+        .and_then(|text| text.parse::<Mime>().ok());
+    if media_type
+        .as_ref()
+        .is_some_and(|media_type| media_type.essence_str() == WHOLE_PAYLOAD)
+    {
         return decode_nested(body).map_err(|error| Malformed(format!("invalid payload: {error}")));
     }
     if let Some(payload) = media_type.and_then(|media_type| of_media_type(&media_type, &body)) {
         return Ok(payload);
     }
     let mut payload = encoded_as(UNKNOWN_CONTENT, body);
-    payload.metadata.extend(content.into_iter().map(|(name, value)| (name, Bytes::from(value))));
+    payload
+        .metadata
+        .extend(content.into_iter().map(|(name, value)| (name, Bytes::from(value))));
     Ok(payload)
 }
 
@@ -70,7 +86,9 @@ pub fn from_content(headers: &HeaderMap, body: Bytes) -> Result<Payload, Malform
 /// # Errors
 /// The payload holds unknown content whose metadata is not valid in headers.
 pub fn to_content(payload: Option<&Payload>, headers: &mut HeaderMap) -> Result<Bytes, Malformed> {
-    let Some(payload) = payload else { return Ok(Bytes::new()) };
+    let Some(payload) = payload else {
+        return Ok(Bytes::new());
+    };
     match content_headers(payload) {
         Some(content) => header::set_all(headers, CONTENT_PREFIX, &content).map(|()| payload.data.clone()),
         None => header::set(headers, "content-type", WHOLE_PAYLOAD).map(|()| payload.encode_to_vec().into()),
@@ -82,7 +100,9 @@ fn of_media_type(media_type: &Mime, body: &Bytes) -> Option<Payload> {
     let protobuf = |encoding| {
         let message_type = parameter("message-type").filter(|name| !name.is_empty())?;
         let mut payload = encoded_as(encoding, body.clone());
-        payload.metadata.insert(MESSAGE_TYPE.into(), Bytes::copy_from_slice(message_type.as_bytes()));
+        payload
+            .metadata
+            .insert(MESSAGE_TYPE.into(), Bytes::copy_from_slice(message_type.as_bytes()));
         Some(payload)
     };
     match (media_type.essence_str(), media_type.params().count()) {
@@ -107,12 +127,17 @@ fn content_headers(payload: &Payload) -> Option<BTreeMap<String, String>> {
     let content_type = match (entry(ENCODING)?, metadata.len()) {
         (UNKNOWN_CONTENT, _) => {
             let names = metadata.keys().filter(|name| *name != ENCODING);
-            return names.map(|name| Some((name.clone(), entry(name)?.to_owned()))).collect();
+            return names
+                .map(|name| Some((name.clone(), entry(name)?.to_owned())))
+                .collect();
         }
         ("binary/null", 1) => return Some(BTreeMap::new()),
         ("binary/plain", 1) => "application/octet-stream".to_owned(),
         ("json/plain", 1) => "application/json".to_owned(),
-        ("json/protobuf", 2) => format!("application/json; format=protobuf; message-type=\"{}\"", message_type()?),
+        ("json/protobuf", 2) => format!(
+            "application/json; format=protobuf; message-type=\"{}\"",
+            message_type()?
+        ),
         ("binary/protobuf", 2) => format!("application/x-protobuf; message-type=\"{}\"", message_type()?),
         _ => return None,
     };

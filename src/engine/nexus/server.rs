@@ -20,13 +20,21 @@ use super::{ErrorType, HandlerError, NexusFailure, Reply, failure, header, link,
 /// `NOT_FOUND` for any other path, and `BAD_REQUEST` for another method or malformed headers.
 pub fn request(head: &Parts, path: &str) -> Result<Request, HandlerError> {
     if head.method != Method::POST {
-        return Err(bad_request(format!("invalid request method: expected POST, got \"{}\"", head.method)));
+        return Err(bad_request(format!(
+            "invalid request method: expected POST, got \"{}\"",
+            head.method
+        )));
     }
     let segments: Option<Vec<String>> = path.split('/').map(link::unescape).collect();
     let segments = segments.ok_or_else(|| bad_request("failed to parse URL path"))?;
     let mut header = header::with_prefix(&head.headers, "");
     // These describe the connection, or are credentials for this host and its proxies.
-    header.retain(|name, _| !matches!(name.as_str(), "host" | "transfer-encoding" | "cookie" | "proxy-authorization"));
+    header.retain(|name, _| {
+        !matches!(
+            name.as_str(),
+            "host" | "transfer-encoding" | "cookie" | "proxy-authorization"
+        )
+    });
     let variant = match segments.as_slice() {
         [service, operation] => {
             let prefixes = [header::CONTENT_PREFIX, header::CALLBACK_PREFIX];
@@ -35,14 +43,25 @@ pub fn request(head: &Parts, path: &str) -> Result<Request, HandlerError> {
         }
         [service, operation, action] if action == "cancel" => {
             let token = header.remove(header::OPERATION_TOKEN).filter(|token| !token.is_empty());
-            cancel(service, operation, token.unwrap_or_else(|| query_parameter(head, "token")))?
+            cancel(
+                service,
+                operation,
+                token.unwrap_or_else(|| query_parameter(head, "token")),
+            )?
         }
         // Older callers put the token in the path.
         [service, operation, token, action] if action == "cancel" => cancel(service, operation, token.clone())?,
         _ => return Err(HandlerError::new(ErrorType::NotFound, "not found")),
     };
-    let capabilities = Capabilities { temporal_failure_responses: supports_failures(&head.headers) };
-    Ok(Request { header, variant: Some(variant), capabilities: Some(capabilities), ..Request::default() })
+    let capabilities = Capabilities {
+        temporal_failure_responses: supports_failures(&head.headers),
+    };
+    Ok(Request {
+        header,
+        variant: Some(variant),
+        capabilities: Some(capabilities),
+        ..Request::default()
+    })
 }
 
 /// Returns how long the caller waits for the response, if it says so.
@@ -67,15 +86,25 @@ pub fn reply_response(reply: &Reply, request_headers: &HeaderMap) -> Response<By
                 link::to_headers(links, &mut headers);
                 response(StatusCode::OK, headers, body)
             }
-            Err(_) => error_response(&HandlerError::new(ErrorType::Internal, "internal server error"), request_headers),
+            Err(_) => error_response(
+                &HandlerError::new(ErrorType::Internal, "internal server error"),
+                request_headers,
+            ),
         },
         Reply::Started { token, links } => {
             header::set_json(&mut headers);
             link::to_headers(links, &mut headers);
-            response(StatusCode::CREATED, headers, failure::encode(&json!({ "token": token, "state": "running" })))
+            response(
+                StatusCode::CREATED,
+                headers,
+                failure::encode(&json!({ "token": token, "state": "running" })),
+            )
         }
         Reply::Unsuccessful(error) => {
-            headers.insert(header::OPERATION_STATE, HeaderValue::from_static(state_name(error.is_canceled)));
+            headers.insert(
+                header::OPERATION_STATE,
+                HeaderValue::from_static(state_name(error.is_canceled)),
+            );
             headers.insert(header::FAILURE_SOURCE, HeaderValue::from_static("worker"));
             failure_response(StatusCode::FAILED_DEPENDENCY, headers, &error.failure, request_headers)
         }
@@ -87,13 +116,23 @@ pub fn reply_response(reply: &Reply, request_headers: &HeaderMap) -> Response<By
 pub fn error_response(error: &HandlerError, request_headers: &HeaderMap) -> Response<Bytes> {
     let mut headers = HeaderMap::new();
     if let Some(retryable) = error.retryable {
-        headers.insert(header::RETRYABLE, HeaderValue::from_static(if retryable { "true" } else { "false" }));
+        headers.insert(
+            header::RETRYABLE,
+            HeaderValue::from_static(if retryable { "true" } else { "false" }),
+        );
     }
     if error.is_from_worker {
         headers.insert(header::FAILURE_SOURCE, HeaderValue::from_static("worker"));
     }
-    let status = error.error_type().and_then(|known| StatusCode::from_u16(known.status()).ok());
-    failure_response(status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), headers, &error.failure, request_headers)
+    let status = error
+        .error_type()
+        .and_then(|known| StatusCode::from_u16(known.status()).ok());
+    failure_response(
+        status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
+        headers,
+        &error.failure,
+        request_headers,
+    )
 }
 
 /// Creates the error for an invalid request.
@@ -127,7 +166,10 @@ fn cancel(service: &str, operation: &str, operation_token: String) -> Result<Var
 
 fn query_parameter(head: &Parts, name: &str) -> String {
     let mut pairs = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
-    pairs.find(|(key, _)| key == name).map(|(_, value)| value.into_owned()).unwrap_or_default()
+    pairs
+        .find(|(key, _)| key == name)
+        .map(|(_, value)| value.into_owned())
+        .unwrap_or_default()
 }
 
 fn supports_failures(request_headers: &HeaderMap) -> bool {
@@ -141,14 +183,21 @@ fn failure_response(
     failure: &NexusFailure,
     request_headers: &HeaderMap,
 ) -> Response<Bytes> {
-    let sent = failure.cause.as_deref().filter(|_| !supports_failures(request_headers)).unwrap_or(failure);
+    let sent = failure
+        .cause
+        .as_deref()
+        .filter(|_| !supports_failures(request_headers))
+        .unwrap_or(failure);
     header::set_json(&mut headers);
     response(status, headers, failure::to_json(sent))
 }
 
 fn response(status: StatusCode, mut headers: HeaderMap, body: Bytes) -> Response<Bytes> {
     // A worker chooses the content, and browsers send the console's cookie to every port of this host.
-    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox; default-src 'none'"));
+    headers.insert(
+        CONTENT_SECURITY_POLICY,
+        HeaderValue::from_static("sandbox; default-src 'none'"),
+    );
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     let mut response = Response::new(body);
     *response.status_mut() = status;

@@ -20,17 +20,27 @@ use http::HeaderMap;
 use super::*;
 
 fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {
-    pairs.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
+    pairs
+        .iter()
+        .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
+        .collect()
 }
 
 fn response(status: u16, pairs: &[(&'static str, &str)], body: &'static str) -> http::Response<Bytes> {
-    let mut response = http::Response::builder().status(status).body(Bytes::from(body)).unwrap();
+    let mut response = http::Response::builder()
+        .status(status)
+        .body(Bytes::from(body))
+        .unwrap();
     *response.headers_mut() = headers(pairs);
     response
 }
 
 fn application(message: &str, cause: Option<Failure>) -> Failure {
-    let info = ApplicationFailureInfo { r#type: "Declined".into(), non_retryable: true, ..Default::default() };
+    let info = ApplicationFailureInfo {
+        r#type: "Declined".into(),
+        non_retryable: true,
+        ..Default::default()
+    };
     Failure {
         message: message.into(),
         stack_trace: "main.go:1".into(),
@@ -41,14 +51,19 @@ fn application(message: &str, cause: Option<Failure>) -> Failure {
 }
 
 fn event_link(workflow_id: &str) -> Link {
-    let event = EventReference { event_id: 5, event_type: EventType::NexusOperationScheduled.into() };
+    let event = EventReference {
+        event_id: 5,
+        event_type: EventType::NexusOperationScheduled.into(),
+    };
     let to = links::WorkflowEvent {
         namespace: "shop".into(),
         workflow_id: workflow_id.into(),
         run_id: "r".into(),
         reference: Some(Reference::EventRef(event)),
     };
-    Link { variant: Some(links::Variant::WorkflowEvent(to)) }
+    Link {
+        variant: Some(links::Variant::WorkflowEvent(to)),
+    }
 }
 
 fn start_request(service: &str, header: &[(&str, &str)]) -> Request {
@@ -61,8 +76,15 @@ fn start_request(service: &str, header: &[(&str, &str)]) -> Request {
         links: link::from_temporal(&[event_link("a,b")]),
         payload: None,
     };
-    let header = header.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
-    Request { header, variant: Some(Variant::StartOperation(start)), ..Request::default() }
+    let header = header
+        .iter()
+        .map(|(name, value)| ((*name).into(), (*value).into()))
+        .collect();
+    Request {
+        header,
+        variant: Some(Variant::StartOperation(start)),
+        ..Request::default()
+    }
 }
 
 #[test]
@@ -76,9 +98,18 @@ fn payloads_keep_their_metadata() {
     for (original, content_type) in [
         (payload::null(), ""),
         (payload::encoded_as("json/plain", "1".into()), "application/json"),
-        (payload::encoded_as("binary/plain", Bytes::new()), "application/octet-stream"),
-        (with("json/protobuf", "messageType", "a.Bc"), r#"application/json; format=protobuf; message-type="a.Bc""#),
-        (with("binary/protobuf", "messageType", "a.Bc"), r#"application/x-protobuf; message-type="a.Bc""#),
+        (
+            payload::encoded_as("binary/plain", Bytes::new()),
+            "application/octet-stream",
+        ),
+        (
+            with("json/protobuf", "messageType", "a.Bc"),
+            r#"application/json; format=protobuf; message-type="a.Bc""#,
+        ),
+        (
+            with("binary/protobuf", "messageType", "a.Bc"),
+            r#"application/x-protobuf; message-type="a.Bc""#,
+        ),
         (with("unknown/nexus-content", "type", "text/plain"), "text/plain"),
         (with("json/plain", "key-id", "7"), whole),
         (with("binary/protobuf", "messageType", "a\"b"), whole),
@@ -95,33 +126,68 @@ fn payloads_keep_their_metadata() {
 fn links_keep_unusual_ids() {
     let link = link::from_temporal(&[event_link("a/b")]).remove(0);
     let query = "eventID=5&eventType=NexusOperationScheduled&referenceType=EventReference";
-    assert_eq!(link.url, format!("temporal:///namespaces/shop/workflows/a%2Fb/r/history?{query}"));
+    assert_eq!(
+        link.url,
+        format!("temporal:///namespaces/shop/workflows/a%2Fb/r/history?{query}")
+    );
     for id in ["a/b", "a b+c", "x:y@z", "100%", "a,b;c", "<'?#>", "ü"] {
         let mut headers = HeaderMap::new();
         link::to_headers(&link::from_temporal(&[event_link(id)]), &mut headers);
-        assert_eq!(link::to_temporal(&link::from_headers(&headers).unwrap()), [event_link(id)], "{id}");
+        assert_eq!(
+            link::to_temporal(&link::from_headers(&headers).unwrap()),
+            [event_link(id)],
+            "{id}"
+        );
     }
     let long_form = NexusLink {
-        url: link.url.replace("NexusOperationScheduled", "EVENT_TYPE_NEXUS_OPERATION_SCHEDULED"),
+        url: link
+            .url
+            .replace("NexusOperationScheduled", "EVENT_TYPE_NEXUS_OPERATION_SCHEDULED"),
         ..link.clone()
     };
-    let foreign = NexusLink { r#type: "com.example.Page".into(), ..link };
+    let foreign = NexusLink {
+        r#type: "com.example.Page".into(),
+        ..link
+    };
     assert_eq!(link::to_temporal(&[foreign, long_form]), [event_link("a/b")]);
 }
 
 #[test]
 fn rejects_malformed_link_headers() {
-    for text in ["", "a", "<>; type=a", "<a>", "<a>; b=c", "<a>; type=\"b", "<a>; type=\"b c\"", "<a?%z>; type=b"] {
+    for text in [
+        "",
+        "a",
+        "<>; type=a",
+        "<a>",
+        "<a>; b=c",
+        "<a>; type=\"b",
+        "<a>; type=\"b c\"",
+        "<a?%z>; type=b",
+    ] {
         assert!(link::from_headers(&headers(&[("nexus-link", text)])).is_err(), "{text}");
     }
-    assert_eq!(link::from_headers(&headers(&[("nexus-link", "<a>; x=y; type=b, <c>;type=\"d\"")])).unwrap().len(), 2);
+    assert_eq!(
+        link::from_headers(&headers(&[("nexus-link", "<a>; x=y; type=b, <c>;type=\"d\"")]))
+            .unwrap()
+            .len(),
+        2
+    );
 }
 
 #[test]
 fn timeouts_follow_the_grammar() {
-    for (text, millis) in [("5ms", Some(5)), ("1.5s", Some(1_500)), ("2m", Some(120_000)), ("1h", None), ("-1s", None)]
-    {
-        assert_eq!(header::parse_duration(text), millis.map(Duration::from_millis), "{text}");
+    for (text, millis) in [
+        ("5ms", Some(5)),
+        ("1.5s", Some(1_500)),
+        ("2m", Some(120_000)),
+        ("1h", None),
+        ("-1s", None),
+    ] {
+        assert_eq!(
+            header::parse_duration(text),
+            millis.map(Duration::from_millis),
+            "{text}"
+        );
     }
     assert_eq!(header::format_duration(Duration::from_micros(88)), "0ms");
     assert_eq!(header::format_duration(Duration::from_secs(90)), "90000ms");
@@ -129,27 +195,39 @@ fn timeouts_follow_the_grammar() {
 
 #[test]
 fn a_start_request_round_trips() {
-    let original = start_request("orders", &[("Tenant", "a"), ("Host", "other.test"), ("Content-Length", "9")]);
-    let (head, body) = client::request("http://a.test/base/", &original, Duration::from_secs(3)).unwrap().into_parts();
+    let original = start_request(
+        "orders",
+        &[("Tenant", "a"), ("Host", "other.test"), ("Content-Length", "9")],
+    );
+    let (head, body) = client::request("http://a.test/base/", &original, Duration::from_secs(3))
+        .unwrap()
+        .into_parts();
     assert!(body.is_empty() && !head.headers.contains_key("host") && !head.headers.contains_key("content-length"));
     let received = server::request(&head, head.uri.path().strip_prefix("/base/").unwrap()).unwrap();
-    assert_eq!((received.variant, received.header["tenant"].as_str()), (original.variant, "a"));
+    assert_eq!(
+        (received.variant, received.header["tenant"].as_str()),
+        (original.variant, "a")
+    );
     assert_eq!(server::request_timeout(&head.headers), Ok(Some(Duration::from_secs(3))));
 }
 
 #[test]
 fn rejects_requests_that_would_change_their_meaning() {
-    for request in
-        [start_request("..", &[]), start_request("s", &[("a", "b\r\nc: d")]), start_request("s", &[("a b", "")])]
-    {
+    for request in [
+        start_request("..", &[]),
+        start_request("s", &[("a", "b\r\nc: d")]),
+        start_request("s", &[("a b", "")]),
+    ] {
         assert!(client::request("http://a.test/base", &request, Duration::ZERO).is_err());
     }
 }
 
 #[test]
 fn handler_failures_reach_new_and_old_callers() {
-    let info =
-        NexusHandlerFailureInfo { r#type: "INTERNAL".into(), retry_behavior: RetryBehavior::NonRetryable.into() };
+    let info = NexusHandlerFailureInfo {
+        r#type: "INTERNAL".into(),
+        retry_behavior: RetryBehavior::NonRetryable.into(),
+    };
     let reported = Failure {
         failure_info: Some(FailureInfo::NexusHandlerFailureInfo(info)),
         encoded_attributes: Some(payload::encoded_as("json/plain", "{}".into())),
@@ -159,7 +237,10 @@ fn handler_failures_reach_new_and_old_callers() {
     let received = |pairs| client::start_reply(&server::error_response(&error, &headers(pairs))).unwrap_err();
     let (new, old) = (received(&[(header::FAILURE_SUPPORT, "true")][..]), received(&[]));
     assert_eq!(new.to_failure(), reported);
-    assert_eq!((old.to_failure().cause, old.to_failure().failure_info), (reported.cause, reported.failure_info));
+    assert_eq!(
+        (old.to_failure().cause, old.to_failure().failure_info),
+        (reported.cause, reported.failure_info)
+    );
     assert!(!new.is_retryable() && !old.is_retryable());
 }
 
@@ -169,15 +250,20 @@ fn operation_failures_reach_new_and_old_callers() {
     let cause = application("outer", Some(application("inner", None)));
     let older = api::UnsuccessfulOperationError {
         operation_state: "canceled".into(),
-        failure: Some(NexusFailure { message: "outer".into(), ..NexusFailure::default() }),
+        failure: Some(NexusFailure {
+            message: "outer".into(),
+            ..NexusFailure::default()
+        }),
     };
     for support in ["true", ""] {
         let received = |variant| {
             let started =
                 api::response::Variant::StartOperation(api::StartOperationResponse { variant: Some(variant) });
             let reply = worker::reply(TaskOutcome::Response(api::Response { variant: Some(started) }), false).unwrap();
-            match client::start_reply(&server::reply_response(&reply, &headers(&[(header::FAILURE_SUPPORT, support)])))
-            {
+            match client::start_reply(&server::reply_response(
+                &reply,
+                &headers(&[(header::FAILURE_SUPPORT, support)]),
+            )) {
                 Ok(Reply::Unsuccessful(error)) => error.cause().unwrap(),
                 other => panic!("{other:?}"),
             }
@@ -194,27 +280,55 @@ fn operation_failures_reach_new_and_old_callers() {
 fn classifies_responses_of_proxies() {
     let json = [("content-type", "application/json; charset=utf-8")];
     for (response, is_retryable, message) in [
-        (response(502, &[], "<html>"), true, r#"unexpected response status: "502 Bad Gateway""#),
-        (response(404, &json, r#"{"message":"gone"}"#), false, "handler error (NOT_FOUND): gone"),
-        (response(404, &[("nexus-request-retryable", "True")], ""), true, "handler error (NOT_FOUND): "),
-        (response(201, &json, r#"{"state":"running"}"#), true, "empty operation token in response"),
-        (response(424, &json, "{}"), true, r#"invalid operation state header: """#),
+        (
+            response(502, &[], "<html>"),
+            true,
+            r#"unexpected response status: "502 Bad Gateway""#,
+        ),
+        (
+            response(404, &json, r#"{"message":"gone"}"#),
+            false,
+            "handler error (NOT_FOUND): gone",
+        ),
+        (
+            response(404, &[("nexus-request-retryable", "True")], ""),
+            true,
+            "handler error (NOT_FOUND): ",
+        ),
+        (
+            response(201, &json, r#"{"state":"running"}"#),
+            true,
+            "empty operation token in response",
+        ),
+        (
+            response(424, &json, "{}"),
+            true,
+            r#"invalid operation state header: """#,
+        ),
     ] {
         let error = client::start_reply(&response).unwrap_err();
-        assert_eq!((error.is_retryable(), error.to_string().as_str()), (is_retryable, message));
+        assert_eq!(
+            (error.is_retryable(), error.to_string().as_str()),
+            (is_retryable, message)
+        );
     }
 }
 
 #[test]
 fn long_chains_of_causes_stay_small_and_decodable() {
-    let chain = (0..60).fold(application("", None), |cause, _| application(&"x".repeat(1_000), Some(cause)));
+    let chain = (0..60).fold(application("", None), |cause, _| {
+        application(&"x".repeat(1_000), Some(cause))
+    });
     let json = failure::to_json(&failure::from_temporal(&chain).unwrap());
     assert!(json.len() < 150_000, "{}", json.len());
     assert_eq!(failure::to_temporal(&failure::from_json(&json).unwrap()), Ok(chain));
 
     let deep = format!("{}{{}}{}", r#"{"cause":"#.repeat(120), "}".repeat(120));
     let converted = failure::to_temporal(&failure::from_json(deep.as_bytes()).unwrap()).unwrap();
-    assert_eq!(std::iter::successors(Some(&converted), |failure| failure.cause.as_deref()).count(), 64);
+    assert_eq!(
+        std::iter::successors(Some(&converted), |failure| failure.cause.as_deref()).count(),
+        64
+    );
 }
 
 #[test]
@@ -228,15 +342,23 @@ fn a_completion_round_trips() {
             close_time: Some(timestamp(1_700_000_001_500_000_000)),
             links: vec![event_link("w")],
         };
-        let request = completion.to_request("https://a.test/done", &[("Key".into(), "v".into())].into()).unwrap();
+        let request = completion
+            .to_request("https://a.test/done", &[("Key".into(), "v".into())].into())
+            .unwrap();
         assert_eq!(header::text(request.headers(), "key"), "v");
-        assert_eq!(Completion::from_request(request.headers(), request.body().clone()), Ok(completion));
+        assert_eq!(
+            Completion::from_request(request.headers(), request.body().clone()),
+            Ok(completion)
+        );
     }
 }
 
 #[test]
 fn completion_tokens_are_sealed_and_survive_a_restore() {
-    let original = CompletionToken { request_id: "request".into(), ..CompletionToken::default() };
+    let original = CompletionToken {
+        request_id: "request".into(),
+        ..CompletionToken::default()
+    };
     let text = token::seal(&Tokens::new(b"key"), &original);
     assert_eq!(token::open(&Tokens::new(b"key").on_timeline(7), &text), Ok(original));
     assert!(token::open(&Tokens::new(b"other"), &text).is_err());

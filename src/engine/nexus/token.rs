@@ -28,6 +28,8 @@ pub fn seal(tokens: &Tokens, token: &CompletionToken) -> String {
 /// # Errors
 /// [`BadToken`] unless this cluster, or one from which it was restored, sealed the token.
 pub fn open(tokens: &Tokens, text: &str) -> Result<CompletionToken, BadToken> {
-    let envelope = serde_json::from_str::<Envelope>(text).ok().filter(|envelope| envelope.v == VERSION);
+    let envelope = serde_json::from_str::<Envelope>(text)
+        .ok()
+        .filter(|envelope| envelope.v == VERSION);
     tokens.open(&URL_SAFE.decode(envelope.ok_or(BadToken)?.d).map_err(|_| BadToken)?)
 }

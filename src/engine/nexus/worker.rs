@@ -28,11 +28,18 @@ pub fn reply(outcome: Outcome, is_cancel: bool) -> Result<Reply, HandlerError> {
         },
         Outcome::Error(error) => {
             let retryable = failure::retry_override(error.retry_behavior());
-            Err(HandlerError::caused_by(&error.error_type, retryable, Some(error.failure.unwrap_or_default())))
+            Err(HandlerError::caused_by(
+                &error.error_type,
+                retryable,
+                Some(error.failure.unwrap_or_default()),
+            ))
         }
         Outcome::Failure(failure) => Err(handler_error(&failure).unwrap_or_else(internal_error)),
     };
-    replied.map_err(|error| HandlerError { is_from_worker: true, ..error })
+    replied.map_err(|error| HandlerError {
+        is_from_worker: true,
+        ..error
+    })
 }
 
 /// Returns the error of a task that no worker completed in time.
@@ -46,28 +53,36 @@ pub fn timeout() -> HandlerError {
 
 /// Returns the token of an asynchronous operation, from whichever field the worker's SDK uses.
 pub fn operation_token(started: &Async) -> &str {
-    if started.operation_token.is_empty() { &started.operation_id } else { &started.operation_token }
+    if started.operation_token.is_empty() {
+        &started.operation_id
+    } else {
+        &started.operation_token
+    }
 }
 
 fn start_reply(variant: Option<Variant>) -> Result<Reply, HandlerError> {
-    Ok(match variant.ok_or_else(|| HandlerError::new(ErrorType::Internal, "empty outcome"))? {
-        Variant::SyncSuccess(completed) => {
-            Reply::Completed { result: completed.payload.unwrap_or_else(payload::null), links: completed.links }
-        }
-        Variant::AsyncSuccess(started) => {
-            Reply::Started { token: operation_token(&started).to_owned(), links: started.links }
-        }
-        Variant::OperationError(failed) => {
-            let is_canceled = error::is_canceled(&failed.operation_state).map_err(internal_error)?;
-            let cause = failed.failure.unwrap_or_default();
-            Reply::Unsuccessful(OperationError::wrapping(is_canceled, WRAPPER_MESSAGE, cause))
-        }
-        Variant::Failure(cause) => {
-            let is_canceled = matches!(cause.failure_info, Some(FailureInfo::CanceledFailureInfo(_)));
-            let cause = failure::from_temporal(&cause).map_err(internal_error)?;
-            Reply::Unsuccessful(OperationError::wrapping(is_canceled, WRAPPER_MESSAGE, cause))
-        }
-    })
+    Ok(
+        match variant.ok_or_else(|| HandlerError::new(ErrorType::Internal, "empty outcome"))? {
+            Variant::SyncSuccess(completed) => Reply::Completed {
+                result: completed.payload.unwrap_or_else(payload::null),
+                links: completed.links,
+            },
+            Variant::AsyncSuccess(started) => Reply::Started {
+                token: operation_token(&started).to_owned(),
+                links: started.links,
+            },
+            Variant::OperationError(failed) => {
+                let is_canceled = error::is_canceled(&failed.operation_state).map_err(internal_error)?;
+                let cause = failed.failure.unwrap_or_default();
+                Reply::Unsuccessful(OperationError::wrapping(is_canceled, WRAPPER_MESSAGE, cause))
+            }
+            Variant::Failure(cause) => {
+                let is_canceled = matches!(cause.failure_info, Some(FailureInfo::CanceledFailureInfo(_)));
+                let cause = failure::from_temporal(&cause).map_err(internal_error)?;
+                Reply::Unsuccessful(OperationError::wrapping(is_canceled, WRAPPER_MESSAGE, cause))
+            }
+        },
+    )
 }
 
 fn handler_error(reported: &Failure) -> Result<HandlerError, Malformed> {

@@ -31,7 +31,10 @@ impl NamespaceData {
         let take = |part: BlockedWork| -> Result<()> {
             all.quarantined.extend(part.quarantined);
             all.has_more_quarantined |= part.has_more_quarantined || all.quarantined.len() > LISTED_MAX;
-            all.quarantined = std::mem::take(&mut all.quarantined).into_iter().take(LISTED_MAX).collect();
+            all.quarantined = std::mem::take(&mut all.quarantined)
+                .into_iter()
+                .take(LISTED_MAX)
+                .collect();
             all.open_circuits.extend(part.open_circuits);
             all.open_circuits.sort_unstable();
             all.open_circuits.dedup();
@@ -39,7 +42,13 @@ impl NamespaceData {
             Ok(())
         };
         let parts = divide(&self.router.meta(), slots::ALL);
-        fan_out(parts, SHARDS_AT_ONCE, |asked| self.blocked_in_shard(asked, namespace_id, deadline), take).await?;
+        fan_out(
+            parts,
+            SHARDS_AT_ONCE,
+            |asked| self.blocked_in_shard(asked, namespace_id, deadline),
+            take,
+        )
+        .await?;
         Ok(all)
     }
 
@@ -50,10 +59,15 @@ impl NamespaceData {
             Ok(shard) => shard,
             Err(redirect) => return redirect,
         };
-        let (group_id, open_circuits) = (shard.group.id(), shard.open_circuits.names(&list.namespace_id, LISTED_MAX));
+        let (group_id, open_circuits) = (
+            shard.group.id(),
+            shard.open_circuits.names(&list.namespace_id, LISTED_MAX),
+        );
         let scanned = self.store.read(move |store| {
             let view = store.view();
-            let Some(owned) = owned_slots(&*view, group_id, Some(asked))? else { return Ok(None) };
+            let Some(owned) = owned_slots(&*view, group_id, Some(asked))? else {
+                return Ok(None);
+            };
             scan_quarantined(&*view, owned, &list.namespace_id).map(Some)
         });
         match scanned.await {
@@ -70,10 +84,17 @@ impl NamespaceData {
         deadline: Instant,
     ) -> Result<(Option<SlotRange>, BlockedWork)> {
         let group_id = self.router.owner_of(asked.start)?;
-        let list =
-            ListBlockedWork { namespace_id: namespace_id.into(), group_id, slots: Some(slots::to_message(&asked)) };
+        let list = ListBlockedWork {
+            namespace_id: namespace_id.into(),
+            group_id,
+            slots: Some(slots::to_message(&asked)),
+        };
         let serve = |list| self.serve_blocked_work(list);
-        match self.router.ask_leader(group_id, list, request::Kind::ListBlockedWork, serve, deadline).await? {
+        match self
+            .router
+            .ask_leader(group_id, list, request::Kind::ListBlockedWork, serve, deadline)
+            .await?
+        {
             response::Kind::BlockedWork(found) => Ok((found.slots, found)),
             _ => Err(unexpected_response(group_id)),
         }
@@ -85,19 +106,28 @@ fn scan_quarantined(
     owned: Range<Slot>,
     namespace_id: &str,
 ) -> std::result::Result<BlockedWork, Error> {
-    let mut found = BlockedWork { slots: Some(slots::to_message(&owned)), ..BlockedWork::default() };
+    let mut found = BlockedWork {
+        slots: Some(slots::to_message(&owned)),
+        ..BlockedWork::default()
+    };
     let mut cursor = rows.cursor(&keys::slot_range(owned.start, owned.end))?;
     for slot in owned {
-        cursor.scan(&keys::quarantined_of(slot, namespace_id), Direction::Forward, &mut |key, reason| {
-            if found.quarantined.len() >= LISTED_MAX {
-                found.has_more_quarantined = true;
-                return ControlFlow::Break(());
-            }
-            if let Ok((_, Key::Quarantine { workflow, .. })) = Key::parse(key) {
-                found.quarantined.insert(workflow.into_owned(), String::from_utf8_lossy(reason).into_owned());
-            }
-            ControlFlow::Continue(())
-        })?;
+        cursor.scan(
+            &keys::quarantined_of(slot, namespace_id),
+            Direction::Forward,
+            &mut |key, reason| {
+                if found.quarantined.len() >= LISTED_MAX {
+                    found.has_more_quarantined = true;
+                    return ControlFlow::Break(());
+                }
+                if let Ok((_, Key::Quarantine { workflow, .. })) = Key::parse(key) {
+                    found
+                        .quarantined
+                        .insert(workflow.into_owned(), String::from_utf8_lossy(reason).into_owned());
+                }
+                ControlFlow::Continue(())
+            },
+        )?;
     }
     Ok(found)
 }

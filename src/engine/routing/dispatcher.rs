@@ -73,7 +73,15 @@ impl TaskDispatcher {
         entropy: Arc<dyn Entropy>,
         tasks: Tasks,
     ) -> Self {
-        Self { router, history, queues, tokens, dynamic, entropy, tasks }
+        Self {
+            router,
+            history,
+            queues,
+            tokens,
+            dynamic,
+            entropy,
+            tasks,
+        }
     }
 
     /// Returns the node's dynamic configuration.
@@ -93,7 +101,9 @@ impl TaskDispatcher {
         poll: Poll,
         deadline: Instant,
     ) -> Result<Option<PollWorkflowTaskQueueResponse>> {
-        let Some(delivered) = self.poll(namespace, TaskKind::Workflow, poll, deadline).await? else { return Ok(None) };
+        let Some(delivered) = self.poll(namespace, TaskKind::Workflow, poll, deadline).await? else {
+            return Ok(None);
+        };
         let task = match delivered.task {
             deliver::Task::Workflow(delivery) => match self.workflow_task(namespace, *delivery) {
                 // The workflow's history is corrupt, and the workflow is being quarantined. Return an empty response
@@ -124,7 +134,9 @@ impl TaskDispatcher {
         if let Some(principal) = super::principal::current() {
             poll.worker.get_or_insert_default().principal = Some(*principal);
         }
-        let Some(delivered) = self.poll(namespace, TaskKind::Activity, poll, deadline).await? else { return Ok(None) };
+        let Some(delivered) = self.poll(namespace, TaskKind::Activity, poll, deadline).await? else {
+            return Ok(None);
+        };
         match delivered.task {
             deliver::Task::Activity(started) => Ok(Some(PollActivityTaskQueueResponse {
                 poller_scaling_decision: scaling(delivered.poller_delta),
@@ -145,7 +157,11 @@ impl TaskDispatcher {
         kind: TaskKind,
         deadline: Instant,
     ) -> Result<QueueDescription> {
-        let queue = QueueKey { namespace_id: namespace_id.to_string(), name: name.to_string(), kind: kind.into() };
+        let queue = QueueKey {
+            namespace_id: namespace_id.to_string(),
+            name: name.to_string(),
+            kind: kind.into(),
+        };
         self.ask_broker(queue, None, deadline).await
     }
 
@@ -160,8 +176,14 @@ impl TaskDispatcher {
         version: &str,
         deadline: Instant,
     ) -> Result<QueueDescription> {
-        let route = self.router.meta().queue_route(&queue.namespace_id, queue.kind(), &queue.name);
-        let filter = VersionFilter { version: version.to_owned(), unpinned_percentage: route.percentage_of(version) };
+        let route = self
+            .router
+            .meta()
+            .queue_route(&queue.namespace_id, queue.kind(), &queue.name);
+        let filter = VersionFilter {
+            version: version.to_owned(),
+            unpinned_percentage: route.percentage_of(version),
+        };
         self.ask_broker(queue, Some(filter), deadline).await
     }
 
@@ -171,11 +193,24 @@ impl TaskDispatcher {
         version: Option<VersionFilter>,
         deadline: Instant,
     ) -> Result<QueueDescription> {
-        let poller_history_ms = self.router.meta().namespace_by_id(&queue.namespace_id).map_or(0, |namespace| {
-            self.dynamic.for_namespace(&namespace.record.name).frontend.poller_history_ms.unsigned_abs()
-        });
+        let poller_history_ms = self
+            .router
+            .meta()
+            .namespace_by_id(&queue.namespace_id)
+            .map_or(0, |namespace| {
+                self.dynamic
+                    .for_namespace(&namespace.record.name)
+                    .frontend
+                    .poller_history_ms
+                    .unsigned_abs()
+            });
         let broker = self.queues.broker_of(&queue);
-        let describe = DescribeQueue { queue: Some(queue), version, poller_history_ms, announced: None };
+        let describe = DescribeQueue {
+            queue: Some(queue),
+            version,
+            poller_history_ms,
+            announced: None,
+        };
         self.describe_on(broker, describe, deadline).await
     }
 
@@ -185,7 +220,11 @@ impl TaskDispatcher {
     /// As for [`TaskDispatcher::describe_queue`].
     pub async fn announce_poll(&self, queue: QueueKey, poll: Poll, deadline: Instant) -> Result<()> {
         let broker = self.queues.broker_of(&queue);
-        let describe = DescribeQueue { queue: Some(queue), announced: Some(poll.into()), ..DescribeQueue::default() };
+        let describe = DescribeQueue {
+            queue: Some(queue),
+            announced: Some(poll.into()),
+            ..DescribeQueue::default()
+        };
         self.describe_on(broker, describe, deadline).await.map(drop)
     }
 
@@ -196,7 +235,9 @@ impl TaskDispatcher {
         let describe = request::Kind::DescribeQueue(describe);
         match self.router.peers().ask(broker, describe, deadline).await {
             Ok(Some(response::Kind::Queue(description))) => Ok(description),
-            Ok(_) => Err(unavailable(&format!("node {broker}, the task queue's broker, did not describe it; retry"))),
+            Ok(_) => Err(unavailable(&format!(
+                "node {broker}, the task queue's broker, did not describe it; retry"
+            ))),
             Err(error) => Err(peer_failure(&error)),
         }
     }
@@ -233,16 +274,25 @@ impl TaskDispatcher {
             span.set_text(attribute::TASK_QUEUE, &name);
             span.as_parent().to_message()
         });
-        let queue = QueueKey { namespace_id: namespace.id.clone(), name, kind: kind.into() };
+        let queue = QueueKey {
+            namespace_id: namespace.id.clone(),
+            name,
+            kind: kind.into(),
+        };
         let request = Request::poll(&namespace.id, kind);
-        let series = request.as_ref().and_then(|request| QueueSeries::of_poll(&request.namespace, kind, &poll));
+        let series = request
+            .as_ref()
+            .and_then(|request| QueueSeries::of_poll(&request.namespace, kind, &poll));
         let delivered = self.queues.park(queue, poll, deadline).wait().await;
         let delivered = delivered.map_err(|error| overloaded(&error.to_string()));
         if let Some((request, series)) = request.zip(series) {
             request.served(delivered.as_ref().err());
             request.returned(delivered.as_ref().err());
             if let Ok(delivered) = &delivered {
-                series.record_poll(delivered.as_ref().map(|delivered| &delivered.task), request.began.elapsed());
+                series.record_poll(
+                    delivered.as_ref().map(|delivered| &delivered.task),
+                    request.began.elapsed(),
+                );
             }
         }
         let Some(delivered) = delivered? else { return Ok(None) };
@@ -265,15 +315,19 @@ impl TaskDispatcher {
         request: RespondWorkflowTaskCompletedRequest,
         deadline: Instant,
     ) -> Result<RespondWorkflowTaskCompletedResponse> {
-        let complete = CompleteWorkflowTask { token: Some(token), request: Some(request.into()) };
+        let complete = CompleteWorkflowTask {
+            token: Some(token),
+            request: Some(request.into()),
+        };
         let completed = self.router.call(entity, complete, deadline).await?;
         if let Some(failed) = completed.failed {
             return Err(failed);
         }
         let workflow_task = match completed.next {
             Some(started) => {
-                let mut task =
-                    self.workflow_task_with_events(entity, started, completed.next_batches, deadline).await?;
+                let mut task = self
+                    .workflow_task_with_events(entity, started, completed.next_batches, deadline)
+                    .await?;
                 task.queries = completed.next_queries;
                 Some(task)
             }
@@ -299,8 +353,13 @@ impl TaskDispatcher {
         started: ActivityStarted,
         deadline: Instant,
     ) -> Result<ActivityStarted> {
-        let Some(token) = started.token.as_ref().filter(|_| started.scheduled.is_none()) else { return Ok(started) };
-        let scheduled = match self.history.read_event(entity, &token.run_id, token.scheduled_event_id, deadline).await?
+        let Some(token) = started.token.as_ref().filter(|_| started.scheduled.is_none()) else {
+            return Ok(started);
+        };
+        let scheduled = match self
+            .history
+            .read_event(entity, &token.run_id, token.scheduled_event_id, deadline)
+            .await?
         {
             Some(Attributes::ActivityTaskScheduledEventAttributes(scheduled)) => Some(scheduled),
             _ => None,
@@ -342,7 +401,12 @@ impl TaskDispatcher {
             StandaloneStart::Eager(started) => {
                 let task = self.activity_task(*started);
                 let run_id = task.activity_run_id.clone();
-                StartActivityExecutionResponse { run_id, started: true, link: None, eager_activity_task: Some(task) }
+                StartActivityExecutionResponse {
+                    run_id,
+                    started: true,
+                    link: None,
+                    eager_activity_task: Some(task),
+                }
             }
         })
     }
@@ -355,17 +419,35 @@ impl TaskDispatcher {
         batches: Vec<Bytes>,
         deadline: Instant,
     ) -> Result<PollWorkflowTaskQueueResponse> {
-        let run_id = started.token.as_ref().map(|token| token.run_id.clone()).unwrap_or_default();
+        let run_id = started
+            .token
+            .as_ref()
+            .map(|token| token.run_id.clone())
+            .unwrap_or_default();
         let (first, end) = (started.first_event_id, started.next_event_id);
         let events = if batches.is_empty() {
             self.history
-                .read_events(entity, &run_id, first, end, PAGE_EVENTS, EventOrder::OldestFirst, deadline)
+                .read_events(
+                    entity,
+                    &run_id,
+                    first,
+                    end,
+                    PAGE_EVENTS,
+                    EventOrder::OldestFirst,
+                    deadline,
+                )
                 .await?
         } else {
-            EventPage { batches, next_event_id: 0 }
+            EventPage {
+                batches,
+                next_event_id: 0,
+            }
         };
-        let delivery =
-            WorkflowDelivery { started: Some(started.into()), events: Some(events), ..WorkflowDelivery::default() };
+        let delivery = WorkflowDelivery {
+            started: Some(started.into()),
+            events: Some(events),
+            ..WorkflowDelivery::default()
+        };
         self.assemble(entity, delivery)
     }
 
@@ -386,16 +468,29 @@ impl TaskDispatcher {
     fn assemble(&self, entity: &EntityId, delivery: WorkflowDelivery) -> Result<PollWorkflowTaskQueueResponse> {
         let started = delivery.started.unwrap_or_default();
         let token = started.token.unwrap_or_default();
-        let events_max = self.dynamic.for_namespace(&entity.namespace).frontend.workflow_task_page_max;
+        let events_max = self
+            .dynamic
+            .for_namespace(&entity.namespace)
+            .frontend
+            .workflow_task_page_max;
         let page = (delivery.events.unwrap_or_default(), events_max);
         let events = (started.first_event_id, started.next_event_id);
         let started_time = token.started_event.as_ref().and_then(|event| event.event_time);
         let (history, next_page_token) = self
-            .first_page(entity, &token.run_id, events, page, (started.virtual_events, started_time))
+            .first_page(
+                entity,
+                &token.run_id,
+                events,
+                page,
+                (started.virtual_events, started_time),
+            )
             .inspect_err(|rejection| self.quarantine(entity, &rejection.message))?;
         Ok(PollWorkflowTaskQueueResponse {
             task_token: self.tokens.seal(&token),
-            workflow_execution: Some(WorkflowExecution { workflow_id: token.workflow_id, run_id: token.run_id }),
+            workflow_execution: Some(WorkflowExecution {
+                workflow_id: token.workflow_id,
+                run_id: token.run_id,
+            }),
             workflow_type: started.workflow_type,
             previous_started_event_id: started.previous_started_event_id,
             started_event_id: started.started_event_id,
@@ -416,8 +511,11 @@ impl TaskDispatcher {
     fn quarantine(&self, entity: &EntityId, reason: &str) {
         const CALL_TIMEOUT: Duration = Duration::from_secs(10);
         let (router, entity) = (self.router.clone(), entity.clone());
-        let request = Quarantine { reason: reason.to_string() };
-        self.tasks.spawn(async move { drop(router.call(&entity, request, Instant::now() + CALL_TIMEOUT).await) });
+        let request = Quarantine {
+            reason: reason.to_string(),
+        };
+        self.tasks
+            .spawn(async move { drop(router.call(&entity, request, Instant::now() + CALL_TIMEOUT).await) });
     }
 
     fn query_task(
@@ -435,11 +533,19 @@ impl TaskDispatcher {
             delivery.events.unwrap_or_default(),
             self.dynamic.for_namespace(&namespace.name).frontend.query_task_page_max,
         );
-        let (history, next_page_token) =
-            self.first_page(&entity, &delivery.run_id, (1, delivery.next_event_id), page, (Vec::new(), None))?;
+        let (history, next_page_token) = self.first_page(
+            &entity,
+            &delivery.run_id,
+            (1, delivery.next_event_id),
+            page,
+            (Vec::new(), None),
+        )?;
         Ok(PollWorkflowTaskQueueResponse {
             task_token: self.tokens.seal(&token),
-            workflow_execution: Some(WorkflowExecution { workflow_id: token.workflow_id, run_id: delivery.run_id }),
+            workflow_execution: Some(WorkflowExecution {
+                workflow_id: token.workflow_id,
+                run_id: delivery.run_id,
+            }),
             workflow_type: delivery.workflow_type,
             previous_started_event_id: delivery.previous_started_event_id,
             attempt: 1,
@@ -470,7 +576,12 @@ impl TaskDispatcher {
                 page.next_event_id = next.event_id;
                 break;
             }
-            events.extend(batch.events.into_iter().filter(|event| first <= event.event_id && event.event_id < end));
+            events.extend(
+                batch
+                    .events
+                    .into_iter()
+                    .filter(|event| first <= event.event_id && event.event_id < end),
+            );
         }
         if page.next_event_id == 0 {
             events.extend(virtual_events);
@@ -498,7 +609,10 @@ impl TaskDispatcher {
         let (workflow_execution, activity_run_id, scheduled_event_id) = match EntityKind::of(&token.workflow_id) {
             EntityKind::Activity => (WorkflowExecution::default(), token.run_id.clone(), 0),
             EntityKind::Workflow | EntityKind::Schedule | EntityKind::NexusOperation => {
-                let run = WorkflowExecution { workflow_id: token.workflow_id.clone(), run_id: token.run_id.clone() };
+                let run = WorkflowExecution {
+                    workflow_id: token.workflow_id.clone(),
+                    run_id: token.run_id.clone(),
+                };
                 (run, String::new(), token.scheduled_event_id)
             }
         };
@@ -508,7 +622,9 @@ impl TaskDispatcher {
             workflow_type: started.workflow_type,
             workflow_execution: Some(workflow_execution),
             activity_run_id,
-            activity_type: scheduled.activity_type.or(Some(ActivityType { name: token.activity_type })),
+            activity_type: scheduled.activity_type.or(Some(ActivityType {
+                name: token.activity_type,
+            })),
             activity_id: token.activity_id,
             header: scheduled.header,
             input: scheduled.input,
@@ -531,9 +647,15 @@ impl TaskDispatcher {
 
 /// Converts the broker's advice on the worker's number of pollers.
 fn scaling(poller_delta: i32) -> Option<PollerScalingDecision> {
-    (poller_delta != 0).then_some(PollerScalingDecision { poll_request_delta_suggestion: poller_delta })
+    (poller_delta != 0).then_some(PollerScalingDecision {
+        poll_request_delta_suggestion: poller_delta,
+    })
 }
 
 fn normal_queue(name: String) -> TaskQueue {
-    TaskQueue { name, kind: TaskQueueKind::Normal.into(), ..TaskQueue::default() }
+    TaskQueue {
+        name,
+        kind: TaskQueueKind::Normal.into(),
+        ..TaskQueue::default()
+    }
 }

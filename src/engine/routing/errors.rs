@@ -17,7 +17,11 @@ pub fn deadline_exceeded() -> Rejection {
 
 /// Returns `RESOURCE_EXHAUSTED` with the cause `SYSTEM_OVERLOADED`, which SDKs retry.
 pub fn overloaded(message: &str) -> Rejection {
-    reply::exhausted(ResourceExhaustedCause::SystemOverloaded, ResourceExhaustedScope::System, message)
+    reply::exhausted(
+        ResourceExhaustedCause::SystemOverloaded,
+        ResourceExhaustedScope::System,
+        message,
+    )
 }
 
 /// Returns `UNAVAILABLE`, which clients retry.
@@ -32,12 +36,17 @@ pub(super) fn no_owner(slot: impl Display) -> Rejection {
 
 /// Returns `UNAVAILABLE` for a response from a shard's leader that is of the wrong kind for the request.
 pub(crate) fn unexpected_response(group_id: u64) -> Rejection {
-    unavailable(&format!("the leader of shard {group_id} sent an unexpected response; retry"))
+    unavailable(&format!(
+        "the leader of shard {group_id} sent an unexpected response; retry"
+    ))
 }
 
 /// Reports a history batch that cannot be decoded, and returns `DATA_LOSS`.
 pub(super) fn corrupt_history(error: &prost::DecodeError) -> Rejection {
-    reply::plain(reply::code::DATA_LOSS, crate::loader::report_undecodable("history", error))
+    reply::plain(
+        reply::code::DATA_LOSS,
+        crate::loader::report_undecodable("history", error),
+    )
 }
 
 /// Converts the failure of a call to a local shard.

@@ -30,10 +30,16 @@ use crate::shard::Shard;
 /// Divides `wanted` at the boundaries of the shards in the map.
 pub(crate) fn divide(view: &MetaView, wanted: Range<Slot>) -> Vec<Range<Slot>> {
     let firsts = view.shards().map(|shard| slots::of_shard(shard).start);
-    let mut cuts: Vec<Slot> = firsts.filter(|slot| wanted.contains(slot)).chain([wanted.start, wanted.end]).collect();
+    let mut cuts: Vec<Slot> = firsts
+        .filter(|slot| wanted.contains(slot))
+        .chain([wanted.start, wanted.end])
+        .collect();
     cuts.sort_unstable();
     cuts.dedup();
-    cuts.iter().zip(cuts.iter().skip(1)).map(|(first, end)| *first..*end).collect()
+    cuts.iter()
+        .zip(cuts.iter().skip(1))
+        .map(|(first, end)| *first..*end)
+        .collect()
 }
 
 /// Calls `ask` until its responses cover all `parts`, with at most `concurrency` calls at once, and passes each
@@ -55,7 +61,9 @@ pub(crate) async fn fan_out<T, F: Future<Output = Result<(Option<SlotRange>, T)>
             let response = ask(asked.clone());
             running.push(async move { (asked, response.await) });
         }
-        let Some((asked, response)) = running.next().await else { return Ok(()) };
+        let Some((asked, response)) = running.next().await else {
+            return Ok(());
+        };
         let (named, response) = response?;
         let rest = uncovered(asked, named)?;
         if !rest.is_empty() && !planted!(FanOutIncomplete) {
@@ -69,7 +77,9 @@ pub(crate) async fn fan_out<T, F: Future<Output = Result<(Option<SlotRange>, T)>
 fn uncovered(asked: Range<Slot>, named: Option<SlotRange>) -> Result<Range<Slot>> {
     let covered = named.map_or_else(|| asked.clone(), slots::of_message);
     if covered.is_empty() || covered.start != asked.start || covered.end > asked.end {
-        return Err(unavailable(&format!("a shard was asked for slots {asked:?}, but served {covered:?}; retry")));
+        return Err(unavailable(&format!(
+            "a shard was asked for slots {asked:?}, but served {covered:?}; retry"
+        )));
     }
     Ok(covered.end..asked.end)
 }
@@ -80,7 +90,10 @@ impl Router {
     /// # Errors
     /// `UNAVAILABLE` if the map has no such group.
     pub(crate) fn owner_of(&self, slot: Slot) -> Result<u64> {
-        self.meta().shard_of(slot).map(|shard| shard.group_id).ok_or_else(|| no_owner(slot))
+        self.meta()
+            .shard_of(slot)
+            .map(|shard| shard.group_id)
+            .ok_or_else(|| no_owner(slot))
     }
 
     /// Returns the local shard that a request is for, after a read barrier. That is the owner of slot `first`, or the
@@ -117,10 +130,14 @@ pub(crate) fn owned_slots(
     asked: Option<Range<Slot>>,
 ) -> std::result::Result<Option<Range<Slot>>, Error> {
     let stored = view.get(&keys::group_extent(group_id))?;
-    let Some(extent) = stored.and_then(|row| Extent::decode(row).ok()) else { return Ok(None) };
+    let Some(extent) = stored.and_then(|row| Extent::decode(row).ok()) else {
+        return Ok(None);
+    };
     let owned = slots::of_extent(&extent);
     let asked = asked.unwrap_or_else(|| owned.clone());
-    Ok(owned.contains(&asked.start).then(|| asked.start..asked.end.min(owned.end)))
+    Ok(owned
+        .contains(&asked.start)
+        .then(|| asked.start..asked.end.min(owned.end)))
 }
 
 #[cfg(test)]

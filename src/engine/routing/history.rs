@@ -72,8 +72,15 @@ impl HistoryClient {
             group_id: 0,
             generation: 0,
         };
-        let immediate = AwaitHistory { wait_after_event_id: 0, ..wait.clone() };
-        let limit = if wait_after.is_some() { deadline } else { deadline.max(Instant::now() + DEADLINE_GRACE) };
+        let immediate = AwaitHistory {
+            wait_after_event_id: 0,
+            ..wait.clone()
+        };
+        let limit = if wait_after.is_some() {
+            deadline
+        } else {
+            deadline.max(Instant::now() + DEADLINE_GRACE)
+        };
         let ask = |request, deadline| self.router.ask(entity, Ask::AwaitHistory(request), deadline);
         let reply = match timeout_at(limit, ask(wait, deadline + DEADLINE_GRACE)).await {
             Ok(reply) => reply?,
@@ -138,11 +145,19 @@ impl HistoryClient {
             }
             if !retries.has_next() {
                 let group_id = shard.map_or(0, |shard| shard.group_id);
-                return Err(unavailable(&format!("node {me} cannot read the history from shard {group_id}; retry")));
+                return Err(unavailable(&format!(
+                    "node {me} cannot read the history from shard {group_id}; retry"
+                )));
             }
             // Stop retrying if the run was deleted.
-            let run = WorkflowExecution { workflow_id: entity.encoded_id.clone(), run_id: run_id.to_string() };
-            let head = HistoryHead { execution: Some(run), ..HistoryHead::default() };
+            let run = WorkflowExecution {
+                workflow_id: entity.encoded_id.clone(),
+                run_id: run_id.to_string(),
+            };
+            let head = HistoryHead {
+                execution: Some(run),
+                ..HistoryHead::default()
+            };
             if let Err(rejection) = self.history_end(entity, head, None, deadline).await
                 && rejection.code == code::NOT_FOUND
             {
@@ -160,8 +175,17 @@ impl HistoryClient {
         event_id: i64,
         deadline: Instant,
     ) -> Result<Option<Attributes>> {
-        let page =
-            self.read_events(entity, run_id, event_id, event_id + 1, 1, EventOrder::OldestFirst, deadline).await?;
+        let page = self
+            .read_events(
+                entity,
+                run_id,
+                event_id,
+                event_id + 1,
+                1,
+                EventOrder::OldestFirst,
+                deadline,
+            )
+            .await?;
         find_event(page, event_id).map_err(|error| corrupt_history(&error))
     }
 
@@ -171,7 +195,10 @@ impl HistoryClient {
             Ok(page) => return response::Kind::History(page),
             Err(rejection) => rejection,
         };
-        let slot = read.entity.as_ref().map(|entity| slot_of(&entity.namespace_id, &entity.encoded_id));
+        let slot = read
+            .entity
+            .as_ref()
+            .map(|entity| slot_of(&entity.namespace_id, &entity.encoded_id));
         match slot.and_then(|slot| self.router.redirect_for(slot)) {
             Some(node_id) => response::Kind::NotLeader(NotLeader { node_id }),
             None => response::Kind::Failed(rejection),
@@ -191,9 +218,13 @@ impl HistoryClient {
         let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
         let _permit = self.memory.history_read().await;
         // The run id may come from a page token, which anyone with a backup can sign.
-        self.store.event_reader().read_of(Some(entity), slot, range).await.map_err(|error| match error {
-            ReadError::Store(error) => self.store.read_failed(&error),
-            ReadError::Behind => unavailable(&error.to_string()),
-        })
+        self.store
+            .event_reader()
+            .read_of(Some(entity), slot, range)
+            .await
+            .map_err(|error| match error {
+                ReadError::Store(error) => self.store.read_failed(&error),
+                ReadError::Behind => unavailable(&error.to_string()),
+            })
     }
 }

@@ -51,12 +51,19 @@ impl Request {
 
     /// Records that this node has served the request.
     pub fn served(&self, failure: Option<&Rejection>) {
-        self.service.record(&self.namespace, self.operation.0, self.began.elapsed(), failure);
+        self.service
+            .record(&self.namespace, self.operation.0, self.began.elapsed(), failure);
     }
 
     /// Records that the request, which this node sent, has ended.
     pub fn returned(&self, failure: Option<&Rejection>) {
-        Service::Frontend.record_sent(self.service, &self.namespace, self.operation.1, self.began.elapsed(), failure);
+        Service::Frontend.record_sent(
+            self.service,
+            &self.namespace,
+            self.operation.1,
+            self.began.elapsed(),
+            failure,
+        );
     }
 
     fn begin(id: &str, service: Service, operation: impl FnOnce() -> (&'static str, &'static str)) -> Option<Self> {

@@ -55,5 +55,7 @@ pub type Result<T> = std::result::Result<T, Rejection>;
 
 /// Returns a random UUID.
 pub fn new_id(entropy: &dyn Entropy) -> String {
-    uuid::Builder::from_random_bytes(entropy.next().to_be_bytes()).into_uuid().to_string()
+    uuid::Builder::from_random_bytes(entropy.next().to_be_bytes())
+        .into_uuid()
+        .to_string()
 }

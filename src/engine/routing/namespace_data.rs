@@ -41,7 +41,10 @@ pub struct Sweep {
 impl Sweep {
     /// Returns the position at the start.
     pub fn new(table: Table) -> Self {
-        Self { table, left: [(slots::ALL.start, (slots::ALL.end, Bytes::new()))].into() }
+        Self {
+            table,
+            left: [(slots::ALL.start, (slots::ALL.end, Bytes::new()))].into(),
+        }
     }
 
     /// Returns the table.
@@ -78,7 +81,13 @@ pub struct NamespaceData {
 impl NamespaceData {
     /// Creates a client that reads the shards led by this node from `store`.
     pub fn new(router: Router, store: LocalStore, queues: Queues, workers: Arc<WorkerRegistry>) -> Self {
-        Self { router, store, queues, workers, queue_lists: Semaphore::new(LISTS_MAX) }
+        Self {
+            router,
+            store,
+            queues,
+            workers,
+            queue_lists: Semaphore::new(LISTS_MAX),
+        }
     }
 
     /// Fences every shard. After this returns, no shard will ever again use metadata from before this call; see
@@ -89,7 +98,13 @@ impl NamespaceData {
     pub async fn fence_shards(&self, namespace_id: &str, deadline: Instant) -> Result<()> {
         let deadline = deadline.min(Instant::now() + FENCE_TIMEOUT);
         let parts = divide(&self.router.meta(), slots::ALL);
-        fan_out(parts, usize::MAX, |asked| self.fence_shard(asked, namespace_id, deadline), Ok).await
+        fan_out(
+            parts,
+            usize::MAX,
+            |asked| self.fence_shard(asked, namespace_id, deadline),
+            Ok,
+        )
+        .await
     }
 
     /// Fences the owner of the first slot in `asked`. The shards that are split from it later inherit the fence.
@@ -100,17 +115,27 @@ impl NamespaceData {
         deadline: Instant,
     ) -> Result<(Option<SlotRange>, ())> {
         let workflow_id = placeholder_id(asked.start, namespace_id);
-        let entity =
-            EntityId { namespace_id: namespace_id.to_string(), encoded_id: workflow_id, namespace: String::new() };
+        let entity = EntityId {
+            namespace_id: namespace_id.to_string(),
+            encoded_id: workflow_id,
+            namespace: String::new(),
+        };
         let fence = || self.router.call(&entity, Fence {}, deadline);
-        match FENCE_RETRY.begin().until(deadline).run(fence, reply::is_unavailable).await {
+        match FENCE_RETRY
+            .begin()
+            .until(deadline)
+            .run(fence, reply::is_unavailable)
+            .await
+        {
             Ok(owned) => {
                 let covered = asked.start..asked.end.min(slots::of_message(owned).end);
                 Ok((Some(slots::to_message(&covered)), ()))
             }
             Err(rejection) => {
                 let (group, reason) = (self.router.owner_of(asked.start)?, rejection.message);
-                Err(unavailable(&format!("shard {group} has not confirmed the change: {reason}")))
+                Err(unavailable(&format!(
+                    "shard {group} has not confirmed the change: {reason}"
+                )))
             }
         }
     }
@@ -122,7 +147,11 @@ impl NamespaceData {
     pub async fn is_empty(&self, namespace_id: &str, table: Table, deadline: Instant) -> Result<bool> {
         let mut sweep = Sweep::new(table);
         while !sweep.is_finished() {
-            if !self.next_remains(namespace_id, &mut sweep, 1, deadline).await?.is_empty() {
+            if !self
+                .next_remains(namespace_id, &mut sweep, 1, deadline)
+                .await?
+                .is_empty()
+            {
                 return Ok(false);
             }
         }
@@ -149,11 +178,26 @@ impl NamespaceData {
             items.extend(page.items);
             Ok(())
         };
-        let parts = sweep.left.iter().flat_map(|(first, (end, _))| divide(&view, *first..*end)).collect();
+        let parts = sweep
+            .left
+            .iter()
+            .flat_map(|(first, (end, _))| divide(&view, *first..*end))
+            .collect();
         let ask = |asked: Range<Slot>| {
-            let from = sweep.left.get(&asked.start).map(|(_, from)| from.clone()).unwrap_or_default();
+            let from = sweep
+                .left
+                .get(&asked.start)
+                .map(|(_, from)| from.clone())
+                .unwrap_or_default();
             let (namespace_id, table, slots) = (namespace_id.to_owned(), sweep.table.into(), slots::to_message(&asked));
-            let list = ListRemains { group_id: 0, namespace_id, limit, table, from, slots: Some(slots) };
+            let list = ListRemains {
+                group_id: 0,
+                namespace_id,
+                limit,
+                table,
+                from,
+                slots: Some(slots),
+            };
             self.remains_of_shard(asked.start, list, deadline)
         };
         fan_out(parts, usize::MAX, ask, take).await?;
@@ -169,7 +213,11 @@ impl NamespaceData {
     ) -> Result<(Option<SlotRange>, Remains)> {
         let group_id = self.router.owner_of(first)?;
         let (list, serve) = (ListRemains { group_id, ..list }, |list| self.serve_remains(list));
-        match self.router.ask_leader(group_id, list, request::Kind::ListRemains, serve, deadline).await? {
+        match self
+            .router
+            .ask_leader(group_id, list, request::Kind::ListRemains, serve, deadline)
+            .await?
+        {
             response::Kind::Remains(remains) => Ok((remains.slots, remains)),
             _ => Err(unexpected_response(group_id)),
         }
@@ -202,15 +250,23 @@ impl NamespaceData {
 
 /// Collects one page of what the slots `owned` still hold for a namespace.
 fn scan_remains(store: &dyn Read, owned: Range<Slot>, list: &ListRemains) -> std::result::Result<Remains, Error> {
-    let mut page = Remains { slots: Some(slots::to_message(&owned)), ..Remains::default() };
-    let (id, limit) = (list.namespace_id.as_str(), usize::try_from(list.limit).unwrap_or(usize::MAX).max(1));
+    let mut page = Remains {
+        slots: Some(slots::to_message(&owned)),
+        ..Remains::default()
+    };
+    let (id, limit) = (
+        list.namespace_id.as_str(),
+        usize::try_from(list.limit).unwrap_or(usize::MAX).max(1),
+    );
     let tables: &[fn(Slot, &str) -> KeyRange] = match list.table() {
         Table::Runs => &[keys::visibility],
         Table::Outbox => &[keys::outbox_of_namespace],
         Table::Entities => &[keys::entities_of_namespace, keys::outbox_of_namespace, keys::run_counts],
     };
-    let (mut cursor, until) =
-        (store.cursor(&keys::slot_range(owned.start, owned.end))?, Instant::now() + SCAN_TIME_MAX);
+    let (mut cursor, until) = (
+        store.cursor(&keys::slot_range(owned.start, owned.end))?,
+        Instant::now() + SCAN_TIME_MAX,
+    );
     for slot in owned.clone() {
         // Deleted rows take time too.
         if slot > owned.start && Instant::now() >= until {
@@ -239,7 +295,11 @@ fn scan_remains(store: &dyn Read, owned: Range<Slot>, list: &ListRemains) -> std
                     }
                     page.items.push(item);
                 }
-                if is_counter { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                if is_counter {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
             })?;
             if !page.next.is_empty() {
                 break;
@@ -259,5 +319,6 @@ fn scan_remains(store: &dyn Read, owned: Range<Slot>, list: &ListRemains) -> std
 /// slot or shard is addressed to this id. The entity does not have to exist.
 fn placeholder_id(slot: Slot, namespace_id: &str) -> String {
     let mut ids = (0_u64..).map(|number| number.to_string());
-    ids.find(|id| keys::slot_of(namespace_id, id) == slot).unwrap_or_default()
+    ids.find(|id| keys::slot_of(namespace_id, id) == slot)
+        .unwrap_or_default()
 }

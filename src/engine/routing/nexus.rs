@@ -34,15 +34,24 @@ impl Router {
         let request = CompleteNexusOperation {
             scheduled_event_id: token.scheduled_event_id,
             request_id: token.request_id.clone(),
-            outcome: Some(NexusOutcome { result, failure, is_canceled }),
+            outcome: Some(NexusOutcome {
+                result,
+                failure,
+                is_canceled,
+            }),
             operation_token: completion.operation_token,
             start_time: completion.start_time,
             links: completion.links,
         };
-        self.call(&entity, request, deadline).await.map_err(|rejection| match rejection.code {
-            // A handler would not retry this code, and the caller would wait forever after its release.
-            code::FAILED_PRECONDITION => Rejection { code: code::UNAVAILABLE, ..rejection },
-            _ => rejection,
-        })
+        self.call(&entity, request, deadline)
+            .await
+            .map_err(|rejection| match rejection.code {
+                // A handler would not retry this code, and the caller would wait forever after its release.
+                code::FAILED_PRECONDITION => Rejection {
+                    code: code::UNAVAILABLE,
+                    ..rejection
+                },
+                _ => rejection,
+            })
     }
 }

@@ -38,7 +38,10 @@ pub(super) fn typed_reply<R: EntityRequest>(reply: Reply) -> Result<R::Reply> {
     match reply.kind {
         Some(Kind::Rejected(rejection)) => Err(rejection),
         kind => kind.and_then(R::unwrap_reply).ok_or_else(|| {
-            tracing::error!(request = std::any::type_name::<R>(), "shard sent a reply of the wrong type");
+            tracing::error!(
+                request = std::any::type_name::<R>(),
+                "shard sent a reply of the wrong type"
+            );
             plain(code::INTERNAL, "the shard sent a reply of the wrong type")
         }),
     }

@@ -77,13 +77,18 @@ pub(super) struct Resetter {
 
 impl Background {
     pub fn new(tasks: Tasks) -> Self {
-        Self { tasks, runs: Arc::default() }
+        Self {
+            tasks,
+            runs: Arc::default(),
+        }
     }
 
     /// Like [`Resetter::run`], but takes over a staged reset that times out.
     pub async fn run(&self, mut resetter: Resetter) -> Result<Reply> {
         let outcome = resetter.run().await;
-        let is_late = outcome.as_ref().is_err_and(|rejection| rejection.code == code::DEADLINE_EXCEEDED);
+        let is_late = outcome
+            .as_ref()
+            .is_err_and(|rejection| rejection.code == code::DEADLINE_EXCEEDED);
         let Some(run_id) = resetter.staged.as_ref().filter(|_| is_late).map(|it| it.run_id.clone()) else {
             return outcome;
         };
@@ -116,7 +121,9 @@ impl Resetter {
                     outcome => return outcome,
                 }
             }
-            Err(unavailable("the workflow's history changed during every attempt to reset it; retry"))
+            Err(unavailable(
+                "the workflow's history changed during every attempt to reset it; retry",
+            ))
         })
         .await
     }
@@ -129,7 +136,12 @@ impl Resetter {
             let Err(rejection) = self.run().await else { return };
             if !reply::is_transient(&rejection) || self.staged.is_none() || !retries.has_next() {
                 let (namespace, workflow_id) = (self.entity.namespace.as_str(), self.entity.encoded_id.as_str());
-                tracing::warn!(namespace, workflow_id, reason = rejection.message, "reset failed after its call ended");
+                tracing::warn!(
+                    namespace,
+                    workflow_id,
+                    reason = rejection.message,
+                    "reset failed after its call ended"
+                );
                 return;
             }
             retries.pause().await;
@@ -148,7 +160,12 @@ impl Resetter {
         if reader.is_at_end() {
             let runs = compute(|| chunk.into_histories(reader.base_run_id()));
             reader.release();
-            return self.send(Reset { runs, ..self.reset.clone() }).await;
+            return self
+                .send(Reset {
+                    runs,
+                    ..self.reset.clone()
+                })
+                .await;
         }
         let first_bytes = chunk.bytes();
         drop(chunk);
@@ -159,13 +176,35 @@ impl Resetter {
         }
         let source_run_id = reader.base_run_id().to_string();
         // The base run may not stay the current one.
-        if let Some(execution) = self.reset.request.as_mut().and_then(|it| it.workflow_execution.as_mut()) {
+        if let Some(execution) = self
+            .reset
+            .request
+            .as_mut()
+            .and_then(|it| it.workflow_execution.as_mut())
+        {
             execution.run_id.clone_from(&source_run_id);
         }
-        let begin = Stage { source: source(&request, &source_run_id), source_run_id, ..Stage::default() };
+        let begin = Stage {
+            source: source(&request, &source_run_id),
+            source_run_id,
+            ..Stage::default()
+        };
         let expected_bytes = i64::try_from(first_bytes + self.measure_rest(&mut reader).await?).unwrap_or(i64::MAX);
-        let begun = self.router.call(&entity, Stage { expected_bytes, ..begin.clone() }, self.deadline).await?;
-        let staged = Stage { run_id: begun.run_id, ..begin };
+        let begun = self
+            .router
+            .call(
+                &entity,
+                Stage {
+                    expected_bytes,
+                    ..begin.clone()
+                },
+                self.deadline,
+            )
+            .await?;
+        let staged = Stage {
+            run_id: begun.run_id,
+            ..begin
+        };
         self.staged = Some(staged.clone());
         self.in_stages(&request, reader, staged).await
     }
@@ -189,7 +228,17 @@ impl Resetter {
         staged: Stage,
     ) -> Result<Reply> {
         // No chunk has this number, so the input only asks for the progress.
-        let progress = self.router.call(&self.entity, Stage { chunk: u64::MAX, ..staged.clone() }, self.deadline).await;
+        let progress = self
+            .router
+            .call(
+                &self.entity,
+                Stage {
+                    chunk: u64::MAX,
+                    ..staged.clone()
+                },
+                self.deadline,
+            )
+            .await;
         let progress = match progress {
             Err(rejection) if rejection.code == code::ABORTED => return self.outcome_of(staged.run_id).await,
             progress => progress?,
@@ -200,7 +249,18 @@ impl Resetter {
             Err(rejection) if is_final(&rejection) => {
                 self.staged = None;
                 // If this fails too, the staged run expires.
-                drop(self.router.call(&self.entity, Stage { discard: true, ..staged }, self.deadline).await);
+                drop(
+                    self.router
+                        .call(
+                            &self.entity,
+                            Stage {
+                                discard: true,
+                                ..staged
+                            },
+                            self.deadline,
+                        )
+                        .await,
+                );
                 Err(rejection)
             }
             outcome => outcome,
@@ -209,10 +269,18 @@ impl Resetter {
 
     /// Finds out whether a run that is no longer staged has been published.
     async fn outcome_of(&mut self, run_id: String) -> Result<Reply> {
-        let execution = WorkflowExecution { workflow_id: self.entity.encoded_id.clone(), run_id: run_id.clone() };
-        let head = HistoryHead { execution: Some(execution), ..HistoryHead::default() };
+        let execution = WorkflowExecution {
+            workflow_id: self.entity.encoded_id.clone(),
+            run_id: run_id.clone(),
+        };
+        let head = HistoryHead {
+            execution: Some(execution),
+            ..HistoryHead::default()
+        };
         match self.history.history_end(&self.entity, head, None, self.deadline).await {
-            Ok(_) => Ok(Reply { kind: Some(ReplyKind::Reset(ResetWorkflowExecutionResponse { run_id })) }),
+            Ok(_) => Ok(Reply {
+                kind: Some(ReplyKind::Reset(ResetWorkflowExecutionResponse { run_id })),
+            }),
             Err(rejection) if rejection.code == code::NOT_FOUND => {
                 self.staged = None;
                 Err(unavailable("the reset had stalled, and was discarded; retry"))
@@ -236,12 +304,23 @@ impl Resetter {
             if planted!(ResetPublishedEarly) && reader.is_past_reset_point() {
                 chunk = reader.skip_rest(chunk).await?;
             }
-            let (cursor, end) = (Some(reader.position()), chunk.end_of_last_run().filter(|_| reader.is_at_end()));
+            let (cursor, end) = (
+                Some(reader.position()),
+                chunk.end_of_last_run().filter(|_| reader.is_at_end()),
+            );
             let Chunk { copied, later, .. } = chunk;
             let events = later.into_iter().flat_map(|(_, events)| events).collect();
-            let reapply = reader.is_past_reset_point().then(|| Reapply { request: Some(request.clone()), events });
-            let stage =
-                Stage { chunk: progress.chunks, cursor: cursor.clone(), batches: copied, reapply, ..staged.clone() };
+            let reapply = reader.is_past_reset_point().then(|| Reapply {
+                request: Some(request.clone()),
+                events,
+            });
+            let stage = Stage {
+                chunk: progress.chunks,
+                cursor: cursor.clone(),
+                batches: copied,
+                reapply,
+                ..staged.clone()
+            };
             reader.release();
             progress = self.router.call(&self.entity, stage, self.deadline).await?;
             if progress.cursor == cursor {
@@ -251,15 +330,33 @@ impl Resetter {
             }
         }
         let events = reader.copied_events(&progress.pending_event_ids).await?;
-        let staged = StagedRun { run_id: progress.run_id.clone(), chunks: progress.chunks, events };
+        let staged = StagedRun {
+            run_id: progress.run_id.clone(),
+            chunks: progress.chunks,
+            events,
+        };
         reader.release();
-        self.send(Reset { runs: ends, staged: Some(staged.into()), ..self.reset.clone() }).await
+        self.send(Reset {
+            runs: ends,
+            staged: Some(staged.into()),
+            ..self.reset.clone()
+        })
+        .await
     }
 
     async fn send(&self, reset: Reset) -> Result<Reply> {
-        let input = Input { kind: Some(input::Kind::Reset(reset)), origin: self.origin.clone() };
-        match self.router.ask(&self.entity, Ask::Input(Box::new(input)), self.deadline).await? {
-            Reply { kind: Some(ReplyKind::Rejected(rejection)) } => Err(rejection),
+        let input = Input {
+            kind: Some(input::Kind::Reset(reset)),
+            origin: self.origin.clone(),
+        };
+        match self
+            .router
+            .ask(&self.entity, Ask::Input(Box::new(input)), self.deadline)
+            .await?
+        {
+            Reply {
+                kind: Some(ReplyKind::Rejected(rejection)),
+            } => Err(rejection),
             reply => Ok(reply),
         }
     }
@@ -278,7 +375,10 @@ fn is_final(rejection: &Rejection) -> bool {
 /// Hashes the parts of a request that determine the new run.
 fn source(request: &ResetWorkflowExecutionRequest, base_run_id: &str) -> u64 {
     let relevant = ResetWorkflowExecutionRequest {
-        workflow_execution: Some(WorkflowExecution { workflow_id: String::new(), run_id: base_run_id.into() }),
+        workflow_execution: Some(WorkflowExecution {
+            workflow_id: String::new(),
+            run_id: base_run_id.into(),
+        }),
         request_id: String::new(),
         identity: String::new(),
         ..request.clone()

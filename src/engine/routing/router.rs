@@ -87,9 +87,10 @@ impl Ask {
         span.set_text(attribute::id_of(entity.kind()), entity.business_id());
         let run_id = match self {
             Self::Input(input) => runs_needed(input, None).pop(),
-            Self::AwaitHistory(wait) => {
-                wait.head.as_ref().and_then(|head| Some(head.execution.as_ref()?.run_id.clone()))
-            }
+            Self::AwaitHistory(wait) => wait
+                .head
+                .as_ref()
+                .and_then(|head| Some(head.execution.as_ref()?.run_id.clone())),
         };
         span.set_text(attribute::RUN_ID, &run_id.unwrap_or_default());
     }
@@ -133,7 +134,13 @@ impl Router {
     /// Creates the router of node `me`. `shards` are the node's own replicas.
     pub fn new(me: u64, meta: Meta, shards: Shards, peers: Peers) -> Self {
         Self {
-            inner: Arc::new(Inner { me, started: Instant::now(), meta, shards, peers }),
+            inner: Arc::new(Inner {
+                me,
+                started: Instant::now(),
+                meta,
+                shards,
+                peers,
+            }),
             batch_job: 0,
             initiator: None,
         }
@@ -142,12 +149,18 @@ impl Router {
     /// Returns a router whose calls change each workflow at most once for this batch job. A repeated operation is
     /// rejected with `ALREADY_EXISTS`.
     pub fn for_batch_job(&self, job_run_id: &str) -> Self {
-        Self { batch_job: xxhash_rust::xxh3::xxh3_64(job_run_id.as_bytes()).max(1), ..self.clone() }
+        Self {
+            batch_job: xxhash_rust::xxh3::xxh3_64(job_run_id.as_bytes()).max(1),
+            ..self.clone()
+        }
     }
 
     /// Returns a router whose terminations and deletions the audit log attributes to the workflow `initiator`.
     pub fn initiated_by(&self, initiator: EntityId) -> Self {
-        Self { initiator: Some(Arc::new(initiator)), ..self.clone() }
+        Self {
+            initiator: Some(Arc::new(initiator)),
+            ..self.clone()
+        }
     }
 
     /// Sends `request` to an entity and returns its reply.
@@ -178,18 +191,27 @@ impl Router {
     }
 
     fn wrap(&self, input: input::Kind) -> Ask {
-        Ask::Input(Box::new(Input { kind: Some(input), origin: self.origin() }))
+        Ask::Input(Box::new(Input {
+            kind: Some(input),
+            origin: self.origin(),
+        }))
     }
 
     /// Returns the batch job, workflow or client on whose behalf the current call is made.
     pub(super) fn origin(&self) -> Option<Origin> {
         match (self.batch_job, self.initiator.as_deref().cloned().map(Box::new)) {
-            (0, None) => {
-                super::principal::current().map(|principal| Origin { principal: Some(principal), ..Origin::default() })
-            }
+            (0, None) => super::principal::current().map(|principal| Origin {
+                principal: Some(principal),
+                ..Origin::default()
+            }),
             (batch_job, initiator) => {
                 let batch_condition = super::batch_condition::current();
-                Some(Origin { batch_job, batch_condition, initiator, ..Origin::default() })
+                Some(Origin {
+                    batch_job,
+                    batch_condition,
+                    initiator,
+                    ..Origin::default()
+                })
             }
         }
     }
@@ -218,7 +240,9 @@ impl Router {
             let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
             let Some(shard) = view.shard_of(slot) else {
                 let me = self.inner.me;
-                return Err(unavailable(&format!("node {me} has not received the shard map yet; retry")));
+                return Err(unavailable(&format!(
+                    "node {me} has not received the shard map yet; retry"
+                )));
             };
             self.inner.meta.lost_quorums().check(shard.group_id)?;
             let node = hint.take().or_else(|| self.leader_of_slot(shard, slot));
@@ -289,10 +313,18 @@ impl Router {
         loop {
             self.inner.meta.lost_quorums().check(group_id)?;
             let view = self.meta();
-            let leader = hint.take().or_else(|| view.shard(group_id).and_then(|shard| self.leader_of(shard)));
+            let leader = hint
+                .take()
+                .or_else(|| view.shard(group_id).and_then(|shard| self.leader_of(shard)));
             let response = match leader {
                 Some(node) if node == self.inner.me => Some(serve(message.clone()).await),
-                Some(node) => self.inner.peers.ask(node, wrap(message.clone()), deadline).await.ok().flatten(),
+                Some(node) => self
+                    .inner
+                    .peers
+                    .ask(node, wrap(message.clone()), deadline)
+                    .await
+                    .ok()
+                    .flatten(),
                 None => None,
             };
             match response {
@@ -313,7 +345,10 @@ impl Router {
         if let Err(lost) = self.inner.meta.lost_quorums().check(group_id) {
             return lost;
         }
-        unavailable(&format!("shard {group_id} has no leader that node {} can reach; retry", self.inner.me))
+        unavailable(&format!(
+            "shard {group_id} has no leader that node {} can reach; retry",
+            self.inner.me
+        ))
     }
 
     /// Builds the response that redirects a caller to the shard's leader, if this node knows it.
@@ -322,7 +357,9 @@ impl Router {
         let leader = local.and_then(|local| local.group.leadership().borrow().leader);
         // A node that failed to confirm its leadership must not redirect the caller to itself.
         let leader = leader.filter(|leader| *leader != self.inner.me);
-        response::Kind::NotLeader(NotLeader { node_id: leader.unwrap_or(0) })
+        response::Kind::NotLeader(NotLeader {
+            node_id: leader.unwrap_or(0),
+        })
     }
 
     /// Returns this node's id.
@@ -365,10 +402,19 @@ impl Router {
 
     /// Returns this node's best guess at the leader of a slot that its map gives to `shard`.
     pub(super) fn leader_of_slot(&self, shard: &record::Shard, slot: Slot) -> Option<u64> {
-        let is_newer = |local: &Shard| local.group.extent().is_some_and(|held| held.generation > shard.generation);
+        let is_newer = |local: &Shard| {
+            local
+                .group
+                .extent()
+                .is_some_and(|held| held.generation > shard.generation)
+        };
         let has_replica = shard.replicas.contains(&self.inner.me);
-        let half = has_replica.then(|| self.inner.shards.of_slot(slot, shard.group_id)).flatten().filter(is_newer);
-        half.and_then(|half| half.group.leadership().borrow().leader).or_else(|| self.leader_of(shard))
+        let half = has_replica
+            .then(|| self.inner.shards.of_slot(slot, shard.group_id))
+            .flatten()
+            .filter(is_newer);
+        half.and_then(|half| half.group.leadership().borrow().leader)
+            .or_else(|| self.leader_of(shard))
     }
 
     /// Returns another node to ask about a slot that this node has failed to serve, if it knows one.
@@ -380,10 +426,21 @@ impl Router {
             return local.group.leadership().borrow().leader.filter(is_other);
         }
         // The replica may be waiting for its snapshot, or the caller may have missed a split whose child has moved.
-        let empty = shards.get(owner.group_id).filter(|local| local.group.extent().is_none());
-        let leader = empty.and_then(|local| local.group.leadership().borrow().leader).or_else(|| self.leader_of(owner));
+        let empty = shards
+            .get(owner.group_id)
+            .filter(|local| local.group.extent().is_none());
+        let leader = empty
+            .and_then(|local| local.group.leadership().borrow().leader)
+            .or_else(|| self.leader_of(owner));
         // A replica that learned of a split through a snapshot lacks the child, and may still lead the parent.
-        let replica = || owner.replicas.iter().copied().filter(is_other).find(|node| !self.peers().is_silent(*node));
+        let replica = || {
+            owner
+                .replicas
+                .iter()
+                .copied()
+                .filter(is_other)
+                .find(|node| !self.peers().is_silent(*node))
+        };
         leader.filter(is_other).or_else(replica)
     }
 
@@ -445,8 +502,18 @@ impl Router {
                 ..head
             }),
         };
-        let (request, now) = (Request { timeout_ms: 0, trace: None, kind: Some(message) }, Instant::now());
-        let (timeout, linger) = (deadline.saturating_duration_since(now), self.inner.shards.group_commit().linger(now));
+        let (request, now) = (
+            Request {
+                timeout_ms: 0,
+                trace: None,
+                kind: Some(message),
+            },
+            Instant::now(),
+        );
+        let (timeout, linger) = (
+            deadline.saturating_duration_since(now),
+            self.inner.shards.group_commit().linger(now),
+        );
         let answer = tokio::select! {
             biased;
             answer = self.inner.peers.call_lingering(node, request, timeout, linger) => answer.map(|it| it.kind),
@@ -494,10 +561,19 @@ impl Router {
     /// Completes once the local replica of a slot has seen a later term that `node` does not lead, and `node` is
     /// silent. Never completes if there is no such replica.
     async fn leader_lost(&self, node: u64, slot: Slot, group_id: u64) {
-        let leadership = self.inner.shards.of_slot(slot, group_id).map(|local| local.group.leadership());
-        let Some(mut leadership) = leadership else { return pending().await };
+        let leadership = self
+            .inner
+            .shards
+            .of_slot(slot, group_id)
+            .map(|local| local.group.leadership());
+        let Some(mut leadership) = leadership else {
+            return pending().await;
+        };
         let term = leadership.borrow().term;
-        let has_stopped = leadership.wait_for(|now| now.term > term && now.leader != Some(node)).await.is_err();
+        let has_stopped = leadership
+            .wait_for(|now| now.term > term && now.leader != Some(node))
+            .await
+            .is_err();
         if has_stopped {
             return pending().await;
         }
@@ -521,7 +597,9 @@ impl Router {
         };
         match outcome {
             Ok(reply) => response::Kind::Reply(reply),
-            Err(CallError::NotLeader { hint }) => response::Kind::NotLeader(NotLeader { node_id: hint.unwrap_or(0) }),
+            Err(CallError::NotLeader { hint }) => response::Kind::NotLeader(NotLeader {
+                node_id: hint.unwrap_or(0),
+            }),
             Err(CallError::WrongShard) => response::Kind::WrongShard(Default::default()),
             Err(error) => response::Kind::Failed(shard_failure(&error)),
         }
@@ -531,7 +609,11 @@ impl Router {
 /// Returns when a call gives up after a further attempt, or `None` if its timeout starts again, as after a long poll.
 /// The time that the call has waited at a leader does not count, so that it outlasts a split or a transfer.
 fn limit_after_attempt(give_up: Instant, took: Duration, is_redirect: bool) -> Option<Instant> {
-    let waited = if is_redirect && took >= WAITED_MIN { took } else { Duration::ZERO };
+    let waited = if is_redirect && took >= WAITED_MIN {
+        took
+    } else {
+        Duration::ZERO
+    };
     (took < LEADERLESS_MAX).then_some(give_up + waited)
 }
 
@@ -546,9 +628,10 @@ async fn ask_shard(
     let call = async {
         match ask {
             Ask::Input(input) => match *input {
-                Input { kind: Some(input::Kind::Query(query)), .. } => {
-                    shard.query(entity.clone(), query, deadline).await
-                }
+                Input {
+                    kind: Some(input::Kind::Query(query)),
+                    ..
+                } => shard.query(entity.clone(), query, deadline).await,
                 input => shard.call(entity.clone(), input, Some(deadline)).await,
             },
             Ask::AwaitHistory(head) => shard.await_history(head, deadline).await,
@@ -591,8 +674,15 @@ mod tests {
 
     #[test]
     fn only_a_change_can_cause_its_own_not_found() {
-        let ask = |kind| Ask::Input(Box::new(Input { kind: Some(kind), origin: None }));
-        let rejected = |code| Reply { kind: Some(ReplyKind::Rejected(reply::plain(code, "rejected"))) };
+        let ask = |kind| {
+            Ask::Input(Box::new(Input {
+                kind: Some(kind),
+                origin: None,
+            }))
+        };
+        let rejected = |code| Reply {
+            kind: Some(ReplyKind::Rejected(reply::plain(code, "rejected"))),
+        };
         let complete = ask(input::Kind::CompleteWorkflowTask(Default::default()));
         assert!(complete.may_have_caused(&rejected(reply::code::NOT_FOUND)));
         assert!(!complete.may_have_caused(&rejected(reply::code::INVALID_ARGUMENT)));

@@ -52,7 +52,11 @@ impl ClusterClient for ShardSender {
 impl ShardSender {
     /// Creates the sender that all shards of a node share.
     pub fn new(router: Router, history: HistoryClient, dispatcher: TaskDispatcher) -> Arc<Self> {
-        Arc::new(Self { router, history, dispatcher })
+        Arc::new(Self {
+            router,
+            history,
+            dispatcher,
+        })
     }
 
     async fn deliver_input(&self, entity: &EntityId, input: Input, deadline: Instant) -> Result<Reply> {
@@ -89,11 +93,20 @@ impl ShardSender {
         if outcome.close_event_id == 0 {
             return Ok(());
         }
-        let attributes = match self.history.read_event(child, &outcome.run_id, outcome.close_event_id, deadline).await {
+        let attributes = match self
+            .history
+            .read_event(child, &outcome.run_id, outcome.close_event_id, deadline)
+            .await
+        {
             Err(rejection) if rejection.code == reply::code::NOT_FOUND => None,
             read => read?,
         };
-        outcome.close_event = HistoryEvent { attributes, ..HistoryEvent::default() }.encode_to_vec().into();
+        outcome.close_event = HistoryEvent {
+            attributes,
+            ..HistoryEvent::default()
+        }
+        .encode_to_vec()
+        .into();
         Ok(())
     }
 }

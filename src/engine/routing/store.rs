@@ -31,7 +31,10 @@ impl LocalStore {
     }
 
     pub(super) fn event_reader(&self) -> EventReader {
-        EventReader { store: Arc::clone(&self.store), tasks: self.tasks.clone() }
+        EventReader {
+            store: Arc::clone(&self.store),
+            tasks: self.tasks.clone(),
+        }
     }
 
     /// Reports a failed read, which stops the node if a file is corrupt. Returns the error to send to the caller, who

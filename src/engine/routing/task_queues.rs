@@ -77,9 +77,26 @@ impl NamespaceData {
             Ok(())
         };
         let parts = divide(&self.router.meta(), slots::ALL);
-        fan_out(parts, SHARDS_AT_ONCE, |asked| self.queues_of_shard(asked, &selection, deadline), take).await?;
-        self.queues_of_brokers(&selection, deadline).await?.into_iter().for_each(|page| listing.merge(page));
-        let (QueuePage { mut queues, has_more, lacks_attempts, .. }, now) = (listing.into_page(), self.queues.wall());
+        fan_out(
+            parts,
+            SHARDS_AT_ONCE,
+            |asked| self.queues_of_shard(asked, &selection, deadline),
+            take,
+        )
+        .await?;
+        self.queues_of_brokers(&selection, deadline)
+            .await?
+            .into_iter()
+            .for_each(|page| listing.merge(page));
+        let (
+            QueuePage {
+                mut queues,
+                has_more,
+                lacks_attempts,
+                ..
+            },
+            now,
+        ) = (listing.into_page(), self.queues.wall());
         let mut knows_all_workers = false;
         if queues.iter().flat_map(|queue| queue.versions.values()).any(is_unserved)
             // Without memory for the heartbeats, the list is still right about tasks and polls.
@@ -91,8 +108,11 @@ impl NamespaceData {
         for queue in &mut queues {
             summarize(queue, knows_all_workers, now);
         }
-        let after =
-            |last: &ListedQueue| QueueSelection { after_name: last.name.clone(), after_kind: last.kind, ..selection };
+        let after = |last: &ListedQueue| QueueSelection {
+            after_name: last.name.clone(),
+            after_kind: last.kind,
+            ..selection
+        };
         let next = queues.last().filter(|_| has_more).map(after);
         Ok((queues, next))
     }
@@ -137,10 +157,17 @@ impl NamespaceData {
         deadline: Instant,
     ) -> Result<(Option<SlotRange>, QueuePage)> {
         let group_id = self.router.owner_of(asked.start)?;
-        let list =
-            ListShardQueues { selection: Some(selection.clone()), group_id, slots: Some(slots::to_message(&asked)) };
+        let list = ListShardQueues {
+            selection: Some(selection.clone()),
+            group_id,
+            slots: Some(slots::to_message(&asked)),
+        };
         let serve = |list| self.serve_queues(list);
-        match self.router.ask_leader(group_id, list, request::Kind::ListShardQueues, serve, deadline).await? {
+        match self
+            .router
+            .ask_leader(group_id, list, request::Kind::ListShardQueues, serve, deadline)
+            .await?
+        {
             response::Kind::QueuePage(page) => Ok((page.slots, page)),
             _ => Err(unexpected_response(group_id)),
         }
@@ -156,7 +183,9 @@ impl NamespaceData {
             if !pages.silent.is_empty() {
                 let nodes = name_nodes(pages.silent.keys());
                 tracing::debug!(silent = ?pages.silent, "failed to list the task queues of some brokers");
-                return Err(unavailable(&format!("{nodes} did not report the pollers of task queues; retry")));
+                return Err(unavailable(&format!(
+                    "{nodes} did not report the pollers of task queues; retry"
+                )));
             }
             Ok(pages.by_node.into_values().collect())
         };
@@ -172,7 +201,12 @@ impl NamespaceData {
         if node == self.router.node_id() {
             return Ok(self.queues.list(selection.clone()));
         }
-        match self.router.peers().ask(node, request::Kind::ListNodeQueues(selection.clone()), deadline).await {
+        match self
+            .router
+            .peers()
+            .ask(node, request::Kind::ListNodeQueues(selection.clone()), deadline)
+            .await
+        {
             Ok(Some(response::Kind::QueuePage(page))) => Ok(page),
             other => Err(super::errors::reason_of(other)),
         }
@@ -180,7 +214,10 @@ impl NamespaceData {
 
     /// Lists the queues of a shard that this node leads.
     pub async fn serve_queues(&self, list: ListShardQueues) -> response::Kind {
-        let (selection, asked) = (list.selection.unwrap_or_default(), list.slots.map_or(slots::ALL, slots::of_message));
+        let (selection, asked) = (
+            list.selection.unwrap_or_default(),
+            list.slots.map_or(slots::ALL, slots::of_message),
+        );
         let shard = match self.router.confirm_leader(list.group_id, Some(asked.start)).await {
             Ok(shard) => shard,
             Err(redirect) => return redirect,
@@ -189,10 +226,16 @@ impl NamespaceData {
         let mut held = held.filter(|it| it.slots.start == asked.start && it.slots.end <= asked.end);
         let attempts = held.as_mut().map(|held| std::mem::take(&mut held.silent_attempts));
         let mut listing = Listing::new(selection.clone());
-        listing.merge(attempts.unwrap_or(QueuePage { lacks_attempts: true, ..QueuePage::default() }));
+        listing.merge(attempts.unwrap_or(QueuePage {
+            lacks_attempts: true,
+            ..QueuePage::default()
+        }));
         let respond = move |page, slots: &Range<Slot>| {
             listing.merge(page);
-            response::Kind::QueuePage(QueuePage { slots: Some(slots::to_message(slots)), ..listing.into_page() })
+            response::Kind::QueuePage(QueuePage {
+                slots: Some(slots::to_message(slots)),
+                ..listing.into_page()
+            })
         };
         let held = match held {
             Some(held) if held.is_complete || planted!(QueuesListedFromMemory) => {
@@ -204,8 +247,13 @@ impl NamespaceData {
         let (group_id, meta) = (shard.group.id(), self.router.meta());
         let scanned = self.store.read(move |store| {
             let view = store.view();
-            let Some(owned) = owned_slots(&*view, group_id, Some(asked))? else { return Ok(None) };
-            let known = held.filter(|held| held.slots == owned).map(|held| held.page).unwrap_or_default();
+            let Some(owned) = owned_slots(&*view, group_id, Some(asked))? else {
+                return Ok(None);
+            };
+            let known = held
+                .filter(|held| held.slots == owned)
+                .map(|held| held.page)
+                .unwrap_or_default();
             scan_queues(&*view, owned.clone(), &meta, &selection, known).map(|page| Some((page, owned)))
         });
         match scanned.await {
@@ -218,12 +266,20 @@ impl NamespaceData {
 
 /// Returns the first pages of the lists that have the queues which `probes` ask for.
 fn selections_for(namespace_id: &str, probes: &[Probe]) -> Vec<QueueSelection> {
-    let all = QueueSelection { namespace_id: namespace_id.to_owned(), limit: 1_000, ..QueueSelection::default() };
+    let all = QueueSelection {
+        namespace_id: namespace_id.to_owned(),
+        limit: 1_000,
+        ..QueueSelection::default()
+    };
     let named = probes.iter().map(|probe| match probe {
         // The entries of the exact name come first, one for each kind of task.
         Probe::Is(Value::Text(value)) if probes.len() <= NAMED_QUEUES_MAX => {
             let (_, name) = queue_of_value(value).filter(|(_, name)| !name.is_empty())?;
-            Some(QueueSelection { name_prefix: name.to_owned(), limit: 4, ..all.clone() })
+            Some(QueueSelection {
+                name_prefix: name.to_owned(),
+                limit: 4,
+                ..all.clone()
+            })
         }
         _ => None,
     });
@@ -234,7 +290,9 @@ fn selections_for(namespace_id: &str, probes: &[Probe]) -> Vec<QueueSelection> {
 fn unserved_versions(queue: &ListedQueue) -> Vec<(String, String)> {
     let value = waiting_value(queue.kind(), &queue.name).filter(|_| queue.state() == State::NoWorker);
     let versions = queue.versions.iter().filter(|(_, load)| is_abandoned(load));
-    versions.filter_map(|(version, _)| Some((value.clone()?, version.clone()))).collect()
+    versions
+        .filter_map(|(version, _)| Some((value.clone()?, version.clone())))
+        .collect()
 }
 
 fn is_unserved(load: &QueueLoad) -> bool {
@@ -254,7 +312,10 @@ fn add_busy_workers(queues: &mut [ListedQueue], heartbeats: &[WorkerHeartbeat], 
     };
     let mut busy = BTreeMap::<(usize, String), u32>::new();
     for worker in heartbeats.iter().filter(is_alive) {
-        let version = worker.deployment_version.as_ref().filter(|version| !version.deployment_name.is_empty());
+        let version = worker
+            .deployment_version
+            .as_ref()
+            .filter(|version| !version.deployment_name.is_empty());
         let version = version_or_empty(version);
         for (kind, slots) in [
             (TaskKind::Workflow, &worker.workflow_task_slots_info),
@@ -284,7 +345,10 @@ fn summarize(queue: &mut ListedQueue, knows_all_workers: bool, now: UnixNanos) {
         State::NoWorker
     } else if queue.versions.values().any(is_unserved) {
         State::Unknown
-    } else if total.oldest_task_time.is_some_and(|oldest| now.saturating_sub(nanos(&oldest)) >= BEHIND) {
+    } else if total
+        .oldest_task_time
+        .is_some_and(|oldest| now.saturating_sub(nanos(&oldest)) >= BEHIND)
+    {
         State::Behind
     } else if total.pollers > 0 {
         State::Polled

@@ -53,7 +53,12 @@ pub struct VisibilityClient {
 impl VisibilityClient {
     /// Creates a client whose local search concurrency depends on the number of cores.
     pub fn new(router: Router, store: LocalStore, memory: Arc<Budget>) -> Self {
-        Self { router, store, memory, pools: Pools::new() }
+        Self {
+            router,
+            store,
+            memory,
+            pools: Pools::new(),
+        }
     }
 
     /// Returns a page of matching executions. The default order is open executions first, then by descending close
@@ -73,8 +78,16 @@ impl VisibilityClient {
         after: Bytes,
         deadline: Instant,
     ) -> Result<ListPage> {
-        let list = VisibilityQuery { page_size, after, ..self.query(namespace_id, filter) };
-        measured("ListWorkflowExecutions", self.list_in_rounds(list, filter, None, deadline)).await
+        let list = VisibilityQuery {
+            page_size,
+            after,
+            ..self.query(namespace_id, filter)
+        };
+        measured(
+            "ListWorkflowExecutions",
+            self.list_in_rounds(list, filter, None, deadline),
+        )
+        .await
     }
 
     /// Like [`VisibilityClient::list`], but returns a short or empty page if it runs out of time and has made progress.
@@ -90,9 +103,17 @@ impl VisibilityClient {
         after: Bytes,
         deadline: Instant,
     ) -> Result<ListPage> {
-        let list = VisibilityQuery { page_size, after, ..self.query(namespace_id, filter) };
+        let list = VisibilityQuery {
+            page_size,
+            after,
+            ..self.query(namespace_id, filter)
+        };
         let shorten_at = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
-        measured("ListWorkflowExecutions", self.list_in_rounds(list, filter, Some(shorten_at), deadline)).await
+        measured(
+            "ListWorkflowExecutions",
+            self.list_in_rounds(list, filter, Some(shorten_at), deadline),
+        )
+        .await
     }
 
     async fn list_in_rounds(
@@ -111,7 +132,10 @@ impl VisibilityClient {
                 Ok(memory::charge_response(held + round.bytes())?)
             };
             let shorten_at = shorten_at.filter(|_| list.is_continued);
-            match self.query_shards(list.clone(), filter, take, shorten_at.unwrap_or(deadline)).await {
+            match self
+                .query_shards(list.clone(), filter, take, shorten_at.unwrap_or(deadline))
+                .await
+            {
                 Ok(()) => merged.append(round),
                 // If the error lasts, the next page reports it.
                 Err(_) if shorten_at.is_some() => {
@@ -120,7 +144,9 @@ impl VisibilityClient {
                 }
                 Err(rejection) => return Err(rejection),
             }
-            let Some(horizon) = merged.horizon() else { return Ok(merged.into_page()) };
+            let Some(horizon) = merged.horizon() else {
+                return Ok(merged.into_page());
+            };
             (list.after, list.is_continued) = (horizon, true);
             if began.elapsed() < SHORT_ROUND {
                 list.range_cost_max = list.range_cost_max.saturating_mul(2);
@@ -142,7 +168,10 @@ impl VisibilityClient {
                 }
                 Ok(())
             };
-            let list = VisibilityQuery { count_only: true, ..self.query(namespace_id, filter) };
+            let list = VisibilityQuery {
+                count_only: true,
+                ..self.query(namespace_id, filter)
+            };
             self.query_shards(list, filter, take, deadline).await?;
             Ok(total)
         })
@@ -164,7 +193,11 @@ impl VisibilityClient {
         deadline: Instant,
     ) -> Result<ListPage> {
         let slot = Slot::try_from(scan.from.as_ref().map_or(0, |from| from.slot)).unwrap_or(Slot::MAX);
-        let list = VisibilityQuery { page_size, scan: Some(scan), ..self.query(namespace_id, filter) };
+        let list = VisibilityQuery {
+            page_size,
+            scan: Some(scan),
+            ..self.query(namespace_id, filter)
+        };
         let _charge = self.charge_query(namespace_id, filter, &list.query, 1)?;
         self.query_shard(list, slot..SLOTS, deadline).await
     }
@@ -177,7 +210,11 @@ impl VisibilityClient {
         take: impl FnMut(ListPage) -> Result<()>,
         deadline: Instant,
     ) -> Result<()> {
-        let only = filter.condition.as_ref().and_then(only_workflow_id).map(|id| slot_of(&list.namespace_id, id));
+        let only = filter
+            .condition
+            .as_ref()
+            .and_then(only_workflow_id)
+            .map(|id| slot_of(&list.namespace_id, id));
         let parts = divide(&self.router.meta(), only.map_or(slots::ALL, |slot| slot..slot + 1));
         let concurrency = (QUERY_FAN_OUT_BYTES / list.query.len().max(1)).min(parts.len()).max(1);
         let _charge = self.charge_query(&list.namespace_id, filter, &list.query, concurrency)?;
@@ -192,17 +229,25 @@ impl VisibilityClient {
     /// text.
     fn charge_query(&self, namespace_id: &str, filter: &Filter, text: &str, shards: usize) -> Result<Charge> {
         let bytes = filter.bytes() + (1 + 2 * shards) * text.len();
-        Ok(self.memory.requests.try_charge(Tenant::of(namespace_id), bytes, Priority::Normal)?)
+        Ok(self
+            .memory
+            .requests
+            .try_charge(Tenant::of(namespace_id), bytes, Priority::Normal)?)
     }
 
     /// Sends `list` to the owner of the first slot in `asked`.
     async fn query_shard(&self, list: VisibilityQuery, asked: Range<Slot>, deadline: Instant) -> Result<ListPage> {
         let group_id = self.router.owner_of(asked.start)?;
-        let list = VisibilityQuery { group_id, slots: Some(slots::to_message(&asked)), ..list };
+        let list = VisibilityQuery {
+            group_id,
+            slots: Some(slots::to_message(&asked)),
+            ..list
+        };
         let serve = |list| self.serve_list(list, deadline);
         let response = traces::within(
             shard_span("visibility query", group_id),
-            self.router.ask_leader(group_id, list, request::Kind::List, serve, deadline),
+            self.router
+                .ask_leader(group_id, list, request::Kind::List, serve, deadline),
             |span, response| {
                 if let Err(rejection) = response {
                     span.set_grpc_status(rejection.code.into());
@@ -269,7 +314,10 @@ enum End {
 
 impl Merged {
     fn new(rows_max: u32) -> Self {
-        Self { rows_max: usize::try_from(rows_max).unwrap_or(usize::MAX), ..Self::default() }
+        Self {
+            rows_max: usize::try_from(rows_max).unwrap_or(usize::MAX),
+            ..Self::default()
+        }
     }
 
     fn bytes(&self) -> usize {
@@ -277,12 +325,18 @@ impl Merged {
     }
 
     fn add(&mut self, page: ListPage) {
-        let truncated =
-            page.rows.last().filter(|_| page.is_truncated).map(|row| (row.sort_key.clone(), End::Truncated));
+        let truncated = page
+            .rows
+            .last()
+            .filter(|_| page.is_truncated)
+            .map(|row| (row.sort_key.clone(), End::Truncated));
         let horizon = (!page.horizon.is_empty()).then_some((page.horizon, End::Horizon));
         self.end = self.end.take().into_iter().chain(truncated).chain(horizon).min();
         self.rows.extend(page.rows.into_iter().map(|row| {
-            let bytes = row.visibility.as_ref().map_or(0, |run| page_bytes(&row.sort_key, &run.encode_to_vec()));
+            let bytes = row
+                .visibility
+                .as_ref()
+                .map_or(0, |run| page_bytes(&row.sort_key, &run.encode_to_vec()));
             (row, bytes)
         }));
         self.trim();
@@ -299,7 +353,8 @@ impl Merged {
     }
 
     fn trim(&mut self) {
-        self.rows.retain(|(row, _)| self.end.as_ref().is_none_or(|(end, _)| row.sort_key <= *end));
+        self.rows
+            .retain(|(row, _)| self.end.as_ref().is_none_or(|(end, _)| row.sort_key <= *end));
         self.rows.sort_by(|(a, _), (b, _)| a.sort_key.cmp(&b.sort_key));
         self.rows.truncate(self.rows_max);
         let fitting = rows_in_page(&self.rows, |(_, bytes)| *bytes);
@@ -311,14 +366,24 @@ impl Merged {
 
     /// Returns the sort key after which the search must continue to fill the page.
     fn horizon(&self) -> Option<Bytes> {
-        let horizon = self.end.clone().filter(|(_, end)| *end == End::Horizon && self.rows.len() < self.rows_max);
+        let horizon = self
+            .end
+            .clone()
+            .filter(|(_, end)| *end == End::Horizon && self.rows.len() < self.rows_max);
         horizon.map(|(key, _)| key)
     }
 
     fn into_page(self) -> ListPage {
-        let (horizon, is_truncated) =
-            (self.horizon().unwrap_or_default(), matches!(self.end, Some((_, End::Truncated))));
+        let (horizon, is_truncated) = (
+            self.horizon().unwrap_or_default(),
+            matches!(self.end, Some((_, End::Truncated))),
+        );
         let rows = self.rows.into_iter().map(|(row, _)| row).collect();
-        ListPage { rows, is_truncated, horizon, ..ListPage::default() }
+        ListPage {
+            rows,
+            is_truncated,
+            horizon,
+            ..ListPage::default()
+        }
     }
 }

@@ -33,7 +33,11 @@ pub struct WorkflowClient {
 impl WorkflowClient {
     /// Creates a client that sends its inputs through `router`.
     pub fn new(router: Router, history: HistoryClient, tasks: Tasks) -> Self {
-        Self { router, history, resets: Background::new(tasks) }
+        Self {
+            router,
+            history,
+            resets: Background::new(tasks),
+        }
     }
 
     /// Returns a client that sends its inputs through another router of the same node.
@@ -55,7 +59,10 @@ impl WorkflowClient {
     ) -> Result<UpdateWorkflowExecutionResponse> {
         let status = self.router.call(entity, request.clone(), deadline).await?;
         let response = self.update_response(entity, status, deadline).await?;
-        Ok(UpdateWorkflowExecutionResponse { link: update_link(&request, &response), ..response })
+        Ok(UpdateWorkflowExecutionResponse {
+            link: update_link(&request, &response),
+            ..response
+        })
     }
 
     /// Waits until an existing update reaches the requested stage or the long poll expires.
@@ -70,9 +77,18 @@ impl WorkflowClient {
     ) -> Result<PollWorkflowExecutionUpdateResponse> {
         let status = self.router.call(entity, request, deadline).await?;
         let UpdateWorkflowExecutionResponse {
-            update_ref, outcome, stage, propagated_nexus_serialization_context, ..
+            update_ref,
+            outcome,
+            stage,
+            propagated_nexus_serialization_context,
+            ..
         } = self.update_response(entity, status, deadline).await?;
-        Ok(PollWorkflowExecutionUpdateResponse { outcome, stage, update_ref, propagated_nexus_serialization_context })
+        Ok(PollWorkflowExecutionUpdateResponse {
+            outcome,
+            stage,
+            update_ref,
+            propagated_nexus_serialization_context,
+        })
     }
 
     /// Starts a workflow and sends it an update in one step, for `ExecuteMultiOperation`.
@@ -88,10 +104,18 @@ impl WorkflowClient {
         use execute_multi_operation_response::{Response, response};
         let (start, status) = self.router.call(entity, request.clone(), deadline).await?;
         let mut update = self.update_response(entity, status, deadline).await?;
-        update.link = request.update.as_ref().and_then(|request| update_link(request, &update));
-        let responses = [response::Response::StartWorkflow(start), response::Response::UpdateWorkflow(update)]
-            .map(|r| Response { response: Some(r) });
-        Ok(ExecuteMultiOperationResponse { responses: responses.into() })
+        update.link = request
+            .update
+            .as_ref()
+            .and_then(|request| update_link(request, &update));
+        let responses = [
+            response::Response::StartWorkflow(start),
+            response::Response::UpdateWorkflow(update),
+        ]
+        .map(|r| Response { response: Some(r) });
+        Ok(ExecuteMultiOperationResponse {
+            responses: responses.into(),
+        })
     }
 
     async fn update_response(
@@ -101,14 +125,21 @@ impl WorkflowClient {
         deadline: Instant,
     ) -> Result<UpdateWorkflowExecutionResponse> {
         let outcome = match status.outcome {
-            None if status.completed_event_id != 0 => {
-                Some(self.read_outcome(entity, &status.run_id, status.completed_event_id, deadline).await?)
-            }
+            None if status.completed_event_id != 0 => Some(
+                self.read_outcome(entity, &status.run_id, status.completed_event_id, deadline)
+                    .await?,
+            ),
             outcome => outcome,
         };
-        let execution = WorkflowExecution { workflow_id: entity.encoded_id.clone(), run_id: status.run_id };
+        let execution = WorkflowExecution {
+            workflow_id: entity.encoded_id.clone(),
+            run_id: status.run_id,
+        };
         Ok(UpdateWorkflowExecutionResponse {
-            update_ref: Some(UpdateRef { workflow_execution: Some(execution), update_id: status.update_id }),
+            update_ref: Some(UpdateRef {
+                workflow_execution: Some(execution),
+                update_id: status.update_id,
+            }),
             outcome,
             stage: status.stage,
             propagated_nexus_serialization_context: status.serialization_context.map(|context| *context),
@@ -122,7 +153,9 @@ impl WorkflowClient {
                 Ok(completed.outcome.unwrap_or_default())
             }
             // Retention may remove the run at any time.
-            _ => Err(reply::not_found("the update's outcome is no longer in the workflow's history")),
+            _ => Err(reply::not_found(
+                "the update's outcome is no longer in the workflow's history",
+            )),
         }
     }
 
@@ -159,15 +192,23 @@ fn update_link(request: &UpdateWorkflowExecutionRequest, response: &UpdateWorkfl
     let WorkflowExecution { workflow_id, run_id } = response.update_ref.as_ref()?.workflow_execution.clone()?;
     let namespace = request.namespace.clone();
     let variant = match response.outcome.as_ref().and_then(|outcome| outcome.value.as_ref()) {
-        Some(outcome::Value::Failure(_)) => {
-            link::Variant::Workflow(link::Workflow { namespace, workflow_id, run_id, reason: "Update rejected".into() })
-        }
+        Some(outcome::Value::Failure(_)) => link::Variant::Workflow(link::Workflow {
+            namespace,
+            workflow_id,
+            run_id,
+            reason: "Update rejected".into(),
+        }),
         _ if response.stage() < Stage::Accepted => return None,
         _ => {
             let request_id = request.request.as_ref()?.request_id.clone();
             let event_type = EventType::WorkflowExecutionUpdateAccepted.into();
             let reference = Some(Reference::RequestIdRef(RequestIdReference { request_id, event_type }));
-            link::Variant::WorkflowEvent(link::WorkflowEvent { namespace, workflow_id, run_id, reference })
+            link::Variant::WorkflowEvent(link::WorkflowEvent {
+                namespace,
+                workflow_id,
+                run_id,
+                reference,
+            })
         }
     };
     Some(Link { variant: Some(variant) })

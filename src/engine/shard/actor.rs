@@ -79,8 +79,12 @@ pub use self::hand_over::SoftStarts;
 pub use self::recover::Channels;
 
 /// Maximum number of messages that the actor takes from each lane in one pass over the mailbox.
-const TAKE: [(Lane, usize); 4] =
-    [(Lane::Completions, 512), (Lane::Changes, 256), (Lane::Starts, 256), (Lane::Reads, 256)];
+const TAKE: [(Lane, usize); 4] = [
+    (Lane::Completions, 512),
+    (Lane::Changes, 256),
+    (Lane::Starts, 256),
+    (Lane::Reads, 256),
+];
 /// Backpressure: starts stay in the mailbox while this many messages are ready.
 const STARTS_READY_MAX: usize = 128;
 /// A step counts as short if its input and its entity use at most this much memory.
@@ -175,9 +179,17 @@ impl Actor {
         loop {
             self.monitor.iteration_began();
             if *self.stop.borrow() && self.inherited_starts.is_empty() {
-                return self.persist_soft_starts().await.err().unwrap_or(EpochEndReason::LeadershipTransfer);
+                return self
+                    .persist_soft_starts()
+                    .await
+                    .err()
+                    .unwrap_or(EpochEndReason::LeadershipTransfer);
             }
-            if let Some(split) = self.split.due(self.proposer.group()).filter(|_| self.inherited_starts.is_empty()) {
+            if let Some(split) = self
+                .split
+                .due(self.proposer.group())
+                .filter(|_| self.inherited_starts.is_empty())
+            {
                 return self.end_with_split(split).await;
             }
             if self.is_newly_held() && self.inherited_starts.is_empty() {
@@ -201,7 +213,8 @@ impl Actor {
             let deciding_since = Instant::now();
             self.decide_batch();
             if self.meters.decisions != [0; 2] {
-                self.monitor.decided(deciding_since.elapsed(), std::mem::take(&mut self.meters.decisions));
+                self.monitor
+                    .decided(deciding_since.elapsed(), std::mem::take(&mut self.meters.decisions));
             }
             self.start_fetching();
             let idle = self.pending.is_empty();
@@ -209,7 +222,10 @@ impl Actor {
                 return reason;
             }
             // A reindex reads the store directly, so run it now, while no batch is pending.
-            match self.reindexes.run_next(&*self.ctx.store, &self.slots, self.proposer.limits(), &mut self.pending) {
+            match self
+                .reindexes
+                .run_next(&*self.ctx.store, &self.slots, self.proposer.limits(), &mut self.pending)
+            {
                 Ok(true) => continue,
                 Ok(false) => {}
                 Err(error) => return self.read_failed(&error),
@@ -276,14 +292,23 @@ impl Actor {
     /// sizes of its input and its entity. Schedules are the exception, because even a small spec can need a long search
     /// for the next matching time.
     fn is_short(&mut self, message: &ShardMessage) -> bool {
-        let Some(cached) = self.entities.loaded(&EntityKey::of(&message.entity)) else { return true };
+        let Some(cached) = self.entities.loaded(&EntityKey::of(&message.entity)) else {
+            return true;
+        };
         let is_small_input = match &message.body {
             Body::Input { input, .. } if creates_schedule(input.kind.as_ref()) => false,
-            Body::Input { respond: ReplyTo::Caller(respond), .. } => respond.charged_bytes() <= SHORT_INPUT_BYTES,
+            Body::Input {
+                respond: ReplyTo::Caller(respond),
+                ..
+            } => respond.charged_bytes() <= SHORT_INPUT_BYTES,
             Body::Input { input, .. } => input.encoded_len() <= SHORT_INPUT_BYTES,
             _ => true,
         };
-        let bytes_max = if is_task_step(&message.body) { SHORT_TASK_ENTITY_BYTES } else { SHORT_ENTITY_BYTES };
+        let bytes_max = if is_task_step(&message.body) {
+            SHORT_TASK_ENTITY_BYTES
+        } else {
+            SHORT_ENTITY_BYTES
+        };
         is_small_input && cached.entity.schedule.is_none() && cached.weight.bytes() <= bytes_max
     }
 
@@ -330,12 +355,20 @@ impl Actor {
             |due: UnixNanos| now_at + Duration::from_nanos(u64::try_from(due.saturating_sub(now)).unwrap_or(0));
         let due = self.wakes.next_due(&self.deadlines, instant);
         let (send_at, page_at) = (self.outbox.next_send().map(instant), self.outbox.next_page_at());
-        let due = [due, send_at, page_at, self.backlog.next_reoffer(), self.sweeper.next_at()];
+        let due = [
+            due,
+            send_at,
+            page_at,
+            self.backlog.next_reoffer(),
+            self.sweeper.next_at(),
+        ];
         let due = due.into_iter().flatten().min().filter(|_| !self.is_held);
         // Wake up periodically regardless, to advance the deadline horizon.
         let latest = next_tick(Duration::from_secs(10));
         let waits = !self.queries.is_empty() || !self.update_waits.is_empty();
-        due.unwrap_or(latest).min(latest).min(if waits { self.expire_at } else { latest })
+        due.unwrap_or(latest)
+            .min(latest)
+            .min(if waits { self.expire_at } else { latest })
     }
 
     fn now(&mut self) -> UnixNanos {
@@ -348,7 +381,10 @@ impl Actor {
         let takes_starts = self.ready.len() < STARTS_READY_MAX;
         let mut taken = VecDeque::new();
         let deferred = self.ready.deferred();
-        for (lane, max) in TAKE.into_iter().filter(|(lane, _)| takes_starts || *lane != Lane::Starts) {
+        for (lane, max) in TAKE
+            .into_iter()
+            .filter(|(lane, _)| takes_starts || *lane != Lane::Starts)
+        {
             self.mailbox.take_except(&deferred, lane, max, &mut taken);
         }
         // A probe checks whether the store has no rows for an entity. One probe can serve all of these messages,
@@ -384,7 +420,9 @@ impl Actor {
             return reject(message, CallError::WrongShard);
         }
         self.meters.cache_requests.increment(1);
-        let Some(message) = self.entities.admit(&key, message, &mut self.ready) else { return };
+        let Some(message) = self.entities.admit(&key, message, &mut self.ready) else {
+            return;
+        };
         let also = explicit_run(&message.body);
         // Most starts are for a new workflow id. If the store has no rows for it, skip the reader task.
         if also.is_none() && is_surely_empty(&keys::entity_rows(key.slot(), key.namespace_id(), key.workflow_id())) {
@@ -400,7 +438,8 @@ impl Actor {
 
     fn start_fetching(&mut self) {
         self.request_cold_rows();
-        self.fetcher.start(&self.background, &self.ctx.memory, self.ready.is_empty());
+        self.fetcher
+            .start(&self.background, &self.ctx.memory, self.ready.is_empty());
     }
 
     fn trim_cache(&mut self) {
@@ -408,7 +447,12 @@ impl Actor {
             // The cache is still too large. An entity with a soft start cannot be evicted, so persist the soft starts.
             // Those of speculative tasks stay, because their updates pin the entity anyway.
             let is_normal = |entity: &&machine::Entity| entity.current().is_some_and(|run| run.speculative.is_none());
-            let ids: Vec<_> = self.entities.soft_started().filter(is_normal).map(|entity| entity.id.clone()).collect();
+            let ids: Vec<_> = self
+                .entities
+                .soft_started()
+                .filter(is_normal)
+                .map(|entity| entity.id.clone())
+                .collect();
             for id in ids {
                 self.admit(ShardMessage::one_way(id, hand_over::persist_start()));
             }
@@ -453,14 +497,17 @@ impl Actor {
             Event::ErasurePlan(key, erasure) => self.erasure_planned(&key, erasure)?,
             Event::Quarantined(found) => {
                 self.quarantine_counter.finished(&self.background, self.slots.clone());
-                self.monitor.set_quarantined(found.map_err(|error| self.read_failed(&error))?);
+                self.monitor
+                    .set_quarantined(found.map_err(|error| self.read_failed(&error))?);
             }
         }
         Ok(())
     }
 
     fn take_loaded(&mut self, key: &EntityKey, loaded: Result<Loaded, Error>) -> Result<(), EpochEndReason> {
-        let Some(waiting) = self.entities.unblock(key) else { return Ok(()) };
+        let Some(waiting) = self.entities.unblock(key) else {
+            return Ok(());
+        };
         let loaded = loaded.map_err(|error| self.read_failed(&error))?;
         let bytes = loaded.bytes;
         if let Some(cached) = self.entities.finish_load(key, loaded) {
@@ -469,7 +516,10 @@ impl Actor {
         }
         self.restore_soft_start(key);
         self.cache_budget.reweigh(&mut self.entities, key, bytes, 0);
-        let waiting: Vec<_> = waiting.into_iter().filter_map(|message| self.start_at_once(message)).collect();
+        let waiting: Vec<_> = waiting
+            .into_iter()
+            .filter_map(|message| self.start_at_once(message))
+            .collect();
         if let Some(cached) = self.entities.loaded(key) {
             cached.turn = if waiting.is_empty() { Turn::Idle } else { Turn::Ready };
         }
@@ -487,7 +537,8 @@ impl Actor {
             self.admit(ShardMessage::one_way(key.to_id(), input::Kind::Wake(Wake {})));
         }
         if let Some(scan) = self.deadlines.next_scan(now) {
-            self.background.read_rows(move |store| Event::Deadlines(scan.read(store)));
+            self.background
+                .read_rows(move |store| Event::Deadlines(scan.read(store)));
         }
     }
 
@@ -495,7 +546,10 @@ impl Actor {
     fn dispatch_backlog(&mut self) {
         let meta = Arc::clone(&self.ctx.meta.borrow());
         if self.backlog.reroute(&meta) {
-            self.queries.untaken(|_| true).into_iter().for_each(|id| self.offer_query(id));
+            self.queries
+                .untaken(|_| true)
+                .into_iter()
+                .for_each(|id| self.offer_query(id));
         }
         let (offers, refills) = self.backlog.take_work(self.proposer.group().id());
         for offer in offers {
@@ -554,11 +608,16 @@ impl Actor {
     fn offer(&mut self, mut offer: Offer) {
         let now = machine::time::RealTime(self.now());
         for task in offer.tasks.iter_mut().filter(|task| task.sticky) {
-            let cached = task.entity.as_ref().and_then(|id| self.entities.loaded(&EntityKey::of(id)));
-            let idle = cached.and_then(|cached| cached.entity.runs.get(&task.run_id)).and_then(|run| {
-                let previous = machine::time::nanos(run.head.previous_started_time.as_ref()?);
-                Some(Duration::from_nanos(run.virtual_time(now).abs_diff(previous)))
-            });
+            let cached = task
+                .entity
+                .as_ref()
+                .and_then(|id| self.entities.loaded(&EntityKey::of(id)));
+            let idle = cached
+                .and_then(|cached| cached.entity.runs.get(&task.run_id))
+                .and_then(|run| {
+                    let previous = machine::time::nanos(run.head.previous_started_time.as_ref()?);
+                    Some(Duration::from_nanos(run.virtual_time(now).abs_diff(previous)))
+                });
             task.is_poll_overdue = idle.is_none_or(|idle| idle > STICKY_IDLE_TIMEOUT);
         }
         (offer.first_slot, offer.end_slot) = (self.slots.start.into(), self.slots.end.into());
@@ -566,7 +625,9 @@ impl Actor {
     }
 
     fn offer_query(&mut self, id: u64) {
-        let offer = self.queries.offer(id, self.proposer.group().id(), &self.ctx.meta.borrow());
+        let offer = self
+            .queries
+            .offer(id, self.proposer.group().id(), &self.ctx.meta.borrow());
         if let Some(offer) = offer {
             self.offer(offer);
         }
@@ -593,7 +654,9 @@ impl Actor {
             self.offer_off_sticky(id);
         }
         for check in expired.untaken {
-            self.ctx.tasks.spawn(check_for_pollers(Arc::clone(&self.ctx), self.mailbox.clone(), check));
+            self.ctx
+                .tasks
+                .spawn(check_for_pollers(Arc::clone(&self.ctx), self.mailbox.clone(), check));
         }
         self.update_waits.expire(&mut self.entities, &mut self.pending, now);
     }
@@ -630,16 +693,33 @@ fn is_task_step(body: &Body) -> bool {
 
 /// Asks the broker whether a query's queue has pollers, so that the query can fail early if it has none.
 async fn check_for_pollers(ctx: Arc<ShardContext>, mailbox: Mailbox, check: PollerCheck) {
-    let PollerCheck { query_id, entity, queue, version } = check;
+    let PollerCheck {
+        query_id,
+        entity,
+        queue,
+        version,
+    } = check;
     let (by, is_drained) = (Instant::now() + queries::NO_POLLER_MARGIN, version.is_none());
-    let filter = version.map(|version| VersionFilter { version, ..VersionFilter::default() });
-    let Ok(described) = ctx.cluster.describe_queue(queue, filter, by).await else { return };
-    let has_pollers = if is_drained { !described.pollers.is_empty() } else { described.polled_recently };
+    let filter = version.map(|version| VersionFilter {
+        version,
+        ..VersionFilter::default()
+    });
+    let Ok(described) = ctx.cluster.describe_queue(queue, filter, by).await else {
+        return;
+    };
+    let has_pollers = if is_drained {
+        !described.pollers.is_empty()
+    } else {
+        described.polled_recently
+    };
     if !has_pollers {
         // If the mailbox is full, the query times out.
         drop(mailbox.push(ShardMessage {
             entity,
-            body: Body::QueryEvent { query_id, event: QueryEvent::NotPolled },
+            body: Body::QueryEvent {
+                query_id,
+                event: QueryEvent::NotPolled,
+            },
             deadline: None,
         }));
     }

@@ -97,12 +97,24 @@ impl Removal {
     /// Describes an `effect` of `input` on a run of the entity `id`.
     pub(super) fn new(meta: &MetaView, id: &EntityId, input: &Input, run_id: &str, effect: Effect) -> Self {
         let named = |id: &EntityId| match meta.namespace_by_id(&id.namespace_id) {
-            Some(namespace) => EntityId { namespace: namespace.original_name().to_owned(), ..id.clone() },
+            Some(namespace) => EntityId {
+                namespace: namespace.original_name().to_owned(),
+                ..id.clone()
+            },
             None => id.clone(),
         };
-        let initiator = input.origin.as_ref().and_then(|origin| origin.initiator.as_deref().or(origin.sender.as_ref()));
+        let initiator = input
+            .origin
+            .as_ref()
+            .and_then(|origin| origin.initiator.as_deref().or(origin.sender.as_ref()));
         let cause = Cause::of(meta, id, input, effect);
-        Self { entity: named(id), run_id: run_id.to_owned(), effect, cause, initiator: initiator.map(named) }
+        Self {
+            entity: named(id),
+            run_id: run_id.to_owned(),
+            effect,
+            cause,
+            initiator: initiator.map(named),
+        }
     }
 }
 
@@ -154,9 +166,10 @@ pub(super) fn of_step(meta: &MetaView, before: &Entity, input: &Input, step: &St
     let was_open = |run_id: &str| before.runs.get(run_id).map(|run| run.is_running());
     let removal = |row: &Row| {
         let (run_id, effect) = match row {
-            Row::Head { run_id, head: Some(head) }
-                if head.status() == Status::Terminated && !is_copied && was_open(run_id) != Some(false) =>
-            {
+            Row::Head {
+                run_id,
+                head: Some(head),
+            } if head.status() == Status::Terminated && !is_copied && was_open(run_id) != Some(false) => {
                 (run_id.as_str(), Effect::Terminated)
             }
             Row::PurgeRun { run_id } if was_open(run_id)? => (run_id.as_str(), Effect::Deleted),
@@ -166,7 +179,11 @@ pub(super) fn of_step(meta: &MetaView, before: &Entity, input: &Input, step: &St
         };
         let mut removal = Removal::new(meta, &before.id, input, run_id, effect);
         // The input does not tell these two apart: a signal-with-start can cause either.
-        let is_replaced = step.next.as_ref().and_then(Entity::current).is_some_and(|run| run.id != run_id);
+        let is_replaced = step
+            .next
+            .as_ref()
+            .and_then(Entity::current)
+            .is_some_and(|run| run.id != run_id);
         if removal.cause == Cause::Limit && is_replaced {
             removal.cause = Cause::IdPolicy;
         }

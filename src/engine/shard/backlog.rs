@@ -178,7 +178,9 @@ impl Backlog {
     /// Adds or removes a speculative workflow task. It has no row, so it is held even if the window is full.
     pub fn on_speculative(&mut self, namespace_id: &str, workflow_id: &str, key: &TaskKey, task: Option<record::Task>) {
         match task {
-            Some(task) => self.level_of(namespace_id, key).put_without_row(TaskPosition::of(key), task),
+            Some(task) => self
+                .level_of(namespace_id, key)
+                .put_without_row(TaskPosition::of(key), task),
             None => self.on_row(namespace_id, workflow_id, key, None),
         }
     }
@@ -187,9 +189,12 @@ impl Backlog {
     /// content of its row if that row remains in the store.
     pub fn take(&mut self, namespace_id: &str, key: TaskKey, row: impl FnOnce() -> Option<record::Task>) {
         let position = TaskPosition::of(&key);
-        let row = (self.is_recovering() || self.evicted.has_namespace(namespace_id)).then(row).flatten();
+        let row = (self.is_recovering() || self.evicted.has_namespace(namespace_id))
+            .then(row)
+            .flatten();
         if self.level_of(namespace_id, &key).take(&position, row) {
-            self.taken.insert((position.run_id, position.event), (namespace_id.to_string(), key));
+            self.taken
+                .insert((position.run_id, position.event), (namespace_id.to_string(), key));
         }
     }
 
@@ -210,7 +215,8 @@ impl Backlog {
     /// Handles a claim that did not start its task. If the same attempt and stamp are still on offer, the row is read
     /// again to find out whether the task is still waiting.
     pub fn on_stale_claim(&mut self, namespace_id: &str, key: &TaskKey, attempt: i32, stamp: i32) {
-        self.level_of(namespace_id, key).recheck(TaskPosition::of(key), attempt, stamp);
+        self.level_of(namespace_id, key)
+            .recheck(TaskPosition::of(key), attempt, stamp);
     }
 
     /// Handles a claim by a poll whose version may not start the task. If the task still waits, it is offered again.
@@ -277,20 +283,32 @@ impl Backlog {
     /// Schedules a queue's offers or its digest. Returns the approximate number of tasks.
     fn visit(&mut self, key: &QueueKey, round: Round) -> usize {
         let is_recovering = self.is_recovering();
-        let Some(queue) = self.queues.get_mut(key) else { return 0 };
+        let Some(queue) = self.queues.get_mut(key) else {
+            return 0;
+        };
         if !std::mem::replace(&mut queue.is_changed, true) {
             self.changed.push(key.clone());
         }
         queue.needs_report = queue.has_spilled_flows();
         // A digest would make the broker drop the tasks that are not in memory here. Sticky tasks are offered again, so
         // that the broker reports them if their worker has gone.
-        let has_sticky = || queue.levels.values().flat_map(|level| level.offered()).any(|(_, task, _)| task.sticky);
+        let has_sticky = || {
+            queue
+                .levels
+                .values()
+                .flat_map(|level| level.offered())
+                .any(|(_, task, _)| task.sticky)
+        };
         if round == Round::Offers || is_recovering || queue.is_partial || has_sticky() {
             queue.levels.values_mut().for_each(|level| level.withdraw());
         } else {
             queue.needs_digest = true;
         }
-        queue.levels.values().map(|level| level.held().min(level::OFFERED_MAX)).sum()
+        queue
+            .levels
+            .values()
+            .map(|level| level.held().min(level::OFFERED_MAX))
+            .sum()
     }
 
     /// Returns when [`Backlog::take_work`] must be called to continue the current round.
@@ -324,7 +342,11 @@ impl Backlog {
 
     /// Runs `work`, which visits every queue. If that takes long, Raft and this thread's other tasks move elsewhere.
     fn walk<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
-        if self.queues.len() > SHORT_WALK_QUEUES { compute(|| work(self)) } else { work(self) }
+        if self.queues.len() > SHORT_WALK_QUEUES {
+            compute(|| work(self))
+        } else {
+            work(self)
+        }
     }
 
     /// Returns all queues, ordered so that popping yields the first queue of every namespace, then the second, etc.
@@ -350,14 +372,23 @@ impl Backlog {
             if self.reads + refills.len() == 0 {
                 self.widen(&key);
             }
-            let Some(queue) = self.queues.get_mut(&key) else { continue };
+            let Some(queue) = self.queues.get_mut(&key) else {
+                continue;
+            };
             queue.is_changed = false;
             queue.levels.retain(|_, level| !level.is_empty());
             let has_concurrency_limit = self.limits.of_queue(&key).is_some();
             for level in queue.levels.values_mut() {
-                if has_concurrency_limit { level.spill_requested() } else { level.recall_all() }
+                if has_concurrency_limit {
+                    level.spill_requested()
+                } else {
+                    level.recall_all()
+                }
             }
-            let limits = KeyLimits { has_concurrency_limit, has_rate_limit: has_key_rate_limit(&self.meta, &key) };
+            let limits = KeyLimits {
+                has_concurrency_limit,
+                has_rate_limit: has_key_rate_limit(&self.meta, &key),
+            };
             offers.extend(queue.offer(&key, group_id, limits));
             let mut changes = Vec::new();
             queue.take_spill_changes(&mut changes);
@@ -390,8 +421,14 @@ impl Backlog {
         if !self.meta.shares_deployments(meta) {
             return offers;
         }
-        for key in self.changed.iter().filter(|key| meta.concurrency_limits().of_queue(key).is_none()) {
-            let Some(queue) = self.queues.get_mut(key) else { continue };
+        for key in self
+            .changed
+            .iter()
+            .filter(|key| meta.concurrency_limits().of_queue(key).is_none())
+        {
+            let Some(queue) = self.queues.get_mut(key) else {
+                continue;
+            };
             queue.levels.retain(|_, level| !level.is_empty());
             if queue.levels.values().any(|level| level.has_grown()) {
                 offers.extend(queue.offer(key, group_id, KeyLimits::default()));
@@ -404,7 +441,11 @@ impl Backlog {
     pub fn refilled(&mut self, refill: Refill) {
         self.reads = self.reads.saturating_sub(1);
         let found = refill.flows.values().flat_map(|wanted| wanted.found.values());
-        let recalled = refill.recalls.iter().flat_map(|recall| &recall.found).flat_map(BTreeMap::values);
+        let recalled = refill
+            .recalls
+            .iter()
+            .flat_map(|recall| &recall.found)
+            .flat_map(BTreeMap::values);
         self.share.grow(found.chain(recalled).map(level::added_bytes).sum());
         let route = route(&self.meta, &refill.queue, &refill.level);
         let level = self.level(refill.queue, refill.level);
@@ -421,9 +462,19 @@ impl Backlog {
 
     /// Returns a level for modification, and marks its queue as changed.
     fn level(&mut self, key: QueueKey, level: LevelKey) -> &mut Level {
-        let is_new = !self.queues.get(&key).is_some_and(|queue| queue.levels.contains_key(&level));
-        let route = if is_new { route(&self.meta, &key, &level) } else { Route::default() };
-        self.queue(key).levels.entry(level).or_insert_with(|| Box::new(Level::new(route)))
+        let is_new = !self
+            .queues
+            .get(&key)
+            .is_some_and(|queue| queue.levels.contains_key(&level));
+        let route = if is_new {
+            route(&self.meta, &key, &level)
+        } else {
+            Route::default()
+        };
+        self.queue(key)
+            .levels
+            .entry(level)
+            .or_insert_with(|| Box::new(Level::new(route)))
     }
 
     /// Returns a queue for modification, and marks it as changed.
@@ -433,7 +484,10 @@ impl Backlog {
         }
         let queue = self.queues.entry(key).or_insert_with_key(|key| {
             self.share.grow(evict::queue_bytes(key));
-            Queue { is_partial: self.evicted.may_contain(key), ..Queue::default() }
+            Queue {
+                is_partial: self.evicted.may_contain(key),
+                ..Queue::default()
+            }
         });
         self.uses += 1;
         (queue.is_changed, queue.used, queue.weight) = (true, self.uses, None);
@@ -467,7 +521,11 @@ impl Queue {
                 blocked = (!is_limited && !level.is_all_offered(is_ramped)).then_some(&level_key.version);
             }
         }
-        let digest = if std::mem::take(&mut self.needs_digest) { self.digest() } else { Vec::new() };
+        let digest = if std::mem::take(&mut self.needs_digest) {
+            self.digest()
+        } else {
+            Vec::new()
+        };
         let has_grown = self.levels.values().any(|level| level.has_grown());
         let is_crowded = limits.has_concurrency_limit && self.levels.values().any(|level| level.is_crowded());
         let was_crowded = std::mem::replace(&mut self.is_reported_crowded, is_crowded);
@@ -475,7 +533,14 @@ impl Queue {
         if tasks.is_empty() && digest.is_empty() && !needs_report && !has_grown && !self.has_shrunk() {
             return None;
         }
-        let mut offer = Offer { queue: Some(key.clone()), group_id, tasks, digest, is_crowded, ..Offer::default() };
+        let mut offer = Offer {
+            queue: Some(key.clone()),
+            group_id,
+            tasks,
+            digest,
+            is_crowded,
+            ..Offer::default()
+        };
         self.report(&mut offer);
         Some(offer)
     }
@@ -485,7 +550,13 @@ impl Queue {
         self.levels.iter_mut().filter_map(|(level_key, level)| {
             let (flows, recalls) = level.begin_reading()?;
             let ramp_percentage = level.ramp_percentage();
-            Some(Refill { queue: key.clone(), level: level_key.clone(), ramp_percentage, flows, recalls })
+            Some(Refill {
+                queue: key.clone(),
+                level: level_key.clone(),
+                ramp_percentage,
+                flows,
+                recalls,
+            })
         })
     }
 
@@ -503,7 +574,11 @@ impl Queue {
                 let sum = sums.entry((version, level_key.priority.into())).or_default();
                 sum.count += backlog.count;
                 sum.added = sum.added.saturating_add(backlog.added);
-                sum.oldest = [sum.oldest, backlog.oldest].into_iter().filter(|at| *at != 0).min().unwrap_or(0);
+                sum.oldest = [sum.oldest, backlog.oldest]
+                    .into_iter()
+                    .filter(|at| *at != 0)
+                    .min()
+                    .unwrap_or(0);
             }
         }
         if sums.is_empty() {
@@ -518,7 +593,11 @@ impl Queue {
                 offer.backlog.insert(priority, backlog);
             } else {
                 let key_version = version.to_owned();
-                offer.version_backlogs.push(VersionBacklog { key_version, priority, backlog: Some(backlog) });
+                offer.version_backlogs.push(VersionBacklog {
+                    key_version,
+                    priority,
+                    backlog: Some(backlog),
+                });
             }
         }
         self.levels.values_mut().for_each(|level| level.reported());
@@ -547,19 +626,37 @@ impl Queue {
 impl TaskPosition {
     /// Returns a position before all tasks.
     fn first() -> Self {
-        Self { scheduled: UnixNanos::MIN, run_id: "".into(), event: 0 }
+        Self {
+            scheduled: UnixNanos::MIN,
+            run_id: "".into(),
+            event: 0,
+        }
     }
 
     fn of(key: &TaskKey) -> Self {
-        Self { scheduled: key.scheduled, run_id: key.run_id.as_str().into(), event: key.scheduled_event_id }
+        Self {
+            scheduled: key.scheduled,
+            run_id: key.run_id.as_str().into(),
+            event: key.scheduled_event_id,
+        }
     }
 }
 
 /// Returns the queue and the level that a task belongs to.
 fn locate(namespace_id: &str, key: &TaskKey) -> (QueueKey, LevelKey) {
     let kind = task_kind(key.kind).into();
-    let queue = QueueKey { namespace_id: namespace_id.to_string(), name: key.queue.clone(), kind };
-    (queue, LevelKey { version: key.version.clone(), priority: key.priority })
+    let queue = QueueKey {
+        namespace_id: namespace_id.to_string(),
+        name: key.queue.clone(),
+        kind,
+    };
+    (
+        queue,
+        LevelKey {
+            version: key.version.clone(),
+            priority: key.priority,
+        },
+    )
 }
 
 fn has_key_rate_limit(meta: &MetaView, queue: &QueueKey) -> bool {
@@ -571,7 +668,11 @@ fn has_key_rate_limit(meta: &MetaView, queue: &QueueKey) -> bool {
 }
 
 fn route(meta: &MetaView, queue: &QueueKey, level: &LevelKey) -> Route {
-    let key_version = if planted!(PinIgnored) { "" } else { level.version.as_str() };
+    let key_version = if planted!(PinIgnored) {
+        ""
+    } else {
+        level.version.as_str()
+    };
     Route::of_tasks(meta, &queue.namespace_id, queue.kind(), &queue.name, key_version)
 }
 
@@ -584,7 +685,11 @@ fn offered(
 ) -> OfferedTask {
     let (namespace_id, workflow_id) = (namespace_id.to_string(), task.workflow_id.clone());
     OfferedTask {
-        entity: Some(EntityId { namespace_id, encoded_id: workflow_id, namespace: String::new() }),
+        entity: Some(EntityId {
+            namespace_id,
+            encoded_id: workflow_id,
+            namespace: String::new(),
+        }),
         run_id: position.run_id.to_string(),
         scheduled_event_id: position.event,
         attempt: task.attempt,

@@ -28,7 +28,9 @@ pub(super) struct Backpressure {
 
 impl Default for Backpressure {
     fn default() -> Self {
-        Self { next: Mutex::new([None; QUEUES]) }
+        Self {
+            next: Mutex::new([None; QUEUES]),
+        }
     }
 }
 
@@ -61,7 +63,10 @@ mod tests {
             assert_eq!(starts.admit("other", bytes, pressure, deadline), Some(now));
             count
         };
-        assert_eq!([10, 50, 100].map(|pressure| admitted(100, pressure)), [10_001, 401, 101]);
+        assert_eq!(
+            [10, 50, 100].map(|pressure| admitted(100, pressure)),
+            [10_001, 401, 101]
+        );
         assert_eq!(admitted(64 << 10, 50), 81);
     }
 }

@@ -107,7 +107,9 @@ impl CachedEntity {
         }
         if self.entity.runs.len() > RUNS_MAX {
             let current = self.entity.record.as_ref().map(|record| &record.current_run_id);
-            self.entity.runs.retain(|run_id, _| Some(run_id) == current || needed.contains(run_id));
+            self.entity
+                .runs
+                .retain(|run_id, _| Some(run_id) == current || needed.contains(run_id));
             self.weight.forget();
         }
         if self.unknown_runs.len() > UNKNOWN_RUNS_MAX {
@@ -165,10 +167,14 @@ impl RecentEvents {
     /// Adds a batch and evicts the oldest beyond the limit. A batch of a different run clears the cache first.
     pub fn push(&mut self, written: WrittenHistory) {
         if self.run_id != written.run_id {
-            *self = Self { run_id: written.run_id, ..Self::default() };
+            *self = Self {
+                run_id: written.run_id,
+                ..Self::default()
+            };
         }
         self.bytes += written.bytes.len();
-        self.batches.insert(written.first_event_id, (written.end_event_id, written.bytes));
+        self.batches
+            .insert(written.first_event_id, (written.end_event_id, written.bytes));
         while self.bytes > RECENT_MAX
             && let Some((_, (_, bytes))) = self.batches.pop_first()
         {
@@ -221,7 +227,13 @@ impl EntityCache {
     /// Creates a cache that keeps about `max` unpinned entities.
     pub fn new(max: usize) -> Self {
         let max = max.max(2);
-        Self { young: HashMap::new(), old: HashMap::new(), max, full_at: max / 2, parked: HashMap::new() }
+        Self {
+            young: HashMap::new(),
+            old: HashMap::new(),
+            max,
+            full_at: max / 2,
+            parked: HashMap::new(),
+        }
     }
 
     /// Returns the entity's entry and marks it as recently used.
@@ -242,17 +254,24 @@ impl EntityCache {
     /// entity has yet to be loaded.
     pub fn admit(&mut self, key: &EntityKey, message: ShardMessage, ready: &mut ReadyQueue) -> Option<ShardMessage> {
         match self.get(key) {
-            Some(Entry { waiting: Some(waiting), .. })
-                if waiting.len() < WAITING_MAX || has_no_retry(&message.body) =>
-            {
+            Some(Entry {
+                waiting: Some(waiting), ..
+            }) if waiting.len() < WAITING_MAX || has_no_retry(&message.body) => {
                 waiting.push_back(message);
             }
             Some(Entry { waiting: Some(_), .. }) => reject(message, CallError::Busy),
-            Some(Entry { cached: Some(cached), waiting: None }) => {
+            Some(Entry {
+                cached: Some(cached),
+                waiting: None,
+            }) => {
                 cached.turn = cached.turn.max(Turn::Ready);
                 ready.push_back(message);
             }
-            Some(Entry { cached: None, waiting: None }) | None => return Some(message),
+            Some(Entry {
+                cached: None,
+                waiting: None,
+            })
+            | None => return Some(message),
         }
         None
     }
@@ -265,12 +284,21 @@ impl EntityCache {
 
     /// Adds an entry that is blocked until [`EntityCache::finish_load`], with its first waiting message.
     pub fn insert_loading(&mut self, key: EntityKey, message: ShardMessage) {
-        self.insert(key, Entry { cached: None, waiting: Some(VecDeque::from([message])) });
+        self.insert(
+            key,
+            Entry {
+                cached: None,
+                waiting: Some(VecDeque::from([message])),
+            },
+        );
     }
 
     /// Returns the entity if it is in memory and not blocked.
     pub fn unblocked(&mut self, key: &EntityKey) -> Option<&mut CachedEntity> {
-        self.get(key).filter(|entry| entry.waiting.is_none())?.cached.as_deref_mut()
+        self.get(key)
+            .filter(|entry| entry.waiting.is_none())?
+            .cached
+            .as_deref_mut()
     }
 
     /// Blocks an entity, so that its messages wait. Returns their queue, or `None` if the entity has no entry.
@@ -398,7 +426,10 @@ impl EntityCache {
     }
 
     fn all_loaded(&mut self) -> impl Iterator<Item = &mut CachedEntity> {
-        self.young.values_mut().chain(self.old.values_mut()).filter_map(|entry| entry.cached.as_deref_mut())
+        self.young
+            .values_mut()
+            .chain(self.old.values_mut())
+            .filter_map(|entry| entry.cached.as_deref_mut())
     }
 
     fn insert(&mut self, key: EntityKey, entry: Entry) {
@@ -418,7 +449,11 @@ impl EntityCache {
 
     /// Returns the entities whose workflow task has a soft start.
     pub fn soft_started(&self) -> impl Iterator<Item = &Entity> {
-        let cached = self.young.values().chain(self.old.values()).filter_map(|entry| entry.cached.as_deref());
+        let cached = self
+            .young
+            .values()
+            .chain(self.old.values())
+            .filter_map(|entry| entry.cached.as_deref());
         cached
             .map(|cached| &cached.entity)
             .filter(|entity| entity.current().is_some_and(|run| run.soft_start.is_some()))
@@ -434,7 +469,9 @@ fn unload(
 ) {
     let before = generation.len();
     generation.retain(|key, entry| {
-        let (Some(cached), None) = (&mut entry.cached, &entry.waiting) else { return true };
+        let (Some(cached), None) = (&mut entry.cached, &entry.waiting) else {
+            return true;
+        };
         if !should_evict(cached) {
             return true;
         }
@@ -455,7 +492,13 @@ mod tests {
         let mut entities = EntityCache::new(8);
         let key = |id: u32| EntityKey::new("n", &id.to_string());
         for id in 0..100 {
-            entities.insert(key(id), Entry { cached: None, waiting: Some(VecDeque::new()) });
+            entities.insert(
+                key(id),
+                Entry {
+                    cached: None,
+                    waiting: Some(VecDeque::new()),
+                },
+            );
         }
         for id in 100..103 {
             entities.insert(key(id), Entry::default());
@@ -464,15 +507,20 @@ mod tests {
         for id in 103..1_000 {
             entities.insert(key(id), Entry::default());
         }
-        assert!((0..100).all(|id| entities.get(&key(id)).is_some()), "blocked entries stay cached");
+        assert!(
+            (0..100).all(|id| entities.get(&key(id)).is_some()),
+            "blocked entries stay cached"
+        );
         assert!(entities.get(&key(100)).is_none(), "an unused entry is evicted");
     }
 
     #[tokio::test]
     async fn a_long_poll_survives_eviction_until_cancelled() {
         let (mut entities, key) = (EntityCache::new(8), EntityKey::new("n", "w"));
-        let mut cached =
-            Box::new(CachedEntity { turn: Turn::Idle, ..CachedEntity::new(Entity::new(EntityId::default())) });
+        let mut cached = Box::new(CachedEntity {
+            turn: Turn::Idle,
+            ..CachedEntity::new(Entity::new(EntityId::default()))
+        });
         let [stays, should_evict] = [(); 2].map(|()| {
             let (respond, caller) = crate::shard::mailbox::Responder::for_test();
             cached.waiters.push(HistoryWaiter {
@@ -482,7 +530,13 @@ mod tests {
             });
             caller
         });
-        entities.insert(key.clone(), Entry { cached: Some(cached), waiting: None });
+        entities.insert(
+            key.clone(),
+            Entry {
+                cached: Some(cached),
+                waiting: None,
+            },
+        );
         entities.evict(1);
         assert!(entities.get(&key).is_none());
         drop(should_evict);
@@ -499,7 +553,10 @@ mod tests {
             cached.unknown_runs.insert(id);
         }
         assert!(cached.unknown_runs.len() <= UNKNOWN_RUNS_MAX + 1);
-        assert!(cached.unknown_runs.contains("0"), "the message that is being decided needs it");
+        assert!(
+            cached.unknown_runs.contains("0"),
+            "the message that is being decided needs it"
+        );
     }
 
     #[test]

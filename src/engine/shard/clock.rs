@@ -15,7 +15,10 @@ pub struct ShardTime {
 impl ShardTime {
     /// Starts the clock at the time of the last decision in the log.
     pub fn new(last: UnixNanos) -> Self {
-        Self { now: last, read_at: Instant::now() }
+        Self {
+            now: last,
+            read_at: Instant::now(),
+        }
     }
 
     /// Advances the clock to `wall` and returns it. While the clock is ahead of `wall`, it advances at the monotonic
@@ -23,7 +26,11 @@ impl ShardTime {
     pub fn read(&mut self, wall: UnixNanos) -> UnixNanos {
         let passed = UnixNanos::try_from(self.read_at.elapsed().as_nanos()).unwrap_or(0);
         self.read_at = Instant::now();
-        self.now = if wall > self.now { wall } else { self.now.saturating_add(passed) };
+        self.now = if wall > self.now {
+            wall
+        } else {
+            self.now.saturating_add(passed)
+        };
         self.now
     }
 

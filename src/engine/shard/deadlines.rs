@@ -197,7 +197,9 @@ impl Deadlines {
     }
 
     fn sets(&self) -> impl Iterator<Item = &BTreeSet<Row>> {
-        [&self.retries, &self.soft].into_iter().chain(self.near.iter().map(Near::rows))
+        [&self.retries, &self.soft]
+            .into_iter()
+            .chain(self.near.iter().map(Near::rows))
     }
 
     /// Returns the scan of all slots that starts an epoch. The shard need not wait for it: a row that is deleted in the
@@ -238,7 +240,11 @@ impl Deadlines {
         }
         let of_lane = |lane: &mut Near| {
             let mut starts = for_all.clone();
-            for (slot, first) in if lane.needs_reload() { lane.take_evicted() } else { BTreeMap::new() } {
+            for (slot, first) in if lane.needs_reload() {
+                lane.take_evicted()
+            } else {
+                BTreeMap::new()
+            } {
                 let start = starts.entry(slot).or_insert_with(|| Some(first.clone()));
                 *start = start.take().min(Some(first));
             }
@@ -282,7 +288,10 @@ impl Scan {
     /// # Errors
     /// Fails if the store cannot be read.
     pub fn read(self, rows: &(impl Read + ?Sized)) -> Result<ScanResult, Error> {
-        let mut found = ScanResult { lanes: Vec::new(), far: Vec::new() };
+        let mut found = ScanResult {
+            lanes: Vec::new(),
+            far: Vec::new(),
+        };
         for (lane, starts) in self.lanes.iter().enumerate() {
             let mut near = Near::new(self.bytes_max);
             for (slot, first) in starts {
@@ -305,11 +314,27 @@ impl Scan {
         let mut range = keys::deadlines(slot);
         if let Some((due, entity)) = first {
             let (namespace, workflow) = (Id::new(entity.namespace_id()), entity.workflow_id().into());
-            range = KeyRange::new(Key::Deadline { due: *due, namespace, workflow }.encode(slot), range.end);
+            range = KeyRange::new(
+                Key::Deadline {
+                    due: *due,
+                    namespace,
+                    workflow,
+                }
+                .encode(slot),
+                range.end,
+            );
         }
         let (mut far, mut passed) = (None, 0);
         rows.scan(&range, Direction::Forward, &mut |key, _| {
-            let Ok((_, Key::Deadline { due, namespace, workflow })) = Key::parse(key) else {
+            let Ok((
+                _,
+                Key::Deadline {
+                    due,
+                    namespace,
+                    workflow,
+                },
+            )) = Key::parse(key)
+            else {
                 return ControlFlow::Continue(());
             };
             if due >= self.horizon {
@@ -324,7 +349,11 @@ impl Scan {
             } else {
                 passed += 1;
             }
-            if near.has_evicted_in(slot) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            if near.has_evicted_in(slot) {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
         })?;
         Ok(far)
     }
@@ -371,8 +400,15 @@ mod tests {
             let (mut batch, mut expected) = (BatchBuilder::new(), BTreeMap::<i64, BTreeSet<EntityKey>>::new());
             for number in 0..1_500 {
                 let (second, entity) = (1 + number * 7 % 5, EntityKey::new("ns", &number.to_string()));
-                let id = EntityId { namespace_id: "ns".into(), encoded_id: number.to_string(), ..EntityId::default() };
-                let row = bristlecone_machine::Row::Deadline { due: second * SECOND, armed: true };
+                let id = EntityId {
+                    namespace_id: "ns".into(),
+                    encoded_id: number.to_string(),
+                    ..EntityId::default()
+                };
+                let row = bristlecone_machine::Row::Deadline {
+                    due: second * SECOND,
+                    armed: true,
+                };
                 rows::write(entity.slot(), &id, &row, &mut batch);
                 deadlines.on_row(entity.slot(), &entity, second * SECOND, true);
                 expected.entry(second).or_default().insert(entity);
@@ -388,7 +424,9 @@ mod tests {
                 loop {
                     assert!(deadlines.near.bytes() <= BYTES_MAX);
                     woken.extend(deadlines.due(second * SECOND, &[]));
-                    let Some(scan) = deadlines.next_scan(second * SECOND) else { break };
+                    let Some(scan) = deadlines.next_scan(second * SECOND) else {
+                        break;
+                    };
                     deadlines.finish_scan(scan.read(&store).unwrap());
                 }
                 assert_eq!(woken, expected, "second {second}");
@@ -405,7 +443,10 @@ mod tests {
             ..EntityId::default()
         };
         let burst = (0..BURST).map(|number| (id("busy", number), SECOND));
-        let (store, mut batch) = (RocksStore::in_memory(RocksOptions::small()).unwrap(), BatchBuilder::new());
+        let (store, mut batch) = (
+            RocksStore::in_memory(RocksOptions::small()).unwrap(),
+            BatchBuilder::new(),
+        );
         for (id, due) in burst.chain((0..3).map(|number| (id("quiet", number), 2 * SECOND))) {
             let row = bristlecone_machine::Row::Deadline { due, armed: true };
             rows::write(keys::slot_of(&id.namespace_id, &id.encoded_id), &id, &row, &mut batch);
@@ -422,7 +463,10 @@ mod tests {
                     deadlines.finish_scan(scan.read(&store).unwrap());
                 }
             }
-            let waited = woken.iter().rposition(|entity| entity.namespace_id() == "quiet").unwrap();
+            let waited = woken
+                .iter()
+                .rposition(|entity| entity.namespace_id() == "quiet")
+                .unwrap();
             assert!(waited < 4 * WAKES_MAX, "{waited}");
             assert_eq!(BTreeSet::from_iter(woken).len(), BURST + 3);
             assert!(deadlines.near.namespaces().is_empty());
@@ -431,13 +475,24 @@ mod tests {
 
     #[test]
     fn a_scan_continues_after_many_rows_of_a_frozen_namespace() {
-        let (store, mut batch) = (RocksStore::in_memory(RocksOptions::small()).unwrap(), BatchBuilder::new());
+        let (store, mut batch) = (
+            RocksStore::in_memory(RocksOptions::small()).unwrap(),
+            BatchBuilder::new(),
+        );
         let (frozen, last) = (EntityKey::new("frozen", "a"), 2 * PASSED_PER_SLOT_MAX as i64 + 5);
         let mut others = (0..u32::MAX).map(|number| EntityKey::new("other", &number.to_string()));
         let neighbor = others.find(|entity| entity.slot() == frozen.slot()).unwrap();
         for (due, entity) in (0..last).map(|due| (due, &frozen)).chain([(last, &neighbor)]) {
             let (namespace, workflow) = (Id::new(entity.namespace_id()), entity.workflow_id().into());
-            batch.put(&Key::Deadline { due, namespace, workflow }.encode(frozen.slot()), b"");
+            batch.put(
+                &Key::Deadline {
+                    due,
+                    namespace,
+                    workflow,
+                }
+                .encode(frozen.slot()),
+                b"",
+            );
         }
         store.write(&[batch.finish().unwrap()]).unwrap();
 

@@ -53,12 +53,28 @@ pub fn finish_claim(
     outcome: Outcome,
     delivery: Option<Delivery>,
 ) -> OutcomeReport {
-    let Claim { task, poll, backlog_count_hint, poller_delta, trace, done, .. } = claim;
+    let Claim {
+        task,
+        poll,
+        backlog_count_hint,
+        poller_delta,
+        trace,
+        done,
+        ..
+    } = claim;
     // After any other outcome the poll keeps waiting, and its own span may never be exported.
     if let Some(trace) = trace.filter(|_| outcome == Outcome::Started) {
         trace.finish(None);
     }
-    deliver(ctx, mailbox, group_id, task, &poll, (backlog_count_hint, poller_delta), delivery);
+    deliver(
+        ctx,
+        mailbox,
+        group_id,
+        task,
+        &poll,
+        (backlog_count_hint, poller_delta),
+        delivery,
+    );
     // Report only after the delivery has begun, so that a stopping node that waits for the claim also waits for the
     // delivery.
     OutcomeReport(Some(done), outcome)
@@ -90,7 +106,14 @@ fn deliver(
     let queues = ctx.queues.clone();
     delivery.add_cached_input(ctx, &entity);
     match delivery.missing_events() {
-        None => queues.deliver(to, Deliver { task: Some(delivery.task()), ..envelope }.into()),
+        None => queues.deliver(
+            to,
+            Deliver {
+                task: Some(delivery.task()),
+                ..envelope
+            }
+            .into(),
+        ),
         Some(wanted) => {
             let tasks = &ctx.tasks;
             let (ctx, mailbox) = (Arc::clone(ctx), mailbox.clone());
@@ -103,14 +126,22 @@ fn deliver(
                 };
                 match delivery.add_events(page) {
                     Ok(()) => {
-                        queues.deliver(to, Deliver { task: Some(delivery.task()), ..envelope }.into());
+                        queues.deliver(
+                            to,
+                            Deliver {
+                                task: Some(delivery.task()),
+                                ..envelope
+                            }
+                            .into(),
+                        );
                     }
                     // Quarantine the entity. If the mailbox is full, the task's next attempt fails in the same way and
                     // requests the quarantine again.
                     Err(reason) => {
-                        drop(
-                            mailbox.push(ShardMessage::one_way(entity, input::Kind::Quarantine(Quarantine { reason }))),
-                        );
+                        drop(mailbox.push(ShardMessage::one_way(
+                            entity,
+                            input::Kind::Quarantine(Quarantine { reason }),
+                        )));
                     }
                 }
             });
@@ -120,7 +151,10 @@ fn deliver(
 
 /// Reads events from the store, retrying for up to five seconds. Activities of one batch share a read.
 async fn read(ctx: &ShardContext, slot: Slot, wanted: &EventRange, is_activity: bool) -> Option<EventPage> {
-    let reader = EventReader { store: Arc::clone(&ctx.store), tasks: ctx.tasks.clone() };
+    let reader = EventReader {
+        store: Arc::clone(&ctx.store),
+        tasks: ctx.tasks.clone(),
+    };
     let until = Instant::now() + Duration::from_secs(5);
     while Instant::now() < until {
         let stored = async {
@@ -128,7 +162,9 @@ async fn read(ctx: &ShardContext, slot: Slot, wanted: &EventRange, is_activity: 
             reader.read(slot, wanted.clone()).await
         };
         let page = if is_activity {
-            ctx.wide_batches.read_once(slot, wanted, stored, &ctx.memory, &ctx.tasks).await
+            ctx.wide_batches
+                .read_once(slot, wanted, stored, &ctx.memory, &ctx.tasks)
+                .await
         } else {
             stored.await
         };
@@ -145,10 +181,14 @@ async fn read(ctx: &ShardContext, slot: Slot, wanted: &EventRange, is_activity: 
 impl Delivery {
     /// Attaches the events that the task needs if they are cached.
     pub fn with_cached_events(mut self, entities: &mut EntityCache, key: &EntityKey) -> Self {
-        let Some(wanted) = self.missing_events() else { return self };
-        let page = entities
-            .loaded(key)
-            .and_then(|cached| cached.recent.page(&wanted.run_id, wanted.first, wanted.end, wanted.max_events));
+        let Some(wanted) = self.missing_events() else {
+            return self;
+        };
+        let page = entities.loaded(key).and_then(|cached| {
+            cached
+                .recent
+                .page(&wanted.run_id, wanted.first, wanted.end, wanted.max_events)
+        });
         if let Some((batches, next_event_id)) = page {
             // On failure the events stay missing. The reader task then fails too, and quarantines the entity.
             drop(self.add_events(EventPage { batches, next_event_id }));
@@ -158,11 +198,16 @@ impl Delivery {
 
     /// Attaches an activity's scheduled event if it is missing and its batch is in the node's cache.
     fn add_cached_input(&mut self, ctx: &ShardContext, entity: &EntityId) {
-        let (Self::Activity(_), Some(wanted)) = (&*self, self.missing_events()) else { return };
+        let (Self::Activity(_), Some(wanted)) = (&*self, self.missing_events()) else {
+            return;
+        };
         let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
         if let Some(event) = ctx.wide_batches.event(slot, &wanted.run_id, wanted.first) {
             // On failure the event stays missing, and is read from the store.
-            drop(self.add_events(EventPage { batches: vec![event], next_event_id: 0 }));
+            drop(self.add_events(EventPage {
+                batches: vec![event],
+                next_event_id: 0,
+            }));
         }
     }
 
@@ -176,12 +221,23 @@ impl Delivery {
             }
             Self::Activity(activity) if activity.scheduled.is_none() => {
                 let token = activity.token.as_ref()?;
-                (token.run_id.clone(), token.scheduled_event_id, token.scheduled_event_id + 1, 1)
+                (
+                    token.run_id.clone(),
+                    token.scheduled_event_id,
+                    token.scheduled_event_id + 1,
+                    1,
+                )
             }
             Self::Query(query) if query.events.is_none() => (query.run_id.clone(), 1, query.next_event_id, PAGE_EVENTS),
             Self::Workflow(_) | Self::Activity(_) | Self::Query(_) => return None,
         };
-        Some(EventRange { run_id, first, end, max_events, reverse: false })
+        Some(EventRange {
+            run_id,
+            first,
+            end,
+            max_events,
+            reverse: false,
+        })
     }
 
     /// Attaches the events that [`Delivery::missing_events`] asked for.
@@ -237,6 +293,9 @@ impl Delivery {
             // A query has no start to undo. It is offered again or times out.
             Self::Query(_) => return None,
         };
-        Some(Input { kind: Some(kind), origin: None })
+        Some(Input {
+            kind: Some(kind),
+            origin: None,
+        })
     }
 }

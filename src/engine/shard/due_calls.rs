@@ -94,7 +94,10 @@ struct Queue {
 impl Destination {
     /// Creates a destination.
     pub fn new(namespace_id: &str, name: &str) -> Self {
-        Self { namespace_id: namespace_id.into(), name: name.into() }
+        Self {
+            namespace_id: namespace_id.into(),
+            name: name.into(),
+        }
     }
 }
 
@@ -102,9 +105,20 @@ impl DueCalls {
     /// Creates the state of an epoch that begins at `began`, with all `slots` marked for a search.
     pub fn new(slots: Range<Slot>, began: UnixNanos) -> Self {
         let mut searches = Floors::default();
-        slots.filter(|_| !planted!(CallsForgotten)).for_each(|slot| searches.lower(slot, began));
-        let state = State { clock: ShardTime::new(began), queues: BTreeMap::new(), turns: BTreeSet::new(), searches };
-        Self { state: Mutex::new(state), queues_changed: Notify::new(), searches_changed: Notify::new() }
+        slots
+            .filter(|_| !planted!(CallsForgotten))
+            .for_each(|slot| searches.lower(slot, began));
+        let state = State {
+            clock: ShardTime::new(began),
+            queues: BTreeMap::new(),
+            turns: BTreeSet::new(),
+            searches,
+        };
+        Self {
+            state: Mutex::new(state),
+            queues_changed: Notify::new(),
+            searches_changed: Notify::new(),
+        }
     }
 
     /// Estimates the shard's time.
@@ -200,8 +214,17 @@ impl DueCalls {
             floors.merge(known.floors);
             not_before = not_before.or(Some(known.not_before));
         }
-        let (Some(oldest), not_before) = (floors.oldest(), not_before.unwrap_or(UnixNanos::MIN)) else { return };
-        state.insert(destination, Queue { floors, not_before, turn: oldest.max(not_before) });
+        let (Some(oldest), not_before) = (floors.oldest(), not_before.unwrap_or(UnixNanos::MIN)) else {
+            return;
+        };
+        state.insert(
+            destination,
+            Queue {
+                floors,
+                not_before,
+                turn: oldest.max(not_before),
+            },
+        );
         if state.evict_excess(&destination.namespace_id) {
             self.searches_changed.notify_one();
         }
@@ -216,7 +239,10 @@ impl State {
 
     fn insert(&mut self, destination: &Destination, queue: Queue) {
         self.turns.insert((queue.turn, destination.clone()));
-        self.queues.entry(destination.namespace_id.clone()).or_default().insert(destination.name.clone(), queue);
+        self.queues
+            .entry(destination.namespace_id.clone())
+            .or_default()
+            .insert(destination.name.clone(), queue);
     }
 
     fn remove(&mut self, destination: &Destination) -> Option<Queue> {
@@ -231,10 +257,18 @@ impl State {
 
     /// Replaces the queue with the latest turn by searches, if the namespace has too many. Returns whether it did.
     fn evict_excess(&mut self, namespace_id: &Arc<str>) -> bool {
-        let excessive = self.queues.get(namespace_id).filter(|queues| queues.len() > DESTINATIONS_MAX);
+        let excessive = self
+            .queues
+            .get(namespace_id)
+            .filter(|queues| queues.len() > DESTINATIONS_MAX);
         let latest = excessive.and_then(|queues| queues.iter().max_by_key(|(_, queue)| queue.turn));
-        let latest = latest.map(|(name, _)| Destination { namespace_id: namespace_id.clone(), name: name.clone() });
-        let Some(queue) = latest.and_then(|destination| self.remove(&destination)) else { return false };
+        let latest = latest.map(|(name, _)| Destination {
+            namespace_id: namespace_id.clone(),
+            name: name.clone(),
+        });
+        let Some(queue) = latest.and_then(|destination| self.remove(&destination)) else {
+            return false;
+        };
         let earliest = queue.not_before.max(self.now().saturating_add(SEARCH_DELAY));
         for (floor, slot) in queue.floors.oldest_first() {
             self.searches.lower(slot, floor.max(earliest));
@@ -253,15 +287,23 @@ impl OpenCircuits {
 
     /// Returns the time until which a destination's breaker is open, or `None` if it is not.
     pub fn open_until(&self, destination: &Destination) -> Option<Instant> {
-        self.0.lock().get(destination).copied().filter(|until| *until > Instant::now())
+        self.0
+            .lock()
+            .get(destination)
+            .copied()
+            .filter(|until| *until > Instant::now())
     }
 
     /// Returns the names of up to `max` destinations of a namespace whose breakers are open.
     pub fn names(&self, namespace_id: &str, max: usize) -> Vec<String> {
         let (open, now) = (self.0.lock(), Instant::now());
-        let own =
-            open.range(Destination::new(namespace_id, "")..).take_while(|(it, _)| &*it.namespace_id == namespace_id);
-        own.filter(|(_, until)| **until > now).take(max).map(|(it, _)| it.name.to_string()).collect()
+        let own = open
+            .range(Destination::new(namespace_id, "")..)
+            .take_while(|(it, _)| &*it.namespace_id == namespace_id);
+        own.filter(|(_, until)| **until > now)
+            .take(max)
+            .map(|(it, _)| it.name.to_string())
+            .collect()
     }
 
     /// Returns the number of open breakers.
@@ -272,8 +314,13 @@ impl OpenCircuits {
 
     /// If `reply` is a description, shows its calls to destinations with open breakers as blocked.
     pub(super) fn mark_blocked(&self, namespace_id: &str, reply: &mut Reply) {
-        if matches!(reply.kind, Some(Kind::Describe(_) | Kind::DescribeStandalone(_) | Kind::DescribeNexus(_))) {
-            calls::mark_blocked(reply, |name| self.open_until(&Destination::new(namespace_id, name)).is_some());
+        if matches!(
+            reply.kind,
+            Some(Kind::Describe(_) | Kind::DescribeStandalone(_) | Kind::DescribeNexus(_))
+        ) {
+            calls::mark_blocked(reply, |name| {
+                self.open_until(&Destination::new(namespace_id, name)).is_some()
+            });
         }
     }
 }
@@ -298,7 +345,12 @@ mod tests {
         calls.add(&destination(3), 3, 70 * SECOND);
         let (first, floors) = calls.next_turn().await;
         calls.put_back(&first, floors, calls.now());
-        let order = [first, calls.next_turn().await.0, calls.next_turn().await.0, calls.next_turn().await.0];
+        let order = [
+            first,
+            calls.next_turn().await.0,
+            calls.next_turn().await.0,
+            calls.next_turn().await.0,
+        ];
         assert_eq!(order, [1, 2, 1, 3].map(destination));
         assert_eq!(calls.now() / SECOND, 70);
     }
@@ -312,7 +364,10 @@ mod tests {
         assert_eq!(calls.state.lock().turns.len(), DESTINATIONS_MAX);
         let urgent = Destination::new("n", "urgent");
         calls.add(&urgent, 6, 0);
-        assert_eq!(calls.next_turn().now_or_never().map(|(destination, _)| destination), Some(urgent));
+        assert_eq!(
+            calls.next_turn().now_or_never().map(|(destination, _)| destination),
+            Some(urgent)
+        );
         assert_eq!((calls.next_search().await, calls.now() / SECOND), (vec![5], 60));
     }
 }

@@ -74,7 +74,15 @@ impl DueRuns {
     /// Creates the empty state of an epoch that begins at the shard time `began`.
     pub fn new(group_id: u64, slots: Range<Slot>, began: UnixNanos) -> Self {
         let (state, new_queue, ended) = (Mutex::default(), Notify::new(), watch::Sender::new(false));
-        Self { group_id, slots, began, clock: Mutex::new(ShardTime::new(began)), state, new_queue, ended }
+        Self {
+            group_id,
+            slots,
+            began,
+            clock: Mutex::new(ShardTime::new(began)),
+            state,
+            new_queue,
+            ended,
+        }
     }
 
     /// Estimates the shard's time. Due times are in that time, which may be ahead of the wall clock.
@@ -84,7 +92,13 @@ impl DueRuns {
 
     /// Records the changes of a batch that has been applied.
     pub fn applied(&self, changes: Vec<DueChange>) {
-        for DueChange { namespace_id, slot, due, is_due } in changes {
+        for DueChange {
+            namespace_id,
+            slot,
+            due,
+            is_due,
+        } in changes
+        {
             if is_due {
                 self.clock.lock().read(due);
                 self.add(namespace_id, slot, due, 1);
@@ -126,7 +140,10 @@ impl DueRuns {
     /// Forgets a namespace, unless it has floors. Returns whether it was forgotten.
     pub fn release(&self, namespace_id: &str) -> bool {
         let mut state = self.state.lock();
-        let is_empty = state.queues.get(namespace_id).is_none_or(|queue| queue.floors.oldest().is_none());
+        let is_empty = state
+            .queues
+            .get(namespace_id)
+            .is_none_or(|queue| queue.floors.oldest().is_none());
         if is_empty {
             state.queues.remove(namespace_id);
         }
@@ -146,7 +163,9 @@ impl DueRuns {
     /// Takes all floors of a namespace.
     pub fn take(&self, namespace_id: &str) -> Floors {
         let mut state = self.state.lock();
-        let Some(queue) = state.queues.get_mut(namespace_id) else { return Floors::default() };
+        let Some(queue) = state.queues.get_mut(namespace_id) else {
+            return Floors::default();
+        };
         queue.oldest_taken = queue.oldest_taken.into_iter().chain(queue.floors.oldest()).min();
         std::mem::take(&mut queue.floors)
     }
@@ -227,13 +246,26 @@ mod tests {
 
     #[tokio::test]
     async fn a_row_that_is_added_during_an_upload_is_not_forgotten() {
-        let change = |slot, due, is_due| vec![DueChange { namespace_id: "n".into(), slot, due, is_due }];
+        let change = |slot, due, is_due| {
+            vec![DueChange {
+                namespace_id: "n".into(),
+                slot,
+                due,
+                is_due,
+            }]
+        };
         let due_runs = DueRuns::new(2, 0..8, 0);
         due_runs.applied(change(3, 1_000_000, true));
         assert_eq!(due_runs.claim().await, ["n"]);
         assert_eq!(due_runs.take("n").oldest_first(), [(1_000_000, 3)]);
         due_runs.applied(change(3, 5_000_000, true));
-        let summary = || due_runs.backlogs(9_000_000).0.first().map(|backlog| (backlog.runs, backlog.oldest_age_ms));
+        let summary = || {
+            due_runs
+                .backlogs(9_000_000)
+                .0
+                .first()
+                .map(|backlog| (backlog.runs, backlog.oldest_age_ms))
+        };
         assert_eq!(summary(), Some((2, 8)));
 
         due_runs.applied(change(3, 1_000_000, false));

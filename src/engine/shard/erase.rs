@@ -62,14 +62,21 @@ impl Target {
     /// Returns the target of a deletion input, or `None` for any other input.
     pub fn of_input(input: &Input) -> Option<Self> {
         let run_id = match input.kind.as_ref()? {
-            Kind::Delete(request) => request.workflow_execution.as_ref().map_or("", |execution| &execution.run_id),
+            Kind::Delete(request) => request
+                .workflow_execution
+                .as_ref()
+                .map_or("", |execution| &execution.run_id),
             Kind::DeleteStandalone(request) => &request.run_id,
             Kind::DeleteNexus(request) => &request.run_id,
             Kind::DeleteSchedule(_) => "",
             Kind::PurgeEntity(_) => return Some(Self::Everything),
             _ => return None,
         };
-        Some(if run_id.is_empty() { Self::Current } else { Self::Run(run_id.to_string()) })
+        Some(if run_id.is_empty() {
+            Self::Current
+        } else {
+            Self::Run(run_id.to_string())
+        })
     }
 
     /// Returns the target of an explicit deletion.
@@ -81,7 +88,9 @@ impl Target {
     /// Returns the target of a deletion by retention.
     pub fn of_purge(body: &Body) -> Option<Self> {
         let Body::Input { input, .. } = body else { return None };
-        let Some(Kind::PurgeRun(purge)) = &input.kind else { return None };
+        let Some(Kind::PurgeRun(purge)) = &input.kind else {
+            return None;
+        };
         Some(Self::Run(purge.run_id.clone()))
     }
 
@@ -129,7 +138,10 @@ pub fn plan(
     }
     erasure.plan_runs(store, slot, id)?;
     rows::write(slot, id, &Row::Usage(erasure.usage), &mut erasure.rows);
-    let counter = Key::Usage { namespace: Id::new(&id.namespace_id), row: UsageRow::StoredBytes };
+    let counter = Key::Usage {
+        namespace: Id::new(&id.namespace_id),
+        row: UsageRow::StoredBytes,
+    };
     if erasure.target == Target::Everything && store.get(&counter.encode(slot))?.is_some() {
         rows::write(slot, id, &Row::DropUsage, &mut erasure.rows);
     }
@@ -142,9 +154,14 @@ fn current_runs(store: &dyn Read, slot: Slot, id: &EntityId) -> Result<BTreeSet<
     let record = loader::record(store, slot, id)?;
     let key = Key::entity(&id.namespace_id, &id.encoded_id, EntityRow::Record).encode(slot);
     let is_corrupt = record.is_none() && store.get(&key)?.is_some();
-    let mut runs: BTreeSet<String> =
-        record.map(|record| record.current_run_id).filter(|run_id| !run_id.is_empty()).into_iter().collect();
-    let workflow_id = IndexValue::Keyword { value: id.encoded_id.as_str().into() };
+    let mut runs: BTreeSet<String> = record
+        .map(|record| record.current_run_id)
+        .filter(|run_id| !run_id.is_empty())
+        .into_iter()
+        .collect();
+    let workflow_id = IndexValue::Keyword {
+        value: id.encoded_id.as_str().into(),
+    };
     let listed = keys::index_of(slot, &id.namespace_id, &Attribute::WorkflowId, &workflow_id);
     store.scan(&listed, Direction::Forward, &mut |key, _| match Key::parse(key) {
         Ok((_, Key::Index { close, run, .. })) if close == keys::OPEN || (is_corrupt && runs.is_empty()) => {
@@ -176,14 +193,18 @@ impl ErasurePlan {
                 })?;
             }
         }
-        visit(store, &keys::archive_due_from(slot, namespace_id, i64::MIN), |raw, key, _| {
-            if let Some(Key::ArchiveDue { due, run, .. }) = key
-                && self.run_ids.contains(&run.to_string())
-            {
-                self.rows.delete(raw);
-                self.dues.push(due);
-            }
-        })?;
+        visit(
+            store,
+            &keys::archive_due_from(slot, namespace_id, i64::MIN),
+            |raw, key, _| {
+                if let Some(Key::ArchiveDue { due, run, .. }) = key
+                    && self.run_ids.contains(&run.to_string())
+                {
+                    self.rows.delete(raw);
+                    self.dues.push(due);
+                }
+            },
+        )?;
         visit(store, &keys::calls_of_namespace(slot, namespace_id), |raw, key, _| {
             // Callbacks belong to the entity.
             if let Some(Key::Call { run, kind, .. }) = key
@@ -194,7 +215,16 @@ impl ErasurePlan {
             }
         })?;
         visit(store, &keys::tasks(slot), |raw, key, _| {
-            if let Some(Key::Task { namespace, kind, queue, version, priority, scheduled, run, event }) = key
+            if let Some(Key::Task {
+                namespace,
+                kind,
+                queue,
+                version,
+                priority,
+                scheduled,
+                run,
+                event,
+            }) = key
                 && namespace == Id::new(namespace_id)
                 && self.run_ids.contains(&run.to_string())
             {
@@ -218,8 +248,10 @@ impl ErasurePlan {
     fn plan_entity(&mut self, store: &dyn Read, slot: Slot, id: &EntityId, now: UnixNanos) -> Result<(), Error> {
         let keeps_messages = self.target != Target::Everything;
         let mut left = Loader::new(id.clone());
-        visit(store, &keys::entity_rows(slot, &id.namespace_id, &id.encoded_id), |raw, key, value| {
-            match key.and_then(|key| loader::entity_row(key, Bytes::copy_from_slice(value)).ok()) {
+        visit(
+            store,
+            &keys::entity_rows(slot, &id.namespace_id, &id.encoded_id),
+            |raw, key, value| match key.and_then(|key| loader::entity_row(key, Bytes::copy_from_slice(value)).ok()) {
                 Some(receipt @ Row::Receipt { .. }) if keeps_messages => left.row(receipt),
                 Some(Row::Entity(Some(record))) => {
                     self.usage = self.usage - Usage::of_entity(&record);
@@ -234,32 +266,46 @@ impl ErasurePlan {
                     self.rows.delete(raw);
                 }
                 _ => self.rows.delete(raw),
-            }
-        })?;
+            },
+        )?;
         self.plan_callbacks(store, slot, id)?;
         let mut last_kept = None;
-        visit(store, &keys::outbox_of(slot, &id.namespace_id, &id.encoded_id), |raw, key, value| {
-            let Some(Key::Outbox { sequence, .. }) = key else { return self.rows.delete(raw) };
-            match Send::decode(value) {
-                Ok(send) if keeps_messages => {
-                    last_kept = Some(sequence);
-                    left.row(Row::Send { sequence, send: Some(send.into()) });
+        visit(
+            store,
+            &keys::outbox_of(slot, &id.namespace_id, &id.encoded_id),
+            |raw, key, value| {
+                let Some(Key::Outbox { sequence, .. }) = key else {
+                    return self.rows.delete(raw);
+                };
+                match Send::decode(value) {
+                    Ok(send) if keeps_messages => {
+                        last_kept = Some(sequence);
+                        left.row(Row::Send {
+                            sequence,
+                            send: Some(send.into()),
+                        });
+                    }
+                    _ => {
+                        self.rows.delete(raw);
+                        self.sends.push(sequence);
+                    }
                 }
-                _ => {
-                    self.rows.delete(raw);
-                    self.sends.push(sequence);
-                }
-            }
-        })?;
+            },
+        )?;
         if let Some(last) = last_kept {
             // Sequences start from the current time, so that none is ever reused.
             let next_send = u64::try_from(now).unwrap_or(0).max(last.saturating_add(1));
-            let record = Row::Entity(Some(record::Entity { next_send, ..record::Entity::default() }));
+            let record = Row::Entity(Some(record::Entity {
+                next_send,
+                ..record::Entity::default()
+            }));
             rows::write(slot, id, &record, &mut self.rows);
             left.row(record);
         }
         visit(store, &keys::deadlines(slot), |raw, key, _| {
-            if let Some(Key::Deadline { namespace, workflow, .. }) = key
+            if let Some(Key::Deadline {
+                namespace, workflow, ..
+            }) = key
                 && namespace == Id::new(&id.namespace_id)
                 && workflow == id.encoded_id
             {
@@ -275,15 +321,23 @@ impl ErasurePlan {
 
     /// Deletes the calls and the results of the entity's due callbacks.
     fn plan_callbacks(&mut self, store: &dyn Read, slot: Slot, id: &EntityId) -> Result<(), Error> {
-        visit(store, &keys::calls_of_namespace(slot, &id.namespace_id), |raw, key, _| {
-            if let Some(Key::Call { workflow, kind, .. }) = key
-                && kind == CallKind::Callback as u8
-                && workflow == id.encoded_id
-            {
-                self.rows.delete(raw);
-            }
-        })?;
-        visit(store, &keys::callback_results(slot, &id.namespace_id, &id.encoded_id), |raw, _, _| self.rows.delete(raw))
+        visit(
+            store,
+            &keys::calls_of_namespace(slot, &id.namespace_id),
+            |raw, key, _| {
+                if let Some(Key::Call { workflow, kind, .. }) = key
+                    && kind == CallKind::Callback as u8
+                    && workflow == id.encoded_id
+                {
+                    self.rows.delete(raw);
+                }
+            },
+        )?;
+        visit(
+            store,
+            &keys::callback_results(slot, &id.namespace_id, &id.encoded_id),
+            |raw, _, _| self.rows.delete(raw),
+        )
     }
 }
 

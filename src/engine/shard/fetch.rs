@@ -73,24 +73,47 @@ pub struct Fetcher {
 
 impl Default for Fetcher {
     fn default() -> Self {
-        Self { queued: Vec::new(), running: 0, forced_at: None, loads: Operation::persistence("GetWorkflowExecution") }
+        Self {
+            queued: Vec::new(),
+            running: 0,
+            forced_at: None,
+            loads: Operation::persistence("GetWorkflowExecution"),
+        }
     }
 }
 
 impl Fetcher {
     /// Queues a fetch of an entity, its current run, and the run `also`.
     pub fn request_entity(&mut self, key: EntityKey, entity: EntityId, also: Option<String>) {
-        self.queued.push(Fetch { key, entity, runs: None, also, cold: Vec::new() });
+        self.queued.push(Fetch {
+            key,
+            entity,
+            runs: None,
+            also,
+            cold: Vec::new(),
+        });
     }
 
     /// Queues a fetch of more runs of a cached entity.
     pub fn request_runs(&mut self, key: EntityKey, entity: EntityId, runs: Vec<String>) {
-        self.queued.push(Fetch { key, entity, runs: Some(runs), also: None, cold: Vec::new() });
+        self.queued.push(Fetch {
+            key,
+            entity,
+            runs: Some(runs),
+            also: None,
+            cold: Vec::new(),
+        });
     }
 
     /// Queues a lookup of cold rows of a cached entity, whose changes must all be applied.
     pub fn request_cold_rows(&mut self, key: EntityKey, entity: EntityId, cold: Vec<(String, ColdId)>) {
-        self.queued.push(Fetch { key, entity, runs: Some(Vec::new()), also: None, cold });
+        self.queued.push(Fetch {
+            key,
+            entity,
+            runs: Some(Vec::new()),
+            also: None,
+            cold,
+        });
     }
 
     /// Starts reader tasks for the queued fetches, as far as memory allows. Each task gets several fetches, because
@@ -145,13 +168,22 @@ fn fetch_some(store: &dyn StateStore, fetches: Vec<Fetch>, mut charge: Charge, l
 }
 
 fn fetch(store: &dyn StateStore, fetch: Fetch) -> (EntityKey, Result<Loaded, bristlecone_storage::state::Error>) {
-    let Fetch { key, entity, runs, also, cold } = fetch;
+    let Fetch {
+        key,
+        entity,
+        runs,
+        also,
+        cold,
+    } = fetch;
     let loaded = match fetch_rows(store, key.slot(), &entity, runs, also, cold) {
         Ok(loaded) => Ok(loaded),
         Err(LoadError::Store(error)) => Err(error),
         // Keep only the entity record, which is enough to quarantine and delete the entity.
         Err(LoadError::Corrupt(reason)) => loader::record(store, key.slot(), &entity).map(|record| Loaded {
-            entity: Some(Entity { record, ..Entity::new(entity) }),
+            entity: Some(Entity {
+                record,
+                ..Entity::new(entity)
+            }),
             runs: Vec::new(),
             cold: Vec::new(),
             faults: Faults::corrupt(reason),
@@ -185,7 +217,10 @@ fn fetch_rows(
             (Some(entity), run_ids)
         }
     };
-    let current = entity.as_ref().and_then(|entity| entity.record.as_ref()).map(|record| &record.current_run_id);
+    let current = entity
+        .as_ref()
+        .and_then(|entity| entity.record.as_ref())
+        .map(|record| &record.current_run_id);
     let (mut runs, mut faults) = (Vec::with_capacity(run_ids.len()), Faults::default());
     for run_id in run_ids {
         let is_current = current == Some(&run_id);
@@ -200,10 +235,19 @@ fn fetch_rows(
         };
         runs.push((run_id, run));
     }
-    let run_bytes = runs.iter().filter_map(|(_, run)| run.as_ref()).map(|(run, _)| weigh_run(run));
+    let run_bytes = runs
+        .iter()
+        .filter_map(|(_, run)| run.as_ref())
+        .map(|(run, _)| weigh_run(run));
     let bytes = entity.as_ref().map_or(0, weigh_entity) + run_bytes.sum::<usize>();
     let look_up =
         |(run_id, id): (String, ColdId)| loader::cold_row(store, slot, &run_id, &id).map(|row| (run_id, id, row));
     let cold = cold.into_iter().map(look_up).collect::<Result<_, _>>()?;
-    Ok(Loaded { entity, runs, cold, faults, bytes })
+    Ok(Loaded {
+        entity,
+        runs,
+        cold,
+        faults,
+        bytes,
+    })
 }

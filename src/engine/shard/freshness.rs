@@ -40,12 +40,19 @@ pub struct Lookup<'a> {
 impl<'a> Lookup<'a> {
     /// Wraps `view` for one step.
     pub fn new(view: &'a MetaView) -> Self {
-        Self { view, permits: None, missed: Cell::new(false) }
+        Self {
+            view,
+            permits: None,
+            missed: Cell::new(false),
+        }
     }
 
     /// Lets the step mark silent attempts, until the shard has enough of them.
     pub(super) fn with_permits(self, permits: &'a Permits) -> Self {
-        Self { permits: Some(permits), ..self }
+        Self {
+            permits: Some(permits),
+            ..self
+        }
     }
 
     /// Returns whether the step looked for something that the view lacks.
@@ -107,14 +114,22 @@ impl NamespaceLookup for Lookup<'_> {
 
     fn wants_silent_attempt(&self, namespace_id: &str, task_queue: &str, version: &str, worker: &str) -> bool {
         let queue = LimitedQueue::new(namespace_id, task_queue);
-        self.permits.is_some_and(|it| it.wants_silent_attempt(&queue, version, worker))
+        self.permits
+            .is_some_and(|it| it.wants_silent_attempt(&queue, version, worker))
     }
 
     fn has_dispatch_limit(&self, namespace_id: &str, task_queue: &str) -> bool {
         let kind = TaskKind::Activity.into();
-        let queue = QueueKey { namespace_id: namespace_id.into(), name: task_queue.into(), kind };
+        let queue = QueueKey {
+            namespace_id: namespace_id.into(),
+            name: task_queue.into(),
+            kind,
+        };
         let has_rate_limit = self.view.queue_config(&queue).is_some_and(|config| {
-            let mut limits = config.queue_rate_limit.iter().chain(&config.fairness_keys_rate_limit_default);
+            let mut limits = config
+                .queue_rate_limit
+                .iter()
+                .chain(&config.fairness_keys_rate_limit_default);
             limits.any(|limit| limit.rate_limit.is_some())
         });
         has_rate_limit || self.view.concurrency_limits().get(namespace_id, task_queue).is_some()

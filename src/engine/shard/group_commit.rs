@@ -136,13 +136,21 @@ impl GroupCommit {
     pub(crate) fn linger(&self, now: Instant) -> Duration {
         let mut state = self.0.lock();
         state.advance(now);
-        Some(state.averages.window().mul_f64(LINGER_SHARE)).filter(|time| *time >= PAUSE_MIN).unwrap_or_default()
+        Some(state.averages.window().mul_f64(LINGER_SHARE))
+            .filter(|time| *time >= PAUSE_MIN)
+            .unwrap_or_default()
     }
 }
 
 impl ShardCommits {
     pub fn new(node: GroupCommit) -> Self {
-        Self { node, is_busy: false, changes: 0, began_at: None, commit_time: Duration::ZERO }
+        Self {
+            node,
+            is_busy: false,
+            changes: 0,
+            began_at: None,
+            commit_time: Duration::ZERO,
+        }
     }
 
     /// Returns how long the previous commit took.
@@ -157,7 +165,11 @@ impl ShardCommits {
             state.advance(now);
             state.busy_at = Some(now);
             state.awaits_first_change |= state.busy_shards == 0;
-            state.busy_shards = if is_busy { state.busy_shards + 1 } else { state.busy_shards - 1 };
+            state.busy_shards = if is_busy {
+                state.busy_shards + 1
+            } else {
+                state.busy_shards - 1
+            };
         }
     }
 
@@ -182,7 +194,12 @@ impl ShardCommits {
 
     /// Notes that a poll has got a task, which had waited for `waited`.
     pub fn task_started(&self, waited: Duration) {
-        let State { averages, starts, busy_shards, .. } = &mut *self.node.0.lock();
+        let State {
+            averages,
+            starts,
+            busy_shards,
+            ..
+        } = &mut *self.node.0.lock();
         let allowed = waited.min(TASK_WAIT_MAX).div_duration_f64(WINDOW_MAX) * TASK_WAIT_SHARE;
         averages.backlog += (allowed - averages.backlog) * LATEST_WEIGHT;
         averages.starts.add(usize::from(*busy_shards > 0));
@@ -230,7 +247,9 @@ impl Drop for ShardCommits {
 impl State {
     /// Accounts for the time up to `now`. Shards read the clock before they lock, so that may be slightly in the past.
     fn advance(&mut self, now: Instant) {
-        let passed = self.busy_at.map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
+        let passed = self
+            .busy_at
+            .map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
         if self.busy_shards > 0 {
             self.averages.observe(passed);
             self.busy_at = self.busy_at.max(Some(now));
@@ -308,7 +327,15 @@ impl Rate {
 pub fn can_wait(ready: &ReadyQueue) -> bool {
     (1..MESSAGES_ENOUGH).contains(&ready.len())
         && ready.deferred_len() == 0
-        && !ready.iter().any(|message| matches!(message.body, Body::Input { respond: ReplyTo::Claim(_), .. }))
+        && !ready.iter().any(|message| {
+            matches!(
+                message.body,
+                Body::Input {
+                    respond: ReplyTo::Claim(_),
+                    ..
+                }
+            )
+        })
 }
 
 /// Returns whether a ready message is likely to write. A claim does not count, because even a single workflow's claim
@@ -340,7 +367,11 @@ mod tests {
         fn new(shards: usize, pressure: f64) -> Self {
             let node = GroupCommit::default();
             let shards = (0..shards).map(|_| ShardCommits::new(node.clone())).collect();
-            Self { shards, pressure, now: Instant::now() }
+            Self {
+                shards,
+                pressure,
+                now: Instant::now(),
+            }
         }
 
         /// All shards commit `changes` each, together and within half a millisecond.
@@ -409,7 +440,10 @@ mod tests {
             node
         };
         let idle = after_burst();
-        assert_eq!([200, 202].map(|later| idle.shards[0].pause_until(idle.now + later * MS)), [None; 2]);
+        assert_eq!(
+            [200, 202].map(|later| idle.shards[0].pause_until(idle.now + later * MS)),
+            [None; 2]
+        );
 
         let mut node = after_burst();
         let end = node.now + 1_000 * MS;
@@ -431,11 +465,24 @@ mod tests {
     #[test]
     fn a_backlog_lengthens_the_window_only_if_workers_have_spare_slots() {
         let window = |waited, tasks| Node::new(1, 1.0).with_tasks(waited, tasks, 50 * MS).window();
-        assert_eq!([0, 60, 100, 60_000].map(|waited| window(waited * MS, 4)), [0, 15, 25, 25]);
+        assert_eq!(
+            [0, 60, 100, 60_000].map(|waited| window(waited * MS, 4)),
+            [0, 15, 25, 25]
+        );
         assert_eq!(window(LONG, 2), 0, "a worker that waits for its completions");
         assert_eq!(window(LONG, 100), 9, "batches that are large enough");
-        assert_eq!(Node::new(1, 1.0).with_tasks(LONG, 4, 50 * MS).with_tasks(LONG, 2, 50 * MS).window(), 0);
-        assert_eq!(Node::new(1, 0.0).with_tasks(LONG, 4, 50 * MS).window(), 0, "spare CPU time");
+        assert_eq!(
+            Node::new(1, 1.0)
+                .with_tasks(LONG, 4, 50 * MS)
+                .with_tasks(LONG, 2, 50 * MS)
+                .window(),
+            0
+        );
+        assert_eq!(
+            Node::new(1, 0.0).with_tasks(LONG, 4, 50 * MS).window(),
+            0,
+            "spare CPU time"
+        );
     }
 
     #[test]
@@ -444,7 +491,10 @@ mod tests {
         assert!((21..=25).contains(&Node::new(8, 1.0).under_load(4, 10 * MS).window()));
         let node = Node::new(100, 1.0).under_load(10, 10 * MS);
         assert_eq!(node.window(), 25);
-        assert!((4 * MS..=5 * MS).contains(&node.shards[0].node.linger(node.now)), "30 ms in all");
+        assert!(
+            (4 * MS..=5 * MS).contains(&node.shards[0].node.linger(node.now)),
+            "30 ms in all"
+        );
     }
 
     #[test]
@@ -455,8 +505,17 @@ mod tests {
         assert_eq!(shards[1].pause_until(now + 7 * MS), Some(end));
         shards[0].begin(1, || 1.0, end);
         shards[0].end(true, end + MS / 2);
-        assert_eq!(shards[1].pause_until(end + MS / 2), None, "the other has only just begun");
-        assert!(shards[0].pause_until(end + MS / 2).is_some_and(|next| next > end + 9 * MS), "a second entry");
+        assert_eq!(
+            shards[1].pause_until(end + MS / 2),
+            None,
+            "the other has only just begun"
+        );
+        assert!(
+            shards[0]
+                .pause_until(end + MS / 2)
+                .is_some_and(|next| next > end + 9 * MS),
+            "a second entry"
+        );
         shards[1].begin(1, || 1.0, end + MS / 2);
         shards[1].end(true, end + 12 * MS);
         assert_eq!(shards[1].pause_until(end + 12 * MS), None, "a slow disk");

@@ -101,14 +101,27 @@ impl EventReader {
 /// Fails if a batch cannot be decoded.
 pub fn find_event(page: EventPage, event_id: i64) -> Result<Option<Attributes>, DecodeError> {
     for batch in page.batches {
-        let nth = |index| encoded_events(&batch).nth(index).map(|event| HistoryEvent::decode(batch.slice_ref(event)));
+        let nth = |index| {
+            encoded_events(&batch)
+                .nth(index)
+                .map(|event| HistoryEvent::decode(batch.slice_ref(event)))
+        };
         let first = nth(0).transpose()?;
-        let index = first.as_ref().and_then(|first| usize::try_from(event_id.checked_sub(first.event_id)?).ok());
-        let guessed = if index == Some(0) { first } else { index.and_then(nth).transpose()? };
+        let index = first
+            .as_ref()
+            .and_then(|first| usize::try_from(event_id.checked_sub(first.event_id)?).ok());
+        let guessed = if index == Some(0) {
+            first
+        } else {
+            index.and_then(nth).transpose()?
+        };
         // Ids are consecutive, so the guess is wrong only if the batch lacks the event or is corrupt.
         let found = match guessed.filter(|event| event.event_id == event_id) {
             Some(event) => Some(event),
-            None => History::decode(batch)?.events.into_iter().find(|event| event.event_id == event_id),
+            None => History::decode(batch)?
+                .events
+                .into_iter()
+                .find(|event| event.event_id == event_id),
         };
         if let Some(event) = found {
             return Ok(event.attributes);
@@ -126,14 +139,24 @@ fn page(store: &dyn StateStore, slot: Slot, wanted: &EventRange) -> Result<Event
         batch_start(store, slot, wanted)?,
         Key::history(&wanted.run_id, wanted.end).encode(slot),
     );
-    let direction = if wanted.reverse { Direction::Reverse } else { Direction::Forward };
+    let direction = if wanted.reverse {
+        Direction::Reverse
+    } else {
+        Direction::Forward
+    };
     let mut page = EventPage::default();
     let (mut events, mut bytes, mut read_to) = (0, 0, wanted.first);
     store.scan(&range, direction, &mut |key, value| {
-        let Ok((_, Key::History { first_event, .. })) = Key::parse(key) else { return ControlFlow::Continue(()) };
+        let Ok((_, Key::History { first_event, .. })) = Key::parse(key) else {
+            return ControlFlow::Continue(());
+        };
         if !page.batches.is_empty() && (events >= wanted.max_events || bytes + value.len() > PAGE_BYTES_MAX) {
             // Forward: the first unread event. Reverse: the exclusive end of the unread events.
-            page.next_event_id = if wanted.reverse { first_event_after(&page, wanted) } else { first_event };
+            page.next_event_id = if wanted.reverse {
+                first_event_after(&page, wanted)
+            } else {
+                first_event
+            };
             return ControlFlow::Break(());
         }
         let batch = Bytes::copy_from_slice(value);
@@ -166,8 +189,12 @@ fn batch_start(store: &dyn StateStore, slot: Slot, wanted: &EventRange) -> Resul
 
 /// Returns the exclusive end of the unread events in a reverse read: the first event of the page's last batch.
 fn first_event_after(page: &EventPage, wanted: &EventRange) -> i64 {
-    let last = page.batches.last().and_then(|batch| History::decode(batch.clone()).ok());
-    last.and_then(|history| history.events.first().map(|event| event.event_id)).unwrap_or(wanted.first)
+    let last = page
+        .batches
+        .last()
+        .and_then(|batch| History::decode(batch.clone()).ok());
+    last.and_then(|history| history.events.first().map(|event| event.event_id))
+        .unwrap_or(wanted.first)
 }
 
 /// Counts the events in an encoded batch without decoding them.
@@ -217,7 +244,10 @@ mod tests {
     fn uses_cached_batches_only_if_complete() {
         let batch = |text: &'static str| Bytes::from_static(text.as_bytes());
         let batches = BTreeMap::from([(1, (3, batch("a"))), (3, (4, batch("b"))), (4, (8, batch("c")))]);
-        assert_eq!(page_from_cache(&batches, 1, 8, 256), Some((vec![batch("a"), batch("b"), batch("c")], 0)));
+        assert_eq!(
+            page_from_cache(&batches, 1, 8, 256),
+            Some((vec![batch("a"), batch("b"), batch("c")], 0))
+        );
         // The batch that holds event 5 begins at 4.
         assert_eq!(page_from_cache(&batches, 5, 8, 256), Some((vec![batch("c")], 0)));
         assert_eq!(page_from_cache(&batches, 1, 9, 256), None);
@@ -234,16 +264,34 @@ mod tests {
         let store = ModelStore::new(Arc::new(ModelVfs::new(1)), ModelOptions::default());
         let mut rows = BatchBuilder::new();
         for (first, events) in [(1, 2), (3, 1), (4, 3)] {
-            let event = |event_id| HistoryEvent { event_id, ..Default::default() };
-            let history = History { events: (first..first + events).map(event).collect() };
+            let event = |event_id| HistoryEvent {
+                event_id,
+                ..Default::default()
+            };
+            let history = History {
+                events: (first..first + events).map(event).collect(),
+            };
             rows.put(&Key::history("run", first).encode(7), &history.encode_to_vec());
         }
         store.write(&[rows.finish().expect("small")]).expect("written");
         let read = |first, end, max_events, reverse| {
-            page(&store, 7, &EventRange { run_id: "run".to_string(), first, end, max_events, reverse })
+            page(
+                &store,
+                7,
+                &EventRange {
+                    run_id: "run".to_string(),
+                    first,
+                    end,
+                    max_events,
+                    reverse,
+                },
+            )
         };
         for reverse in [false, true] {
-            assert_eq!(read(1, 7, 256, reverse).expect("all events are applied").batches.len(), 3);
+            assert_eq!(
+                read(1, 7, 256, reverse).expect("all events are applied").batches.len(),
+                3
+            );
             assert!(matches!(read(1, 8, 256, reverse), Err(ReadError::Behind)));
         }
         let short = read(1, 8, 2, false).expect("the end is not in this page");
@@ -252,7 +300,9 @@ mod tests {
 
     #[test]
     fn events_are_counted_without_being_decoded() {
-        let history = History { events: vec![Default::default(); 3] };
+        let history = History {
+            events: vec![Default::default(); 3],
+        };
         assert_eq!(count_events(&Bytes::from(history.encode_to_vec())), 3);
     }
 
@@ -264,14 +314,27 @@ mod tests {
     }
 
     fn batch(ids: std::ops::Range<i64>) -> Vec<u8> {
-        let event = |event_id| HistoryEvent { event_id, attributes: Some(fired(event_id)), ..Default::default() };
-        History { events: ids.map(event).collect() }.encode_to_vec()
+        let event = |event_id| HistoryEvent {
+            event_id,
+            attributes: Some(fired(event_id)),
+            ..Default::default()
+        };
+        History {
+            events: ids.map(event).collect(),
+        }
+        .encode_to_vec()
     }
 
     #[test]
     fn an_event_is_found_without_decoding_its_neighbors() {
         let find = |batches: &[Vec<u8>], id| {
-            find_event(EventPage { batches: batches.iter().cloned().map(Bytes::from).collect(), next_event_id: 0 }, id)
+            find_event(
+                EventPage {
+                    batches: batches.iter().cloned().map(Bytes::from).collect(),
+                    next_event_id: 0,
+                },
+                id,
+            )
         };
         let page = [batch(3..6), batch(6..9)];
         for id in 1..11 {

@@ -70,7 +70,13 @@ pub(super) fn new(
         Host {
             ctx,
             group,
-            channels: Channels { mailbox, reoffer, split, stop, monitor },
+            channels: Channels {
+                mailbox,
+                reoffer,
+                split,
+                stop,
+                monitor,
+            },
             leads,
             soft_starts: SoftStarts::new(),
             is_idle,
@@ -167,7 +173,11 @@ impl Host {
         // The jobs are gone only if the node is stopping.
         drop(self.ctx.archiver.send(actor.due_runs()));
         let (_epoch_lasts, ended) = watch::channel(());
-        drop(self.ctx.outbound.send(CallEpoch { group_id: self.group.id(), calls: actor.due_calls(), ended }));
+        drop(self.ctx.outbound.send(CallEpoch {
+            group_id: self.group.id(),
+            calls: actor.due_calls(),
+            ended,
+        }));
         tracing::info!(
             group = self.group.id(),
             term = epoch.id().term,
@@ -177,7 +187,10 @@ impl Host {
         counter!("sharditem_created_count", "service_name" => "history").increment(1);
         let reason = actor.run(began, began_at).await;
         counter!("sharditem_removed_count", "service_name" => "history").increment(1);
-        if !matches!(reason, EpochEndReason::LeadershipTransfer | EpochEndReason::Held | EpochEndReason::Split) {
+        if !matches!(
+            reason,
+            EpochEndReason::LeadershipTransfer | EpochEndReason::Held | EpochEndReason::Split
+        ) {
             counter!("shard_closed_count", "service_name" => "history").increment(1);
         }
         self.leads.send_replace(false);
@@ -185,7 +198,9 @@ impl Host {
         tracing::info!(group = self.group.id(), %reason, "shard epoch ended");
         let outcome = match reason {
             EpochEndReason::LeadershipTransfer | EpochEndReason::NotLeader | EpochEndReason::Held => {
-                CallError::NotLeader { hint: self.group.leadership().borrow().leader }
+                CallError::NotLeader {
+                    hint: self.group.leadership().borrow().leader,
+                }
             }
             EpochEndReason::Split | EpochEndReason::Audit => CallError::NotLeader { hint: None },
             EpochEndReason::Unknown | EpochEndReason::Storage => CallError::Unknown,

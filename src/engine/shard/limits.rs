@@ -49,12 +49,23 @@ impl BatchLimits {
     pub fn new(entry_max: usize) -> Self {
         let usual_max = entry_max / 5 * 4;
         let full = BATCH_BYTES.min(usual_max / 8);
-        Self { full, step_max: usual_max - 2 * full, entry_max }
+        Self {
+            full,
+            step_max: usual_max - 2 * full,
+            entry_max,
+        }
     }
 
     /// If `is_allowed`, lets a step use a whole entry, which fits two copies of the largest payload.
     pub fn with_large_payloads(self, is_allowed: bool) -> Self {
-        if is_allowed { Self { step_max: self.entry_max - 2 * self.full, ..self } } else { self }
+        if is_allowed {
+            Self {
+                step_max: self.entry_max - 2 * self.full,
+                ..self
+            }
+        } else {
+            self
+        }
     }
 
     /// Appends an entity's rows to the batch, all or none. Returns the event batches among them.
@@ -136,7 +147,9 @@ mod tests {
         assert_eq!(too_large.err(), Some(Unwritable::TooLarge { max: 48_000 }));
         assert_eq!(batch.clone().finish(), Ok(before));
 
-        limits.append(1, &entity, &vec![signal(10_000); 4], &mut batch).expect("it fits");
+        limits
+            .append(1, &entity, &vec![signal(10_000); 4], &mut batch)
+            .expect("it fits");
         assert_eq!(batch.finish().map(|batch| batch.len()), Ok(5));
     }
 }

@@ -59,8 +59,18 @@ pub struct ShardMessage {
 impl ShardMessage {
     /// Creates a message for an input whose reply is discarded.
     pub fn one_way(entity: EntityId, kind: input::Kind) -> Self {
-        let input = Box::new(Input { kind: Some(kind), origin: None });
-        Self { entity, body: Body::Input { input, respond: ReplyTo::Discard }, deadline: None }
+        let input = Box::new(Input {
+            kind: Some(kind),
+            origin: None,
+        });
+        Self {
+            entity,
+            body: Body::Input {
+                input,
+                respond: ReplyTo::Discard,
+            },
+            deadline: None,
+        }
     }
 }
 
@@ -70,28 +80,52 @@ pub enum Body {
     /// An input for the state machine.
     Input { input: Box<Input>, respond: ReplyTo },
     /// A workflow query, which a worker must answer.
-    Query { request: Box<QueryWorkflowRequest>, respond: Responder },
+    Query {
+        request: Box<QueryWorkflowRequest>,
+        respond: Responder,
+    },
     /// A worker's response to a direct query task.
-    AnswerQuery { query_id: u64, answer: Box<RespondQueryTaskCompletedRequest>, respond: Responder },
+    AnswerQuery {
+        query_id: u64,
+        answer: Box<RespondQueryTaskCompletedRequest>,
+        respond: Responder,
+    },
     /// A report that a direct query did not reach a worker.
     QueryEvent { query_id: u64, event: QueryEvent },
     /// A long poll for history events after a given one.
-    AwaitHistory { head: node::AwaitHistory, respond: Responder },
+    AwaitHistory {
+        head: node::AwaitHistory,
+        respond: Responder,
+    },
     /// A visibility reindex. It applies to a slot, so the message's entity is ignored.
-    Reindex { slot: Slot, reindex: Box<Reindex>, respond: Responder },
+    Reindex {
+        slot: Slot,
+        reindex: Box<Reindex>,
+        respond: Responder,
+    },
 }
 
 impl Body {
     /// Returns the record of the request, if it is traced.
     pub fn trace(&self) -> Option<&RequestTrace> {
         match self {
-            Self::Input { respond: ReplyTo::Caller(respond), .. }
+            Self::Input {
+                respond: ReplyTo::Caller(respond),
+                ..
+            }
             | Self::Query { respond, .. }
             | Self::AnswerQuery { respond, .. }
             | Self::AwaitHistory { respond, .. }
             | Self::Reindex { respond, .. } => respond.trace(),
-            Self::Input { respond: ReplyTo::Claim(claim), .. } => claim.trace.as_ref(),
-            Self::Input { respond: ReplyTo::Discard, .. } | Self::QueryEvent { .. } => None,
+            Self::Input {
+                respond: ReplyTo::Claim(claim),
+                ..
+            } => claim.trace.as_ref(),
+            Self::Input {
+                respond: ReplyTo::Discard,
+                ..
+            }
+            | Self::QueryEvent { .. } => None,
         }
     }
 }
@@ -124,14 +158,29 @@ impl Responder {
         budget: Arc<Budget>,
         trace: Option<RequestTrace>,
     ) -> Self {
-        Self { sender, charge, budget, trace }
+        Self {
+            sender,
+            charge,
+            budget,
+            trace,
+        }
     }
 
     #[cfg(test)]
     pub fn for_test() -> (Self, super::ReplyReceiver) {
-        let (budget, (sender, answered)) =
-            (Budget::new(bristlecone_base::memory::Plan::development()), oneshot::channel());
-        (Self::new(sender, budget.requests.charge(bristlecone_base::memory::Tenant::NONE, 1), budget, None), answered)
+        let (budget, (sender, answered)) = (
+            Budget::new(bristlecone_base::memory::Plan::development()),
+            oneshot::channel(),
+        );
+        (
+            Self::new(
+                sender,
+                budget.requests.charge(bristlecone_base::memory::Tenant::NONE, 1),
+                budget,
+                None,
+            ),
+            answered,
+        )
     }
 
     /// Sends the outcome. Returns it if the caller has stopped waiting.
@@ -167,7 +216,10 @@ impl Responder {
     pub fn charge_reply(&mut self, reply: &Reply) -> Result<(), Exhausted> {
         const SMALL_BYTES: usize = 4 << 10;
         use reply::Kind::{Describe, DescribeNexus, DescribeStandalone, Schedule};
-        if !matches!(reply.kind, Some(Describe(_) | DescribeStandalone(_) | DescribeNexus(_) | Schedule(_))) {
+        if !matches!(
+            reply.kind,
+            Some(Describe(_) | DescribeStandalone(_) | DescribeNexus(_) | Schedule(_))
+        ) {
             return Ok(());
         }
         let (account, tenant, length) = (&self.budget.responses, self.charge.tenant(), reply.encoded_len());
@@ -234,7 +286,11 @@ impl Claim {
             })
         } else if self.queue.kind() == node::TaskKind::StartQueue {
             let (run_id, scheduled_event_id) = (task.run_id.clone(), task.scheduled_event_id);
-            input::Kind::DequeueWorkflow(DequeueWorkflow { run_id, scheduled_event_id, stamp: task.stamp })
+            input::Kind::DequeueWorkflow(DequeueWorkflow {
+                run_id,
+                scheduled_event_id,
+                stamp: task.stamp,
+            })
         } else {
             input::Kind::StartWorkflowTask(StartWorkflowTask {
                 run_id: task.run_id.clone(),
@@ -244,7 +300,10 @@ impl Claim {
                 poll,
             })
         };
-        Input { kind: Some(kind), origin: None }
+        Input {
+            kind: Some(kind),
+            origin: None,
+        }
     }
 }
 
@@ -290,7 +349,9 @@ impl Mailbox {
         let lane = lane_of(&message.body);
         {
             let mut lanes = self.inner.lanes.lock();
-            let Some(queue) = lanes.get_mut(lane as usize) else { return Err(Box::new(message)) };
+            let Some(queue) = lanes.get_mut(lane as usize) else {
+                return Err(Box::new(message));
+            };
             if let Some(limit) = queue.limit_reached(&message) {
                 metrics::counter!("shard_mailbox_rejections", "limit" => limit).increment(1);
                 return Err(Box::new(message));
@@ -307,7 +368,9 @@ impl Mailbox {
     /// Takes up to `max` messages of a lane.
     pub fn take(&self, lane: Lane, max: usize, into: &mut VecDeque<ShardMessage>) {
         let mut lanes = self.inner.lanes.lock();
-        let Some(queue) = lanes.get_mut(lane as usize) else { return };
+        let Some(queue) = lanes.get_mut(lane as usize) else {
+            return;
+        };
         for _ in 0..max {
             let Some(message) = queue.pop() else { return };
             into.push_back(message);
@@ -321,8 +384,10 @@ impl Mailbox {
         }
         let mut skipped = VecDeque::new();
         if let Some(queue) = self.inner.lanes.lock().get_mut(lane as usize) {
-            (skipped, queue.rotation) =
-                queue.rotation.drain(..).partition(|namespace| excluded.contains(&namespace.as_str()));
+            (skipped, queue.rotation) = queue
+                .rotation
+                .drain(..)
+                .partition(|namespace| excluded.contains(&namespace.as_str()));
         }
         self.take(lane, max, into);
         if let Some(queue) = self.inner.lanes.lock().get_mut(lane as usize) {
@@ -358,7 +423,8 @@ impl Queue {
         self.len += 1;
         if !self.waiting.contains_key(&message.entity.namespace_id) {
             self.rotation.push_back(message.entity.namespace_id.clone());
-            self.waiting.insert(message.entity.namespace_id.clone(), Waiting::default());
+            self.waiting
+                .insert(message.entity.namespace_id.clone(), Waiting::default());
         }
         if let Some(waiting) = self.waiting.get_mut(&message.entity.namespace_id) {
             if let Some(entity) = capped_entity(&message) {
@@ -410,7 +476,10 @@ impl Queue {
 impl Waiting {
     /// Returns whether the overload is sustained and a new message would wait too long.
     fn is_slow(&self) -> bool {
-        let waits = self.message.front().map_or(Duration::ZERO, |(arrived_at, _)| arrived_at.elapsed());
+        let waits = self
+            .message
+            .front()
+            .map_or(Duration::ZERO, |(arrived_at, _)| arrived_at.elapsed());
         // If the actor takes nothing at all, `slow_since` is never set, so also check the age of the oldest message.
         waits >= WAIT_MAX + SLOW_FOR
             || (waits >= WAIT_MAX && self.slow_since.is_some_and(|since| since.elapsed() >= SLOW_FOR))
@@ -430,7 +499,9 @@ impl Waiting {
 /// Returns a hash of the entity whose cap the message counts against. Messages without a deadline are internal (claims,
 /// outbox replies) and have no cap, because the entity's pending work already bounds them.
 fn capped_entity(message: &ShardMessage) -> Option<u64> {
-    message.deadline.map(|_| xxhash_rust::xxh3::xxh3_64(message.entity.encoded_id.as_bytes()))
+    message
+        .deadline
+        .map(|_| xxhash_rust::xxh3::xxh3_64(message.entity.encoded_id.as_bytes()))
 }
 
 fn lane_of(body: &Body) -> Lane {
@@ -458,9 +529,11 @@ pub fn explicit_run(body: &Body) -> Option<String> {
     match body {
         Body::Input { input, .. } => machine::entity::load::runs_needed(input, None).into_iter().next(),
         Body::Query { request, .. } => request.execution.as_ref().map(|execution| execution.run_id.clone()),
-        Body::AwaitHistory { head, .. } => {
-            head.head.as_ref().and_then(|head| head.execution.as_ref()).map(|execution| execution.run_id.clone())
-        }
+        Body::AwaitHistory { head, .. } => head
+            .head
+            .as_ref()
+            .and_then(|head| head.execution.as_ref())
+            .map(|execution| execution.run_id.clone()),
         Body::AnswerQuery { .. } | Body::QueryEvent { .. } | Body::Reindex { .. } => None,
     }
 }
@@ -468,13 +541,20 @@ pub fn explicit_run(body: &Body) -> Option<String> {
 /// Fails a message that was not executed.
 pub fn reject(message: ShardMessage, error: CallError) {
     match message.body {
-        Body::Input { respond: ReplyTo::Caller(respond), .. }
+        Body::Input {
+            respond: ReplyTo::Caller(respond),
+            ..
+        }
         | Body::Query { respond, .. }
         | Body::AnswerQuery { respond, .. }
         | Body::AwaitHistory { respond, .. }
         | Body::Reindex { respond, .. } => drop(respond.send(Err(error))),
         // Dropping a claim's channel makes the broker retry it.
-        Body::Input { respond: ReplyTo::Claim(_) | ReplyTo::Discard, .. } | Body::QueryEvent { .. } => {}
+        Body::Input {
+            respond: ReplyTo::Claim(_) | ReplyTo::Discard,
+            ..
+        }
+        | Body::QueryEvent { .. } => {}
     }
 }
 
@@ -486,12 +566,19 @@ mod tests {
 
     fn wake(namespace: &str, workflow: usize) -> ShardMessage {
         let workflow_id = workflow.to_string();
-        let entity = EntityId { namespace_id: namespace.into(), encoded_id: workflow_id, ..EntityId::default() };
+        let entity = EntityId {
+            namespace_id: namespace.into(),
+            encoded_id: workflow_id,
+            ..EntityId::default()
+        };
         ShardMessage::one_way(entity, input::Kind::Wake(Wake {}))
     }
 
     fn start(namespace: &str) -> ShardMessage {
-        let entity = EntityId { namespace_id: namespace.into(), ..EntityId::default() };
+        let entity = EntityId {
+            namespace_id: namespace.into(),
+            ..EntityId::default()
+        };
         ShardMessage::one_way(entity, input::Kind::Start(Default::default()))
     }
 
@@ -536,12 +623,17 @@ mod tests {
         };
         assert!((0..ENTITY_MAX).all(|_| call("busy", 0)));
         assert!(!call("busy", 0), "the entity is at its cap");
-        mailbox.push(wake("busy", 0)).expect("the server's own messages have no cap");
+        mailbox
+            .push(wake("busy", 0))
+            .expect("the server's own messages have no cap");
         mailbox.take(Lane::Completions, 1, &mut VecDeque::new());
         assert!(call("busy", 0), "taking a message makes room");
         let admitted = (1..LANE_MAX).take_while(|workflow| call("busy", *workflow)).count();
         assert_eq!(admitted, LANE_MAX - ENTITY_MAX - 1);
-        assert_eq!((0..LANE_MAX).take_while(|_| call("quiet", 0)).count(), NAMESPACE_RESERVE);
+        assert_eq!(
+            (0..LANE_MAX).take_while(|_| call("quiet", 0)).count(),
+            NAMESPACE_RESERVE
+        );
 
         let mut taken = VecDeque::new();
         mailbox.take_except(&["busy"], Lane::Completions, LANE_MAX, &mut taken);
@@ -564,7 +656,16 @@ mod tests {
             .iter()
             .map(|message| (message.entity.namespace_id.as_str(), message.entity.encoded_id.as_str()))
             .collect();
-        assert_eq!(order, [("busy", "0"), ("quiet", "0"), ("busy", "1"), ("quiet", "1"), ("busy", "2")]);
+        assert_eq!(
+            order,
+            [
+                ("busy", "0"),
+                ("quiet", "0"),
+                ("busy", "1"),
+                ("quiet", "1"),
+                ("busy", "2")
+            ]
+        );
         assert_eq!(mailbox.drain().len(), LANE_MAX - 5);
         assert!(mailbox.drain().is_empty());
     }

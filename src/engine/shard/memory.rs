@@ -82,7 +82,12 @@ pub struct CacheBudget {
 impl CacheBudget {
     /// Creates the accounting for the shard with Raft group `group_id`.
     pub fn new(budget: Arc<Budget>, group_id: u64) -> Self {
-        Self { budget, shard: Tenant::numbered(group_id), swept_at: None, evict_from: 0 }
+        Self {
+            budget,
+            shard: Tenant::numbered(group_id),
+            swept_at: None,
+            evict_from: 0,
+        }
     }
 
     /// Updates an entity's charge after `loaded` bytes of it were loaded, or a step wrote `written` bytes of rows.
@@ -130,13 +135,23 @@ impl CacheBudget {
 /// # Errors
 /// Fails if the namespace has used up its share of the `pinned` account. The step must then be dropped.
 pub fn check_pinning(budget: &Budget, entity: &Entity, input: &Input, step: &Step) -> Result<(), Exhausted> {
-    let sent_bytes = |row: &Row| if let Row::Send { send: Some(send), .. } = row { send.encoded_len() } else { 0 };
-    let pins = match &input.kind {
-        Some(input::Kind::Update(_) | input::Kind::UpdateWithStart(_)) => {
-            step.next.as_ref().is_some_and(|next| admitted(next).count() > admitted(entity).count())
+    let sent_bytes = |row: &Row| {
+        if let Row::Send { send: Some(send), .. } = row {
+            send.encoded_len()
+        } else {
+            0
         }
+    };
+    let pins = match &input.kind {
+        Some(input::Kind::Update(_) | input::Kind::UpdateWithStart(_)) => step
+            .next
+            .as_ref()
+            .is_some_and(|next| admitted(next).count() > admitted(entity).count()),
         Some(input::Kind::CompleteWorkflowTask(complete)) => {
-            let is_page = complete.request.as_ref().is_some_and(|request| request.intermediate_page);
+            let is_page = complete
+                .request
+                .as_ref()
+                .is_some_and(|request| request.intermediate_page);
             is_page || step.rows.iter().map(sent_bytes).sum::<usize>() > LARGE_BYTES
         }
         _ => false,
@@ -146,7 +161,9 @@ pub fn check_pinning(budget: &Budget, entity: &Entity, input: &Input, step: &Ste
     }
     // The share may be full of admitted updates, which a workflow task completion can accept and thereby unpin.
     // Completions therefore have a priority that gives them a larger share.
-    budget.pinned.check(Tenant::of(&entity.id.namespace_id), 1, Properties::of(input).priority)
+    budget
+        .pinned
+        .check(Tenant::of(&entity.id.namespace_id), 1, Properties::of(input).priority)
 }
 
 /// Checks whether the entity's state after a step fits into memory. `written` is the size of the step's rows in bytes.
@@ -158,10 +175,14 @@ pub fn check_pinning(budget: &Budget, entity: &Entity, input: &Input, step: &Ste
 pub fn check_growth(budget: &Budget, cached: &mut CachedEntity, step: &Step, written: usize) -> Result<(), CallError> {
     let bytes_max = budget.responses.capacity() / 100 * STATE_PERCENT;
     // A loose bound would make a large entity be weighed every few steps, so weigh the step's own rows instead.
-    let added = (cached.weight.bytes() > LARGE_BYTES).then(|| weigh_task_rows(&step.rows)).flatten();
+    let added = (cached.weight.bytes() > LARGE_BYTES)
+        .then(|| weigh_task_rows(&step.rows))
+        .flatten();
     let bound = &mut cached.weight.payloads_bound;
     *bound = bound.saturating_add(added.unwrap_or(written.saturating_mul(AMPLIFICATION_MAX)));
-    let Some(next) = step.next.as_ref().filter(|_| *bound > bytes_max) else { return Ok(()) };
+    let Some(next) = step.next.as_ref().filter(|_| *bound > bytes_max) else {
+        return Ok(());
+    };
     let after = weigh_payloads(next);
     if after > bytes_max && after > weigh_payloads(&cached.entity) {
         return Err(CallError::StateTooLarge { bytes_max });
@@ -177,17 +198,30 @@ pub fn schedule_starts_max(budget: &Budget, entity: &Entity, input: &Input) -> u
         _ if entity.schedule.is_none() => return 0,
         _ => 0,
     };
-    if budget.pinned.check(Tenant::of(&entity.id.namespace_id), 1, Priority::Start).is_err() {
+    if budget
+        .pinned
+        .check(Tenant::of(&entity.id.namespace_id), 1, Priority::Start)
+        .is_err()
+    {
         return 0;
     }
-    let stored_bytes = entity.schedule.as_ref().map_or(0, |schedule| weigh(&*schedule.definition));
+    let stored_bytes = entity
+        .schedule
+        .as_ref()
+        .map_or(0, |schedule| weigh(&*schedule.definition));
     (STEP_STARTS_BYTES / new_bytes.max(stored_bytes).max(1)).max(1)
 }
 
 /// Weighs the parts of an entity whose size a client controls: a schedule's definition, or an open run's payloads.
 fn weigh_payloads(entity: &Entity) -> usize {
-    let open_runs = entity.runs.values().filter(|run| run.is_running()).map(|run| weigh_run_payloads(run));
-    open_runs.chain(entity.schedule.iter().map(|schedule| weigh(&*schedule.definition))).sum()
+    let open_runs = entity
+        .runs
+        .values()
+        .filter(|run| run.is_running())
+        .map(|run| weigh_run_payloads(run));
+    open_runs
+        .chain(entity.schedule.iter().map(|schedule| weigh(&*schedule.definition)))
+        .sum()
 }
 
 /// Returns an upper bound on what `rows` add to [`weigh_payloads`], or `None` unless they are all of the kinds that
@@ -206,11 +240,17 @@ fn weigh_task_rows(rows: &[Row]) -> Option<usize> {
 }
 
 fn admitted(entity: &Entity) -> impl Iterator<Item = &Arc<UpdateRequest>> {
-    entity.runs.values().flat_map(|run| &run.admitted).map(|update| &update.request)
+    entity
+        .runs
+        .values()
+        .flat_map(|run| &run.admitted)
+        .map(|update| &update.request)
 }
 
 fn reweigh(budget: &Budget, shard: Tenant, cached: &mut CachedEntity) {
-    let CachedEntity { entity, recent, weight, .. } = cached;
+    let CachedEntity {
+        entity, recent, weight, ..
+    } = cached;
     // Weighing takes time linear in the entity's size, so repeat it only after a proportional amount was written.
     if weight.written * GROWTH_FACTOR >= weight.weighed {
         (weight.weighed, weight.written) = (weigh_entity(entity), 0);
@@ -219,7 +259,10 @@ fn reweigh(budget: &Budget, shard: Tenant, cached: &mut CachedEntity) {
     let known = std::mem::take(&mut weight.admitted);
     weight.admitted.extend(admitted(entity).map(|request| {
         let known = known.iter().find(|(known, _)| Arc::ptr_eq(known, request));
-        (Arc::clone(request), known.map_or_else(|| weigh(&**request), |(_, bytes)| *bytes))
+        (
+            Arc::clone(request),
+            known.map_or_else(|| weigh(&**request), |(_, bytes)| *bytes),
+        )
     }));
     let updates: usize = weight.admitted.iter().map(|(_, bytes)| bytes).sum();
     let bytes = weight.weighed + weight.written * GROWTH_FACTOR + recent.bytes() + updates;
@@ -233,18 +276,34 @@ fn reweigh(budget: &Budget, shard: Tenant, cached: &mut CachedEntity) {
 /// Makes `charged` list the entity's completion pages. Each is weighed once, if they arrive in order.
 fn charge_pages(budget: &Budget, entity: &Entity, charged: &mut Vec<(Arc<[Command]>, Charge)>) {
     let mut known = std::mem::take(charged).into_iter();
-    for page in entity.runs.values().flat_map(|run| &run.completion_pages).flat_map(|pages| pages.commands.values()) {
-        charged.push(known.next().filter(|(known, _)| Arc::ptr_eq(known, page)).unwrap_or_else(|| {
-            let bytes = page.iter().map(weigh).sum();
-            (Arc::clone(page), budget.pinned.charge(Tenant::of(&entity.id.namespace_id), bytes))
-        }));
+    for page in entity
+        .runs
+        .values()
+        .flat_map(|run| &run.completion_pages)
+        .flat_map(|pages| pages.commands.values())
+    {
+        charged.push(
+            known
+                .next()
+                .filter(|(known, _)| Arc::ptr_eq(known, page))
+                .unwrap_or_else(|| {
+                    let bytes = page.iter().map(weigh).sum();
+                    (
+                        Arc::clone(page),
+                        budget.pinned.charge(Tenant::of(&entity.id.namespace_id), bytes),
+                    )
+                }),
+        );
     }
 }
 
 /// Returns the bytes of memory used by an entity and its loaded runs, excluding admitted updates.
 pub fn weigh_entity(entity: &Entity) -> usize {
     // The compiled spec is about as large as the definition.
-    let schedule = entity.schedule.iter().map(|it| 2 * weigh(&*it.definition) + weigh(&*it.head) + weigh(&*it.result));
+    let schedule = entity
+        .schedule
+        .iter()
+        .map(|it| 2 * weigh(&*it.definition) + weigh(&*it.head) + weigh(&*it.result));
     ENTITY_BYTES
         + 3 * entity.id.encoded_id.len()
         + entity.record.as_ref().map_or(0, Message::encoded_len)
@@ -252,7 +311,12 @@ pub fn weigh_entity(entity: &Entity) -> usize {
         + weigh_rows(&entity.receipts)
         + weigh_rows(&entity.due_callbacks)
         + schedule.sum::<usize>()
-        + entity.runs.values().chain(&entity.staged).map(|run| weigh_run(run)).sum::<usize>()
+        + entity
+            .runs
+            .values()
+            .chain(&entity.staged)
+            .map(|run| weigh_run(run))
+            .sum::<usize>()
 }
 
 /// Returns the bytes of memory used by a run, excluding admitted updates.
@@ -264,9 +328,17 @@ pub fn weigh_run(run: &Run) -> usize {
         + weigh_flat_rows(&run.external_cancels)
         + weigh_flat_rows(&run.updates)
         + weigh_rows(&run.callbacks)
-        + run.cold.iter().map(|(ColdId::Signal(id) | ColdId::Update(id), _)| ROW_BYTES + id.len()).sum::<usize>()
+        + run
+            .cold
+            .iter()
+            .map(|(ColdId::Signal(id) | ColdId::Update(id), _)| ROW_BYTES + id.len())
+            .sum::<usize>()
         + run.updates.iter().map(|(id, _)| id.len()).sum::<usize>()
-        + run.signal_requests.iter().map(|(id, _)| ROW_BYTES + id.len()).sum::<usize>()
+        + run
+            .signal_requests
+            .iter()
+            .map(|(id, _)| ROW_BYTES + id.len())
+            .sum::<usize>()
 }
 
 fn weigh_run_payloads(run: &Run) -> usize {
@@ -288,5 +360,7 @@ fn weigh_rows<K: Ord + Clone, V: Name + Clone>(rows: &Rows<K, V>) -> usize {
 /// Cheaply weighs rows without payloads, of which a run can have tens of thousands. Their ids are counted twice,
 /// because an index holds a second copy.
 fn weigh_flat_rows<K: Ord + Clone, V: Message + Clone>(rows: &Rows<K, V>) -> usize {
-    rows.iter().map(|(_, row)| ROW_BYTES + size_of::<V>() + 2 * row.encoded_len()).sum()
+    rows.iter()
+        .map(|(_, row)| ROW_BYTES + size_of::<V>() + 2 * row.encoded_len())
+        .sum()
 }

@@ -59,7 +59,12 @@ struct StepSeries {
 impl BatchMetrics {
     /// Adds the values of a step.
     pub fn record(&mut self, transition: &Transition<'_>) {
-        let Transition { namespace, before, step, .. } = transition;
+        let Transition {
+            namespace,
+            before,
+            step,
+            ..
+        } = transition;
         if !prometheus::is_enabled() {
             return;
         }
@@ -68,22 +73,44 @@ impl BatchMetrics {
             return;
         }
         if let Some(Kind::Stage(_)) = transition.input() {
-            let events = |row: &Row| if let Row::History { events, .. } = row { events.len() as u64 } else { 0 };
-            return self.count(&namespace.counter("staged_events", &[], &[]), step.rows.iter().map(events).sum());
+            let events = |row: &Row| {
+                if let Row::History { events, .. } = row {
+                    events.len() as u64
+                } else {
+                    0
+                }
+            };
+            return self.count(
+                &namespace.counter("staged_events", &[], &[]),
+                step.rows.iter().map(events).sum(),
+            );
         }
-        let Some(series) = namespace.group::<StepSeries>(&[], &[]) else { return };
+        let Some(series) = namespace.group::<StepSeries>(&[], &[]) else {
+            return;
+        };
         for row in &step.rows {
             match row {
-                Row::Head { run_id, head: Some(head) }
-                    if before.runs.get(run_id).is_none_or(|run| run.head.transitions < head.transitions) =>
+                Row::Head {
+                    run_id,
+                    head: Some(head),
+                } if before
+                    .runs
+                    .get(run_id)
+                    .is_none_or(|run| run.head.transitions < head.transitions) =>
                 {
                     self.sample(&series.transitions, head.transitions as f64);
                 }
                 Row::Task { key, task: Some(_) } if key.kind != TaskKind::StartQueue => {
                     self.count(series.tasks_added(key.kind), 1);
                 }
-                Row::Visibility { run_id, now: Some(_), .. } => runs::record_stuck(self, transition, run_id),
-                Row::History { run_id, first_event_id, events } => {
+                Row::Visibility {
+                    run_id, now: Some(_), ..
+                } => runs::record_stuck(self, transition, run_id),
+                Row::History {
+                    run_id,
+                    first_event_id,
+                    events,
+                } => {
                     runs::record(self, transition, run_id, *first_event_id, events);
                 }
                 _ => {}
@@ -152,7 +179,11 @@ impl Transition<'_> {
 
     /// Returns the events that the step wrote or buffered. For a reset, whose events are mostly copies, returns none.
     fn events(&self) -> impl Iterator<Item = &HistoryEvent> {
-        let rows = if matches!(self.input(), Some(Kind::Reset(_))) { &[] } else { self.step.rows.as_slice() };
+        let rows = if matches!(self.input(), Some(Kind::Reset(_))) {
+            &[]
+        } else {
+            self.step.rows.as_slice()
+        };
         rows.iter().flat_map(|row| match row {
             Row::History { events, .. } => events.as_slice(),
             Row::Buffered { event: Some(event), .. } => std::slice::from_ref(&**event),
@@ -184,8 +215,12 @@ impl StepSeries {
 
 impl Group for StepSeries {
     fn new(registrar: &mut Registrar<'_>) -> Self {
-        let timeouts =
-            ["schedule_to_start_timeout", "start_to_close_timeout", "schedule_to_close_timeout", "heartbeat_timeout"];
+        let timeouts = [
+            "schedule_to_start_timeout",
+            "start_to_close_timeout",
+            "schedule_to_close_timeout",
+            "heartbeat_timeout",
+        ];
         Self {
             transitions: registrar.histogram("state_transition_count", &history("WorkflowContext")),
             workflow_tasks_added: registrar.counter("service_requests", &Service::Matching.labels("AddWorkflowTask")),
@@ -208,5 +243,8 @@ fn task_queue(run: &Run) -> &str {
 
 /// Returns a run's workflow type.
 fn workflow_type(run: &Run) -> &str {
-    run.started.workflow_type.as_ref().map_or("", |workflow_type| &workflow_type.name)
+    run.started
+        .workflow_type
+        .as_ref()
+        .map_or("", |workflow_type| &workflow_type.name)
 }

@@ -131,7 +131,11 @@ impl EntityKey {
 
     /// Returns the entity's id, with an empty namespace name.
     pub fn to_id(&self) -> EntityId {
-        EntityId { namespace_id: self.0.0.clone(), encoded_id: self.0.1.clone(), namespace: String::new() }
+        EntityId {
+            namespace_id: self.0.0.clone(),
+            encoded_id: self.0.1.clone(),
+            namespace: String::new(),
+        }
     }
 
     /// Returns the hash slot that holds the entity.
@@ -255,7 +259,9 @@ impl ShardContext {
 
     /// Returns the time that shards follow: the wall clock, plus the time that a development server has skipped.
     pub fn time(&self) -> UnixNanos {
-        self.test_clock.as_ref().map_or_else(|| self.clocks.wall(), |clock| clock.now())
+        self.test_clock
+            .as_ref()
+            .map_or_else(|| self.clocks.wall(), |clock| clock.now())
     }
 
     /// Returns whether this node's clock is accurate enough for it to lead shards.
@@ -293,7 +299,9 @@ pub struct Paused(Shard);
 
 impl Drop for Paused {
     fn drop(&mut self) {
-        self.0.stop.send_modify(|stop| *stop = self.0.pauses.fetch_sub(1, Ordering::Relaxed) > 1);
+        self.0
+            .stop
+            .send_modify(|stop| *stop = self.0.pauses.fetch_sub(1, Ordering::Relaxed) > 1);
     }
 }
 
@@ -306,7 +314,10 @@ impl Shard {
             *stop = true;
         });
         let (paused, mut is_idle) = (Paused(self.clone()), self.is_idle.clone());
-        if tokio::time::timeout(wait, is_idle.wait_for(|is_idle| *is_idle)).await.is_err() {
+        if tokio::time::timeout(wait, is_idle.wait_for(|is_idle| *is_idle))
+            .await
+            .is_err()
+        {
             tracing::info!(group = self.group.id(), "shard did not commit its last batch in time");
         }
         paused
@@ -319,12 +330,19 @@ impl Shard {
     pub async fn call(&self, entity: EntityId, input: Input, deadline: Option<Instant>) -> Result<Reply, CallError> {
         let (bytes, priority) = (input_bytes(&input), Properties::of(&input).priority);
         let (respond, reply) = self.responder(&entity, bytes, priority)?;
-        let pressure = if priority == Priority::Start { self.store.pressure() } else { 0 };
+        let pressure = if priority == Priority::Start {
+            self.store.pressure()
+        } else {
+            0
+        };
         if pressure > 0 && *self.leads.borrow() {
             let turn = self.backpressure.admit(&entity.namespace_id, bytes, pressure, deadline);
             tokio::time::sleep_until(turn.ok_or(CallError::Busy)?).await;
         }
-        let body = Body::Input { input: Box::new(input), respond: ReplyTo::Caller(respond) };
+        let body = Body::Input {
+            input: Box::new(input),
+            respond: ReplyTo::Caller(respond),
+        };
         self.send(entity, body, deadline)?;
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
@@ -340,14 +358,24 @@ impl Shard {
         deadline: Instant,
     ) -> Result<Reply, CallError> {
         let (respond, reply) = self.responder(&entity, weigh(&request), Priority::Waiter)?;
-        self.send(entity, Body::Query { request: Box::new(request), respond }, Some(deadline))?;
+        self.send(
+            entity,
+            Body::Query {
+                request: Box::new(request),
+                respond,
+            },
+            Some(deadline),
+        )?;
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
 
     /// Lists the queues that have waiting tasks in the actor's memory, and those that have attempts on workers without
     /// heartbeats. Returns `None` if no actor responds in `wait`.
     pub async fn waiting_queues(&self, selection: QueueSelection, wait: Duration) -> Option<WaitingQueues> {
-        tokio::time::timeout(wait, self.reoffer.request_list(selection)).await.ok()?.ok()
+        tokio::time::timeout(wait, self.reoffer.request_list(selection))
+            .await
+            .ok()?
+            .ok()
     }
 
     /// Submits a worker's response to a direct query task.
@@ -361,7 +389,15 @@ impl Shard {
         answer: RespondQueryTaskCompletedRequest,
     ) -> Result<Reply, CallError> {
         let (respond, reply) = self.responder(&entity, weigh(&answer), Priority::Completion)?;
-        self.send(entity, Body::AnswerQuery { query_id, answer: Box::new(answer), respond }, None)?;
+        self.send(
+            entity,
+            Body::AnswerQuery {
+                query_id,
+                answer: Box::new(answer),
+                respond,
+            },
+            None,
+        )?;
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
 
@@ -382,7 +418,11 @@ impl Shard {
     /// Fails if this node does not lead the slot's shard, the shard is overloaded, or the outcome is unknown.
     pub async fn reindex(&self, slot: Slot, reindex: Reindex, deadline: Instant) -> Result<(), CallError> {
         let (respond, reply) = self.responder(&EntityId::default(), 0, Priority::Completion)?;
-        let body = Body::Reindex { slot, reindex: Box::new(reindex), respond };
+        let body = Body::Reindex {
+            slot,
+            reindex: Box::new(reindex),
+            respond,
+        };
         self.send(EntityId::default(), body, Some(deadline))?;
         reply.await.unwrap_or(Err(CallError::Unknown)).map(drop)
     }
@@ -405,15 +445,32 @@ impl Shard {
         bytes: usize,
         priority: Priority,
     ) -> Result<(Responder, ReplyReceiver), CallError> {
-        let charge = self.memory.requests.try_charge(Tenant::of(&entity.namespace_id), MESSAGE_BYTES + bytes, priority);
+        let charge = self
+            .memory
+            .requests
+            .try_charge(Tenant::of(&entity.namespace_id), MESSAGE_BYTES + bytes, priority);
         let (sender, answered) = oneshot::channel();
         let trace = traces::parent().map(|parent| RequestTrace::new(parent, self.group.id()));
-        Ok((Responder::new(sender, charge.map_err(CallError::OverBudget)?, Arc::clone(&self.memory), trace), answered))
+        Ok((
+            Responder::new(
+                sender,
+                charge.map_err(CallError::OverBudget)?,
+                Arc::clone(&self.memory),
+                trace,
+            ),
+            answered,
+        ))
     }
 
     fn send_one_way(&self, entity: EntityId, input: input::Kind) {
-        let input = Input { kind: Some(input), origin: None };
-        let body = Body::Input { input: Box::new(input), respond: ReplyTo::Discard };
+        let input = Input {
+            kind: Some(input),
+            origin: None,
+        };
+        let body = Body::Input {
+            input: Box::new(input),
+            respond: ReplyTo::Discard,
+        };
         // If the message is dropped, its sender retries or a timeout recovers.
         drop(self.send(entity, body, None));
     }
@@ -421,9 +478,13 @@ impl Shard {
     fn send(&self, entity: EntityId, body: Body, deadline: Option<Instant>) -> Result<(), CallError> {
         if !*self.leads.borrow() {
             let leadership = *self.group.leadership().borrow();
-            return Err(CallError::NotLeader { hint: leadership.leader.filter(|_| !leadership.is_local) });
+            return Err(CallError::NotLeader {
+                hint: leadership.leader.filter(|_| !leadership.is_local),
+            });
         }
-        self.mailbox.push(ShardMessage { entity, body, deadline }).map_err(|_| CallError::Busy)
+        self.mailbox
+            .push(ShardMessage { entity, body, deadline })
+            .map_err(|_| CallError::Busy)
     }
 }
 
@@ -456,8 +517,17 @@ pub struct Shards {
 impl Shards {
     /// Registers a group's replica and spawns the task that runs its epochs.
     pub fn open(&self, group: Group, shard_context: &Arc<ShardContext>) -> Shard {
-        let paused_at = self.by_group.read().values().find_map(|parent| parent.split.paused_for(group.id()));
-        let (shard, host) = host::new(group, Arc::clone(shard_context), Arc::clone(&self.backpressure), paused_at);
+        let paused_at = self
+            .by_group
+            .read()
+            .values()
+            .find_map(|parent| parent.split.paused_for(group.id()));
+        let (shard, host) = host::new(
+            group,
+            Arc::clone(shard_context),
+            Arc::clone(&self.backpressure),
+            paused_at,
+        );
         self.by_group.write().insert(shard.group.id(), shard.clone());
         shard_context.tasks.spawn(host.run());
         shard
@@ -493,8 +563,18 @@ impl Shards {
     pub fn of_slot(&self, slot: Slot, expected: u64) -> Option<Shard> {
         let slot = u32::from(slot);
         let shards = self.by_group.read();
-        let holds = |shard: &&Shard| shard.group.extent().is_some_and(|e| e.first_slot <= slot && slot < e.end_slot);
-        shards.get(&expected).into_iter().chain(shards.values()).find(holds).cloned()
+        let holds = |shard: &&Shard| {
+            shard
+                .group
+                .extent()
+                .is_some_and(|e| e.first_slot <= slot && slot < e.end_slot)
+        };
+        shards
+            .get(&expected)
+            .into_iter()
+            .chain(shards.values())
+            .find(holds)
+            .cloned()
     }
 }
 
@@ -537,7 +617,12 @@ impl LocalShards for Shards {
     }
 
     fn spill(&self, request: SpillRequest) {
-        if let Some(shard) = self.by_group.read().get(&request.group_id).filter(|shard| *shard.leads.borrow()) {
+        if let Some(shard) = self
+            .by_group
+            .read()
+            .get(&request.group_id)
+            .filter(|shard| *shard.leads.borrow())
+        {
             shard.reoffer.request_spill(request);
         }
     }
@@ -554,7 +639,10 @@ impl LocalShards for Shards {
         let (done, outcome) = oneshot::channel();
         let entity = task.entity.clone().unwrap_or_default();
         let (backlog_count_hint, poller_delta) = (claim.backlog_count_hint, claim.poller_delta);
-        let trace = shard.tracer.follow(poll.trace.as_deref()).map(|parent| RequestTrace::new(parent, claim.group_id));
+        let trace = shard
+            .tracer
+            .follow(poll.trace.as_deref())
+            .map(|parent| RequestTrace::new(parent, claim.group_id));
         let claim = Box::new(mailbox::Claim {
             queue,
             task,
@@ -566,7 +654,10 @@ impl LocalShards for Shards {
             done,
         });
         let input = Box::new(claim.input());
-        let body = Body::Input { input, respond: ReplyTo::Claim(claim) };
+        let body = Body::Input {
+            input,
+            respond: ReplyTo::Claim(claim),
+        };
         shard.send(entity, body, None).ok().map(|()| outcome)
     }
 
@@ -578,11 +669,16 @@ impl LocalShards for Shards {
         let Some(task) = result.task else { return };
         let entity = task.entity.unwrap_or_default();
         let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
-        let Some(shard) = self.of_slot(slot, result.group_id) else { return };
+        let Some(shard) = self.of_slot(slot, result.group_id) else {
+            return;
+        };
         if task.query_id != 0 {
             drop(shard.send(
                 entity,
-                Body::QueryEvent { query_id: task.query_id, event: QueryEvent::StickyUnclaimed },
+                Body::QueryEvent {
+                    query_id: task.query_id,
+                    event: QueryEvent::StickyUnclaimed,
+                },
                 None,
             ));
             return;
@@ -597,11 +693,25 @@ impl LocalShards for Shards {
 
     /// Undoes the start of a task that did not reach its worker.
     fn undelivered(&self, undelivered: Box<Undelivered>) {
-        let Undelivered { entity: Some(entity), undo, query_id } = *undelivered else { return };
+        let Undelivered {
+            entity: Some(entity),
+            undo,
+            query_id,
+        } = *undelivered
+        else {
+            return;
+        };
         let Some(shard) = self.of_entity(&entity) else { return };
         if query_id != 0 {
             // If the mailbox is full, the query times out.
-            drop(shard.send(entity, Body::QueryEvent { query_id, event: QueryEvent::Undelivered }, None));
+            drop(shard.send(
+                entity,
+                Body::QueryEvent {
+                    query_id,
+                    event: QueryEvent::Undelivered,
+                },
+                None,
+            ));
         } else if let Some(Input { kind: Some(kind), .. }) = undo {
             shard.send_one_way(entity, kind);
         }

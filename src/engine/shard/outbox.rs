@@ -94,7 +94,11 @@ impl Outbox {
         let Some(target) = &send.target else { return };
         let pair = (sender.clone(), EntityKey::of(target));
         let queue = self.pairs.entry(pair.clone()).or_default();
-        if self.targets.insert((sender.clone(), sequence), pair.1.clone()).is_some() {
+        if self
+            .targets
+            .insert((sender.clone(), sequence), pair.1.clone())
+            .is_some()
+        {
             let found = queue.iter_mut().enumerate().find(|(_, (known, _))| *known == sequence);
             if let Some((at, (_, queued))) = found.filter(|(_, (_, queued))| queued.state != send.state) {
                 *queued = send;
@@ -138,16 +142,18 @@ impl Outbox {
 
     /// Resends all in-flight messages of a sender that leaves quarantine, because their replies were rejected.
     pub fn resend_all(&mut self, sender: &EntityKey) {
-        self.ready.extend(self.pairs.keys().filter(|(from, _)| from == sender).cloned());
+        self.ready
+            .extend(self.pairs.keys().filter(|(from, _)| from == sender).cloned());
     }
 
     /// Charges a row that was written to the memory budget, or releases the charge if `send` is `None`.
     pub fn charge(&mut self, budget: &Budget, sender: &EntityKey, sequence: u64, send: Option<&Send>) {
         let key = (sender.clone(), sequence);
         match send {
-            Some(send) => {
-                self.charges.insert(key, budget.pinned.charge(Tenant::of(sender.namespace_id()), weigh(send)))
-            }
+            Some(send) => self.charges.insert(
+                key,
+                budget.pinned.charge(Tenant::of(sender.namespace_id()), weigh(send)),
+            ),
             None => self.charges.remove(&key),
         };
     }
@@ -234,10 +240,20 @@ impl Sender {
 
 /// Sends one message until it gets a reply, then puts the reply into the sender's mailbox.
 pub async fn deliver(mut from: Sender, token: DeliveryToken, sender: EntityId, sequence: u64, send: Send) {
-    let origin = Origin { sender: Some(sender.clone()), sequence, ..Origin::default() };
+    let origin = Origin {
+        sender: Some(sender.clone()),
+        sequence,
+        ..Origin::default()
+    };
     let reports = BlockedReports::new(&sender, sequence, &send);
-    let Some(reply) = attempt(&mut from, &token, &send, origin, reports).await else { return };
-    let answer = OutboxReply { sequence, run_id: send.run_id, reply: Some(reply.into()) };
+    let Some(reply) = attempt(&mut from, &token, &send, origin, reports).await else {
+        return;
+    };
+    let answer = OutboxReply {
+        sequence,
+        run_id: send.run_id,
+        reply: Some(reply.into()),
+    };
     let mut message = ShardMessage::one_way(sender, input::Kind::OutboxReply(answer));
     while let Err(back) = from.mailbox.push(message) {
         message = *back;
@@ -249,8 +265,14 @@ pub async fn deliver(mut from: Sender, token: DeliveryToken, sender: EntityId, s
 pub async fn forget(ctx: Arc<ShardContext>, sender: EntityId, sequence: u64, target: EntityId) {
     tokio::time::sleep(RECEIPT_RETENTION).await;
     let send = || {
-        let forget = DropReceipt { sender: Some(sender.clone()), sequence };
-        let input = Input { kind: Some(input::Kind::DropReceipt(forget)), origin: None };
+        let forget = DropReceipt {
+            sender: Some(sender.clone()),
+            sequence,
+        };
+        let input = Input {
+            kind: Some(input::Kind::DropReceipt(forget)),
+            origin: None,
+        };
         ctx.cluster.deliver(&target, input, Instant::now() + ATTEMPT_TIMEOUT)
     };
     // Boxed, because one task per message spends most of its life in the wait above.
@@ -270,7 +292,13 @@ async fn attempt(
     let mut attempts = 0u32;
     loop {
         let valid_until = from.valid_until().await.filter(|_| token.is_valid())?;
-        let input = Input { kind: kind.clone(), origin: Some(Origin { valid_until, ..origin.clone() }) };
+        let input = Input {
+            kind: kind.clone(),
+            origin: Some(Origin {
+                valid_until,
+                ..origin.clone()
+            }),
+        };
         let began = Instant::now();
         let (reply, is_final) = match from.ctx.cluster.deliver(target, input, began + ATTEMPT_TIMEOUT).await {
             Ok(reply) if !needs_redelivery(&reply) => (reply, true),
@@ -301,14 +329,23 @@ mod tests {
     #[test]
     fn a_delivery_stops_when_its_row_is_withdrawn_or_deleted() {
         let (sender, mut outbox) = (EntityKey::new("n", "schedule"), Outbox::default());
-        let send = Send { target: Some(EntityKey::new("n", "workflow").to_id()), ..Send::default() };
+        let send = Send {
+            target: Some(EntityKey::new("n", "workflow").to_id()),
+            ..Send::default()
+        };
         outbox.added(&sender, 1, send.clone());
         assert_eq!(outbox.take_ready().len(), 1);
         let first = outbox.begin_delivery(&sender, 1);
         outbox.added(&sender, 1, send.clone());
-        assert!(first.is_valid() && outbox.take_ready().is_empty(), "the row has not changed");
+        assert!(
+            first.is_valid() && outbox.take_ready().is_empty(),
+            "the row has not changed"
+        );
 
-        let withdrawn = Send { state: State::Withdrawn.into(), ..send };
+        let withdrawn = Send {
+            state: State::Withdrawn.into(),
+            ..send
+        };
         outbox.added(&sender, 1, withdrawn.clone());
         assert!(!first.is_valid());
         assert_eq!(outbox.take_ready(), [(sender.clone(), 1, withdrawn)]);
@@ -319,14 +356,29 @@ mod tests {
 
     #[test]
     fn resends_a_row_that_outlives_its_reply() {
-        let target = EntityId { namespace_id: "n".into(), encoded_id: "child".into(), namespace: String::new() };
+        let target = EntityId {
+            namespace_id: "n".into(),
+            encoded_id: "child".into(),
+            namespace: String::new(),
+        };
         let sender = EntityKey::new("n", "parent");
         let mut outbox = Outbox::default();
         let sequences = |outbox: &mut Outbox| -> Vec<u64> {
-            outbox.take_ready().into_iter().map(|(_, sequence, _)| sequence).collect()
+            outbox
+                .take_ready()
+                .into_iter()
+                .map(|(_, sequence, _)| sequence)
+                .collect()
         };
         for sequence in [1, 2] {
-            outbox.added(&sender, sequence, Send { target: Some(target.clone()), ..Send::default() });
+            outbox.added(
+                &sender,
+                sequence,
+                Send {
+                    target: Some(target.clone()),
+                    ..Send::default()
+                },
+            );
         }
         assert_eq!(sequences(&mut outbox), [1], "one message in flight per pair");
         outbox.resend(&sender, 1);

@@ -58,9 +58,17 @@ pub enum PostCommit {
     /// Send a reply to its caller.
     Reply { respond: Responder, reply: Box<Reply> },
     /// Deliver a started task, if any, and report the claim's outcome to the broker.
-    Claim { claim: Box<Claim>, outcome: Outcome, delivery: Option<Delivery> },
+    Claim {
+        claim: Box<Claim>,
+        outcome: Outcome,
+        delivery: Option<Delivery>,
+    },
     /// Tell the worker that polls a control queue to cancel these attempts.
-    CancelActivities { namespace_id: String, queue: String, attempts: Vec<ActivityTaskToken> },
+    CancelActivities {
+        namespace_id: String,
+        queue: String,
+        attempts: Vec<ActivityTaskToken>,
+    },
     /// Offer the direct query with this id.
     OfferQuery(u64),
     /// Decide a message again, now that the store reflects the batch.
@@ -95,13 +103,20 @@ impl PendingBatch {
         if let Err(exhausted) = respond.charge_reply(&reply) {
             return drop(respond.send(Err(CallError::OverBudget(exhausted))));
         }
-        self.defer(PostCommit::Reply { respond, reply: Box::new(reply) });
+        self.defer(PostCommit::Reply {
+            respond,
+            reply: Box::new(reply),
+        });
     }
 
     /// Queues the commands for the workers whose activities a step has canceled.
     pub fn cancel_activities(&mut self, before: &Entity, after: &Entity) {
         for (queue, attempts) in commands::canceled(before, after) {
-            self.defer(PostCommit::CancelActivities { namespace_id: before.id.namespace_id.clone(), queue, attempts });
+            self.defer(PostCommit::CancelActivities {
+                namespace_id: before.id.namespace_id.clone(),
+                queue,
+                attempts,
+            });
         }
     }
 
@@ -138,7 +153,11 @@ impl PendingBatch {
     /// Records that the batch terminates or deletes runs or schedules.
     pub fn record_removals(&mut self, removals: Vec<Removal>) {
         for removal in removals {
-            let list = if removal.is_only_counted() { &mut self.effects.counted } else { &mut self.effects.audited };
+            let list = if removal.is_only_counted() {
+                &mut self.effects.counted
+            } else {
+                &mut self.effects.audited
+            };
             list.push(removal);
         }
     }
@@ -155,7 +174,11 @@ impl PendingBatch {
 
     /// Takes the writes, the fence's meta index and the effects, and leaves an empty batch.
     pub fn take(&mut self) -> (BatchBuilder, u64, Effects) {
-        let Self { rows, meta_index, effects } = std::mem::take(self);
+        let Self {
+            rows,
+            meta_index,
+            effects,
+        } = std::mem::take(self);
         (rows, meta_index, effects)
     }
 }

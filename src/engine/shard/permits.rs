@@ -91,7 +91,10 @@ struct Stream {
 impl Permits {
     /// Creates the permits of a new epoch. The result of [`Permits::read`] must be passed to [`Permits::finish_read`].
     pub fn unread() -> Self {
-        Self { unread: Some(Unread::default()), ..Self::default() }
+        Self {
+            unread: Some(Unread::default()),
+            ..Self::default()
+        }
     }
 
     /// Returns whether the rows of earlier epochs are still being read.
@@ -101,7 +104,9 @@ impl Permits {
 
     /// Returns the count requests that can be handled now: all of them, or none while the rows are being read.
     pub fn postpone_if_unread(&mut self, requests: Vec<CountPermits>) -> Vec<CountPermits> {
-        let Some(unread) = &mut self.unread else { return requests };
+        let Some(unread) = &mut self.unread else {
+            return requests;
+        };
         unread.requests.extend(requests);
         unread.requests.truncate(POSTPONED_MAX);
         Vec::new()
@@ -161,16 +166,27 @@ impl Permits {
 
     /// Returns the rows that free all permits of an entity.
     pub fn deletions(&self, entity: &EntityKey) -> Vec<Row> {
-        let from = self.granted.range((entity.clone(), String::new(), i64::MIN)..).map(|(key, _)| key);
+        let from = self
+            .granted
+            .range((entity.clone(), String::new(), i64::MIN)..)
+            .map(|(key, _)| key);
         from.take_while(|(holder, ..)| holder == entity)
-            .map(|(_, run_id, event)| Row::Permit { run_id: run_id.clone(), scheduled_event_id: *event, permit: None })
+            .map(|(_, run_id, event)| Row::Permit {
+                run_id: run_id.clone(),
+                scheduled_event_id: *event,
+                permit: None,
+            })
             .collect()
     }
 
     /// Returns whether another attempt of this queue, version and worker should get a `busy_version`.
     pub fn wants_silent_attempt(&self, id: &LimitedQueue, version: &str, worker: &str) -> bool {
-        let Some(workers) = self.queues.get(id).and_then(|queue| queue.silent.get(version)) else { return true };
-        workers.get(worker).map_or(workers.len() < SILENT_WORKERS_MAX, |count| *count < SILENT_ATTEMPTS_MAX)
+        let Some(workers) = self.queues.get(id).and_then(|queue| queue.silent.get(version)) else {
+            return true;
+        };
+        workers
+            .get(worker)
+            .map_or(workers.len() < SILENT_WORKERS_MAX, |count| *count < SILENT_ATTEMPTS_MAX)
     }
 
     /// Lists the queues that have an attempt with a `busy_version`.
@@ -183,7 +199,10 @@ impl Permits {
                 listing.add_silent_attempt(&id.key(), version);
             }
         }
-        QueuePage { lacks_attempts: self.is_unread(), ..listing.into_page() }
+        QueuePage {
+            lacks_attempts: self.is_unread(),
+            ..listing.into_page()
+        }
     }
 
     /// Returns the queue's owner.
@@ -201,14 +220,24 @@ impl Permits {
             return false;
         }
         queue.owner = Some(owner);
-        queue.stream = Some(Stream { keys: queue.running.keys().cloned().collect(), ..Stream::default() });
+        queue.stream = Some(Stream {
+            keys: queue.running.keys().cloned().collect(),
+            ..Stream::default()
+        });
         self.changed.insert(id.clone());
         true
     }
 
     /// Returns whether a ticket permits a start under `limit`.
     pub fn permits(&self, id: &LimitedQueue, limit: &ConcurrencyLimit, ticket: &Ticket) -> bool {
-        let Some(Queue { owner: Some(owner), stream: Some(_), .. }) = self.queues.get(id) else { return false };
+        let Some(Queue {
+            owner: Some(owner),
+            stream: Some(_),
+            ..
+        }) = self.queues.get(id)
+        else {
+            return false;
+        };
         ticket.version == limit.version && ticket.ballot == owner.ballot && ticket.number >= owner.floor
     }
 
@@ -240,14 +269,28 @@ impl Permits {
 
     /// Returns the queues that have an owner but no longer have a limit.
     pub fn obsolete(&self, limits: &ConcurrencyLimits) -> Vec<LimitedQueue> {
-        let owned = self.queues.iter().filter(|(_, queue)| queue.owner.is_some()).map(|(id, _)| id);
-        owned.filter(|id| limits.get(&id.namespace_id, &id.name).is_none()).cloned().collect()
+        let owned = self
+            .queues
+            .iter()
+            .filter(|(_, queue)| queue.owner.is_some())
+            .map(|(id, _)| id);
+        owned
+            .filter(|id| limits.get(&id.namespace_id, &id.name).is_none())
+            .cloned()
+            .collect()
     }
 
     /// Records that a queue's owner row was deleted.
     pub fn disown(&mut self, id: &LimitedQueue) {
         if let Some(queue) = self.queues.remove(id).filter(|queue| !queue.running.is_empty()) {
-            self.queues.insert(id.clone(), Queue { owner: None, stream: None, ..queue });
+            self.queues.insert(
+                id.clone(),
+                Queue {
+                    owner: None,
+                    stream: None,
+                    ..queue
+                },
+            );
         }
     }
 
@@ -262,7 +305,15 @@ impl Permits {
         };
         let mut reports = Vec::new();
         for id in std::mem::take(&mut self.changed) {
-            let Some(Queue { running, owner: Some(owner), stream, .. }) = self.queues.get_mut(&id) else { continue };
+            let Some(Queue {
+                running,
+                owner: Some(owner),
+                stream,
+                ..
+            }) = self.queues.get_mut(&id)
+            else {
+                continue;
+            };
             let mut report = empty(&id, *owner);
             if let Some(stream) = stream {
                 stream.sequence += 1;
@@ -284,7 +335,11 @@ impl Permits {
 
     /// Schedules a report to `node` that only names the owner. If it is the owner's node, the owner's report does that.
     fn tell(&mut self, id: &LimitedQueue, node: u64) {
-        if self.owner(id).and_then(|owner| owner.ballot).is_some_and(|ballot| ballot.node_id == node) {
+        if self
+            .owner(id)
+            .and_then(|owner| owner.ballot)
+            .is_some_and(|ballot| ballot.node_id == node)
+        {
             self.changed.insert(id.clone());
         } else {
             self.bystanders.insert((id.clone(), node));
@@ -313,13 +368,21 @@ impl Permits {
 
     fn load(&mut self, key: Key<'_>, value: &[u8]) -> Result<(), prost::DecodeError> {
         match key {
-            Key::Permit { namespace, workflow, run, event } if !planted!(PermitsForgotten) => {
+            Key::Permit {
+                namespace,
+                workflow,
+                run,
+                event,
+            } if !planted!(PermitsForgotten) => {
                 let entity = EntityKey::new(&namespace.to_string(), &workflow);
                 self.on_row(&entity, &run.to_string(), event, Some(Permit::decode(value)?));
             }
             Key::LimitOwner { namespace, queue } => {
                 let owner = LimitOwner::decode(value)?;
-                self.queues.entry(LimitedQueue::new(&namespace.to_string(), &queue)).or_default().owner = Some(owner);
+                self.queues
+                    .entry(LimitedQueue::new(&namespace.to_string(), &queue))
+                    .or_default()
+                    .owner = Some(owner);
             }
             _ => {}
         }
@@ -329,13 +392,20 @@ impl Permits {
 
 /// Returns whether a count request is meant for a shard.
 pub fn is_asked_to_count(request: &CountPermits, group_id: u64) -> bool {
-    let CountPermits { group_ids, known_group_ids, .. } = request;
+    let CountPermits {
+        group_ids,
+        known_group_ids,
+        ..
+    } = request;
     group_ids.contains(&group_id) || !(known_group_ids.is_empty() || known_group_ids.contains(&group_id))
 }
 
 /// Returns the key of a queue's owner row, which belongs in the shard's first slot.
 pub fn owner_key(queue: &LimitedQueue) -> Key<'_> {
-    Key::LimitOwner { namespace: Id::new(&queue.namespace_id), queue: queue.name.as_str().into() }
+    Key::LimitOwner {
+        namespace: Id::new(&queue.namespace_id),
+        queue: queue.name.as_str().into(),
+    }
 }
 
 fn add_to_count(counts: &mut BTreeMap<String, u32>, key: &str, change: i32) {

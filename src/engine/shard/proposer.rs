@@ -71,7 +71,11 @@ impl Proposer {
     /// Raises the feature level of later decisions to the cluster's, and returns it. The result is higher than
     /// `cluster_level` if this node's metadata is older than an earlier leader's.
     pub fn raise_feature_level(&mut self, cluster_level: u32) -> u32 {
-        let wanted = if planted!(LevelUsedEarly) { FEATURE_LEVEL_TEST } else { cluster_level };
+        let wanted = if planted!(LevelUsedEarly) {
+            FEATURE_LEVEL_TEST
+        } else {
+            cluster_level
+        };
         self.feature_level = self.feature_level.max(wanted);
         self.feature_level
     }
@@ -95,7 +99,12 @@ impl Proposer {
     ) -> impl Future<Output = Result<Option<u64>, EpochEndReason>> + use<> {
         let decision = (!rows.is_empty() || meta_index != 0).then(|| self.next_decision(rows, meta_index, time));
         let (group, epoch) = (self.group.clone(), self.epoch);
-        let operation = if decision.is_some() { &self.writes } else { &self.confirmations }.clone();
+        let operation = if decision.is_some() {
+            &self.writes
+        } else {
+            &self.confirmations
+        }
+        .clone();
         let began = Instant::now();
         self.began = began;
         async move {
@@ -121,7 +130,11 @@ impl Proposer {
     pub async fn split(&mut self, rows: BatchBuilder, split: Split) -> Result<(), EpochEndReason> {
         let time = self.group.cursor().time;
         let decision = self.next_decision(rows, 0, time)?;
-        self.group.split(&self.epoch, decision, split).await.map(drop).map_err(end_reason)
+        self.group
+            .split(&self.epoch, decision, split)
+            .await
+            .map(drop)
+            .map_err(end_reason)
     }
 
     /// Records when the commit began that opened the epoch. It confirms leadership like any other, so soft starts and
@@ -154,7 +167,13 @@ impl Proposer {
 
     /// Returns what an outbox delivery needs to send in this epoch.
     pub fn sender(&self, ctx: Arc<ShardContext>, mailbox: Mailbox) -> outbox::Sender {
-        outbox::Sender { ctx, mailbox, group: self.group.clone(), epoch: self.epoch, led_at: self.led_at }
+        outbox::Sender {
+            ctx,
+            mailbox,
+            group: self.group.clone(),
+            epoch: self.epoch,
+            led_at: self.led_at,
+        }
     }
 
     fn next_decision(
@@ -168,7 +187,13 @@ impl Proposer {
             EpochEndReason::Unknown
         })?;
         self.number += 1;
-        Ok(Decision { number: self.number, time, meta_index, feature_level: self.feature_level, mutations })
+        Ok(Decision {
+            number: self.number,
+            time,
+            meta_index,
+            feature_level: self.feature_level,
+            mutations,
+        })
     }
 }
 

@@ -83,7 +83,10 @@ enum ScanState {
 impl Faults {
     /// Returns the state of an entity that failed to load.
     pub fn corrupt(reason: String) -> Self {
-        Self { corrupt: Some(reason), ..Self::default() }
+        Self {
+            corrupt: Some(reason),
+            ..Self::default()
+        }
     }
 
     /// Returns whether the quarantine index has a row for the entity.
@@ -104,7 +107,9 @@ impl Faults {
     /// Fails if the store cannot be read.
     pub fn look_up_index(&mut self, rows: &(impl Read + ?Sized), slot: Slot, entity: &Entity) -> Result<(), Error> {
         if self.corrupt.is_some() || stored_reason(entity).is_some() {
-            self.is_indexed = rows.get(&index_key(slot, &entity.id.namespace_id, &entity.id.encoded_id))?.is_some();
+            self.is_indexed = rows
+                .get(&index_key(slot, &entity.id.namespace_id, &entity.id.encoded_id))?
+                .is_some();
         }
         Ok(())
     }
@@ -127,12 +132,19 @@ impl CachedEntity {
         metrics::counter!("workflow_quarantines").increment(1);
         let slot = key.slot();
         let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
-        batch.put(&index_key(slot, key.namespace_id(), key.workflow_id()), reason.as_bytes());
+        batch.put(
+            &index_key(slot, key.namespace_id(), key.workflow_id()),
+            reason.as_bytes(),
+        );
         // Leave an undecodable entity record in place. It quarantines the entity on every load.
         if self.entity.record.is_some() || self.faults.corrupt.is_none() {
             let record = self.entity.record.get_or_insert_default();
             reason.clone_into(&mut record.quarantined);
-            batch.put_row(slot, &Key::entity(key.namespace_id(), key.workflow_id(), keys::EntityRow::Record), record);
+            batch.put_row(
+                slot,
+                &Key::entity(key.namespace_id(), key.workflow_id(), keys::EntityRow::Record),
+                record,
+            );
         }
         if let Err(error) = limits.check(batch, start) {
             tracing::error!(%error, "failed to persist the quarantine; it lasts only while the workflow is cached");
@@ -154,7 +166,10 @@ impl CachedEntity {
     fn drop_unwritten_state(&mut self, error: &CallError) {
         let queries = self.queries.drain(..).map(|query| query.respond);
         let updates = self.updates.drain(..).map(super::updates::WaitingUpdate::into_respond);
-        for respond in queries.chain(updates).chain(self.waiters.drain(..).map(|waiter| waiter.respond)) {
+        for respond in queries
+            .chain(updates)
+            .chain(self.waiters.drain(..).map(|waiter| waiter.respond))
+        {
             // The caller may have stopped waiting.
             drop(respond.send(Err(error.clone())));
         }
@@ -167,15 +182,25 @@ impl CachedEntity {
 
 /// Truncates a reason to the length that is stored.
 pub fn truncate_reason(reason: &str) -> &str {
-    reason.get(..reason.floor_char_boundary(REASON_BYTES_MAX)).unwrap_or_default()
+    reason
+        .get(..reason.floor_char_boundary(REASON_BYTES_MAX))
+        .unwrap_or_default()
 }
 
 fn stored_reason(entity: &Entity) -> Option<&str> {
-    entity.record.as_ref().map(|record| record.quarantined.as_str()).filter(|reason| !reason.is_empty())
+    entity
+        .record
+        .as_ref()
+        .map(|record| record.quarantined.as_str())
+        .filter(|reason| !reason.is_empty())
 }
 
 fn index_key(slot: Slot, namespace_id: &str, workflow_id: &str) -> Vec<u8> {
-    Key::Quarantine { namespace: Id::new(namespace_id), workflow: workflow_id.into() }.encode(slot)
+    Key::Quarantine {
+        namespace: Id::new(namespace_id),
+        workflow: workflow_id.into(),
+    }
+    .encode(slot)
 }
 
 fn scan_index(rows: &(impl Read + ?Sized), slots: Range<Slot>) -> Result<Quarantined, Error> {

@@ -68,7 +68,11 @@ impl HistoryWaiter {
 
     /// Returns the id of the run that the caller named, which is empty for the current run.
     pub fn run_id(&self) -> &str {
-        self.head.head.as_ref().and_then(|head| head.execution.as_ref()).map_or("", |execution| &execution.run_id)
+        self.head
+            .head
+            .as_ref()
+            .and_then(|head| head.execution.as_ref())
+            .map_or("", |execution| &execution.run_id)
     }
 }
 
@@ -124,7 +128,10 @@ pub struct Queries {
 impl Queries {
     /// Creates an empty set. `first_id` should be random, so that a response from an earlier epoch matches no query.
     pub fn new(first_id: u64) -> Self {
-        Self { direct: HashMap::new(), last_id: first_id }
+        Self {
+            direct: HashMap::new(),
+            last_id: first_id,
+        }
     }
 
     /// Allocates a nonzero query id.
@@ -145,7 +152,14 @@ impl Queries {
 
     /// Adds a direct query, which the caller must then offer. Returns its id.
     pub fn add(&mut self, query: WaitingQuery, entity: EntityId, route: DirectQuery, now: Instant) -> u64 {
-        let WaitingQuery { id, run_id, request, respond, deadline, .. } = query;
+        let WaitingQuery {
+            id,
+            run_id,
+            request,
+            respond,
+            deadline,
+            ..
+        } = query;
         let sticky_for = bristlecone_machine::time::duration_nanos(route.sticky_timeout.as_ref());
         let on_sticky = !route.sticky_queue.is_empty();
         let sticky_until = now + Duration::from_nanos(u64::try_from(sticky_for).unwrap_or(0));
@@ -191,15 +205,23 @@ impl Queries {
 
     /// Removes a query that a worker has answered. Returns its reply channel, and the answer with its link.
     pub fn finish(&mut self, id: u64, answer: Reply) -> Option<(Responder, Reply)> {
-        self.direct.remove(&id).map(|query| (query.respond, with_link(answer, &query.entity, &query.run_id)))
+        self.direct
+            .remove(&id)
+            .map(|query| (query.respond, with_link(answer, &query.entity, &query.run_id)))
     }
 
     /// Builds the message that resets the sticky queue of a query's run.
     pub fn reset_sticky_message(&self, id: u64) -> Option<ShardMessage> {
         let query = self.direct.get(&id)?;
         let entity = query.entity.clone();
-        let run = WorkflowExecution { workflow_id: entity.encoded_id.clone(), run_id: query.run_id.clone() };
-        let reset = ResetStickyTaskQueueRequest { namespace: entity.namespace.clone(), execution: Some(run) };
+        let run = WorkflowExecution {
+            workflow_id: entity.encoded_id.clone(),
+            run_id: query.run_id.clone(),
+        };
+        let reset = ResetStickyTaskQueueRequest {
+            namespace: entity.namespace.clone(),
+            execution: Some(run),
+        };
         Some(ShardMessage::one_way(entity, input::Kind::ResetSticky(reset)))
     }
 
@@ -224,7 +246,12 @@ impl Queries {
             key_version: query.route.key_version.clone(),
             ..OfferedTask::default()
         };
-        Some(Offer { queue: Some(query.queue()), group_id, tasks: vec![task], ..Offer::default() })
+        Some(Offer {
+            queue: Some(query.queue()),
+            group_id,
+            tasks: vec![task],
+            ..Offer::default()
+        })
     }
 
     /// Returns the deployment version whose workers may answer a query, or `None` if the query is gone.
@@ -234,7 +261,10 @@ impl Queries {
 
     /// Returns the untaken queries on the `wanted` queues, so that they can be re-offered.
     pub fn untaken(&self, wanted: impl Fn(&QueueKey) -> bool) -> Vec<u64> {
-        let untaken = self.direct.iter().filter(|(_, query)| !query.taken && wanted(&query.queue()));
+        let untaken = self
+            .direct
+            .iter()
+            .filter(|(_, query)| !query.taken && wanted(&query.queue()));
         untaken.map(|(id, _)| *id).collect()
     }
 
@@ -269,10 +299,14 @@ impl Queries {
                 finished.push(*id);
             } else if !query.taken && query.check_pollers_at.is_some_and(|at| at <= now) {
                 query.check_pollers_at = (now < untaken_until).then(|| untaken_until.min(now + NO_POLLER_WAIT));
-                expired.untaken.push(query.poller_check(*id, Some(query.target_version(meta))));
+                expired
+                    .untaken
+                    .push(query.poller_check(*id, Some(query.target_version(meta))));
             } else if !query.taken && !query.on_sticky && !query.is_drainage_checked {
                 query.is_drainage_checked = true;
-                expired.untaken.extend(query.drained_build_id(meta).map(|_| query.poller_check(*id, None)));
+                expired
+                    .untaken
+                    .extend(query.drained_build_id(meta).map(|_| query.poller_check(*id, None)));
             } else if query.on_sticky && query.sticky_until <= now {
                 expired.off_sticky.push(*id);
             }
@@ -287,7 +321,9 @@ impl Queries {
     /// Fails an untaken query whose queue has no pollers, so that its caller gets a clearer error than a timeout.
     pub fn not_polled(&mut self, id: u64, meta: &MetaView) {
         if let Some(query) = self.direct.get(&id).filter(|query| !query.taken) {
-            let rejection = query.drained_build_id(meta).map_or_else(no_poller, |build_id| drained(&build_id));
+            let rejection = query
+                .drained_build_id(meta)
+                .map_or_else(no_poller, |build_id| drained(&build_id));
             self.fail(id, rejection);
         }
     }
@@ -303,24 +339,49 @@ impl DirectQueryTask {
     /// Returns the queue on which the query is currently offered.
     fn queue(&self) -> QueueKey {
         let normal = self.normal_queue();
-        if self.on_sticky { QueueKey { name: self.route.sticky_queue.clone(), ..normal } } else { normal }
+        if self.on_sticky {
+            QueueKey {
+                name: self.route.sticky_queue.clone(),
+                ..normal
+            }
+        } else {
+            normal
+        }
     }
 
     fn target_version(&self, meta: &MetaView) -> String {
-        let DirectQuery { task_queue, key_version, .. } = &self.route;
-        let route = Route::of_tasks(meta, &self.entity.namespace_id, TaskKind::Workflow, task_queue, key_version);
+        let DirectQuery {
+            task_queue,
+            key_version,
+            ..
+        } = &self.route;
+        let route = Route::of_tasks(
+            meta,
+            &self.entity.namespace_id,
+            TaskKind::Workflow,
+            task_queue,
+            key_version,
+        );
         route.target(meta, &self.entity.encoded_id).version
     }
 
     /// Returns the build id of the version that the workflow is pinned to, if that version is drained.
     fn drained_build_id(&self, meta: &MetaView) -> Option<String> {
         let pinned = versioning::parse(&self.route.key_version)?;
-        let status = meta.deployment_version(&self.entity.namespace_id, &pinned)?.info.status();
+        let status = meta
+            .deployment_version(&self.entity.namespace_id, &pinned)?
+            .info
+            .status();
         (status == WorkerDeploymentVersionStatus::Drained).then_some(pinned.build_id)
     }
 
     fn poller_check(&self, query_id: u64, version: Option<String>) -> PollerCheck {
-        PollerCheck { query_id, entity: self.entity.clone(), queue: self.normal_queue(), version }
+        PollerCheck {
+            query_id,
+            entity: self.entity.clone(),
+            queue: self.normal_queue(),
+            version,
+        }
     }
 
     fn normal_queue(&self) -> QueueKey {
@@ -358,16 +419,26 @@ pub fn with_link(mut reply: Reply, entity: &EntityId, run_id: &str) -> Reply {
             namespace: entity.namespace.clone(),
             workflow_id: entity.encoded_id.clone(),
             run_id: run_id.into(),
-            reason: if response.query_rejected.is_some() { "Query rejected" } else { "Query processed" }.into(),
+            reason: if response.query_rejected.is_some() {
+                "Query rejected"
+            } else {
+                "Query processed"
+            }
+            .into(),
         };
-        response.link = Some(Link { variant: Some(link::Variant::Workflow(workflow)) });
+        response.link = Some(Link {
+            variant: Some(link::Variant::Workflow(workflow)),
+        });
     }
     reply
 }
 
 /// Returns the rejection for a query that reached its deadline.
 pub fn timed_out() -> Rejection {
-    reply::plain(reply::code::DEADLINE_EXCEEDED, "query timed out before a worker could process it")
+    reply::plain(
+        reply::code::DEADLINE_EXCEEDED,
+        "query timed out before a worker could process it",
+    )
 }
 
 fn drained(build_id: &str) -> Rejection {
@@ -398,7 +469,17 @@ mod tests {
     fn waiting_query(deadline: Instant) -> (WaitingQuery, crate::shard::ReplyReceiver) {
         let (respond, caller) = Responder::for_test();
         let (run_id, request) = (String::new(), Box::default());
-        (WaitingQuery { id: 1, run_id, request, respond, deadline, with_task: false }, caller)
+        (
+            WaitingQuery {
+                id: 1,
+                run_id,
+                request,
+                respond,
+                deadline,
+                with_task: false,
+            },
+            caller,
+        )
     }
 
     #[test]
@@ -407,8 +488,9 @@ mod tests {
         let at = |seconds| now + Duration::from_secs(seconds);
         let (query, _caller) = waiting_query(at(70));
         queries.add(query, EntityId::default(), DirectQuery::default(), now);
-        let asked: Vec<u64> =
-            (0..70).filter(|second| !queries.expire(at(*second), &MetaView::default()).untaken.is_empty()).collect();
+        let asked: Vec<u64> = (0..70)
+            .filter(|second| !queries.expire(at(*second), &MetaView::default()).untaken.is_empty())
+            .collect();
         assert_eq!(asked, [29, 58, 69]);
     }
 
@@ -416,17 +498,45 @@ mod tests {
     fn a_query_for_a_drained_version_checks_for_pollers_at_once() {
         let mut batch = BatchBuilder::new();
         let (namespace, status) = (|| Id::new("n"), WorkerDeploymentVersionStatus::Drained.into());
-        let info = Some(WorkerDeploymentVersionInfo { status, ..Default::default() });
-        let deployment = Key::Deployment { namespace: namespace(), name: "shop".into() };
+        let info = Some(WorkerDeploymentVersionInfo {
+            status,
+            ..Default::default()
+        });
+        let deployment = Key::Deployment {
+            namespace: namespace(),
+            name: "shop".into(),
+        };
         batch.put_row(META_SLOT, &deployment, &record::Deployment::default());
-        let version = Key::DeploymentVersion { namespace: namespace(), name: "shop".into(), build: "v1".into() };
-        batch.put_row(META_SLOT, &version, &record::DeploymentVersion { info, ..Default::default() });
+        let version = Key::DeploymentVersion {
+            namespace: namespace(),
+            name: "shop".into(),
+            build: "v1".into(),
+        };
+        batch.put_row(
+            META_SLOT,
+            &version,
+            &record::DeploymentVersion {
+                info,
+                ..Default::default()
+            },
+        );
         let meta = MetaView::default().after(1, &batch.finish().unwrap()).unwrap();
 
         let (now, mut queries) = (Instant::now(), Queries::new(0));
         let (query, mut caller) = waiting_query(now + Duration::from_secs(70));
-        let route = DirectQuery { key_version: "shop:v1".into(), ..DirectQuery::default() };
-        queries.add(query, EntityId { namespace_id: "n".into(), ..EntityId::default() }, route, now);
+        let route = DirectQuery {
+            key_version: "shop:v1".into(),
+            ..DirectQuery::default()
+        };
+        queries.add(
+            query,
+            EntityId {
+                namespace_id: "n".into(),
+                ..EntityId::default()
+            },
+            route,
+            now,
+        );
         assert_eq!(queries.target_version(1, &meta).as_deref(), Some("shop:v1"));
         assert_eq!(queries.expire(now, &meta).untaken.len(), 1);
         queries.not_polled(1, &meta);

@@ -111,7 +111,10 @@ impl From<&NoRoom> for Rejection {
             NoRoom::OpenRuns { .. } => (Cause::ConcurrentLimit, Scope::Namespace),
             NoRoom::Disk => (Cause::PersistenceStorageLimit, Scope::System),
         };
-        Self { cause: reply::Cause::NoRoom.into(), ..reply::exhausted(cause, scope, error.to_string()) }
+        Self {
+            cause: reply::Cause::NoRoom.into(),
+            ..reply::exhausted(cause, scope, error.to_string())
+        }
     }
 }
 
@@ -171,7 +174,12 @@ pub struct ShardQuotas {
 impl Quotas {
     /// Creates a table that knows of no usage yet.
     pub fn new(dynamic: Arc<DynamicConfig>) -> Self {
-        Self { dynamic, state: Mutex::default(), urgent: Notify::new(), meta: OnceLock::new() }
+        Self {
+            dynamic,
+            state: Mutex::default(),
+            urgent: Notify::new(),
+            meta: OnceLock::new(),
+        }
     }
 
     /// Makes the [namesakes](MetaView::namesakes) in `meta` share their quotas.
@@ -182,7 +190,9 @@ impl Quotas {
     /// Returns the usage that counts against a namespace's quotas.
     fn used(&self, totals: &UsageById, namespace_id: &str) -> Usage {
         let of = |id: &str| totals.get(id).copied().unwrap_or_default();
-        let Some(meta) = self.meta.get() else { return of(namespace_id) };
+        let Some(meta) = self.meta.get() else {
+            return of(namespace_id);
+        };
         let mut sum = Usage::default();
         meta.borrow().namesakes(namespace_id).for_each(|id| sum += of(id));
         sum
@@ -192,7 +202,13 @@ impl Quotas {
     /// deleted namespaces that had its name.
     pub fn describe(&self, namespace: &NamespaceEntry) -> (Usage, QuotaSettings) {
         let used = match namespace.record.deleted {
-            Some(_) => self.state.lock().totals.get(&namespace.record.id).copied().unwrap_or_default(),
+            Some(_) => self
+                .state
+                .lock()
+                .totals
+                .get(&namespace.record.id)
+                .copied()
+                .unwrap_or_default(),
             None => self.used(&self.state.lock().totals, &namespace.record.id),
         };
         (used, self.dynamic.for_namespace(namespace.original_name()).quotas)
@@ -211,15 +227,26 @@ impl Quotas {
     pub fn set_rooms(&self, rooms: Vec<(Range<Slot>, Room)>, namespaces: usize) {
         let mut state = self.state.lock();
         let total: i64 = state.totals.values().map(|usage| usage.stored_bytes).sum();
-        state.share_bytes = if namespaces > 1 { total / namespaces as i64 } else { i64::MAX };
+        state.share_bytes = if namespaces > 1 {
+            total / namespaces as i64
+        } else {
+            i64::MAX
+        };
         state.rooms = rooms;
     }
 
     /// Records another leader's report.
     pub fn record(&self, report: UsageReport) {
-        let usage = |it: &usage_report::Namespace| Usage { stored_bytes: it.stored_bytes, open_runs: it.open_runs };
+        let usage = |it: &usage_report::Namespace| Usage {
+            stored_bytes: it.stored_bytes,
+            open_runs: it.open_runs,
+        };
         let reported: UsageById = report.namespaces.iter().map(|it| (it.id.clone(), usage(it))).collect();
-        let unnamed = Extent { group_id: report.group_id, generation: slots::FIRST_GENERATION, ..Extent::default() };
+        let unnamed = Extent {
+            group_id: report.group_id,
+            generation: slots::FIRST_GENERATION,
+            ..Extent::default()
+        };
         let (extent, mut state) = (report.extent.unwrap_or(unnamed), self.state.lock());
         let is_outdated = state.overlaps(&extent, |generation| generation > extent.generation);
         // Only complete sums can be taken out of an ancestor's.
@@ -244,14 +271,25 @@ impl Quotas {
         let report = |shard: &mut ShardUsage| {
             let (extent, term) = (shard.extent?, shard.term);
             let leading = shard.leading.as_mut().filter(|leading| leading.is_exact)?;
-            let (is_complete, changed) =
-                (std::mem::take(&mut leading.owes_all) || all, std::mem::take(&mut leading.unreported));
+            let (is_complete, changed) = (
+                std::mem::take(&mut leading.owes_all) || all,
+                std::mem::take(&mut leading.unreported),
+            );
             let describe = |id: &String| {
-                let Usage { stored_bytes, open_runs } = shard.namespaces.get(id).copied().unwrap_or_default();
-                usage_report::Namespace { id: id.clone(), stored_bytes, open_runs }
+                let Usage {
+                    stored_bytes,
+                    open_runs,
+                } = shard.namespaces.get(id).copied().unwrap_or_default();
+                usage_report::Namespace {
+                    id: id.clone(),
+                    stored_bytes,
+                    open_runs,
+                }
             };
-            let namespaces: Vec<_> =
-                if is_complete { &shard.namespaces } else { &changed }.keys().map(describe).collect();
+            let namespaces: Vec<_> = if is_complete { &shard.namespaces } else { &changed }
+                .keys()
+                .map(describe)
+                .collect();
             let is_due = is_complete || !namespaces.is_empty();
             is_due.then_some(UsageReport {
                 group_id: extent.group_id,
@@ -274,7 +312,11 @@ impl Quotas {
         let mut state = self.state.lock();
         let shard = state.usage_of(extent.group_id, Some(extent));
         (shard.term, shard.leading) = (term, Some(Leading::default()));
-        ShardQuotas { quotas: Arc::clone(self), extent, trickles: BTreeMap::new() }
+        ShardQuotas {
+            quotas: Arc::clone(self),
+            extent,
+            trickles: BTreeMap::new(),
+        }
     }
 }
 
@@ -290,13 +332,19 @@ impl ShardQuotas {
         work: Work,
         change: Usage,
     ) -> Result<(), NoRoom> {
-        let Err(error) = self.find_room(namespace_id, quotas.limits(), work, change) else { return Ok(()) };
+        let Err(error) = self.find_room(namespace_id, quotas.limits(), work, change) else {
+            return Ok(());
+        };
         let bytes = match (work, &error) {
             (Work::BatchJob, _) | (Work::Running, NoRoom::StoredBytes { .. }) => change.stored_bytes,
             (Work::Running, NoRoom::OpenRuns { .. }) => change.stored_bytes.max(TRICKLE_RUN_BYTES),
             (Work::New, _) | (Work::Running, NoRoom::Disk | NoRoom::DiskShare) => return Err(error),
         };
-        if self.trickle(namespace_id, work, bytes) { Ok(()) } else { Err(error) }
+        if self.trickle(namespace_id, work, bytes) {
+            Ok(())
+        } else {
+            Err(error)
+        }
     }
 
     fn find_room(&self, namespace_id: &str, max: Usage, work: Work, change: Usage) -> Result<(), NoRoom> {
@@ -307,7 +355,11 @@ impl ShardQuotas {
         let state = self.quotas.state.lock();
         let used = self.quotas.used(&state.totals, namespace_id);
         let first = slots::of_extent(&self.extent).start;
-        let room = state.rooms.iter().find(|(range, _)| range.contains(&first)).map_or(Room::AMPLE, |(_, room)| *room);
+        let room = state
+            .rooms
+            .iter()
+            .find(|(range, _)| range.contains(&first))
+            .map_or(Room::AMPLE, |(_, room)| *room);
         let exceeds =
             |used: i64, change: i64, max: i64| change > 0 && used.saturating_add(change) > max.saturating_mul(factor);
         if room < needed {
@@ -315,9 +367,16 @@ impl ShardQuotas {
         } else if room < needed_above_share && used.stored_bytes > state.share_bytes {
             Err(NoRoom::DiskShare)
         } else if exceeds(used.open_runs, change.open_runs, max.open_runs) {
-            Err(NoRoom::OpenRuns { used: used.open_runs, max: max.open_runs })
+            Err(NoRoom::OpenRuns {
+                used: used.open_runs,
+                max: max.open_runs,
+            })
         } else if exceeds(used.stored_bytes, change.stored_bytes, max.stored_bytes) {
-            Err(NoRoom::StoredBytes { used: used.stored_bytes, max: max.stored_bytes, needed: change.stored_bytes })
+            Err(NoRoom::StoredBytes {
+                used: used.stored_bytes,
+                max: max.stored_bytes,
+                needed: change.stored_bytes,
+            })
         } else {
             Ok(())
         }
@@ -338,7 +397,12 @@ impl ShardQuotas {
     /// Records a change that has been added to the batch.
     pub fn add(&self, namespace_id: &str, quotas: QuotaSettings, change: Usage) {
         let State { shards, totals, .. } = &mut *self.quotas.state.lock();
-        let Some(ShardUsage { namespaces, leading: Some(leading), .. }) = shards.get_mut(&key_of(&self.extent)) else {
+        let Some(ShardUsage {
+            namespaces,
+            leading: Some(leading),
+            ..
+        }) = shards.get_mut(&key_of(&self.extent))
+        else {
             return;
         };
         add(namespaces, namespace_id, change);
@@ -356,8 +420,17 @@ impl ShardQuotas {
         let mut state = self.quotas.state.lock();
         state.take_from_ancestors(&self.extent, &stored);
         let State { shards, totals, .. } = &mut *state;
-        let Some(shard) = shards.get_mut(&key_of(&self.extent)).filter(|shard| shard.leading.is_some()) else { return };
-        let before = shard.leading.replace(Leading { is_exact: true, unreported: UsageById::new(), owes_all: true });
+        let Some(shard) = shards
+            .get_mut(&key_of(&self.extent))
+            .filter(|shard| shard.leading.is_some())
+        else {
+            return;
+        };
+        let before = shard.leading.replace(Leading {
+            is_exact: true,
+            unreported: UsageById::new(),
+            owes_all: true,
+        });
         for (id, change) in before.into_iter().flat_map(|leading| leading.unreported) {
             add(&mut stored, &id, change);
         }
@@ -387,7 +460,9 @@ impl State {
 
     /// Returns whether `is_wanted` accepts the generation of any entry that stands for some of the slots of `extent`.
     fn overlaps(&self, extent: &Extent, is_wanted: impl Fn(u64) -> bool) -> bool {
-        self.shards.iter().any(|(key, shard)| is_wanted(key.1) && shard.stands_for_part_of(key.0, extent))
+        self.shards
+            .iter()
+            .any(|(key, shard)| is_wanted(key.1) && shard.stands_for_part_of(key.0, extent))
     }
 
     /// Takes the slots of `extent`, which have `usage`, out of the entries of earlier generations.
@@ -400,11 +475,24 @@ impl State {
             shard.leading = None;
             shard.slots.retain(|slot| !taken.contains(slot));
             let rest = |(id, whole): (&String, &Usage)| {
-                let Usage { stored_bytes, open_runs } = *whole - usage.get(id).copied().unwrap_or_default();
-                (id.clone(), Usage { stored_bytes: stored_bytes.max(0), open_runs: open_runs.max(0) })
+                let Usage {
+                    stored_bytes,
+                    open_runs,
+                } = *whole - usage.get(id).copied().unwrap_or_default();
+                (
+                    id.clone(),
+                    Usage {
+                        stored_bytes: stored_bytes.max(0),
+                        open_runs: open_runs.max(0),
+                    },
+                )
             };
             let is_needed = !shard.slots.is_empty();
-            let left = if is_needed { shard.namespaces.iter().map(rest).collect() } else { UsageById::new() };
+            let left = if is_needed {
+                shard.namespaces.iter().map(rest).collect()
+            } else {
+                UsageById::new()
+            };
             shard.replace(left, true, totals);
             is_needed
         });
@@ -422,7 +510,10 @@ impl ShardUsage {
 
     /// Replaces the usage of the `given` namespaces. If that list `is_complete`, all others have none.
     fn replace(&mut self, given: UsageById, is_complete: bool, totals: &mut UsageById) {
-        for (id, old) in self.namespaces.extract_if(.., |id, _| is_complete || given.contains_key(id)) {
+        for (id, old) in self
+            .namespaces
+            .extract_if(.., |id, _| is_complete || given.contains_key(id))
+        {
             add(totals, &id, Usage::default() - old);
         }
         for (id, usage) in given {
@@ -443,8 +534,14 @@ pub fn read(store: &dyn Read, slots: Range<Slot>) -> Result<UsageById, Error> {
             if let (Ok((_, Key::Usage { namespace, row })), Ok(value)) = (Key::parse(key), value.try_into()) {
                 let amount = i64::from_le_bytes(value);
                 let usage = match row {
-                    UsageRow::StoredBytes => Usage { stored_bytes: amount, open_runs: 0 },
-                    UsageRow::OpenRuns => Usage { stored_bytes: 0, open_runs: amount },
+                    UsageRow::StoredBytes => Usage {
+                        stored_bytes: amount,
+                        open_runs: 0,
+                    },
+                    UsageRow::OpenRuns => Usage {
+                        stored_bytes: 0,
+                        open_runs: amount,
+                    },
                 };
                 add(&mut sums, &namespace.to_string(), usage);
             }
@@ -479,14 +576,22 @@ mod tests {
 
     use super::*;
 
-    const TEN_RUNS: QuotaSettings = QuotaSettings { stored_bytes_max: usize::MAX, open_runs_max: 10 };
+    const TEN_RUNS: QuotaSettings = QuotaSettings {
+        stored_bytes_max: usize::MAX,
+        open_runs_max: 10,
+    };
 
     fn node() -> Arc<Quotas> {
         Arc::new(Quotas::new(Arc::new(DynamicConfig::fixed(Settings::default()))))
     }
 
     fn extent(group_id: u64, generation: u64, range: Range<u32>) -> Extent {
-        Extent { group_id, generation, first_slot: range.start, end_slot: range.end }
+        Extent {
+            group_id,
+            generation,
+            first_slot: range.start,
+            end_slot: range.end,
+        }
     }
 
     fn lower() -> Extent {
@@ -494,7 +599,10 @@ mod tests {
     }
 
     fn runs(open_runs: i64) -> Usage {
-        Usage { stored_bytes: open_runs * 100, open_runs }
+        Usage {
+            stored_bytes: open_runs * 100,
+            open_runs,
+        }
     }
 
     #[test]
@@ -505,7 +613,9 @@ mod tests {
         first.add("a", TEN_RUNS, runs(3));
         assert_eq!(one.take_reports(true), []);
         first.finish_read([("a".to_owned(), runs(7))].into());
-        one.take_reports(false).into_iter().for_each(|report| two.record(report));
+        one.take_reports(false)
+            .into_iter()
+            .for_each(|report| two.record(report));
         let mut check = |work, count| second.check("a", TEN_RUNS, work, runs(count));
         assert_eq!(check(Work::New, 1), Err(NoRoom::OpenRuns { used: 10, max: 10 }));
         assert!((0..100).all(|_| check(Work::Running, 10).is_ok()));
@@ -514,13 +624,19 @@ mod tests {
         first.add("a", TEN_RUNS, runs(-10));
         let late = one.take_reports(false);
         let successor = two.lead(lower(), 6);
-        assert!(check(Work::New, 1).is_err(), "the last report counts until the counters are read");
+        assert!(
+            check(Work::New, 1).is_err(),
+            "the last report counts until the counters are read"
+        );
         successor.finish_read([("a".to_owned(), runs(9))].into());
         drop(successor);
         for report in late {
             two.record(report);
         }
-        assert_eq!((check(Work::New, 1).is_ok(), check(Work::New, 2).is_ok()), (true, false));
+        assert_eq!(
+            (check(Work::New, 1).is_ok(), check(Work::New, 2).is_ok()),
+            (true, false)
+        );
     }
 
     #[test]
@@ -543,7 +659,10 @@ mod tests {
             let observer = node();
             observer.record(whole.clone());
             for at in order {
-                observer.record(UsageReport { is_complete: false, ..later[at].clone() });
+                observer.record(UsageReport {
+                    is_complete: false,
+                    ..later[at].clone()
+                });
                 assert_eq!(observer.state.lock().totals["a"], runs(10), "{order:?}");
                 observer.record(later[at].clone());
                 assert_eq!(observer.state.lock().totals["a"], runs(10), "{order:?}");
@@ -554,9 +673,26 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn running_work_and_batch_jobs_trickle_far_above_a_quota() {
-        let (mut shard, quota) =
-            (node().lead(lower(), 1), QuotaSettings { stored_bytes_max: 1, ..QuotaSettings::default() });
-        let mut accepts = |work| shard.check("a", quota, work, Usage { stored_bytes: 1 << 20, open_runs: 0 }).is_ok();
+        let (mut shard, quota) = (
+            node().lead(lower(), 1),
+            QuotaSettings {
+                stored_bytes_max: 1,
+                ..QuotaSettings::default()
+            },
+        );
+        let mut accepts = |work| {
+            shard
+                .check(
+                    "a",
+                    quota,
+                    work,
+                    Usage {
+                        stored_bytes: 1 << 20,
+                        open_runs: 0,
+                    },
+                )
+                .is_ok()
+        };
         let all = [Work::New, Work::Running, Work::Running, Work::BatchJob, Work::BatchJob];
         assert_eq!(all.map(&mut accepts), [false, true, false, true, false]);
         tokio::time::sleep(Duration::from_secs(35)).await;
@@ -565,8 +701,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn far_above_a_quota_a_burst_of_eight_children_starts_and_then_one_every_four_seconds() {
-        let (mut shard, quota) =
-            (node().lead(lower(), 1), QuotaSettings { open_runs_max: 1, ..QuotaSettings::default() });
+        let (mut shard, quota) = (
+            node().lead(lower(), 1),
+            QuotaSettings {
+                open_runs_max: 1,
+                ..QuotaSettings::default()
+            },
+        );
         shard.finish_read([("a".to_owned(), runs(2))].into());
         for expected in [8, 1, 1] {
             let started = (0..20).filter(|_| shard.check("a", quota, Work::Running, runs(1)).is_ok());
@@ -582,8 +723,13 @@ mod tests {
         shard.finish_read([("large".to_owned(), runs(9)), ("small".to_owned(), runs(1))].into());
         let mut accepted = |room, namespaces| {
             node.set_rooms(vec![(0..1024, Room(room))], namespaces);
-            [("large", Work::New), ("large", Work::Running), ("small", Work::New), ("small", Work::Running)]
-                .map(|(id, work)| u8::from(shard.check(id, unlimited, work, runs(1)).is_ok()))
+            [
+                ("large", Work::New),
+                ("large", Work::Running),
+                ("small", Work::New),
+                ("small", Work::Running),
+            ]
+            .map(|(id, work)| u8::from(shard.check(id, unlimited, work, runs(1)).is_ok()))
         };
         let expected = [[1, 1, 1, 1], [0, 1, 1, 1], [0, 0, 1, 1], [0, 0, 0, 1], [0, 0, 0, 0]];
         assert_eq!([300, 299, 199, 99, 49].map(|room| accepted(room, 2)), expected);

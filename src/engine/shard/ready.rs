@@ -55,7 +55,10 @@ struct Batch {
 impl ReadyQueue {
     /// Appends a message to its namespace's deferred queue if there is one, otherwise to the shared queue.
     pub fn push_back(&mut self, message: ShardMessage) {
-        self.deferred.get_mut(&message.entity.namespace_id).unwrap_or(&mut self.shared).push_back(message);
+        self.deferred
+            .get_mut(&message.entity.namespace_id)
+            .unwrap_or(&mut self.shared)
+            .push_back(message);
     }
 
     /// Returns the number of messages ahead of a new one, excluding those of deferred namespaces.
@@ -87,7 +90,10 @@ impl ReadyQueue {
     pub fn begin_batch(&mut self) {
         let of_deferred = !self.deferred.is_empty() && (self.deferred_next || self.shared.is_empty());
         self.deferred_next = !of_deferred;
-        self.batch = Batch { of_deferred, ..Batch::default() };
+        self.batch = Batch {
+            of_deferred,
+            ..Batch::default()
+        };
     }
 
     /// Returns the next message to decide, or `None` to end the batch. `bytes` is the batch's current size, and `full`
@@ -103,7 +109,11 @@ impl ReadyQueue {
             self.defer_heaviest();
             return None;
         }
-        let message = if self.batch.of_deferred { self.pop_deferred() } else { self.shared.pop_front() }?;
+        let message = if self.batch.of_deferred {
+            self.pop_deferred()
+        } else {
+            self.shared.pop_front()
+        }?;
         self.batch.namespace.clone_from(&message.entity.namespace_id);
         self.batch.taken = Some((now, self.batch.work));
         self.charge(MESSAGE_WORK);
@@ -123,7 +133,9 @@ impl ReadyQueue {
     }
 
     fn pop_deferred(&mut self) -> Option<ShardMessage> {
-        let later = self.deferred.range::<str, _>((Bound::Excluded(self.last_served.as_str()), Bound::Unbounded));
+        let later = self
+            .deferred
+            .range::<str, _>((Bound::Excluded(self.last_served.as_str()), Bound::Unbounded));
         let namespace = later.chain(&self.deferred).next()?.0;
         self.last_served.clone_from(namespace);
         let queue = self.deferred.get_mut(&self.last_served)?;
@@ -135,7 +147,9 @@ impl ReadyQueue {
     }
 
     fn defer_heaviest(&mut self) {
-        let Some((namespace, _)) = self.batch.by_namespace.iter().max_by_key(|(_, work)| **work) else { return };
+        let Some((namespace, _)) = self.batch.by_namespace.iter().max_by_key(|(_, work)| **work) else {
+            return;
+        };
         let is_heavy = |message: &ShardMessage| message.entity.namespace_id == *namespace;
         if self.batch.of_deferred || !self.shared.iter().any(is_heavy) {
             return;
@@ -174,7 +188,11 @@ mod tests {
     use super::*;
 
     fn message(namespace: &str, number: usize) -> ShardMessage {
-        let entity = EntityId { namespace_id: namespace.into(), encoded_id: number.to_string(), ..EntityId::default() };
+        let entity = EntityId {
+            namespace_id: namespace.into(),
+            encoded_id: number.to_string(),
+            ..EntityId::default()
+        };
         ShardMessage::one_way(entity, input::Kind::Wake(Wake {}))
     }
 
@@ -183,7 +201,11 @@ mod tests {
         ready.begin_batch();
         let (mut decided, now) = (Vec::new(), Instant::now());
         while let Some(ShardMessage { entity, .. }) = ready.next(0, 1_000, now) {
-            ready.charge(if ["x", "y"].contains(&entity.namespace_id.as_str()) { BATCH_WORK } else { 1 });
+            ready.charge(if ["x", "y"].contains(&entity.namespace_id.as_str()) {
+                BATCH_WORK
+            } else {
+                1
+            });
             decided.push(entity.namespace_id + &entity.encoded_id);
         }
         decided
@@ -192,9 +214,16 @@ mod tests {
     #[test]
     fn cheap_requests_wait_for_one_expensive_batch_and_expensive_ones_advance_in_order() {
         let mut ready = ReadyQueue::default();
-        ready.extend((0..1_000).map(|number| message("x", number)).chain([message("a", 0), message("b", 0)]));
+        ready.extend(
+            (0..1_000)
+                .map(|number| message("x", number))
+                .chain([message("a", 0), message("b", 0)]),
+        );
         assert_eq!(batch(&mut ready), ["x0"]);
-        assert_eq!((ready.deferred(), ready.len(), ready.deferred_len()), (vec!["x"], 2, 999));
+        assert_eq!(
+            (ready.deferred(), ready.len(), ready.deferred_len()),
+            (vec!["x"], 2, 999)
+        );
         assert_eq!(batch(&mut ready), ["a0", "b0"]);
         for number in 1..10 {
             ready.extend([message("a", number), message("x", 1_000 + number)]);
@@ -207,7 +236,11 @@ mod tests {
     #[test]
     fn serves_deferred_namespaces_round_robin() {
         let mut ready = ReadyQueue::default();
-        ready.extend(["x", "y"].into_iter().flat_map(|namespace| (0..3).map(move |number| message(namespace, number))));
+        ready.extend(
+            ["x", "y"]
+                .into_iter()
+                .flat_map(|namespace| (0..3).map(move |number| message(namespace, number))),
+        );
         let decided: Vec<String> = (0..6).flat_map(|_| batch(&mut ready)).collect();
         assert_eq!(decided, ["x0", "y0", "x1", "y1", "x2", "y2"]);
         assert!(ready.is_empty());
@@ -226,7 +259,11 @@ mod tests {
     #[test]
     fn elapsed_time_counts_as_work() {
         let mut ready = ReadyQueue::default();
-        ready.extend((0..1_000).map(|number| message("slow", number)).chain([message("a", 0)]));
+        ready.extend(
+            (0..1_000)
+                .map(|number| message("slow", number))
+                .chain([message("a", 0)]),
+        );
         ready.begin_batch();
         let begun = Instant::now();
         let times = (0..).map(|step| begun + std::time::Duration::from_millis(5 * step));

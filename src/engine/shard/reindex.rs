@@ -38,7 +38,9 @@ impl ReindexQueue {
         limits: BatchLimits,
         pending: &mut PendingBatch,
     ) -> Result<bool, Error> {
-        let Some((slot, reindex, respond)) = self.0.pop_front() else { return Ok(false) };
+        let Some((slot, reindex, respond)) = self.0.pop_front() else {
+            return Ok(false);
+        };
         if !slots.contains(&slot) {
             // The caller may have stopped waiting.
             drop(respond.send(Err(CallError::WrongShard)));

@@ -185,20 +185,38 @@ impl Expired {
     pub fn into_purge(self, respond: Responder) -> ShardMessage {
         let Self { entity, run_id } = self;
         let kind = if planted!(PurgedBeforeArchived) {
-            let workflow_execution = Some(WorkflowExecution { workflow_id: entity.encoded_id.clone(), run_id });
-            input::Kind::Delete(DeleteWorkflowExecutionRequest { workflow_execution, ..Default::default() })
+            let workflow_execution = Some(WorkflowExecution {
+                workflow_id: entity.encoded_id.clone(),
+                run_id,
+            });
+            input::Kind::Delete(DeleteWorkflowExecutionRequest {
+                workflow_execution,
+                ..Default::default()
+            })
         } else {
             input::Kind::PurgeRun(PurgeRun { run_id })
         };
-        let input = Box::new(Input { kind: Some(kind), origin: None });
-        ShardMessage { entity, body: Body::Input { input, respond: ReplyTo::Caller(respond) }, deadline: None }
+        let input = Box::new(Input {
+            kind: Some(kind),
+            origin: None,
+        });
+        ShardMessage {
+            entity,
+            body: Body::Input {
+                input,
+                respond: ReplyTo::Caller(respond),
+            },
+            deadline: None,
+        }
     }
 }
 
 impl ClosedRuns {
     /// Adds a run, if it is closed.
     pub fn add(&mut self, run: &Visibility) {
-        let Some(closed) = run.close_time.as_ref().map(nanos) else { return };
+        let Some(closed) = run.close_time.as_ref().map(nanos) else {
+            return;
+        };
         let closed = closed.min(closed.saturating_sub(run.close_time_offset));
         self.count += 1;
         self.earliest = Some(self.earliest.map_or(closed, |earliest| earliest.min(closed)));
@@ -237,7 +255,14 @@ impl Sweeper {
 
     /// Postpones a due page: by one interval, or only briefly in the middle of a sweep.
     pub fn postpone(&mut self) {
-        self.next_at = Some(Instant::now() + if self.is_busy() { PAGE_PAUSE_MAX } else { self.interval() });
+        self.next_at = Some(
+            Instant::now()
+                + if self.is_busy() {
+                    PAGE_PAUSE_MAX
+                } else {
+                    self.interval()
+                },
+        );
     }
 
     /// Records that a batch with these closed runs has been applied.
@@ -258,7 +283,10 @@ impl Sweeper {
             let begun = Instant::now();
             let policy_of = |id: &str| meta.namespace_by_id(id).map(|entry| Policy::of(entry, now));
             let page = Page::new(store, &slots, now, owed, &skipped);
-            Event::Expired(page.and_then(|page| page.read(slots, &policy_of, after)), begun.elapsed())
+            Event::Expired(
+                page.and_then(|page| page.read(slots, &policy_of, after)),
+                begun.elapsed(),
+            )
         });
     }
 
@@ -274,7 +302,11 @@ impl Sweeper {
     pub fn page_read(&mut self, swept: Swept, took: Duration) -> Vec<Expired> {
         self.floors.add(swept.floors);
         let Skipped { resumed, parked, .. } = &mut self.skipped;
-        if let Some(next) = swept.next.as_ref().filter(|next| next.key.is_some() && !swept.expired.is_empty()) {
+        if let Some(next) = swept
+            .next
+            .as_ref()
+            .filter(|next| next.key.is_some() && !swept.expired.is_empty())
+        {
             self.owed = self.owed.saturating_sub(swept.expired.len());
             if Instant::now() >= self.turn_ends {
                 parked.insert(next.namespace_id.clone(), next.clone());
@@ -327,12 +359,21 @@ impl Sweeper {
 impl Policy {
     fn of(entry: &NamespaceEntry, now: UnixNanos) -> Self {
         let archives = entry.for_machine.archives.any() && !planted!(PurgedBeforeArchived);
-        let retention =
-            |status| if entry.is_frozen() { 0 } else { entry.for_machine.retention_of(status, RealTime(now)) };
+        let retention = |status| {
+            if entry.is_frozen() {
+                0
+            } else {
+                entry.for_machine.retention_of(status, RealTime(now))
+            }
+        };
         let mut retentions = OUTCOMES.map(|(status, _)| (status, retention(status)));
         let periods = retentions.map(|(_, period)| period).into_iter();
         if planted!(ShortestRetentionForAll) || planted!(LongestRetentionForAll) {
-            let period = if planted!(ShortestRetentionForAll) { periods.min() } else { periods.max() };
+            let period = if planted!(ShortestRetentionForAll) {
+                periods.min()
+            } else {
+                periods.max()
+            };
             retentions = retentions.map(|(status, _)| (status, period.unwrap_or(0)));
         }
         Self { retentions, archives }
@@ -341,18 +382,37 @@ impl Policy {
     /// Returns the indexes that have all expired runs. A sweep moves towards smaller keys, so the last comes first.
     fn indexes(&self, at: &Position, floors: &Floors, now: UnixNanos) -> Vec<Index> {
         let limited = || self.retentions.into_iter().filter(|(_, retention)| *retention > 0);
-        let Some(shortest) = limited().map(|(_, retention)| retention).min() else { return Vec::new() };
+        let Some(shortest) = limited().map(|(_, retention)| retention).min() else {
+            return Vec::new();
+        };
         let is_mixed = self.retentions.iter().any(|(_, retention)| *retention != shortest);
         let index = |number, attribute, value, retention, is_mixed| {
             let (floor, oldest_kept) = (floors.of(&at.namespace_id, self, number), now.saturating_sub(retention));
             let last = oldest_kept.saturating_sub(1);
             let range = keys::index_closed(at.slot, &at.namespace_id, &attribute, &value, floor, last);
-            Index { number, range, oldest_kept, is_mixed }
+            Index {
+                number,
+                range,
+                oldest_kept,
+                is_mixed,
+            }
         };
-        let mut indexes = vec![index(0, Attribute::RealCloseTime, IndexValue::Absent, shortest, is_mixed)];
+        let mut indexes = vec![index(
+            0,
+            Attribute::RealCloseTime,
+            IndexValue::Absent,
+            shortest,
+            is_mixed,
+        )];
         if is_mixed {
             indexes.extend(limited().zip(1..).map(|((status, retention), number)| {
-                index(number, Attribute::ExecutionStatus, index_value(Value::Status(status)), retention, false)
+                index(
+                    number,
+                    Attribute::ExecutionStatus,
+                    index_value(Value::Status(status)),
+                    retention,
+                    false,
+                )
             }));
         } else {
             indexes.push(index(1, Attribute::All, IndexValue::Absent, shortest, false));
@@ -372,7 +432,16 @@ impl<'a> Page<'a> {
     ) -> Result<Self, Error> {
         let cursor = rows.cursor(&keys::slot_range(slots.start, slots.end))?;
         let owed_left = owed.min(PAGE_RUNS_MAX);
-        Ok(Self { rows, cursor, now, weight_left: PAGE_WEIGHT, owed_left, visits: 0, skipped, swept: Swept::default() })
+        Ok(Self {
+            rows,
+            cursor,
+            now,
+            weight_left: PAGE_WEIGHT,
+            owed_left,
+            visits: 0,
+            skipped,
+            swept: Swept::default(),
+        })
     }
 
     /// Finds expired runs from `after` on. `policy_of` takes a namespace id.
@@ -383,7 +452,11 @@ impl<'a> Page<'a> {
         mut after: Option<Position>,
     ) -> Result<Swept, Error> {
         for slot in after.as_ref().map_or(slots.start, |after| after.slot)..slots.end {
-            let mut next = if after.is_some() { after.take() } else { self.next_namespace(slot, None)? };
+            let mut next = if after.is_some() {
+                after.take()
+            } else {
+                self.next_namespace(slot, None)?
+            };
             while let Some(mut at) = next {
                 self.visits += 1;
                 let resumed = self.skipped.resumed.get(&at.namespace_id);
@@ -397,7 +470,10 @@ impl<'a> Page<'a> {
                     _ => None,
                 };
                 if at.key.is_some() || self.visits > PAGE_VISITS_MAX {
-                    return Ok(Swept { next: Some(at), ..self.swept });
+                    return Ok(Swept {
+                        next: Some(at),
+                        ..self.swept
+                    });
                 }
                 next = self.next_namespace(slot, Some(&at.namespace_id))?;
                 next = next.filter(|_| !planted!(SweepSkipsNamespaces));
@@ -414,8 +490,14 @@ impl<'a> Page<'a> {
         }
         let mut found = None;
         self.cursor.scan(&range, Direction::Forward, &mut |key, _| {
-            let Ok((_, Key::RunCount { namespace, .. })) = Key::parse(key) else { return ControlFlow::Continue(()) };
-            found = Some(Position { slot, namespace_id: namespace.to_string(), key: None });
+            let Ok((_, Key::RunCount { namespace, .. })) = Key::parse(key) else {
+                return ControlFlow::Continue(());
+            };
+            found = Some(Position {
+                slot,
+                namespace_id: namespace.to_string(),
+                key: None,
+            });
             ControlFlow::Break(())
         })?;
         Ok(found)
@@ -425,7 +507,13 @@ impl<'a> Page<'a> {
     fn read_namespace(&mut self, at: &Position, policy: Policy) -> Result<Option<Bytes>, Error> {
         // Even a policy without indexes must be noted, because it leaves this slot out.
         self.swept.floors.note(&at.namespace_id, policy, 0, UnixNanos::MAX);
-        for Index { number, mut range, oldest_kept, is_mixed } in policy.indexes(at, &self.skipped.floors, self.now) {
+        for Index {
+            number,
+            mut range,
+            oldest_kept,
+            is_mixed,
+        } in policy.indexes(at, &self.skipped.floors, self.now)
+        {
             self.swept.floors.note(&at.namespace_id, policy, number, oldest_kept);
             match &at.key {
                 Some(key) if *key <= range.start => continue,
@@ -459,21 +547,38 @@ impl<'a> Page<'a> {
 
     /// Returns whether a run has outlived the retention of its outcome, in real time.
     fn is_expired(&self, at: &Position, run_id: &str, policy: Policy) -> Result<bool, Error> {
-        let Some(run) = audit::record(self.rows, at.slot, &at.namespace_id, run_id)? else { return Ok(false) };
-        let Some(closed) = run.close_time.as_ref().map(nanos) else { return Ok(false) };
+        let Some(run) = audit::record(self.rows, at.slot, &at.namespace_id, run_id)? else {
+            return Ok(false);
+        };
+        let Some(closed) = run.close_time.as_ref().map(nanos) else {
+            return Ok(false);
+        };
         let age = self.now.saturating_sub(closed.saturating_sub(run.close_time_offset));
-        Ok(policy.retentions.iter().any(|(status, retention)| *status == run.status() && (1..age).contains(retention)))
+        Ok(policy
+            .retentions
+            .iter()
+            .any(|(status, retention)| *status == run.status() && (1..age).contains(retention)))
     }
 
     fn add(&mut self, at: &Position, run_id: String) -> Result<(), Error> {
         let (workflow_id, events) = match audit::record(self.rows, at.slot, &at.namespace_id, &run_id)? {
-            Some(record) => (Some(record.workflow_id), usize::try_from(record.history_length).unwrap_or(0)),
-            None => (loader::indexed_workflow_id(self.rows, at.slot, &at.namespace_id, &run_id)?, 0),
+            Some(record) => (
+                Some(record.workflow_id),
+                usize::try_from(record.history_length).unwrap_or(0),
+            ),
+            None => (
+                loader::indexed_workflow_id(self.rows, at.slot, &at.namespace_id, &run_id)?,
+                0,
+            ),
         };
         self.weight_left = self.weight_left.saturating_sub(1 + events / EVENTS_PER_WEIGHT);
         self.owed_left = self.owed_left.saturating_sub(1);
         if let Some(encoded_id) = workflow_id {
-            let entity = EntityId { namespace_id: at.namespace_id.clone(), encoded_id, namespace: String::new() };
+            let entity = EntityId {
+                namespace_id: at.namespace_id.clone(),
+                encoded_id,
+                namespace: String::new(),
+            };
             self.swept.expired.push(Expired { entity, run_id });
         }
         Ok(())

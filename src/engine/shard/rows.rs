@@ -31,8 +31,10 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
             put_or_delete(slot, &key, record.as_ref(), batch);
         }
         Row::DirtyMarker(marker) => {
-            let key =
-                Key::DirtyMarker { namespace: Id::new(&id.namespace_id), workflow: Text::from(id.encoded_id.as_str()) };
+            let key = Key::DirtyMarker {
+                namespace: Id::new(&id.namespace_id),
+                workflow: Text::from(id.encoded_id.as_str()),
+            };
             put_or_delete(slot, &key, marker.as_deref(), batch);
         }
         Row::Schedule(schedule) => {
@@ -51,16 +53,47 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
         Row::Fields { run_id, fields } => {
             put_or_delete(slot, &Key::run(run_id, RunRow::Fields), fields.as_deref(), batch);
         }
-        Row::Activity { run_id, scheduled_event_id: event, activity } => {
-            put_or_delete(slot, &Key::run(run_id, RunRow::Activity { event: *event }), activity.as_deref(), batch);
+        Row::Activity {
+            run_id,
+            scheduled_event_id: event,
+            activity,
+        } => {
+            put_or_delete(
+                slot,
+                &Key::run(run_id, RunRow::Activity { event: *event }),
+                activity.as_deref(),
+                batch,
+            );
         }
-        Row::Timer { run_id, started_event_id: event, timer } => {
-            put_or_delete(slot, &Key::run(run_id, RunRow::Timer { event: *event }), timer.as_deref(), batch);
+        Row::Timer {
+            run_id,
+            started_event_id: event,
+            timer,
+        } => {
+            put_or_delete(
+                slot,
+                &Key::run(run_id, RunRow::Timer { event: *event }),
+                timer.as_deref(),
+                batch,
+            );
         }
-        Row::Child { run_id, initiated_event_id: event, child } => {
-            put_or_delete(slot, &Key::run(run_id, RunRow::Child { event: *event }), child.as_deref(), batch);
+        Row::Child {
+            run_id,
+            initiated_event_id: event,
+            child,
+        } => {
+            put_or_delete(
+                slot,
+                &Key::run(run_id, RunRow::Child { event: *event }),
+                child.as_deref(),
+                batch,
+            );
         }
-        Row::ExternalSignal { run_id, initiated_event_id: event, external } => {
+        Row::ExternalSignal {
+            run_id,
+            initiated_event_id: event,
+            external,
+        } => {
             put_or_delete(
                 slot,
                 &Key::run(run_id, RunRow::ExternalSignal { event: *event }),
@@ -68,7 +101,11 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
                 batch,
             );
         }
-        Row::ExternalCancel { run_id, initiated_event_id: event, external } => {
+        Row::ExternalCancel {
+            run_id,
+            initiated_event_id: event,
+            external,
+        } => {
             put_or_delete(
                 slot,
                 &Key::run(run_id, RunRow::ExternalCancel { event: *event }),
@@ -76,41 +113,99 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
                 batch,
             );
         }
-        Row::NexusOperation { run_id, scheduled_event_id: event, operation } => {
+        Row::NexusOperation {
+            run_id,
+            scheduled_event_id: event,
+            operation,
+        } => {
             let key = Key::run(run_id, RunRow::NexusOperation { event: *event });
             put_or_delete(slot, &key, operation.as_deref(), batch);
         }
         Row::Buffered { run_id, arrival, event } => {
-            put_or_delete(slot, &Key::run(run_id, RunRow::Buffered { arrival: *arrival }), event.as_deref(), batch);
+            put_or_delete(
+                slot,
+                &Key::run(run_id, RunRow::Buffered { arrival: *arrival }),
+                event.as_deref(),
+                batch,
+            );
         }
-        Row::SignalRequest { run_id, request_id, request } => {
-            let key = Key::run(run_id, RunRow::SignalRequest { request: Text::from(request_id.as_str()) });
+        Row::SignalRequest {
+            run_id,
+            request_id,
+            request,
+        } => {
+            let key = Key::run(
+                run_id,
+                RunRow::SignalRequest {
+                    request: Text::from(request_id.as_str()),
+                },
+            );
             put_or_delete(slot, &key, request.as_ref(), batch);
         }
-        Row::Update { run_id, update_id, update } => {
-            let key = Key::run(run_id, RunRow::Update { update: Text::from(update_id.as_str()) });
+        Row::Update {
+            run_id,
+            update_id,
+            update,
+        } => {
+            let key = Key::run(
+                run_id,
+                RunRow::Update {
+                    update: Text::from(update_id.as_str()),
+                },
+            );
             put_or_delete(slot, &key, update.as_deref(), batch);
         }
         Row::Cold { run_id, id, update } => batch.put_row(slot, &cold_key(run_id, id), update),
-        Row::Callback { run_id, number, callback } => {
-            put_or_delete(slot, &Key::run(run_id, RunRow::Callback { number: *number }), callback.as_deref(), batch);
+        Row::Callback {
+            run_id,
+            number,
+            callback,
+        } => {
+            put_or_delete(
+                slot,
+                &Key::run(run_id, RunRow::Callback { number: *number }),
+                callback.as_deref(),
+                batch,
+            );
         }
-        Row::DueCallback { run_id, number, callback } => {
+        Row::DueCallback {
+            run_id,
+            number,
+            callback,
+        } => {
             put_or_delete(slot, &due_callback_key(id, run_id, *number), callback.as_deref(), batch);
         }
         Row::CallbackResult { run_id, number, result } => {
-            put_or_delete(slot, &callback_result_key(id, run_id, *number), result.as_deref(), batch);
+            put_or_delete(
+                slot,
+                &callback_result_key(id, run_id, *number),
+                result.as_deref(),
+                batch,
+            );
         }
         Row::Call { key, is_due } => put_or_delete(slot, &call_key(id, key), is_due.then_some(&()), batch),
-        Row::History { run_id, first_event_id, events } => {
+        Row::History {
+            run_id,
+            first_event_id,
+            events,
+        } => {
             return Some(write_history(slot, run_id, *first_event_id, events, batch));
         }
         Row::Task { key, task } => {
             put_or_delete(slot, &task_key(&id.namespace_id, key), task.as_ref(), batch);
         }
-        Row::Permit { run_id, scheduled_event_id: event, permit } => {
+        Row::Permit {
+            run_id,
+            scheduled_event_id: event,
+            permit,
+        } => {
             let (namespace, workflow) = (Id::new(&id.namespace_id), Text::from(id.encoded_id.as_str()));
-            let key = Key::Permit { namespace, workflow, run: Id::new(run_id), event: *event };
+            let key = Key::Permit {
+                namespace,
+                workflow,
+                run: Id::new(run_id),
+                event: *event,
+            };
             put_or_delete(slot, &key, permit.as_ref(), batch);
         }
         Row::Deadline { due, armed } => {
@@ -135,27 +230,52 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
                 workflow: Text::from(key.workflow_id.as_str()),
                 sequence: key.sequence,
             };
-            put_or_delete(slot, &Key::entity(&id.namespace_id, &id.encoded_id, row), receipt.as_deref(), batch);
+            put_or_delete(
+                slot,
+                &Key::entity(&id.namespace_id, &id.encoded_id, row),
+                receipt.as_deref(),
+                batch,
+            );
         }
         Row::Visibility { run_id, before, now } => {
             index::write(slot, &id.namespace_id, run_id, before.as_ref(), now.as_ref(), batch);
         }
         Row::ArchiveDue { run_id, due, is_due } => {
             let (namespace, workflow) = (Id::new(&id.namespace_id), Text::from(id.encoded_id.as_str()));
-            let key = Key::ArchiveDue { namespace, due: *due, run: Id::new(run_id), workflow };
+            let key = Key::ArchiveDue {
+                namespace,
+                due: *due,
+                run: Id::new(run_id),
+                workflow,
+            };
             put_or_delete(slot, &key, is_due.then_some(&()), batch);
         }
         Row::Usage(change) => {
-            for (row, amount) in [(UsageRow::StoredBytes, change.stored_bytes), (UsageRow::OpenRuns, change.open_runs)]
-            {
+            for (row, amount) in [
+                (UsageRow::StoredBytes, change.stored_bytes),
+                (UsageRow::OpenRuns, change.open_runs),
+            ] {
                 if amount != 0 {
-                    batch.add_to_row(slot, &Key::Usage { namespace: Id::new(&id.namespace_id), row }, amount);
+                    batch.add_to_row(
+                        slot,
+                        &Key::Usage {
+                            namespace: Id::new(&id.namespace_id),
+                            row,
+                        },
+                        amount,
+                    );
                 }
             }
         }
         Row::DropUsage => {
             for row in [UsageRow::StoredBytes, UsageRow::OpenRuns] {
-                batch.delete_row(slot, &Key::Usage { namespace: Id::new(&id.namespace_id), row });
+                batch.delete_row(
+                    slot,
+                    &Key::Usage {
+                        namespace: Id::new(&id.namespace_id),
+                        row,
+                    },
+                );
             }
         }
         Row::DropRunCounts => batch.delete_range(&keys::run_counts(slot, &id.namespace_id)),
@@ -171,16 +291,44 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
 /// every read and the store flushes whenever a few hundred have accumulated.
 pub fn purge(slot: Slot, run: &Run, batch: &mut BatchBuilder) {
     let mut rows = vec![RunRow::Head, RunRow::Fields];
-    rows.extend(run.activities.iter().map(|(event, _)| RunRow::Activity { event: *event }));
+    rows.extend(
+        run.activities
+            .iter()
+            .map(|(event, _)| RunRow::Activity { event: *event }),
+    );
     rows.extend(run.timers.iter().map(|(event, _)| RunRow::Timer { event: *event }));
     rows.extend(run.children.iter().map(|(event, _)| RunRow::Child { event: *event }));
-    rows.extend(run.external_signals.iter().map(|(event, _)| RunRow::ExternalSignal { event: *event }));
-    rows.extend(run.external_cancels.iter().map(|(event, _)| RunRow::ExternalCancel { event: *event }));
-    rows.extend(run.nexus_operations.iter().map(|(event, _)| RunRow::NexusOperation { event: *event }));
-    rows.extend(run.buffered.iter().map(|(arrival, _)| RunRow::Buffered { arrival: *arrival }));
-    rows.extend(run.signal_requests.iter().map(|(id, _)| RunRow::SignalRequest { request: Text::from(id.as_str()) }));
-    rows.extend(run.updates.iter().map(|(id, _)| RunRow::Update { update: Text::from(id.as_str()) }));
-    rows.extend(run.callbacks.iter().map(|(number, _)| RunRow::Callback { number: *number }));
+    rows.extend(
+        run.external_signals
+            .iter()
+            .map(|(event, _)| RunRow::ExternalSignal { event: *event }),
+    );
+    rows.extend(
+        run.external_cancels
+            .iter()
+            .map(|(event, _)| RunRow::ExternalCancel { event: *event }),
+    );
+    rows.extend(
+        run.nexus_operations
+            .iter()
+            .map(|(event, _)| RunRow::NexusOperation { event: *event }),
+    );
+    rows.extend(
+        run.buffered
+            .iter()
+            .map(|(arrival, _)| RunRow::Buffered { arrival: *arrival }),
+    );
+    rows.extend(run.signal_requests.iter().map(|(id, _)| RunRow::SignalRequest {
+        request: Text::from(id.as_str()),
+    }));
+    rows.extend(run.updates.iter().map(|(id, _)| RunRow::Update {
+        update: Text::from(id.as_str()),
+    }));
+    rows.extend(
+        run.callbacks
+            .iter()
+            .map(|(number, _)| RunRow::Callback { number: *number }),
+    );
     if rows.len() > FEW_ROWS || run.has_cold_rows() {
         batch.delete_range(&keys::run_rows(slot, &run.id));
     } else {
@@ -226,13 +374,25 @@ pub fn call_key<'a>(id: &'a EntityId, key: &'a CallKey) -> Key<'a> {
 
 /// Returns the storage key of a due callback.
 pub fn due_callback_key<'a>(id: &'a EntityId, run_id: &'a str, number: i64) -> Key<'a> {
-    Key::entity(&id.namespace_id, &id.encoded_id, EntityRow::DueCallback { run: Id::new(run_id), number })
+    Key::entity(
+        &id.namespace_id,
+        &id.encoded_id,
+        EntityRow::DueCallback {
+            run: Id::new(run_id),
+            number,
+        },
+    )
 }
 
 /// Returns the storage key of the result that due callbacks deliver.
 pub fn callback_result_key<'a>(id: &'a EntityId, run_id: &'a str, number: i64) -> Key<'a> {
     let (namespace, workflow) = (Id::new(&id.namespace_id), Text::from(id.encoded_id.as_str()));
-    Key::CallbackResult { namespace, workflow, run: Id::new(run_id), number }
+    Key::CallbackResult {
+        namespace,
+        workflow,
+        run: Id::new(run_id),
+        number,
+    }
 }
 
 /// Converts a task kind to its wire and storage form.
@@ -263,7 +423,12 @@ fn write_history(
     let encoded = encode_history(events);
     batch.put(&Key::history(run_id, first_event_id).encode(slot), &encoded);
     let end_event_id = first_event_id + events.len() as i64;
-    WrittenHistory { run_id: run_id.to_string(), first_event_id, end_event_id, bytes: encoded.into() }
+    WrittenHistory {
+        run_id: run_id.to_string(),
+        first_event_id,
+        end_event_id,
+        bytes: encoded.into(),
+    }
 }
 
 fn put_or_delete(slot: Slot, key: &Key<'_>, row: Option<&impl Message>, batch: &mut BatchBuilder) {

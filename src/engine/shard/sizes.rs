@@ -22,19 +22,29 @@ pub struct SizeWarnings(BTreeMap<&'static str, Instant>);
 impl SizeWarnings {
     /// Warns about each threshold that `step` crosses. `entity` is the state before the step.
     pub fn check(&mut self, entity: &Entity, step: &Step, thresholds: &WarnThresholds) {
-        let Some(run) = step.next.as_ref().and_then(Entity::current) else { return };
+        let Some(run) = step.next.as_ref().and_then(Entity::current) else {
+            return;
+        };
         let before = entity.runs.get(&run.id);
         let mut grown = |key, threshold: i64, size: fn(&Run) -> i64| {
             if size(run) > threshold && before.is_none_or(|before| size(before) <= threshold) {
                 self.warn(entity, key, size(run));
             }
         };
-        grown("limit.historySize.warn", thresholds.history_bytes, |run| run.head.history_size);
-        grown("limit.historyCount.warn", thresholds.history_events, |run| run.head.next_event_id - 1);
-        grown("limit.mutableStateSize.warn", thresholds.state_bytes, |run| run.head.state_bytes);
+        grown("limit.historySize.warn", thresholds.history_bytes, |run| {
+            run.head.history_size
+        });
+        grown("limit.historyCount.warn", thresholds.history_events, |run| {
+            run.head.next_event_id - 1
+        });
+        grown("limit.mutableStateSize.warn", thresholds.state_bytes, |run| {
+            run.head.state_bytes
+        });
         // Measuring a memo takes time in proportion to its entries.
         if before.is_none_or(|before| !Arc::ptr_eq(&before.fields, &run.fields)) {
-            grown("limit.memoSize.warn", thresholds.memo_bytes, |run| largest(&run.fields.memo));
+            grown("limit.memoSize.warn", thresholds.memo_bytes, |run| {
+                largest(&run.fields.memo)
+            });
         }
         let added = run.head.history_size - before.map_or(0, |before| before.head.history_size);
         for row in &step.rows {
@@ -43,9 +53,16 @@ impl SizeWarnings {
                 Row::History { events, .. } if added > thresholds.blob_bytes => {
                     ("limit.blobSize.warn", thresholds.blob_bytes, largest(events))
                 }
-                Row::Activity { activity: Some(activity), .. } => {
+                Row::Activity {
+                    activity: Some(activity),
+                    ..
+                } => {
                     let size = largest(&activity.last_failure);
-                    ("limit.mutableStateActivityFailureSize.warn", thresholds.activity_failure_bytes, size)
+                    (
+                        "limit.mutableStateActivityFailureSize.warn",
+                        thresholds.activity_failure_bytes,
+                        size,
+                    )
                 }
                 _ => continue,
             };
@@ -56,15 +73,29 @@ impl SizeWarnings {
     }
 
     fn warn(&mut self, entity: &Entity, threshold: &'static str, size: i64) {
-        if self.0.get(threshold).is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
+        if self
+            .0
+            .get(threshold)
+            .is_none_or(|last| last.elapsed() >= WARNING_INTERVAL)
+        {
             self.0.insert(threshold, Instant::now());
             let (namespace, workflow) = (&entity.id.namespace, &entity.id.encoded_id);
-            tracing::warn!(namespace, workflow, threshold, size, "workflow exceeds a size warning threshold");
+            tracing::warn!(
+                namespace,
+                workflow,
+                threshold,
+                size,
+                "workflow exceeds a size warning threshold"
+            );
         }
     }
 }
 
 /// Returns the encoded size of the largest message, in bytes.
 fn largest<'a, M: Message + 'a>(messages: impl IntoIterator<Item = &'a M>) -> i64 {
-    messages.into_iter().map(|message| message.encoded_len() as i64).max().unwrap_or(0)
+    messages
+        .into_iter()
+        .map(|message| message.encoded_len() as i64)
+        .max()
+        .unwrap_or(0)
 }

@@ -41,7 +41,11 @@ impl Shard {
     pub fn request_split(&self, generation: u64, split: Split) {
         let mut latest = self.split.latest.lock();
         if latest.is_none_or(|latest| latest.generation < generation) {
-            *latest = Some(Request { generation, split, paused_at: None });
+            *latest = Some(Request {
+                generation,
+                split,
+                paused_at: None,
+            });
         }
         self.split.arrived.notify_one();
     }
@@ -64,7 +68,10 @@ impl SplitRequest {
 
     /// Returns when this node paused the shard for the split that created `child`.
     pub fn paused_for(&self, child: u64) -> Option<Instant> {
-        self.latest.lock().filter(|request| request.split.child == child)?.paused_at
+        self.latest
+            .lock()
+            .filter(|request| request.split.child == child)?
+            .paused_at
     }
 }
 
@@ -76,12 +83,14 @@ pub async fn commit(ctx: &ShardContext, proposer: &mut Proposer, split: Split) -
         return EpochEndReason::Unknown;
     };
     let mut rows = BatchBuilder::new();
-    let copied = ctx.store.scan(&keys::limit_owners(from), Direction::Forward, &mut |key, value| {
-        if let Ok((_, owner)) = Key::parse(key) {
-            rows.put(&owner.encode(to), value);
-        }
-        ControlFlow::Continue(())
-    });
+    let copied = ctx
+        .store
+        .scan(&keys::limit_owners(from), Direction::Forward, &mut |key, value| {
+            if let Ok((_, owner)) = Key::parse(key) {
+                rows.put(&owner.encode(to), value);
+            }
+            ControlFlow::Continue(())
+        });
     if let Err(error) = copied {
         ctx.read_failures.report(&error);
         return EpochEndReason::Storage;

@@ -67,7 +67,11 @@ impl StartRateLimiter {
                 waiting.prune_above = 2 * waiting.starts.len();
             }
             while !waiting.starts.is_empty() {
-                let tick = if rate > 0.0 { next_tick(slots, rate, waiting.used.max(now - SECOND)) } else { now };
+                let tick = if rate > 0.0 {
+                    next_tick(slots, rate, waiting.used.max(now - SECOND))
+                } else {
+                    now
+                };
                 if tick > now {
                     // Check again at least once a second, to notice a changed limit.
                     self.next = Some(self.next.unwrap_or(now + SECOND).min(tick));
@@ -115,11 +119,25 @@ mod tests {
     const START: UnixNanos = 1_767_225_600 * SECOND;
 
     fn starts(namespace: &str, count: u64) -> Vec<Row> {
-        let request = StartWorkflowExecutionRequest { namespace: namespace.into(), ..Default::default() };
-        let start = ScheduledStart { request: Some(request), ..Default::default() };
-        let input = Input { kind: Some(input::Kind::ScheduledStart(start.into())), origin: None };
-        let send = Send { input: Some(input), ..Default::default() };
-        (0..count).map(|sequence| (EntityKey::new("n", "s"), sequence, send.clone())).collect()
+        let request = StartWorkflowExecutionRequest {
+            namespace: namespace.into(),
+            ..Default::default()
+        };
+        let start = ScheduledStart {
+            request: Some(request),
+            ..Default::default()
+        };
+        let input = Input {
+            kind: Some(input::Kind::ScheduledStart(start.into())),
+            origin: None,
+        };
+        let send = Send {
+            input: Some(input),
+            ..Default::default()
+        };
+        (0..count)
+            .map(|sequence| (EntityKey::new("n", "s"), sequence, send.clone()))
+            .collect()
     }
 
     #[test]
@@ -133,7 +151,10 @@ mod tests {
                 sequences.extend(due.into_iter().map(|(_, sequence, _)| sequence));
                 now = limiter.next().expect("starts are held");
             }
-            assert!(sequences.is_sorted() && (95..=105).contains(&sequences.len()), "{sequences:?}");
+            assert!(
+                sequences.is_sorted() && (95..=105).contains(&sequences.len()),
+                "{sequences:?}"
+            );
             sent.extend(sequences);
         }
         assert_eq!(sent.len(), 300, "29 seconds and a burst of one second");

@@ -59,8 +59,15 @@ struct Work {
 
 impl Work {
     fn at(self, now: Instant) -> Self {
-        let kept = (-now.duration_since(self.updated.unwrap_or(now)).div_duration_f64(LOAD_WINDOW)).exp();
-        Self { updated: Some(now), seconds: self.seconds * kept, decisions: self.decisions.map(|count| count * kept) }
+        let kept = (-now
+            .duration_since(self.updated.unwrap_or(now))
+            .div_duration_f64(LOAD_WINDOW))
+        .exp();
+        Self {
+            updated: Some(now),
+            seconds: self.seconds * kept,
+            decisions: self.decisions.map(|count| count * kept),
+        }
     }
 }
 
@@ -78,7 +85,10 @@ impl Shard {
         let problem = self.problem().unwrap_or_default();
         let Quarantined { count, first } = self.monitor.0.lock().quarantined.clone();
         let named = |workflow: QuarantinedWorkflow| match meta.namespace_by_id(&workflow.namespace) {
-            Some(entry) => QuarantinedWorkflow { namespace: entry.record.name.clone(), ..workflow },
+            Some(entry) => QuarantinedWorkflow {
+                namespace: entry.record.name.clone(),
+                ..workflow
+            },
             None => workflow,
         };
         let quarantined = first.into_iter().map(named).collect();
@@ -104,7 +114,9 @@ impl Shard {
     /// Returns the backlogs of this node's archiver for the shard, and whether it has counted all due runs.
     pub fn archive_backlogs(&self, meta: &MetaView) -> (Vec<ArchiveBacklog>, bool) {
         let due_runs = self.monitor.0.lock().due_runs.clone();
-        let (mut backlogs, is_counted) = due_runs.map(|due_runs| due_runs.backlogs(due_runs.now())).unwrap_or_default();
+        let (mut backlogs, is_counted) = due_runs
+            .map(|due_runs| due_runs.backlogs(due_runs.now()))
+            .unwrap_or_default();
         for backlog in &mut backlogs {
             let entry = meta.namespace_by_id(&backlog.namespace_id);
             backlog.namespace = entry.map_or(&backlog.namespace_id, |entry| &entry.record.name).clone();
@@ -150,15 +162,30 @@ impl Monitor {
     /// Records that the actor took `time` for these numbers of decisions in the lower and the upper half of its slots.
     pub fn decided(&self, time: Duration, [lower, upper]: [u32; 2]) {
         let mut progress = self.0.lock();
-        let Work { updated, seconds, decisions: [below, above] } = progress.work.at(Instant::now());
+        let Work {
+            updated,
+            seconds,
+            decisions: [below, above],
+        } = progress.work.at(Instant::now());
         let decisions = [below + f64::from(lower), above + f64::from(upper)];
-        progress.work = Work { updated, seconds: seconds + time.as_secs_f64(), decisions };
+        progress.work = Work {
+            updated,
+            seconds: seconds + time.as_secs_f64(),
+            decisions,
+        };
     }
 
     /// Returns the share of recent time that the actor spent deciding, and the quieter half's share of its decisions.
     fn load(&self) -> (f32, f32) {
-        let Work { seconds, decisions: [lower, upper], .. } = self.0.lock().work.at(Instant::now());
-        ((seconds / LOAD_WINDOW.as_secs_f64()).min(1.0) as f32, (lower.min(upper) / (lower + upper).max(1.0)) as f32)
+        let Work {
+            seconds,
+            decisions: [lower, upper],
+            ..
+        } = self.0.lock().work.at(Instant::now());
+        (
+            (seconds / LOAD_WINDOW.as_secs_f64()).min(1.0) as f32,
+            (lower.min(upper) / (lower + upper).max(1.0)) as f32,
+        )
     }
 
     /// Records that the actor is waiting for work.
@@ -182,11 +209,22 @@ impl Monitor {
             progress.no_actor_since = None;
             return None;
         }
-        if progress.failures.iter().filter(|at| at.elapsed() < FAILURE_WINDOW).count() >= FAILURES_MAX {
-            return Some(format!("at least {FAILURES_MAX} commits failed in the last {FAILURE_WINDOW:?}"));
+        if progress
+            .failures
+            .iter()
+            .filter(|at| at.elapsed() < FAILURE_WINDOW)
+            .count()
+            >= FAILURES_MAX
+        {
+            return Some(format!(
+                "at least {FAILURES_MAX} commits failed in the last {FAILURE_WINDOW:?}"
+            ));
         }
         if progress.has_actor {
-            let stuck = progress.iteration_began.map(|at| at.elapsed()).filter(|time| *time > ITERATION_MAX)?;
+            let stuck = progress
+                .iteration_began
+                .map(|at| at.elapsed())
+                .filter(|time| *time > ITERATION_MAX)?;
             return Some(format!("its leader has made no progress for {} s", stuck.as_secs()));
         }
         let waited = progress.no_actor_since.get_or_insert_with(Instant::now).elapsed();
@@ -231,12 +269,18 @@ mod tests {
         let monitor = Monitor::default();
         assert_eq!(monitor.problem(true), None);
         advance(Duration::from_secs(3)).await;
-        assert_eq!(monitor.problem(true).as_deref(), Some("its leader has not served it for 3 s"));
+        assert_eq!(
+            monitor.problem(true).as_deref(),
+            Some("its leader has not served it for 3 s")
+        );
         assert_eq!(monitor.problem(false), None);
         monitor.epoch_began();
         monitor.iteration_began();
         advance(Duration::from_secs(6)).await;
-        assert_eq!(monitor.problem(true).as_deref(), Some("its leader has made no progress for 6 s"));
+        assert_eq!(
+            monitor.problem(true).as_deref(),
+            Some("its leader has made no progress for 6 s")
+        );
         monitor.idle();
         advance(Duration::from_secs(60)).await;
         assert_eq!(monitor.problem(true), None);
@@ -272,7 +316,10 @@ mod tests {
             monitor.epoch_ended(2, reason);
             monitor.epoch_began();
         }
-        assert_eq!(monitor.problem(true).as_deref(), Some("at least 3 commits failed in the last 10s"));
+        assert_eq!(
+            monitor.problem(true).as_deref(),
+            Some("at least 3 commits failed in the last 10s")
+        );
         advance(FAILURE_WINDOW).await;
         assert_eq!(monitor.problem(true), None);
     }

@@ -43,7 +43,13 @@ pub struct TableScan {
 impl TableScan {
     /// Creates a scan of `ranges` whose pages cost about as much as `page_rows` small rows.
     pub fn new(ranges: impl Iterator<Item = KeyRange>, group_end: GroupEnd, page_rows: usize) -> Self {
-        Self { heads: ranges.collect(), tails: VecDeque::new(), group_end, page_rows, budget: 0 }
+        Self {
+            heads: ranges.collect(),
+            tails: VecDeque::new(),
+            group_end,
+            page_rows,
+            budget: 0,
+        }
     }
 
     /// Returns whether all rows have been visited.
@@ -81,8 +87,14 @@ impl TableScan {
         range: KeyRange,
         visit: &mut impl FnMut(&[u8], &[u8]),
     ) -> Result<(), Error> {
-        let rows_max = if self.tails.len() < TAILS_MAX { HEAD_ROWS } else { usize::MAX };
-        let Some(rest) = self.read_range(store, &range, rows_max, visit)? else { return Ok(()) };
+        let rows_max = if self.tails.len() < TAILS_MAX {
+            HEAD_ROWS
+        } else {
+            usize::MAX
+        };
+        let Some(rest) = self.read_range(store, &range, rows_max, visit)? else {
+            return Ok(());
+        };
         let is_tail = self.budget > 0;
         let others = KeyRange::new(if is_tail { rest.end.clone() } else { rest.start.clone() }, range.end);
         if !others.is_empty() {
@@ -139,15 +151,25 @@ mod tests {
 
     /// Stores three rows for each of `owners` entities in each (slot, namespace), and returns the keys of each page.
     fn pages(groups: &[(u16, &str, usize)], page_rows: usize) -> Vec<Vec<Vec<u8>>> {
-        let (store, mut batch) = (RocksStore::in_memory(RocksOptions::small()).unwrap(), BatchBuilder::new());
+        let (store, mut batch) = (
+            RocksStore::in_memory(RocksOptions::small()).unwrap(),
+            BatchBuilder::new(),
+        );
         for &(slot, namespace, owners) in groups {
             for (owner, sequence) in (0..owners).flat_map(|owner| (0..3).map(move |sequence| (owner, sequence))) {
-                let key = Key::Outbox { namespace: Id::new(namespace), workflow: owner.to_string().into(), sequence };
+                let key = Key::Outbox {
+                    namespace: Id::new(namespace),
+                    workflow: owner.to_string().into(),
+                    sequence,
+                };
                 batch.put(&key.encode(slot), b"");
             }
         }
         store.write(&[batch.finish().unwrap()]).unwrap();
-        let (mut scan, mut pages) = (TableScan::new((0..4).map(keys::outbox), namespace_end, page_rows), Vec::new());
+        let (mut scan, mut pages) = (
+            TableScan::new((0..4).map(keys::outbox), namespace_end, page_rows),
+            Vec::new(),
+        );
         while !scan.is_finished() {
             let mut page = Vec::new();
             scan.read_page(&store, |key, _| page.push(key.to_vec())).unwrap();
@@ -159,18 +181,36 @@ mod tests {
     #[test]
     fn every_row_is_visited_once_and_no_owner_is_split() {
         for page_rows in [1, 7, 50, 10_000] {
-            let pages = pages(&[(0, "a", 100), (0, "b", 1), (0, "c", 3), (2, "a", 70), (3, "z", 4)], page_rows);
-            assert!(pages.iter().all(|page| page.len() % 3 == 0 && page.len() < page_rows + 3));
+            let pages = pages(
+                &[(0, "a", 100), (0, "b", 1), (0, "c", 3), (2, "a", 70), (3, "z", 4)],
+                page_rows,
+            );
+            assert!(
+                pages
+                    .iter()
+                    .all(|page| page.len() % 3 == 0 && page.len() < page_rows + 3)
+            );
             let all = pages.concat();
-            assert_eq!((all.len(), BTreeSet::from_iter(&all).len()), (3 * 178, 3 * 178), "pages of {page_rows}");
+            assert_eq!(
+                (all.len(), BTreeSet::from_iter(&all).len()),
+                (3 * 178, 3 * 178),
+                "pages of {page_rows}"
+            );
         }
     }
 
     #[test]
     fn a_tail_continues_after_keys_that_cannot_be_parsed() {
-        let (store, mut batch) = (RocksStore::in_memory(RocksOptions::small()).unwrap(), BatchBuilder::new());
+        let (store, mut batch) = (
+            RocksStore::in_memory(RocksOptions::small()).unwrap(),
+            BatchBuilder::new(),
+        );
         for owner in 100..300 {
-            let key = Key::Outbox { namespace: Id::new("n"), workflow: owner.to_string().into(), sequence: 0 };
+            let key = Key::Outbox {
+                namespace: Id::new("n"),
+                workflow: owner.to_string().into(),
+                sequence: 0,
+            };
             batch.put(&key.encode(0), b"");
         }
         store.write(&[batch.finish().unwrap()]).unwrap();
@@ -185,6 +225,10 @@ mod tests {
     #[test]
     fn long_groups_do_not_delay_a_later_one() {
         let pages = pages(&[(0, "long", 2_000), (3, "long", 2_000), (3, "short", 1)], 100);
-        assert!(pages[0].iter().any(|key| keys::outbox_of_namespace(3, "short").contains(key)));
+        assert!(
+            pages[0]
+                .iter()
+                .any(|key| keys::outbox_of_namespace(3, "short").contains(key))
+        );
     }
 }

@@ -92,8 +92,16 @@ struct Sleep<'a> {
 impl TestClock {
     /// Creates a clock that shows the time of `wall`, with one lock if `is_locked`.
     pub fn new(wall: Arc<dyn Clock>, is_locked: bool) -> Self {
-        let state = State { locks: is_locked.into(), ..State::default() };
-        Self { wall, offset: watch::Sender::new(0), state: Mutex::new(state), unblocked: Notify::new() }
+        let state = State {
+            locks: is_locked.into(),
+            ..State::default()
+        };
+        Self {
+            wall,
+            offset: watch::Sender::new(0),
+            state: Mutex::new(state),
+            unblocked: Notify::new(),
+        }
     }
 
     /// Returns the wall clock's time plus the time skipped so far.
@@ -150,7 +158,14 @@ impl TestClock {
         }
         if waits != Waits::default() {
             state.has_run = true;
-            state.insert(key.clone(), Tracked { waits, queued_at, unpolled });
+            state.insert(
+                key.clone(),
+                Tracked {
+                    waits,
+                    queued_at,
+                    unpolled,
+                },
+            );
         }
     }
 
@@ -163,7 +178,10 @@ impl TestClock {
     pub(super) fn try_jump(&self) -> bool {
         let mut state = self.state.lock();
         state.pass_over_unpolled();
-        let Some(target) = state.jump_target().filter(|at| self.now() < *at && *at <= SKIP_TARGET_MAX) else {
+        let Some(target) = state
+            .jump_target()
+            .filter(|at| self.now() < *at && *at <= SKIP_TARGET_MAX)
+        else {
             return false;
         };
         let offset = target.saturating_sub(self.wall.wall());
@@ -196,7 +214,11 @@ impl TestClock {
 
 impl State {
     fn check_unlock(&self) -> Result<(), Unbalanced> {
-        if self.locks > 0 || self.has_run { Ok(()) } else { Err(Unbalanced) }
+        if self.locks > 0 || self.has_run {
+            Ok(())
+        } else {
+            Err(Unbalanced)
+        }
     }
 
     fn jump_target(&self) -> Option<UnixNanos> {
@@ -204,7 +226,12 @@ impl State {
             return None;
         }
         let sleep_end = self.sleeps.keys().next().map(|(end, _)| *end);
-        self.deadlines.first().map(|(at, _)| *at).into_iter().chain(sleep_end).min()
+        self.deadlines
+            .first()
+            .map(|(at, _)| *at)
+            .into_iter()
+            .chain(sleep_end)
+            .min()
     }
 
     /// Returns whether the locks and the running work hold time back, together with `more_attempts`.
@@ -228,8 +255,12 @@ impl State {
         }
         let is_overdue =
             |it: &Tracked| it.unpolled.len() < it.waits.queued.len() && it.queued_at.elapsed() >= UNPOLLED_AFTER;
-        let overdue: Vec<_> =
-            self.entities.iter().filter(|(_, it)| is_overdue(it)).map(|(key, _)| key.clone()).collect();
+        let overdue: Vec<_> = self
+            .entities
+            .iter()
+            .filter(|(_, it)| is_overdue(it))
+            .map(|(key, _)| key.clone())
+            .collect();
         for key in overdue {
             let Some(mut tracked) = self.forget(&key) else { continue };
             for queue in tracked.waits.queued.keys() {
@@ -252,7 +283,8 @@ impl State {
         self.attempts += tracked.waits.attempts;
         self.queued_workflow_tasks += tracked.queued(TaskKind::Workflow);
         self.queued_attempts += tracked.queued(TaskKind::Activity);
-        self.deadlines.extend(tracked.waits.deadline.map(|at| (at, key.clone())));
+        self.deadlines
+            .extend(tracked.waits.deadline.map(|at| (at, key.clone())));
         self.entities.insert(key, tracked);
     }
 
@@ -272,7 +304,11 @@ impl State {
 impl Tracked {
     /// Counts the tasks of one kind that wait on queues which may have a worker.
     fn queued(&self, kind: TaskKind) -> usize {
-        let counts = self.waits.queued.iter().filter(|(queue, _)| queue.0 == kind && !self.unpolled.contains(*queue));
+        let counts = self
+            .waits
+            .queued
+            .iter()
+            .filter(|(queue, _)| queue.0 == kind && !self.unpolled.contains(*queue));
         counts.map(|(_, count)| count).sum()
     }
 }
@@ -299,7 +335,12 @@ mod tests {
         }
     }
 
-    const TIMER: Waits = Waits { is_busy: false, attempts: 0, queued: BTreeMap::new(), deadline: Some(100) };
+    const TIMER: Waits = Waits {
+        is_busy: false,
+        attempts: 0,
+        queued: BTreeMap::new(),
+        deadline: Some(100),
+    };
 
     fn locked_with(waits: Waits) -> TestClock {
         let clock = TestClock::new(Arc::new(Stopped), true);
@@ -317,7 +358,13 @@ mod tests {
             clock.track(&other, waits);
             assert!(!clock.try_jump());
         }
-        clock.track(&other, Waits { deadline: Some(500), ..TIMER });
+        clock.track(
+            &other,
+            Waits {
+                deadline: Some(500),
+                ..TIMER
+            },
+        );
         assert!(clock.try_jump());
         assert!(!clock.try_jump(), "the first timer has not fired yet");
         assert_eq!(clock.now(), 100);
@@ -325,8 +372,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_task_without_a_worker_holds_the_clock_only_for_a_while() {
-        let queued =
-            |tasks, deadline| Waits { queued: [((TaskKind::Activity, "q".into()), tasks)].into(), deadline, ..TIMER };
+        let queued = |tasks, deadline| Waits {
+            queued: [((TaskKind::Activity, "q".into()), tasks)].into(),
+            deadline,
+            ..TIMER
+        };
         let (clock, key) = (locked_with(queued(2, Some(100))), EntityKey::new("n", "w"));
         tokio::time::advance(UNPOLLED_AFTER).await;
         assert_eq!(clock.unlock(), Ok(()));
@@ -344,7 +394,13 @@ mod tests {
         let clock = TestClock::new(Arc::new(Stopped), false);
         assert_eq!(clock.unlock(), Err(Unbalanced));
         assert!(!clock.try_jump());
-        clock.track(&EntityKey::new("n", "w"), Waits { deadline: Some(SKIP_TARGET_MAX + 1), ..TIMER });
+        clock.track(
+            &EntityKey::new("n", "w"),
+            Waits {
+                deadline: Some(SKIP_TARGET_MAX + 1),
+                ..TIMER
+            },
+        );
         assert!(!clock.try_jump());
     }
 

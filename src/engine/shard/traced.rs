@@ -54,7 +54,12 @@ struct Timeline {
 impl RequestTrace {
     /// Begins the record of a request that is about to enter the mailbox of this group.
     pub fn new(parent: Parent, group_id: u64) -> Self {
-        Self(Arc::new(Inner { parent, group_id, arrived: Instant::now(), timeline: Mutex::default() }))
+        Self(Arc::new(Inner {
+            parent,
+            group_id,
+            arrived: Instant::now(),
+            timeline: Mutex::default(),
+        }))
     }
 
     /// Notes that the actor begins to decide the request.
@@ -79,7 +84,15 @@ impl RequestTrace {
 
     /// Creates the spans.
     pub fn finish(self, error: Option<&CallError>) {
-        let (Inner { parent, group_id, arrived, timeline }, now) = (&*self.0, Instant::now());
+        let (
+            Inner {
+                parent,
+                group_id,
+                arrived,
+                timeline,
+            },
+            now,
+        ) = (&*self.0, Instant::now());
         let span = |parent: &Parent, name: &'static str, start, end| {
             let span = parent.child(name, SpanKind::Internal, start);
             span.set_end(end);
@@ -89,12 +102,21 @@ impl RequestTrace {
         shard.set_number(attribute::GROUP, *group_id);
         record_outcome(&shard, error);
         let Timeline { steps, commit } = std::mem::take(&mut *timeline.lock());
-        span(shard.as_parent(), "mailbox wait", *arrived, steps.first().map_or(now, |(start, _)| *start));
+        span(
+            shard.as_parent(),
+            "mailbox wait",
+            *arrived,
+            steps.first().map_or(now, |(start, _)| *start),
+        );
         for (start, end) in steps {
             span(shard.as_parent(), "step", start, end.unwrap_or(now));
         }
         if let Some(commit) = commit {
-            let name = if commit.bytes > 0 || commit.index.is_some() { "raft commit" } else { "raft read barrier" };
+            let name = if commit.bytes > 0 || commit.index.is_some() {
+                "raft commit"
+            } else {
+                "raft read barrier"
+            };
             commit.describe(&span(shard.as_parent(), name, commit.began, commit.ended), *group_id);
         }
     }

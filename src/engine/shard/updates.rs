@@ -64,9 +64,10 @@ impl UpdateWaits {
     ) -> Option<Responder> {
         let (status, start) = match &reply.kind {
             Some(ReplyKind::Update(status)) => (status, None),
-            Some(ReplyKind::UpdateWithStart(UpdateWithStartStatus { start, update: Some(status) })) => {
-                (status, start.clone())
-            }
+            Some(ReplyKind::UpdateWithStart(UpdateWithStartStatus {
+                start,
+                update: Some(status),
+            })) => (status, start.clone()),
             _ => return Some(respond),
         };
         let wanted = wanted(input);
@@ -77,11 +78,22 @@ impl UpdateWaits {
             return Some(respond);
         };
         // The long poll timeout, after which the caller gets the current stage.
-        let wait_ms = config.for_namespace(&cached.entity.id.namespace).frontend.history_wait_ms;
+        let wait_ms = config
+            .for_namespace(&cached.entity.id.namespace)
+            .frontend
+            .history_wait_ms;
         let longest = Instant::now() + Duration::from_millis(wait_ms.unsigned_abs());
         let until = deadline.map_or(longest, |deadline| deadline.min(longest));
         let (input, status) = (input.clone(), status.clone());
-        cached.updates.push(WaitingUpdate { wanted, status, start, input, respond, until, deadline });
+        cached.updates.push(WaitingUpdate {
+            wanted,
+            status,
+            start,
+            input,
+            respond,
+            until,
+            deadline,
+        });
         self.ends.insert((until, key.clone()));
         None
     }
@@ -90,12 +102,16 @@ impl UpdateWaits {
     pub fn expire(&mut self, entities: &mut EntityCache, pending: &mut PendingBatch, now: Instant) {
         for key in self.take_due(now) {
             let Some(cached) = entities.loaded(&key) else { continue };
-            let (timed_out, waiting): (Vec<_>, Vec<_>) =
-                std::mem::take(&mut cached.updates).into_iter().partition(|waiting| waiting.until <= now);
+            let (timed_out, waiting): (Vec<_>, Vec<_>) = std::mem::take(&mut cached.updates)
+                .into_iter()
+                .partition(|waiting| waiting.until <= now);
             cached.updates = waiting;
             for waiting in timed_out {
                 let action = if waiting.deadline.is_some_and(|deadline| deadline <= now) {
-                    waiting.failed(reply::plain(reply::code::DEADLINE_EXCEEDED, "context deadline exceeded"))
+                    waiting.failed(reply::plain(
+                        reply::code::DEADLINE_EXCEEDED,
+                        "context deadline exceeded",
+                    ))
                 } else {
                     let status = waiting.status.clone();
                     waiting.answered(status)
@@ -134,12 +150,16 @@ impl WaitingUpdate {
 
     fn answered(self, status: UpdateStatus) -> PostCommit {
         let kind = match self.start {
-            Some(start) => {
-                ReplyKind::UpdateWithStart(UpdateWithStartStatus { start: Some(start), update: Some(status) })
-            }
+            Some(start) => ReplyKind::UpdateWithStart(UpdateWithStartStatus {
+                start: Some(start),
+                update: Some(status),
+            }),
             None => ReplyKind::Update(status),
         };
-        PostCommit::Reply { respond: self.respond, reply: Box::new(reply::of(kind)) }
+        PostCommit::Reply {
+            respond: self.respond,
+            reply: Box::new(reply::of(kind)),
+        }
     }
 
     fn failed(self, rejection: Rejection) -> PostCommit {
@@ -148,24 +168,37 @@ impl WaitingUpdate {
             Some(_) => reply::multi_operation([Some(reply::operation_aborted()), Some(rejection)]),
             None => rejection,
         };
-        PostCommit::Reply { respond: self.respond, reply: Box::new(reply::rejected(rejection)) }
+        PostCommit::Reply {
+            respond: self.respond,
+            reply: Box::new(reply::rejected(rejection)),
+        }
     }
 }
 
 /// Returns the stage that the caller waits for.
 fn wanted(input: &Input) -> Stage {
-    let or_completed = |stage| if stage == Stage::Unspecified { Stage::Completed } else { stage };
-    match &input.kind {
-        Some(input::Kind::Update(request)) => {
-            or_completed(request.wait_policy.as_ref().map_or(Stage::Unspecified, WaitPolicy::lifecycle_stage))
+    let or_completed = |stage| {
+        if stage == Stage::Unspecified {
+            Stage::Completed
+        } else {
+            stage
         }
+    };
+    match &input.kind {
+        Some(input::Kind::Update(request)) => or_completed(
+            request
+                .wait_policy
+                .as_ref()
+                .map_or(Stage::Unspecified, WaitPolicy::lifecycle_stage),
+        ),
         Some(input::Kind::UpdateWithStart(both)) => {
             let policy = both.update.as_ref().and_then(|request| request.wait_policy.as_ref());
             or_completed(policy.map_or(Stage::Unspecified, WaitPolicy::lifecycle_stage))
         }
-        Some(input::Kind::PollUpdate(request)) => {
-            request.wait_policy.as_ref().map_or(Stage::Unspecified, WaitPolicy::lifecycle_stage)
-        }
+        Some(input::Kind::PollUpdate(request)) => request
+            .wait_policy
+            .as_ref()
+            .map_or(Stage::Unspecified, WaitPolicy::lifecycle_stage),
         _ => Stage::Unspecified,
     }
 }
@@ -181,12 +214,17 @@ pub fn settle(
     if cached.updates.is_empty() {
         return;
     }
-    let last: BTreeMap<(String, String), UpdateStateChange> =
-        changes.into_iter().map(|change| ((change.run_id.clone(), change.update_id.clone()), change)).collect();
+    let last: BTreeMap<(String, String), UpdateStateChange> = changes
+        .into_iter()
+        .map(|change| ((change.run_id.clone(), change.update_id.clone()), change))
+        .collect();
 
     let change_for =
         |waiting: &WaitingUpdate| last.get(&(waiting.status.run_id.clone(), waiting.status.update_id.clone()));
-    let affected: Vec<_> = cached.updates.extract_if(.., |waiting| change_for(waiting).is_some()).collect();
+    let affected: Vec<_> = cached
+        .updates
+        .extract_if(.., |waiting| change_for(waiting).is_some())
+        .collect();
     for waiting in affected {
         if let Some(change) = change_for(&waiting) {
             settle_one(cached, pending, ready, entity, waiting, &change.event);
@@ -215,7 +253,11 @@ fn settle_one(
         }
         UpdateEvent::Completed(outcome) => {
             let stage = Stage::Completed.into();
-            let status = UpdateStatus { stage, outcome: Some((**outcome).clone()), ..waiting.status.clone() };
+            let status = UpdateStatus {
+                stage,
+                outcome: Some((**outcome).clone()),
+                ..waiting.status.clone()
+            };
             pending.defer(waiting.answered(status));
         }
         // The run closed before it accepted an update-with-start. Retry, which can now start a new run.
@@ -232,7 +274,19 @@ fn settle_one(
 }
 
 fn retry(ready: &mut ReadyQueue, entity: &EntityId, waiting: WaitingUpdate) {
-    let WaitingUpdate { input, respond, deadline, .. } = waiting;
-    let body = Body::Input { input: Box::new(input), respond: ReplyTo::Caller(respond) };
-    ready.push_back(ShardMessage { entity: entity.clone(), body, deadline });
+    let WaitingUpdate {
+        input,
+        respond,
+        deadline,
+        ..
+    } = waiting;
+    let body = Body::Input {
+        input: Box::new(input),
+        respond: ReplyTo::Caller(respond),
+    };
+    ready.push_back(ShardMessage {
+        entity: entity.clone(),
+        body,
+        deadline,
+    });
 }

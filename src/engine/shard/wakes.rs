@@ -25,7 +25,10 @@ pub struct WakeThrottle {
 impl WakeThrottle {
     /// Starts the grace period of a new epoch.
     pub fn after_failover() -> Self {
-        Self { grace_ends: Instant::now() + FAILOVER_TIMER_GRACE, in_flight: 0 }
+        Self {
+            grace_ends: Instant::now() + FAILOVER_TIMER_GRACE,
+            in_flight: 0,
+        }
     }
 
     /// Starts the grace period again, when a held cluster is resumed.
@@ -42,7 +45,11 @@ impl WakeThrottle {
     pub fn take_due(&mut self, deadlines: &mut Deadlines, ready: &ReadyQueue, now: UnixNanos) -> Vec<EntityKey> {
         // Wakes queued in a deferred namespace must not delay the timers of other namespaces.
         let has_capacity = self.in_flight < deadlines::WAKES_MAX + ready.deferred_len();
-        let due = if has_capacity { deadlines.due(now, &ready.deferred()) } else { Vec::new() };
+        let due = if has_capacity {
+            deadlines.due(now, &ready.deferred())
+        } else {
+            Vec::new()
+        };
         self.in_flight += due.len();
         due
     }

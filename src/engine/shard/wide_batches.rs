@@ -60,7 +60,10 @@ struct Batch {
 
 impl Default for WideBatches {
     fn default() -> Self {
-        Self { batches: Arc::default(), read_locks: (0..READ_LOCKS).map(|_| AsyncMutex::new(())).collect() }
+        Self {
+            batches: Arc::default(),
+            read_locks: (0..READ_LOCKS).map(|_| AsyncMutex::new(())).collect(),
+        }
     }
 }
 
@@ -70,7 +73,10 @@ impl WideBatches {
     pub fn event(&self, slot: Slot, run_id: &str, event_id: i64) -> Option<Bytes> {
         let mut batches = self.batches.lock();
         let (position, event) = batches.iter().enumerate().rev().find_map(|(position, batch)| {
-            Some((position, (batch.slot == slot && batch.run_id == run_id).then(|| batch.event(event_id))??))
+            Some((
+                position,
+                (batch.slot == slot && batch.run_id == run_id).then(|| batch.event(event_id))??,
+            ))
         })?;
         let batch = batches.remove(position)?;
         batches.push_back(Batch { is_used: true, ..batch });
@@ -93,7 +99,10 @@ impl WideBatches {
         let lock = self.read_locks.get(usize::from(slot) % READ_LOCKS);
         let _reading = OptionFuture::from(lock.map(AsyncMutex::lock)).await;
         if let Some(event) = self.event(slot, &wanted.run_id, wanted.first) {
-            return Ok(EventPage { batches: vec![event], next_event_id: 0 });
+            return Ok(EventPage {
+                batches: vec![event],
+                next_event_id: 0,
+            });
         }
         let page = read.await?;
         if let Some(batch) = page.batches.first() {
@@ -107,7 +116,10 @@ impl WideBatches {
         let Some((first_event_id, offsets)) = index(bytes).filter(|(_, offsets)| offsets.len() > EVENTS_MIN) else {
             return;
         };
-        let (size, size_max) = (bytes.len() + size_of_val(&*offsets), budget.entities.capacity() / ACCOUNT_DIVISOR);
+        let (size, size_max) = (
+            bytes.len() + size_of_val(&*offsets),
+            budget.entities.capacity() / ACCOUNT_DIVISOR,
+        );
         let mut batches = self.batches.lock();
         if size > size_max || budget.is_under_pressure() {
             return;
@@ -120,8 +132,20 @@ impl WideBatches {
         while batches.len() >= BATCHES_MAX || used(&batches) + size > size_max {
             batches.pop_front();
         }
-        let (run_id, bytes, charge) = (run_id.to_owned(), bytes.clone(), budget.entities.charge(Tenant::NONE, size));
-        batches.push_back(Batch { slot, run_id, first_event_id, bytes, offsets, is_used: true, charge });
+        let (run_id, bytes, charge) = (
+            run_id.to_owned(),
+            bytes.clone(),
+            budget.entities.charge(Tenant::NONE, size),
+        );
+        batches.push_back(Batch {
+            slot,
+            run_id,
+            first_event_id,
+            bytes,
+            offsets,
+            is_used: true,
+            charge,
+        });
     }
 
     /// Drops idle batches until none is left.
@@ -140,7 +164,10 @@ impl WideBatches {
 impl Batch {
     fn event(&self, event_id: i64) -> Option<Bytes> {
         let number = usize::try_from(event_id.checked_sub(self.first_event_id)?).ok()?;
-        Some(self.bytes.slice(*self.offsets.get(number)?..*self.offsets.get(number + 1)?))
+        Some(
+            self.bytes
+                .slice(*self.offsets.get(number)?..*self.offsets.get(number + 1)?),
+        )
     }
 }
 
@@ -168,21 +195,40 @@ mod tests {
     use super::*;
 
     fn batch(ids: Range<i64>) -> Bytes {
-        let event = |event_id| HistoryEvent { event_id, ..Default::default() };
-        History { events: ids.map(event).collect() }.encode_to_vec().into()
+        let event = |event_id| HistoryEvent {
+            event_id,
+            ..Default::default()
+        };
+        History {
+            events: ids.map(event).collect(),
+        }
+        .encode_to_vec()
+        .into()
     }
 
     #[tokio::test(start_paused = true)]
     async fn returns_single_events_of_wide_batches_until_they_are_idle() {
-        let (cache, budget, tasks) =
-            (WideBatches::default(), Budget::new(Plan::development()), Tasks::single_threaded());
+        let (cache, budget, tasks) = (
+            WideBatches::default(),
+            Budget::new(Plan::development()),
+            Tasks::single_threaded(),
+        );
         for ids in [1..4, 4..2_000] {
             cache.add(7, "run", &batch(ids), &budget, &tasks);
         }
-        cache.add(7, "corrupt", &[batch(1..20), Bytes::from_static(&[0xff])].concat().into(), &budget, &tasks);
+        cache.add(
+            7,
+            "corrupt",
+            &[batch(1..20), Bytes::from_static(&[0xff])].concat().into(),
+            &budget,
+            &tasks,
+        );
         assert_eq!(cache.batches.lock().len(), 1);
         for id in 0..2_002 {
-            assert_eq!(cache.event(7, "run", id), (4..2_000).contains(&id).then(|| batch(id..id + 1)));
+            assert_eq!(
+                cache.event(7, "run", id),
+                (4..2_000).contains(&id).then(|| batch(id..id + 1))
+            );
         }
         assert_eq!((cache.event(7, "other", 4), cache.event(8, "run", 4)), (None, None));
         for _ in 0..2 {
@@ -199,20 +245,43 @@ mod tests {
         let read = async || {
             tokio::task::yield_now().await;
             reads.set(reads.get() + 1);
-            if reads.get() == 1 { Err(()) } else { Ok(EventPage { batches: vec![batch(1..100)], next_event_id: 0 }) }
+            if reads.get() == 1 {
+                Err(())
+            } else {
+                Ok(EventPage {
+                    batches: vec![batch(1..100)],
+                    next_event_id: 0,
+                })
+            }
         };
-        let range = |first| EventRange { run_id: "run".into(), first, end: first + 1, max_events: 1, reverse: false };
+        let range = |first| EventRange {
+            run_id: "run".into(),
+            first,
+            end: first + 1,
+            max_events: 1,
+            reverse: false,
+        };
         let ranges: Vec<_> = (1..20).map(range).collect();
-        let pages = join_all(ranges.iter().map(|wanted| cache.read_once(7, wanted, read(), &budget, &tasks))).await;
+        let pages = join_all(
+            ranges
+                .iter()
+                .map(|wanted| cache.read_once(7, wanted, read(), &budget, &tasks)),
+        )
+        .await;
         let batches: Vec<_> = pages.into_iter().flatten().flat_map(|page| page.batches).collect();
-        let expected: Vec<_> = std::iter::once(batch(1..100)).chain((3..20).map(|id| batch(id..id + 1))).collect();
+        let expected: Vec<_> = std::iter::once(batch(1..100))
+            .chain((3..20).map(|id| batch(id..id + 1)))
+            .collect();
         assert_eq!((reads.get(), batches), (2, expected));
     }
 
     #[tokio::test]
     async fn evicts_the_least_recently_used_batch() {
         let (cache, tasks) = (WideBatches::default(), Tasks::single_threaded());
-        let budget = Budget::new(Plan { entities: ACCOUNT_DIVISOR * 3_000, ..Plan::development() });
+        let budget = Budget::new(Plan {
+            entities: ACCOUNT_DIVISOR * 3_000,
+            ..Plan::development()
+        });
         for run in 0..100 {
             cache.add(7, &run.to_string(), &batch(1..100), &budget, &tasks);
             assert!(cache.event(7, "0", 1).is_some() && budget.entities.used() <= 3_000);

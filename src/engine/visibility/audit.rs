@@ -72,12 +72,27 @@ pub struct Suspect {
 /// Fails if the store cannot be read. Corrupt runs are counted as `unreadable` instead.
 pub fn audit(rows: &dyn Read, slot: Slot, range: &KeyRange, scope: &Scope) -> Result<Audit, Error> {
     let mut tables = vec![(keys::runs(slot), "")];
-    for id in scope.namespaces.iter().filter(|id| scope.only.is_empty() || **id == scope.only) {
-        let of_namespace = [keys::entities_of_namespace, keys::visibility, keys::indexes, keys::run_counts];
+    for id in scope
+        .namespaces
+        .iter()
+        .filter(|id| scope.only.is_empty() || **id == scope.only)
+    {
+        let of_namespace = [
+            keys::entities_of_namespace,
+            keys::visibility,
+            keys::indexes,
+            keys::run_counts,
+        ];
         tables.extend(of_namespace.map(|table| (table(slot, id), id.as_str())));
     }
     tables.sort_by(|(a, _), (b, _)| a.start.cmp(&b.start));
-    let mut auditor = Auditor { rows, slot, scope, faults: VisibilityFaults::default(), suspects: BTreeMap::new() };
+    let mut auditor = Auditor {
+        rows,
+        slot,
+        scope,
+        faults: VisibilityFaults::default(),
+        suspects: BTreeMap::new(),
+    };
     let (mut left, mut miscounted, mut next) = (scope.rows_max, Vec::new(), None);
     for (table, namespace_id) in tables.into_iter().filter(|(table, _)| table.overlaps(range)) {
         if table == keys::run_counts(slot, namespace_id) {
@@ -96,7 +111,11 @@ pub fn audit(rows: &dyn Read, slot: Slot, range: &KeyRange, scope: &Scope) -> Re
             let mut found = Vec::new();
             rows.scan(&table.within(range), Direction::Forward, &mut |key, _| {
                 found.push(Bytes::copy_from_slice(key));
-                if found.len() > left { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                if found.len() > left {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
             })?;
             next = if found.len() > left { found.pop() } else { None };
             left -= found.len();
@@ -107,13 +126,20 @@ pub fn audit(rows: &dyn Read, slot: Slot, range: &KeyRange, scope: &Scope) -> Re
         }
     }
     let Auditor { faults, suspects, .. } = auditor;
-    let suspects = suspects.into_iter().map(|((namespace_id, run_id), (workflow_id, strays))| Suspect {
-        namespace_id,
-        workflow_id,
-        run_id,
-        strays,
-    });
-    Ok(Audit { faults, suspects: suspects.collect(), miscounted, next })
+    let suspects = suspects
+        .into_iter()
+        .map(|((namespace_id, run_id), (workflow_id, strays))| Suspect {
+            namespace_id,
+            workflow_id,
+            run_id,
+            strays,
+        });
+    Ok(Audit {
+        faults,
+        suspects: suspects.collect(),
+        miscounted,
+        next,
+    })
 }
 
 /// Computes the visibility record that a run or schedule should have, or `None` if `entity` has no such run.
@@ -135,9 +161,14 @@ pub fn expected(rows: &dyn Read, slot: Slot, entity: &EntityId, run_id: &str) ->
 /// # Errors
 /// Fails if the store cannot be read.
 pub fn record(rows: &dyn Read, slot: Slot, namespace_id: &str, run_id: &str) -> Result<Option<Visibility>, Error> {
-    let key = Key::Visibility { namespace: Id::new(namespace_id), run: Id::new(run_id) };
+    let key = Key::Visibility {
+        namespace: Id::new(namespace_id),
+        run: Id::new(run_id),
+    };
     // Treat an undecodable record as missing, so that a reindex rewrites it.
-    Ok(rows.get(&key.encode(slot))?.and_then(|record| Visibility::decode(record).ok()))
+    Ok(rows
+        .get(&key.encode(slot))?
+        .and_then(|record| Visibility::decode(record).ok()))
 }
 
 /// Run counts by encoded counter key.
@@ -150,13 +181,19 @@ pub type Counts = BTreeMap<Vec<u8>, i64>;
 /// Fails if the store cannot be read.
 pub fn wrong_counts(rows: &dyn Read, slot: Slot, namespace_id: &str) -> Result<(Counts, usize), Error> {
     let (mut wrong, mut records) = (Counts::new(), 0);
-    rows.scan(&keys::visibility(slot, namespace_id), Direction::Forward, &mut |_, record| {
-        if let Ok(record) = Visibility::decode(record) {
-            *wrong.entry(index::counter(namespace_id, &record).encode(slot)).or_default() += 1;
-        }
-        records += 1;
-        ControlFlow::Continue(())
-    })?;
+    rows.scan(
+        &keys::visibility(slot, namespace_id),
+        Direction::Forward,
+        &mut |_, record| {
+            if let Ok(record) = Visibility::decode(record) {
+                *wrong
+                    .entry(index::counter(namespace_id, &record).encode(slot))
+                    .or_default() += 1;
+            }
+            records += 1;
+            ControlFlow::Continue(())
+        },
+    )?;
     let range = keys::run_counts(slot, namespace_id);
     rows.scan(&range, Direction::Forward, &mut |key, value| {
         let stored = value.try_into().map_or(i64::MIN, i64::from_le_bytes);
@@ -183,7 +220,11 @@ fn records_if_index_is_exact(rows: &dyn Read, slot: Slot, namespace_id: &str) ->
             }
         }
         records += 1;
-        if records > CHECKSUMMED_RECORDS_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if records > CHECKSUMMED_RECORDS_MAX {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     })?;
     if records > CHECKSUMMED_RECORDS_MAX {
         return Ok(None);
@@ -208,9 +249,11 @@ impl Auditor<'_> {
     /// Checks the row `key`, which belongs to `namespace_id` unless it is a run's.
     fn check(&mut self, namespace_id: &str, key: &[u8]) -> Result<(), Error> {
         match Key::parse(key).map(|(_, row)| row) {
-            Ok(Key::Entity { workflow, row: EntityRow::Schedule, .. }) => {
-                self.check_schedule(&entity_id(namespace_id, &workflow))
-            }
+            Ok(Key::Entity {
+                workflow,
+                row: EntityRow::Schedule,
+                ..
+            }) => self.check_schedule(&entity_id(namespace_id, &workflow)),
             Ok(Key::Run { run, row: RunRow::Head }) => self.check_run(&run.to_string()),
             Ok(Key::Visibility { run, .. }) => self.check_record(namespace_id, &run.to_string()),
             Ok(row @ Key::Index { .. }) => self.check_index_row(namespace_id, &row, key),
@@ -219,7 +262,10 @@ impl Auditor<'_> {
     }
 
     fn suspect(&mut self, namespace_id: &str, workflow_id: &str, run_id: &str, stray: Option<&[u8]>) {
-        let (known, strays) = self.suspects.entry((namespace_id.to_owned(), run_id.to_owned())).or_default();
+        let (known, strays) = self
+            .suspects
+            .entry((namespace_id.to_owned(), run_id.to_owned()))
+            .or_default();
         if known.is_empty() {
             workflow_id.clone_into(known);
         }
@@ -264,8 +310,12 @@ impl Auditor<'_> {
 
     /// Finds the entity that a run belongs to.
     fn owner(&self, run_id: &str) -> Result<Option<EntityId>, Error> {
-        let Some(first) = self.rows.get(&Key::history(run_id, 1).encode(self.slot))? else { return Ok(None) };
-        let first = History::decode(first).ok().and_then(|history| history.events.into_iter().next());
+        let Some(first) = self.rows.get(&Key::history(run_id, 1).encode(self.slot))? else {
+            return Ok(None);
+        };
+        let first = History::decode(first)
+            .ok()
+            .and_then(|history| history.events.into_iter().next());
         let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) =
             first.and_then(|event| event.attributes)
         else {
@@ -275,7 +325,12 @@ impl Auditor<'_> {
         if let Some(head) = head {
             return Ok(Some(entity_id(&head.namespace_id, &workflow_id)));
         }
-        for entity in self.scope.namespaces.iter().map(|namespace_id| entity_id(namespace_id, &workflow_id)) {
+        for entity in self
+            .scope
+            .namespaces
+            .iter()
+            .map(|namespace_id| entity_id(namespace_id, &workflow_id))
+        {
             if loader::owns(self.rows, self.slot, &entity, run_id)? {
                 return Ok(Some(entity));
             }
@@ -285,7 +340,11 @@ impl Auditor<'_> {
 
     /// Compares the stored record and index rows of a run or schedule with the expected ones.
     fn check_rows(&mut self, entity: &EntityId, listed: &Visibility) -> Result<(), Error> {
-        let EntityId { namespace_id, encoded_id: workflow_id, .. } = entity;
+        let EntityId {
+            namespace_id,
+            encoded_id: workflow_id,
+            ..
+        } = entity;
         self.faults.checked += 1;
         let stored = record(self.rows, self.slot, namespace_id, &listed.run_id)?;
         let mut wrong = true;
@@ -313,7 +372,9 @@ impl Auditor<'_> {
         if head.is_some_and(|head| head.namespace_id == namespace_id && !head.is_staged) {
             return Ok(());
         }
-        let workflow_id = record(self.rows, self.slot, namespace_id, run_id)?.unwrap_or_default().workflow_id;
+        let workflow_id = record(self.rows, self.slot, namespace_id, run_id)?
+            .unwrap_or_default()
+            .workflow_id;
         match expected(self.rows, self.slot, &entity_id(namespace_id, &workflow_id), run_id) {
             Ok(Some(_)) | Err(LoadError::Corrupt(_)) => {}
             Ok(None) => {
@@ -330,9 +391,17 @@ impl Auditor<'_> {
         let Key::Index { run, .. } = row else { return Ok(()) };
         let run_id = run.to_string();
         let record = record(self.rows, self.slot, namespace_id, &run_id)?;
-        if record.as_ref().is_none_or(|record| !index::index_rows(namespace_id, &run_id, record).contains(row)) {
+        if record
+            .as_ref()
+            .is_none_or(|record| !index::index_rows(namespace_id, &run_id, record).contains(row))
+        {
             self.faults.misindexed += 1;
-            self.suspect(namespace_id, &record.unwrap_or_default().workflow_id, &run_id, Some(key));
+            self.suspect(
+                namespace_id,
+                &record.unwrap_or_default().workflow_id,
+                &run_id,
+                Some(key),
+            );
         }
         Ok(())
     }
@@ -340,5 +409,9 @@ impl Auditor<'_> {
 
 /// Builds an entity id with an empty namespace name.
 pub(crate) fn entity_id(namespace_id: &str, workflow_id: &str) -> EntityId {
-    EntityId { namespace_id: namespace_id.to_owned(), encoded_id: workflow_id.to_owned(), namespace: String::new() }
+    EntityId {
+        namespace_id: namespace_id.to_owned(),
+        encoded_id: workflow_id.to_owned(),
+        namespace: String::new(),
+    }
 }

@@ -41,12 +41,17 @@ pub fn write(
     now: Option<&Visibility>,
     batch: &mut BatchBuilder,
 ) {
-    let record = Key::Visibility { namespace: Id::new(namespace_id), run: Id::new(run_id) };
+    let record = Key::Visibility {
+        namespace: Id::new(namespace_id),
+        run: Id::new(run_id),
+    };
     match now {
         Some(now) => batch.put_row(slot, &record, now),
         None => batch.delete_row(slot, &record),
     }
-    let old = before.map(|run| index_rows(namespace_id, run_id, run)).unwrap_or_default();
+    let old = before
+        .map(|run| index_rows(namespace_id, run_id, run))
+        .unwrap_or_default();
     let new = now.map(|run| index_rows(namespace_id, run_id, run)).unwrap_or_default();
     // Each index row is put once and deleted once, which allows RocksDB's `SingleDelete`. A plain delete would leave a
     // tombstone among the open runs for every run that closes, and queries would have to skip all of those tombstones.
@@ -61,7 +66,10 @@ pub fn write(
     for row in new.difference(&old) {
         batch.put(&row.encode(slot), now.map_or(&b""[..], mark));
     }
-    let (old, new) = (before.map(|run| counter(namespace_id, run)), now.map(|run| counter(namespace_id, run)));
+    let (old, new) = (
+        before.map(|run| counter(namespace_id, run)),
+        now.map(|run| counter(namespace_id, run)),
+    );
     if old != new {
         old.inspect(|row| batch.add_to_row(slot, row, -1));
         new.inspect(|row| batch.add_to_row(slot, row, 1));
@@ -125,7 +133,9 @@ pub fn index_rows_up_to<'a>(
         start,
         run: Id::new(run_id),
     };
-    let keyword = |value: &'a str| IndexValue::Keyword { value: Text::from(value) };
+    let keyword = |value: &'a str| IndexValue::Keyword {
+        value: Text::from(value),
+    };
     let mut rows = BTreeSet::from([
         row(Attribute::All, IndexValue::Absent),
         row(Attribute::WorkflowType, keyword(&run.workflow_type)),
@@ -157,9 +167,15 @@ pub fn index_rows_up_to<'a>(
         rows.insert(row(Attribute::ParentWorkflowId, keyword(&run.parent_workflow_id)));
         rows.insert(row(Attribute::RootWorkflowId, keyword(&run.root_workflow_id)));
     }
-    for (name, payload) in run.search_attributes.iter().flat_map(|attributes| &attributes.indexed_fields) {
+    for (name, payload) in run
+        .search_attributes
+        .iter()
+        .flat_map(|attributes| &attributes.indexed_fields)
+    {
         let (values, has_several) = index_values(payload);
-        let values = values.into_iter().chain((has_several && version >= 1).then_some(IndexValue::Absent));
+        let values = values
+            .into_iter()
+            .chain((has_several && version >= 1).then_some(IndexValue::Absent));
         rows.extend(values.map(|value| row(Attribute::Named { name: Text::from(name) }, value)));
     }
     if version >= 1 {
@@ -172,12 +188,22 @@ pub fn index_rows_up_to<'a>(
             ("HistoryLength", true),
             ("HistorySizeBytes", true),
             ("StateTransitionCount", true),
-            ("ExecutionTime", run.execution_time.is_some_and(|time| Some(time) != run.start_time)),
-            ("RootRunId", !run.root_run_id.is_empty() && run.root_run_id != run.run_id),
+            (
+                "ExecutionTime",
+                run.execution_time.is_some_and(|time| Some(time) != run.start_time),
+            ),
+            (
+                "RootRunId",
+                !run.root_run_id.is_empty() && run.root_run_id != run.run_id,
+            ),
             ("ExecutionStatus", run.status() == Status::Paused),
         ];
         for (name, _) in names.into_iter().filter(|(_, is_indexed)| *is_indexed) {
-            rows.extend(system_values(name, run).into_iter().map(|value| row(attribute(name), index_value(value))));
+            rows.extend(
+                system_values(name, run)
+                    .into_iter()
+                    .map(|value| row(attribute(name), index_value(value))),
+            );
         }
     }
     rows
@@ -199,24 +225,39 @@ fn index_values(payload: &Payload) -> (Vec<IndexValue<'static>>, bool) {
             Value::Text(text) => Some(words(&text)),
             _ => None,
         });
-        texts.flatten().map(|word| IndexValue::Word { value: word.into() }).collect()
+        texts
+            .flatten()
+            .map(|word| IndexValue::Word { value: word.into() })
+            .collect()
     };
     let values = kinds.iter().flat_map(of).collect();
     (values, has_several)
 }
 
 /// The types tried for an untyped payload. A keyword list is indexed as its individual keywords.
-const KINDS: [Kind; 6] = [Kind::Text, Kind::Keyword, Kind::Int, Kind::Double, Kind::Bool, Kind::Datetime];
+const KINDS: [Kind; 6] = [
+    Kind::Text,
+    Kind::Keyword,
+    Kind::Int,
+    Kind::Double,
+    Kind::Bool,
+    Kind::Datetime,
+];
 
 /// Returns the key of the counter that includes this run.
 pub fn counter<'a>(namespace_id: &'a str, run: &'a Visibility) -> Key<'a> {
-    let fields = run.search_attributes.as_ref().map(|attributes| &attributes.indexed_fields);
-    let division = fields.and_then(|fields| fields.get(NAMESPACE_DIVISION)).and_then(|payload| {
-        match decode_payload(payload, Kind::Keyword).into_iter().next() {
-            Some(Value::Text(text)) => Some(Text::from(text)),
-            _ => None,
-        }
-    });
+    let fields = run
+        .search_attributes
+        .as_ref()
+        .map(|attributes| &attributes.indexed_fields);
+    let division = fields
+        .and_then(|fields| fields.get(NAMESPACE_DIVISION))
+        .and_then(
+            |payload| match decode_payload(payload, Kind::Keyword).into_iter().next() {
+                Some(Value::Text(text)) => Some(Text::from(text)),
+                _ => None,
+            },
+        );
     Key::RunCount {
         namespace: Id::new(namespace_id),
         division,

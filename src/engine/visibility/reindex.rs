@@ -34,7 +34,9 @@ pub enum Reindex {
 /// # Errors
 /// Fails if the store cannot be read or the run's rows are corrupt.
 pub fn record(rows: &dyn Read, slot: Slot, suspect: &Suspect, batch: &mut BatchBuilder) -> Result<(), LoadError> {
-    let Suspect { namespace_id, run_id, .. } = suspect;
+    let Suspect {
+        namespace_id, run_id, ..
+    } = suspect;
     let stored = audit::record(rows, slot, namespace_id, run_id)?;
     let entity = EntityId {
         namespace_id: namespace_id.clone(),
@@ -45,18 +47,27 @@ pub fn record(rows: &dyn Read, slot: Slot, suspect: &Suspect, batch: &mut BatchB
         namespace: String::new(),
     };
     let wanted = audit::expected(rows, slot, &entity, run_id)?;
-    let key = Key::Visibility { namespace: Id::new(namespace_id), run: Id::new(run_id) };
+    let key = Key::Visibility {
+        namespace: Id::new(namespace_id),
+        run: Id::new(run_id),
+    };
     match &wanted {
         Some(wanted) => batch.put_row(slot, &key, wanted),
         None => batch.delete_row(slot, &key),
     }
     let index = |listed: &Option<Visibility>| -> Vec<Vec<u8>> {
-        let rows = listed.as_ref().map(|listed| index::index_rows(namespace_id, run_id, listed));
+        let rows = listed
+            .as_ref()
+            .map(|listed| index::index_rows(namespace_id, run_id, listed));
         rows.iter().flatten().map(|row| row.encode(slot)).collect()
     };
     let mark = wanted.as_ref().map_or(&b""[..], index::mark);
     let wanted = index(&wanted);
-    for stray in index(&stored).iter().map(Vec::as_slice).chain(suspect.strays.iter().map(|key| &key[..])) {
+    for stray in index(&stored)
+        .iter()
+        .map(Vec::as_slice)
+        .chain(suspect.strays.iter().map(|key| &key[..]))
+    {
         if !wanted.iter().any(|row| row == stray) {
             // The run may get this row again later, and the normal write path would then remove it with a single
             // delete. Single deletes must not be mixed with plain deletes of the same key, so use a range delete.

@@ -106,7 +106,11 @@ struct Found {
 impl Plan {
     /// Returns the plans of a query, the most promising first. The last suits any filter.
     fn all(filter: &Filter, list: &VisibilityQuery) -> Vec<Self> {
-        let in_order = if list.count_only { None } else { filter.plan_in_order(list.index_version) };
+        let in_order = if list.count_only {
+            None
+        } else {
+            filter.plan_in_order(list.index_version)
+        };
         let plan = |is_in_order| move |accesses| Self { accesses, is_in_order };
         let mut indexed = filter.plans(list.index_version);
         if !list.count_only {
@@ -114,24 +118,54 @@ impl Plan {
         }
         if let Some(in_order) = &in_order {
             // The same ranges cost less in order. Few runs have several values.
-            let is_several = |access: &Access| matches!(access, Access::Index { probe: Probe::Several, .. });
-            indexed.retain(|plan| !in_order.iter().all(|access| is_several(access) || plan.contains(access)));
+            let is_several = |access: &Access| {
+                matches!(
+                    access,
+                    Access::Index {
+                        probe: Probe::Several,
+                        ..
+                    }
+                )
+            };
+            indexed.retain(|plan| {
+                !in_order
+                    .iter()
+                    .all(|access| is_several(access) || plan.contains(access))
+            });
         }
         let indexed = indexed.into_iter().map(plan(false));
-        indexed.chain([in_order.map_or_else(|| plan(false)(Access::ALL.into()), plan(true))]).collect()
+        indexed
+            .chain([in_order.map_or_else(|| plan(false)(Access::ALL.into()), plan(true))])
+            .collect()
     }
 }
 
 impl ShardSearch {
     /// Begins a search of `slots` for one page of the runs that match `filter`, or for their count.
     pub fn new(filter: Filter, list: VisibilityQuery, slots: Range<Slot>) -> Self {
-        let found = Found { page: Page::new(list.page_size), ..Found::default() };
-        Self { filter, list, next: slots.start, cost: 0, slots, plan: None, found, scanned: None, routing: None }
+        let found = Found {
+            page: Page::new(list.page_size),
+            ..Found::default()
+        };
+        Self {
+            filter,
+            list,
+            next: slots.start,
+            cost: 0,
+            slots,
+            plan: None,
+            found,
+            scanned: None,
+            routing: None,
+        }
     }
 
     /// Sets the metadata that decides which version a waiting task goes to.
     pub fn with_routing(self, meta: Arc<MetaView>) -> Self {
-        Self { routing: Some(meta), ..self }
+        Self {
+            routing: Some(meta),
+            ..self
+        }
     }
 
     /// Returns the slots that are left to search.
@@ -166,8 +200,14 @@ impl ShardSearch {
     pub fn run(&mut self, rows: &dyn Read, slice: &Slice) -> Result<u64, SearchError> {
         let (filter, list, mut meter) = (&self.filter, &self.list, Meter::new(slice));
         if let Some(scan) = &list.scan {
-            self.scanned =
-                Some(scan::scan(rows, self.rest(), (filter, list), self.routing.as_deref(), scan, &mut meter)?);
+            self.scanned = Some(scan::scan(
+                rows,
+                self.rest(),
+                (filter, list),
+                self.routing.as_deref(),
+                scan,
+                &mut meter,
+            )?);
             self.next = self.slots.end;
             return Ok(meter.cost);
         }
@@ -203,7 +243,10 @@ impl ShardSearch {
             None if self.list.count_only => self.found.counts.into_message(&self.filter),
             None => self.found.page.into_message(),
         };
-        ListPage { slots: Some(crate::metadata::slots::to_message(&(self.slots.start..self.next))), ..page }
+        ListPage {
+            slots: Some(crate::metadata::slots::to_message(&(self.slots.start..self.next))),
+            ..page
+        }
     }
 }
 
@@ -259,12 +302,23 @@ impl<'a, 's> Search<'a, 's> {
 
     /// Returns the cheapest plan, estimated by running each on a sample of the slots.
     fn choose(&mut self, slots: &Range<Slot>, cursor: &mut dyn Cursor) -> Result<(Plan, Lookup), SearchError> {
-        let mut plans: Vec<_> = Plan::all(self.filter, self.list).into_iter().map(|plan| self.prepare(plan)).collect();
+        let mut plans: Vec<_> = Plan::all(self.filter, self.list)
+            .into_iter()
+            .map(|plan| self.prepare(plan))
+            .collect();
         self.is_sample = true;
-        let cheapest = if plans.len() > 1 { self.find_cheapest(&plans, slots, cursor) } else { Ok(Some(0)) };
+        let cheapest = if plans.len() > 1 {
+            self.find_cheapest(&plans, slots, cursor)
+        } else {
+            Ok(Some(0))
+        };
         (self.is_sample, self.meter.budget_end) = (false, u64::MAX);
         // If all are expensive, one that can stop early can at least return a short page.
-        let sorted = || plans.iter().position(|(plan, _)| !self.list.count_only && self.is_sorted(plan));
+        let sorted = || {
+            plans
+                .iter()
+                .position(|(plan, _)| !self.list.count_only && self.is_sorted(plan))
+        };
         let chosen = cheapest?.or_else(sorted).unwrap_or(0);
         Ok(plans.swap_remove(chosen))
     }
@@ -287,8 +341,15 @@ impl<'a, 's> Search<'a, 's> {
         slots: &Range<Slot>,
         cursor: &mut dyn Cursor,
     ) -> Result<Option<usize>, SearchError> {
-        let sampled = || slots.clone().step_by((slots.len() / SAMPLED_SLOTS).max(1)).take(SAMPLED_SLOTS);
-        let rows = (self.list.page_size as usize).saturating_mul(sampled().count()).div_ceil(slots.len().max(1));
+        let sampled = || {
+            slots
+                .clone()
+                .step_by((slots.len() / SAMPLED_SLOTS).max(1))
+                .take(SAMPLED_SLOTS)
+        };
+        let rows = (self.list.page_size as usize)
+            .saturating_mul(sampled().count())
+            .div_ceil(slots.len().max(1));
         for budget in (0..BUDGETS).map(|times| FIRST_BUDGET << (2 * times)) {
             // Abandon a plan as soon as it costs as much as the best one so far.
             let (mut least, mut best) = (budget, None);
@@ -353,7 +414,9 @@ impl<'a, 's> Search<'a, 's> {
         self.meter.spend(SEEK_COST)?;
         visit(cursor, &rows.range, rows.walk.direction(), &mut |key, value| {
             self.meter.spend(1)?;
-            let Ok((_, row)) = Key::parse(key) else { return Ok(ControlFlow::Continue(())) };
+            let Ok((_, row)) = Key::parse(key) else {
+                return Ok(ControlFlow::Continue(()));
+            };
             if self.list.count_only {
                 self.count_row(slot, (key, &row), value).map(ControlFlow::Continue)
             } else {
@@ -364,14 +427,22 @@ impl<'a, 's> Search<'a, 's> {
 
     fn list_row(&mut self, slot: Slot, (rows, began): (&Rows, u64), row: &Key<'_>, value: &[u8]) -> Flow {
         let place = self.ranges.place(rows, row);
-        if place.floor.as_ref().is_some_and(|floor| self.found.page.excludes(floor)) {
+        if place
+            .floor
+            .as_ref()
+            .is_some_and(|floor| self.found.page.excludes(floor))
+        {
             return Ok(ControlFlow::Break(()));
         }
         let is_placed = !place.is_on_earlier_page && !self.found.page.excludes(&place.key);
         if is_placed && self.matches_key(row, value) != Some(false) && self.is_new(row) {
             self.test_record(slot, row, value)?;
         }
-        let tolerance = if self.found.page.has_horizon() { HORIZON_TOLERANCE } else { 1 };
+        let tolerance = if self.found.page.has_horizon() {
+            HORIZON_TOLERANCE
+        } else {
+            1
+        };
         let cost_max = self.list.range_cost_max.saturating_mul(tolerance);
         let is_spent = !self.is_sample && cost_max > 0 && self.meter.cost - began >= cost_max;
         match place.floor.filter(|floor| is_spent && **floor > *self.list.after) {
@@ -394,13 +465,20 @@ impl<'a, 's> Search<'a, 's> {
             return self.test_record(slot, row, value);
         }
         self.undecided.push(key.into());
-        if self.undecided.len() < UNDECIDED_MAX { Ok(()) } else { self.count_undecided(slot) }
+        if self.undecided.len() < UNDECIDED_MAX {
+            Ok(())
+        } else {
+            self.count_undecided(slot)
+        }
     }
 
     /// Counts the run of an index row, if it is known to match and its group is known too.
     fn try_count(&mut self, row: &Key<'_>, matches: Option<bool>) -> bool {
         let (status, has_group) = match self.filter.group_by {
-            Some(GroupBy::Status) => self.keys.status(row).map_or((None, false), |status| (Some(status), true)),
+            Some(GroupBy::Status) => self
+                .keys
+                .status(row)
+                .map_or((None, false), |status| (Some(status), true)),
             Some(GroupBy::Stuck) => (None, false),
             None => (None, true),
         };
@@ -418,7 +496,8 @@ impl<'a, 's> Search<'a, 's> {
             Some(cursor) => cursor,
             none => none.insert(self.store.cursor(&keys::slot_range(slot, keys::SLOTS))?),
         };
-        self.keys.intersect((&mut **cursor, self.meter), (slot, &self.ranges), undecided.len())?;
+        self.keys
+            .intersect((&mut **cursor, self.meter), (slot, &self.ranges), undecided.len())?;
         for (_, row) in undecided.iter().filter_map(|key| Key::parse(key).ok()) {
             let matches = self.keys.matches(&row, &[]);
             if matches != Some(false) && !self.try_count(&row, matches) {
@@ -429,13 +508,19 @@ impl<'a, 's> Search<'a, 's> {
     }
 
     fn matches_key(&mut self, row: &Key<'_>, value: &[u8]) -> Option<bool> {
-        if matches!(row, Key::Index { .. }) { self.keys.matches(row, value) } else { None }
+        if matches!(row, Key::Index { .. }) {
+            self.keys.matches(row, value)
+        } else {
+            None
+        }
     }
 
     /// Returns whether the row's run has not been tested yet, and notes that it has now.
     fn is_new(&mut self, row: &Key<'_>) -> bool {
         let Some(run) = run_of(row) else { return false };
-        self.seen.as_mut().is_none_or(|seen| seen.insert(run.clone().into_owned()))
+        self.seen
+            .as_mut()
+            .is_none_or(|seen| seen.insert(run.clone().into_owned()))
     }
 
     /// Tests the record of a row's run against the filter, and counts or keeps it if it matches.
@@ -443,8 +528,13 @@ impl<'a, 's> Search<'a, 's> {
         self.meter.spend(RECORD_COST)?;
         let stored = match run_of(row).filter(|_| !matches!(row, Key::Visibility { .. })) {
             Some(run) => {
-                let key = Key::Visibility { namespace: Id::new(&self.list.namespace_id), run: run.clone() };
-                let Some(stored) = self.store.get(&key.encode(slot))? else { return Ok(()) };
+                let key = Key::Visibility {
+                    namespace: Id::new(&self.list.namespace_id),
+                    run: run.clone(),
+                };
+                let Some(stored) = self.store.get(&key.encode(slot))? else {
+                    return Ok(());
+                };
                 Some(stored)
             }
             None => None,
@@ -453,7 +543,12 @@ impl<'a, 's> Search<'a, 's> {
         let decoded =
             Visibility::decode(record).map_err(|error| crate::loader::report_undecodable("visibility", &error));
         let Ok(mut run) = decoded else { return Ok(()) };
-        self.waiting.annotate(&mut run, self.store, (slot, self.list.namespace_id.as_str()), self.meter)?;
+        self.waiting.annotate(
+            &mut run,
+            self.store,
+            (slot, self.list.namespace_id.as_str()),
+            self.meter,
+        )?;
         if !self.filter.matches(&run) {
             return Ok(());
         }
@@ -466,7 +561,9 @@ impl<'a, 's> Search<'a, 's> {
         let close_end = key.len() + size_of::<i64>();
         append_default_key(close, start, &Id::new(&run.run_id), &mut key);
         // If the last run of the previous page has closed since, it sorts after its old key.
-        let was_last = key.get(close_end..).is_some_and(|start_and_id| self.list.after.ends_with(start_and_id));
+        let was_last = key
+            .get(close_end..)
+            .is_some_and(|start_and_id| self.list.after.ends_with(start_and_id));
         if !was_last && *key > *self.list.after && !self.found.page.excludes(&key) {
             let bytes = page_bytes(&key, record);
             self.waiting.hide_routes(&mut run);

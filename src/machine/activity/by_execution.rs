@@ -21,7 +21,10 @@ use crate::{Step, reply};
 
 /// Handles `UnpauseActivityExecution`.
 pub(crate) fn unpause(mut draft: Draft<'_>, request: &UnpauseActivityExecutionRequest) -> Step {
-    let execution = WorkflowExecution { workflow_id: request.workflow_id.clone(), run_id: request.run_id.clone() };
+    let execution = WorkflowExecution {
+        workflow_id: request.workflow_id.clone(),
+        run_id: request.run_id.clone(),
+    };
     if let Some(activity) = find(&mut draft, &execution, &request.activity_id)
         && replace_id(&mut request_ids(activity).unpause, &request.request_id)
     {
@@ -38,7 +41,10 @@ pub(crate) fn unpause(mut draft: Draft<'_>, request: &UnpauseActivityExecutionRe
 
 /// Handles `ResetActivityExecution`.
 pub(crate) fn reset(mut draft: Draft<'_>, request: &ResetActivityExecutionRequest) -> Step {
-    let execution = WorkflowExecution { workflow_id: request.workflow_id.clone(), run_id: request.run_id.clone() };
+    let execution = WorkflowExecution {
+        workflow_id: request.workflow_id.clone(),
+        run_id: request.run_id.clone(),
+    };
     if let Some(activity) = find(&mut draft, &execution, &request.activity_id)
         && replace_id(&mut request_ids(activity).reset, &request.request_id)
     {
@@ -58,16 +64,23 @@ pub(crate) fn reset(mut draft: Draft<'_>, request: &ResetActivityExecutionReques
 
 /// Handles `UpdateActivityExecutionOptions`. A retry gets the current options.
 pub(crate) fn update_options(mut draft: Draft<'_>, request: &UpdateActivityExecutionOptionsRequest) -> Step {
-    let execution = WorkflowExecution { workflow_id: request.workflow_id.clone(), run_id: request.run_id.clone() };
+    let execution = WorkflowExecution {
+        workflow_id: request.workflow_id.clone(),
+        run_id: request.run_id.clone(),
+    };
     if let Some(activity) = find(&mut draft, &execution, &request.activity_id)
         && replace_id(&mut request_ids(activity).options, &request.request_id)
     {
-        let response = UpdateActivityOptionsResponse { activity_options: Some(operator::current_options(activity)) };
+        let response = UpdateActivityOptionsResponse {
+            activity_options: Some(operator::current_options(activity)),
+        };
         return draft.unchanged(reply::of(Kind::ActivityOptions(response)));
     }
     let translated = UpdateActivityOptionsRequest {
         execution: Some(execution),
-        activity: Some(update_activity_options_request::Activity::Id(request.activity_id.clone())),
+        activity: Some(update_activity_options_request::Activity::Id(
+            request.activity_id.clone(),
+        )),
         activity_options: request.activity_options.clone(),
         update_mask: request.update_mask.clone(),
         restore_original: request.restore_original,

@@ -19,7 +19,11 @@ use crate::entity::draft::Draft;
 /// queue of their worker. `after` is [`crate::Step::next`], which must not be settled yet.
 pub fn canceled(before: &Entity, after: &Entity) -> BTreeMap<String, Vec<ActivityTaskToken>> {
     let mut tokens: BTreeMap<String, Vec<_>> = BTreeMap::new();
-    for run in before.runs.values().filter(|run| run.is_running() && run.head.standalone.is_none()) {
+    for run in before
+        .runs
+        .values()
+        .filter(|run| run.is_running() && run.head.standalone.is_none())
+    {
         let activities: Vec<&record::Activity> = match after.runs.get(&run.id).filter(|run| run.is_running()) {
             Some(open) => {
                 let changes = open.activities.changes().filter_map(|(_, before, now)| before.zip(now));
@@ -30,8 +34,14 @@ pub fn canceled(before: &Entity, after: &Entity) -> BTreeMap<String, Vec<Activit
             }
             None => run.activities.iter().map(|(_, activity)| activity).collect(),
         };
-        for activity in activities.into_iter().filter(|it| is_started(it) && !it.control_queue.is_empty()) {
-            tokens.entry(activity.control_queue.clone()).or_default().push(start::token(&before.id, &run.id, activity));
+        for activity in activities
+            .into_iter()
+            .filter(|it| is_started(it) && !it.control_queue.is_empty())
+        {
+            tokens
+                .entry(activity.control_queue.clone())
+                .or_default()
+                .push(start::token(&before.id, &run.id, activity));
         }
     }
     tokens

@@ -22,7 +22,10 @@ pub(crate) fn heartbeat_activity(mut draft: Draft<'_>, input: &HeartbeatActivity
     if !validate::payloads_fit(input.details.as_ref(), draft.ctx().limits) {
         let failure = failure::server(failure::HEARTBEAT_TOO_LARGE, true);
         respond::fail_attempt(&mut draft, &found, Some(failure), &input.identity, None);
-        let response = RecordActivityTaskHeartbeatResponse { cancel_requested: true, ..Default::default() };
+        let response = RecordActivityTaskHeartbeatResponse {
+            cancel_requested: true,
+            ..Default::default()
+        };
         return draft.finish(reply::of(ReplyKind::Heartbeat(response)));
     }
     let response = RecordActivityTaskHeartbeatResponse {

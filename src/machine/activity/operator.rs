@@ -55,10 +55,18 @@ pub(crate) fn pause_activity(mut draft: Draft<'_>, request: &PauseActivityReques
         return draft.reject(reply::invalid_argument(text));
     }
     let paused_by = |id: &i64| {
-        let activity = draft.run(&run_id).activities.get(id).filter(|activity| activity.paused)?;
+        let activity = draft
+            .run(&run_id)
+            .activities
+            .get(id)
+            .filter(|activity| activity.paused)?;
         Some(activity.request_ids.as_ref().map_or("", |known| known.pause.as_str()))
     };
-    if ids.iter().filter_map(paused_by).any(|request_id| request_id != request.request_id) {
+    if ids
+        .iter()
+        .filter_map(paused_by)
+        .any(|request_id| request_id != request.request_id)
+    {
         return draft.reject(reply::failed_precondition("activity is already paused"));
     }
     ids.retain(|id| paused_by(id).is_none());
@@ -81,7 +89,11 @@ pub(crate) fn pause_activity(mut draft: Draft<'_>, request: &PauseActivityReques
             activity.paused_by.clone_from(&request.identity);
             activity.pause_reason.clone_from(&request.reason);
             if !request.request_id.is_empty() {
-                activity.request_ids.get_or_insert_default().pause.clone_from(&request.request_id);
+                activity
+                    .request_ids
+                    .get_or_insert_default()
+                    .pause
+                    .clone_from(&request.request_id);
             }
             activity.offered = false;
         });
@@ -102,7 +114,13 @@ pub(crate) fn unpause_activity(mut draft: Draft<'_>, request: &UnpauseActivityRe
         Ok(selected) => selected,
         Err(rejection) => return draft.reject(rejection),
     };
-    let paused = |id: &i64| draft.run(&run_id).activities.get(id).is_some_and(|activity| activity.paused);
+    let paused = |id: &i64| {
+        draft
+            .run(&run_id)
+            .activities
+            .get(id)
+            .is_some_and(|activity| activity.paused)
+    };
     ids.retain(paused);
     if ids.is_empty() {
         return draft.unchanged(reply::done());
@@ -176,7 +194,12 @@ pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActi
     use update_activity_options_request::Activity as A;
     let paths = options::paths(request.update_mask.as_ref());
     let given = request.activity_options.as_ref().filter(|_| !request.restore_original);
-    if let Err(text) = validate::priority(request.activity_options.as_ref().and_then(|given| given.priority.as_ref())) {
+    if let Err(text) = validate::priority(
+        request
+            .activity_options
+            .as_ref()
+            .and_then(|given| given.priority.as_ref()),
+    ) {
         return draft.reject(reply::invalid_argument(text));
     }
     if paths.len() > MASK_PATHS_MAX {
@@ -184,7 +207,9 @@ pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActi
         return draft.reject(reply::invalid_argument(text));
     }
     if request.restore_original && !paths.is_empty() {
-        return draft.reject(reply::invalid_argument("Both UpdateMask and RestoreOriginal are provided"));
+        return draft.reject(reply::invalid_argument(
+            "Both UpdateMask and RestoreOriginal are provided",
+        ));
     }
     if given.is_none() && !request.restore_original {
         return draft.reject(reply::invalid_argument("ActivityOptions are not provided"));
@@ -209,9 +234,14 @@ pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActi
     let mut last = None;
     for id in ids {
         let run = draft.run(&run_id);
-        let Some(activity) = run.activities.get(&id) else { continue };
+        let Some(activity) = run.activities.get(&id) else {
+            continue;
+        };
         let updated = match given {
-            None => activity.original_options.clone().unwrap_or_else(|| current_options(activity)),
+            None => activity
+                .original_options
+                .clone()
+                .unwrap_or_else(|| current_options(activity)),
             Some(given) => match options::merge(current_options(activity), given, &paths)
                 .and_then(|merged| options::normalize(activity, merged, normal_queue(run), limits))
             {
@@ -261,7 +291,9 @@ fn select(
     selector: Option<Selector<'_>>,
 ) -> Result<(String, Vec<i64>), Rejection> {
     let Some(selector) = selector else {
-        return Err(reply::invalid_argument("Either Activity.Id or Activity.Type should be set on request."));
+        return Err(reply::invalid_argument(
+            "Either Activity.Id or Activity.Type should be set on request.",
+        ));
     };
     let run_id = draft.find_running(execution)?;
     let run = draft.run(&run_id);
@@ -350,13 +382,20 @@ fn next_attempt_time(activity: &record::Activity) -> UnixNanos {
         return scheduled;
     }
     let interval = retry::capped_exponential(policy, activity.attempt);
-    if interval > 0 { nanos(ended).saturating_add(interval) } else { scheduled }
+    if interval > 0 {
+        nanos(ended).saturating_add(interval)
+    } else {
+        scheduled
+    }
 }
 
 /// Returns the activity's current options.
 pub(crate) fn current_options(activity: &record::Activity) -> ActivityOptions {
     ActivityOptions {
-        task_queue: Some(TaskQueue { name: activity.task_queue.clone(), ..TaskQueue::default() }),
+        task_queue: Some(TaskQueue {
+            name: activity.task_queue.clone(),
+            ..TaskQueue::default()
+        }),
         schedule_to_close_timeout: activity.schedule_to_close_timeout,
         schedule_to_start_timeout: activity.schedule_to_start_timeout,
         start_to_close_timeout: activity.start_to_close_timeout,
@@ -377,10 +416,14 @@ pub(super) fn set_options(activity: &mut record::Activity, options: ActivityOpti
     activity.heartbeat_timeout = options.heartbeat_timeout;
     activity.priority = options.priority;
     // The non-retryable error types cannot be updated.
-    let non_retryable_types = activity.retry_policy.take().map(|policy| policy.non_retryable_error_types);
-    activity.retry_policy = options
+    let non_retryable_types = activity
         .retry_policy
-        .map(|policy| RetryPolicy { non_retryable_error_types: non_retryable_types.unwrap_or_default(), ..policy });
+        .take()
+        .map(|policy| policy.non_retryable_error_types);
+    activity.retry_policy = options.retry_policy.map(|policy| RetryPolicy {
+        non_retryable_error_types: non_retryable_types.unwrap_or_default(),
+        ..policy
+    });
 }
 
 fn restore_options(activity: &mut record::Activity) {

@@ -15,7 +15,8 @@ use crate::validate;
 
 /// Returns the mask's paths, normalized to `lowerCamelCase`.
 pub(crate) fn paths(mask: Option<&FieldMask>) -> BTreeSet<String> {
-    mask.map(|mask| mask.paths.iter().map(|path| lower_camel(path)).collect()).unwrap_or_default()
+    mask.map(|mask| mask.paths.iter().map(|path| lower_camel(path)).collect())
+        .unwrap_or_default()
 }
 
 /// Copies the fields in `paths` from `given` to `into`. Fails if a path needs a message that `given` lacks.
@@ -25,9 +26,24 @@ pub(super) fn merge(
     paths: &BTreeSet<String>,
 ) -> Result<ActivityOptions, String> {
     for path in paths {
-        let queue = || given.task_queue.clone().ok_or_else(|| "TaskQueue is not provided".to_owned());
-        let policy = || given.retry_policy.clone().ok_or_else(|| "RetryPolicy is not provided".to_owned());
-        let priority = || given.priority.clone().ok_or_else(|| "Priority is not provided".to_owned());
+        let queue = || {
+            given
+                .task_queue
+                .clone()
+                .ok_or_else(|| "TaskQueue is not provided".to_owned())
+        };
+        let policy = || {
+            given
+                .retry_policy
+                .clone()
+                .ok_or_else(|| "RetryPolicy is not provided".to_owned())
+        };
+        let priority = || {
+            given
+                .priority
+                .clone()
+                .ok_or_else(|| "Priority is not provided".to_owned())
+        };
         match path.as_str() {
             "taskQueue" | "taskQueue.name" => into.task_queue.get_or_insert_default().name = queue()?.name,
             "scheduleToCloseTimeout" => into.schedule_to_close_timeout = given.schedule_to_close_timeout,
@@ -73,7 +89,9 @@ pub(super) fn normalize(
 ) -> Result<ActivityOptions, String> {
     let command = ScheduleActivityTaskCommandAttributes {
         activity_id: activity.activity_id.clone(),
-        activity_type: Some(ActivityType { name: activity.activity_type.clone() }),
+        activity_type: Some(ActivityType {
+            name: activity.activity_type.clone(),
+        }),
         task_queue: options.task_queue.clone(),
         schedule_to_close_timeout: options.schedule_to_close_timeout,
         schedule_to_start_timeout: options.schedule_to_start_timeout,
@@ -117,14 +135,19 @@ mod tests {
     use bristlecone_proto::temporal::api::common::v1::{Priority, RetryPolicy};
 
     fn mask_paths(names: &[&str]) -> BTreeSet<String> {
-        let mask = FieldMask { paths: names.iter().map(ToString::to_string).collect() };
+        let mask = FieldMask {
+            paths: names.iter().map(ToString::to_string).collect(),
+        };
         paths(Some(&mask))
     }
 
     #[test]
     fn accepts_snake_case_and_camel_case_paths() {
         let both = mask_paths(&["retry_policy.maximum_attempts", "retryPolicy.maximumAttempts"]);
-        assert_eq!(both.into_iter().collect::<alloc::vec::Vec<_>>(), ["retryPolicy.maximumAttempts"]);
+        assert_eq!(
+            both.into_iter().collect::<alloc::vec::Vec<_>>(),
+            ["retryPolicy.maximumAttempts"]
+        );
     }
 
     #[test]
@@ -132,16 +155,41 @@ mod tests {
         let given = ActivityOptions {
             heartbeat_timeout: Some(duration(7)),
             start_to_close_timeout: Some(duration(8)),
-            retry_policy: Some(RetryPolicy { maximum_attempts: 9, backoff_coefficient: 3.0, ..RetryPolicy::default() }),
-            priority: Some(Priority { priority_key: 2, fairness_weight: 5.0, ..Priority::default() }),
+            retry_policy: Some(RetryPolicy {
+                maximum_attempts: 9,
+                backoff_coefficient: 3.0,
+                ..RetryPolicy::default()
+            }),
+            priority: Some(Priority {
+                priority_key: 2,
+                fairness_weight: 5.0,
+                ..Priority::default()
+            }),
             ..ActivityOptions::default()
         };
-        let names = ["heartbeat_timeout", "retry_policy.maximum_attempts", "priority.priority_key", "unknown"];
+        let names = [
+            "heartbeat_timeout",
+            "retry_policy.maximum_attempts",
+            "priority.priority_key",
+            "unknown",
+        ];
         let merged = merge(ActivityOptions::default(), &given, &mask_paths(&names)).expect("everything is given");
         assert_eq!(merged.heartbeat_timeout, given.heartbeat_timeout);
         assert_eq!(merged.start_to_close_timeout, None);
-        assert_eq!(merged.retry_policy, Some(RetryPolicy { maximum_attempts: 9, ..RetryPolicy::default() }));
-        assert_eq!(merged.priority, Some(Priority { priority_key: 2, ..Priority::default() }));
+        assert_eq!(
+            merged.retry_policy,
+            Some(RetryPolicy {
+                maximum_attempts: 9,
+                ..RetryPolicy::default()
+            })
+        );
+        assert_eq!(
+            merged.priority,
+            Some(Priority {
+                priority_key: 2,
+                ..Priority::default()
+            })
+        );
     }
 
     #[test]
@@ -152,7 +200,10 @@ mod tests {
             ("priority.fairness_key", "Priority is not provided"),
         ] {
             let nothing = ActivityOptions::default();
-            assert_eq!(merge(nothing.clone(), &nothing, &mask_paths(&[name])), Err(text.to_string()));
+            assert_eq!(
+                merge(nothing.clone(), &nothing, &mask_paths(&[name])),
+                Err(text.to_string())
+            );
         }
     }
 }

@@ -36,7 +36,13 @@ pub(crate) fn complete_activity(mut draft: Draft<'_>, input: &CompleteActivity) 
     standalone::note_report(&mut draft, &run_id);
     if !fits {
         let failure = failure::server(failure::RESULT_TOO_LARGE, true);
-        fail_attempt(&mut draft, &FoundActivity { run_id, activity }, Some(failure), &input.identity, None);
+        fail_attempt(
+            &mut draft,
+            &FoundActivity { run_id, activity },
+            Some(failure),
+            &input.identity,
+            None,
+        );
         return draft.finish(reply::done());
     }
     if !is_started(&activity) {
@@ -82,12 +88,23 @@ pub(crate) fn fail_activity(mut draft: Draft<'_>, input: &FailActivity) -> Step 
         }
     }
     let mut failure = input.failure.clone();
-    if let Some(replaced) = failure.as_ref().and_then(|failure| failure::truncate_for_history(failure, limits)) {
+    if let Some(replaced) = failure
+        .as_ref()
+        .and_then(|failure| failure::truncate_for_history(failure, limits))
+    {
         failures.push(replaced.clone());
         failure = Some(replaced);
     }
-    fail_attempt(&mut draft, &found, failure, &input.identity, input.worker_version.as_ref());
-    draft.finish(reply::of(ReplyKind::ActivityFailed(RespondActivityTaskFailedResponse { failures })))
+    fail_attempt(
+        &mut draft,
+        &found,
+        failure,
+        &input.identity,
+        input.worker_version.as_ref(),
+    );
+    draft.finish(reply::of(ReplyKind::ActivityFailed(
+        RespondActivityTaskFailedResponse { failures },
+    )))
 }
 
 /// Closes an activity as canceled. Rejected unless cancellation was requested.
@@ -152,5 +169,8 @@ pub(super) fn fail_attempt(
 }
 
 fn is_application_failure(failure: Option<&Failure>) -> bool {
-    matches!(failure.and_then(|failure| failure.failure_info.as_ref()), Some(FailureInfo::ApplicationFailureInfo(_)))
+    matches!(
+        failure.and_then(|failure| failure.failure_info.as_ref()),
+        Some(FailureInfo::ApplicationFailureInfo(_))
+    )
 }

@@ -57,7 +57,10 @@ fn retry_standalone(
         return Ok(());
     }
     // A requested delay of zero means the policy's interval.
-    let types = activity.retry_policy.as_ref().map_or(&[][..], |policy| &policy.non_retryable_error_types);
+    let types = activity
+        .retry_policy
+        .as_ref()
+        .map_or(&[][..], |policy| &policy.non_retryable_error_types);
     let has_zero_delay = retry::next_retry_delay(failure).is_some_and(|delay| delay <= 0);
     let decisive = failure.filter(|_| !has_zero_delay || !retry::is_retryable(failure, types));
     match decide(activity, false, decisive, draft.now()) {
@@ -69,7 +72,9 @@ fn retry_standalone(
 
 /// Decides whether to retry the activity after this failure.
 fn decide(activity: &record::Activity, paused: bool, failure: Option<&Failure>, now: UnixNanos) -> Decision {
-    let Some(policy) = &activity.retry_policy else { return Decision::Close(RetryState::RetryPolicyNotSet) };
+    let Some(policy) = &activity.retry_policy else {
+        return Decision::Close(RetryState::RetryPolicyNotSet);
+    };
     if activity.cancel_requested {
         return Decision::Close(RetryState::CancelRequested);
     }
@@ -97,7 +102,9 @@ fn next_attempt(
 ) {
     let (now, limits) = (draft.now(), draft.ctx().limits);
     let run = draft.run_mut(run_id);
-    let Some(activity) = run.activities.get_mut(&scheduled_event_id) else { return };
+    let Some(activity) = run.activities.get_mut(&scheduled_event_id) else {
+        return;
+    };
     if let Some(standalone) = &mut run.head.standalone {
         standalone.last_started_time = activity.started_time;
     }
@@ -132,7 +139,10 @@ fn expiration(activity: &record::Activity) -> Option<UnixNanos> {
 pub(super) fn is_schedule_timeout(failure: Option<&Failure>) -> bool {
     match failure.and_then(|failure| failure.failure_info.as_ref()) {
         Some(FailureInfo::TimeoutFailureInfo(info)) => {
-            matches!(info.timeout_type(), TimeoutType::ScheduleToStart | TimeoutType::ScheduleToClose)
+            matches!(
+                info.timeout_type(),
+                TimeoutType::ScheduleToStart | TimeoutType::ScheduleToClose
+            )
         }
         _ => false,
     }
@@ -166,7 +176,10 @@ mod tests {
             next_retry_delay: next_retry_delay.map(duration),
             ..ApplicationFailureInfo::default()
         };
-        Failure { failure_info: Some(FailureInfo::ApplicationFailureInfo(info)), ..Failure::default() }
+        Failure {
+            failure_info: Some(FailureInfo::ApplicationFailureInfo(info)),
+            ..Failure::default()
+        }
     }
 
     #[test]
@@ -175,15 +188,40 @@ mod tests {
         let decide = |activity: &record::Activity, now| decide(activity, activity.paused, Some(&failure), now);
         assert_eq!(decide(&activity(), 0), Decision::Retry(Some(SECOND)));
         assert_eq!(
-            decide(&record::Activity { retry_policy: None, ..activity() }, 0),
+            decide(
+                &record::Activity {
+                    retry_policy: None,
+                    ..activity()
+                },
+                0
+            ),
             Decision::Close(RetryState::RetryPolicyNotSet)
         );
         assert_eq!(
-            decide(&record::Activity { cancel_requested: true, paused: true, ..activity() }, 0),
+            decide(
+                &record::Activity {
+                    cancel_requested: true,
+                    paused: true,
+                    ..activity()
+                },
+                0
+            ),
             Decision::Close(RetryState::CancelRequested)
         );
-        assert_eq!(decide(&record::Activity { paused: true, ..activity() }, 0), Decision::Retry(None));
-        let short = record::Activity { schedule_to_close_timeout: Some(duration(3 * SECOND)), ..activity() };
+        assert_eq!(
+            decide(
+                &record::Activity {
+                    paused: true,
+                    ..activity()
+                },
+                0
+            ),
+            Decision::Retry(None)
+        );
+        let short = record::Activity {
+            schedule_to_close_timeout: Some(duration(3 * SECOND)),
+            ..activity()
+        };
         assert_eq!(decide(&short, 2 * SECOND), Decision::Retry(Some(SECOND)));
         assert_eq!(decide(&short, 2 * SECOND + 1), Decision::Close(RetryState::Timeout));
     }
@@ -205,6 +243,9 @@ mod tests {
     #[test]
     fn next_retry_delay_may_exceed_maximum_interval() {
         let late = application(Some(500 * SECOND));
-        assert_eq!(decide(&activity(), false, Some(&late), 0), Decision::Retry(Some(500 * SECOND)));
+        assert_eq!(
+            decide(&activity(), false, Some(&late), 0),
+            Decision::Retry(Some(500 * SECOND))
+        );
     }
 }

@@ -144,7 +144,9 @@ pub(crate) fn matching_rule(draft: &Draft<'_>, run_id: &str, activity: &record::
 pub(crate) fn pause(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64, rule_id: String) {
     let now = time::timestamp(draft.now());
     let run = draft.run_mut(run_id);
-    let Some(activity) = run.activities.get_mut(&scheduled_event_id) else { return };
+    let Some(activity) = run.activities.get_mut(&scheduled_event_id) else {
+        return;
+    };
     if !is_started(activity) {
         activity.stamp = activity.stamp.wrapping_add(1);
     }
@@ -156,8 +158,12 @@ pub(crate) fn pause(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64
 
 /// Pauses the activity if a rule matches, and returns whether one did. The transition must have begun.
 pub(crate) fn pause_if_matched(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64) -> bool {
-    let Some(activity) = draft.run(run_id).activities.get(&scheduled_event_id) else { return false };
-    let Some(rule_id) = matching_rule(draft, run_id, activity) else { return false };
+    let Some(activity) = draft.run(run_id).activities.get(&scheduled_event_id) else {
+        return false;
+    };
+    let Some(rule_id) = matching_rule(draft, run_id, activity) else {
+        return false;
+    };
     pause(draft, run_id, scheduled_event_id, rule_id);
     true
 }
@@ -224,7 +230,10 @@ fn state(activity: &record::Activity) -> &'static str {
 }
 
 fn backoff_seconds(activity: &record::Activity) -> Option<i64> {
-    let (scheduled, ended) = (activity.scheduled_time.as_ref()?, activity.last_attempt_complete_time.as_ref()?);
+    let (scheduled, ended) = (
+        activity.scheduled_time.as_ref()?,
+        activity.last_attempt_complete_time.as_ref()?,
+    );
     (activity.attempt > 1).then(|| nanos(scheduled).saturating_sub(nanos(ended)) / SECOND)
 }
 

@@ -22,7 +22,12 @@ pub const PRESENCE_TIME: Duration = Duration::from_secs(90);
 
 /// Marks an attempt that a worker without known heartbeats has just started, if it is long.
 pub(crate) fn after_start(draft: &mut Draft<'_>, run_id: &str, id: i64) {
-    if let Some(activity) = draft.run(run_id).activities.get(&id).filter(|activity| is_long(activity)) {
+    if let Some(activity) = draft
+        .run(run_id)
+        .activities
+        .get(&id)
+        .filter(|activity| is_long(activity))
+    {
         let queue = activity.task_queue.clone();
         mark(draft, run_id, id, &queue);
     }
@@ -31,8 +36,15 @@ pub(crate) fn after_start(draft: &mut Draft<'_>, run_id: &str, id: i64) {
 /// Marks the long attempts of a run that began on Temporal, whose workers this cluster has never seen.
 pub(crate) fn after_import(draft: &mut Draft<'_>, run_id: &str) {
     let run = draft.run(run_id);
-    let copied = run.activities.iter().filter(|(_, it)| it.imported_start.is_some() && it.permit.is_none());
-    for id in copied.filter(|_| run.is_running()).map(|(id, _)| *id).collect::<Vec<_>>() {
+    let copied = run
+        .activities
+        .iter()
+        .filter(|(_, it)| it.imported_start.is_some() && it.permit.is_none());
+    for id in copied
+        .filter(|_| run.is_running())
+        .map(|(id, _)| *id)
+        .collect::<Vec<_>>()
+    {
         after_start(draft, run_id, id);
     }
 }
@@ -40,7 +52,11 @@ pub(crate) fn after_import(draft: &mut Draft<'_>, run_id: &str) {
 /// Applies an operator's `change`, and marks a running attempt that it makes long. Whether the attempt's worker sends
 /// heartbeats is no longer known.
 pub(super) fn around_change(draft: &mut Draft<'_>, run_id: &str, id: i64, change: impl FnOnce(&mut Draft<'_>)) {
-    let short = draft.run(run_id).activities.get(&id).filter(|activity| is_started(activity) && !is_long(activity));
+    let short = draft
+        .run(run_id)
+        .activities
+        .get(&id)
+        .filter(|activity| is_started(activity) && !is_long(activity));
     // The change may also move later attempts to another queue.
     let queue = short.map(|activity| activity.task_queue.clone());
     change(draft);
@@ -50,16 +66,36 @@ pub(super) fn around_change(draft: &mut Draft<'_>, run_id: &str, id: i64, change
 }
 
 fn mark(draft: &mut Draft<'_>, run_id: &str, id: i64, queue: &str) {
-    let version = routing::target(draft, TaskKind::Activity, queue, &routing::key_version(draft.run(run_id))).version;
-    let worker = draft.run(run_id).activities.get(&id).map_or("", |activity| &activity.identity);
-    if !draft.ctx().namespaces.wants_silent_attempt(&draft.id().namespace_id, queue, &version, worker) {
+    let version = routing::target(
+        draft,
+        TaskKind::Activity,
+        queue,
+        &routing::key_version(draft.run(run_id)),
+    )
+    .version;
+    let worker = draft
+        .run(run_id)
+        .activities
+        .get(&id)
+        .map_or("", |activity| &activity.identity);
+    if !draft
+        .ctx()
+        .namespaces
+        .wants_silent_attempt(&draft.id().namespace_id, queue, &version, worker)
+    {
         return;
     }
     let run = draft.run_mut(run_id);
-    let Some(activity) = run.activities.get_mut(&id) else { return };
+    let Some(activity) = run.activities.get_mut(&id) else {
+        return;
+    };
     // The permit also counts towards a concurrency limit that is set later.
     let priority = tasks::merge(run.head.priority.as_ref(), activity.priority.as_ref()).unwrap_or_default();
-    let permit = Permit { task_queue: queue.into(), fairness_key: priority.fairness_key, ..Permit::default() };
+    let permit = Permit {
+        task_queue: queue.into(),
+        fairness_key: priority.fairness_key,
+        ..Permit::default()
+    };
     let worker = activity.identity.clone();
     let permit = activity.permit.get_or_insert_with(|| permit.into());
     (permit.busy_version, permit.busy_worker) = (Some(version), worker);

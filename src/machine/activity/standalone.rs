@@ -115,7 +115,12 @@ fn stored_mut<'d>(draft: &'d mut Draft<'_>, run_id: &str) -> Option<&'d mut reco
 }
 
 fn activity_type(run: &Run) -> bristlecone_proto::temporal::api::common::v1::ActivityType {
-    let name = run.started.workflow_type.as_ref().map(|t| t.name.clone()).unwrap_or_default();
+    let name = run
+        .started
+        .workflow_type
+        .as_ref()
+        .map(|t| t.name.clone())
+        .unwrap_or_default();
     bristlecone_proto::temporal::api::common::v1::ActivityType { name }
 }
 
@@ -133,7 +138,11 @@ pub(crate) fn start(mut draft: Draft<'_>, request: &StartActivityExecutionReques
         Ok(command) => command,
         Err(rejection) => return draft.reject(rejection),
     };
-    let request_id = if request.request_id.is_empty() { draft.new_id() } else { request.request_id.clone() };
+    let request_id = if request.request_id.is_empty() {
+        draft.new_id()
+    } else {
+        request.request_id.clone()
+    };
     if let Some(record) = draft.record().filter(|record| !record.current_run_id.is_empty()) {
         let current = record.current_run_id.clone();
         if record.request_ids.contains_key(&request_id) {
@@ -164,7 +173,11 @@ pub(crate) fn start(mut draft: Draft<'_>, request: &StartActivityExecutionReques
         stored.started_by = principal.cloned();
     }
     if request.request_eager_execution {
-        let poll = Poll { request_id: request_id.clone(), identity: request.identity.clone(), ..Poll::default() };
+        let poll = Poll {
+            request_id: request_id.clone(),
+            identity: request.identity.clone(),
+            ..Poll::default()
+        };
         attempt::mark_started(&mut draft, &run_id, SCHEDULED_EVENT_ID, &poll);
         super::silent::after_start(&mut draft, &run_id, SCHEDULED_EVENT_ID);
         note_report(&mut draft, &run_id);
@@ -197,7 +210,11 @@ fn eager_task(draft: &Draft<'_>, run_id: &str, request_id: &str) -> Option<Reply
 }
 
 fn started(run_id: String, started: bool) -> Reply {
-    let response = StartActivityExecutionResponse { run_id, started, ..StartActivityExecutionResponse::default() };
+    let response = StartActivityExecutionResponse {
+        run_id,
+        started,
+        ..StartActivityExecutionResponse::default()
+    };
     reply::of(ReplyKind::StartStandalone(response.into()))
 }
 
@@ -211,7 +228,10 @@ fn decide(record: &record::Entity, request: &StartActivityExecutionRequest) -> R
         status => match request.id_reuse_policy() {
             Reuse::Unspecified | Reuse::AllowDuplicate => true,
             Reuse::AllowDuplicateFailedOnly => {
-                matches!(status, Status::Failed | Status::Canceled | Status::Terminated | Status::TimedOut)
+                matches!(
+                    status,
+                    Status::Failed | Status::Canceled | Status::Terminated | Status::TimedOut
+                )
             }
             Reuse::RejectDuplicate => false,
         },
@@ -223,7 +243,11 @@ fn decide(record: &record::Entity, request: &StartActivityExecutionRequest) -> R
         start_request_id: start_request_id(record),
         run_id: record.current_run_id.clone(),
     };
-    Err(reply::with_detail(reply::code::ALREADY_EXISTS, "activity execution already started", &detail))
+    Err(reply::with_detail(
+        reply::code::ALREADY_EXISTS,
+        "activity execution already started",
+        &detail,
+    ))
 }
 
 fn new_run(
@@ -232,7 +256,11 @@ fn new_run(
     run_id: &str,
     request_id: String,
 ) -> NewRun {
-    let name = request.activity_type.as_ref().map(|t| t.name.clone()).unwrap_or_default();
+    let name = request
+        .activity_type
+        .as_ref()
+        .map(|t| t.name.clone())
+        .unwrap_or_default();
     let attributes = WorkflowExecutionStartedEventAttributes {
         workflow_type: Some(WorkflowType { name }),
         task_queue: command.task_queue.clone(),
@@ -270,8 +298,10 @@ fn schedule(
     let delay = duration_nanos(request.start_delay.as_ref());
     let limits = draft.ctx().limits;
     let run = draft.run_mut(run_id);
-    let head =
-        record::Standalone { start_delay: request.start_delay.filter(|_| delay > 0), ..record::Standalone::default() };
+    let head = record::Standalone {
+        start_delay: request.start_delay.filter(|_| delay > 0),
+        ..record::Standalone::default()
+    };
     run.head.standalone = Some(head.into());
     // Store the priority only on the activity. If the run had a priority too, the activity would inherit it after an
     // operator cleared the activity's own priority.
@@ -319,24 +349,46 @@ fn validate_request(
     let command = validate::activity::complete(&command, 0, "", ctx.limits).map_err(invalid)?;
     request.start_delay = validate::duration(request.start_delay.as_ref())
         .map_err(|error| reply::invalid_argument(format!("invalid StartDelay: {error}")))?;
-    check_length(&request.request_id, "request ID", ctx.limits.id_bytes_max, "limit.maxIDLength")?;
-    check_length(&request.identity, "identity", ctx.limits.id_bytes_max, "limit.maxIDLength")?;
+    check_length(
+        &request.request_id,
+        "request ID",
+        ctx.limits.id_bytes_max,
+        "limit.maxIDLength",
+    )?;
+    check_length(
+        &request.identity,
+        "identity",
+        ctx.limits.id_bytes_max,
+        "limit.maxIDLength",
+    )?;
     if !validate::payloads_fit(request.input.as_ref(), ctx.limits) {
-        return Err(reply::invalid_argument("input exceeds length limit (setting: limit.blobSize.error)"));
+        return Err(reply::invalid_argument(
+            "input exceeds length limit (setting: limit.blobSize.error)",
+        ));
     }
     validate::search_attributes::check(request.search_attributes.as_ref(), ctx).map_err(invalid)?;
     validate::search_attributes::check_size(request.search_attributes.as_ref(), ctx.limits).map_err(invalid)?;
     validate::user_metadata(request.user_metadata.as_ref(), ctx.limits).map_err(invalid)?;
     validate::serialization_context(request.propagated_nexus_serialization_context.as_ref(), ctx.limits)
         .map_err(invalid)?;
-    callback::check(&mut request.completion_callbacks, &mut request.links, Subject::Activity, ctx)?;
+    callback::check(
+        &mut request.completion_callbacks,
+        &mut request.links,
+        Subject::Activity,
+        ctx,
+    )?;
     attach::check_link_count(0, &request.links, Subject::Activity, ctx.limits)?;
     if request.id_reuse_policy != request.id_reuse_policy() as i32 {
-        return Err(reply::invalid_argument(format!("unsupported ID reuse policy: {}", request.id_reuse_policy)));
+        return Err(reply::invalid_argument(format!(
+            "unsupported ID reuse policy: {}",
+            request.id_reuse_policy
+        )));
     }
     if request.id_conflict_policy != request.id_conflict_policy() as i32 {
         let policy = request.id_conflict_policy;
-        return Err(reply::invalid_argument(format!("unsupported ID conflict policy: {policy}")));
+        return Err(reply::invalid_argument(format!(
+            "unsupported ID conflict policy: {policy}"
+        )));
     }
     let options = request.on_conflict_options.as_ref();
     if options.is_some_and(|options| options.attach_completion_callbacks && !options.attach_request_id) {

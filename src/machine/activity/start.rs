@@ -26,7 +26,9 @@ use crate::{Step, reply, versioning};
 /// then drops the task. It is also rejected if the poll has the wrong version, or if the run must first move to the
 /// poll's version. The task is then offered again.
 pub(crate) fn start_activity(mut draft: Draft<'_>, input: &StartActivity) -> Step {
-    let Some(poll) = &input.poll else { return draft.reject(reply::invalid_argument("Request is nil.")) };
+    let Some(poll) = &input.poll else {
+        return draft.reject(reply::invalid_argument("Request is nil."));
+    };
     let (run_id, id) = (&input.run_id, input.scheduled_event_id);
     match claim(&draft, input, poll) {
         Err(rejection) => return draft.reject(rejection),
@@ -79,10 +81,17 @@ fn claim(draft: &Draft<'_>, input: &StartActivity, poll: &Poll) -> Result<Claim,
     if !run.is_running() {
         return Err(reply::workflow_completed());
     }
-    let activity = run.activities.get(&input.scheduled_event_id).ok_or_else(reply::activity_not_found)?;
+    let activity = run
+        .activities
+        .get(&input.scheduled_event_id)
+        .ok_or_else(reply::activity_not_found)?;
     if is_started(activity) {
         let same = !poll.request_id.is_empty() && activity.request_id == poll.request_id;
-        return if same { Ok(Claim::Retry) } else { Err(reply::not_found("Activity task already started.")) };
+        return if same {
+            Ok(Claim::Retry)
+        } else {
+            Err(reply::not_found("Activity task already started."))
+        };
     }
     let current = activity.offered && activity.attempt == input.attempt && activity.stamp == input.stamp;
     if !current || activity.paused || run.holds_back(activity) {
@@ -111,7 +120,11 @@ pub(crate) fn start_eagerly(
     if !run.is_running() || run.is_paused() || is_started(activity) {
         return None;
     }
-    if draft.ctx().namespaces.has_dispatch_limit(&draft.id().namespace_id, &activity.task_queue) {
+    if draft
+        .ctx()
+        .namespaces
+        .has_dispatch_limit(&draft.id().namespace_id, &activity.task_queue)
+    {
         return None;
     }
     let scheduled = match draft.new_event(run_id, scheduled_event_id)?.attributes.as_ref()? {
@@ -121,7 +134,11 @@ pub(crate) fn start_eagerly(
     if rules::pause_if_matched(draft, run_id, scheduled_event_id) {
         return None;
     }
-    let poll = Poll { request_id: request_id.into(), identity: identity.into(), ..Poll::default() };
+    let poll = Poll {
+        request_id: request_id.into(),
+        identity: identity.into(),
+        ..Poll::default()
+    };
     mark_started(draft, run_id, scheduled_event_id, &poll);
     started(draft, run_id, scheduled_event_id, Some(scheduled))
 }
@@ -141,7 +158,10 @@ pub(crate) fn started_eagerly(draft: &Draft<'_>, run: &Run, request_id: &str) ->
 /// longer the current one.
 pub(crate) fn undo_activity_start(mut draft: Draft<'_>, input: &UndoActivityStart) -> Step {
     let (run_id, id) = (&input.run_id, input.scheduled_event_id);
-    let activity = draft.get(run_id).filter(|run| run.is_running()).and_then(|run| run.activities.get(&id));
+    let activity = draft
+        .get(run_id)
+        .filter(|run| run.is_running())
+        .and_then(|run| run.activities.get(&id));
     let Some(activity) = activity.filter(|activity| {
         is_started(activity) && activity.attempt == input.attempt && activity.request_id == input.request_id
     }) else {
@@ -170,7 +190,9 @@ pub(crate) fn undo_activity_start(mut draft: Draft<'_>, input: &UndoActivityStar
 /// Gives the offered attempt to a poll. The transition must have begun.
 pub(super) fn mark_started(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64, poll: &Poll) {
     let now = timestamp(draft.now());
-    let Some(activity) = draft.run_mut(run_id).activities.get_mut(&scheduled_event_id) else { return };
+    let Some(activity) = draft.run_mut(run_id).activities.get_mut(&scheduled_event_id) else {
+        return;
+    };
     activity.started_time = Some(now);
     activity.request_id.clone_from(&poll.request_id);
     activity.identity.clone_from(&poll.identity);
@@ -206,9 +228,9 @@ pub(super) fn token(id: &EntityId, run_id: &str, activity: &record::Activity) ->
 fn schedule_to_close(draft: &Draft<'_>, run: &Run, activity: &record::Activity) -> Option<prost_types::Duration> {
     let timeout = duration_nanos(activity.schedule_to_close_timeout.as_ref());
     match (draft.ctx().timeouts_postponed_until(), &activity.first_scheduled_time) {
-        (Some(until), Some(scheduled)) if timeout > 0 => {
-            Some(duration(timeout.max(run.virtual_time(until).saturating_sub(nanos(scheduled)))))
-        }
+        (Some(until), Some(scheduled)) if timeout > 0 => Some(duration(
+            timeout.max(run.virtual_time(until).saturating_sub(nanos(scheduled))),
+        )),
         _ => activity.schedule_to_close_timeout,
     }
 }
@@ -223,7 +245,12 @@ pub(super) fn started(
     let run = draft.get(run_id)?;
     let activity: &record::Activity = run.activities.get(&scheduled_event_id)?;
     let id = draft.id();
-    let scheduled = scheduled.or_else(|| run.head.standalone.as_ref().map(|_| standalone::scheduled(run, activity)));
+    let scheduled = scheduled.or_else(|| {
+        run.head
+            .standalone
+            .as_ref()
+            .map(|_| standalone::scheduled(run, activity))
+    });
     Some(ActivityStarted {
         token: Some(token(id, run_id, activity)),
         scheduled_batch_id: activity.scheduled_batch_id,
@@ -243,7 +270,11 @@ pub(super) fn started(
         heartbeat_timeout: activity.heartbeat_timeout,
         retry_policy: activity.retry_policy.clone(),
         priority: tasks::merge(run.head.priority.as_ref(), activity.priority.as_ref()),
-        workflow_type: run.started.workflow_type.clone().filter(|_| run.head.standalone.is_none()),
+        workflow_type: run
+            .started
+            .workflow_type
+            .clone()
+            .filter(|_| run.head.standalone.is_none()),
         workflow_namespace: id.namespace.clone(),
         scheduled,
         serialization_context: run

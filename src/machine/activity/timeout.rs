@@ -36,7 +36,10 @@ pub(crate) fn times_out_next(activity: &record::Activity) -> bool {
 
 /// Returns whether the backoff has ended and no timeout is due at `now`.
 pub(crate) fn only_offers(activity: &record::Activity, now: UnixNanos) -> bool {
-    let offered = record::Activity { offered: true, ..activity.clone() };
+    let offered = record::Activity {
+        offered: true,
+        ..activity.clone()
+    };
     matches!(next(activity), Some((at, Timer::Offer)) if at <= now) && due(&offered).is_none_or(|at| at > now)
 }
 
@@ -47,7 +50,9 @@ pub(crate) fn wake(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64)
     // The bound only guards against zero-length intervals.
     const ROUNDS_MAX: usize = 4;
     for _ in 0..ROUNDS_MAX {
-        let Some(activity) = draft.run(run_id).activities.get(&scheduled_event_id).cloned() else { return true };
+        let Some(activity) = draft.run(run_id).activities.get(&scheduled_event_id).cloned() else {
+            return true;
+        };
         match next(&activity) {
             Some((at, what)) if at <= draft.now() => match what {
                 Timer::Offer => offer(draft, run_id, scheduled_event_id),
@@ -131,16 +136,36 @@ fn next(activity: &record::Activity) -> Option<(UnixNanos, Timer)> {
     let scheduled = time(&activity.scheduled_time);
     let last_seen = time(&activity.started_time).max(time(&activity.last_heartbeat_time));
     let events = [
-        (waits, scheduled, activity.schedule_to_start_timeout, TimeoutType::ScheduleToStart),
-        (true, time(&activity.first_scheduled_time), activity.schedule_to_close_timeout, TimeoutType::ScheduleToClose),
-        (started, time(&activity.started_time), activity.start_to_close_timeout, TimeoutType::StartToClose),
+        (
+            waits,
+            scheduled,
+            activity.schedule_to_start_timeout,
+            TimeoutType::ScheduleToStart,
+        ),
+        (
+            true,
+            time(&activity.first_scheduled_time),
+            activity.schedule_to_close_timeout,
+            TimeoutType::ScheduleToClose,
+        ),
+        (
+            started,
+            time(&activity.started_time),
+            activity.start_to_close_timeout,
+            TimeoutType::StartToClose,
+        ),
         (started, last_seen, activity.heartbeat_timeout, TimeoutType::Heartbeat),
     ];
     let timeouts =
-        events.into_iter().filter(|(applies, ..)| *applies).filter_map(|(_, from, timeout, timeout_type)| {
-            Some((after(from?, timeout.as_ref())?, Timer::TimeOut(timeout_type)))
-        });
-    let offer = scheduled.filter(|_| !started && !activity.offered && !activity.paused).map(|at| (at, Timer::Offer));
+        events
+            .into_iter()
+            .filter(|(applies, ..)| *applies)
+            .filter_map(|(_, from, timeout, timeout_type)| {
+                Some((after(from?, timeout.as_ref())?, Timer::TimeOut(timeout_type)))
+            });
+    let offer = scheduled
+        .filter(|_| !started && !activity.offered && !activity.paused)
+        .map(|at| (at, Timer::Offer));
     timeouts.chain(offer).min_by_key(|(at, _)| *at)
 }
 
@@ -173,7 +198,11 @@ mod tests {
     }
 
     fn started() -> record::Activity {
-        record::Activity { offered: false, started_time: Some(timestamp(12 * SECOND)), ..offered() }
+        record::Activity {
+            offered: false,
+            started_time: Some(timestamp(12 * SECOND)),
+            ..offered()
+        }
     }
 
     #[test]
@@ -182,42 +211,87 @@ mod tests {
         let time_out = |at: i64, timeout_type| Some((at * SECOND, Timer::TimeOut(timeout_type)));
         assert_eq!(next(&offered()), time_out(15, T::ScheduleToStart));
         assert_eq!(next(&started()), time_out(15, T::Heartbeat));
-        let last_seen = record::Activity { last_heartbeat_time: Some(timestamp(30 * SECOND)), ..started() };
+        let last_seen = record::Activity {
+            last_heartbeat_time: Some(timestamp(30 * SECOND)),
+            ..started()
+        };
         assert_eq!(next(&last_seen), time_out(32, T::StartToClose));
-        let silent = record::Activity { heartbeat_timeout: None, ..started() };
+        let silent = record::Activity {
+            heartbeat_timeout: None,
+            ..started()
+        };
         assert_eq!(next(&silent), time_out(32, T::StartToClose));
-        let backing_off =
-            record::Activity { offered: false, scheduled_time: Some(timestamp(50 * SECOND)), ..offered() };
+        let backing_off = record::Activity {
+            offered: false,
+            scheduled_time: Some(timestamp(50 * SECOND)),
+            ..offered()
+        };
         assert_eq!(next(&backing_off), Some((50 * SECOND, Timer::Offer)));
-        let late = record::Activity { scheduled_time: Some(timestamp(200 * SECOND)), ..backing_off };
+        let late = record::Activity {
+            scheduled_time: Some(timestamp(200 * SECOND)),
+            ..backing_off
+        };
         assert_eq!(next(&late), time_out(110, T::ScheduleToClose));
-        assert_eq!(next(&record::Activity { paused: true, ..started() }), None);
+        assert_eq!(
+            next(&record::Activity {
+                paused: true,
+                ..started()
+            }),
+            None
+        );
     }
 
     #[test]
     fn late_wake_finds_timeout_due_with_the_offer() {
-        let backing_off =
-            record::Activity { offered: false, scheduled_time: Some(timestamp(50 * SECOND)), ..offered() };
+        let backing_off = record::Activity {
+            offered: false,
+            scheduled_time: Some(timestamp(50 * SECOND)),
+            ..offered()
+        };
         let only_offers = |now: i64| only_offers(&backing_off, now * SECOND);
-        assert_eq!([49, 50, 54, 55, 200].map(only_offers), [false, true, true, false, false]);
+        assert_eq!(
+            [49, 50, 54, 55, 200].map(only_offers),
+            [false, true, true, false, false]
+        );
         assert!(!super::only_offers(&started(), 200 * SECOND));
     }
 
     #[test]
     fn ignores_heartbeat_of_earlier_attempt() {
-        let activity = record::Activity { last_heartbeat_time: Some(timestamp(SECOND)), ..started() };
-        assert_eq!(next(&activity), Some((15 * SECOND, Timer::TimeOut(TimeoutType::Heartbeat))));
+        let activity = record::Activity {
+            last_heartbeat_time: Some(timestamp(SECOND)),
+            ..started()
+        };
+        assert_eq!(
+            next(&activity),
+            Some((15 * SECOND, Timer::TimeOut(TimeoutType::Heartbeat)))
+        );
     }
 
     #[test]
     fn tie_goes_to_timeout_that_began_first() {
         use TimeoutType as T;
-        let eager = record::Activity { started_time: Some(timestamp(10 * SECOND)), ..started() };
-        let whole = record::Activity { schedule_to_close_timeout: Some(duration(3 * SECOND)), ..eager.clone() };
+        let eager = record::Activity {
+            started_time: Some(timestamp(10 * SECOND)),
+            ..started()
+        };
+        let whole = record::Activity {
+            schedule_to_close_timeout: Some(duration(3 * SECOND)),
+            ..eager.clone()
+        };
         assert_eq!(next(&whole), Some((13 * SECOND, Timer::TimeOut(T::ScheduleToClose))));
-        let attempt = record::Activity { start_to_close_timeout: Some(duration(3 * SECOND)), ..eager };
+        let attempt = record::Activity {
+            start_to_close_timeout: Some(duration(3 * SECOND)),
+            ..eager
+        };
         assert_eq!(next(&attempt), Some((13 * SECOND, Timer::TimeOut(T::StartToClose))));
-        let never_started = record::Activity { schedule_to_start_timeout: Some(duration(100 * SECOND)), ..offered() };
-        assert_eq!(next(&never_started), Some((110 * SECOND, Timer::TimeOut(T::ScheduleToStart))));
+        let never_started = record::Activity {
+            schedule_to_start_timeout: Some(duration(100 * SECOND)),
+            ..offered()
+        };
+        assert_eq!(
+            next(&never_started),
+            Some((110 * SECOND, Timer::TimeOut(T::ScheduleToStart)))
+        );
     }
 }

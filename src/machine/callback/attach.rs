@@ -71,7 +71,9 @@ pub(crate) fn check_room(run: &Run, new: &[Callback], subject: Subject, limits: 
         Subject::Activity => (per_execution, "an activity"),
         Subject::NexusOperation => (per_execution, "a nexus operation"),
     };
-    let attached: Vec<&Callback> = of_close(run).chain(of_updates(run).map(|(_, callback)| callback)).collect();
+    let attached: Vec<&Callback> = of_close(run)
+        .chain(of_updates(run).map(|(_, callback)| callback))
+        .collect();
     if attached.len() + new.len() > limit {
         return Err(too_many(limit, setting, owner, attached.len()));
     }
@@ -89,10 +91,17 @@ pub(crate) fn check_room_for_update(
         return Ok(());
     }
     check_room(run, new, Subject::Update, limits)?;
-    let (attached, limit) =
-        (of_updates(run).filter(|(id, _)| *id == update_id).count(), limits.callbacks.per_update_max);
+    let (attached, limit) = (
+        of_updates(run).filter(|(id, _)| *id == update_id).count(),
+        limits.callbacks.per_update_max,
+    );
     if attached + new.len() > limit {
-        return Err(too_many(limit, "system.maxCallbacksPerUpdateID", &format!("update {update_id:?}"), attached));
+        return Err(too_many(
+            limit,
+            "system.maxCallbacksPerUpdateID",
+            &format!("update {update_id:?}"),
+            attached,
+        ));
     }
     Ok(())
 }
@@ -104,7 +113,11 @@ pub(crate) fn attach_to_close(run: &mut Run, request_id: &str, time: Option<Time
     }
     run.head.attached_callbacks.extend_from_slice(callbacks);
     let callbacks = u32::try_from(callbacks.len()).unwrap_or(u32::MAX);
-    run.head.callback_attachments.push(record::CallbackAttachment { request_id: request_id.into(), time, callbacks });
+    run.head.callback_attachments.push(record::CallbackAttachment {
+        request_id: request_id.into(),
+        time,
+        callbacks,
+    });
 }
 
 /// Adds callbacks for an update of an open run.
@@ -131,10 +144,21 @@ pub(crate) fn attach_to_update(
 
 /// Iterates over the callbacks of an open run's updates with their update ids, including those that are in memory only.
 fn of_updates(run: &Run) -> impl Iterator<Item = (&str, &Callback)> {
-    let stored = run.callbacks.iter().filter_map(|(_, row)| Some((row.update_id.as_str(), row.callback.as_ref()?)));
+    let stored = run
+        .callbacks
+        .iter()
+        .filter_map(|(_, row)| Some((row.update_id.as_str(), row.callback.as_ref()?)));
     let admitted = run.admitted.iter().flat_map(|update| {
-        let attached = update.attached.iter().flat_map(|request| &request.attached_completion_callbacks);
-        update.request.completion_callbacks.iter().chain(attached).map(|callback| (update.id.as_str(), callback))
+        let attached = update
+            .attached
+            .iter()
+            .flat_map(|request| &request.attached_completion_callbacks);
+        update
+            .request
+            .completion_callbacks
+            .iter()
+            .chain(attached)
+            .map(|callback| (update.id.as_str(), callback))
     });
     stored.chain(admitted)
 }
@@ -142,7 +166,9 @@ fn of_updates(run: &Run) -> impl Iterator<Item = (&str, &Callback)> {
 fn check_list(callbacks: &[Callback], subject: Subject, ctx: &StepContext<'_>) -> Result<(), Rejection> {
     let limits = ctx.limits;
     if subject == Subject::Activity && !limits.callbacks.on_activities {
-        return Err(reply::invalid_argument("completion callbacks are not enabled for this namespace"));
+        return Err(reply::invalid_argument(
+            "completion callbacks are not enabled for this namespace",
+        ));
     }
     let per_execution = (limits.callbacks.per_execution_max, "callback.maxPerExecution");
     let (limit, setting) = if subject == Subject::Workflow && !limits.callbacks.workflows_use_execution_max {
@@ -171,7 +197,12 @@ fn check_one(callback: &mut Callback, subject: Subject, limits: &Limits) -> Resu
             Err("unknown callback variant: *common.Callback_Internal_".into())
         }
         Some(callback::Variant::Internal(_)) => Err("unsupported callback variant: *common.Callback_Internal_".into()),
-        None => return Err(reply::plain(reply::code::UNIMPLEMENTED, "unknown callback variant: <nil>")),
+        None => {
+            return Err(reply::plain(
+                reply::code::UNIMPLEMENTED,
+                "unknown callback variant: <nil>",
+            ));
+        }
     };
     checked.map_err(reply::invalid_argument)
 }
@@ -179,14 +210,23 @@ fn check_one(callback: &mut Callback, subject: Subject, limits: &Limits) -> Resu
 fn check_nexus(nexus: &mut callback::Nexus, limits: &Limits) -> Result<(), String> {
     validate::callback_url::check(&nexus.url, limits)?;
     let limit = limits.callback_header_bytes_max;
-    if nexus.header.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > limit {
+    if nexus
+        .header
+        .iter()
+        .map(|(key, value)| key.len() + value.len())
+        .sum::<usize>()
+        > limit
+    {
         return Err(format!(
             "invalid header: header size longer than max allowed size of {limit} \
              (setting: frontend.callbackHeaderMaxLength)"
         ));
     }
     let header = core::mem::take(&mut nexus.header);
-    nexus.header = header.into_iter().map(|(key, value)| (key.to_lowercase(), value)).collect();
+    nexus.header = header
+        .into_iter()
+        .map(|(key, value)| (key.to_lowercase(), value))
+        .collect();
     Ok(())
 }
 
@@ -233,7 +273,9 @@ fn check_sizes<'a>(callbacks: impl Iterator<Item = &'a Callback>, limits: &Limit
         ));
     }
     if bytes > RUN_BYTES_MAX {
-        return Err(format!("cannot attach more than {RUN_BYTES_MAX} bytes of callbacks to an execution"));
+        return Err(format!(
+            "cannot attach more than {RUN_BYTES_MAX} bytes of callbacks to an execution"
+        ));
     }
     Ok(())
 }

@@ -20,7 +20,10 @@ use crate::entity::draft::Draft;
 /// triggers the callback, and those come first.
 pub(crate) fn describe(draft: &Draft<'_>, run_id: &str) -> Vec<(String, CallbackInfo)> {
     let run = draft.run(run_id);
-    let of_updates = run.callbacks.iter().filter(|(number, _)| **number >= FIRST_UPDATE_NUMBER);
+    let of_updates = run
+        .callbacks
+        .iter()
+        .filter(|(number, _)| **number >= FIRST_UPDATE_NUMBER);
     let all = registered(run).chain(of_updates.map(|(number, row)| (*number, row.clone())));
     all.map(|(number, standby)| {
         let due = draft.entity().due_callbacks.get(&(run.id.clone(), number));
@@ -60,7 +63,11 @@ fn info(draft: &Draft<'_>, row: &record::Callback, request_id: String) -> Callba
     CallbackInfo {
         callback: row.callback.clone(),
         registration_time: row.registration_time,
-        state: if next_attempt_schedule_time.is_some() { CallbackState::BackingOff.into() } else { row.state },
+        state: if next_attempt_schedule_time.is_some() {
+            CallbackState::BackingOff.into()
+        } else {
+            row.state
+        },
         attempt: call.attempt,
         last_attempt_complete_time: call.last_complete_time,
         last_attempt_failure: call.last_failure,

@@ -36,7 +36,9 @@ pub fn delivered_result(run: &Run, history: &[HistoryEvent], callback: &record::
         return close_result(run, history.iter());
     }
     let completed_event_id = run.updates.get(&callback.update_id)?.completed_event_id;
-    let event = history.iter().find(|event| completed_event_id > 0 && event.event_id == completed_event_id);
+    let event = history
+        .iter()
+        .find(|event| completed_event_id > 0 && event.event_id == completed_event_id);
     match event.and_then(|event| event.attributes.as_ref()) {
         Some(A::WorkflowExecutionUpdateCompletedEventAttributes(a)) => Some(of_outcome(a.outcome.as_ref())),
         _ => (!run.is_running()).then(|| failed(update::run_closed())),
@@ -54,9 +56,17 @@ pub(crate) fn trigger(draft: &mut Draft<'_>, run_id: &str) {
     }
     // A reset passes callbacks to the new run, except those that were attached in events that it does not reapply.
     let replacement = draft.get(&run.head.reset_run_id);
-    let passed: BTreeSet<Vec<u8>> = replacement.into_iter().flat_map(all).map(Message::encode_to_vec).collect();
+    let passed: BTreeSet<Vec<u8>> = replacement
+        .into_iter()
+        .flat_map(all)
+        .map(Message::encode_to_vec)
+        .collect();
     let stays = |(_, row): &(i64, record::Callback)| {
-        passed.is_empty() || row.callback.as_ref().is_none_or(|callback| !passed.contains(&callback.encode_to_vec()))
+        passed.is_empty()
+            || row
+                .callback
+                .as_ref()
+                .is_none_or(|callback| !passed.contains(&callback.encode_to_vec()))
     };
     for (update_id, group) in standby_by_update(run) {
         if let Some(result) = update_result(draft, run_id, &update_id) {
@@ -87,20 +97,38 @@ pub(crate) fn before_delete(draft: &mut Draft<'_>, run_id: &str) {
 
 fn standby_by_update(run: &Run) -> BTreeMap<String, Group> {
     let mut groups = BTreeMap::<String, Group>::new();
-    for (number, row) in run.callbacks.iter().filter(|(_, row)| row.state() == CallbackState::Standby) {
-        groups.entry(row.update_id.clone()).or_default().push((*number, row.clone()));
+    for (number, row) in run
+        .callbacks
+        .iter()
+        .filter(|(_, row)| row.state() == CallbackState::Standby)
+    {
+        groups
+            .entry(row.update_id.clone())
+            .or_default()
+            .push((*number, row.clone()));
     }
     groups
 }
 
 fn make_due(draft: &mut Draft<'_>, run_id: &str, group: Group, result: CallbackResult) {
     let now = draft.ctx().now.0;
-    let mut bytes: usize = draft.entity().due_callbacks.iter().map(|(_, due)| due.encoded_len()).sum();
+    let mut bytes: usize = draft
+        .entity()
+        .due_callbacks
+        .iter()
+        .map(|(_, due)| due.encoded_len())
+        .sum();
     let mut result_number = None;
     for (number, mut row) in group {
         bytes += row.encoded_len();
         if bytes > DUE_BYTES_MAX {
-            finish(draft, run_id, number, row, Some("too many callbacks with this ID are waiting to be delivered"));
+            finish(
+                draft,
+                run_id,
+                number,
+                row,
+                Some("too many callbacks with this ID are waiting to be delivered"),
+            );
             continue;
         }
         row.set_state(CallbackState::Scheduled);
@@ -119,8 +147,15 @@ fn make_due(draft: &mut Draft<'_>, run_id: &str, group: Group, result: CallbackR
     }
     if let Some(number) = result_number {
         let run = draft.run(run_id);
-        let close_time = result.close_time.or(run.head.close_time).or(Some(timestamp(draft.now())));
-        let result = CallbackResult { start_time: Some(timestamp(run.start_time)), close_time, ..result };
+        let close_time = result
+            .close_time
+            .or(run.head.close_time)
+            .or(Some(timestamp(draft.now())));
+        let result = CallbackResult {
+            start_time: Some(timestamp(run.start_time)),
+            close_time,
+            ..result
+        };
         draft.add_callback_result(run_id, number, result);
     }
 }
@@ -133,13 +168,20 @@ fn update_result(draft: &Draft<'_>, run_id: &str, update_id: &String) -> Option<
     if let Some(event) = row.and_then(|row| draft.new_event(run_id, row.completed_event_id))
         && let Some(A::WorkflowExecutionUpdateCompletedEventAttributes(completed)) = &event.attributes
     {
-        return Some(CallbackResult { close_time: event.event_time, ..of_outcome(completed.outcome.as_ref()) });
+        return Some(CallbackResult {
+            close_time: event.event_time,
+            ..of_outcome(completed.outcome.as_ref())
+        });
     }
-    let change = draft.update_changes.iter().rfind(|change| change.run_id == run_id && change.update_id == *update_id);
+    let change = draft
+        .update_changes
+        .iter()
+        .rfind(|change| change.run_id == run_id && change.update_id == *update_id);
     match change.map(|change| &change.event) {
-        Some(UpdateEvent::Completed(outcome)) => {
-            Some(CallbackResult { rejected: row.is_none(), ..of_outcome(Some(&**outcome)) })
-        }
+        Some(UpdateEvent::Completed(outcome)) => Some(CallbackResult {
+            rejected: row.is_none(),
+            ..of_outcome(Some(&**outcome))
+        }),
         _ => (!run.is_running()).then(|| failed(update::run_closed())),
     }
 }
@@ -161,11 +203,15 @@ fn close_result<'a>(run: &Run, mut events: impl Iterator<Item = &'a HistoryEvent
         A::WorkflowExecutionFailedEventAttributes(a) if a.retry_state() != RetryState::InProgress => {
             Some(failed(a.failure.clone().unwrap_or_default()))
         }
-        A::WorkflowExecutionTimedOutEventAttributes(a) if a.retry_state() != RetryState::InProgress => {
-            Some(ended("operation exceeded internal timeout", FailureInfo::TimeoutFailureInfo(Default::default())))
-        }
+        A::WorkflowExecutionTimedOutEventAttributes(a) if a.retry_state() != RetryState::InProgress => Some(ended(
+            "operation exceeded internal timeout",
+            FailureInfo::TimeoutFailureInfo(Default::default()),
+        )),
         A::WorkflowExecutionCanceledEventAttributes(a) => {
-            let info = CanceledFailureInfo { details: a.details.clone(), ..CanceledFailureInfo::default() };
+            let info = CanceledFailureInfo {
+                details: a.details.clone(),
+                ..CanceledFailureInfo::default()
+            };
             Some(CallbackResult {
                 canceled: true,
                 ..ended("operation canceled", FailureInfo::CanceledFailureInfo(info))
@@ -186,19 +232,32 @@ fn of_outcome(outcome: Option<&Outcome>) -> CallbackResult {
 
 /// Nexus has no operations with several results, so only the first payload is delivered.
 fn succeeded(result: Option<&Payloads>) -> CallbackResult {
-    CallbackResult { result: result.and_then(|result| result.payloads.first().cloned()), ..CallbackResult::default() }
+    CallbackResult {
+        result: result.and_then(|result| result.payloads.first().cloned()),
+        ..CallbackResult::default()
+    }
 }
 
 fn failed(failure: Failure) -> CallbackResult {
-    CallbackResult { failure: Some(failure), ..CallbackResult::default() }
+    CallbackResult {
+        failure: Some(failure),
+        ..CallbackResult::default()
+    }
 }
 
 fn terminated() -> CallbackResult {
-    ended("operation terminated", FailureInfo::TerminatedFailureInfo(Default::default()))
+    ended(
+        "operation terminated",
+        FailureInfo::TerminatedFailureInfo(Default::default()),
+    )
 }
 
 fn ended(message: &str, info: FailureInfo) -> CallbackResult {
-    failed(Failure { message: message.into(), failure_info: Some(info), ..Failure::default() })
+    failed(Failure {
+        message: message.into(),
+        failure_info: Some(info),
+        ..Failure::default()
+    })
 }
 
 /// Returns the link that a caller records if the completion overtakes the response to its start request.
@@ -207,13 +266,24 @@ fn start_link(draft: &Draft<'_>, run_id: &str, row: &record::Callback) -> Link {
     let run = draft.run(run_id);
     let run_id = run_id.to_string();
     let variant = match draft.id().kind() {
-        EntityKind::Activity => link::Variant::Activity(link::Activity { namespace, activity_id: id, run_id }),
-        EntityKind::NexusOperation => {
-            link::Variant::NexusOperation(link::NexusOperation { namespace, operation_id: id, run_id })
-        }
+        EntityKind::Activity => link::Variant::Activity(link::Activity {
+            namespace,
+            activity_id: id,
+            run_id,
+        }),
+        EntityKind::NexusOperation => link::Variant::NexusOperation(link::NexusOperation {
+            namespace,
+            operation_id: id,
+            run_id,
+        }),
         EntityKind::Workflow | EntityKind::Schedule => {
             let reference = Some(registering_event(run, &row.request_id));
-            link::Variant::WorkflowEvent(link::WorkflowEvent { namespace, workflow_id: id, run_id, reference })
+            link::Variant::WorkflowEvent(link::WorkflowEvent {
+                namespace,
+                workflow_id: id,
+                run_id,
+                reference,
+            })
         }
     };
     Link { variant: Some(variant) }
@@ -222,11 +292,13 @@ fn start_link(draft: &Draft<'_>, run_id: &str, row: &record::Callback) -> Link {
 /// Refers to the event that registered a callback. A later event than the first may be buffered, and so has no id.
 fn registering_event(run: &Run, request_id: &str) -> Reference {
     match run.head.request_ids.get(request_id) {
-        Some(info) => {
-            Reference::RequestIdRef(RequestIdReference { request_id: request_id.into(), event_type: info.event_type })
-        }
-        None => {
-            Reference::EventRef(EventReference { event_id: 1, event_type: EventType::WorkflowExecutionStarted.into() })
-        }
+        Some(info) => Reference::RequestIdRef(RequestIdReference {
+            request_id: request_id.into(),
+            event_type: info.event_type,
+        }),
+        None => Reference::EventRef(EventReference {
+            event_id: 1,
+            event_type: EventType::WorkflowExecutionStarted.into(),
+        }),
     }
 }

@@ -50,7 +50,12 @@ pub(crate) fn archived(mut draft: Draft<'_>, archived: &Archived) -> Step {
 /// Returns whether the namespace archives a part of this closed run that is not in the archive yet.
 pub(crate) fn needs_archival(draft: &Draft<'_>, run_id: &str) -> bool {
     draft.id().kind() == EntityKind::Workflow
-        && draft.ctx().namespace.archives.missing_from(&draft.run(run_id).head).any()
+        && draft
+            .ctx()
+            .namespace
+            .archives
+            .missing_from(&draft.run(run_id).head)
+            .any()
 }
 
 /// Returns whether the archiver must look for an expired run in the archive before the run is purged.

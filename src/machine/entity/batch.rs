@@ -20,21 +20,31 @@ const JOBS_MAX: usize = 16;
 /// Applies an operation of a batch job, or rejects it with `ALREADY_EXISTS` if the job has changed this workflow.
 pub(crate) fn once<'a>(mut draft: Draft<'a>, origin: &'a Origin, kind: &Kind) -> Step {
     let job = origin.batch_job;
-    draft.only_activities = origin.batch_condition.as_ref().and_then(|condition| condition.activities.as_ref());
+    draft.only_activities = origin
+        .batch_condition
+        .as_ref()
+        .and_then(|condition| condition.activities.as_ref());
     // Deletions need no deduplication: a job deletes one run at a time, and deleting a run is idempotent. Staging
     // changes nothing visible.
-    if matches!(kind, Kind::Delete(_) | Kind::DeleteStandalone(_) | Kind::DeleteNexus(_) | Kind::Stage(_))
-        || draft.record().is_none()
+    if matches!(
+        kind,
+        Kind::Delete(_) | Kind::DeleteStandalone(_) | Kind::DeleteNexus(_) | Kind::Stage(_)
+    ) || draft.record().is_none()
     {
         return decide(draft, kind);
     }
     if draft.record().is_some_and(|record| record.batch_jobs.contains(&job)) {
-        return draft.reject(reply::plain(reply::code::ALREADY_EXISTS, "the batch job already changed this workflow"));
+        return draft.reject(reply::plain(
+            reply::code::ALREADY_EXISTS,
+            "the batch job already changed this workflow",
+        ));
     }
     // A client's request to cancel a closed run succeeds. A job's request gets an error instead, so that the job looks
     // for the workflow's next run.
     if let Kind::RequestCancel(request) = kind
-        && draft.find(request.workflow_execution.as_ref()).is_ok_and(|run_id| !draft.run(&run_id).is_running())
+        && draft
+            .find(request.workflow_execution.as_ref())
+            .is_ok_and(|run_id| !draft.run(&run_id).is_running())
     {
         return draft.reject(reply::workflow_completed());
     }

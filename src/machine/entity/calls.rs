@@ -67,20 +67,31 @@ impl CallKey {
     /// Returns the key of a call's row, or `None` if the call is not pending.
     pub fn of(run_id: &str, kind: CallKind, number: i64, destination: &str, state: &CallState) -> Option<Self> {
         let due = nanos(state.due.as_ref()?);
-        Some(Self { destination: destination.into(), due, run_id: run_id.into(), kind, number })
+        Some(Self {
+            destination: destination.into(),
+            due,
+            run_id: run_id.into(),
+            kind,
+            number,
+        })
     }
 }
 
 impl CallKind {
     /// Returns the kind with this discriminant.
     pub fn from_tag(tag: u8) -> Option<Self> {
-        [Self::Callback, Self::NexusStart, Self::NexusCancel].into_iter().find(|kind| *kind as u8 == tag)
+        [Self::Callback, Self::NexusStart, Self::NexusCancel]
+            .into_iter()
+            .find(|kind| *kind as u8 == tag)
     }
 }
 
 /// Returns the state of a call whose first attempt is due at `now`.
 pub fn pending(now: UnixNanos) -> CallState {
-    CallState { due: Some(timestamp(now)), ..CallState::default() }
+    CallState {
+        due: Some(timestamp(now)),
+        ..CallState::default()
+    }
 }
 
 /// Returns whether the call waits for the outcome of the attempt that began when `CallState::attempt` was `attempt`.
@@ -114,7 +125,10 @@ pub(crate) fn retried(draft: &mut Draft<'_>, state: &CallState, failure: Failure
     let now = draft.ctx().now.0;
     let mut next = state.clone();
     finish(&mut next, now, Some(failure));
-    CallState { due: Some(timestamp(now.saturating_add(delay))), ..next }
+    CallState {
+        due: Some(timestamp(now.saturating_add(delay))),
+        ..next
+    }
 }
 
 /// Appends the row changes that replace the call row `before` with `now`.
@@ -137,31 +151,53 @@ pub fn mark_blocked(reply: &mut Reply, is_blocked: impl Fn(&str) -> bool) {
         let states = (CallbackState::Scheduled.into(), CallbackState::Blocked.into());
         mark(fields, states, &callback.map(callback::destination).unwrap_or_default());
     };
-    let start = (PendingNexusOperationState::Scheduled.into(), PendingNexusOperationState::Blocked.into());
-    let cancel = (NexusOperationCancellationState::Scheduled.into(), NexusOperationCancellationState::Blocked.into());
+    let start = (
+        PendingNexusOperationState::Scheduled.into(),
+        PendingNexusOperationState::Blocked.into(),
+    );
+    let cancel = (
+        NexusOperationCancellationState::Scheduled.into(),
+        NexusOperationCancellationState::Blocked.into(),
+    );
     match &mut reply.kind {
         Some(ReplyKind::Describe(workflow)) => {
             for it in &mut workflow.callbacks {
                 mark_callback((&mut it.state, &mut it.blocked_reason), it.callback.as_ref());
             }
             for operation in &mut workflow.pending_nexus_operations {
-                mark((&mut operation.state, &mut operation.blocked_reason), start, &operation.endpoint);
+                mark(
+                    (&mut operation.state, &mut operation.blocked_reason),
+                    start,
+                    &operation.endpoint,
+                );
                 if let Some(it) = &mut operation.cancellation_info {
                     mark((&mut it.state, &mut it.blocked_reason), cancel, &operation.endpoint);
                 }
             }
         }
         Some(ReplyKind::DescribeStandalone(activity)) => {
-            for it in activity.callbacks.iter_mut().filter_map(|callback| callback.info.as_mut()) {
+            for it in activity
+                .callbacks
+                .iter_mut()
+                .filter_map(|callback| callback.info.as_mut())
+            {
                 mark_callback((&mut it.state, &mut it.blocked_reason), it.callback.as_ref());
             }
         }
         Some(ReplyKind::DescribeNexus(described)) => {
-            for it in described.completion_callbacks.iter_mut().filter_map(|callback| callback.info.as_mut()) {
+            for it in described
+                .completion_callbacks
+                .iter_mut()
+                .filter_map(|callback| callback.info.as_mut())
+            {
                 mark_callback((&mut it.state, &mut it.blocked_reason), it.callback.as_ref());
             }
             if let Some(operation) = &mut described.info {
-                mark((&mut operation.state, &mut operation.blocked_reason), start, &operation.endpoint);
+                mark(
+                    (&mut operation.state, &mut operation.blocked_reason),
+                    start,
+                    &operation.endpoint,
+                );
                 if let Some(it) = &mut operation.cancellation_info {
                     mark((&mut it.state, &mut it.blocked_reason), cancel, &operation.endpoint);
                 }

@@ -35,7 +35,10 @@ pub fn check(entity: &Entity) -> Result<(), Violation> {
     if let Some((sequence, _)) = entity.sends.iter().last()
         && *sequence >= record.next_send
     {
-        return Err(Violation(format!("outbox sequence {sequence} is not below {}", record.next_send)));
+        return Err(Violation(format!(
+            "outbox sequence {sequence} is not below {}",
+            record.next_send
+        )));
     }
     if let Some(schedule) = &entity.schedule {
         schedule::check(entity, schedule).map_err(Violation)?;
@@ -58,7 +61,9 @@ fn check_deadline(entity: &Entity, record: &record::Entity) -> Result<(), Violat
         (Some(due), row) if row == 0 || row > due => {
             Err(Violation(format!("deadline {due} is earlier than its row {row}")))
         }
-        (None, row) if row != 0 => Err(Violation(format!("deadline row {row} is set, but the entity has no deadline"))),
+        (None, row) if row != 0 => Err(Violation(format!(
+            "deadline row {row} is set, but the entity has no deadline"
+        ))),
         _ => Ok(()),
     }
 }
@@ -67,22 +72,46 @@ fn check_run(entity: &Entity, run: &Run) -> Result<(), String> {
     let head = &run.head;
     ensure(!head.is_staged, "a staged run is visible")?;
     ensure(head.next_event_id > 1, "history has no first event")?;
-    ensure(head.last_batch_id < head.next_event_id, "last batch starts after the last event")?;
-    ensure(head.buffered_count == count(run.buffered.len()), "buffered event count does not match the buffer")?;
+    ensure(
+        head.last_batch_id < head.next_event_id,
+        "last batch starts after the last event",
+    )?;
+    ensure(
+        head.buffered_count == count(run.buffered.len()),
+        "buffered event count does not match the buffer",
+    )?;
     ensure(head.buffered_bytes >= 0, "buffered byte count is negative")?;
     ensure(head.transitions > 0, "transition count is not positive")?;
-    ensure(head.state_bytes == state_size(run), "recorded state size does not match the rows")?;
+    ensure(
+        head.state_bytes == state_size(run),
+        "recorded state size does not match the rows",
+    )?;
     let reasons = || stuck::of_run(run, stuck::of_callbacks(&entity.due_callbacks, &run.id));
-    ensure(head.stuck.is_empty() || head.stuck == reasons(), "reasons for being stuck are out of date")?;
+    ensure(
+        head.stuck.is_empty() || head.stuck == reasons(),
+        "reasons for being stuck are out of date",
+    )?;
     check_indexes(run)?;
     if !run.is_running() {
-        ensure(!run.has_started_task() && run.soft_start.is_none(), "closed run has a started workflow task")?;
+        ensure(
+            !run.has_started_task() && run.soft_start.is_none(),
+            "closed run has a started workflow task",
+        )?;
         ensure(head.close_time.is_some(), "closed run has no close time")?;
-        ensure(run.admitted.is_empty() && run.speculative.is_none(), "closed run has pending updates")?;
-        let calls = run.nexus_operations.iter().any(|(_, operation)| nexus::pending_call(run, operation).is_some());
+        ensure(
+            run.admitted.is_empty() && run.speculative.is_none(),
+            "closed run has pending updates",
+        )?;
+        let calls = run
+            .nexus_operations
+            .iter()
+            .any(|(_, operation)| nexus::pending_call(run, operation).is_some());
         ensure(!calls, "closed run has a pending Nexus call")?;
         let offered = run.activities.iter().any(|(_, activity)| activity.offered);
-        return ensure(!offered && run.timers.is_empty() && run.buffered.is_empty(), "closed run has pending work");
+        return ensure(
+            !offered && run.timers.is_empty() && run.buffered.is_empty(),
+            "closed run has pending work",
+        );
     }
     ensure(head.close_time.is_none(), "open run has a close time")?;
     check_task(run)?;
@@ -90,46 +119,88 @@ fn check_run(entity: &Entity, run: &Run) -> Result<(), String> {
 }
 
 fn check_task(run: &Run) -> Result<(), String> {
-    ensure(run.buffered.is_empty() || run.has_started_task(), "events are buffered without a started workflow task")?;
+    ensure(
+        run.buffered.is_empty() || run.has_started_task(),
+        "events are buffered without a started workflow task",
+    )?;
     let has_worker = run.has_started_task() || run.soft_start.is_some() || run.speculative.is_some();
-    ensure(!(run.waits_for_limit() && has_worker), "run that waits for a limit has given a task to a worker")?;
+    ensure(
+        !(run.waits_for_limit() && has_worker),
+        "run that waits for a limit has given a task to a worker",
+    )?;
     let Some(task) = &run.head.workflow_task else {
         let task = run.speculative.is_some();
-        ensure(!run.is_changing_version() || run.is_paused(), "version transition has no workflow task")?;
+        ensure(
+            !run.is_changing_version() || run.is_paused(),
+            "version transition has no workflow task",
+        )?;
         ensure(task || run.soft_start.is_none(), "soft start has no workflow task")?;
-        ensure(task || run.admitted.is_empty() || run.is_paused(), "admitted updates have no workflow task")?;
+        ensure(
+            task || run.admitted.is_empty() || run.is_paused(),
+            "admitted updates have no workflow task",
+        )?;
         return check_speculative(run);
     };
-    ensure(run.speculative.is_none(), "run has both a speculative and a persisted workflow task")?;
+    ensure(
+        run.speculative.is_none(),
+        "run has both a speculative and a persisted workflow task",
+    )?;
     ensure(task.attempt >= 1, "workflow task attempt is less than 1")?;
-    ensure(task.scheduled_time.is_some() && task.queue.is_some(), "workflow task has no scheduled time or queue")?;
+    ensure(
+        task.scheduled_time.is_some() && task.queue.is_some(),
+        "workflow task has no scheduled time or queue",
+    )?;
     let virtual_ids = task.attempt > 1;
-    ensure(virtual_ids || task.scheduled_event_id < run.head.next_event_id, "scheduled event is not in the history")?;
-    ensure(!virtual_ids || run.head.sticky.is_none(), "retried workflow task is on a sticky queue")?;
+    ensure(
+        virtual_ids || task.scheduled_event_id < run.head.next_event_id,
+        "scheduled event is not in the history",
+    )?;
+    ensure(
+        !virtual_ids || run.head.sticky.is_none(),
+        "retried workflow task is on a sticky queue",
+    )?;
     if task.started_event_id != 0 {
-        ensure(run.soft_start.is_none(), "workflow task has both a soft and a persisted start")?;
+        ensure(
+            run.soft_start.is_none(),
+            "workflow task has both a soft and a persisted start",
+        )?;
         let id = task.started_event.as_ref().map_or(0, |event| event.event_id);
-        ensure(id == task.started_event_id, "workflow task does not hold its started event")?;
+        ensure(
+            id == task.started_event_id,
+            "workflow task does not hold its started event",
+        )?;
         if virtual_ids {
-            ensure(task.scheduled_event_id == run.head.next_event_id, "virtual event ids were taken by other events")?;
+            ensure(
+                task.scheduled_event_id == run.head.next_event_id,
+                "virtual event ids were taken by other events",
+            )?;
         }
     }
     if let Some(soft) = &run.soft_start {
-        ensure(soft.transitions == run.head.transitions, "run changed without persisting its soft start")?;
+        ensure(
+            soft.transitions == run.head.transitions,
+            "run changed without persisting its soft start",
+        )?;
     }
     Ok(())
 }
 
 fn check_speculative(run: &Run) -> Result<(), String> {
     if let Some(task) = &run.speculative {
-        ensure(task.scheduled_event_id == run.head.next_event_id, "speculative task's event id was taken")?;
+        ensure(
+            task.scheduled_event_id == run.head.next_event_id,
+            "speculative task's event id was taken",
+        )?;
         ensure(
             task.attempt == 1 && task.started_event_id == 0,
             "speculative task is a retry or has a persisted start",
         )?;
     }
     if let Some(soft) = &run.soft_start {
-        ensure(soft.transitions == run.head.transitions, "run changed without persisting its soft start")?;
+        ensure(
+            soft.transitions == run.head.transitions,
+            "run changed without persisting its soft start",
+        )?;
     }
     Ok(())
 }
@@ -159,13 +230,25 @@ fn check_due_times(run: &Run) -> Result<(), String> {
 /// Checks that the derived indexes match the pending activities and timers.
 fn check_indexes(run: &Run) -> Result<(), String> {
     let due_activities = run.activities.iter().filter_map(|(id, pending)| {
-        activity::due(pending).map(|at| Due { at, kind: DueKind::Activity, event_id: *id })
+        activity::due(pending).map(|at| Due {
+            at,
+            kind: DueKind::Activity,
+            event_id: *id,
+        })
     });
     let due_timers = run.timers.iter().filter_map(|(id, timer)| {
-        timer.due.as_ref().map(|at| Due { at: nanos(at), kind: DueKind::Timer, event_id: *id })
+        timer.due.as_ref().map(|at| Due {
+            at: nanos(at),
+            kind: DueKind::Timer,
+            event_id: *id,
+        })
     });
     let due_operations = run.nexus_operations.iter().filter_map(|(id, operation)| {
-        nexus::due(operation).map(|at| Due { at, kind: DueKind::NexusOperation, event_id: *id })
+        nexus::due(operation).map(|at| Due {
+            at,
+            kind: DueKind::NexusOperation,
+            event_id: *id,
+        })
     });
     let mut dues = 0;
     for due in due_activities.chain(due_timers).chain(due_operations) {
@@ -177,11 +260,17 @@ fn check_indexes(run: &Run) -> Result<(), String> {
     if dues != run.due.len() {
         return Err(format!("due index has {} entries, expected {dues}", run.due.len()));
     }
-    let named = run.activities.iter().all(|(id, pending)| run.activity_ids.get(&pending.activity_id) == Some(id));
+    let named = run
+        .activities
+        .iter()
+        .all(|(id, pending)| run.activity_ids.get(&pending.activity_id) == Some(id));
     if !named || run.activity_ids.len() != run.activities.len() {
         return Err("activity id index does not match the activities".into());
     }
-    let named = run.timers.iter().all(|(id, timer)| run.timer_ids.get(&timer.timer_id) == Some(id));
+    let named = run
+        .timers
+        .iter()
+        .all(|(id, timer)| run.timer_ids.get(&timer.timer_id) == Some(id));
     if !named || run.timer_ids.len() != run.timers.len() {
         return Err("timer id index does not match the timers".into());
     }

@@ -43,17 +43,30 @@ pub type Lookup = (String, ColdId, Option<record::Update>);
 pub fn missing(entity: &Entity, input: &Input) -> Vec<(String, ColdId)> {
     let Some(kind) = &input.kind else { return Vec::new() };
     let is_staging = matches!(kind, Kind::Stage(_));
-    let runs = entity.runs.values().chain(&entity.staged).filter(|run| run.head.is_staged == is_staging);
+    let runs = entity
+        .runs
+        .values()
+        .chain(&entity.staged)
+        .filter(|run| run.head.is_staged == is_staging);
     let of_run = |run: &Arc<Run>| {
         let is_missing = |id: &ColdId| run.may_be_cold(id) && !run.cold.contains(id);
-        named_by(kind).into_iter().filter(is_missing).map(|id| (run.id.clone(), id)).collect::<Vec<_>>()
+        named_by(kind)
+            .into_iter()
+            .filter(is_missing)
+            .map(|id| (run.id.clone(), id))
+            .collect::<Vec<_>>()
     };
     runs.filter(|run| run.has_cold_rows()).flat_map(of_run).collect()
 }
 
 /// Forgets the lookups of each run that has many. Call it before collecting the ids for the next read.
 pub fn trim(entity: &mut Entity) {
-    for run in entity.runs.values_mut().chain(&mut entity.staged).filter(|run| run.cold.len() > LOOKUPS_MAX) {
+    for run in entity
+        .runs
+        .values_mut()
+        .chain(&mut entity.staged)
+        .filter(|run| run.cold.len() > LOOKUPS_MAX)
+    {
         Arc::make_mut(run).cold = Rows::default();
     }
 }
@@ -61,7 +74,12 @@ pub fn trim(entity: &mut Entity) {
 /// Adds the results of lookups to their runs.
 pub fn insert(entity: &mut Entity, lookups: Vec<Lookup>) {
     for (run_id, id, row) in lookups {
-        if let Some(run) = entity.runs.values_mut().chain(&mut entity.staged).find(|run| run.id == run_id) {
+        if let Some(run) = entity
+            .runs
+            .values_mut()
+            .chain(&mut entity.staged)
+            .find(|run| run.id == run_id)
+        {
             Arc::make_mut(run).cold.load(id, row);
         }
     }
@@ -71,7 +89,10 @@ impl Run {
     /// Returns whether the run has accepted a signal with this request id.
     pub fn has_signal_request(&self, request_id: &str) -> bool {
         self.signal_requests.contains(&request_id.to_string())
-            || self.cold.get(&ColdId::Signal(request_id.into())).is_some_and(Option::is_some)
+            || self
+                .cold
+                .get(&ColdId::Signal(request_id.into()))
+                .is_some_and(Option::is_some)
     }
 
     /// Returns an update that is recorded in the history.
@@ -130,7 +151,11 @@ pub(crate) fn move_out(run: &mut Run, resident_max: usize) -> Vec<Row> {
         if let Some(lookup) = run.cold.get_mut(&id) {
             *lookup = Some(update.clone());
         }
-        rows.push(Row::Cold { run_id: run.id.clone(), id, update });
+        rows.push(Row::Cold {
+            run_id: run.id.clone(),
+            id,
+            update,
+        });
     }
     rows
 }
@@ -145,15 +170,28 @@ fn named_by(kind: &Kind) -> Vec<ColdId> {
         Kind::SignalExternal(r) => signal(&r.request_id),
         Kind::Update(r) => Vec::from_iter(update(r.request.as_ref())),
         Kind::UpdateWithStart(r) => r.update.iter().filter_map(|r| update(r.request.as_ref())).collect(),
-        Kind::PollUpdate(r) => r.update_ref.iter().map(|r| ColdId::Update(r.update_id.clone())).collect(),
+        Kind::PollUpdate(r) => r
+            .update_ref
+            .iter()
+            .map(|r| ColdId::Update(r.update_id.clone()))
+            .collect(),
         Kind::CompleteWorkflowTask(r) => {
             // A completion with more messages is rejected.
-            let messages = r.request.iter().flat_map(|r| &r.messages).take(crate::budget::MESSAGES_MAX);
-            messages.map(|message| ColdId::Update(message.protocol_instance_id.clone())).collect()
+            let messages = r
+                .request
+                .iter()
+                .flat_map(|r| &r.messages)
+                .take(crate::budget::MESSAGES_MAX);
+            messages
+                .map(|message| ColdId::Update(message.protocol_instance_id.clone()))
+                .collect()
         }
-        Kind::Stage(r) => {
-            r.reapply.iter().flat_map(|r| &r.events).filter_map(|event| update(reset::update_request(event))).collect()
-        }
+        Kind::Stage(r) => r
+            .reapply
+            .iter()
+            .flat_map(|r| &r.events)
+            .filter_map(|event| update(reset::update_request(event)))
+            .collect(),
         _ => Vec::new(),
     }
 }

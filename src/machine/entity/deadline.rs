@@ -43,7 +43,10 @@ pub(crate) enum DueItem {
 /// Returns when the entity next needs a `Wake` input.
 pub fn deadline(entity: &Entity) -> Deadlines {
     let soft = entity.current().and_then(|run| Some(run.real_time(soft(run)?).0));
-    Deadlines { durable: durable(entity), soft }
+    Deadlines {
+        durable: durable(entity),
+        soft,
+    }
 }
 
 /// Returns when the soft start must be persisted, or when the unclaimed speculative task times out.
@@ -62,14 +65,21 @@ pub(crate) fn soft(run: &Run) -> Option<UnixNanos> {
 pub(crate) fn durable(entity: &Entity) -> Option<UnixNanos> {
     if let Some(schedule) = &entity.schedule {
         let offset = crate::schedule::time_offset(&schedule.head);
-        return schedule.head.wake.as_ref().map(|wake| nanos(wake).saturating_sub(offset));
+        return schedule
+            .head
+            .wake
+            .as_ref()
+            .map(|wake| nanos(wake).saturating_sub(offset));
     }
     let of_run = entity.current().filter(|run| run.is_running()).and_then(|run| {
         if let Some(postponed) = entity.record.as_ref().and_then(|record| record.postponed_timeouts) {
             return earliest_while_postponed(run, postponed).map(|at| run.real_time(at).0);
         }
         let rows = run.due.iter().next().map(|(due, ())| due.at);
-        rows.into_iter().chain(earliest_scalar(run)).min().map(|at| run.real_time(at).0)
+        rows.into_iter()
+            .chain(earliest_scalar(run))
+            .min()
+            .map(|at| run.real_time(at).0)
     });
     let staging = entity.record.as_ref().and_then(|record| record.staging.as_deref());
     of_run.into_iter().chain(staging.map(staging::expiry)).min()
@@ -80,13 +90,27 @@ fn earliest_while_postponed(run: &Run, postponed: PostponedTimeouts) -> Option<U
     let first = run.due.iter().next().map(|(due, ())| due.at.max(until));
     let unhandled = unhandled_rows(run, Some(postponed)).next().map(|due| due.at);
     let postpone = |(at, item): (UnixNanos, DueItem)| if is_timeout(run, item) { at.max(until) } else { at };
-    scalars(run).into_iter().flatten().map(postpone).chain(first).chain(unhandled).min()
+    scalars(run)
+        .into_iter()
+        .flatten()
+        .map(postpone)
+        .chain(first)
+        .chain(unhandled)
+        .min()
 }
 
 /// Skips the timeouts that earlier wakes have postponed, so that a step's cost does not grow with their number.
 fn unhandled_rows(run: &Run, postponed: Option<PostponedTimeouts>) -> impl Iterator<Item = &Due> {
-    let at = postponed.map_or(UnixNanos::MIN, |it| run.virtual_time(RealTime(it.handled_through)).saturating_add(1));
-    run.due.iter_from(Due { at, kind: DueKind::Timer, event_id: i64::MIN }).map(|(due, ())| due)
+    let at = postponed.map_or(UnixNanos::MIN, |it| {
+        run.virtual_time(RealTime(it.handled_through)).saturating_add(1)
+    });
+    run.due
+        .iter_from(Due {
+            at,
+            kind: DueKind::Timer,
+            event_id: i64::MIN,
+        })
+        .map(|(due, ())| due)
 }
 
 /// Returns whether the grace period after a hold postpones the item.
@@ -121,8 +145,18 @@ pub(crate) fn due(
         };
         (due.at, item)
     });
-    let mut due: Vec<_> = rows.take_while(|(at, _)| *at <= now).filter(may_fire).take(limit).collect();
-    due.extend(scalars(run).into_iter().flatten().filter(|(at, _)| *at <= now).filter(may_fire));
+    let mut due: Vec<_> = rows
+        .take_while(|(at, _)| *at <= now)
+        .filter(may_fire)
+        .take(limit)
+        .collect();
+    due.extend(
+        scalars(run)
+            .into_iter()
+            .flatten()
+            .filter(|(at, _)| *at <= now)
+            .filter(may_fire),
+    );
     due.sort_unstable();
     due.truncate(limit);
     due
@@ -146,7 +180,11 @@ pub fn execution_expiration(run: &Run) -> Option<UnixNanos> {
         let timeout = duration_nanos(run.started.workflow_execution_timeout.as_ref());
         return (timeout > 0).then(|| run.start_time.saturating_add(timeout));
     }
-    run.started.workflow_execution_expiration_time.as_ref().map(nanos).filter(|at| *at > 0)
+    run.started
+        .workflow_execution_expiration_time
+        .as_ref()
+        .map(nanos)
+        .filter(|at| *at > 0)
 }
 
 fn scalars(run: &Run) -> [Option<(UnixNanos, DueItem)>; 5] {

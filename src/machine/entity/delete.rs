@@ -45,7 +45,10 @@ pub(crate) fn purge(mut draft: Draft<'_>, purge: &PurgeRun) -> Step {
         let retention = ctx.namespace.retention_of(run.head.status(), ctx.now);
         ctx.namespace.keeps_all_runs(ctx.now) || (restored != 0 && ctx.now.0 < restored.saturating_add(retention))
     };
-    if draft.get(&purge.run_id).is_none_or(|run| run.is_running() || is_kept(run)) {
+    if draft
+        .get(&purge.run_id)
+        .is_none_or(|run| run.is_running() || is_kept(run))
+    {
         return draft.unchanged(reply::done());
     }
     if !archival::checks_before_purge(&draft) {
@@ -53,7 +56,10 @@ pub(crate) fn purge(mut draft: Draft<'_>, purge: &PurgeRun) -> Step {
     } else if draft.run(&purge.run_id).head.archive_due == 0 {
         draft.begin_quietly(&purge.run_id);
         archival::make_due(&mut draft, &purge.run_id);
-        let retention = draft.ctx().namespace.retention_of(draft.run(&purge.run_id).head.status(), draft.ctx().now);
+        let retention = draft
+            .ctx()
+            .namespace
+            .retention_of(draft.run(&purge.run_id).head.status(), draft.ctx().now);
         draft.run_mut(&purge.run_id).head.expired_retention = retention;
     } else {
         return draft.unchanged(reply::done());

@@ -111,7 +111,10 @@ impl<'a> Draft<'a> {
             ctx,
             time_offset: match &before.schedule {
                 Some(schedule) => crate::schedule::time_offset(&schedule.head),
-                None => before.current().filter(|run| run.is_running()).map_or(0, Run::time_offset),
+                None => before
+                    .current()
+                    .filter(|run| run.is_running())
+                    .map_or(0, Run::time_offset),
             },
             writing: BTreeMap::new(),
             purged: Vec::new(),
@@ -209,7 +212,10 @@ impl<'a> Draft<'a> {
             return self.find(execution);
         }
         // The first run id overrides the request's run id, whose run has not been loaded.
-        let execution = execution.cloned().map(|execution| WorkflowExecution { run_id: String::new(), ..execution });
+        let execution = execution.cloned().map(|execution| WorkflowExecution {
+            run_id: String::new(),
+            ..execution
+        });
         self.find(execution.as_ref())
     }
 
@@ -287,7 +293,10 @@ impl<'a> Draft<'a> {
 
     /// Returns the run for changes that no event records. The transition must have begun.
     pub fn run_mut(&mut self, run_id: &str) -> &mut Run {
-        debug_assert!(self.writing.contains_key(run_id), "begin_transition must be called first");
+        debug_assert!(
+            self.writing.contains_key(run_id),
+            "begin_transition must be called first"
+        );
         self.raw_run_mut(run_id)
     }
 
@@ -302,7 +311,12 @@ impl<'a> Draft<'a> {
     }
 
     fn raw_run_mut(&mut self, run_id: &str) -> &mut Run {
-        Arc::make_mut(self.entity.runs.get_mut(run_id).expect("run ids are taken from loaded runs"))
+        Arc::make_mut(
+            self.entity
+                .runs
+                .get_mut(run_id)
+                .expect("run ids are taken from loaded runs"),
+        )
     }
 
     /// Adds an event at the current time. Returns its id, or 0 if it was buffered.
@@ -312,12 +326,24 @@ impl<'a> Draft<'a> {
 
     /// Like [`Draft::add`], and attaches the links of the request that caused the event.
     pub fn add_linked(&mut self, run_id: &str, attributes: Attributes, links: &[Link]) -> i64 {
-        self.add_event(run_id, HistoryEvent { links: links.to_vec(), ..event::new(self.now(), attributes) })
+        self.add_event(
+            run_id,
+            HistoryEvent {
+                links: links.to_vec(),
+                ..event::new(self.now(), attributes)
+            },
+        )
     }
 
     /// Like [`Draft::add`], and sets `worker_may_ignore`, so that SDKs that do not know the event's type skip it.
     pub fn add_ignorable(&mut self, run_id: &str, attributes: Attributes) -> i64 {
-        self.add_event(run_id, HistoryEvent { worker_may_ignore: true, ..event::new(self.now(), attributes) })
+        self.add_event(
+            run_id,
+            HistoryEvent {
+                worker_may_ignore: true,
+                ..event::new(self.now(), attributes)
+            },
+        )
     }
 
     /// Like [`Draft::add`], and attaches the user metadata of the command that caused the event.
@@ -327,7 +353,10 @@ impl<'a> Draft<'a> {
         attributes: Attributes,
         user_metadata: Option<&UserMetadata>,
     ) -> i64 {
-        let event = HistoryEvent { user_metadata: user_metadata.cloned(), ..event::new(self.now(), attributes) };
+        let event = HistoryEvent {
+            user_metadata: user_metadata.cloned(),
+            ..event::new(self.now(), attributes)
+        };
         self.add_event(run_id, event)
     }
 
@@ -378,7 +407,11 @@ impl<'a> Draft<'a> {
 
     /// Returns the run and its new events. The transition must have begun.
     fn run_and_history(&mut self, run_id: &str) -> (&mut Run, &mut PendingHistory) {
-        let run = self.entity.runs.get_mut(run_id).expect("run ids are taken from loaded runs");
+        let run = self
+            .entity
+            .runs
+            .get_mut(run_id)
+            .expect("run ids are taken from loaded runs");
         if !self.writing.contains_key(run_id) {
             self.writing.insert(run_id.to_string(), PendingHistory::default());
         }
@@ -400,7 +433,10 @@ impl<'a> Draft<'a> {
 
     /// Iterates over the events that this step has appended to the run's history so far.
     pub fn new_events(&self, run_id: &str) -> impl Iterator<Item = &HistoryEvent> {
-        self.writing.get(run_id).into_iter().flat_map(|w| w.finished.iter().flatten().chain(&w.batch))
+        self.writing
+            .get(run_id)
+            .into_iter()
+            .flat_map(|w| w.finished.iter().flatten().chain(&w.batch))
     }
 
     /// Returns the event with this id, if this step appended it.
@@ -408,17 +444,28 @@ impl<'a> Draft<'a> {
         let writing = self.writing.get(run_id)?;
         // Ids are consecutive, within a batch and from one batch to the next.
         let ends_before = |batch: &Vec<HistoryEvent>| batch.last().is_none_or(|last| last.event_id < event_id);
-        let batch = writing.finished.get(writing.finished.partition_point(ends_before)).unwrap_or(&writing.batch);
+        let batch = writing
+            .finished
+            .get(writing.finished.partition_point(ends_before))
+            .unwrap_or(&writing.batch);
         batch.get(usize::try_from(event_id.checked_sub(batch.first()?.event_id)?).ok()?)
     }
 
     /// Adds a message to the outbox. Returns its sequence number, which the reply will carry.
     pub fn send(&mut self, run_id: &str, target: EntityId, kind: input::Kind) -> u64 {
-        let input = Input { kind: Some(kind), origin: None };
+        let input = Input {
+            kind: Some(kind),
+            origin: None,
+        };
         let record = self.record_mut();
         let sequence = record.next_send;
         record.next_send += 1;
-        let send = Send { target: Some(target), run_id: run_id.to_string(), input: Some(input), ..Send::default() };
+        let send = Send {
+            target: Some(target),
+            run_id: run_id.to_string(),
+            input: Some(input),
+            ..Send::default()
+        };
         self.entity.sends.put(sequence, send);
         sequence
     }
@@ -482,22 +529,44 @@ impl<'a> Draft<'a> {
 
     /// Creates a run with its first event and makes it the current run. The previous current run must be closed.
     pub fn create_run(&mut self, new: NewRun) {
-        let NewRun { run_id, request_id, attributes, user_metadata, links } = new;
+        let NewRun {
+            run_id,
+            request_id,
+            attributes,
+            user_metadata,
+            links,
+        } = new;
         let first_run_id = attributes.first_execution_run_id.clone();
-        let event = event::new(self.now(), Attributes::WorkflowExecutionStartedEventAttributes(attributes));
-        let event = HistoryEvent { user_metadata, links, ..event };
+        let event = event::new(
+            self.now(),
+            Attributes::WorkflowExecutionStartedEventAttributes(attributes),
+        );
+        let event = HistoryEvent {
+            user_metadata,
+            links,
+            ..event
+        };
         let run = fold::start::run(&run_id, &event, self.ctx.limits);
         let mut run = run.expect("the event has started attributes");
-        debug_assert_eq!(run.time_offset(), self.time_offset, "the first event is in the new run's virtual time");
+        debug_assert_eq!(
+            run.time_offset(),
+            self.time_offset,
+            "the first event is in the new run's virtual time"
+        );
         run.head.transitions = 1;
         run.head.namespace_id.clone_from(&self.entity.id.namespace_id);
         run.head.task_id_base = self.last_task_id();
         start_queue::enroll(self, &mut run, self.before.current());
         if !request_id.is_empty() {
             let event_type = EventType::WorkflowExecutionStarted.into();
-            run.head
-                .request_ids
-                .insert(request_id, record::RequestIdInfo { event_type, event_id: 1, ..Default::default() });
+            run.head.request_ids.insert(
+                request_id,
+                record::RequestIdInfo {
+                    event_type,
+                    event_id: 1,
+                    ..Default::default()
+                },
+            );
         }
         let record = self.record_mut();
         record.current_run_id.clone_from(&run_id);
@@ -521,7 +590,13 @@ impl<'a> Draft<'a> {
         record.current_run_id.clone_from(&run.id);
         record.first_run_id.clone_from(&run.started.first_execution_run_id);
         run.head.namespace_id.clone_from(&self.entity.id.namespace_id);
-        self.writing.insert(run.id.clone(), PendingHistory { finished: batches, ..PendingHistory::default() });
+        self.writing.insert(
+            run.id.clone(),
+            PendingHistory {
+                finished: batches,
+                ..PendingHistory::default()
+            },
+        );
         self.entity.runs.insert(run.id.clone(), Arc::new(run));
     }
 
@@ -592,7 +667,11 @@ impl<'a> Draft<'a> {
 
     /// Discards all changes and starts the step again. The work already spent still counts.
     pub fn restart(self) -> Self {
-        Self { work: self.work, principal: self.principal, ..Self::new(self.before, self.ctx) }
+        Self {
+            work: self.work,
+            principal: self.principal,
+            ..Self::new(self.before, self.ctx)
+        }
     }
 
     /// Ends the step and computes its rows. If a run now exceeds a history or state size limit, the changes are
@@ -665,7 +744,10 @@ impl<'a> Draft<'a> {
     fn history_over_limit(&self) -> Option<(String, &'static str)> {
         let limits = self.ctx.limits;
         let triggers_check = |event: &HistoryEvent| event.event_type() != EventType::WorkflowTaskStarted;
-        let touched = self.writing.keys().filter_map(|run_id| Some((self.before.runs.get(run_id)?, self.get(run_id)?)));
+        let touched = self
+            .writing
+            .keys()
+            .filter_map(|run_id| Some((self.before.runs.get(run_id)?, self.get(run_id)?)));
         for (before, run) in touched.filter(|(_, run)| run.is_running()) {
             let buffered_any = run.head.next_arrival != before.head.next_arrival;
             if !buffered_any && !self.new_events(&run.id).any(triggers_check) {
@@ -691,8 +773,14 @@ impl<'a> Draft<'a> {
     /// reason for terminating it.
     fn state_over_limit(&self) -> Option<(String, &'static str)> {
         let limits = self.ctx.limits;
-        let known = self.writing.keys().filter(|run_id| self.before.runs.contains_key(*run_id));
-        for run in known.filter_map(|run_id| self.get(run_id)).filter(|run| run.is_running()) {
+        let known = self
+            .writing
+            .keys()
+            .filter(|run_id| self.before.runs.contains_key(*run_id));
+        for run in known
+            .filter_map(|run_id| self.get(run_id))
+            .filter(|run| run.is_running())
+        {
             if run.head.state_bytes > limits.state_bytes_max {
                 return Some((
                     run.id.clone(),
@@ -716,7 +804,10 @@ impl<'a> Draft<'a> {
 
     /// Replies and discards all changes.
     pub fn unchanged(self, reply: Reply) -> Step {
-        Step { work: self.work.get(), ..Step::unchanged(reply) }
+        Step {
+            work: self.work.get(),
+            ..Step::unchanged(reply)
+        }
     }
 }
 

@@ -23,12 +23,17 @@ pub fn run_id(now: UnixNanos, seed: u128, n: u64) -> String {
 /// Returns the `n`-th random number in `0..end` for this seed, or 0 if `end` is not positive.
 pub fn random_below(seed: u128, n: u64, end: i64) -> i64 {
     let (high, _) = bits(seed, n);
-    i64::try_from(high >> 1).unwrap_or(0).checked_rem(end.max(1)).unwrap_or(0)
+    i64::try_from(high >> 1)
+        .unwrap_or(0)
+        .checked_rem(end.max(1))
+        .unwrap_or(0)
 }
 
 /// Returns the 64-bit FNV-1a hash of the bytes. The result must stay the same across versions.
 pub fn hash(bytes: impl Iterator<Item = u8>) -> u64 {
-    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3))
+    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
+    })
 }
 
 fn bits(seed: u128, n: u64) -> (u64, u64) {
@@ -83,7 +88,10 @@ mod tests {
     fn uuids_of_one_seed_are_distinct_and_version_4() {
         let ids: alloc::collections::BTreeSet<String> = (1..=1000).map(|n| uuid(7, n)).collect();
         assert_eq!(ids.len(), 1000);
-        assert!(ids.iter().all(|id| is_uuid(id) && id.as_bytes()[14] == b'4' && b"89ab".contains(&id.as_bytes()[19])));
+        assert!(
+            ids.iter()
+                .all(|id| is_uuid(id) && id.as_bytes()[14] == b'4' && b"89ab".contains(&id.as_bytes()[19]))
+        );
         assert_ne!(uuid(7, 1), uuid(8, 1));
     }
 

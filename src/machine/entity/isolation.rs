@@ -49,12 +49,18 @@ pub(crate) fn check_delivery(draft: &Draft<'_>, sender: &EntityId, message: &Kin
         Kind::StartChild(_) | Kind::SignalExternal(_) | Kind::CancelExternal(_) => {
             draft.ctx().limits.cross_namespace_commands
         }
-        Kind::ParentRecorded(recorded) => draft.get(&recorded.run_id).is_none_or(|run| child::has_parent(run, sender)),
+        Kind::ParentRecorded(recorded) => draft
+            .get(&recorded.run_id)
+            .is_none_or(|run| child::has_parent(run, sender)),
         // Their handlers find the run by its parent.
         Kind::ParentClosed(_) | Kind::AwaitChild(_) => true,
         _ => false,
     };
-    if is_accepted { Ok(()) } else { Err(reply::namespace_not_found(&draft.id().namespace_id)) }
+    if is_accepted {
+        Ok(())
+    } else {
+        Err(reply::namespace_not_found(&draft.id().namespace_id))
+    }
 }
 
 /// Decides whether a reset or a restore may repeat the request that `event` of a run initiated.
@@ -87,8 +93,12 @@ pub(crate) fn check_resend(
 /// # Errors
 /// `FAILED_PRECONDITION` if the event refers to another namespace, as no command in this cluster could.
 pub(crate) fn check_restored(draft: &Draft<'_>, event: &HistoryEvent) -> Result<(), Rejection> {
-    let (Some((name, id)), namespaces) = (other_namespace(draft, event), draft.ctx().namespaces) else { return Ok(()) };
-    let Some(other) = namespaces.by_id(id).filter(|it| namespaces.id_of(&it.name).is_some()) else { return Ok(()) };
+    let (Some((name, id)), namespaces) = (other_namespace(draft, event), draft.ctx().namespaces) else {
+        return Ok(());
+    };
+    let Some(other) = namespaces.by_id(id).filter(|it| namespaces.id_of(&it.name).is_some()) else {
+        return Ok(());
+    };
     let problem = if name != other.name {
         "by its id but not by its name; the history is from that namespace, or has been altered".into()
     } else if draft.ctx().limits.cross_namespace_commands {
@@ -97,7 +107,9 @@ pub(crate) fn check_restored(draft: &Draft<'_>, event: &HistoryEvent) -> Result<
         format!("which needs {SETTING}")
     };
     let (event_id, name) = (event.event_id, &other.name);
-    Err(reply::failed_precondition(format!("event {event_id} refers to another namespace, {name}, {problem}")))
+    Err(reply::failed_precondition(format!(
+        "event {event_id} refers to another namespace, {name}, {problem}"
+    )))
 }
 
 /// Returns the name and the id of the namespace to which an event makes its run send messages, if that is another one.

@@ -29,20 +29,27 @@ use crate::{activity, nexus};
 /// the current run if it is open, and the staged run if the input continues it. The caller skips any that are not
 /// stored.
 pub fn runs_needed(input: &Input, record: Option<&record::Entity>) -> Vec<String> {
-    let current = record.map(|record| record.current_run_id.as_str()).filter(|id| !id.is_empty());
+    let current = record
+        .map(|record| record.current_run_id.as_str())
+        .filter(|id| !id.is_empty());
     let is_open = record.is_some_and(|record| matches!(record.current_status(), Status::Running | Status::Paused));
     let mut needed: Vec<String> = Vec::new();
     if is_open {
         needed.extend(current.map(String::from));
     }
-    let target_run =
-        input.kind.as_ref().and_then(target_run).and_then(|id| if id.is_empty() { current } else { Some(id) });
+    let target_run = input
+        .kind
+        .as_ref()
+        .and_then(target_run)
+        .and_then(|id| if id.is_empty() { current } else { Some(id) });
     if let Some(run_id) = target_run
         && !needed.iter().any(|known| known == run_id)
     {
         needed.push(run_id.into());
     }
-    if let Some(staging) = record.and_then(|record| record.staging.as_ref()).filter(|staging| staging.chunks > 0)
+    if let Some(staging) = record
+        .and_then(|record| record.staging.as_ref())
+        .filter(|staging| staging.chunks > 0)
         && matches!(input.kind, Some(Kind::Stage(_) | Kind::Reset(_)))
     {
         needed.push(staging.run_id.clone());
@@ -92,7 +99,11 @@ impl Loader {
 
     /// Creates a loader that adds rows to a partly loaded entity.
     pub fn onto(entity: Entity) -> Self {
-        Self { entity, parts: BTreeMap::new(), schedule: ScheduleRows::default() }
+        Self {
+            entity,
+            parts: BTreeMap::new(),
+            schedule: ScheduleRows::default(),
+        }
     }
 
     /// Adds a stored row. Ignores rows that are not part of the in-memory state: tasks, deadlines, visibility records,
@@ -103,44 +114,98 @@ impl Loader {
             Row::Schedule(definition) => self.schedule.definition = definition,
             Row::ScheduleHead(head) => self.schedule.head = head,
             Row::ScheduleResult(result) => self.schedule.result = result,
-            Row::Send { sequence, send: Some(send) } => self.entity.sends.load(sequence, send),
-            Row::Receipt { key, receipt: Some(receipt) } => self.entity.receipts.load(key, receipt),
-            Row::History { run_id, first_event_id: 1, events } => {
+            Row::Send {
+                sequence,
+                send: Some(send),
+            } => self.entity.sends.load(sequence, send),
+            Row::Receipt {
+                key,
+                receipt: Some(receipt),
+            } => self.entity.receipts.load(key, receipt),
+            Row::History {
+                run_id,
+                first_event_id: 1,
+                events,
+            } => {
                 self.part(run_id).first_event = events.into_iter().next();
             }
             Row::Head { run_id, head } => self.part(run_id).head = head,
             Row::Fields { run_id, fields } => self.part(run_id).fields = fields,
-            Row::Activity { run_id, scheduled_event_id, activity: Some(activity) } => {
+            Row::Activity {
+                run_id,
+                scheduled_event_id,
+                activity: Some(activity),
+            } => {
                 self.part(run_id).activities.load(scheduled_event_id, activity);
             }
-            Row::Timer { run_id, started_event_id, timer: Some(timer) } => {
+            Row::Timer {
+                run_id,
+                started_event_id,
+                timer: Some(timer),
+            } => {
                 self.part(run_id).timers.load(started_event_id, timer);
             }
-            Row::Child { run_id, initiated_event_id, child: Some(child) } => {
+            Row::Child {
+                run_id,
+                initiated_event_id,
+                child: Some(child),
+            } => {
                 self.part(run_id).children.load(initiated_event_id, child);
             }
-            Row::ExternalSignal { run_id, initiated_event_id, external: Some(external) } => {
+            Row::ExternalSignal {
+                run_id,
+                initiated_event_id,
+                external: Some(external),
+            } => {
                 self.part(run_id).external_signals.load(initiated_event_id, external);
             }
-            Row::ExternalCancel { run_id, initiated_event_id, external: Some(external) } => {
+            Row::ExternalCancel {
+                run_id,
+                initiated_event_id,
+                external: Some(external),
+            } => {
                 self.part(run_id).external_cancels.load(initiated_event_id, external);
             }
-            Row::NexusOperation { run_id, scheduled_event_id, operation: Some(operation) } => {
+            Row::NexusOperation {
+                run_id,
+                scheduled_event_id,
+                operation: Some(operation),
+            } => {
                 self.part(run_id).nexus_operations.load(scheduled_event_id, operation);
             }
-            Row::Buffered { run_id, arrival, event: Some(event) } => {
+            Row::Buffered {
+                run_id,
+                arrival,
+                event: Some(event),
+            } => {
                 self.part(run_id).buffered.load(arrival, event);
             }
-            Row::SignalRequest { run_id, request_id, request: Some(request) } => {
+            Row::SignalRequest {
+                run_id,
+                request_id,
+                request: Some(request),
+            } => {
                 self.part(run_id).signal_requests.load(request_id, request);
             }
-            Row::Update { run_id, update_id, update: Some(update) } => {
+            Row::Update {
+                run_id,
+                update_id,
+                update: Some(update),
+            } => {
                 self.part(run_id).updates.load(update_id, update);
             }
-            Row::Callback { run_id, number, callback: Some(callback) } => {
+            Row::Callback {
+                run_id,
+                number,
+                callback: Some(callback),
+            } => {
                 self.part(run_id).callbacks.load(number, callback);
             }
-            Row::DueCallback { run_id, number, callback: Some(callback) } => {
+            Row::DueCallback {
+                run_id,
+                number,
+                callback: Some(callback),
+            } => {
                 self.entity.due_callbacks.load((run_id, number), callback);
             }
             Row::Send { send: None, .. }
@@ -195,14 +260,23 @@ impl ScheduleRows {
     fn assemble(self) -> Option<Schedule> {
         let (definition, head) = (self.definition?, self.head?);
         let spec = Spec::of(&definition).map(Arc::new);
-        Some(Schedule { definition, head: head.into(), result: self.result.unwrap_or_default().into(), spec })
+        Some(Schedule {
+            definition,
+            head: head.into(),
+            result: self.result.unwrap_or_default().into(),
+            spec,
+        })
     }
 }
 
 impl RunRows {
     fn assemble(self, run_id: &str) -> Option<Run> {
-        let run =
-            fold::start::assemble(run_id, &self.first_event?, self.head?.into(), self.fields.unwrap_or_default())?;
+        let run = fold::start::assemble(
+            run_id,
+            &self.first_event?,
+            self.head?.into(),
+            self.fields.unwrap_or_default(),
+        )?;
         let mut run = Run {
             activities: self.activities,
             timers: self.timers,
@@ -219,18 +293,39 @@ impl RunRows {
         for (id, pending) in run.activities.iter() {
             run.activity_ids.load(pending.activity_id.clone(), *id);
             if let Some(at) = activity::due(pending) {
-                run.due.load(Due { at, kind: DueKind::Activity, event_id: *id }, ());
+                run.due.load(
+                    Due {
+                        at,
+                        kind: DueKind::Activity,
+                        event_id: *id,
+                    },
+                    (),
+                );
             }
         }
         for (id, timer) in run.timers.iter() {
             run.timer_ids.load(timer.timer_id.clone(), *id);
             if let Some(at) = timer.due.as_ref().map(nanos) {
-                run.due.load(Due { at, kind: DueKind::Timer, event_id: *id }, ());
+                run.due.load(
+                    Due {
+                        at,
+                        kind: DueKind::Timer,
+                        event_id: *id,
+                    },
+                    (),
+                );
             }
         }
         for (id, operation) in run.nexus_operations.iter() {
             if let Some(at) = nexus::due(operation) {
-                run.due.load(Due { at, kind: DueKind::NexusOperation, event_id: *id }, ());
+                run.due.load(
+                    Due {
+                        at,
+                        kind: DueKind::NexusOperation,
+                        event_id: *id,
+                    },
+                    (),
+                );
             }
         }
         Some(run)

@@ -53,33 +53,69 @@ pub(crate) fn with_receipt(entity: &Entity, origin: &Origin, step: Step) -> Step
     if rejection(&step.reply).is_some_and(is_retryable) {
         return step;
     }
-    let Step { next, mut rows, reply, offers, update_changes, missed, work } = step;
+    let Step {
+        next,
+        mut rows,
+        reply,
+        offers,
+        update_changes,
+        missed,
+        work,
+    } = step;
     let mut next = next.unwrap_or_else(|| entity.clone());
     let key = key(sender, origin.sequence);
-    let receipt = record::Receipt { reply: reply.encode_to_vec().into() };
+    let receipt = record::Receipt {
+        reply: reply.encode_to_vec().into(),
+    };
     next.receipts.put(key.clone(), receipt.clone());
-    rows.push(Row::Receipt { key, receipt: Some(receipt.into()) });
-    Step { next: Some(next), rows, reply, offers, update_changes, missed, work }
+    rows.push(Row::Receipt {
+        key,
+        receipt: Some(receipt.into()),
+    });
+    Step {
+        next: Some(next),
+        rows,
+        reply,
+        offers,
+        update_changes,
+        missed,
+        work,
+    }
 }
 
 /// Removes a receipt. The sender has removed its outbox row, so the message will not be redelivered.
 pub(crate) fn drop_receipt(mut draft: Draft<'_>, input: &DropReceipt) -> Step {
-    let known = input.sender.as_ref().is_some_and(|sender| draft.drop_receipt(&key(sender, input.sequence)));
-    if known { draft.finish(reply::done()) } else { draft.unchanged(reply::done()) }
+    let known = input
+        .sender
+        .as_ref()
+        .is_some_and(|sender| draft.drop_receipt(&key(sender, input.sequence)));
+    if known {
+        draft.finish(reply::done())
+    } else {
+        draft.unchanged(reply::done())
+    }
 }
 
 fn key(sender: &EntityId, sequence: u64) -> ReceiptKey {
-    ReceiptKey { namespace_id: sender.namespace_id.clone(), workflow_id: sender.encoded_id.clone(), sequence }
+    ReceiptKey {
+        namespace_id: sender.namespace_id.clone(),
+        workflow_id: sender.encoded_id.clone(),
+        sequence,
+    }
 }
 
 // ---------------------------------------------------------------- sending
 
 /// Applies the receiver's reply and removes the outbox row. A duplicate reply finds no row and has no effect.
 pub(crate) fn apply_reply(mut draft: Draft<'_>, input: &OutboxReply) -> Step {
-    let Some(send) = draft.entity().sends.get(&input.sequence).cloned() else { return draft.unchanged(reply::done()) };
+    let Some(send) = draft.entity().sends.get(&input.sequence).cloned() else {
+        return draft.unchanged(reply::done());
+    };
     if input.run_id != send.run_id {
         // Only the run named in the input is loaded, so the reply could not be applied to the run that is waiting.
-        return draft.reject(reply::invalid_argument("outbox reply names a different run than its outbox message"));
+        return draft.reject(reply::invalid_argument(
+            "outbox reply names a different run than its outbox message",
+        ));
     }
     let outcome = match input.reply.as_ref().and_then(|reply| reply.kind.clone()) {
         Some(ReplyKind::Rejected(rejection)) if is_retryable(&rejection) => return draft.unchanged(reply::done()),
@@ -111,7 +147,12 @@ pub(crate) fn apply_reply(mut draft: Draft<'_>, input: &OutboxReply) -> Step {
 /// Handles `DeliveryBlocked`. Ignores a message that has been delivered meanwhile.
 pub(crate) fn apply_blocked(mut draft: Draft<'_>, report: &DeliveryBlocked) -> Step {
     let (sequence, obstacle) = (report.sequence, report.obstacle());
-    let Some(send) = draft.entity().sends.get(&sequence).filter(|send| send.run_id == report.run_id) else {
+    let Some(send) = draft
+        .entity()
+        .sends
+        .get(&sequence)
+        .filter(|send| send.run_id == report.run_id)
+    else {
         return draft.unchanged(reply::done());
     };
     let (blocks, is_from_schedule) = (is_newly_blocked(send, obstacle), send.run_id.is_empty());
@@ -124,7 +165,11 @@ pub(crate) fn apply_blocked(mut draft: Draft<'_>, report: &DeliveryBlocked) -> S
             child::withdraw_if_orphaned(&mut draft, sequence);
         }
     }
-    if blocks || is_recorded { draft.finish(reply::done()) } else { draft.unchanged(reply::done()) }
+    if blocks || is_recorded {
+        draft.finish(reply::done())
+    } else {
+        draft.unchanged(reply::done())
+    }
 }
 
 /// Returns whether a report of this obstacle would turn a pending start into a blocked one.
@@ -157,7 +202,9 @@ pub(crate) fn withdraw(draft: &mut Draft<'_>, sequence: u64) {
 /// Returns the blocked starts, each with its sequence number.
 pub(crate) fn blocked<'a>(draft: &'a Draft<'_>) -> impl Iterator<Item = (u64, &'a Send)> {
     let sends = draft.entity().sends.iter();
-    sends.filter(|(_, send)| send.state() == State::Blocked).map(|(sequence, send)| (*sequence, send))
+    sends
+        .filter(|(_, send)| send.state() == State::Blocked)
+        .map(|(sequence, send)| (*sequence, send))
 }
 
 /// Deletes the child starts, signals and cancellations that a closing run sent in this same step, because the run can
@@ -166,7 +213,12 @@ pub(crate) fn take_back(draft: &mut Draft<'_>, run_id: &str) -> BTreeSet<i64> {
     let mut children = BTreeSet::new();
     let new: Vec<u64> = draft.new_sends(run_id).collect();
     for sequence in new {
-        match draft.entity().sends.get(&sequence).and_then(|send| send.input.as_ref()?.kind.as_ref()) {
+        match draft
+            .entity()
+            .sends
+            .get(&sequence)
+            .and_then(|send| send.input.as_ref()?.kind.as_ref())
+        {
             Some(input::Kind::StartChild(message)) => children.extend([message.initiated_event_id]),
             Some(input::Kind::SignalExternal(_) | input::Kind::CancelExternal(_)) => {}
             _ => continue,
@@ -178,14 +230,17 @@ pub(crate) fn take_back(draft: &mut Draft<'_>, run_id: &str) -> BTreeSet<i64> {
 
 /// Returns the outbox message that starts the given child, if it is still waiting for a reply.
 pub(crate) fn start_child_of(draft: &Draft<'_>, run_id: &str, initiated_event_id: i64) -> Option<Box<StartChild>> {
-    draft.entity().sends.iter().filter(|(_, send)| send.run_id == run_id).find_map(|(_, send)| {
-        match send.input.as_ref()?.kind.as_ref()? {
+    draft
+        .entity()
+        .sends
+        .iter()
+        .filter(|(_, send)| send.run_id == run_id)
+        .find_map(|(_, send)| match send.input.as_ref()?.kind.as_ref()? {
             input::Kind::StartChild(message) if message.initiated_event_id == initiated_event_id => {
                 Some(message.clone())
             }
             _ => None,
-        }
-    })
+        })
 }
 
 /// Checks that each of the run's unstarted children and pending external signals and cancellations has an outbox row.
@@ -193,13 +248,30 @@ pub(crate) fn check(entity: &Entity, run: &Run) -> Result<(), String> {
     let mut waiting = BTreeSet::new();
     // After a reset, replies to messages of the previous run may apply to this one.
     let was_reset = run.head.reset_start_time.is_some();
-    for (_, send) in entity.sends.iter().filter(|(_, send)| was_reset || send.run_id == run.id) {
-        waiting.extend(send.input.as_ref().and_then(|input| input.kind.as_ref()).and_then(initiated_event_id));
+    for (_, send) in entity
+        .sends
+        .iter()
+        .filter(|(_, send)| was_reset || send.run_id == run.id)
+    {
+        waiting.extend(
+            send.input
+                .as_ref()
+                .and_then(|input| input.kind.as_ref())
+                .and_then(initiated_event_id),
+        );
     }
-    let not_started = run.children.iter().filter(|(_, child)| child.started_event_id == 0).map(|(id, _)| id);
+    let not_started = run
+        .children
+        .iter()
+        .filter(|(_, child)| child.started_event_id == 0)
+        .map(|(id, _)| id);
     let signals = run.external_signals.iter().map(|(id, _)| id);
     let cancels = run.external_cancels.iter().map(|(id, _)| id);
-    match not_started.chain(signals).chain(cancels).find(|id| !waiting.contains(id)) {
+    match not_started
+        .chain(signals)
+        .chain(cancels)
+        .find(|id| !waiting.contains(id))
+    {
         Some(id) => Err(format!("initiated event {id} has no outbox message")),
         None => Ok(()),
     }
@@ -238,6 +310,8 @@ pub fn needs_redelivery(reply: &Reply) -> bool {
 /// Returns whether the same message could succeed on a later attempt.
 fn is_retryable(rejection: &Rejection) -> bool {
     use reply::code;
-    !matches!(rejection.code, code::NOT_FOUND | code::ALREADY_EXISTS | code::INVALID_ARGUMENT | code::PERMISSION_DENIED)
-        && !options::is_version_not_in_queue(rejection)
+    !matches!(
+        rejection.code,
+        code::NOT_FOUND | code::ALREADY_EXISTS | code::INVALID_ARGUMENT | code::PERMISSION_DENIED
+    ) && !options::is_version_not_in_queue(rejection)
 }

@@ -24,10 +24,16 @@ pub(crate) fn change(before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
         rows.push(of_run(now, own));
     }
     for (id, activity_before, activity) in now.activities.changes() {
-        let held = before.zip(activity_before).and_then(|(run, activity)| of_activity(run, activity));
+        let held = before
+            .zip(activity_before)
+            .and_then(|(run, activity)| of_activity(run, activity));
         let permit = activity.and_then(|activity| of_activity(now, activity));
         if held != permit {
-            rows.push(Row::Permit { run_id: now.id.clone(), scheduled_event_id: *id, permit: permit.cloned() });
+            rows.push(Row::Permit {
+                run_id: now.id.clone(),
+                scheduled_event_id: *id,
+                permit: permit.cloned(),
+            });
         }
     }
 }
@@ -35,17 +41,32 @@ pub(crate) fn change(before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
 /// Appends the deletions of all of the run's permit rows.
 pub(crate) fn free_all(run: &Run, rows: &mut Vec<Row>) {
     rows.extend(start_queue::permit(run).map(|_| of_run(run, None)));
-    for (id, _) in run.activities.iter().filter(|(_, activity)| of_activity(run, activity).is_some()) {
-        rows.push(Row::Permit { run_id: run.id.clone(), scheduled_event_id: *id, permit: None });
+    for (id, _) in run
+        .activities
+        .iter()
+        .filter(|(_, activity)| of_activity(run, activity).is_some())
+    {
+        rows.push(Row::Permit {
+            run_id: run.id.clone(),
+            scheduled_event_id: *id,
+            permit: None,
+        });
     }
 }
 
 /// Returns the change that writes or deletes the run's own permit.
 pub(crate) fn of_run(run: &Run, permit: Option<record::Permit>) -> Row {
-    Row::Permit { run_id: run.id.clone(), scheduled_event_id: 0, permit }
+    Row::Permit {
+        run_id: run.id.clone(),
+        scheduled_event_id: 0,
+        permit,
+    }
 }
 
 /// Returns the permit that the activity's current attempt holds.
 fn of_activity<'a>(run: &Run, activity: &'a record::Activity) -> Option<&'a record::Permit> {
-    activity.permit.as_deref().filter(|_| is_started(activity) && run.is_running())
+    activity
+        .permit
+        .as_deref()
+        .filter(|_| is_started(activity) && run.is_running())
 }

@@ -19,7 +19,10 @@ use crate::time::UnixNanos;
 
 /// A change to one row. A value of `None` deletes the row.
 #[derive(Debug, Clone, PartialEq)]
-#[expect(clippy::large_enum_variant, reason = "rows are created, encoded and dropped within one step")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "rows are created, encoded and dropped within one step"
+)]
 pub enum Row {
     /// The entity record.
     Entity(Option<record::Entity>),

@@ -19,7 +19,11 @@ pub struct Rows<K, V> {
 
 impl<K: Ord + Clone, V> Default for Rows<K, V> {
     fn default() -> Self {
-        Self { settled: Arc::default(), changed: BTreeMap::new(), len: 0 }
+        Self {
+            settled: Arc::default(),
+            changed: BTreeMap::new(),
+            len: 0,
+        }
     }
 }
 
@@ -83,7 +87,10 @@ impl<K: Ord + Clone, V: Clone> Rows<K, V> {
 
     /// Iterates over all rows in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        Merge { settled: self.settled.range::<K, _>(..).peekable(), changed: self.changed.range::<K, _>(..).peekable() }
+        Merge {
+            settled: self.settled.range::<K, _>(..).peekable(),
+            changed: self.changed.range::<K, _>(..).peekable(),
+        }
     }
 
     /// Iterates in key order over the rows from `first` on.
@@ -105,7 +112,10 @@ impl<K: Ord + Clone, V: Clone> Rows<K, V> {
     /// Iterates over the changed rows as `(key, new value)`, sharing each value. `None` means that the row is deleted.
     pub fn writes(&self) -> impl Iterator<Item = (&K, Option<Arc<V>>)> {
         let stored = |key: &K| self.settled.contains_key(key);
-        let changed = self.changed.iter().filter(move |(key, now)| now.is_some() || stored(key));
+        let changed = self
+            .changed
+            .iter()
+            .filter(move |(key, now)| now.is_some() || stored(key));
         changed.map(|(key, now)| (key, now.clone()))
     }
 
@@ -222,12 +232,18 @@ mod tests {
         copy.remove(&2);
         copy.put(5, 50);
         *copy.get_mut(&3).expect("row 3 was loaded") = 31;
-        assert_eq!(copy.iter().map(|(k, v)| (*k, *v)).collect::<Vec<_>>(), [(1, 10), (3, 31), (4, 40), (5, 50)]);
+        assert_eq!(
+            copy.iter().map(|(k, v)| (*k, *v)).collect::<Vec<_>>(),
+            [(1, 10), (3, 31), (4, 40), (5, 50)]
+        );
         assert_eq!(copy.len(), 4);
         assert_eq!(rows.iter().count(), 4);
         assert_eq!(rows.get(&3), Some(&30));
         let changes: Vec<_> = copy.changes().map(|(k, b, n)| (*k, b.copied(), n.copied())).collect();
-        assert_eq!(changes, [(2, Some(20), None), (3, Some(30), Some(31)), (5, None, Some(50))]);
+        assert_eq!(
+            changes,
+            [(2, Some(20), None), (3, Some(30), Some(31)), (5, None, Some(50))]
+        );
         copy.settle();
         assert!(!copy.is_changed());
         assert_eq!(copy.get(&2), None);

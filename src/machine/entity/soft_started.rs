@@ -23,15 +23,21 @@ impl SoftStartedTask {
     /// Returns the workflow task of the entity's current run, if it has a soft start.
     pub fn of(entity: &Entity) -> Option<Self> {
         let run = entity.current()?;
-        Some(Self { start: run.soft_start.clone()?, speculative: run.speculative.clone(), run_id: run.id.clone() })
+        Some(Self {
+            start: run.soft_start.clone()?,
+            speculative: run.speculative.clone(),
+            run_id: run.id.clone(),
+        })
     }
 
     /// Adds the task to an entity that was just loaded, unless its run has changed. Returns the resulting
     /// [`crate::Step::offers`].
     pub fn restore(self, entity: &mut Entity) -> Vec<(TaskKey, Option<record::Task>)> {
         let before = entity.clone();
-        if let Some(run) =
-            entity.runs.get_mut(&self.run_id).filter(|run| run.head.transitions == self.start.transitions)
+        if let Some(run) = entity
+            .runs
+            .get_mut(&self.run_id)
+            .filter(|run| run.head.transitions == self.start.transitions)
         {
             let run = Arc::make_mut(run);
             (run.soft_start, run.speculative) = (Some(self.start), self.speculative);

@@ -141,8 +141,18 @@ fn note_started_activities(draft: &mut Draft<'_>, run_id: &str, batches: &[Histo
 }
 
 fn progress(draft: &Draft<'_>) -> Reply {
-    let (run_id, chunks, cursor) =
-        draft.staging().map_or((String::new(), 0, None), |it| (it.run_id.clone(), it.chunks, it.cursor.clone()));
-    let pending_event_ids = draft.entity().any_run(&run_id).map(reset::unanswered).map_or(Vec::new(), Vec::from_iter);
-    reply::of(Kind::Staged(StageProgress { run_id, chunks, cursor, pending_event_ids }))
+    let (run_id, chunks, cursor) = draft.staging().map_or((String::new(), 0, None), |it| {
+        (it.run_id.clone(), it.chunks, it.cursor.clone())
+    });
+    let pending_event_ids = draft
+        .entity()
+        .any_run(&run_id)
+        .map(reset::unanswered)
+        .map_or(Vec::new(), Vec::from_iter);
+    reply::of(Kind::Staged(StageProgress {
+        run_id,
+        chunks,
+        cursor,
+        pending_event_ids,
+    }))
 }

@@ -25,7 +25,11 @@ pub fn of_workflow(workflow_id: &str, run: &Run) -> Option<Offer> {
     if !run.is_running() || run.is_paused() {
         return None;
     }
-    let task = run.head.workflow_task.as_ref().filter(|task| task.started_event_id == 0)?;
+    let task = run
+        .head
+        .workflow_task
+        .as_ref()
+        .filter(|task| task.started_event_id == 0)?;
     let (mut key, task) = of_task(workflow_id, run, task);
     if let Some(lane) = start_queue::lane(run) {
         (key.kind, key.queue, key.version) = (TaskKind::StartQueue, start_queue::QUEUE.into(), lane);
@@ -37,7 +41,10 @@ pub fn of_workflow(workflow_id: &str, run: &Run) -> Option<Offer> {
 pub fn waiting(entity: &Entity) -> Vec<Offer> {
     let Some(run) = entity.current() else { return Vec::new() };
     let workflow_id = &entity.id.encoded_id;
-    let activities = run.activities.iter().filter_map(|(_, activity)| of_activity(workflow_id, run, activity));
+    let activities = run
+        .activities
+        .iter()
+        .filter_map(|(_, activity)| of_activity(workflow_id, run, activity));
     of_workflow(workflow_id, run).into_iter().chain(activities).collect()
 }
 
@@ -55,7 +62,10 @@ pub fn speculative_change(before: &Entity, now: &Entity) -> Vec<(TaskKey, Option
         let mut runs = entity.runs.values();
         runs.find_map(|run| {
             // A task that was returned directly in a completion response was never offered.
-            let task = run.speculative.as_deref().filter(|_| !workflow_task::started_by_completion(run))?;
+            let task = run
+                .speculative
+                .as_deref()
+                .filter(|_| !workflow_task::started_by_completion(run))?;
             Some(of_task(&entity.id.encoded_id, run, task))
         })
     };
@@ -64,7 +74,9 @@ pub fn speculative_change(before: &Entity, now: &Entity) -> Vec<(TaskKey, Option
         return Vec::new();
     }
     let gone = before.map(|(key, _)| (key, None));
-    gone.into_iter().chain(now.map(|(key, task)| (key, Some(task)))).collect()
+    gone.into_iter()
+        .chain(now.map(|(key, task)| (key, Some(task))))
+        .collect()
 }
 
 fn of_task(workflow_id: &str, run: &Run, task: &record::WorkflowTask) -> Offer {
@@ -99,7 +111,11 @@ pub fn of_activity(workflow_id: &str, run: &Run, activity: &record::Activity) ->
     }
     let priority = merge(run.head.priority.as_ref(), activity.priority.as_ref());
     let scheduled_time = in_real_time(run, activity.scheduled_time);
-    let levels = if activity.priority_levels == 0 { run.head.priority_levels } else { activity.priority_levels };
+    let levels = if activity.priority_levels == 0 {
+        run.head.priority_levels
+    } else {
+        activity.priority_levels
+    };
     let key = TaskKey {
         kind: TaskKind::Activity,
         queue: activity.task_queue.clone(),
@@ -139,17 +155,36 @@ pub fn change(before: Option<Offer>, now: Option<Offer>, rows: &mut Vec<Row>) {
 
 /// Merges the priority of an activity or child (`own`) with its workflow's (`base`). Fields set in `own` win.
 pub fn merge(base: Option<&Priority>, own: Option<&Priority>) -> Option<Priority> {
-    let (Some(base), Some(own)) = (base, own) else { return own.or(base).cloned() };
+    let (Some(base), Some(own)) = (base, own) else {
+        return own.or(base).cloned();
+    };
     Some(Priority {
-        priority_key: if own.priority_key != 0 { own.priority_key } else { base.priority_key },
-        fairness_key: if own.fairness_key.is_empty() { &base.fairness_key } else { &own.fairness_key }.clone(),
-        fairness_weight: if own.fairness_weight != 0.0 { own.fairness_weight } else { base.fairness_weight },
+        priority_key: if own.priority_key != 0 {
+            own.priority_key
+        } else {
+            base.priority_key
+        },
+        fairness_key: if own.fairness_key.is_empty() {
+            &base.fairness_key
+        } else {
+            &own.fairness_key
+        }
+        .clone(),
+        fairness_weight: if own.fairness_weight != 0.0 {
+            own.fairness_weight
+        } else {
+            base.fairness_weight
+        },
     })
 }
 
 /// Returns the number of priority levels for a new run on this task queue. The run keeps it for its lifetime.
 pub fn workflow_levels(queue: &str, limits: &Limits) -> u32 {
-    limits.queue_priority_levels.get(queue).map_or(limits.priority_levels, |levels| levels.workflow).into()
+    limits
+        .queue_priority_levels
+        .get(queue)
+        .map_or(limits.priority_levels, |levels| levels.workflow)
+        .into()
 }
 
 /// Returns the number of priority levels for a new activity on this task queue. The activity keeps it for its lifetime.
@@ -158,7 +193,11 @@ pub fn activity_levels(queue: &str, limits: &Limits) -> u32 {
     if limits.queue_priority_levels.is_empty() {
         return 0;
     }
-    match limits.queue_priority_levels.get(queue).map_or(limits.priority_levels, |levels| levels.activity) {
+    match limits
+        .queue_priority_levels
+        .get(queue)
+        .map_or(limits.priority_levels, |levels| levels.activity)
+    {
         0 => LEVELS_DEFAULT.into(),
         levels => levels.into(),
     }
@@ -167,7 +206,10 @@ pub fn activity_levels(queue: &str, limits: &Limits) -> u32 {
 /// Returns the priority level in `1..=levels`, or the middle level if no priority is set. `levels` must be the stored
 /// value rather than the current setting, so that the key of an existing row can be computed again.
 fn level(levels: u32, priority: Option<&Priority>) -> u8 {
-    let last = u8::try_from(levels).ok().filter(|levels| *levels > 0).unwrap_or(LEVELS_DEFAULT);
+    let last = u8::try_from(levels)
+        .ok()
+        .filter(|levels| *levels > 0)
+        .unwrap_or(LEVELS_DEFAULT);
     match priority.map_or(0, |priority| priority.priority_key) {
         key if key <= 0 => last.div_ceil(2),
         key => u8::try_from(key).map_or(last, |key| key.min(last)),
@@ -181,5 +223,7 @@ fn in_real_time(run: &Run, scheduled: Option<Timestamp>) -> Option<Timestamp> {
 }
 
 fn fairness(priority: Option<&Priority>) -> (String, f32) {
-    priority.map(|priority| (priority.fairness_key.clone(), priority.fairness_weight)).unwrap_or_default()
+    priority
+        .map(|priority| (priority.fairness_key.clone(), priority.fairness_weight))
+        .unwrap_or_default()
 }

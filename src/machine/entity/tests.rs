@@ -13,10 +13,20 @@ fn encoding_matches_the_stored_format() {
 #[test]
 fn id_returns_its_kind_and_business_id() {
     for kind in EntityKind::ALL {
-        for business_id in ["", "order-1", "a:b", "é", "temporal-sys-activity", "temporal-sys-scheduler-workflow"] {
+        for business_id in [
+            "",
+            "order-1",
+            "a:b",
+            "é",
+            "temporal-sys-activity",
+            "temporal-sys-scheduler-workflow",
+        ] {
             let id = EntityId::new("namespace-id", "default", kind, business_id);
             assert_eq!((id.kind(), id.business_id()), (kind, business_id));
-            assert_eq!((id.namespace_id.as_str(), id.namespace.as_str()), ("namespace-id", "default"));
+            assert_eq!(
+                (id.namespace_id.as_str(), id.namespace.as_str()),
+                ("namespace-id", "default")
+            );
         }
     }
 }
@@ -41,7 +51,10 @@ fn workflow_id_with_a_reserved_prefix_addresses_the_other_kind() {
 fn business_id_is_returned_only_for_the_matching_kind() {
     for encoded_as in EntityKind::ALL {
         for kind in EntityKind::ALL {
-            assert_eq!(kind.business_id_in(&encoded_as.encode("a")), (kind == encoded_as).then_some("a"));
+            assert_eq!(
+                kind.business_id_in(&encoded_as.encode("a")),
+                (kind == encoded_as).then_some("a")
+            );
         }
     }
 }

@@ -29,18 +29,27 @@ impl Usage {
     /// Returns what a run has added to the counters.
     pub fn of_run(head: &record::Head) -> Self {
         let is_open = head.counted_bytes != 0 && matches!(head.status(), Status::Running | Status::Paused);
-        Self { stored_bytes: head.counted_bytes, open_runs: is_open.into() }
+        Self {
+            stored_bytes: head.counted_bytes,
+            open_runs: is_open.into(),
+        }
     }
 
     /// Returns what a schedule has added to the counters.
     pub fn of_schedule(head: &record::ScheduleHead) -> Self {
-        Self { stored_bytes: head.counted_bytes, open_runs: 0 }
+        Self {
+            stored_bytes: head.counted_bytes,
+            open_runs: 0,
+        }
     }
 
     /// Returns what an entity's due callbacks and its staged run have added to the counters.
     pub fn of_entity(record: &record::Entity) -> Self {
         let staged_bytes = record.staging.as_ref().map_or(0, |staging| staging.counted_bytes);
-        Self { stored_bytes: record.counted_bytes + staged_bytes, open_runs: 0 }
+        Self {
+            stored_bytes: record.counted_bytes + staged_bytes,
+            open_runs: 0,
+        }
     }
 
     /// Returns whether both amounts are zero.
@@ -92,10 +101,13 @@ pub(crate) fn schedule_bytes(schedule: &Schedule) -> i64 {
 /// The size of a stored result is unknown, so the count only grows, up to the most that the callbacks could hold.
 pub(crate) fn callback_bytes(entity: &Entity, results: &[Row]) -> i64 {
     let due = &entity.due_callbacks;
-    let callbacks =
-        due.changes().filter_map(|(_, before, now)| now.filter(|_| before.is_none()).map(Message::encoded_len));
+    let callbacks = due
+        .changes()
+        .filter_map(|(_, before, now)| now.filter(|_| before.is_none()).map(Message::encoded_len));
     let results = results.iter().map(|row| match row {
-        Row::CallbackResult { result: Some(result), .. } => result.encoded_len(),
+        Row::CallbackResult {
+            result: Some(result), ..
+        } => result.encoded_len(),
         _ => 0,
     });
     let added = callbacks.chain(results).sum::<usize>() as u64 / UNIT_BYTES * UNIT_BYTES;

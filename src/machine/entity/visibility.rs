@@ -21,13 +21,25 @@ pub fn of(entity: &EntityId, run: &Run) -> record::Visibility {
     let closed = !run.is_running();
     let parent = started.parent_workflow_execution.as_ref();
     let root = started.root_workflow_execution.as_ref();
-    let backoff = run.head.standalone.as_ref().map_or(backoff, |known| duration_nanos(known.start_delay.as_ref()));
+    let backoff = run
+        .head
+        .standalone
+        .as_ref()
+        .map_or(backoff, |known| duration_nanos(known.start_delay.as_ref()));
     record::Visibility {
         workflow_id: entity.encoded_id.clone(),
         run_id: run.id.clone(),
-        workflow_type: started.workflow_type.as_ref().map(|t| t.name.clone()).unwrap_or_default(),
+        workflow_type: started
+            .workflow_type
+            .as_ref()
+            .map(|t| t.name.clone())
+            .unwrap_or_default(),
         task_queue: task_queue(run),
-        status: if standalone::is_paused(run) { WorkflowExecutionStatus::Paused.into() } else { run.head.status },
+        status: if standalone::is_paused(run) {
+            WorkflowExecutionStatus::Paused.into()
+        } else {
+            run.head.status
+        },
         start_time: Some(timestamp(run.start_time)),
         execution_time: Some(timestamp(run.start_time.saturating_add(backoff))),
         close_time: run.head.close_time,
@@ -52,18 +64,27 @@ pub(super) fn priority_keys(run: &Run) -> (i32, &str) {
     let priority = match run.head.standalone.as_deref() {
         Some(known) => {
             let pending = run.activities.iter().next().map(|(_, pending)| pending);
-            pending.or(known.closed.as_ref()).and_then(|activity| activity.priority.as_ref())
+            pending
+                .or(known.closed.as_ref())
+                .and_then(|activity| activity.priority.as_ref())
         }
         None => run.head.priority.as_ref(),
     };
-    priority.map_or((0, ""), |priority| (priority.priority_key, priority.fairness_key.as_str()))
+    priority.map_or((0, ""), |priority| {
+        (priority.priority_key, priority.fairness_key.as_str())
+    })
 }
 
 /// Returns the run's task queue. A standalone activity's queue may have changed since it was started.
 fn task_queue(run: &Run) -> String {
     match standalone::latest(run) {
         Some(activity) => activity.task_queue.clone(),
-        None => run.started.task_queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default(),
+        None => run
+            .started
+            .task_queue
+            .as_ref()
+            .map(|queue| queue.name.clone())
+            .unwrap_or_default(),
     }
 }
 
@@ -88,11 +109,17 @@ fn search_attributes(kind: EntityKind, run: &Run) -> Option<SearchAttributes> {
         }
     };
     if let Some(division) = division {
-        attributes.indexed_fields.insert("TemporalNamespaceDivision".into(), payload::keyword(division));
+        attributes
+            .indexed_fields
+            .insert("TemporalNamespaceDivision".into(), payload::keyword(division));
     }
     if is_external {
-        attributes.indexed_fields.insert("TemporalExternalPayloadCount".into(), payload::int(count));
-        attributes.indexed_fields.insert("TemporalExternalPayloadSizeBytes".into(), payload::int(bytes));
+        attributes
+            .indexed_fields
+            .insert("TemporalExternalPayloadCount".into(), payload::int(count));
+        attributes
+            .indexed_fields
+            .insert("TemporalExternalPayloadSizeBytes".into(), payload::int(bytes));
     }
     Some(attributes)
 }

@@ -25,29 +25,44 @@ pub struct Waits {
 /// Returns what the entity is waiting for. The cost is proportional to the number of its pending operations.
 pub fn waits(entity: &Entity) -> Waits {
     let run = entity.current().filter(|run| run.is_running());
-    let callbacks = entity.due_callbacks.iter().filter_map(|(_, callback)| callback.call.as_ref()?.due.as_ref());
+    let callbacks = entity
+        .due_callbacks
+        .iter()
+        .filter_map(|(_, callback)| callback.call.as_ref()?.due.as_ref());
     let calls = callbacks.map(nanos).chain(run.and_then(next_nexus_call));
     Waits {
         is_busy: !entity.sends.is_empty() || run.is_some_and(Run::has_started_task),
-        attempts: run.map_or(0, |run| run.activities.iter().filter(|(_, it)| activity::is_started(it)).count()),
+        attempts: run.map_or(0, |run| {
+            run.activities.iter().filter(|(_, it)| activity::is_started(it)).count()
+        }),
         queued: run.filter(|run| !run.waits_for_limit()).map(queued).unwrap_or_default(),
         deadline: calls.chain(deadline::durable(entity)).min(),
     }
 }
 
 fn next_nexus_call(run: &Run) -> Option<UnixNanos> {
-    run.nexus_operations.iter().filter_map(|(_, operation)| Some(nexus::pending_call(run, operation)?.due)).min()
+    run.nexus_operations
+        .iter()
+        .filter_map(|(_, operation)| Some(nexus::pending_call(run, operation)?.due))
+        .min()
 }
 
 fn queued(run: &Run) -> BTreeMap<(TaskKind, String), usize> {
     let mut queued = BTreeMap::new();
     if run.pending_task().is_some() && !run.has_started_task() && !run.is_paused() {
-        let queue = run.started.task_queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default();
+        let queue = run
+            .started
+            .task_queue
+            .as_ref()
+            .map(|queue| queue.name.clone())
+            .unwrap_or_default();
         queued.insert((TaskKind::Workflow, queue), 1);
     }
     for (_, pending) in run.activities.iter() {
         if pending.offered && !activity::is_started(pending) && !run.holds_back(pending) {
-            *queued.entry((TaskKind::Activity, pending.task_queue.clone())).or_default() += 1;
+            *queued
+                .entry((TaskKind::Activity, pending.task_queue.clone()))
+                .or_default() += 1;
         }
     }
     queued

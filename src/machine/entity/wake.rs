@@ -29,13 +29,19 @@ pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
     if draft.entity().schedule.is_some() {
         return schedule::wake(draft);
     }
-    if draft.staging().is_some_and(|staging| staging::expiry(staging) <= draft.ctx().now.0) {
+    if draft
+        .staging()
+        .is_some_and(|staging| staging::expiry(staging) <= draft.ctx().now.0)
+    {
         draft.discard_staging();
     }
     let postponed = postponement(&draft);
     // This is corrected below if the step leaves due items.
     let handled_through = draft.ctx().now.0;
-    store_postponement(&mut draft, postponed.map(|it| PostponedTimeouts { handled_through, ..it }));
+    store_postponement(
+        &mut draft,
+        postponed.map(|it| PostponedTimeouts { handled_through, ..it }),
+    );
     let Some(run) = draft.entity().current().filter(|run| run.is_running()) else {
         draft.rewrite_deadline();
         return draft.finish(reply::done());
@@ -47,7 +53,10 @@ pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
         draft.rewrite_deadline();
         return draft.finish(reply::done());
     }
-    if due.iter().any(|(_, item)| matches!(item, DueItem::RunTimeout | DueItem::ExecutionTimeout)) {
+    if due
+        .iter()
+        .any(|(_, item)| matches!(item, DueItem::RunTimeout | DueItem::ExecutionTimeout))
+    {
         draft.drop_unclaimed_task(&run_id);
     }
     let run = draft.run(&run_id);
@@ -86,11 +95,17 @@ pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
 /// Returns the state from which a wake continues during the grace period after a hold, and `None` at other times.
 fn postponement(draft: &Draft<'_>) -> Option<PostponedTimeouts> {
     let until = draft.ctx().timeouts_postponed_until()?.0;
-    Some(PostponedTimeouts { until, ..draft.record()?.postponed_timeouts.unwrap_or_default() })
+    Some(PostponedTimeouts {
+        until,
+        ..draft.record()?.postponed_timeouts.unwrap_or_default()
+    })
 }
 
 fn store_postponement(draft: &mut Draft<'_>, postponed: Option<PostponedTimeouts>) {
-    if draft.record().is_some_and(|record| record.postponed_timeouts != postponed) {
+    if draft
+        .record()
+        .is_some_and(|record| record.postponed_timeouts != postponed)
+    {
         draft.record_mut().postponed_timeouts = postponed;
     }
 }
@@ -130,8 +145,13 @@ fn handle(draft: &mut Draft<'_>, run_id: &str, item: DueItem) -> bool {
 }
 
 fn fire(draft: &mut Draft<'_>, run_id: &str, started_event_id: i64) -> bool {
-    let Some(timer) = draft.run(run_id).timers.get(&started_event_id) else { return false };
-    let fired = TimerFiredEventAttributes { timer_id: timer.timer_id.clone(), started_event_id };
+    let Some(timer) = draft.run(run_id).timers.get(&started_event_id) else {
+        return false;
+    };
+    let fired = TimerFiredEventAttributes {
+        timer_id: timer.timer_id.clone(),
+        started_event_id,
+    };
     draft.add(run_id, Attributes::TimerFiredEventAttributes(fired));
     true
 }
@@ -145,8 +165,11 @@ fn time_out(draft: &mut Draft<'_>, run_id: &str, whole_execution: bool) {
     // Execution expirations have millisecond precision and run timeouts do not, so compare with a 1 ms tolerance.
     let expired =
         whole_execution || deadline::execution_expiration(run).is_some_and(|at| at < now.saturating_add(NANOS_PER_MS));
-    let (plan, retry_state) =
-        if expired { (None, RetryState::Timeout) } else { successor::after_failure(run, &timeout, now) };
+    let (plan, retry_state) = if expired {
+        (None, RetryState::Timeout)
+    } else {
+        successor::after_failure(run, &timeout, now)
+    };
     let new_run_id = plan.as_ref().map(|_| draft.new_run_id()).unwrap_or_default();
     draft.fail_started_task(run_id, WorkflowTaskFailedCause::ForceCloseCommand);
     let attributes = WorkflowExecutionTimedOutEventAttributes {

@@ -28,8 +28,13 @@ pub(crate) fn add(mut draft: Draft<'_>, input: &AddDirtyMarker) -> Step {
     // The outbox's sequence never repeats a number, even after the entity has been without a record.
     let counter = record.next_send;
     record.next_send += 1;
-    let marker =
-        record.dirty_marker.get_or_insert_with(|| DirtyMarker { floor: counter, ..DirtyMarker::default() }.into());
+    let marker = record.dirty_marker.get_or_insert_with(|| {
+        DirtyMarker {
+            floor: counter,
+            ..DirtyMarker::default()
+        }
+        .into()
+    });
     marker.counter = counter;
     name_runs(marker, &input.run_ids, counter);
     draft.finish(answer(true))
@@ -58,8 +63,14 @@ pub(super) fn admit_import(draft: &mut Draft<'_>, read: u64) -> Result<(), Rejec
     if read == 0 {
         return Ok(());
     }
-    let marker = draft.record_mut().dirty_marker.as_mut().filter(|marker| marker.floor <= read);
-    marker.ok_or_else(|| outdated("the entity has been copied since this import began"))?.floor = read;
+    let marker = draft
+        .record_mut()
+        .dirty_marker
+        .as_mut()
+        .filter(|marker| marker.floor <= read);
+    marker
+        .ok_or_else(|| outdated("the entity has been copied since this import began"))?
+        .floor = read;
     Ok(())
 }
 
@@ -69,7 +80,11 @@ fn name_runs(marker: &mut DirtyMarker, run_ids: &[String], counter: u64) {
         let named_at = marker.runs.entry(id.clone()).or_default();
         *named_at = counter.max(*named_at);
         if marker.runs.len() > RUNS_MAX
-            && let Some(oldest) = marker.runs.iter().min_by_key(|(_, named_at)| **named_at).map(|(id, _)| id.clone())
+            && let Some(oldest) = marker
+                .runs
+                .iter()
+                .min_by_key(|(_, named_at)| **named_at)
+                .map(|(id, _)| id.clone())
         {
             marker.runs.remove(&oldest);
             marker.has_dropped_runs = true;
@@ -87,7 +102,9 @@ mod tests {
 
     #[test]
     fn a_full_marker_drops_the_run_that_was_named_longest_ago() {
-        let (mut marker, id) = (DirtyMarker::default(), |n| alloc::format!("00000000-0000-4000-8000-{n:012}"));
+        let (mut marker, id) = (DirtyMarker::default(), |n| {
+            alloc::format!("00000000-0000-4000-8000-{n:012}")
+        });
         for counter in 0..=RUNS_MAX as u64 {
             assert!(!marker.has_dropped_runs);
             name_runs(&mut marker, &[id(9_999 - counter)], counter);

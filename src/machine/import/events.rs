@@ -32,16 +32,41 @@ pub(super) fn new_batches(
     next_event_id: i64,
     is_copy: bool,
 ) -> Result<Vec<Vec<HistoryEvent>>, Rejection> {
-    let ids = || batches.iter().flat_map(|batch| &batch.events).map(|event| event.event_id);
+    let ids = || {
+        batches
+            .iter()
+            .flat_map(|batch| &batch.events)
+            .map(|event| event.event_id)
+    };
     if let Some(first) = ids().next().filter(|first| !(1..=next_event_id).contains(first)) {
         let message = format!("the history has event {first} where event {next_event_id} is expected");
-        return Err(if is_copy && first > 0 { outdated(message) } else { reply::invalid_argument(message) });
+        return Err(if is_copy && first > 0 {
+            outdated(message)
+        } else {
+            reply::invalid_argument(message)
+        });
     }
-    if let Some((id, next)) = ids().zip(ids().skip(1)).find(|(id, next)| id.checked_add(1) != Some(*next)) {
-        return Err(reply::invalid_argument(format!("the history has event {next} after event {id}")));
+    if let Some((id, next)) = ids()
+        .zip(ids().skip(1))
+        .find(|(id, next)| id.checked_add(1) != Some(*next))
+    {
+        return Err(reply::invalid_argument(format!(
+            "the history has event {next} after event {id}"
+        )));
     }
-    let new = |batch: &History| batch.events.iter().filter(|event| event.event_id >= next_event_id).cloned().collect();
-    Ok(batches.iter().map(new).filter(|batch: &Vec<HistoryEvent>| !batch.is_empty()).collect())
+    let new = |batch: &History| {
+        batch
+            .events
+            .iter()
+            .filter(|event| event.event_id >= next_event_id)
+            .cloned()
+            .collect()
+    };
+    Ok(batches
+        .iter()
+        .map(new)
+        .filter(|batch: &Vec<HistoryEvent>| !batch.is_empty())
+        .collect())
 }
 
 /// Checks that a history's first event starts a run of the entity. Adds the workflow id, which old servers omitted.
@@ -57,12 +82,18 @@ pub(super) fn complete_start(first: &mut HistoryEvent, entity: &EntityId, limits
         started.workflow_id.clone_from(&entity.encoded_id);
     }
     if started.workflow_id != entity.encoded_id {
-        return Err(invalid(format!("it starts another workflow than {:?}", entity.encoded_id)));
+        return Err(invalid(format!(
+            "it starts another workflow than {:?}",
+            entity.encoded_id
+        )));
     }
     let workflow_type = started.workflow_type.as_ref().map_or("", |it| &it.name);
     let queue = started.task_queue.as_ref().map_or("", |it| &it.name);
-    for (value, name) in [(&*started.workflow_id, "WorkflowId"), (workflow_type, "WorkflowType"), (queue, "TaskQueue")]
-    {
+    for (value, name) in [
+        (&*started.workflow_id, "WorkflowId"),
+        (workflow_type, "WorkflowType"),
+        (queue, "TaskQueue"),
+    ] {
         validate::required(value, name, limits).map_err(invalid)?;
     }
     validate::internal_queue_access(queue, "").map_err(invalid)?;
@@ -79,10 +110,16 @@ pub(super) fn complete_start(first: &mut HistoryEvent, entity: &EntityId, limits
 /// `INVALID_ARGUMENT` if the event cannot be the next one.
 pub(super) fn accept(run: &mut Run, event: &HistoryEvent, has_all_pending: bool) -> Result<(), Rejection> {
     if let Some(fault) = fault(run, event, has_all_pending) {
-        return Err(reply::invalid_argument(format!("event {} is invalid: {fault}", event.event_id)));
+        return Err(reply::invalid_argument(format!(
+            "event {} is invalid: {fault}",
+            event.event_id
+        )));
     }
     run.head.task_id_base = run.head.task_id_base.max(event.task_id - event.event_id);
-    run.head.is_parent |= matches!(event.attributes, Some(A::StartChildWorkflowExecutionInitiatedEventAttributes(_)));
+    run.head.is_parent |= matches!(
+        event.attributes,
+        Some(A::StartChildWorkflowExecutionInitiatedEventAttributes(_))
+    );
     if let Some(A::WorkflowTaskFailedEventAttributes(a)) = &event.attributes
         && a.cause() == WorkflowTaskFailedCause::ResetWorkflow
         && a.new_run_id == run.id
@@ -98,7 +135,11 @@ pub(super) fn accept(run: &mut Run, event: &HistoryEvent, has_all_pending: bool)
 /// # Errors
 /// `INVALID_ARGUMENT` if it does. The end of that activity would write a second started event.
 pub(super) fn check_end(run: &Run) -> Result<(), Rejection> {
-    match run.activities.iter().find(|(_, pending)| activity::is_started(pending) && run.is_running()) {
+    match run
+        .activities
+        .iter()
+        .find(|(_, pending)| activity::is_started(pending) && run.is_running())
+    {
         Some((id, _)) => Err(reply::invalid_argument(format!(
             "the history has the start of the activity that event {id} scheduled, but not its end"
         ))),
@@ -108,15 +149,29 @@ pub(super) fn check_end(run: &Run) -> Result<(), Rejection> {
 
 /// Returns why an event, which may be a buffered one, cannot be the run's next.
 pub(super) fn fault(run: &Run, event: &HistoryEvent, has_all_pending: bool) -> Option<String> {
-    let Some(attributes) = &event.attributes else { return Some("it has no attributes of a known type".into()) };
+    let Some(attributes) = &event.attributes else {
+        return Some("it has no attributes of a known type".into());
+    };
     let is_start = matches!(attributes, A::WorkflowExecutionStartedEventAttributes(_));
     let faults = [
-        (event.event_type != event::type_of(attributes) as i32, "its attributes are not those of its type"),
-        (!event.event_time.as_ref().is_some_and(is_valid_time), "it has no valid time"),
-        (!(-TASK_ID_MAX..TASK_ID_MAX).contains(&event.task_id), "its task id is out of range"),
+        (
+            event.event_type != event::type_of(attributes) as i32,
+            "its attributes are not those of its type",
+        ),
+        (
+            !event.event_time.as_ref().is_some_and(is_valid_time),
+            "it has no valid time",
+        ),
+        (
+            !(-TASK_ID_MAX..TASK_ID_MAX).contains(&event.task_id),
+            "its task id is out of range",
+        ),
         (!run.is_running(), "the run has already closed"),
         (is_start && event.event_id != 1, "the run has already started"),
-        (task_queue(attributes) == Some(validate::INTERNAL_TASK_QUEUE), "it uses the internal task queue"),
+        (
+            task_queue(attributes) == Some(validate::INTERNAL_TASK_QUEUE),
+            "it uses the internal task queue",
+        ),
     ];
     if let Some((_, text)) = faults.into_iter().find(|(applies, _)| *applies) {
         return Some(text.into());
@@ -143,7 +198,11 @@ fn task_queue(attributes: &A) -> Option<&str> {
 /// Returns what an event continues or ends, the id of the event that began it, and whether it is pending.
 fn subject(run: &Run, attributes: &A) -> Option<(&'static str, i64, bool)> {
     let task = |id: i64, started_id: i64| {
-        let ids = run.head.workflow_task.as_ref().map(|task| (task.scheduled_event_id, task.started_event_id));
+        let ids = run
+            .head
+            .workflow_task
+            .as_ref()
+            .map(|task| (task.scheduled_event_id, task.started_event_id));
         ("workflow task", id, ids == Some((id, started_id)))
     };
     let activity = |id: i64| ("activity", id, run.activities.contains(&id));

@@ -37,15 +37,27 @@ pub(super) fn forget(draft: &mut Draft<'_>, run_id: &str) {
             Some(Attributes::WorkflowExecutionSignaledEventAttributes(_)) => run.head.signal_count -= 1,
             Some(Attributes::WorkflowExecutionOptionsUpdatedEventAttributes(a)) => {
                 if !a.attached_completion_callbacks.is_empty() {
-                    let kept = run.head.attached_callbacks.len().saturating_sub(a.attached_completion_callbacks.len());
+                    let kept = run
+                        .head
+                        .attached_callbacks
+                        .len()
+                        .saturating_sub(a.attached_completion_callbacks.len());
                     run.head.attached_callbacks.truncate(kept);
                     run.head.callback_attachments.pop();
                 }
                 let updates = a.workflow_update_options.iter();
-                detach(run, updates.map(|update| update.attached_completion_callbacks.len()).sum());
+                detach(
+                    run,
+                    updates.map(|update| update.attached_completion_callbacks.len()).sum(),
+                );
             }
             Some(Attributes::WorkflowExecutionUpdateAdmittedEventAttributes(a)) => {
-                detach(run, a.request.as_ref().map_or(0, |request| request.completion_callbacks.len()));
+                detach(
+                    run,
+                    a.request
+                        .as_ref()
+                        .map_or(0, |request| request.completion_callbacks.len()),
+                );
             }
             _ => {}
         }
@@ -65,7 +77,10 @@ fn detach(run: &mut Run, count: usize) {
 /// # Errors
 /// `FAILED_PRECONDITION` if the open run waits for a workflow in a namespace that it may not reach.
 pub(super) fn normalize(draft: &mut Draft<'_>, run_id: &str) -> Result<(), Rejection> {
-    let (namespace_id, may_cross) = (draft.id().namespace_id.clone(), draft.ctx().limits.cross_namespace_commands);
+    let (namespace_id, may_cross) = (
+        draft.id().namespace_id.clone(),
+        draft.ctx().limits.cross_namespace_commands,
+    );
     draft.finish_folding(run_id);
     let run = draft.run_mut(run_id);
     let queue = current_queue(run);
@@ -100,9 +115,19 @@ pub(super) fn normalize(draft: &mut Draft<'_>, run_id: &str) -> Result<(), Rejec
 }
 
 fn scheduled_by(run: &Run) -> Option<record::ScheduledBy> {
-    let payload = run.started.search_attributes.as_ref()?.indexed_fields.get("TemporalScheduledById")?;
-    let json::Value::String(id) = json::parse(core::str::from_utf8(&payload.data).ok()?)? else { return None };
-    Some(record::ScheduledBy { workflow_id: EntityKind::Schedule.encode(&id), action: 0 })
+    let payload = run
+        .started
+        .search_attributes
+        .as_ref()?
+        .indexed_fields
+        .get("TemporalScheduledById")?;
+    let json::Value::String(id) = json::parse(core::str::from_utf8(&payload.data).ok()?)? else {
+        return None;
+    };
+    Some(record::ScheduledBy {
+        workflow_id: EntityKind::Schedule.encode(&id),
+        action: 0,
+    })
 }
 
 /// Applies `state` to a run that has all of its events. `has_all_pending` is as in [`events::accept`].
@@ -120,13 +145,16 @@ pub(super) fn apply(
     let run = draft.run_mut(run_id);
     if run.head.next_event_id != state.next_event_id {
         let (last, expected) = (run.head.next_event_id - 1, state.next_event_id.saturating_sub(1));
-        return Err(reply::invalid_argument(format!("the history ends at event {last} instead of event {expected}")));
+        return Err(reply::invalid_argument(format!(
+            "the history ends at event {last} instead of event {expected}"
+        )));
     }
     run.head.transitions = state.transitions.min(TRANSITIONS_MAX).max(run.head.transitions).max(1);
     run.head.reset_run_id.clone_from(&state.reset_run_id);
     run.head.cancel_request_id.clone_from(&state.cancel_request_id);
-    if let Some(time) =
-        state.start_time.filter(|time| run.head.reset_start_time.is_some() && events::is_valid_time(time))
+    if let Some(time) = state
+        .start_time
+        .filter(|time| run.head.reset_start_time.is_some() && events::is_valid_time(time))
     {
         (run.start_time, run.head.reset_start_time) = (nanos(&time), Some(time));
     }
@@ -154,16 +182,22 @@ pub(super) fn apply(
         task.is_imported = is_copy && task.started_event_id != 0;
     }
     if let Some(mut versioning) = state.versioning.clone() {
-        versioning.version_transition.take_if(|_| run.head.workflow_task.is_none() && !run.is_paused());
+        versioning
+            .version_transition
+            .take_if(|_| run.head.workflow_task.is_none() && !run.is_paused());
         run.head.versioning = Some(versioning);
     }
     for (request_id, info) in &state.request_ids {
-        let info = record::RequestIdInfo { event_id: info.event_id.max(0), ..*info };
+        let info = record::RequestIdInfo {
+            event_id: info.event_id.max(0),
+            ..*info
+        };
         run.head.request_ids.entry(request_id.clone()).or_insert(info);
     }
     for request_id in &state.signal_request_ids {
         if !request_id.is_empty() && !run.signal_requests.contains(request_id) {
-            run.signal_requests.put(request_id.clone(), record::SignalRequest::default());
+            run.signal_requests
+                .put(request_id.clone(), record::SignalRequest::default());
         }
     }
     Ok(())
@@ -181,9 +215,13 @@ fn add_retried_task(run: &mut Run, known: &record::WorkflowTask) -> Result<(), R
     };
     let is_valid = |time: &Option<_>| time.as_ref().is_some_and(events::is_valid_time);
     if !has_its_ids || !is_valid(&known.scheduled_time) || (is_started && !is_valid(&known.started_time)) {
-        return Err(reply::invalid_argument("the retried workflow task has wrong event ids or times"));
+        return Err(reply::invalid_argument(
+            "the retried workflow task has wrong event ids or times",
+        ));
     }
-    let timeout = known.start_to_close_timeout.filter(|timeout| duration_nanos(Some(timeout)) > 0);
+    let timeout = known
+        .start_to_close_timeout
+        .filter(|timeout| duration_nanos(Some(timeout)) > 0);
     let mut task = record::WorkflowTask {
         scheduled_event_id: known.scheduled_event_id,
         attempt: known.attempt.min(ATTEMPT_MAX),
@@ -208,7 +246,10 @@ fn add_retried_task(run: &mut Run, known: &record::WorkflowTask) -> Result<(), R
 fn started_event(run: &Run, task: &record::WorkflowTask) -> HistoryEvent {
     let seen = match task.started_event.as_ref().and_then(|event| event.attributes.clone()) {
         Some(Attributes::WorkflowTaskStartedEventAttributes(seen)) => seen,
-        _ => WorkflowTaskStartedEventAttributes { history_size_bytes: run.head.history_size, ..Default::default() },
+        _ => WorkflowTaskStartedEventAttributes {
+            history_size_bytes: run.head.history_size,
+            ..Default::default()
+        },
     };
     let attributes = Attributes::WorkflowTaskStartedEventAttributes(WorkflowTaskStartedEventAttributes {
         scheduled_event_id: task.scheduled_event_id,
@@ -217,7 +258,11 @@ fn started_event(run: &Run, task: &record::WorkflowTask) -> HistoryEvent {
         ..seen
     });
     let event = event::new(task.started_time.as_ref().map_or(0, nanos), attributes);
-    HistoryEvent { event_id: task.started_event_id, task_id: run.task_id(task.started_event_id), ..event }
+    HistoryEvent {
+        event_id: task.started_event_id,
+        task_id: run.task_id(task.started_event_id),
+        ..event
+    }
 }
 
 fn add_buffered(
@@ -226,7 +271,14 @@ fn add_buffered(
     event: &HistoryEvent,
     has_all_pending: bool,
 ) -> Result<(), Rejection> {
-    let (run, mut event) = (draft.run(run_id), HistoryEvent { event_id: 0, task_id: 0, ..event.clone() });
+    let (run, mut event) = (
+        draft.run(run_id),
+        HistoryEvent {
+            event_id: 0,
+            task_id: 0,
+            ..event.clone()
+        },
+    );
     let fault = events::fault(run, &event, has_all_pending).or_else(|| {
         let waits = event::is_buffered(event.event_type()) && run.has_started_task();
         (!waits).then(|| String::from("it cannot be waiting for a workflow task"))
@@ -243,10 +295,18 @@ fn add_buffered(
 }
 
 fn update_activity(run: &mut Run, known: &record::Activity, now: UnixNanos, is_copy: bool) -> Result<(), Rejection> {
-    let by_name = run.activity_ids.get(&known.activity_id).filter(|_| known.scheduled_event_id == 0);
+    let by_name = run
+        .activity_ids
+        .get(&known.activity_id)
+        .filter(|_| known.scheduled_event_id == 0);
     let (id, is_open) = (by_name.copied().unwrap_or(known.scheduled_event_id), run.is_running());
     let invalid = |text: &str| reply::invalid_argument(format!("the state of the activity of event {id} {text}"));
-    let times = [known.first_scheduled_time, known.scheduled_time, known.started_time, known.last_heartbeat_time];
+    let times = [
+        known.first_scheduled_time,
+        known.scheduled_time,
+        known.started_time,
+        known.last_heartbeat_time,
+    ];
     if !times.iter().flatten().all(events::is_valid_time) {
         return Err(invalid("has an invalid time"));
     }
@@ -254,14 +314,23 @@ fn update_activity(run: &mut Run, known: &record::Activity, now: UnixNanos, is_c
         return Err(invalid("has the internal task queue"));
     }
     let Some(folded) = run.activities.get(&id).cloned() else {
-        return if is_open { Err(invalid("has no such pending activity in the history")) } else { Ok(()) };
+        return if is_open {
+            Err(invalid("has no such pending activity in the history"))
+        } else {
+            Ok(())
+        };
     };
     let mut updated = record::Activity {
         scheduled_event_id: id,
         scheduled_batch_id: folded.scheduled_batch_id,
         activity_id: folded.activity_id.clone(),
         activity_type: folded.activity_type.clone(),
-        task_queue: (if known.task_queue.is_empty() { &folded.task_queue } else { &known.task_queue }).clone(),
+        task_queue: (if known.task_queue.is_empty() {
+            &folded.task_queue
+        } else {
+            &known.task_queue
+        })
+        .clone(),
         schedule_to_close_timeout: known.schedule_to_close_timeout.or(folded.schedule_to_close_timeout),
         schedule_to_start_timeout: known.schedule_to_start_timeout.or(folded.schedule_to_start_timeout),
         start_to_close_timeout: known.start_to_close_timeout.or(folded.start_to_close_timeout),
@@ -276,14 +345,20 @@ fn update_activity(run: &mut Run, known: &record::Activity, now: UnixNanos, is_c
         cancel_requested_event_id: folded.cancel_requested_event_id,
         stamp: folded.stamp,
         // The shard still counts this permit, so it might not grant another one.
-        permit: folded.permit.clone().filter(|_| is_copy && known.started_time == folded.started_time),
+        permit: folded
+            .permit
+            .clone()
+            .filter(|_| is_copy && known.started_time == folded.started_time),
         is_standalone_pause: false,
         imported_start: known.started_time.filter(|_| is_copy),
         ..known.clone()
     };
     if updated.original_options.is_none() {
         // Temporal reads them from the scheduled event.
-        let original = folded.original_options.clone().unwrap_or_else(|| activity::current_options(&folded));
+        let original = folded
+            .original_options
+            .clone()
+            .unwrap_or_else(|| activity::current_options(&folded));
         updated.original_options = Some(original).filter(|original| *original != activity::current_options(&updated));
     }
     let is_due = updated.scheduled_time.as_ref().map_or(0, nanos) <= now;

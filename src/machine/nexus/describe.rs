@@ -13,7 +13,10 @@ use crate::time::{RealTime, UnixNanos, nanos, timestamp};
 
 /// Describes the pending operations of a workflow.
 pub(crate) fn all(run: &Run, now: RealTime) -> Vec<PendingNexusOperationInfo> {
-    run.nexus_operations.iter().map(|(_, operation)| pending(operation, run.virtual_time(now))).collect()
+    run.nexus_operations
+        .iter()
+        .map(|(_, operation)| pending(operation, run.virtual_time(now)))
+        .collect()
 }
 
 /// Describes an operation at its run's time `now`. Its `attempt` is the number of attempts that have finished.
@@ -41,7 +44,10 @@ pub(crate) fn pending(operation: &NexusOperation, now: UnixNanos) -> PendingNexu
         last_attempt_complete_time: call.last_complete_time,
         last_attempt_failure: call.last_failure,
         next_attempt_schedule_time,
-        cancellation_info: operation.cancellation.as_deref().map(|asked| cancellation(operation, asked, now)),
+        cancellation_info: operation
+            .cancellation
+            .as_deref()
+            .map(|asked| cancellation(operation, asked, now)),
         ..PendingNexusOperationInfo::default()
     }
 }
@@ -52,7 +58,9 @@ fn cancellation(
     now: UnixNanos,
 ) -> NexusOperationCancellationInfo {
     // As in Temporal, a request that waits for the operation to start has neither a state nor a time.
-    let Some(started) = &operation.started_time else { return NexusOperationCancellationInfo::default() };
+    let Some(started) = &operation.started_time else {
+        return NexusOperationCancellationInfo::default();
+    };
     let call = asked.call.clone().unwrap_or_default();
     let next_attempt_schedule_time = calls::backs_off_until(&call, now);
     let state = match (asked.outcome(), next_attempt_schedule_time) {
@@ -62,7 +70,9 @@ fn cancellation(
         (Outcome::Pending, None) => NexusOperationCancellationState::Scheduled,
     };
     NexusOperationCancellationInfo {
-        requested_time: asked.requested_time.map(|requested| timestamp(nanos(&requested).max(nanos(started)))),
+        requested_time: asked
+            .requested_time
+            .map(|requested| timestamp(nanos(&requested).max(nanos(started)))),
         state: state.into(),
         attempt: call.attempt,
         last_attempt_complete_time: call.last_complete_time,

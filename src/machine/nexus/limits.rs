@@ -49,7 +49,11 @@ pub struct NexusLimits {
 pub fn callback_url(template: &str, namespace: &str, namespace_id: &str) -> Option<String> {
     // Go's templates allow spaces around a variable, and a URL has no others.
     let template = (template != UNSET).then(|| template.replace(' ', ""))?;
-    Some(template.replace("{{.NamespaceID}}", namespace_id).replace("{{.NamespaceName}}", namespace))
+    Some(
+        template
+            .replace("{{.NamespaceID}}", namespace_id)
+            .replace("{{.NamespaceName}}", namespace),
+    )
 }
 
 impl Default for NexusLimits {

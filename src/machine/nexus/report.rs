@@ -34,14 +34,20 @@ const ATTEMPT_FAILURE_BYTES_MAX: usize = 64 << 10;
 /// Applies the result of an attempt. Ignores it if the call has moved on, for example because of a timeout, a
 /// completion or a duplicate attempt by another leader.
 pub(crate) fn call_result(mut draft: Draft<'_>, input: &NexusCallResult) -> Step {
-    let Some(result) = &input.result else { return draft.reject(reply::not_understood("result of the Nexus call")) };
+    let Some(result) = &input.result else {
+        return draft.reject(reply::not_understood("result of the Nexus call"));
+    };
     let run_id = &input.run_id;
-    let operation = draft.get(run_id).and_then(|run| run.nexus_operations.get(&input.scheduled_event_id));
+    let operation = draft
+        .get(run_id)
+        .and_then(|run| run.nexus_operations.get(&input.scheduled_event_id));
     let awaited = |operation: &NexusOperation| {
         let state = call_state(operation, input.is_cancel).filter(|state| calls::awaits(state, input.attempt))?;
         Some((operation.clone(), state.clone()))
     };
-    let Some((operation, state)) = operation.and_then(awaited) else { return draft.unchanged(reply::done()) };
+    let Some((operation, state)) = operation.and_then(awaited) else {
+        return draft.unchanged(reply::done());
+    };
     let links = kept_links(&input.links, draft.ctx().limits);
     draft.begin_transition(run_id);
     match (result, input.is_cancel) {
@@ -80,7 +86,14 @@ pub(crate) fn complete(mut draft: Draft<'_>, input: &CompleteNexusOperation) -> 
         let event = event::new(draft.now(), started(&operation, &input.operation_token));
         let event_time = input.start_time.or(event.event_time);
         let links = kept_links(&input.links, draft.ctx().limits);
-        draft.add_event(&run_id, HistoryEvent { event_time, links, ..event });
+        draft.add_event(
+            &run_id,
+            HistoryEvent {
+                event_time,
+                links,
+                ..event
+            },
+        );
         operation.operation_token.clone_from(&input.operation_token);
     }
     close(&mut draft, &run_id, &operation, outcome, &[]);
@@ -90,7 +103,12 @@ pub(crate) fn complete(mut draft: Draft<'_>, input: &CompleteNexusOperation) -> 
 
 /// Applies the limits of a request's links to a handler's. Links are informational, so excess ones fail nothing.
 fn kept_links(links: &[Link], limits: &Limits) -> Vec<Link> {
-    links.iter().filter(|link| link.encoded_len() <= limits.link_bytes_max).take(limits.links_max).cloned().collect()
+    links
+        .iter()
+        .filter(|link| link.encoded_len() <= limits.link_bytes_max)
+        .take(limits.links_max)
+        .cloned()
+        .collect()
 }
 
 fn check_sizes(input: &CompleteNexusOperation, limits: &Limits) -> Result<(), Rejection> {
@@ -103,7 +121,9 @@ fn check_sizes(input: &CompleteNexusOperation, limits: &Limits) -> Result<(), Re
     }
     let result = input.outcome.as_ref().and_then(|outcome| outcome.result.as_ref());
     if !validate::blob_fits(validate::encoded_len(result), limits) {
-        return Err(reply::invalid_argument("result exceeds size limit (setting: limit.blobSize.error)"));
+        return Err(reply::invalid_argument(
+            "result exceeds size limit (setting: limit.blobSize.error)",
+        ));
     }
     Ok(())
 }
@@ -122,7 +142,11 @@ fn find(draft: &Draft<'_>, input: &CompleteNexusOperation) -> Result<(String, Ne
 }
 
 fn call_state(operation: &NexusOperation, is_cancel: bool) -> Option<&CallState> {
-    if is_cancel { operation.cancellation.as_ref()?.call.as_ref() } else { operation.start.as_ref() }
+    if is_cancel {
+        operation.cancellation.as_ref()?.call.as_ref()
+    } else {
+        operation.start.as_ref()
+    }
 }
 
 fn back_off(draft: &mut Draft<'_>, input: &NexusCallResult, state: &CallState, failure: &Failure) {
@@ -136,8 +160,14 @@ fn back_off(draft: &mut Draft<'_>, input: &NexusCallResult, state: &CallState, f
     let run = draft.run_mut(&input.run_id);
     let on_run_clock = |time: Option<Timestamp>| time.map(|time| timestamp(run.virtual_time(RealTime(nanos(&time)))));
     let (due, last_complete_time) = (on_run_clock(next.due), on_run_clock(next.last_complete_time));
-    let next = Some(CallState { due, last_complete_time, ..next });
-    let Some(operation) = run.nexus_operations.get_mut(&input.scheduled_event_id) else { return };
+    let next = Some(CallState {
+        due,
+        last_complete_time,
+        ..next
+    });
+    let Some(operation) = run.nexus_operations.get_mut(&input.scheduled_event_id) else {
+        return;
+    };
     match &mut operation.cancellation {
         Some(cancellation) if input.is_cancel => cancellation.call = next,
         _ => operation.start = next,
@@ -161,7 +191,10 @@ fn end_cancel_call(mut draft: Draft<'_>, run_id: &str, operation: &NexusOperatio
         fold::nexus::cancel_call_ended(draft.run_mut(run_id), scheduled_event_id, now, failure);
         return draft.finish(reply::done());
     }
-    let requested_event_id = operation.cancellation.as_ref().map_or(0, |cancellation| cancellation.requested_event_id);
+    let requested_event_id = operation
+        .cancellation
+        .as_ref()
+        .map_or(0, |cancellation| cancellation.requested_event_id);
     let attributes = match failure {
         None => A::NexusOperationCancelRequestCompletedEventAttributes(
             NexusOperationCancelRequestCompletedEventAttributes {
@@ -192,5 +225,8 @@ fn timeout_type(number: i32) -> TimeoutType {
 /// Returns the failure of a cancel call that there was no time for.
 fn out_of_time(timeout_type: TimeoutType) -> Failure {
     let name = camel(timeout_type.as_str_name().trim_start_matches("TIMEOUT_TYPE_"));
-    call_error(format!("not enough time to execute another request before {name} timeout"), false)
+    call_error(
+        format!("not enough time to execute another request before {name} timeout"),
+        false,
+    )
 }

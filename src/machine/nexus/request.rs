@@ -64,12 +64,25 @@ pub(crate) fn header<'a>(
     header: &'a BTreeMap<String, String>,
     limits: &NexusLimits,
 ) -> Result<BTreeMap<String, String>, BadHeader<'a>> {
-    let is_disallowed = |name: &&String| limits.disallowed_headers.iter().any(|bad| bad.eq_ignore_ascii_case(name));
+    let is_disallowed = |name: &&String| {
+        limits
+            .disallowed_headers
+            .iter()
+            .any(|bad| bad.eq_ignore_ascii_case(name))
+    };
     if let Some(name) = header.keys().find(is_disallowed) {
         return Err(BadHeader::Disallowed(name));
     }
-    if header.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > limits.header_bytes_max {
+    if header
+        .iter()
+        .map(|(name, value)| name.len() + value.len())
+        .sum::<usize>()
+        > limits.header_bytes_max
+    {
         return Err(BadHeader::TooLarge);
     }
-    Ok(header.iter().map(|(name, value)| (name.to_lowercase(), value.clone())).collect())
+    Ok(header
+        .iter()
+        .map(|(name, value)| (name.to_lowercase(), value.clone()))
+        .collect())
 }

@@ -102,7 +102,13 @@ pub(crate) fn start(mut draft: Draft<'_>, request: &Request) -> Step {
     draft.create_run(new_run(draft.id(), request, &run_id));
     let run = draft.run_mut(&run_id);
     let nexus_header = core::mem::take(&mut scheduled.nexus_header);
-    run.head.standalone = Some(record::Standalone { nexus_header, ..record::Standalone::default() }.into());
+    run.head.standalone = Some(
+        record::Standalone {
+            nexus_header,
+            ..record::Standalone::default()
+        }
+        .into(),
+    );
     let event = fold::start::first_event(run);
     fold::nexus::scheduled(run, &event, &scheduled, SCHEDULED_EVENT_ID);
     draft.finish(started(run_id, true))
@@ -131,7 +137,10 @@ fn operation(run: &Run) -> Option<&NexusOperation> {
 }
 
 fn started(run_id: String, started: bool) -> Reply {
-    reply::of(Kind::StartNexus(StartNexusOperationExecutionResponse { run_id, started }))
+    reply::of(Kind::StartNexus(StartNexusOperationExecutionResponse {
+        run_id,
+        started,
+    }))
 }
 
 /// Applies the id conflict and reuse policies. Returns `false` to use the open run.
@@ -142,7 +151,10 @@ fn starts_new_run(record: &record::Entity, request: &Request) -> Result<bool, Re
             let (start_request_id, run_id) = (start_request_id(record), record.current_run_id.clone());
             let text =
                 format!("nexus operation execution already started: request_id={start_request_id}, run_id={run_id}");
-            let detail = NexusOperationExecutionAlreadyStartedFailure { start_request_id, run_id };
+            let detail = NexusOperationExecutionAlreadyStartedFailure {
+                start_request_id,
+                run_id,
+            };
             Err(reply::with_detail(reply::code::ALREADY_EXISTS, text, &detail))
         }
         _ => Ok(true),
@@ -166,7 +178,9 @@ fn attachment(request: &Request) -> Attachment<'_> {
 
 fn new_run(entity: &EntityId, request: Request, run_id: &str) -> NewRun {
     let attributes = WorkflowExecutionStartedEventAttributes {
-        workflow_type: Some(WorkflowType { name: request.operation }),
+        workflow_type: Some(WorkflowType {
+            name: request.operation,
+        }),
         input: request.input.map(|input| Payloads { payloads: vec![input] }),
         identity: request.identity,
         original_execution_run_id: run_id.into(),
@@ -235,8 +249,18 @@ fn validate_request(
 }
 
 fn check_names(request: &Request, limits: &Limits) -> Result<(), Rejection> {
-    check_length(&request.request_id, "request_id", limits.id_bytes_max, "limit.maxIDLength")?;
-    required(&request.operation_id, "operation_id", limits.id_bytes_max, "limit.maxIDLength")?;
+    check_length(
+        &request.request_id,
+        "request_id",
+        limits.id_bytes_max,
+        "limit.maxIDLength",
+    )?;
+    required(
+        &request.operation_id,
+        "operation_id",
+        limits.id_bytes_max,
+        "limit.maxIDLength",
+    )?;
     check_length(&request.identity, "identity", limits.id_bytes_max, "limit.maxIDLength")?;
     if request.endpoint.is_empty() {
         return Err(reply::invalid_argument("endpoint is required"));
@@ -260,11 +284,18 @@ fn check_attached(draft: &Draft<'_>, request: &mut Request) -> Result<(), Reject
     let (ctx, attributes) = (draft.ctx(), request.search_attributes.as_ref());
     validate::search_attributes::check(attributes, ctx).map_err(reply::invalid_argument)?;
     validate::search_attributes::check_size(attributes, ctx.limits).map_err(reply::invalid_argument)?;
-    callback::check(&mut request.completion_callbacks, &mut request.links, Subject::NexusOperation, ctx)?;
+    callback::check(
+        &mut request.completion_callbacks,
+        &mut request.links,
+        Subject::NexusOperation,
+        ctx,
+    )?;
     attach::check_link_count(0, &request.links, Subject::NexusOperation, ctx.limits)?;
     let options = request.on_conflict_options.unwrap_or_default();
     if options.attach_completion_callbacks && !options.attach_request_id {
-        return Err(reply::invalid_argument("attaching request ID is required for attaching completion callbacks"));
+        return Err(reply::invalid_argument(
+            "attaching request ID is required for attaching completion callbacks",
+        ));
     }
     Ok(())
 }

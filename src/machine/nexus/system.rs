@@ -31,12 +31,21 @@ pub fn decode_input(
     input: Option<&Payload>,
     decode: impl FnOnce(&Bytes, bool) -> Result<Request, String>,
 ) -> Result<Request, Rejection> {
-    let Some(input) = input else { return Err(reply::invalid_argument("Request is empty")) };
-    let decoded = match input.metadata.get("encoding").map_or(&b""[..], |encoding| &encoding[..]) {
+    let Some(input) = input else {
+        return Err(reply::invalid_argument("Request is empty"));
+    };
+    let decoded = match input
+        .metadata
+        .get("encoding")
+        .map_or(&b""[..], |encoding| &encoding[..])
+    {
         b"binary/null" => return Err(reply::invalid_argument("Request is empty")),
         b"binary/protobuf" => decode(&input.data, false),
         b"json/protobuf" => decode(&input.data, true),
-        other => Err(format!("encoding {}: payload encoding is not supported", String::from_utf8_lossy(other))),
+        other => Err(format!(
+            "encoding {}: payload encoding is not supported",
+            String::from_utf8_lossy(other)
+        )),
     };
     decoded.map_err(|reason| reply::invalid_argument(format!("failed to decode input payload: {reason}")))
 }
@@ -52,13 +61,17 @@ pub(crate) fn check(draft: &Draft<'_>, command: &ScheduleNexusOperationCommandAt
             "ScheduleNexusOperationCommandAttributes.NexusHeader must be empty when using {ENDPOINT} endpoint"
         )));
     }
-    for (what, name, known) in [("service", &command.service, SERVICE), ("operation", &command.operation, OPERATION)] {
+    for (what, name, known) in [
+        ("service", &command.service, SERVICE),
+        ("operation", &command.operation, OPERATION),
+    ] {
         if name != known {
             return Err(reply::not_found(format!("{what} {name:?} not found")));
         }
     }
-    let request =
-        decode_input(command.input.as_ref(), |data, is_json| ctx.namespaces.decode_system_input(data, is_json))?;
+    let request = decode_input(command.input.as_ref(), |data, is_json| {
+        ctx.namespaces.decode_system_input(data, is_json)
+    })?;
     check_allowed(&request, ctx.limits)?;
     check_reserved_fields(&request, &ctx.namespace.name).map_err(reply::invalid_argument)?;
     signal_with_start::checked(draft, &request).map(drop)
@@ -71,7 +84,10 @@ pub(crate) fn check(draft: &Draft<'_>, command: &ScheduleNexusOperationCommandAt
 /// `UNIMPLEMENTED` if the operation is disabled, and `INVALID_ARGUMENT` if the request names the internal task queue.
 pub fn check_allowed(request: &Request, limits: &Limits) -> Result<(), Rejection> {
     if !limits.nexus.signal_with_start {
-        return Err(reply::plain(reply::code::UNIMPLEMENTED, "SignalWithStart operation is disabled"));
+        return Err(reply::plain(
+            reply::code::UNIMPLEMENTED,
+            "SignalWithStart operation is disabled",
+        ));
     }
     let queue = request.task_queue.as_ref().map_or("", |queue| &queue.name);
     validate::internal_queue_access(queue, "").map_err(reply::invalid_argument)
@@ -81,7 +97,9 @@ pub fn check_allowed(request: &Request, limits: &Limits) -> Result<(), Rejection
 fn check_reserved_fields(request: &Request, namespace: &str) -> Result<(), String> {
     if !request.namespace.is_empty() && request.namespace != namespace {
         let given = &request.namespace;
-        return Err(format!("Namespace in request {given:?} does not match namespace in context {namespace:?}"));
+        return Err(format!(
+            "Namespace in request {given:?} does not match namespace in context {namespace:?}"
+        ));
     }
     if !request.request_id.is_empty() {
         return Err("RequestID should not be set on the request".into());

@@ -55,11 +55,20 @@ pub(super) fn send_start(
     start: &record::ScheduleBuffered,
     overlapping: bool,
 ) {
-    let Some(schedule) = draft.entity().schedule.clone() else { return };
+    let Some(schedule) = draft.entity().schedule.clone() else {
+        return;
+    };
     let nominal = start.nominal_time.as_ref().map_or(0, nanos);
     let time = seconds_text(nominal);
-    let keeps_id = schedule.definition.policies.is_some_and(|policies| policies.keep_original_workflow_id);
-    let workflow_id = if keeps_id { workflow.workflow_id.clone() } else { format!("{}-{time}", workflow.workflow_id) };
+    let keeps_id = schedule
+        .definition
+        .policies
+        .is_some_and(|policies| policies.keep_original_workflow_id);
+    let workflow_id = if keeps_id {
+        workflow.workflow_id.clone()
+    } else {
+        format!("{}-{time}", workflow.workflow_id)
+    };
     // The workflow id of an automatic action ends with its scheduled time, so it is unique. The id can repeat if the
     // action is manual, or if the schedule keeps the original workflow id.
     let reuse_policy = if start.manual || keeps_id {
@@ -70,11 +79,21 @@ pub(super) fn send_start(
     let mut attributes = workflow.search_attributes.clone().unwrap_or_default();
     for (name, kind, value) in [
         ("TemporalScheduledStartTime", "Datetime", format!("{time:?}")),
-        ("TemporalScheduledById", "Keyword", json_text(&schedule.definition.schedule_id)),
+        (
+            "TemporalScheduledById",
+            "Keyword",
+            json_text(&schedule.definition.schedule_id),
+        ),
     ] {
-        attributes.indexed_fields.insert(name.to_string(), payload::search_attribute(kind, value));
+        attributes
+            .indexed_fields
+            .insert(name.to_string(), payload::search_attribute(kind, value));
     }
-    let last = if overlapping { Default::default() } else { (*schedule.result).clone() };
+    let last = if overlapping {
+        Default::default()
+    } else {
+        (*schedule.result).clone()
+    };
     let (time_skipping_config, time_skipping_state_propagation) =
         time_skipping::for_started_by(schedule.head.time_skipping.as_deref());
     let request = StartWorkflowExecutionRequest {
@@ -104,7 +123,11 @@ pub(super) fn send_start(
     };
     // The outbox sequence number of the message uniquely identifies the action.
     let action = draft.record_mut().next_send;
-    let message = ScheduledStart { schedule: Some(draft.id().clone()), action, request: Some(request) };
+    let message = ScheduledStart {
+        schedule: Some(draft.id().clone()),
+        action,
+        request: Some(request),
+    };
     send(draft, &workflow_id, input::Kind::ScheduledStart(message.into()));
     // An action may outlast its window while it waits for an earlier run. It then gets a new one, like a manual action.
     let (now, due) = (draft.now(), start.actual_time.as_ref().map_or(0, nanos));
@@ -123,10 +146,14 @@ pub(super) fn send_start(
 
 /// Asks a running workflow whether it is still open.
 pub(super) fn send_watch(draft: &mut Draft<'_>, first_run_id: &str) {
-    let Some(run) = running_mut(draft, first_run_id) else { return };
+    let Some(run) = running_mut(draft, first_run_id) else {
+        return;
+    };
     run.asked = true;
     let workflow_id = run.workflow_id.clone();
-    let message = ScheduledWatch { first_run_id: first_run_id.to_string() };
+    let message = ScheduledWatch {
+        first_run_id: first_run_id.to_string(),
+    };
     send(draft, &workflow_id, input::Kind::ScheduledWatch(message));
 }
 
@@ -166,29 +193,46 @@ fn mark_running(
     draft: &mut Draft<'_>,
     mark: impl Fn(&mut record::ScheduleRunning) -> bool,
 ) -> Vec<record::ScheduleRunning> {
-    let Some(schedule) = draft.schedule_mut() else { return Vec::new() };
+    let Some(schedule) = draft.schedule_mut() else {
+        return Vec::new();
+    };
     let fresh = |run: &mut record::ScheduleRunning| (!mark(run)).then(|| run.clone());
     schedule.head.running.iter_mut().filter_map(fresh).collect()
 }
 
 fn running_mut<'a>(draft: &'a mut Draft<'_>, first_run_id: &str) -> Option<&'a mut record::ScheduleRunning> {
     let schedule = draft.schedule_mut()?;
-    schedule.head.running.iter_mut().find(|run| run.first_run_id == first_run_id)
+    schedule
+        .head
+        .running
+        .iter_mut()
+        .find(|run| run.first_run_id == first_run_id)
 }
 
 /// Returns an execution without a run id, so that a request targets the workflow's latest run. The request also carries
 /// a first run id, which that run must match.
 fn latest_run(workflow_id: &str) -> WorkflowExecution {
-    WorkflowExecution { workflow_id: workflow_id.to_string(), run_id: String::new() }
+    WorkflowExecution {
+        workflow_id: workflow_id.to_string(),
+        run_id: String::new(),
+    }
 }
 
 fn send(draft: &mut Draft<'_>, workflow_id: &str, kind: input::Kind) {
-    let target = EntityId { encoded_id: workflow_id.to_string(), ..draft.id().clone() };
+    let target = EntityId {
+        encoded_id: workflow_id.to_string(),
+        ..draft.id().clone()
+    };
     draft.send("", target, kind);
 }
 
 fn own_identity(draft: &Draft<'_>) -> String {
-    draft.entity().schedule.as_ref().map(|schedule| identity(draft, &schedule.definition)).unwrap_or_default()
+    draft
+        .entity()
+        .schedule
+        .as_ref()
+        .map(|schedule| identity(draft, &schedule.definition))
+        .unwrap_or_default()
 }
 
 fn identity(draft: &Draft<'_>, schedule: &record::Schedule) -> String {
@@ -197,7 +241,9 @@ fn identity(draft: &Draft<'_>, schedule: &record::Schedule) -> String {
 
 /// Formats a time in whole seconds, such as `2024-01-02T03:04:05Z`.
 fn seconds_text(at: UnixNanos) -> String {
-    Timestamp::from_second(at.div_euclid(SECOND)).map(|at| at.to_string()).unwrap_or_default()
+    Timestamp::from_second(at.div_euclid(SECOND))
+        .map(|at| at.to_string())
+        .unwrap_or_default()
 }
 
 /// Encodes `text` as a JSON string.
@@ -226,10 +272,17 @@ pub(crate) fn start(mut draft: Draft<'_>, input: &ScheduledStart) -> Step {
     let mut request = request.clone();
     let time_skipping_config = request.time_skipping_config.take();
     let request = match workflow_start::checked(&draft, &request, WorkflowIdConflictPolicy::Fail) {
-        Ok(request) => StartWorkflowExecutionRequest { time_skipping_config, ..request },
+        Ok(request) => StartWorkflowExecutionRequest {
+            time_skipping_config,
+            ..request
+        },
         Err(rejection) => return draft.reject(rejection),
     };
-    match policy::decide(&draft, request.workflow_id_reuse_policy(), request.workflow_id_conflict_policy()) {
+    match policy::decide(
+        &draft,
+        request.workflow_id_reuse_policy(),
+        request.workflow_id_conflict_policy(),
+    ) {
         Ok(Decision::Create) => {}
         Err(rejection) => return draft.reject(rejection),
         Ok(Decision::UseExisting(existing) | Decision::TerminateExisting(existing)) => {
@@ -237,9 +290,14 @@ pub(crate) fn start(mut draft: Draft<'_>, input: &ScheduledStart) -> Step {
             return draft.reject(reply::already_started(message, "", &existing, ""));
         }
     }
-    draft.set_time_offset(time_skipping::inherited_offset(request.time_skipping_state_propagation.as_ref()));
+    draft.set_time_offset(time_skipping::inherited_offset(
+        request.time_skipping_state_propagation.as_ref(),
+    ));
     let run_id = workflow_start::create_run(&mut draft, request, None);
-    let by = record::ScheduledBy { workflow_id: schedule.encoded_id.clone(), action: input.action };
+    let by = record::ScheduledBy {
+        workflow_id: schedule.encoded_id.clone(),
+        action: input.action,
+    };
     draft.run_mut(&run_id).head.scheduled_by = Some(by);
     let response = StartWorkflowExecutionResponse {
         first_execution_run_id: run_id.clone(),
@@ -255,26 +313,37 @@ pub(crate) fn start(mut draft: Draft<'_>, input: &ScheduledStart) -> Step {
 /// reset.
 pub(crate) fn notify_closed(draft: &mut Draft<'_>, run_id: &str, event_id: i64) {
     let run = draft.run(run_id);
-    let Some(by) = run.head.scheduled_by.clone() else { return };
+    let Some(by) = run.head.scheduled_by.clone() else {
+        return;
+    };
     if !run.head.successor_run_id.is_empty() || !run.head.reset_run_id.is_empty() {
         return;
     }
     let limit = draft.ctx().limits.blob_bytes_max.saturating_sub(OVERHEAD_BYTES);
     let status = run.head.status;
     let first_run_id = run.started.first_execution_run_id.clone();
-    let (result, failure) = match draft.new_event(run_id, event_id).and_then(|event| event.attributes.clone()) {
+    let (result, failure) = match draft
+        .new_event(run_id, event_id)
+        .and_then(|event| event.attributes.clone())
+    {
         Some(Attributes::WorkflowExecutionCompletedEventAttributes(completed)) => (completed.result, None),
         Some(Attributes::WorkflowExecutionFailedEventAttributes(failed)) => (None, failed.failure),
         _ => (None, None),
     };
     let message = ScheduledClosed {
         action: by.action,
-        execution: Some(WorkflowExecution { workflow_id: draft.id().encoded_id.clone(), run_id: first_run_id }),
+        execution: Some(WorkflowExecution {
+            workflow_id: draft.id().encoded_id.clone(),
+            run_id: first_run_id,
+        }),
         status,
         result: result.filter(|result| result.encoded_len() <= limit),
         failure: failure.filter(|failure| failure.encoded_len() <= limit),
     };
-    let target = EntityId { encoded_id: by.workflow_id, ..draft.id().clone() };
+    let target = EntityId {
+        encoded_id: by.workflow_id,
+        ..draft.id().clone()
+    };
     draft.send(run_id, target, input::Kind::ScheduledClosed(message));
 }
 
@@ -285,10 +354,14 @@ pub(crate) fn watch(draft: Draft<'_>, input: &ScheduledWatch) -> Step {
         return draft.unchanged(reply::done());
     }
     // The close message may still be in the outbox.
-    let pending_close = draft.entity().sends.iter().find_map(|(_, send)| match send.input.as_ref()?.kind.as_ref()? {
-        input::Kind::ScheduledClosed(message) if is_for_run(message, &input.first_run_id) => Some(message.clone()),
-        _ => None,
-    });
+    let pending_close = draft
+        .entity()
+        .sends
+        .iter()
+        .find_map(|(_, send)| match send.input.as_ref()?.kind.as_ref()? {
+            input::Kind::ScheduledClosed(message) if is_for_run(message, &input.first_run_id) => Some(message.clone()),
+            _ => None,
+        });
     match pending_close {
         Some(message) => draft.unchanged(reply::of(ReplyKind::ScheduledClosed(message))),
         None => {
@@ -299,7 +372,10 @@ pub(crate) fn watch(draft: Draft<'_>, input: &ScheduledWatch) -> Step {
 }
 
 fn is_for_run(message: &ScheduledClosed, first_run_id: &str) -> bool {
-    message.execution.as_ref().is_some_and(|execution| execution.run_id == first_run_id)
+    message
+        .execution
+        .as_ref()
+        .is_some_and(|execution| execution.run_id == first_run_id)
 }
 
 // ---------------------------------------------------------------- handled by the schedule
@@ -307,7 +383,9 @@ fn is_for_run(message: &ScheduledClosed, first_run_id: &str) -> bool {
 /// Handles the reply to the `ScheduledStart` of `action`, whose message was in `state`.
 pub(crate) fn started(draft: &mut Draft<'_>, action: u64, state: State, outcome: &Result<ReplyKind, Rejection>) {
     let now = draft.now();
-    let Some(starting) = draft.schedule_mut().and_then(|it| take_starting(&mut it.head, action)) else { return };
+    let Some(starting) = draft.schedule_mut().and_then(|it| take_starting(&mut it.head, action)) else {
+        return;
+    };
     if state != State::Pending {
         waiting::drop_late_behind(draft, &starting);
     }
@@ -344,16 +422,26 @@ pub(crate) fn watched(
     outcome: &Result<ReplyKind, Rejection>,
 ) {
     // If the close message arrived first, this reply is stale.
-    let Some(run) = running_mut(draft, &message.first_run_id) else { return };
+    let Some(run) = running_mut(draft, &message.first_run_id) else {
+        return;
+    };
     run.asked = false;
     match outcome {
         Ok(ReplyKind::ScheduledClosed(closed)) => record_close(draft, closed),
         Ok(_) => {}
         // The workflow was not found, so treat it as closed with an unknown status.
         Err(_) => {
-            let execution =
-                WorkflowExecution { workflow_id: target.encoded_id.clone(), run_id: message.first_run_id.clone() };
-            record_close(draft, &ScheduledClosed { execution: Some(execution), ..ScheduledClosed::default() });
+            let execution = WorkflowExecution {
+                workflow_id: target.encoded_id.clone(),
+                run_id: message.first_run_id.clone(),
+            };
+            record_close(
+                draft,
+                &ScheduledClosed {
+                    execution: Some(execution),
+                    ..ScheduledClosed::default()
+                },
+            );
         }
     }
     if draft.entity().schedule.is_some() {
@@ -367,13 +455,21 @@ fn take_starting(head: &mut record::ScheduleHead, action: u64) -> Option<record:
 }
 
 fn record_start(head: &mut record::ScheduleHead, starting: record::ScheduleStarting, run_id: &str, now: UnixNanos) {
-    let record::ScheduleStarting { workflow_id, schedule_time, overlapping, .. } = starting;
+    let record::ScheduleStarting {
+        workflow_id,
+        schedule_time,
+        overlapping,
+        ..
+    } = starting;
     head.action_count += 1;
     (head.skipped_actions, head.rejected_starts, head.last_rejection) = (0, 0, String::new());
     if head.recent_actions.len() >= RECENT_ACTIONS {
         head.recent_actions.remove(0);
     }
-    let execution = WorkflowExecution { workflow_id: workflow_id.clone(), run_id: run_id.to_string() };
+    let execution = WorkflowExecution {
+        workflow_id: workflow_id.clone(),
+        run_id: run_id.to_string(),
+    };
     head.recent_actions.push(ScheduleActionResult {
         schedule_time,
         actual_time: Some(timestamp(now)),
@@ -384,7 +480,11 @@ fn record_start(head: &mut record::ScheduleHead, starting: record::ScheduleStart
         head.overlapping_runs = head.overlapping_runs.saturating_add(1);
     } else {
         let first_run_id = run_id.to_string();
-        head.running.push(record::ScheduleRunning { workflow_id, first_run_id, ..Default::default() });
+        head.running.push(record::ScheduleRunning {
+            workflow_id,
+            first_run_id,
+            ..Default::default()
+        });
     }
 }
 
@@ -397,10 +497,17 @@ fn record_close(draft: &mut Draft<'_>, message: &ScheduledClosed) {
     if let Some(starting) = take_starting(head, message.action) {
         record_start(head, starting, &execution.run_id, now);
     }
-    let recent = head.recent_actions.iter_mut().find(|action| action.start_workflow_result.as_ref() == Some(execution));
+    let recent = head
+        .recent_actions
+        .iter_mut()
+        .find(|action| action.start_workflow_result.as_ref() == Some(execution));
     // A close can be reported twice: by its own message, and in the reply to a `ScheduledWatch`.
-    let is_repeated = recent.as_ref().is_some_and(|action| action.start_workflow_status == message.status);
-    let was_open = recent.as_ref().is_none_or(|action| action.start_workflow_status() == Status::Running);
+    let is_repeated = recent
+        .as_ref()
+        .is_some_and(|action| action.start_workflow_status == message.status);
+    let was_open = recent
+        .as_ref()
+        .is_none_or(|action| action.start_workflow_status() == Status::Running);
     if let Some(action) = recent {
         action.start_workflow_status = message.status;
     }
@@ -413,7 +520,10 @@ fn record_close(draft: &mut Draft<'_>, message: &ScheduledClosed) {
     }
     let running = head.running.iter().position(|run| run.first_run_id == execution.run_id);
     // A workflow can respond to a cancellation by completing.
-    if running.and_then(|at| head.running.get(at)).is_some_and(|run| run.terminate_sent || run.cancel_sent) {
+    if running
+        .and_then(|at| head.running.get(at))
+        .is_some_and(|run| run.terminate_sent || run.cancel_sent)
+    {
         head.replaced_runs = head.replaced_runs.saturating_add(1);
     } else if message.status() == Status::Completed && !is_repeated {
         head.replaced_runs = 0;

@@ -84,7 +84,9 @@ pub(super) fn catch_up(draft: &mut Draft<'_>) {
 /// Buffers the actions that are due. Returns `false` if it stopped at a limit and more may be due.
 fn buffer_due_times(draft: &mut Draft<'_>, probes: &mut usize) -> bool {
     let now = draft.now();
-    let Some(schedule) = &draft.entity().schedule else { return true };
+    let Some(schedule) = &draft.entity().schedule else {
+        return true;
+    };
     let Ok(spec) = schedule.spec.clone() else { return true };
     let seed = seed(draft, schedule);
     if !takes_actions(schedule) {
@@ -119,7 +121,10 @@ fn buffer_due_times(draft: &mut Draft<'_>, probes: &mut usize) -> bool {
     let is_caught_up = taken < TIMES_MAX && !search.is_exhausted();
     if is_caught_up {
         let waiting = cutover_delay.filter(|delay| delay.runs_in_turn && (taken > 0 || delay.is_buffered));
-        cutover_delay = waiting.map(|delay| record::CutoverDelay { is_buffered: true, ..delay });
+        cutover_delay = waiting.map(|delay| record::CutoverDelay {
+            is_buffered: true,
+            ..delay
+        });
     }
     set_cutover_delay(draft, cutover_delay);
     is_caught_up
@@ -128,18 +133,32 @@ fn buffer_due_times(draft: &mut Draft<'_>, probes: &mut usize) -> bool {
 /// Returns whether the latest workflow has started so late that it has had clearly less time than the spec gives it
 /// before the next time, `due`. If it has had that time, the two would overlap without a cutover too.
 fn is_catching_up(draft: &Draft<'_>, due: UnixNanos) -> bool {
-    let Some(head) = draft.entity().schedule.as_ref().map(|schedule| &schedule.head) else { return false };
+    let Some(head) = draft.entity().schedule.as_ref().map(|schedule| &schedule.head) else {
+        return false;
+    };
     let interval = due.saturating_sub(head.processed.as_ref().map_or(due, nanos));
-    let started = head.recent_actions.last().and_then(|action| action.actual_time.as_ref()).map_or(0, nanos);
-    let is_starting = head.starting.iter().filter_map(|start| start.schedule_time.as_ref()).any(|time| {
-        // A start that stays blocked must not make the buffer grow.
-        due.saturating_sub(nanos(time)) <= MOVE_DELAY_MAX
-    });
+    let started = head
+        .recent_actions
+        .last()
+        .and_then(|action| action.actual_time.as_ref())
+        .map_or(0, nanos);
+    let is_starting = head
+        .starting
+        .iter()
+        .filter_map(|start| start.schedule_time.as_ref())
+        .any(|time| {
+            // A start that stays blocked must not make the buffer grow.
+            due.saturating_sub(nanos(time)) <= MOVE_DELAY_MAX
+        });
     is_starting || due.saturating_sub(started) < interval - interval / 10
 }
 
 fn set_cutover_delay(draft: &mut Draft<'_>, delay: Option<record::CutoverDelay>) {
-    if draft.entity().schedule.as_ref().is_some_and(|schedule| schedule.head.cutover_delay != delay)
+    if draft
+        .entity()
+        .schedule
+        .as_ref()
+        .is_some_and(|schedule| schedule.head.cutover_delay != delay)
         && let Some(schedule) = draft.schedule_mut()
     {
         schedule.head.cutover_delay = delay;
@@ -155,7 +174,9 @@ fn charge(draft: &Draft<'_>, left: &mut usize, used: usize) {
 /// Skips the past times that match an updated spec. No action runs for these times, and there may be millions of them
 /// since the last action. Times that jitter could move into the future are kept.
 pub(super) fn skip_past_times(draft: &mut Draft<'_>) {
-    let Some(schedule) = &draft.entity().schedule else { return };
+    let Some(schedule) = &draft.entity().schedule else {
+        return;
+    };
     let jitter = duration_nanos(schedule.definition.spec.as_ref().and_then(|spec| spec.jitter.as_ref())).max(0);
     let earliest = draft.now().saturating_sub(jitter).saturating_sub(SECOND);
     set_processed(draft, earliest);
@@ -163,7 +184,11 @@ pub(super) fn skip_past_times(draft: &mut Draft<'_>) {
 
 fn set_processed(draft: &mut Draft<'_>, at: UnixNanos) {
     if let Some(schedule) = draft.schedule_mut()
-        && schedule.head.processed.as_ref().is_none_or(|processed| nanos(processed) < at)
+        && schedule
+            .head
+            .processed
+            .as_ref()
+            .is_none_or(|processed| nanos(processed) < at)
     {
         schedule.head.processed = Some(timestamp(at));
     }
@@ -192,10 +217,17 @@ pub(super) fn buffer(draft: &mut Draft<'_>, at: ActionTime, overlap_policy: Sche
 
 /// Buffers the next actions of the pending backfills, in order.
 fn buffer_backfills(draft: &mut Draft<'_>, probes: &mut usize) {
-    let Some(schedule) = &draft.entity().schedule else { return };
+    let Some(schedule) = &draft.entity().schedule else {
+        return;
+    };
     let Ok(spec) = schedule.spec.clone() else { return };
     let seed = seed(draft, schedule);
-    let room = draft.ctx().limits.schedules.buffer_max.saturating_sub(schedule.head.buffered.len());
+    let room = draft
+        .ctx()
+        .limits
+        .schedules
+        .buffer_max
+        .saturating_sub(schedule.head.buffered.len());
     let mut left = BACKFILL_TIMES_MAX.min(room.div_ceil(2));
     while left > 0
         && *probes > 0
@@ -233,7 +265,9 @@ fn buffer_backfills(draft: &mut Draft<'_>, probes: &mut usize) {
 fn drain_buffer(draft: &mut Draft<'_>) -> bool {
     let mut workflow_bytes = None;
     loop {
-        let Some(schedule) = &draft.entity().schedule else { return false };
+        let Some(schedule) = &draft.entity().schedule else {
+            return false;
+        };
         let definition = schedule.definition.clone();
         let Some(workflow) = start_workflow(definition.action.as_ref()) else {
             // The schedule has no action, so discard all pending work.
@@ -244,13 +278,17 @@ fn drain_buffer(draft: &mut Draft<'_>) -> bool {
             return false;
         };
         watch_running(draft);
-        let Some(schedule) = &draft.entity().schedule else { return false };
+        let Some(schedule) = &draft.entity().schedule else {
+            return false;
+        };
         let head = &schedule.head;
         if head.buffered.is_empty() {
             return false;
         }
-        let capacity =
-            start_capacity(*workflow_bytes.get_or_insert_with(|| workflow.encoded_len()), head.starting.len());
+        let capacity = start_capacity(
+            *workflow_bytes.get_or_insert_with(|| workflow.encoded_len()),
+            head.starting.len(),
+        );
         let capacity = capacity.min(draft.ctx().schedule_starts_max);
         if capacity == 0 {
             return head.starting.is_empty();
@@ -302,20 +340,31 @@ fn drain_buffer(draft: &mut Draft<'_>) -> bool {
 /// Returns how many more starts of this encoded size the step may send, given the number already in flight.
 fn start_capacity(workflow_bytes: usize, in_flight: usize) -> usize {
     let fitting = |bytes_max: usize| (bytes_max / workflow_bytes.max(1)).clamp(1, STARTS_MAX);
-    fitting(STARTS_BYTES_MAX).saturating_sub(in_flight).min(fitting(STEP_STARTS_BYTES_MAX))
+    fitting(STARTS_BYTES_MAX)
+        .saturating_sub(in_flight)
+        .min(fitting(STEP_STARTS_BYTES_MAX))
 }
 
 /// Asks the running workflows whether they are still open, if a buffered action depends on that.
 fn watch_running(draft: &mut Draft<'_>) {
-    let Some(schedule) = &draft.entity().schedule else { return };
+    let Some(schedule) = &draft.entity().schedule else {
+        return;
+    };
     let head = &schedule.head;
     if !head.ask_running || head.buffered.is_empty() {
         return;
     }
     let default = schedule.definition.policies.unwrap_or_default().overlap_policy();
-    let matters = head.buffered.iter().any(|start| overlap::policy(start, default) != ScheduleOverlapPolicy::AllowAll);
-    let runs: Vec<String> =
-        head.running.iter().filter(|run| matters && !run.asked).map(|run| run.first_run_id.clone()).collect();
+    let matters = head
+        .buffered
+        .iter()
+        .any(|start| overlap::policy(start, default) != ScheduleOverlapPolicy::AllowAll);
+    let runs: Vec<String> = head
+        .running
+        .iter()
+        .filter(|run| matters && !run.asked)
+        .map(|run| run.first_run_id.clone())
+        .collect();
     for run in runs {
         action::send_watch(draft, &run);
     }
@@ -336,7 +385,9 @@ fn consume_action(draft: &mut Draft<'_>, manual: bool) -> bool {
     if manual {
         return true;
     }
-    let Some(schedule) = draft.schedule_mut() else { return false };
+    let Some(schedule) = draft.schedule_mut() else {
+        return false;
+    };
     if !takes_actions(schedule) {
         return false;
     }
@@ -351,9 +402,15 @@ fn consume_action(draft: &mut Draft<'_>, manual: bool) -> bool {
 /// Sets the schedule's next deadline, which for an idle schedule is the time of its removal.
 fn set_deadline(draft: &mut Draft<'_>, caught_up: bool, is_deferred: bool, probes: usize) {
     let now = draft.now();
-    let Some(schedule) = &draft.entity().schedule else { return };
+    let Some(schedule) = &draft.entity().schedule else {
+        return;
+    };
     let next = if !caught_up || can_backfill(draft, schedule) {
-        Some(if probes == 0 { now.saturating_add(SEARCH_BACKOFF) } else { now })
+        Some(if probes == 0 {
+            now.saturating_add(SEARCH_BACKOFF)
+        } else {
+            now
+        })
     } else {
         next_time(draft, schedule, probes)
     };
@@ -366,11 +423,21 @@ fn set_deadline(draft: &mut Draft<'_>, caught_up: bool, is_deferred: bool, probe
     let head = &mut *schedule.head;
     // A spec that no longer compiles has no next time, but its owner can still repair it.
     let is_idle = next.is_none() && schedule.spec.is_ok() && time_skipping::is_idle(head) && head.overlapping_runs == 0;
-    let announced = head.idle_since.and(head.listing).and_then(|listing| listing.idle_close_time);
+    let announced = head
+        .idle_since
+        .and(head.listing)
+        .and_then(|listing| listing.idle_close_time);
     head.idle_since = (is_idle && period > 0).then(|| head.idle_since.unwrap_or_else(|| timestamp(now)));
-    let end = |since| nanos(&since).saturating_add(period).max(announced.as_ref().map_or(0, nanos));
+    let end = |since| {
+        nanos(&since)
+            .saturating_add(period)
+            .max(announced.as_ref().map_or(0, nanos))
+    };
     let idle_close_time = head.idle_since.map(end).map(timestamp);
-    head.listing = Some(record::ScheduleListing { idle_close_time, waiting_starts });
+    head.listing = Some(record::ScheduleListing {
+        idle_close_time,
+        waiting_starts,
+    });
     head.are_starts_deferred = is_deferred;
     head.wake = next.map(timestamp).or(idle_close_time);
 }
@@ -395,7 +462,14 @@ fn next_time(draft: &Draft<'_>, schedule: &Schedule, probes: usize) -> Option<Un
     if !takes_actions(schedule) {
         return None;
     }
-    let FutureTimes { times, stopped_at, probes } = future_times(schedule, &seed(draft, schedule), 0, 1, probes);
+    let FutureTimes {
+        times,
+        stopped_at,
+        probes,
+    } = future_times(schedule, &seed(draft, schedule), 0, 1, probes);
     spend(draft, probes);
-    times.first().copied().or(stopped_at.map(|at| at.max(draft.now().saturating_add(SEARCH_BACKOFF))))
+    times
+        .first()
+        .copied()
+        .or(stopped_at.map(|at| at.max(draft.now().saturating_add(SEARCH_BACKOFF))))
 }

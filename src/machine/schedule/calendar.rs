@@ -39,7 +39,11 @@ pub(super) enum Scan {
 impl Calendar {
     pub fn new(spec: &StructuredCalendarSpec) -> Self {
         Self {
-            times: Times { hour: bits(&spec.hour, 23), minute: bits(&spec.minute, 59), second: bits(&spec.second, 59) },
+            times: Times {
+                hour: bits(&spec.hour, 23),
+                minute: bits(&spec.minute, 59),
+                second: bits(&spec.second, 59),
+            },
             day: bits(&spec.day_of_month, 31),
             month: bits(&spec.month, 12),
             weekday: bits(&spec.day_of_week, 6),
@@ -100,7 +104,9 @@ impl Calendar {
     fn has_year(&self, year: i16) -> bool {
         let Some(years) = self.years else { return true };
         let since = u32::try_from(i32::from(year) - YEARS.start()).ok();
-        since.and_then(|since| years.checked_shr(since)).is_some_and(|years| years & 1 == 1)
+        since
+            .and_then(|since| years.checked_shr(since))
+            .is_some_and(|years| years & 1 == 1)
     }
 
     fn year_after(&self, year: i16) -> Option<i16> {
@@ -129,7 +135,11 @@ impl Times {
                 return Some(on(hour, minute, lowest(self.second, 0)?));
             }
         }
-        Some(on(lowest(self.hour, hour + 1)?, lowest(self.minute, 0)?, lowest(self.second, 0)?))
+        Some(on(
+            lowest(self.hour, hour + 1)?,
+            lowest(self.minute, 0)?,
+            lowest(self.second, 0)?,
+        ))
     }
 }
 
@@ -147,12 +157,19 @@ fn lowest(bits: u64, from: i8) -> Option<i8> {
 }
 
 fn bits(ranges: &[Range], max: i32) -> u64 {
-    ranges.iter().flat_map(|range| values(range, 0, max)).fold(0, |bits, value| bits | 1 << value)
+    ranges
+        .iter()
+        .flat_map(|range| values(range, 0, max))
+        .fold(0, |bits, value| bits | 1 << value)
 }
 
 fn years(ranges: &[Range]) -> u128 {
-    let values = ranges.iter().flat_map(|range| values(range, *YEARS.start(), *YEARS.end()));
-    values.fold(0, |bits, year| bits | u32::try_from(year - YEARS.start()).map_or(0, |known| 1 << known))
+    let values = ranges
+        .iter()
+        .flat_map(|range| values(range, *YEARS.start(), *YEARS.end()));
+    values.fold(0, |bits, year| {
+        bits | u32::try_from(year - YEARS.start()).map_or(0, |known| 1 << known)
+    })
 }
 
 /// Returns the values of `range` that lie in `min..=max`. Exclusion calendars are not validated, so they may exceed it.
@@ -160,7 +177,11 @@ fn values(range: &Range, min: i32, max: i32) -> impl Iterator<Item = i32> + use<
     let end = range.end.max(range.start).min(max);
     let (start, step) = (range.start.max(0), range.step.max(1));
     // Jump to the first value that is at least `min`, because a range of years may start at 0.
-    let first = if start < min { min.saturating_add((start - min).rem_euclid(step)) } else { start };
+    let first = if start < min {
+        min.saturating_add((start - min).rem_euclid(step))
+    } else {
+        start
+    };
     (first..=end).step_by(usize::try_from(step).unwrap_or(1))
 }
 

@@ -86,7 +86,11 @@ pub(crate) fn backoff(text: &str, scheduled: UnixNanos, now: UnixNanos) -> Optio
         return None;
     }
     let cron = Cron::parse(text)?;
-    let next = if now < scheduled { scheduled } else { cron.next_not_before(scheduled, now)? };
+    let next = if now < scheduled {
+        scheduled
+    } else {
+        cron.next_not_before(scheduled, now)?
+    };
     let wait = next.saturating_sub(now);
     let seconds = wait / SECOND + i64::from(wait % SECOND > 0);
     Some(seconds.saturating_mul(SECOND))
@@ -101,7 +105,11 @@ impl Cron {
             }
             None => (TimeZone::UTC, text),
         };
-        let spec = if rest.starts_with('@') { descriptor(rest)? } else { Spec::Fields(fields(rest)?) };
+        let spec = if rest.starts_with('@') {
+            descriptor(rest)?
+        } else {
+            Spec::Fields(fields(rest)?)
+        };
         Some(Self { zone, spec })
     }
 
@@ -125,7 +133,11 @@ impl Cron {
             Spec::Fields(_) => {
                 let first = self.next(scheduled)?;
                 // Matches do not depend on earlier ones, so there is no need to iterate over those that were missed.
-                if first >= now { Some(first) } else { self.next(now.checked_sub(1)?) }
+                if first >= now {
+                    Some(first)
+                } else {
+                    self.next(now.checked_sub(1)?)
+                }
             }
         }
     }
@@ -142,18 +154,30 @@ impl Cron {
                 return None;
             }
             let later = if !has(fields.month, local.month()) {
-                self.instant(local.first_of_month().checked_add(jiff::Span::new().months(1)).ok()?.start_of_day())?
+                self.instant(
+                    local
+                        .first_of_month()
+                        .checked_add(jiff::Span::new().months(1))
+                        .ok()?
+                        .start_of_day(),
+                )?
             } else if !fields.matches_day(local) {
                 self.instant(local.tomorrow().ok()?.start_of_day())?
             } else if !has(fields.hour, local.hour()) {
-                at.checked_add(SignedDuration::from_secs(3_600 - seconds_into_hour(local))).ok()?
+                at.checked_add(SignedDuration::from_secs(3_600 - seconds_into_hour(local)))
+                    .ok()?
             } else if !has(fields.minute, local.minute()) || local.second() != 0 {
-                at.checked_add(SignedDuration::from_secs(60 - i64::from(local.second()))).ok()?
+                at.checked_add(SignedDuration::from_secs(60 - i64::from(local.second())))
+                    .ok()?
             } else {
                 return at.as_second().checked_mul(SECOND);
             };
             // After a clock change, the start of the next day may not be later than `at`. Always make progress.
-            at = if later > at { later } else { at.checked_add(SignedDuration::from_hours(1)).ok()? };
+            at = if later > at {
+                later
+            } else {
+                at.checked_add(SignedDuration::from_hours(1)).ok()?
+            };
         }
     }
 
@@ -170,7 +194,11 @@ impl Fields {
     fn matches_day(&self, local: DateTime) -> bool {
         let day = has(self.day, local.day());
         let weekday = has(self.weekday, local.weekday().to_sunday_zero_offset());
-        if self.any_day_star { day && weekday } else { day || weekday }
+        if self.any_day_star {
+            day && weekday
+        } else {
+            day || weekday
+        }
     }
 }
 
@@ -242,7 +270,15 @@ const MONTHS: [(&str, u32); 12] = [
     ("nov", 11),
     ("dec", 12),
 ];
-const WEEKDAYS: [(&str, u32); 7] = [("sun", 0), ("mon", 1), ("tue", 2), ("wed", 3), ("thu", 4), ("fri", 5), ("sat", 6)];
+const WEEKDAYS: [(&str, u32); 7] = [
+    ("sun", 0),
+    ("mon", 1),
+    ("tue", 2),
+    ("wed", 3),
+    ("thu", 4),
+    ("fri", 5),
+    ("sat", 6),
+];
 
 /// Parses a comma-separated list of ranges. Returns its bit set, and whether it contains a wildcard.
 fn field(text: &str, min: u32, max: u32, names: &[(&str, u32)]) -> Option<(u64, bool)> {
@@ -275,7 +311,11 @@ fn field(text: &str, min: u32, max: u32, names: &[(&str, u32)]) -> Option<(u64, 
 
 fn value(text: &str, names: &[(&str, u32)]) -> Option<u32> {
     let lower: String = text.to_ascii_lowercase();
-    names.iter().find(|(name, _)| *name == lower).map(|(_, value)| *value).or_else(|| text.parse().ok())
+    names
+        .iter()
+        .find(|(name, _)| *name == lower)
+        .map(|(_, value)| *value)
+        .or_else(|| text.parse().ok())
 }
 
 #[cfg(test)]
@@ -294,7 +334,10 @@ mod tests {
     #[test]
     fn fields_follow_cron_semantics() {
         assert_eq!(next("* * * * *", "2026-01-31T23:59:30Z"), "2026-02-01T00:00:00Z");
-        assert_eq!(next("*/15 9-17 * * mon-fri", "2026-01-02T17:50:00Z"), "2026-01-05T09:00:00Z");
+        assert_eq!(
+            next("*/15 9-17 * * mon-fri", "2026-01-02T17:50:00Z"),
+            "2026-01-05T09:00:00Z"
+        );
         assert_eq!(next("0 0 29 2 *", "2026-03-01T00:00:00Z"), "2028-02-29T00:00:00Z");
         assert_eq!(next("5/20 * * * *", "2026-01-01T00:25:00Z"), "2026-01-01T00:45:00Z");
         // When both day fields are restricted, either one may match.
@@ -326,7 +369,10 @@ mod tests {
         let every = Cron::parse("@every 1m30s").expect("a schedule");
         assert_eq!(every.next(500), Some(90 * SECOND));
         assert_eq!(Cron::parse("@every 10ms").expect("a schedule").next(0), Some(SECOND));
-        assert_eq!(Cron::parse("@every 1h2m3.5s").expect("a schedule").next(0), Some(3_723 * SECOND));
+        assert_eq!(
+            Cron::parse("@every 1h2m3.5s").expect("a schedule").next(0),
+            Some(3_723 * SECOND)
+        );
         assert!(Cron::parse("@every 1d").is_none() && Cron::parse("@every -1s").is_none());
     }
 
@@ -349,7 +395,10 @@ mod tests {
         assert_eq!(validate("0 0 31 2 *", at("2026-01-01T00:00:00Z")), Err(Invalid::Never));
         assert_eq!(validate("x", 0), Err(Invalid::Syntax));
         assert_eq!(validate("", 0), Ok(()));
-        assert_eq!(validate(&["1,".repeat(500), "1 * * * *".into()].concat(), 0), Err(Invalid::TooLong));
+        assert_eq!(
+            validate(&["1,".repeat(500), "1 * * * *".into()].concat(), 0),
+            Err(Invalid::TooLong)
+        );
     }
 
     #[test]
@@ -357,7 +406,10 @@ mod tests {
         let scheduled = at("2026-01-01T00:00:00Z");
         let now = at("2026-01-01T00:02:10Z") + 1;
         assert_eq!(backoff("* * * * *", scheduled, now), Some(50 * SECOND));
-        assert_eq!(backoff("* * * * *", scheduled, scheduled - 5 * SECOND), Some(5 * SECOND));
+        assert_eq!(
+            backoff("* * * * *", scheduled, scheduled - 5 * SECOND),
+            Some(5 * SECOND)
+        );
         assert_eq!(backoff("@every 1m", scheduled, now), Some(50 * SECOND));
         assert_eq!(backoff("* * * * *", scheduled, at("2026-01-01T00:03:00Z")), Some(0));
         assert_eq!(backoff("", scheduled, now), None);

@@ -64,12 +64,18 @@ pub(super) struct FutureTimes {
 
 /// Handles `DescribeSchedule`.
 pub(crate) fn describe(draft: Draft<'_>) -> Step {
-    let Some(schedule) = &draft.entity().schedule else { return draft.reject(not_found()) };
+    let Some(schedule) = &draft.entity().schedule else {
+        return draft.reject(not_found());
+    };
     let (definition, head) = (&schedule.definition, &schedule.head);
     let mut spec = definition.spec.clone().unwrap_or_default();
     complete_ranges(&mut spec);
     // A paused schedule does not advance `processed` on its own, so skip the times that have passed.
-    let after = if advance::takes_actions(schedule) { 0 } else { draft.now() };
+    let after = if advance::takes_actions(schedule) {
+        0
+    } else {
+        draft.now()
+    };
     let FutureTimes { times, probes, .. } =
         future_times(schedule, &seed(&draft, schedule), after, FUTURE_TIMES, READ_PROBES);
     spend(&draft, probes);
@@ -90,7 +96,10 @@ pub(crate) fn describe(draft: Draft<'_>) -> Step {
         create_time: head.create_time,
         update_time: head.update_time,
         invalid_schedule_error: schedule.spec.as_ref().err().cloned().unwrap_or_default(),
-        time_skipping_info: head.time_skipping.as_deref().map(|skipping| time_skipping::info(skipping, draft.now())),
+        time_skipping_info: head
+            .time_skipping
+            .as_deref()
+            .map(|skipping| time_skipping::info(skipping, draft.now())),
     };
     let response = DescribeScheduleResponse {
         schedule: Some(ApiSchedule {
@@ -106,7 +115,10 @@ pub(crate) fn describe(draft: Draft<'_>) -> Step {
     };
     let unsettled = waiting::in_flight(&draft).any(|(_, state)| state != State::Blocked)
         || head.running.iter().any(|run| run.asked);
-    let description = ScheduleDescription { response: Some(response), unsettled };
+    let description = ScheduleDescription {
+        response: Some(response),
+        unsettled,
+    };
     draft.unchanged(reply::of(Kind::Schedule(description.into())))
 }
 
@@ -118,15 +130,30 @@ pub(super) fn future_times(
     limit: usize,
     probes: usize,
 ) -> FutureTimes {
-    let Ok(spec) = &schedule.spec else { return FutureTimes::default() };
+    let Ok(spec) = &schedule.spec else {
+        return FutureTimes::default();
+    };
     let head = &schedule.head;
-    let left = head.state.as_ref().filter(|state| state.limited_actions).map(|state| state.remaining_actions);
+    let left = head
+        .state
+        .as_ref()
+        .filter(|state| state.limited_actions)
+        .map(|state| state.remaining_actions);
     let limit = left.map_or(limit, |left| limit.min(usize::try_from(left).unwrap_or(0)));
     let updated = head.update_time.as_ref().map_or(i64::MIN, nanos);
     let after = head.processed.as_ref().map_or(0, nanos).max(after);
     let mut search = spec.after(seed, after, probes);
-    let times = search.by_ref().map(|next| next.actual).filter(|actual| *actual >= updated).take(limit).collect();
-    FutureTimes { times, stopped_at: search.is_exhausted().then(|| search.searched_until()), probes: search.probes() }
+    let times = search
+        .by_ref()
+        .map(|next| next.actual)
+        .filter(|actual| *actual >= updated)
+        .take(limit)
+        .collect();
+    FutureTimes {
+        times,
+        stopped_at: search.is_exhausted().then(|| search.searched_until()),
+        probes: search.probes(),
+    }
 }
 
 /// Builds the schedule's visibility record, which presents it as a running workflow of a reserved type.
@@ -153,7 +180,12 @@ pub fn refresh_listed_times(
     if !info.paused || times.first().is_none_or(|first| nanos(first) > now) {
         return;
     }
-    match info.spec.as_ref().filter(|_| !is_spec_partial).and_then(|spec| Spec::new(spec).ok()) {
+    match info
+        .spec
+        .as_ref()
+        .filter(|_| !is_spec_partial)
+        .and_then(|spec| Spec::new(spec).ok())
+    {
         Some(spec) => {
             let seed = seed_of(namespace_id, schedule_id);
             let search = spec.after(&seed, now, REFRESH_PROBES);
@@ -172,25 +204,51 @@ fn record_with(entity: &EntityId, schedule: &Schedule, times: Vec<UnixNanos>) ->
     let (definition, head) = (&schedule.definition, &schedule.head);
     let next = times.first().copied();
     let mut memo = definition.memo.clone().unwrap_or_default();
-    memo.fields.insert(LIST_INFO.to_string(), bytes_payload(&list_info(schedule, times)));
+    memo.fields
+        .insert(LIST_INFO.to_string(), bytes_payload(&list_info(schedule, times)));
     let attributes = with_registered_types(definition.search_attributes.as_ref(), &definition.registered_types);
     let mut attributes = attributes.unwrap_or_default();
     let paused = is_paused(head);
     for (name, kind, value) in [
-        ("TemporalNamespaceDivision", "Keyword", alloc::format!("{NAMESPACE_DIVISION:?}")),
+        (
+            "TemporalNamespaceDivision",
+            "Keyword",
+            alloc::format!("{NAMESPACE_DIVISION:?}"),
+        ),
         ("TemporalSchedulePaused", "Bool", paused.to_string()),
     ] {
-        attributes.indexed_fields.insert(name.to_string(), payload::search_attribute(kind, value));
+        attributes
+            .indexed_fields
+            .insert(name.to_string(), payload::search_attribute(kind, value));
     }
     if let Some(listing) = head.listing {
         let progress = [
             (NEXT_ACTION_TIME, next.filter(|_| !paused).and_then(datetime)),
-            (IDLE_CLOSE_TIME, listing.idle_close_time.as_ref().map(nanos).and_then(datetime)),
-            (RUNNING_WORKFLOWS, Some(payload::int(count(head.running.len()) + i64::from(head.overlapping_runs)))),
+            (
+                IDLE_CLOSE_TIME,
+                listing.idle_close_time.as_ref().map(nanos).and_then(datetime),
+            ),
+            (
+                RUNNING_WORKFLOWS,
+                Some(payload::int(
+                    count(head.running.len()) + i64::from(head.overlapping_runs),
+                )),
+            ),
             (BUFFERED_STARTS, Some(payload::int(buffer_size(head)))),
-            (PARTIAL_SPEC, definition.spec.as_ref().is_some_and(is_listed_in_part).then(|| payload::int(1))),
+            (
+                PARTIAL_SPEC,
+                definition
+                    .spec
+                    .as_ref()
+                    .is_some_and(is_listed_in_part)
+                    .then(|| payload::int(1)),
+            ),
         ];
-        attributes.indexed_fields.extend(progress.into_iter().filter_map(|(name, value)| Some((name.into(), value?))));
+        attributes.indexed_fields.extend(
+            progress
+                .into_iter()
+                .filter_map(|(name, value)| Some((name.into(), value?))),
+        );
     }
     stuck::add_attribute(&stuck::of_schedule(head), &mut attributes);
     record::Visibility {
@@ -236,7 +294,11 @@ fn list_info(schedule: &Schedule, times: Vec<UnixNanos>) -> ScheduleListInfo {
 }
 
 fn is_listed_in_part(spec: &ScheduleSpec) -> bool {
-    let longest = spec.structured_calendar.len().max(spec.interval.len()).max(spec.exclude_structured_calendar.len());
+    let longest = spec
+        .structured_calendar
+        .len()
+        .max(spec.interval.len())
+        .max(spec.exclude_structured_calendar.len());
     longest > LISTED_SPECS || !spec.timezone_data.is_empty()
 }
 
@@ -260,5 +322,9 @@ fn first<T: Clone>(all: &[T]) -> Vec<T> {
 
 fn bytes_payload(message: &impl Message) -> Payload {
     let encoding = ("encoding".to_string(), Bytes::from_static(b"binary/plain"));
-    Payload { metadata: [encoding].into(), data: message.encode_to_vec().into(), ..Payload::default() }
+    Payload {
+        metadata: [encoding].into(),
+        data: message.encode_to_vec().into(),
+        ..Payload::default()
+    }
 }

@@ -34,7 +34,11 @@ const COUNT_MAX: i64 = i64::MAX / 2;
 /// `ALREADY_EXISTS` if a restore finds a schedule, and `INVALID_ARGUMENT` if this one could not be created here.
 pub(crate) fn import(draft: &mut Draft<'_>, input: &Import, imported: &ImportSchedule) -> Result<(), Rejection> {
     let request_id = format!("import-{:016x}", input.id);
-    let existing = draft.entity().schedule.as_ref().map(|schedule| Arc::clone(&schedule.definition));
+    let existing = draft
+        .entity()
+        .schedule
+        .as_ref()
+        .map(|schedule| Arc::clone(&schedule.definition));
     match &existing {
         Some(existing) if !input.is_copy && existing.request_id == request_id => return Ok(()),
         Some(existing) if !input.is_copy => {
@@ -57,10 +61,15 @@ pub(crate) fn import(draft: &mut Draft<'_>, input: &Import, imported: &ImportSch
     let mut schedule = new_schedule(draft, &request)?;
     if let Some(existing) = existing {
         // The visibility record is stored under this id.
-        Arc::make_mut(&mut schedule.definition).run_id.clone_from(&existing.run_id);
+        Arc::make_mut(&mut schedule.definition)
+            .run_id
+            .clone_from(&existing.run_id);
     }
     let processed = processed(draft, &schedule, imported, &info);
-    let token = description.conflict_token.first_chunk().map_or(0, |bytes| i64::from_be_bytes(*bytes));
+    let token = description
+        .conflict_token
+        .first_chunk()
+        .map_or(0, |bytes| i64::from_be_bytes(*bytes));
     let running = |run: WorkflowExecution| record::ScheduleRunning {
         workflow_id: run.workflow_id,
         first_run_id: run.run_id,
@@ -94,12 +103,28 @@ pub(crate) fn import(draft: &mut Draft<'_>, input: &Import, imported: &ImportSch
 }
 
 fn check(imported: &ImportSchedule, info: &ScheduleInfo) -> Result<(), Rejection> {
-    let longest = imported.buffered.len().max(imported.backfills.len()).max(info.running_workflows.len());
+    let longest = imported
+        .buffered
+        .len()
+        .max(imported.backfills.len())
+        .max(info.running_workflows.len());
     let faults = [
-        (imported.description.as_ref().is_none_or(|it| it.schedule.is_none()), "has no definition"),
-        (imported.processed.as_ref().is_none_or(|at| nanos(at) <= 0), "does not say which times have been processed"),
-        (longest > BUFFER_MAX, "has too many buffered actions, backfills or running workflows"),
-        (info.time_skipping_info.is_some(), "skips time, which cannot be imported"),
+        (
+            imported.description.as_ref().is_none_or(|it| it.schedule.is_none()),
+            "has no definition",
+        ),
+        (
+            imported.processed.as_ref().is_none_or(|at| nanos(at) <= 0),
+            "does not say which times have been processed",
+        ),
+        (
+            longest > BUFFER_MAX,
+            "has too many buffered actions, backfills or running workflows",
+        ),
+        (
+            info.time_skipping_info.is_some(),
+            "skips time, which cannot be imported",
+        ),
     ];
     match faults.into_iter().find(|(applies, _)| *applies) {
         Some((_, fault)) => Err(reply::invalid_argument(format!("the schedule {fault}"))),
@@ -122,9 +147,20 @@ fn processed(draft: &Draft<'_>, schedule: &Schedule, imported: &ImportSchedule, 
     let recent = info.recent_actions.iter().rev().take(RECENT_ACTIONS);
     // A backfill can run times of the future.
     let started = recent.filter_map(|action| {
-        let (due, actual) = (nanos(action.schedule_time.as_ref()?), nanos(action.actual_time.as_ref()?));
+        let (due, actual) = (
+            nanos(action.schedule_time.as_ref()?),
+            nanos(action.actual_time.as_ref()?),
+        );
         (due <= actual).then_some(due)
     });
-    let buffered = imported.buffered.iter().filter(|it| !it.manual).filter_map(|it| it.actual_time.as_ref().map(nanos));
-    started.filter(|at| *at > given).filter(is_in_spec).chain(buffered).fold(given, i64::max)
+    let buffered = imported
+        .buffered
+        .iter()
+        .filter(|it| !it.manual)
+        .filter_map(|it| it.actual_time.as_ref().map(nanos));
+    started
+        .filter(|at| *at > given)
+        .filter(is_in_spec)
+        .chain(buffered)
+        .fold(given, i64::max)
 }

@@ -19,6 +19,11 @@ pub struct ScheduleLimits {
 
 impl Default for ScheduleLimits {
     fn default() -> Self {
-        Self { idle_ms: 7 * DAY_MS, buffer_max: BUFFER_MAX, catchup_ms_default: 365 * DAY_MS, catchup_ms_min: 10_000 }
+        Self {
+            idle_ms: 7 * DAY_MS,
+            buffer_max: BUFFER_MAX,
+            catchup_ms_default: 365 * DAY_MS,
+            catchup_ms_min: 10_000,
+        }
     }
 }

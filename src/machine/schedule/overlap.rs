@@ -40,7 +40,9 @@ pub fn automatic_starts_max(policy: Policy, state: &ScheduleState, info: &Schedu
     };
     match state {
         ScheduleState { paused: true, .. } => 0,
-        ScheduleState { limited_actions: false, .. } => usize::MAX,
+        ScheduleState {
+            limited_actions: false, ..
+        } => usize::MAX,
         ScheduleState { remaining_actions, .. } => by_policy.min(usize::try_from(*remaining_actions).unwrap_or(0)),
     }
 }
@@ -99,10 +101,19 @@ pub(super) fn plan_while_unknown(buffered: &[ScheduleBuffered], default: Policy)
     let ends_others =
         |start: &ScheduleBuffered| matches!(policy(start, default), Policy::CancelOther | Policy::TerminateOther);
     if buffered.iter().any(ends_others) {
-        return Plan { kept: buffered.to_vec(), ..Plan::default() };
+        return Plan {
+            kept: buffered.to_vec(),
+            ..Plan::default()
+        };
     }
-    let (overlapping, kept) = buffered.iter().partition(|start| policy(start, default) == Policy::AllowAll);
-    Plan { overlapping, kept, ..Plan::default() }
+    let (overlapping, kept) = buffered
+        .iter()
+        .partition(|start| policy(start, default) == Policy::AllowAll);
+    Plan {
+        overlapping,
+        kept,
+        ..Plan::default()
+    }
 }
 
 #[cfg(test)]
@@ -161,11 +172,26 @@ mod tests {
     #[test]
     fn the_most_automatic_starts_are_those_of_the_plan() {
         use Policy::*;
-        let state = ScheduleState { limited_actions: true, remaining_actions: 5, ..ScheduleState::default() };
-        for policy in [Unspecified, Skip, BufferOne, BufferAll, CancelOther, TerminateOther, AllowAll] {
+        let state = ScheduleState {
+            limited_actions: true,
+            remaining_actions: 5,
+            ..ScheduleState::default()
+        };
+        for policy in [
+            Unspecified,
+            Skip,
+            BufferOne,
+            BufferAll,
+            CancelOther,
+            TerminateOther,
+            AllowAll,
+        ] {
             for is_running in [false, true] {
                 let running_workflows = Vec::from_iter(is_running.then(Default::default));
-                let info = ScheduleInfo { running_workflows, ..ScheduleInfo::default() };
+                let info = ScheduleInfo {
+                    running_workflows,
+                    ..ScheduleInfo::default()
+                };
                 let most = automatic_starts_max(policy, &state, &info);
                 assert_eq!(most, starts(policy, is_running), "{policy:?}, running: {is_running}");
             }
@@ -175,13 +201,44 @@ mod tests {
     #[test]
     fn a_pause_the_action_limit_and_a_full_buffer_bound_automatic_starts() {
         let most = |policy, state: &ScheduleState, buffer_size| {
-            automatic_starts_max(policy, state, &ScheduleInfo { buffer_size, ..ScheduleInfo::default() })
+            automatic_starts_max(
+                policy,
+                state,
+                &ScheduleInfo {
+                    buffer_size,
+                    ..ScheduleInfo::default()
+                },
+            )
         };
-        let limited = ScheduleState { limited_actions: true, remaining_actions: 1, ..ScheduleState::default() };
+        let limited = ScheduleState {
+            limited_actions: true,
+            remaining_actions: 1,
+            ..ScheduleState::default()
+        };
         assert_eq!(most(Policy::BufferOne, &limited, 0), 1);
         assert_eq!(most(Policy::BufferOne, &limited, 1), 0);
-        assert_eq!(most(Policy::AllowAll, &ScheduleState { remaining_actions: -1, ..limited.clone() }, 0), 0);
-        assert_eq!(most(Policy::AllowAll, &ScheduleState { paused: true, ..limited }, 0), 0);
+        assert_eq!(
+            most(
+                Policy::AllowAll,
+                &ScheduleState {
+                    remaining_actions: -1,
+                    ..limited.clone()
+                },
+                0
+            ),
+            0
+        );
+        assert_eq!(
+            most(
+                Policy::AllowAll,
+                &ScheduleState {
+                    paused: true,
+                    ..limited
+                },
+                0
+            ),
+            0
+        );
         assert_eq!(most(Policy::Skip, &ScheduleState::default(), 0), usize::MAX);
     }
 
@@ -190,9 +247,18 @@ mod tests {
         use Policy::*;
         let known = buffered(&[Skip, AllowAll, BufferOne]);
         let plan = plan_while_unknown(&known, Skip);
-        assert_eq!((plan.overlapping, plan.kept), (known[1..2].to_vec(), [known[0], known[2]].to_vec()));
+        assert_eq!(
+            (plan.overlapping, plan.kept),
+            (known[1..2].to_vec(), [known[0], known[2]].to_vec())
+        );
         let known = buffered(&[CancelOther, AllowAll]);
-        assert_eq!(plan_while_unknown(&known, Skip), Plan { kept: known.clone(), ..Plan::default() });
+        assert_eq!(
+            plan_while_unknown(&known, Skip),
+            Plan {
+                kept: known.clone(),
+                ..Plan::default()
+            }
+        );
     }
 
     #[test]

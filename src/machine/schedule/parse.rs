@@ -66,13 +66,38 @@ fn check_size(spec: &ScheduleSpec) -> Result<(), String> {
     let structured = || spec.structured_calendar.iter().chain(&spec.exclude_structured_calendar);
     let written = || spec.calendar.iter().chain(&spec.exclude_calendar);
     let entries = structured().count() + written().count() + spec.cron_string.len() + spec.interval.len();
-    let fields =
-        structured().flat_map(|c| [&c.second, &c.minute, &c.hour, &c.day_of_month, &c.month, &c.year, &c.day_of_week]);
-    let texts =
-        written().flat_map(|c| [&c.second, &c.minute, &c.hour, &c.day_of_month, &c.month, &c.year, &c.day_of_week]);
-    let commas: usize = texts.chain(&spec.cron_string).map(|text| text.matches(',').count()).sum();
+    let fields = structured().flat_map(|c| {
+        [
+            &c.second,
+            &c.minute,
+            &c.hour,
+            &c.day_of_month,
+            &c.month,
+            &c.year,
+            &c.day_of_week,
+        ]
+    });
+    let texts = written().flat_map(|c| {
+        [
+            &c.second,
+            &c.minute,
+            &c.hour,
+            &c.day_of_month,
+            &c.month,
+            &c.year,
+            &c.day_of_week,
+        ]
+    });
+    let commas: usize = texts
+        .chain(&spec.cron_string)
+        .map(|text| text.matches(',').count())
+        .sum();
     for (what, count, limit) in [
-        ("calendars, cron strings, intervals and exclusions", entries, ENTRIES_MAX),
+        (
+            "calendars, cron strings, intervals and exclusions",
+            entries,
+            ENTRIES_MAX,
+        ),
         ("ranges", fields.map(Vec::len).sum::<usize>() + commas, RANGES_MAX),
         ("bytes of time zone data", spec.timezone_data.len(), ZONE_BYTES_MAX),
     ] {
@@ -87,10 +112,25 @@ const CONFLICTING_ZONES: &str = "conflicting timezone names";
 
 /// Fills in the default end and step of every calendar range, for responses to clients.
 pub fn complete_ranges(spec: &mut ScheduleSpec) {
-    for calendar in spec.structured_calendar.iter_mut().chain(&mut spec.exclude_structured_calendar) {
-        let StructuredCalendarSpec { second, minute, hour, day_of_month, month, year, day_of_week, comment: _ } =
-            calendar;
-        for range in [second, minute, hour, day_of_month, month, year, day_of_week].into_iter().flatten() {
+    for calendar in spec
+        .structured_calendar
+        .iter_mut()
+        .chain(&mut spec.exclude_structured_calendar)
+    {
+        let StructuredCalendarSpec {
+            second,
+            minute,
+            hour,
+            day_of_month,
+            month,
+            year,
+            day_of_week,
+            comment: _,
+        } = calendar;
+        for range in [second, minute, hour, day_of_month, month, year, day_of_week]
+            .into_iter()
+            .flatten()
+        {
             range.end = range.end.max(range.start);
             range.step = if range.step == 0 { 1 } else { range.step };
         }
@@ -125,11 +165,18 @@ fn check_calendar(calendar: &StructuredCalendarSpec) -> Result<(), String> {
     if calendar.comment.len() > COMMENT_BYTES_MAX {
         errors.push("comment is too long".to_string());
     }
-    if errors.is_empty() { Ok(()) } else { Err(format!("invalid calendar spec: {}", errors.join(", "))) }
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("invalid calendar spec: {}", errors.join(", ")))
+    }
 }
 
 fn check_interval(spec: &IntervalSpec) -> Result<(), String> {
-    let (interval, phase) = (duration_nanos(spec.interval.as_ref()), duration_nanos(spec.phase.as_ref()));
+    let (interval, phase) = (
+        duration_nanos(spec.interval.as_ref()),
+        duration_nanos(spec.phase.as_ref()),
+    );
     let error = if interval < SECOND {
         "interval is too small"
     } else if phase < 0 {
@@ -155,11 +202,35 @@ struct Field {
     letters_min: usize,
 }
 
-const PLAIN: Field = Field { name: "", default: "0", min: 0, max: 59, names: &[], first: 0, letters_min: 0 };
-const SECONDS: Field = Field { name: "Second", ..PLAIN };
-const MINUTES: Field = Field { name: "Minute", ..PLAIN };
-const HOURS: Field = Field { name: "Hour", max: 23, ..PLAIN };
-const DAYS: Field = Field { name: "DayOfMonth", default: "*", min: 1, max: 31, ..PLAIN };
+const PLAIN: Field = Field {
+    name: "",
+    default: "0",
+    min: 0,
+    max: 59,
+    names: &[],
+    first: 0,
+    letters_min: 0,
+};
+const SECONDS: Field = Field {
+    name: "Second",
+    ..PLAIN
+};
+const MINUTES: Field = Field {
+    name: "Minute",
+    ..PLAIN
+};
+const HOURS: Field = Field {
+    name: "Hour",
+    max: 23,
+    ..PLAIN
+};
+const DAYS: Field = Field {
+    name: "DayOfMonth",
+    default: "*",
+    min: 1,
+    max: 31,
+    ..PLAIN
+};
 const MONTHS: Field = Field {
     name: "Month",
     default: "*",
@@ -182,14 +253,28 @@ const MONTHS: Field = Field {
     first: 1,
     letters_min: 3,
 };
-const ALL_YEARS: Field = Field { name: "Year", default: "*", min: *YEARS.start(), max: *YEARS.end(), ..PLAIN };
+const ALL_YEARS: Field = Field {
+    name: "Year",
+    default: "*",
+    min: *YEARS.start(),
+    max: *YEARS.end(),
+    ..PLAIN
+};
 /// 7 is another way to write Sunday.
 const WEEKDAYS: Field = Field {
     name: "DayOfWeek",
     default: "*",
     min: 0,
     max: 7,
-    names: &["sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday"],
+    names: &[
+        "sunday",
+        "monday",
+        "tuesday",
+        "wednesday",
+        "thursday",
+        "friday",
+        "saturday",
+    ],
     first: 0,
     letters_min: 2,
 };
@@ -213,12 +298,20 @@ fn structured(calendar: &CalendarSpec) -> Result<StructuredCalendarSpec, String>
         year: parsed(&calendar.year, &ALL_YEARS),
         comment: calendar.comment.clone(),
     };
-    if errors.is_empty() { Ok(structured) } else { Err(errors.join(", ")) }
+    if errors.is_empty() {
+        Ok(structured)
+    } else {
+        Err(errors.join(", "))
+    }
 }
 
 /// Parses a comma-separated list of `*`, `a` or `a-b`, each with an optional `/step`. A year of `*` yields no ranges.
 fn ranges(text: &str, field: &Field) -> Result<Vec<Range>, String> {
-    let text = if text.trim().is_empty() { field.default } else { text.trim() };
+    let text = if text.trim().is_empty() {
+        field.default
+    } else {
+        text.trim()
+    };
     if text == "*" && field.name == ALL_YEARS.name {
         return Ok(Vec::new());
     }
@@ -282,7 +375,11 @@ fn value(text: &str, field: &Field, min: i32) -> Option<i32> {
         let at = field.names.iter().position(|name| name.starts_with(&lower))?;
         Some(field.first + i32::try_from(at).ok()?)
     };
-    let named = if field.letters_min > 0 && text.len() >= field.letters_min { named() } else { None };
+    let named = if field.letters_min > 0 && text.len() >= field.letters_min {
+        named()
+    } else {
+        None
+    };
     let value = match named {
         Some(value) => value,
         None => number(text).ok()?,
@@ -291,7 +388,8 @@ fn value(text: &str, field: &Field, min: i32) -> Option<i32> {
 }
 
 fn number(text: &str) -> Result<i32, String> {
-    text.parse().map_err(|_| format!("strconv.Atoi: parsing {text:?}: invalid syntax"))
+    text.parse()
+        .map_err(|_| format!("strconv.Atoi: parsing {text:?}: invalid syntax"))
 }
 
 struct CronString {
@@ -304,13 +402,19 @@ fn cron_string(text: &str) -> Result<CronString, String> {
     let mut text = text.trim();
     let mut zone = "";
     if let Some(zoned) = text.strip_prefix("TZ=").or_else(|| text.strip_prefix("CRON_TZ=")) {
-        (zone, text) = zoned.split_once(' ').ok_or("CronString has time zone but missing fields")?;
+        (zone, text) = zoned
+            .split_once(' ')
+            .ok_or("CronString has time zone but missing fields")?;
     }
     let (fields, comment) = text.split_once('#').unwrap_or((text, ""));
     let (fields, comment) = (fields.trim(), comment.trim());
     if fields.starts_with("@every") {
         // Intervals do not depend on the time zone.
-        return Ok(CronString { calendar: None, interval: Some(every(fields)?), zone: String::new() });
+        return Ok(CronString {
+            calendar: None,
+            interval: Some(every(fields)?),
+            zone: String::new(),
+        });
     }
     let fields = expand_shorthand(fields).unwrap_or(fields);
     let mut words: Vec<&str> = fields.split_whitespace().take(8).collect();
@@ -332,16 +436,25 @@ fn cron_string(text: &str) -> Result<CronString, String> {
         year: next(),
         comment: comment.to_string(),
     };
-    Ok(CronString { calendar: Some(structured(&calendar)?), interval: None, zone: zone.to_string() })
+    Ok(CronString {
+        calendar: Some(structured(&calendar)?),
+        interval: None,
+        zone: zone.to_string(),
+    })
 }
 
 /// Parses an interval with an optional phase, such as `@every 36h/12h`.
 fn every(text: &str) -> Result<IntervalSpec, String> {
-    let (_, text) = text.split_once(' ').ok_or("CronString does not have interval after @every")?;
+    let (_, text) = text
+        .split_once(' ')
+        .ok_or("CronString does not have interval after @every")?;
     let (interval, phase) = text.split_once('/').unwrap_or((text, ""));
     let parsed = |text: &str| span(text).map(duration);
     let phase = if phase.is_empty() { None } else { Some(parsed(phase)?) };
-    Ok(IntervalSpec { interval: Some(parsed(interval)?), phase })
+    Ok(IntervalSpec {
+        interval: Some(parsed(interval)?),
+        phase,
+    })
 }
 
 fn span(text: &str) -> Result<i64, String> {
@@ -360,7 +473,10 @@ mod tests {
     }
 
     fn with_cron(texts: &[&str]) -> ScheduleSpec {
-        ScheduleSpec { cron_string: texts.iter().map(ToString::to_string).collect(), ..ScheduleSpec::default() }
+        ScheduleSpec {
+            cron_string: texts.iter().map(ToString::to_string).collect(),
+            ..ScheduleSpec::default()
+        }
     }
 
     fn error(spec: &ScheduleSpec) -> String {
@@ -377,7 +493,10 @@ mod tests {
         assert_eq!(ranges("", &DAYS), Ok(vec![range(1, 31, 0)]));
         assert_eq!(ranges("*", &ALL_YEARS), Ok(vec![]));
         assert_eq!(ranges("2030", &ALL_YEARS), Ok(vec![range(2030, 0, 0)]));
-        assert_eq!(ranges("Jan-mar,DECEMBER", &MONTHS), Ok(vec![range(1, 3, 0), range(12, 0, 0)]));
+        assert_eq!(
+            ranges("Jan-mar,DECEMBER", &MONTHS),
+            Ok(vec![range(1, 3, 0), range(12, 0, 0)])
+        );
     }
 
     #[test]
@@ -415,7 +534,10 @@ mod tests {
             ("@every 10ms", "interval is too small"),
             ("@every 1h/2h", "phase cannot be greater than Interval"),
             ("@every 1h/-1h", "phase is negative"),
-            ("70 25 * * *", "Minute is not in range [0-59], Hour is not in range [0-23]"),
+            (
+                "70 25 * * *",
+                "Minute is not in range [0-59], Hour is not in range [0-23]",
+            ),
         ] {
             assert_eq!(error(&with_cron(&[text])), expected, "{text}");
         }
@@ -430,7 +552,10 @@ mod tests {
             comment: "c".repeat(201),
             ..StructuredCalendarSpec::default()
         };
-        let spec = ScheduleSpec { structured_calendar: vec![calendar], ..ScheduleSpec::default() };
+        let spec = ScheduleSpec {
+            structured_calendar: vec![calendar],
+            ..ScheduleSpec::default()
+        };
         assert_eq!(
             error(&spec),
             "invalid calendar spec: Second Start is not in range [0-59], Month End is before Start or not in range \
@@ -441,7 +566,10 @@ mod tests {
     #[test]
     fn cron_strings_become_calendars_and_agree_on_their_zone() {
         let spec = canonical(&with_cron(&["TZ=Europe/Berlin 0 12 * * MON # lunch"])).expect("valid");
-        assert_eq!((spec.timezone_name.as_str(), spec.cron_string.len()), ("Europe/Berlin", 0));
+        assert_eq!(
+            (spec.timezone_name.as_str(), spec.cron_string.len()),
+            ("Europe/Berlin", 0)
+        );
         let calendar = StructuredCalendarSpec {
             second: vec![range(0, 0, 0)],
             minute: vec![range(0, 0, 0)],
@@ -456,19 +584,31 @@ mod tests {
         assert_eq!(canonical(&spec), Ok(spec.clone()), "canonicalization is idempotent");
         let conflict = CONFLICTING_ZONES.to_string();
         assert_eq!(error(&with_cron(&["TZ=UTC @daily", "@daily"])), conflict);
-        let named = ScheduleSpec { timezone_name: "UTC".to_string(), ..with_cron(&["TZ=Asia/Tokyo @daily"]) };
+        let named = ScheduleSpec {
+            timezone_name: "UTC".to_string(),
+            ..with_cron(&["TZ=Asia/Tokyo @daily"])
+        };
         assert_eq!(error(&named), conflict);
         let interval = canonical(&with_cron(&["@every 1d12h/6h"])).expect("valid").interval;
         assert_eq!(
             interval,
-            [IntervalSpec { interval: Some(duration(129_600 * SECOND)), phase: Some(duration(21_600 * SECOND)) }]
+            [IntervalSpec {
+                interval: Some(duration(129_600 * SECOND)),
+                phase: Some(duration(21_600 * SECOND))
+            }]
         );
     }
 
     #[test]
     fn fills_in_default_end_and_step() {
-        let calendar = StructuredCalendarSpec { hour: vec![range(5, 0, 0), range(1, 3, 2)], ..Default::default() };
-        let mut spec = ScheduleSpec { structured_calendar: vec![calendar], ..ScheduleSpec::default() };
+        let calendar = StructuredCalendarSpec {
+            hour: vec![range(5, 0, 0), range(1, 3, 2)],
+            ..Default::default()
+        };
+        let mut spec = ScheduleSpec {
+            structured_calendar: vec![calendar],
+            ..ScheduleSpec::default()
+        };
         complete_ranges(&mut spec);
         assert_eq!(spec.structured_calendar[0].hour, [range(5, 5, 1), range(1, 3, 2)]);
     }

@@ -18,8 +18,15 @@ const PROBES: usize = 10_000;
 /// # Errors
 /// `INVALID_ARGUMENT`, as in `CreateSchedule`, if the spec is invalid.
 pub fn preview(spec: Option<ScheduleSpec>, now: UnixNanos) -> Result<(Vec<UnixNanos>, bool), Rejection> {
-    let canonical = canonical_spec(&Schedule { spec, ..Schedule::default() })?;
-    let spec = Spec::new(&ScheduleSpec { jitter: None, ..canonical }).map_err(reply::invalid_argument)?;
+    let canonical = canonical_spec(&Schedule {
+        spec,
+        ..Schedule::default()
+    })?;
+    let spec = Spec::new(&ScheduleSpec {
+        jitter: None,
+        ..canonical
+    })
+    .map_err(reply::invalid_argument)?;
     let mut search = spec.after("", now, PROBES);
     let times = search.by_ref().take(TIMES_MAX).map(|next| next.nominal).collect();
     Ok((times, search.is_exhausted()))

@@ -118,11 +118,31 @@ impl Spec {
     /// Starts a search for the times after `after`, with a budget of `probes`. The budget is increased by the cost of
     /// scanning each calendar once, so that the search always makes progress.
     pub fn after<'a>(&'a self, seed: &'a str, after: UnixNanos, probes: usize) -> Search<'a> {
-        let unknown = Candidate { at: i64::MIN, is_gap: true };
-        let known: Vec<_> = self.calendars.iter().map(|calendar| calendar.can_match().then_some(unknown)).collect();
-        let (until, probes_max) = (self.end.unwrap_or(UnixNanos::MAX), 1 + probes + known.len() * (1 + SCAN_PROBES));
+        let unknown = Candidate {
+            at: i64::MIN,
+            is_gap: true,
+        };
+        let known: Vec<_> = self
+            .calendars
+            .iter()
+            .map(|calendar| calendar.can_match().then_some(unknown))
+            .collect();
+        let (until, probes_max) = (
+            self.end.unwrap_or(UnixNanos::MAX),
+            1 + probes + known.len() * (1 + SCAN_PROBES),
+        );
         let probes = known.len();
-        Search { spec: self, seed, after, until, searched_until: after, known, probes, probes_max, exhausted: false }
+        Search {
+            spec: self,
+            seed,
+            after,
+            until,
+            searched_until: after,
+            known,
+            probes,
+            probes_max,
+            exhausted: false,
+        }
     }
 
     /// Checks that the time zone's offset changes are far enough apart to keep searches cheap. All real zones pass.
@@ -130,7 +150,10 @@ impl Spec {
     /// # Errors
     /// Returns a message for the client if they are too close together.
     pub(super) fn check_zone(&self) -> Result<(), String> {
-        let changes = self.zone.following(Timestamp::MIN).map(|change| change.timestamp().as_millisecond());
+        let changes = self
+            .zone
+            .following(Timestamp::MIN)
+            .map(|change| change.timestamp().as_millisecond());
         // Time zone data of the maximum size lists fewer than 4,096 changes. Any changes after the listed ones come
         // from a recurring rule, which produces two per year.
         let changes: Vec<i64> = changes.take(4_096).collect();
@@ -144,10 +167,15 @@ impl Spec {
     /// Scans a calendar for its first match after `after`, one span of constant UTC offset at a time. Returns `None` if
     /// there is no further match.
     fn scan(&self, calendar: &Calendar, after: i64, probes: &mut usize) -> Option<Candidate> {
-        let limit = Date::new(i16::try_from(*YEARS.end()).ok()? + 1, 1, 1).ok()?.at(0, 0, 0, 0);
+        let limit = Date::new(i16::try_from(*YEARS.end()).ok()? + 1, 1, 1)
+            .ok()?
+            .at(0, 0, 0, 0);
         let mut from = Timestamp::from_second(after.checked_add(1)?).ok()?;
         // Check from two days earlier, because a clock change may step back into the previous year.
-        if self.local(after.saturating_sub(2 * DAY_SECONDS)).is_some_and(|local| calendar.ends_before(local.year())) {
+        if self
+            .local(after.saturating_sub(2 * DAY_SECONDS))
+            .is_some_and(|local| calendar.ends_before(local.year()))
+        {
             return None;
         }
         loop {
@@ -157,12 +185,25 @@ impl Spec {
             let end = change.map_or(limit, |at| offset.to_datetime(at)).min(limit);
             let second = |local: DateTime| offset.to_timestamp(local).ok().map(Timestamp::as_second);
             match calendar.next(offset.to_datetime(from), end, probes) {
-                Some(Scan::Match(found)) => return Some(Candidate { at: second(found)?, is_gap: false }),
-                Some(Scan::NotBefore(local)) => return Some(Candidate { at: second(local)? - 1, is_gap: true }),
+                Some(Scan::Match(found)) => {
+                    return Some(Candidate {
+                        at: second(found)?,
+                        is_gap: false,
+                    });
+                }
+                Some(Scan::NotBefore(local)) => {
+                    return Some(Candidate {
+                        at: second(local)? - 1,
+                        is_gap: true,
+                    });
+                }
                 None => from = change.filter(|_| end < limit)?,
             }
             if *probes == 0 {
-                return Some(Candidate { at: from.as_second() - 1, is_gap: true });
+                return Some(Candidate {
+                    at: from.as_second() - 1,
+                    is_gap: true,
+                });
             }
         }
     }
@@ -202,7 +243,10 @@ impl Search<'_> {
     /// Ends the search at this nominal time.
     #[must_use]
     pub fn until(self, until: UnixNanos) -> Self {
-        Self { until: self.until.min(until), ..self }
+        Self {
+            until: self.until.min(until),
+            ..self
+        }
     }
 
     /// Returns whether the search ran out of budget, in which case more times may follow [`Search::searched_until`].
@@ -226,9 +270,13 @@ impl Search<'_> {
                 self.exhausted = true;
                 return None;
             }
-            let candidate =
-                self.next_candidate(after).filter(|candidate| candidate.at.saturating_mul(SECOND) <= self.until)?;
-            let local = self.spec.local(candidate.at).filter(|local| i32::from(local.year()) <= *YEARS.end())?;
+            let candidate = self
+                .next_candidate(after)
+                .filter(|candidate| candidate.at.saturating_mul(SECOND) <= self.until)?;
+            let local = self
+                .spec
+                .local(candidate.at)
+                .filter(|local| i32::from(local.year()) <= *YEARS.end())?;
             after = if candidate.is_gap {
                 candidate.at
             } else if let Some(exclude) = self.spec.excludes.iter().find(|exclude| exclude.matches(local)) {
@@ -251,7 +299,10 @@ impl Search<'_> {
                 self.probes += SCAN_PROBES - left;
             }
         }
-        let intervals = spec.intervals.iter().map(|interval| Candidate { at: interval.next(after), is_gap: false });
+        let intervals = spec.intervals.iter().map(|interval| Candidate {
+            at: interval.next(after),
+            is_gap: false,
+        });
         self.known.iter().flatten().copied().chain(intervals).min()
     }
 
@@ -274,11 +325,17 @@ impl Iterator for Search<'_> {
     type Item = ActionTime;
 
     fn next(&mut self) -> Option<ActionTime> {
-        let after = self.after.max(self.spec.start.saturating_sub(SECOND)).div_euclid(SECOND);
+        let after = self
+            .after
+            .max(self.spec.start.saturating_sub(SECOND))
+            .div_euclid(SECOND);
         let nominal = self.first_not_excluded(after)?;
         let jitter = (u64::from(hash(self.seed, nominal)) * self.jitter_ms_max(nominal)) >> 32;
         let nominal = nominal.checked_mul(SECOND)?;
-        let next = ActionTime { nominal, actual: nominal.saturating_add(i64::try_from(jitter).ok()? * 1_000_000) };
+        let next = ActionTime {
+            nominal,
+            actual: nominal.saturating_add(i64::try_from(jitter).ok()? * 1_000_000),
+        };
         self.after = next.actual;
         Some(next)
     }
@@ -287,11 +344,17 @@ impl Iterator for Search<'_> {
 impl Interval {
     fn new(spec: &bristlecone_proto::temporal::api::schedule::v1::IntervalSpec) -> Self {
         let seconds = |duration: Option<&prost_types::Duration>| duration_nanos(duration) / SECOND;
-        Self { every: seconds(spec.interval.as_ref()).max(1), phase: seconds(spec.phase.as_ref()).max(0) }
+        Self {
+            every: seconds(spec.interval.as_ref()).max(1),
+            phase: seconds(spec.phase.as_ref()).max(0),
+        }
     }
 
     fn next(&self, after: i64) -> i64 {
-        let steps = after.saturating_sub(self.phase).div_euclid(self.every).saturating_add(1);
+        let steps = after
+            .saturating_sub(self.phase)
+            .div_euclid(self.every)
+            .saturating_add(1);
         steps.saturating_mul(self.every).saturating_add(self.phase)
     }
 }
@@ -299,7 +362,11 @@ impl Interval {
 /// Returns a superset of the times of day that the calendars and intervals match. A zone's offset is arbitrary, so an
 /// interval may fall on any hour and minute.
 fn all_times(calendars: &[Calendar], intervals: &[Interval]) -> Times {
-    let mut times = Times { hour: 0, minute: 0, second: 0 };
+    let mut times = Times {
+        hour: 0,
+        minute: 0,
+        second: 0,
+    };
     for calendar in calendars {
         times.hour |= calendar.times.hour;
         times.minute |= calendar.times.minute;
@@ -308,7 +375,11 @@ fn all_times(calendars: &[Calendar], intervals: &[Interval]) -> Times {
     for interval in intervals {
         times.hour |= HOURS;
         times.minute |= SIXTY;
-        times.second |= if interval.every % 60 == 0 { 1 << interval.phase.rem_euclid(60) } else { SIXTY };
+        times.second |= if interval.every % 60 == 0 {
+            1 << interval.phase.rem_euclid(60)
+        } else {
+            SIXTY
+        };
     }
     times
 }
@@ -353,7 +424,9 @@ mod tests {
     }
 
     fn text(nanos: UnixNanos) -> String {
-        Timestamp::from_nanosecond(i128::from(nanos)).expect("in range").to_string()
+        Timestamp::from_nanosecond(i128::from(nanos))
+            .expect("in range")
+            .to_string()
     }
 
     impl Spec {
@@ -381,31 +454,50 @@ mod tests {
     }
 
     fn cron(text: &str) -> ScheduleSpec {
-        ScheduleSpec { cron_string: [text.to_string()].into(), ..ScheduleSpec::default() }
+        ScheduleSpec {
+            cron_string: [text.to_string()].into(),
+            ..ScheduleSpec::default()
+        }
     }
 
     fn every(seconds: i64, phase: i64) -> IntervalSpec {
         let span = |seconds| Some(Duration { seconds, nanos: 0 });
-        IntervalSpec { interval: span(seconds), phase: span(phase) }
+        IntervalSpec {
+            interval: span(seconds),
+            phase: span(phase),
+        }
     }
 
     #[test]
     fn handles_short_months_and_leap_years() {
         let last = times(&cron("0 12 31 * *"), "2026-01-31T12:00:00Z", 3);
-        assert_eq!(last, ["2026-03-31T12:00:00Z", "2026-05-31T12:00:00Z", "2026-07-31T12:00:00Z"]);
+        assert_eq!(
+            last,
+            ["2026-03-31T12:00:00Z", "2026-05-31T12:00:00Z", "2026-07-31T12:00:00Z"]
+        );
         let leap = times(&cron("0 0 29 2 *"), "2096-03-01T00:00:00Z", 3);
-        assert_eq!(leap, Vec::<String>::new(), "2100 is the last supported year and is not a leap year");
+        assert_eq!(
+            leap,
+            Vec::<String>::new(),
+            "2100 is the last supported year and is not a leap year"
+        );
         assert_eq!(
             times(&cron("0 0 29 2 *"), "2026-03-01T00:00:00Z", 2),
             ["2028-02-29T00:00:00Z", "2032-02-29T00:00:00Z"]
         );
-        assert_eq!(times(&cron("0 0 31 2 *"), "2026-01-01T00:00:00Z", 1), Vec::<String>::new());
+        assert_eq!(
+            times(&cron("0 0 31 2 *"), "2026-01-01T00:00:00Z", 1),
+            Vec::<String>::new()
+        );
     }
 
     #[test]
     fn both_day_fields_have_to_match() {
         let friday_13 = times(&cron("0 0 13 * fri"), "2026-01-01T00:00:00Z", 3);
-        assert_eq!(friday_13, ["2026-02-13T00:00:00Z", "2026-03-13T00:00:00Z", "2026-11-13T00:00:00Z"]);
+        assert_eq!(
+            friday_13,
+            ["2026-02-13T00:00:00Z", "2026-03-13T00:00:00Z", "2026-11-13T00:00:00Z"]
+        );
     }
 
     #[test]
@@ -413,21 +505,38 @@ mod tests {
         let seconds = times(&cron("*/20 30 9 * * * 2027"), "2026-01-01T00:00:00Z", 4);
         assert_eq!(
             seconds,
-            ["2027-01-01T09:30:00Z", "2027-01-01T09:30:20Z", "2027-01-01T09:30:40Z", "2027-01-02T09:30:00Z"]
+            [
+                "2027-01-01T09:30:00Z",
+                "2027-01-01T09:30:20Z",
+                "2027-01-01T09:30:40Z",
+                "2027-01-02T09:30:00Z"
+            ]
         );
-        assert_eq!(times(&cron("@hourly"), "2026-01-01T00:00:00Z", 1), ["2026-01-01T01:00:00Z"]);
+        assert_eq!(
+            times(&cron("@hourly"), "2026-01-01T00:00:00Z", 1),
+            ["2026-01-01T01:00:00Z"]
+        );
         assert_eq!(
             times(&cron("@every 36h/12h"), "2026-01-01T00:00:00Z", 2),
             ["2026-01-01T12:00:00Z", "2026-01-03T00:00:00Z"]
         );
-        assert_eq!(times(&cron("0 0 * * 7"), "2026-01-01T00:00:00Z", 1), ["2026-01-04T00:00:00Z"]);
-        assert_eq!(times(&cron("15 8 * dec mon-wed # late"), "2026-01-01T00:00:00Z", 1), ["2026-12-01T08:15:00Z"]);
+        assert_eq!(
+            times(&cron("0 0 * * 7"), "2026-01-01T00:00:00Z", 1),
+            ["2026-01-04T00:00:00Z"]
+        );
+        assert_eq!(
+            times(&cron("15 8 * dec mon-wed # late"), "2026-01-01T00:00:00Z", 1),
+            ["2026-12-01T08:15:00Z"]
+        );
     }
 
     #[test]
     fn time_in_dst_gap_does_not_match() {
         let half_past_two = cron("TZ=America/New_York 30 2 * * *");
-        assert_eq!(times(&half_past_two, "2026-03-06T12:00:00Z", 2), ["2026-03-07T07:30:00Z", "2026-03-09T06:30:00Z"]);
+        assert_eq!(
+            times(&half_past_two, "2026-03-06T12:00:00Z", 2),
+            ["2026-03-07T07:30:00Z", "2026-03-09T06:30:00Z"]
+        );
     }
 
     #[test]
@@ -449,28 +558,58 @@ mod tests {
     #[test]
     fn a_repeated_time_also_matches_twice_east_of_greenwich() {
         for (spec, after, expected) in [
-            ("TZ=Europe/Berlin 0 2 * * *", "2027-10-30T12:00:00Z", ["2027-10-31T00:00:00Z", "2027-10-31T01:00:00Z"]),
-            ("TZ=Europe/London 0 1 * * *", "2027-10-30T12:00:00Z", ["2027-10-31T00:00:00Z", "2027-10-31T01:00:00Z"]),
-            ("TZ=Europe/Helsinki 0 3 * * *", "2027-10-30T12:00:00Z", ["2027-10-31T00:00:00Z", "2027-10-31T01:00:00Z"]),
-            ("TZ=Australia/Sydney 0 2 * * *", "2027-04-03T00:00:00Z", ["2027-04-03T15:00:00Z", "2027-04-03T16:00:00Z"]),
+            (
+                "TZ=Europe/Berlin 0 2 * * *",
+                "2027-10-30T12:00:00Z",
+                ["2027-10-31T00:00:00Z", "2027-10-31T01:00:00Z"],
+            ),
+            (
+                "TZ=Europe/London 0 1 * * *",
+                "2027-10-30T12:00:00Z",
+                ["2027-10-31T00:00:00Z", "2027-10-31T01:00:00Z"],
+            ),
+            (
+                "TZ=Europe/Helsinki 0 3 * * *",
+                "2027-10-30T12:00:00Z",
+                ["2027-10-31T00:00:00Z", "2027-10-31T01:00:00Z"],
+            ),
+            (
+                "TZ=Australia/Sydney 0 2 * * *",
+                "2027-04-03T00:00:00Z",
+                ["2027-04-03T15:00:00Z", "2027-04-03T16:00:00Z"],
+            ),
         ] {
             assert_eq!(times(&cron(spec), after, 2), expected, "{spec}");
         }
         assert_eq!(
             times(&cron("TZ=Europe/Berlin 0 * * * *"), "2027-10-30T22:30:00Z", 4),
-            ["2027-10-30T23:00:00Z", "2027-10-31T00:00:00Z", "2027-10-31T01:00:00Z", "2027-10-31T02:00:00Z"]
+            [
+                "2027-10-30T23:00:00Z",
+                "2027-10-31T00:00:00Z",
+                "2027-10-31T01:00:00Z",
+                "2027-10-31T02:00:00Z"
+            ]
         );
     }
 
     #[test]
     fn intervals_count_from_the_epoch_and_combine_with_calendars() {
-        let spec = ScheduleSpec { interval: [every(3_600, 600)].into(), ..cron("5 * * * *") };
+        let spec = ScheduleSpec {
+            interval: [every(3_600, 600)].into(),
+            ..cron("5 * * * *")
+        };
         assert_eq!(
             times(&spec, "2026-01-01T00:05:00Z", 3),
             ["2026-01-01T00:10:00Z", "2026-01-01T01:05:00Z", "2026-01-01T01:10:00Z"]
         );
-        let days = ScheduleSpec { interval: [every(10 * DAY_SECONDS, 2 * DAY_SECONDS)].into(), ..Default::default() };
-        let first = compiled(&days).next("", at("2026-01-01T00:00:00Z")).expect("a time").nominal;
+        let days = ScheduleSpec {
+            interval: [every(10 * DAY_SECONDS, 2 * DAY_SECONDS)].into(),
+            ..Default::default()
+        };
+        let first = compiled(&days)
+            .next("", at("2026-01-01T00:00:00Z"))
+            .expect("a time")
+            .nominal;
         assert_eq!((first / SECOND - 2 * DAY_SECONDS) % (10 * DAY_SECONDS), 0);
     }
 
@@ -501,7 +640,10 @@ mod tests {
 
     #[test]
     fn excluded_times_are_left_out() {
-        let spec = ScheduleSpec { exclude_calendar: [calendar("1-22", "*")].into(), ..cron("0 * * * *") };
+        let spec = ScheduleSpec {
+            exclude_calendar: [calendar("1-22", "*")].into(),
+            ..cron("0 * * * *")
+        };
         assert_eq!(
             times(&spec, "2026-01-01T00:00:00Z", 3),
             ["2026-01-01T23:00:00Z", "2026-01-02T00:00:00Z", "2026-01-02T23:00:00Z"]
@@ -513,14 +655,20 @@ mod tests {
             ..ScheduleSpec::default()
         };
         assert_eq!(times(&rare, "2026-01-01T00:00:00Z", 1), ["2026-12-01T00:00:00Z"]);
-        let never = ScheduleSpec { exclude_calendar: [calendar("*", "*")].into(), ..rare };
+        let never = ScheduleSpec {
+            exclude_calendar: [calendar("*", "*")].into(),
+            ..rare
+        };
         assert_eq!(times(&never, "2026-01-01T00:00:00Z", 1), Vec::<String>::new());
     }
 
     /// A client can submit such a spec, and the search blocks all other requests to the shard.
     #[test]
     fn budget_bounds_pathological_searches() {
-        let odd = |second: &str| CalendarSpec { second: second.to_string(), ..calendar("*", "*") };
+        let odd = |second: &str| CalendarSpec {
+            second: second.to_string(),
+            ..calendar("*", "*")
+        };
         let never = |times| alloc::vec!["0 0 31 2 *".to_string(); times];
         let spec = ScheduleSpec {
             interval: [every(1, 0)].into(),
@@ -535,9 +683,15 @@ mod tests {
         assert!(search.searched_until() > at("2026-01-01T00:00:00Z"));
         // Calendars that never match must not be rescanned for every result.
         let cron_string = [never(999), cron("* * * * *").cron_string].concat();
-        let many = ScheduleSpec { cron_string, ..ScheduleSpec::default() };
+        let many = ScheduleSpec {
+            cron_string,
+            ..ScheduleSpec::default()
+        };
         let many = compiled(&many);
-        assert_eq!(many.after("seed", at("2026-01-01T00:00:00Z"), 40_000).take(500).count(), 500);
+        assert_eq!(
+            many.after("seed", at("2026-01-01T00:00:00Z"), 40_000).take(500).count(),
+            500
+        );
     }
 
     #[test]
@@ -547,12 +701,19 @@ mod tests {
             cron_string: rare.map(ToString::to_string).into(),
             exclude_calendar: [calendar("*", "3-8")].into(),
             timezone_name: "America/New_York".to_string(),
-            jitter: Some(Duration { seconds: 40 * DAY_SECONDS, nanos: 0 }),
+            jitter: Some(Duration {
+                seconds: 40 * DAY_SECONDS,
+                nanos: 0,
+            }),
             ..ScheduleSpec::default()
         });
         let (mut after, end) = (at("2026-01-01T00:00:00Z"), at("2050-01-01T00:00:00Z"));
         let uninterrupted: Vec<ActionTime> = spec.after("seed", after, 1_000_000).until(end).collect();
-        assert!(uninterrupted.iter().any(|next| text(next.nominal) == "2044-02-29T05:00:00Z"));
+        assert!(
+            uninterrupted
+                .iter()
+                .any(|next| text(next.nominal) == "2044-02-29T05:00:00Z")
+        );
         let mut resumed = Vec::new();
         loop {
             let mut search = spec.after("seed", after, 0).until(end);
@@ -560,7 +721,9 @@ mod tests {
             if !search.is_exhausted() {
                 break;
             }
-            let reached = search.searched_until().max(resumed.last().map_or(0, |next: &ActionTime| next.actual));
+            let reached = search
+                .searched_until()
+                .max(resumed.last().map_or(0, |next: &ActionTime| next.actual));
             assert!(reached > after, "every search advances");
             after = reached;
         }
@@ -569,7 +732,10 @@ mod tests {
 
     #[test]
     fn jitter_is_deterministic_and_stays_before_next_match() {
-        let spec = |seconds| ScheduleSpec { jitter: Some(Duration { seconds, nanos: 0 }), ..cron("* * * * *") };
+        let spec = |seconds| ScheduleSpec {
+            jitter: Some(Duration { seconds, nanos: 0 }),
+            ..cron("* * * * *")
+        };
         let (short, long) = (compiled(&spec(10)), compiled(&spec(3_600)));
         let mut after = at("2026-01-01T00:00:00Z");
         let mut moved = 0;
@@ -581,33 +747,57 @@ mod tests {
             let far = long.next("b", after).expect("a time");
             assert!((0..60 * SECOND).contains(&(far.actual - far.nominal)), "{far:?}");
             // Resuming from the jittered time skips no match.
-            assert_eq!(long.next("b", far.actual).expect("a time").nominal, far.nominal + 60 * SECOND);
+            assert_eq!(
+                long.next("b", far.actual).expect("a time").nominal,
+                far.nominal + 60 * SECOND
+            );
             after = next.nominal;
         }
         assert!(moved > 190, "{moved}");
-        assert_eq!(compiled(&spec(0)).next("a", 0).map(|next| next.actual - next.nominal), Some(0));
+        assert_eq!(
+            compiled(&spec(0)).next("a", 0).map(|next| next.actual - next.nominal),
+            Some(0)
+        );
     }
 
     #[test]
     fn empty_spec_and_empty_calendar_never_match() {
         use bristlecone_proto::temporal::api::schedule::v1::StructuredCalendarSpec;
-        assert_eq!(times(&ScheduleSpec::default(), "2026-01-01T00:00:00Z", 1), Vec::<String>::new());
-        let bare =
-            ScheduleSpec { structured_calendar: [StructuredCalendarSpec::default()].into(), ..Default::default() };
+        assert_eq!(
+            times(&ScheduleSpec::default(), "2026-01-01T00:00:00Z", 1),
+            Vec::<String>::new()
+        );
+        let bare = ScheduleSpec {
+            structured_calendar: [StructuredCalendarSpec::default()].into(),
+            ..Default::default()
+        };
         assert_eq!(times(&bare, "2026-01-01T00:00:00Z", 1), Vec::<String>::new());
     }
 
     #[test]
     fn zone_names_must_match_exactly() {
         let named = |name: &str| {
-            Spec::new(&ScheduleSpec { timezone_name: name.to_string(), ..ScheduleSpec::default() }).map(|_| ())
+            Spec::new(&ScheduleSpec {
+                timezone_name: name.to_string(),
+                ..ScheduleSpec::default()
+            })
+            .map(|_| ())
         };
         for name in ["", "UTC", "Europe/Berlin", "Asia/Kolkata"] {
             assert_eq!(named(name), Ok(()), "{name}");
         }
         assert_eq!(named("Nowhere/Land"), Err("unknown time zone Nowhere/Land".to_string()));
-        assert_eq!(named("europe/berlin"), Err("unknown time zone europe/berlin".to_string()));
-        let data = ScheduleSpec { timezone_data: bytes::Bytes::from_static(b"TZ"), ..ScheduleSpec::default() };
-        assert_eq!(Spec::new(&data).map(|_| ()), Err("malformed time zone information".to_string()));
+        assert_eq!(
+            named("europe/berlin"),
+            Err("unknown time zone europe/berlin".to_string())
+        );
+        let data = ScheduleSpec {
+            timezone_data: bytes::Bytes::from_static(b"TZ"),
+            ..ScheduleSpec::default()
+        };
+        assert_eq!(
+            Spec::new(&data).map(|_| ()),
+            Err("malformed time zone information".to_string())
+        );
     }
 }

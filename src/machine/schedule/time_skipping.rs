@@ -18,9 +18,13 @@ use crate::workflow::time_skipping::{SKIP_TARGET_MAX, check_fields};
 
 /// Validates the settings of a patch, if it has any, and fills in their defaults.
 pub(super) fn check(patch: &mut SchedulePatch, limits: &Limits) -> Result<(), Rejection> {
-    let Some(config) = &mut patch.time_skipping_config else { return Ok(()) };
+    let Some(config) = &mut patch.time_skipping_config else {
+        return Ok(());
+    };
     if !limits.schedule_time_skipping_enabled {
-        return Err(reply::permission_denied("schedule time skipping is not enabled for the namespace"));
+        return Err(reply::permission_denied(
+            "schedule time skipping is not enabled for the namespace",
+        ));
     }
     check_fields(config, limits)?;
     // A schedule has no end at which the skipping would stop.
@@ -46,7 +50,12 @@ pub(crate) fn offset(head: &ScheduleHead) -> i64 {
 /// Advances or completes a pending fast-forward. Takes the time of the schedule's next work, and returns its deadline.
 pub(super) fn advance(draft: &mut Draft<'_>, next: Option<UnixNanos>) -> Option<UnixNanos> {
     let now = draft.now();
-    let Some(target) = draft.entity().schedule.as_ref().and_then(|schedule| pending_target(&schedule.head)) else {
+    let Some(target) = draft
+        .entity()
+        .schedule
+        .as_ref()
+        .and_then(|schedule| pending_target(&schedule.head))
+    else {
         return next;
     };
     let head = &mut *draft.schedule_mut()?.head;

@@ -38,10 +38,18 @@ pub(crate) fn blocked(draft: &mut Draft<'_>, action: u64, message: &str) {
 
 /// Withdraws the automatic starts that a pause or the catchup window rules out.
 pub(super) fn review(draft: &mut Draft<'_>) {
-    let is_paused = draft.entity().schedule.as_ref().is_some_and(|schedule| is_paused(&schedule.head));
-    withdraw(draft, |draft, start| is_automatic(start) && (is_paused || is_late(draft, start)));
+    let is_paused = draft
+        .entity()
+        .schedule
+        .as_ref()
+        .is_some_and(|schedule| is_paused(&schedule.head));
+    withdraw(draft, |draft, start| {
+        is_automatic(start) && (is_paused || is_late(draft, start))
+    });
     if !in_flight(draft).any(|(_, state)| state != State::Pending)
-        && let Some(schedule) = draft.schedule_mut().filter(|schedule| !schedule.head.blocked_by.is_empty())
+        && let Some(schedule) = draft
+            .schedule_mut()
+            .filter(|schedule| !schedule.head.blocked_by.is_empty())
     {
         schedule.head.blocked_by.clear();
     }
@@ -49,7 +57,10 @@ pub(super) fn review(draft: &mut Draft<'_>) {
 
 /// Withdraws the waiting starts that `selects` accepts.
 pub(super) fn withdraw(draft: &mut Draft<'_>, selects: impl Fn(&Draft<'_>, &ScheduleStarting) -> bool) {
-    let actions: Vec<u64> = starts(draft).filter(|start| selects(draft, start)).map(|start| start.action).collect();
+    let actions: Vec<u64> = starts(draft)
+        .filter(|start| selects(draft, start))
+        .map(|start| start.action)
+        .collect();
     for action in actions {
         outbox::withdraw(draft, action);
     }
@@ -58,19 +69,29 @@ pub(super) fn withdraw(draft: &mut Draft<'_>, selects: impl Fn(&Draft<'_>, &Sche
 /// Counts the withdrawn automatic starts against a limit on actions that an update has just set, because [`withdrawn`]
 /// gives each one back. The remaining actions can be negative until then.
 pub(super) fn charge_to_new_limit(draft: &mut Draft<'_>) {
-    let starts = in_flight(draft).filter(|(start, state)| is_automatic(start) && *state == State::Withdrawn).count();
+    let starts = in_flight(draft)
+        .filter(|(start, state)| is_automatic(start) && *state == State::Withdrawn)
+        .count();
     let Some(schedule) = draft.schedule_mut() else { return };
     if let Some(state) = schedule.head.state.as_mut().filter(|state| state.limited_actions) {
-        state.remaining_actions = state.remaining_actions.saturating_sub(i64::try_from(starts).unwrap_or(i64::MAX));
+        state.remaining_actions = state
+            .remaining_actions
+            .saturating_sub(i64::try_from(starts).unwrap_or(i64::MAX));
     }
 }
 
 /// Handles the confirmation that a withdrawn start has not taken effect.
 pub(super) fn withdrawn(draft: &mut Draft<'_>, start: &ScheduleStarting) {
     let (is_late, buffer_max) = (is_late(draft, start), draft.ctx().limits.schedules.buffer_max);
-    let Some((action, schedule)) = start.buffered.zip(draft.schedule_mut()) else { return };
+    let Some((action, schedule)) = start.buffered.zip(draft.schedule_mut()) else {
+        return;
+    };
     let head = &mut *schedule.head;
-    if let Some(state) = head.state.as_mut().filter(|state| state.limited_actions && !action.manual) {
+    if let Some(state) = head
+        .state
+        .as_mut()
+        .filter(|state| state.limited_actions && !action.manual)
+    {
         state.remaining_actions = state.remaining_actions.saturating_add(1);
         head.conflict_token += 1;
     }
@@ -86,7 +107,9 @@ pub(super) fn withdrawn(draft: &mut Draft<'_>, start: &ScheduleStarting) {
 /// If a start has waited beyond its catchup window, drops the automatic actions that became late behind it.
 pub(super) fn drop_late_behind(draft: &mut Draft<'_>, start: &ScheduleStarting) {
     let (now, is_late) = (draft.now(), is_late(draft, start));
-    let Some(schedule) = draft.schedule_mut().filter(|_| is_late) else { return };
+    let Some(schedule) = draft.schedule_mut().filter(|_| is_late) else {
+        return;
+    };
     let earliest = now.saturating_sub(catchup_window(schedule));
     let is_missed = |action: &mut ScheduleBuffered| {
         !action.manual && action.actual_time.as_ref().is_some_and(|due| nanos(due) < earliest)
@@ -99,7 +122,10 @@ pub(super) fn drop_late_behind(draft: &mut Draft<'_>, start: &ScheduleStarting) 
 
 /// Returns when the catchup window of the next waiting automatic start ends.
 pub(super) fn next_expiry(draft: &Draft<'_>) -> Option<UnixNanos> {
-    starts(draft).filter(|start| is_automatic(start)).filter_map(|start| window_end(draft, start)).min()
+    starts(draft)
+        .filter(|start| is_automatic(start))
+        .filter_map(|start| window_end(draft, start))
+        .min()
 }
 
 /// Iterates over the waiting starts.

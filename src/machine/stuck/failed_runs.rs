@@ -20,13 +20,24 @@ pub(crate) fn for_successor(closed: &Run, failure: Option<&Failure>) -> Option<B
     if failure.is_none_or(is_benign) {
         return None;
     }
-    let (count, furthest) =
-        closed.head.stuck_state.as_ref().map_or((0, 0), |it| (it.failed_runs, it.failed_at_event_id));
+    let (count, furthest) = closed
+        .head
+        .stuck_state
+        .as_ref()
+        .map_or((0, 0), |it| (it.failed_runs, it.failed_at_event_id));
     // A run that timed out has survived all its workflow tasks, so progress says nothing about the next one.
     let timed_out = closed.head.status() == WorkflowExecutionStatus::TimedOut;
-    let failed_at = if timed_out { i64::MAX } else { closed.head.previous_started_event_id };
+    let failed_at = if timed_out {
+        i64::MAX
+    } else {
+        closed.head.previous_started_event_id
+    };
     let (failed_runs, failed_at_event_id) = (count.saturating_add(1), furthest.max(failed_at));
-    Some(Box::new(StuckState { failed_runs, failed_at_event_id, ..StuckState::default() }))
+    Some(Box::new(StuckState {
+        failed_runs,
+        failed_at_event_id,
+        ..StuckState::default()
+    }))
 }
 
 pub(super) fn reason(run: &Run) -> Option<String> {

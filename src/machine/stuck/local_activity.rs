@@ -32,11 +32,16 @@ const ROUNDING_MS: u64 = 1_000;
 
 /// Folds a completed workflow task. Its commands, which follow, record the backoffs that begin again.
 pub(crate) fn task_completed(run: &mut Run, completed: &WorkflowTaskCompletedEventAttributes) {
-    let retries = completed.metering_metadata.as_ref().map_or(0, |it| it.nonfirst_local_activity_execution_attempts);
+    let retries = completed
+        .metering_metadata
+        .as_ref()
+        .map_or(0, |it| it.nonfirst_local_activity_execution_attempts);
     if retries > 0 || run.head.stuck_state.is_some() {
         let state = run.head.stuck_state.get_or_insert_default();
         state.local_retries = state.local_retries.saturating_add(retries);
-        state.local_backoffs.retain(|backoff| run.timers.contains(&backoff.timer_event_id));
+        state
+            .local_backoffs
+            .retain(|backoff| run.timers.contains(&backoff.timer_event_id));
     }
 }
 
@@ -49,13 +54,21 @@ pub(crate) fn marker_recorded(run: &mut Run, marker_event_id: i64, marker: &Mark
         state.local_retries = 0;
     }
     // The Java SDK wraps the activity's failure.
-    let mut failures = marker.failure.iter().chain(marker.failure.as_ref().and_then(|it| it.cause.as_deref()));
+    let mut failures = marker
+        .failure
+        .iter()
+        .chain(marker.failure.as_ref().and_then(|it| it.cause.as_deref()));
     if marker.failure.is_none() || failures.any(is_benign) {
         return;
     }
-    let Some(backoff) = read(marker).filter(|backoff| backoff.backoff_ms > 0) else { return };
+    let Some(backoff) = read(marker).filter(|backoff| backoff.backoff_ms > 0) else {
+        return;
+    };
     let backoffs = &mut run.head.stuck_state.get_or_insert_default().local_backoffs;
-    backoffs.push(LocalBackoff { marker_event_id, ..backoff });
+    backoffs.push(LocalBackoff {
+        marker_event_id,
+        ..backoff
+    });
     backoffs.sort_by_key(|backoff| core::cmp::Reverse(backoff.attempt));
     backoffs.truncate(REASONS_MAX);
 }
@@ -73,13 +86,21 @@ pub(crate) fn timer_started(run: &mut Run, event_id: i64, timer: &TimerStartedEv
 /// Folds the cancellation of a timer.
 pub(crate) fn timer_canceled(run: &mut Run, started_event_id: i64) {
     if let Some(state) = &mut run.head.stuck_state {
-        state.local_backoffs.retain(|backoff| backoff.timer_event_id != started_event_id);
+        state
+            .local_backoffs
+            .retain(|backoff| backoff.timer_event_id != started_event_id);
     }
 }
 
 /// Forgets the retries in a worker's memory once the run has no workflow task in which they could continue.
 pub(super) fn end_of_step(run: &mut Run) {
-    if run.head.workflow_task.is_none() && run.head.stuck_state.as_ref().is_some_and(|state| state.local_retries > 0) {
+    if run.head.workflow_task.is_none()
+        && run
+            .head
+            .stuck_state
+            .as_ref()
+            .is_some_and(|state| state.local_retries > 0)
+    {
         run.head.stuck_state.get_or_insert_default().local_retries = 0;
     }
 }
@@ -95,13 +116,20 @@ pub(super) fn reasons(run: &Run) -> impl Iterator<Item = String> {
     let in_memory =
         (retries >= FAILURES_MIN.unsigned_abs()).then(|| format!("LocalActivityRetrying:{}", workflow_type(run)));
     let failing = backoffs(run).filter(|backoff| backoff.attempt >= FAILURES_MIN);
-    failing.map(|backoff| format!("LocalActivityFailing:{}", backoff.activity_type)).chain(in_memory)
+    failing
+        .map(|backoff| format!("LocalActivityFailing:{}", backoff.activity_type))
+        .chain(in_memory)
 }
 
 /// Reads the type, the attempt and the backoff. The core, Java and Go SDKs each have their own layout.
 fn read(marker: &MarkerRecordedEventAttributes) -> Option<LocalBackoff> {
     let detail = |key: &str| -> Option<Value> {
-        let payload = marker.details.get(key)?.payloads.first().filter(|it| it.data.len() <= DETAIL_BYTES_MAX)?;
+        let payload = marker
+            .details
+            .get(key)?
+            .payloads
+            .first()
+            .filter(|it| it.data.len() <= DETAIL_BYTES_MAX)?;
         serde_json::from_slice(&payload.data).ok()
     };
     let number = |value: &Value, path: &str| value.pointer(path)?.as_i64();
@@ -109,13 +137,26 @@ fn read(marker: &MarkerRecordedEventAttributes) -> Option<LocalBackoff> {
         let data = detail("data")?;
         let whole_ms = number(&data, "/backoff/seconds")?.saturating_mul(1_000);
         let backoff_ms = whole_ms.saturating_add(number(&data, "/backoff/nanos").unwrap_or(0) / NANOS_PER_MS);
-        (data.get("activity_type")?.clone(), number(&data, "/attempt")?, backoff_ms)
+        (
+            data.get("activity_type")?.clone(),
+            number(&data, "/attempt")?,
+            backoff_ms,
+        )
     } else if let Some(meta) = detail("meta") {
         (detail("type")?, number(&meta, "/atpt")?, number(&meta, "/backoff")?)
     } else {
         let data = detail("data")?;
-        (data.get("ActivityType")?.clone(), number(&data, "/Attempt")?, number(&data, "/Backoff")? / NANOS_PER_MS)
+        (
+            data.get("ActivityType")?.clone(),
+            number(&data, "/Attempt")?,
+            number(&data, "/Backoff")? / NANOS_PER_MS,
+        )
     };
     let (activity_type, attempt) = (name.as_str()?.into(), attempt.try_into().ok()?);
-    Some(LocalBackoff { activity_type, attempt, backoff_ms, ..LocalBackoff::default() })
+    Some(LocalBackoff {
+        activity_type,
+        attempt,
+        backoff_ms,
+        ..LocalBackoff::default()
+    })
 }

@@ -21,7 +21,12 @@ use crate::entity::outbox;
 
 /// Marks the run that sent a message. Returns `false` if that run is deleted, or has this reason already.
 pub(crate) fn record(draft: &mut Draft<'_>, sequence: u64, obstacle: Obstacle) -> bool {
-    let Some(send) = draft.entity().sends.get(&sequence).filter(|send| draft.get(&send.run_id).is_some()) else {
+    let Some(send) = draft
+        .entity()
+        .sends
+        .get(&sequence)
+        .filter(|send| draft.get(&send.run_id).is_some())
+    else {
         return false;
     };
     let (run_id, reason) = (send.run_id.clone(), reason(send, obstacle));
@@ -40,10 +45,14 @@ pub(crate) fn forget_removed(draft: &mut Draft<'_>) {
     let removed = changes.filter_map(|(sequence, before, now)| Some((*sequence, before.filter(|_| now.is_none())?)));
     let known =
         removed.filter(|(sequence, send)| recorded(draft, &send.run_id).iter().any(|it| it.sequence == *sequence));
-    let known: Vec<(u64, String, State)> = known.map(|(at, send)| (at, send.run_id.clone(), send.state())).collect();
+    let known: Vec<(u64, String, State)> = known
+        .map(|(at, send)| (at, send.run_id.clone(), send.state()))
+        .collect();
     for (sequence, run_id, state) in known {
         // Only a start can be blocked or withdrawn, so the reason of such a message also fits another blocked start.
-        let next = outbox::blocked(draft).find(|(_, send)| send.run_id == run_id).map(|(next, _)| next);
+        let next = outbox::blocked(draft)
+            .find(|(_, send)| send.run_id == run_id)
+            .map(|(next, _)| next);
         let messages = recorded_mut(draft, &run_id);
         let next = next.filter(|next| state != State::Pending && messages.iter().all(|known| known.sequence != *next));
         match messages.iter_mut().find(|known| known.sequence == sequence).zip(next) {
@@ -54,7 +63,11 @@ pub(crate) fn forget_removed(draft: &mut Draft<'_>) {
 }
 
 pub(super) fn reasons(run: &Run) -> impl Iterator<Item = String> {
-    run.head.stuck_state.iter().flat_map(|state| &state.blocked_messages).map(|blocked| blocked.reason.clone())
+    run.head
+        .stuck_state
+        .iter()
+        .flat_map(|state| &state.blocked_messages)
+        .map(|blocked| blocked.reason.clone())
 }
 
 fn reason(send: &Send, obstacle: Obstacle) -> String {
@@ -81,5 +94,10 @@ fn recorded<'a>(draft: &'a Draft<'_>, run_id: &str) -> &'a [BlockedMessage] {
 /// Like [`recorded`], for a change. The run must be loaded.
 fn recorded_mut<'a>(draft: &'a mut Draft<'_>, run_id: &str) -> &'a mut Vec<BlockedMessage> {
     draft.begin_note(run_id);
-    &mut draft.run_mut(run_id).head.stuck_state.get_or_insert_default().blocked_messages
+    &mut draft
+        .run_mut(run_id)
+        .head
+        .stuck_state
+        .get_or_insert_default()
+        .blocked_messages
 }

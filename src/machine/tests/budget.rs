@@ -68,7 +68,11 @@ struct Fixture {
 
 impl Fixture {
     fn new(workflow_id: &str) -> Self {
-        let id = EntityId { namespace_id: "n".into(), encoded_id: workflow_id.into(), namespace: "default".into() };
+        let id = EntityId {
+            namespace_id: "n".into(),
+            encoded_id: workflow_id.into(),
+            namespace: "default".into(),
+        };
         Self {
             entity: Entity::new(id),
             now: START,
@@ -92,11 +96,20 @@ impl Fixture {
             task_queue: queue(),
             ..Default::default()
         };
-        let action = Some(ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(workflow)) });
+        let action = Some(ScheduleAction {
+            action: Some(schedule_action::Action::StartWorkflow(workflow)),
+        });
         let request = CreateScheduleRequest {
             schedule_id: "s".into(),
-            schedule: Some(Schedule { spec: Some(spec), action, ..Default::default() }),
-            initial_patch: Some(SchedulePatch { backfill_request, ..Default::default() }),
+            schedule: Some(Schedule {
+                spec: Some(spec),
+                action,
+                ..Default::default()
+            }),
+            initial_patch: Some(SchedulePatch {
+                backfill_request,
+                ..Default::default()
+            }),
             ..Default::default()
         };
         let mut fixture = Self::new(&EntityKind::Schedule.encode("s"));
@@ -106,8 +119,15 @@ impl Fixture {
 
     fn send(&mut self, kind: Kind) -> Step {
         self.steps += 1;
-        let search_attributes = ["A", "B"].map(|name| (name.to_string(), IndexedValueType::Keyword.into())).into();
-        let namespace = Namespace { id: "n".into(), name: "default".into(), search_attributes, ..Default::default() };
+        let search_attributes = ["A", "B"]
+            .map(|name| (name.to_string(), IndexedValueType::Keyword.into()))
+            .into();
+        let namespace = Namespace {
+            id: "n".into(),
+            name: "default".into(),
+            search_attributes,
+            ..Default::default()
+        };
         let ctx = StepContext {
             now: RealTime(self.now),
             seed: self.steps,
@@ -119,7 +139,13 @@ impl Fixture {
             feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
             request_id_version: 0,
         };
-        let (input, before) = (Input { kind: Some(kind), origin: None }, cpu_time());
+        let (input, before) = (
+            Input {
+                kind: Some(kind),
+                origin: None,
+            },
+            cpu_time(),
+        );
         let mut step = step(&self.entity, &input, &ctx);
         if let Some(next) = step.next.take() {
             self.entity = next;
@@ -147,19 +173,35 @@ impl Fixture {
     /// Starts the first workflow task and completes it.
     fn complete(&mut self, request: RespondWorkflowTaskCompletedRequest) -> Step {
         let run_id = self.entity.current().expect("a run").id.clone();
-        let poll = Some(Poll { request_id: "poll".into(), queue: queue(), ..Default::default() });
-        let start = StartWorkflowTask { run_id, scheduled_event_id: 2, attempt: 1, stamp: 0, poll };
+        let poll = Some(Poll {
+            request_id: "poll".into(),
+            queue: queue(),
+            ..Default::default()
+        });
+        let start = StartWorkflowTask {
+            run_id,
+            scheduled_event_id: 2,
+            attempt: 1,
+            stamp: 0,
+            poll,
+        };
         let Some(reply::Kind::WorkflowTaskStarted(started)) = self.send(Kind::StartWorkflowTask(start)).reply.kind
         else {
             panic!("the task starts")
         };
-        let complete = CompleteWorkflowTask { token: started.token, request: Some(request.into()) };
+        let complete = CompleteWorkflowTask {
+            token: started.token,
+            request: Some(request.into()),
+        };
         self.send(Kind::CompleteWorkflowTask(complete))
     }
 
     /// Prints the CPU time of the slowest step, which `docs/reference/limits.md` summarizes.
     fn report(&mut self, what: &str) {
-        println!("{what}: {} ms of CPU in the slowest step", std::mem::take(&mut self.slowest).as_millis());
+        println!(
+            "{what}: {} ms of CPU in the slowest step",
+            std::mem::take(&mut self.slowest).as_millis()
+        );
     }
 
     fn commands(&mut self, commands: impl IntoIterator<Item = Command>) -> Step {
@@ -189,7 +231,13 @@ fn cpu_time() -> Duration {
     // The kernel updates this counter only when it runs the scheduler.
     std::thread::yield_now();
     let stats = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    Duration::from_nanos(stats.split(' ').next().and_then(|nanos| nanos.parse().ok()).unwrap_or(0))
+    Duration::from_nanos(
+        stats
+            .split(' ')
+            .next()
+            .and_then(|nanos| nanos.parse().ok())
+            .unwrap_or(0),
+    )
 }
 
 fn start() -> StartWorkflowExecutionRequest {
@@ -204,7 +252,10 @@ fn start() -> StartWorkflowExecutionRequest {
 }
 
 fn queue() -> Option<TaskQueue> {
-    Some(TaskQueue { name: "q".into(), ..Default::default() })
+    Some(TaskQueue {
+        name: "q".into(),
+        ..Default::default()
+    })
 }
 
 fn rejection(step: &Step) -> Option<&Rejection> {
@@ -218,7 +269,10 @@ fn rejection(step: &Step) -> Option<&Rejection> {
 #[track_caller]
 fn assert_rejected(step: &Step, code: i32, expected_text: &str) {
     let rejection = rejection(step).expect("a rejection");
-    assert!(rejection.code == code && rejection.message.contains(expected_text), "{rejection:?}");
+    assert!(
+        rejection.code == code && rejection.message.contains(expected_text),
+        "{rejection:?}"
+    );
     assert!(step.rows.is_empty(), "a rejection changes nothing");
 }
 
@@ -227,17 +281,29 @@ fn events(step: &Step, event_type: EventType) -> usize {
         Row::History { events, .. } => Some(events),
         _ => None,
     });
-    batches.flatten().filter(|event| event.event_type() == event_type).count()
+    batches
+        .flatten()
+        .filter(|event| event.event_type() == event_type)
+        .count()
 }
 
 fn command(command_type: CommandType, attributes: Attributes) -> Command {
-    Command { command_type: command_type.into(), attributes: Some(attributes), ..Default::default() }
+    Command {
+        command_type: command_type.into(),
+        attributes: Some(attributes),
+        ..Default::default()
+    }
 }
 
 fn timer(number: usize) -> Command {
-    let attributes =
-        StartTimerCommandAttributes { timer_id: number.to_string(), start_to_fire_timeout: Some(duration(SECOND)) };
-    command(CommandType::StartTimer, Attributes::StartTimerCommandAttributes(attributes))
+    let attributes = StartTimerCommandAttributes {
+        timer_id: number.to_string(),
+        start_to_fire_timeout: Some(duration(SECOND)),
+    };
+    command(
+        CommandType::StartTimer,
+        Attributes::StartTimerCommandAttributes(attributes),
+    )
 }
 
 fn activity(number: usize) -> Command {
@@ -248,22 +314,36 @@ fn activity(number: usize) -> Command {
         schedule_to_close_timeout: Some(duration(SECOND)),
         ..Default::default()
     };
-    command(CommandType::ScheduleActivityTask, Attributes::ScheduleActivityTaskCommandAttributes(attributes))
+    command(
+        CommandType::ScheduleActivityTask,
+        Attributes::ScheduleActivityTaskCommandAttributes(attributes),
+    )
 }
 
 fn payload(text: &str) -> Payload {
     let metadata = [("encoding".to_string(), "json/plain".into())].into();
-    Payload { metadata, data: text.to_string().into(), ..Default::default() }
+    Payload {
+        metadata,
+        data: text.to_string().into(),
+        ..Default::default()
+    }
 }
 
 fn memo(fields: impl IntoIterator<Item = (String, Payload)>) -> Command {
-    let upserted_memo = Some(Memo { fields: fields.into_iter().collect() });
+    let upserted_memo = Some(Memo {
+        fields: fields.into_iter().collect(),
+    });
     let attributes = ModifyWorkflowPropertiesCommandAttributes { upserted_memo };
-    command(CommandType::ModifyWorkflowProperties, Attributes::ModifyWorkflowPropertiesCommandAttributes(attributes))
+    command(
+        CommandType::ModifyWorkflowProperties,
+        Attributes::ModifyWorkflowPropertiesCommandAttributes(attributes),
+    )
 }
 
 fn upsert(name: &str, value: &str) -> Command {
-    let search_attributes = Some(SearchAttributes { indexed_fields: [(name.to_string(), payload(value))].into() });
+    let search_attributes = Some(SearchAttributes {
+        indexed_fields: [(name.to_string(), payload(value))].into(),
+    });
     let attributes = UpsertWorkflowSearchAttributesCommandAttributes { search_attributes };
     let attributes = Attributes::UpsertWorkflowSearchAttributesCommandAttributes(attributes);
     command(CommandType::UpsertWorkflowSearchAttributes, attributes)
@@ -280,7 +360,10 @@ fn expensive_spec(days: u32) -> ScheduleSpec {
         ..Default::default()
     };
     ScheduleSpec {
-        interval: vec![IntervalSpec { interval: Some(duration(SECOND)), phase: None }],
+        interval: vec![IntervalSpec {
+            interval: Some(duration(SECOND)),
+            phase: None,
+        }],
         exclude_calendar: vec![exclude("*/2"), exclude("1/2")],
         ..Default::default()
     }
@@ -288,7 +371,11 @@ fn expensive_spec(days: u32) -> ScheduleSpec {
 
 fn backfill(start: i64, end: i64) -> BackfillRequest {
     let overlap_policy = ScheduleOverlapPolicy::AllowAll.into();
-    BackfillRequest { start_time: Some(timestamp(start)), end_time: Some(timestamp(end)), overlap_policy }
+    BackfillRequest {
+        start_time: Some(timestamp(start)),
+        end_time: Some(timestamp(end)),
+        overlap_policy,
+    }
 }
 
 #[test]
@@ -299,9 +386,15 @@ fn timers_due_together_fire_over_several_steps_with_one_workflow_task() {
     let mut fired = 0;
     while fired < TIMERS {
         let step = fixture.wake();
-        assert_eq!(events(&step, EventType::TimerFired), DUE_PER_STEP_MAX.min(TIMERS - fired));
+        assert_eq!(
+            events(&step, EventType::TimerFired),
+            DUE_PER_STEP_MAX.min(TIMERS - fired)
+        );
         fired += events(&step, EventType::TimerFired);
-        assert_eq!(events(&step, EventType::WorkflowTaskScheduled), usize::from(fired == TIMERS));
+        assert_eq!(
+            events(&step, EventType::WorkflowTaskScheduled),
+            usize::from(fired == TIMERS)
+        );
     }
     assert!(fixture.armed.is_empty());
 }
@@ -320,7 +413,10 @@ fn completions_with_too_many_commands_or_messages_are_rejected() {
     let step = Fixture::workflow().commands((0..=COMMANDS_MAX).map(timer));
     assert_rejected(&step, code::INVALID_ARGUMENT, "51201 commands; the limit is 51200");
     let messages = vec![Default::default(); MESSAGES_MAX + 1];
-    let step = Fixture::workflow().complete(RespondWorkflowTaskCompletedRequest { messages, ..Default::default() });
+    let step = Fixture::workflow().complete(RespondWorkflowTaskCompletedRequest {
+        messages,
+        ..Default::default()
+    });
     assert_rejected(&step, code::INVALID_ARGUMENT, "4001 messages; the limit is 4000");
 }
 
@@ -336,8 +432,12 @@ fn tracks_exact_memo_size_across_many_upserts() {
         fixture.commands([large()].into_iter().chain((0..10_000).map(small)).chain([last()]));
         fixture
     };
-    let bytes =
-        run(usize::MAX).entity.current().and_then(|run| run.fields.memo.as_ref()).expect("a memo").encoded_len();
+    let bytes = run(usize::MAX)
+        .entity
+        .current()
+        .and_then(|run| run.fields.memo.as_ref())
+        .expect("a memo")
+        .encoded_len();
     assert!(run(bytes).is_running());
     assert!(!run(bytes - 1).is_running());
 }
@@ -352,7 +452,10 @@ fn tracks_exact_search_attribute_size_across_upserts() {
         fixture
     };
     let unlimited = run(usize::MAX);
-    let attributes = unlimited.entity.current().and_then(|run| run.fields.search_attributes.as_ref());
+    let attributes = unlimited
+        .entity
+        .current()
+        .and_then(|run| run.fields.search_attributes.as_ref());
     let bytes = attributes.expect("attributes").encoded_len();
     assert!(run(bytes).is_running());
     assert!(!run(bytes - 1).is_running());
@@ -362,7 +465,10 @@ fn tracks_exact_search_attribute_size_across_upserts() {
 fn a_large_request_is_not_copied_into_every_activity() {
     let mut fixture = Fixture::workflow();
     fixture.commands((0..100).map(activity));
-    let execution = Some(WorkflowExecution { workflow_id: "wf".into(), run_id: String::new() });
+    let execution = Some(WorkflowExecution {
+        workflow_id: "wf".into(),
+        run_id: String::new(),
+    });
     let large = "x".repeat(100_000);
     let pause = PauseActivityRequest {
         execution: execution.clone(),
@@ -370,12 +476,24 @@ fn a_large_request_is_not_copied_into_every_activity() {
         activity: Some(pause_activity_request::Activity::Type("A".into())),
         ..Default::default()
     };
-    assert_rejected(&fixture.send(Kind::PauseActivity(pause)), code::INVALID_ARGUMENT, "each of 100 activities");
-    let retry_policy = Some(RetryPolicy { non_retryable_error_types: vec![large], ..Default::default() });
+    assert_rejected(
+        &fixture.send(Kind::PauseActivity(pause)),
+        code::INVALID_ARGUMENT,
+        "each of 100 activities",
+    );
+    let retry_policy = Some(RetryPolicy {
+        non_retryable_error_types: vec![large],
+        ..Default::default()
+    });
     let update = UpdateActivityOptionsRequest {
         execution,
-        activity_options: Some(ActivityOptions { retry_policy, ..Default::default() }),
-        update_mask: Some(prost_types::FieldMask { paths: vec!["retry_policy".into()] }),
+        activity_options: Some(ActivityOptions {
+            retry_policy,
+            ..Default::default()
+        }),
+        update_mask: Some(prost_types::FieldMask {
+            paths: vec!["retry_policy".into()],
+        }),
         activity: Some(update_activity_options_request::Activity::MatchAll(true)),
         ..Default::default()
     };
@@ -411,43 +529,98 @@ fn finds_a_matching_time_beyond_one_search_budget() {
         end_time: Some(timestamp(START + 100 * HOUR)),
         ..Default::default()
     };
-    assert_rejected(&fixture.send(Kind::ScheduleMatchingTimes(times)), code::INVALID_ARGUMENT, "shorter range");
+    assert_rejected(
+        &fixture.send(Kind::ScheduleMatchingTimes(times)),
+        code::INVALID_ARGUMENT,
+        "shorter range",
+    );
     while fixture.started().is_empty() {
         fixture.wake();
         assert!(fixture.steps < 30);
     }
-    assert_eq!((fixture.started(), fixture.now), (vec!["w-2026-01-04T00:00:00Z".to_string()], START + 72 * HOUR));
+    assert_eq!(
+        (fixture.started(), fixture.now),
+        (vec!["w-2026-01-04T00:00:00Z".to_string()], START + 72 * HOUR)
+    );
 }
 
 #[test]
 fn backfills_beyond_the_limit_are_rejected_as_a_whole() {
-    let every_second = ScheduleSpec { exclude_calendar: Vec::new(), ..expensive_spec(1) };
+    let every_second = ScheduleSpec {
+        exclude_calendar: Vec::new(),
+        ..expensive_spec(1)
+    };
     let backfills = |count| vec![backfill(START - HOUR, START); count];
     let (_, created) = Fixture::schedule(every_second.clone(), backfills(1_001));
     assert_rejected(&created, code::FAILED_PRECONDITION, "too many concurrent backfills");
     let (mut fixture, _) = Fixture::schedule(every_second, backfills(990));
     let mut patch = |count| {
-        let patch = Some(SchedulePatch { backfill_request: backfills(count), ..Default::default() });
-        fixture.send(Kind::PatchSchedule(PatchScheduleRequest { patch, ..Default::default() }))
+        let patch = Some(SchedulePatch {
+            backfill_request: backfills(count),
+            ..Default::default()
+        });
+        fixture.send(Kind::PatchSchedule(PatchScheduleRequest {
+            patch,
+            ..Default::default()
+        }))
     };
-    assert_rejected(&patch(11), code::FAILED_PRECONDITION, "990 are pending and 11 were requested");
+    assert_rejected(
+        &patch(11),
+        code::FAILED_PRECONDITION,
+        "990 are pending and 11 were requested",
+    );
     assert_eq!(rejection(&patch(10)), None);
     assert_eq!(fixture.backfills(), 1_000);
 }
 
 #[test]
 fn specs_are_limited_in_size() {
-    let year = vec![Range { start: 0, end: 2_100, step: 0 }; 400_000];
-    let exclude_structured_calendar = vec![StructuredCalendarSpec { year, ..Default::default() }];
+    let year = vec![
+        Range {
+            start: 0,
+            end: 2_100,
+            step: 0
+        };
+        400_000
+    ];
+    let exclude_structured_calendar = vec![StructuredCalendarSpec {
+        year,
+        ..Default::default()
+    }];
     for (spec, expected_text) in [
-        (ScheduleSpec { exclude_structured_calendar, ..Default::default() }, "400000 ranges"),
-        (ScheduleSpec { cron_string: vec!["@daily".into(); 1_001], ..Default::default() }, "1001 calendars"),
         (
-            ScheduleSpec { cron_string: vec![format!("{}1 * * * *", "1,".repeat(20_000))], ..Default::default() },
+            ScheduleSpec {
+                exclude_structured_calendar,
+                ..Default::default()
+            },
+            "400000 ranges",
+        ),
+        (
+            ScheduleSpec {
+                cron_string: vec!["@daily".into(); 1_001],
+                ..Default::default()
+            },
+            "1001 calendars",
+        ),
+        (
+            ScheduleSpec {
+                cron_string: vec![format!("{}1 * * * *", "1,".repeat(20_000))],
+                ..Default::default()
+            },
             "ranges",
         ),
-        (ScheduleSpec { timezone_data: vec![0; 20_000].into(), ..Default::default() }, "time zone data"),
+        (
+            ScheduleSpec {
+                timezone_data: vec![0; 20_000].into(),
+                ..Default::default()
+            },
+            "time zone data",
+        ),
     ] {
-        assert_rejected(&Fixture::schedule(spec, Vec::new()).1, code::INVALID_ARGUMENT, expected_text);
+        assert_rejected(
+            &Fixture::schedule(spec, Vec::new()).1,
+            code::INVALID_ARGUMENT,
+            expected_text,
+        );
     }
 }

@@ -72,11 +72,28 @@ proptest! {
 #[test]
 fn paused_child_starts_after_its_parent_closes() {
     let options = StartOptions::default();
-    let child = Cmd::Child { workflow: 2, policy: 3, reuse: 4, run_timeout_s: 0, retries: false };
+    let child = Cmd::Child {
+        workflow: 2,
+        policy: 3,
+        reuse: 4,
+        run_timeout_s: 0,
+        retries: false,
+    };
     let mut world = World::default();
     for op in [
-        Op::Start { workflow: 2, request: 0, conflict: 0, reuse: 0, options },
-        Op::Work { which: 0, commands: vec![child], force: false, sticky: false },
+        Op::Start {
+            workflow: 2,
+            request: 0,
+            conflict: 0,
+            reuse: 0,
+            options,
+        },
+        Op::Work {
+            which: 0,
+            commands: vec![child],
+            force: false,
+            sticky: false,
+        },
         Op::Exchange,
         Op::Operate { workflow: 2, what: 6 },
     ] {
@@ -92,7 +109,10 @@ fn the_operations_reach_every_kind_of_event() {
     let mut runner = TestRunner::deterministic();
     let mut seen = BTreeSet::new();
     for _ in 0..150 {
-        let ops = ops(120).new_tree(&mut runner).expect("the strategy has no filters").current();
+        let ops = ops(120)
+            .new_tree(&mut runner)
+            .expect("the strategy has no filters")
+            .current();
         let mut world = World::default();
         for op in &ops {
             world.apply(op);
@@ -101,7 +121,9 @@ fn the_operations_reach_every_kind_of_event() {
         seen.extend(world.event_types());
     }
     let unseen = |first: i32, last: i32| {
-        (first..=last).filter_map(|number| E::try_from(number).ok()).filter(|kind| !seen.contains(kind))
+        (first..=last)
+            .filter_map(|number| E::try_from(number).ok())
+            .filter(|kind| !seen.contains(kind))
     };
     // Expect every type up to `ExternalWorkflowExecutionSignaled`, plus the later types listed here.
     let expected = [
@@ -114,6 +136,8 @@ fn the_operations_reach_every_kind_of_event() {
         E::WorkflowExecutionUnpaused,
     ];
     let last = E::ExternalWorkflowExecutionSignaled as i32;
-    let missing: Vec<E> = unseen(1, last).chain(expected.into_iter().filter(|kind| !seen.contains(kind))).collect();
+    let missing: Vec<E> = unseen(1, last)
+        .chain(expected.into_iter().filter(|kind| !seen.contains(kind)))
+        .collect();
     assert!(missing.is_empty(), "never seen: {missing:?}");
 }

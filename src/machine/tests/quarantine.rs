@@ -16,19 +16,29 @@ impl NamespaceLookup for NoNamespaces {
 
 #[test]
 fn rejects_inputs_until_released() {
-    let mut entity = Entity::new(EntityId { encoded_id: "wf".into(), ..EntityId::default() });
+    let mut entity = Entity::new(EntityId {
+        encoded_id: "wf".into(),
+        ..EntityId::default()
+    });
     entity.record = Some(record::Entity {
         current_run_id: "run".into(),
         quarantined: "event ids".into(),
         ..record::Entity::default()
     });
     let rejected = step(&entity, &of(input::Kind::Wake(Wake {})));
-    let Some(reply::Kind::Rejected(rejection)) = rejected.reply.kind else { panic!("expected a rejection") };
-    assert_eq!((rejection.code, rejection.message.as_str()), (9, "the workflow is quarantined: event ids"));
+    let Some(reply::Kind::Rejected(rejection)) = rejected.reply.kind else {
+        panic!("expected a rejection")
+    };
+    assert_eq!(
+        (rejection.code, rejection.message.as_str()),
+        (9, "the workflow is quarantined: event ids")
+    );
     assert!(rejected.next.is_none());
 
     let released = step(&entity, &of(input::Kind::Release(Release {})));
-    let [Row::Entity(Some(record))] = released.rows.as_slice() else { panic!("one row: {:?}", released.rows) };
+    let [Row::Entity(Some(record))] = released.rows.as_slice() else {
+        panic!("one row: {:?}", released.rows)
+    };
     assert_eq!(record.quarantined, "");
     let next = released.next.expect("the entity changed");
     assert!(step(&next, &of(input::Kind::Release(Release {}))).next.is_none());
@@ -36,10 +46,26 @@ fn rejects_inputs_until_released() {
 
 #[test]
 fn an_unknown_message_is_redelivered_and_leaves_no_receipt() {
-    let id = EntityId { encoded_id: "wf".into(), ..EntityId::default() };
-    let origin = Origin { sender: Some(id.clone()), sequence: 1, ..Origin::default() };
-    let rejected = step(&Entity::new(id), &Input { kind: None, origin: Some(origin) });
-    assert!(needs_redelivery(&rejected.reply) && rejected.rows.is_empty(), "{rejected:?}");
+    let id = EntityId {
+        encoded_id: "wf".into(),
+        ..EntityId::default()
+    };
+    let origin = Origin {
+        sender: Some(id.clone()),
+        sequence: 1,
+        ..Origin::default()
+    };
+    let rejected = step(
+        &Entity::new(id),
+        &Input {
+            kind: None,
+            origin: Some(origin),
+        },
+    );
+    assert!(
+        needs_redelivery(&rejected.reply) && rejected.rows.is_empty(),
+        "{rejected:?}"
+    );
 }
 
 fn step(entity: &Entity, input: &Input) -> Step {
@@ -59,5 +85,8 @@ fn step(entity: &Entity, input: &Input) -> Step {
 }
 
 fn of(kind: input::Kind) -> Input {
-    Input { kind: Some(kind), origin: None }
+    Input {
+        kind: Some(kind),
+        origin: None,
+    }
 }

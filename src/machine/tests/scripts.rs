@@ -19,7 +19,10 @@ use script::Script;
 fn scripts_match_expected_output() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata");
     let rewrite = env::var("BRISTLECONE_REWRITE").is_ok_and(|value| value == "1");
-    let mut paths: Vec<_> = fs::read_dir(dir).expect("testdata exists").map(|e| e.expect("readable").path()).collect();
+    let mut paths: Vec<_> = fs::read_dir(dir)
+        .expect("testdata exists")
+        .map(|e| e.expect("readable").path())
+        .collect();
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
     paths.sort();
     assert!(!paths.is_empty(), "no scripts");
@@ -37,7 +40,11 @@ fn scripts_match_expected_output() {
             wrong.push(format!("{name}:\n{}", first_difference(&text, &printed)));
         }
     }
-    assert!(wrong.is_empty(), "{}\n(set BRISTLECONE_REWRITE=1 to accept the new output)", wrong.join("\n"));
+    assert!(
+        wrong.is_empty(),
+        "{}\n(set BRISTLECONE_REWRITE=1 to accept the new output)",
+        wrong.join("\n")
+    );
 }
 
 fn first_difference(expected: &str, printed: &str) -> String {

@@ -32,9 +32,14 @@ pub(crate) fn complete(
     if activity_type.is_empty() {
         return Err("activityType is not set".to_owned());
     }
-    command.retry_policy =
-        Some(retry_policy::complete(&command.retry_policy.unwrap_or_default(), &limits.activity_retries)?);
-    for (value, what) in [(command.activity_id.as_str(), "activityId"), (activity_type, "activityType")] {
+    command.retry_policy = Some(retry_policy::complete(
+        &command.retry_policy.unwrap_or_default(),
+        &limits.activity_retries,
+    )?);
+    for (value, what) in [
+        (command.activity_id.as_str(), "activityId"),
+        (activity_type, "activityType"),
+    ] {
         if value.len() > limits.id_bytes_max {
             let (length, limit) = (value.len(), limits.id_bytes_max);
             return Err(format!(
@@ -116,7 +121,12 @@ mod tests {
     use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 
     fn timeouts(schedule_to_close: i64, schedule_to_start: i64, start_to_close: i64, heartbeat: i64) -> Timeouts {
-        Timeouts { schedule_to_close, schedule_to_start, start_to_close, heartbeat }
+        Timeouts {
+            schedule_to_close,
+            schedule_to_start,
+            start_to_close,
+            heartbeat,
+        }
     }
 
     #[test]
@@ -142,30 +152,53 @@ mod tests {
         let command = ScheduleActivityTaskCommandAttributes {
             activity_id: "1".to_string(),
             activity_type: Some(ActivityType { name: "T".to_string() }),
-            task_queue: Some(TaskQueue { name: "own".to_string(), ..TaskQueue::default() }),
+            task_queue: Some(TaskQueue {
+                name: "own".to_string(),
+                ..TaskQueue::default()
+            }),
             start_to_close_timeout: Some(Duration { seconds: 5, nanos: 0 }),
             ..ScheduleActivityTaskCommandAttributes::default()
         };
         let completed = complete(&command, 0, "queue", &limits).expect("the command is valid");
-        assert_eq!(completed.task_queue.as_ref().map(|queue| queue.name.as_str()), Some("own"));
+        assert_eq!(
+            completed.task_queue.as_ref().map(|queue| queue.name.as_str()),
+            Some("own")
+        );
         assert_eq!(completed.schedule_to_close_timeout, Some(Duration::default()));
-        assert_eq!(completed.retry_policy.map(|policy| policy.backoff_coefficient), Some(2.0));
+        assert_eq!(
+            completed.retry_policy.map(|policy| policy.backoff_coefficient),
+            Some(2.0)
+        );
 
-        let without = ScheduleActivityTaskCommandAttributes { start_to_close_timeout: None, ..command.clone() };
+        let without = ScheduleActivityTaskCommandAttributes {
+            start_to_close_timeout: None,
+            ..command.clone()
+        };
         assert_eq!(
             complete(&without, 0, "queue", &limits),
-            Err("a valid StartToCloseTimeout or ScheduleToCloseTimeout must be set on the activity. \
+            Err(
+                "a valid StartToCloseTimeout or ScheduleToCloseTimeout must be set on the activity. \
                  ActivityId=1 ActivityType=T"
-                .to_string())
+                    .to_string()
+            )
         );
         let negative = Some(Duration { seconds: -5, nanos: 0 });
-        let negative = ScheduleActivityTaskCommandAttributes { heartbeat_timeout: negative, ..command.clone() };
+        let negative = ScheduleActivityTaskCommandAttributes {
+            heartbeat_timeout: negative,
+            ..command.clone()
+        };
         assert_eq!(
             complete(&negative, 0, "queue", &limits),
             Err("invalid HeartbeatTimeout: negative duration".to_string())
         );
-        let own = TaskQueue { name: "temporal-sys-per-ns-tq".to_string(), ..TaskQueue::default() };
-        let own = ScheduleActivityTaskCommandAttributes { task_queue: Some(own), ..command.clone() };
+        let own = TaskQueue {
+            name: "temporal-sys-per-ns-tq".to_string(),
+            ..TaskQueue::default()
+        };
+        let own = ScheduleActivityTaskCommandAttributes {
+            task_queue: Some(own),
+            ..command.clone()
+        };
         assert!(complete(&own, 0, "temporal-sys-per-ns-tq", &limits).is_ok());
         assert_eq!(
             complete(&own, 0, "queue", &limits),
@@ -173,10 +206,18 @@ mod tests {
                  (in parent component task queue: queue)"
                 .to_string())
         );
-        let nameless =
-            ScheduleActivityTaskCommandAttributes { task_queue: Some(TaskQueue::default()), ..command.clone() };
-        assert_eq!(complete(&nameless, 0, "queue", &limits), Err("missing task queue name".to_string()));
-        let long = ScheduleActivityTaskCommandAttributes { activity_id: "1".repeat(1001), ..command };
+        let nameless = ScheduleActivityTaskCommandAttributes {
+            task_queue: Some(TaskQueue::default()),
+            ..command.clone()
+        };
+        assert_eq!(
+            complete(&nameless, 0, "queue", &limits),
+            Err("missing task queue name".to_string())
+        );
+        let long = ScheduleActivityTaskCommandAttributes {
+            activity_id: "1".repeat(1001),
+            ..command
+        };
         assert_eq!(
             complete(&long, 0, "queue", &limits),
             Err("activityId exceeds length limit. Length=1001 Limit=1000 (setting: limit.maxIDLength)".to_string())

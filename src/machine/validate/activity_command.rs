@@ -42,9 +42,13 @@ impl ActivityCommand<'_> {
         check_ids(self.activity_id, self.run_id, limits)?;
         check_length(self.identity, "identity", limits.id_bytes_max, "limit.maxIDLength")?;
         if !blob_fits(self.reason.len(), limits) {
-            return Err(invalid_argument("reason exceeds length limit (setting: limit.blobSize.error)"));
+            return Err(invalid_argument(
+                "reason exceeds length limit (setting: limit.blobSize.error)",
+            ));
         }
-        duration(self.jitter.as_ref()).map(drop).map_err(|error| invalid_argument(format!("invalid jitter: {error}")))
+        duration(self.jitter.as_ref())
+            .map(drop)
+            .map_err(|error| invalid_argument(format!("invalid jitter: {error}")))
     }
 }
 
@@ -62,7 +66,10 @@ pub fn check_options(request: &mut UpdateActivityExecutionOptionsRequest, limits
         (_, Some([])) => "UpdateMask must specify at least one path",
         (_, Some(paths)) if paths.len() > MASK_PATHS_MAX => "UpdateMask has too many paths",
         (Some(options), Some(paths)) => {
-            return paths.iter().try_for_each(|path| check_option(options, path, limits)).map_err(invalid_argument);
+            return paths
+                .iter()
+                .try_for_each(|path| check_option(options, path, limits))
+                .map_err(invalid_argument);
         }
     };
     Err(invalid_argument(problem))

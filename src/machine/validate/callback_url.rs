@@ -31,18 +31,28 @@ pub(crate) fn check(url: &str, limits: &Limits) -> Result<(), String> {
     let parsed = parse_http_url(url)?;
     match matching_entry(&parsed, limits) {
         Some(allowed) if allowed.insecure || parsed.scheme() == "https" => Ok(()),
-        Some(_) => Err(format!("invalid url: callback address does not allow insecure connections: {url}")),
-        None => Err(format!("invalid url: url does not match any configured callback address: {url}")),
+        Some(_) => Err(format!(
+            "invalid url: callback address does not allow insecure connections: {url}"
+        )),
+        None => Err(format!(
+            "invalid url: url does not match any configured callback address: {url}"
+        )),
     }
 }
 
 /// Returns the first entry of the allow-list whose pattern matches `url`.
 pub fn matching_entry<'a>(url: &Url, limits: &'a Limits) -> Option<&'a CallbackAddress> {
-    limits.callback_addresses.iter().find(|allowed| matches_host(url, &allowed.pattern))
+    limits
+        .callback_addresses
+        .iter()
+        .find(|allowed| matches_host(url, &allowed.pattern))
 }
 
 fn parse_http_url(url: &str) -> Result<Url, String> {
-    let has_scheme = |scheme: &str| url.get(..scheme.len()).is_some_and(|start| start.eq_ignore_ascii_case(scheme));
+    let has_scheme = |scheme: &str| {
+        url.get(..scheme.len())
+            .is_some_and(|start| start.eq_ignore_ascii_case(scheme))
+    };
     if !has_scheme("http:") && !has_scheme("https:") {
         return Err(format!("invalid url: unknown scheme: {url}"));
     }
@@ -62,7 +72,9 @@ fn parse_http_url(url: &str) -> Result<Url, String> {
 
 /// Returns whether `pattern` matches `host:port`, or just `host` if the port is the scheme's default. Ignores case.
 fn matches_host(url: &Url, pattern: &str) -> bool {
-    let (Some(host), Some(port)) = (url.host_str(), url.port_or_known_default()) else { return false };
+    let (Some(host), Some(port)) = (url.host_str(), url.port_or_known_default()) else {
+        return false;
+    };
     let pattern = pattern.to_ascii_lowercase();
     matches_glob(&format!("{host}:{port}"), &pattern) || (url.port().is_none() && matches_glob(host, &pattern))
 }
@@ -70,9 +82,13 @@ fn matches_host(url: &Url, pattern: &str) -> bool {
 /// Returns whether all of `text` matches `pattern`, in which `*` matches any substring.
 pub fn matches_glob(text: &str, pattern: &str) -> bool {
     let mut parts = pattern.split('*');
-    let (Some(first), Some(last)) = (parts.next(), parts.next_back()) else { return text == pattern };
+    let (Some(first), Some(last)) = (parts.next(), parts.next_back()) else {
+        return text == pattern;
+    };
     let middle = text.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
-    middle.and_then(|middle| parts.try_fold(middle, |rest, part| Some(rest.split_once(part)?.1))).is_some()
+    middle
+        .and_then(|middle| parts.try_fold(middle, |rest, part| Some(rest.split_once(part)?.1)))
+        .is_some()
 }
 
 #[cfg(test)]
@@ -80,10 +96,27 @@ mod tests {
     use super::*;
 
     fn error(url: &str) -> String {
-        let allowed = [("hooks.*.*.test", false), ("plain.test:80", true), ("B", false), ("[::1]:*", true)];
-        let callback_addresses =
-            allowed.map(|(pattern, insecure)| CallbackAddress { pattern: pattern.into(), insecure }).into();
-        check(url, &Limits { callback_addresses, ..Limits::default() }).err().unwrap_or_default()
+        let allowed = [
+            ("hooks.*.*.test", false),
+            ("plain.test:80", true),
+            ("B", false),
+            ("[::1]:*", true),
+        ];
+        let callback_addresses = allowed
+            .map(|(pattern, insecure)| CallbackAddress {
+                pattern: pattern.into(),
+                insecure,
+            })
+            .into();
+        check(
+            url,
+            &Limits {
+                callback_addresses,
+                ..Limits::default()
+            },
+        )
+        .err()
+        .unwrap_or_default()
     }
 
     #[test]
@@ -113,7 +146,10 @@ mod tests {
             "https://other/hooks.a.b.test",
             "https://plain.test",
         ] {
-            assert_eq!(error(url), format!("invalid url: url does not match any configured callback address: {url}"));
+            assert_eq!(
+                error(url),
+                format!("invalid url: url does not match any configured callback address: {url}")
+            );
         }
     }
 
@@ -126,6 +162,9 @@ mod tests {
             assert_eq!(error(url), "invalid url: missing host", "{url}");
         }
         assert_eq!(error("https://b:x"), "invalid url: invalid port number: https://b:x");
-        assert_eq!(error("http://b"), "invalid url: callback address does not allow insecure connections: http://b");
+        assert_eq!(
+            error("http://b"),
+            "invalid url: callback address does not allow insecure connections: http://b"
+        );
     }
 }

@@ -29,7 +29,9 @@ fn version_field(what: &str, value: &str, separators: &[char], limits: &Limits) 
         return Err(format!("{what} cannot be empty"));
     }
     if value.len() > limits.id_bytes_max.saturating_sub(ID_PREFIX_BYTES) / 2 {
-        return Err(format!("size of {what} larger than the maximum allowed (setting: limit.maxIDLength)"));
+        return Err(format!(
+            "size of {what} larger than the maximum allowed (setting: limit.maxIDLength)"
+        ));
     }
     if let Some(separator) = separators.iter().find(|separator| value.contains(**separator)) {
         return Err(format!("worker deployment name cannot contain '{separator}'"));

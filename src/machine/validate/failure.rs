@@ -33,7 +33,10 @@ pub(crate) fn server(message: &str, non_retryable: bool) -> Failure {
 
 /// Returns a failure with `TimeoutFailureInfo`.
 pub(crate) fn timeout(message: String, timeout_type: TimeoutType) -> Failure {
-    let info = TimeoutFailureInfo { timeout_type: timeout_type.into(), last_heartbeat_details: None };
+    let info = TimeoutFailureInfo {
+        timeout_type: timeout_type.into(),
+        last_heartbeat_details: None,
+    };
     Failure {
         message,
         source: "Server".to_owned(),
@@ -50,14 +53,18 @@ pub(crate) fn truncate_for_history(failure: &Failure, limits: &Limits) -> Option
     }
     let cause = truncated(failure, limits.blob_bytes_max / KEPT_DIVISOR);
     let message = format!("{FAILURE_TOO_LARGE} (setting: limit.blobSize.error)");
-    Some(Failure { cause: Some(Box::new(cause)), ..server(&message, true) })
+    Some(Failure {
+        cause: Some(Box::new(cause)),
+        ..server(&message, true)
+    })
 }
 
 /// Returns the failure to store with a pending activity as its last failure, truncated if it is too large.
 pub(crate) fn truncate_for_retry(failure: &Failure, limits: &Limits) -> Failure {
     let mut kept = truncate_to(failure, limits.activity_failure_bytes_max);
     if failure.encoded_len() > limits.activity_failure_bytes_max {
-        kept.message.push_str(" (setting: limit.mutableStateActivityFailureSize.error)");
+        kept.message
+            .push_str(" (setting: limit.mutableStateActivityFailureSize.error)");
     }
     kept
 }
@@ -68,7 +75,10 @@ pub(crate) fn truncate_to(failure: &Failure, bytes_max: usize) -> Failure {
         return failure.clone();
     }
     let cause = truncated(failure, bytes_max);
-    Failure { cause: Some(Box::new(cause)), ..server(FAILURE_TOO_LARGE, false) }
+    Failure {
+        cause: Some(Box::new(cause)),
+        ..server(FAILURE_TOO_LARGE, false)
+    }
 }
 
 /// Truncates a failure to about `bytes`. Keeps its type, source, message, stack trace and causes, in that priority.
@@ -98,12 +108,21 @@ fn truncated_to_depth(failure: &Failure, bytes: usize, depth: usize) -> Failure 
     let message = budget.take(&failure.message);
     let stack_trace = budget.take(&failure.stack_trace);
     let cause = match &failure.cause {
-        Some(cause) if budget.0 > FIELD_OVERHEAD && depth > 0 => {
-            Some(Box::new(truncated_to_depth(cause, budget.0 - FIELD_OVERHEAD, depth - 1)))
-        }
+        Some(cause) if budget.0 > FIELD_OVERHEAD && depth > 0 => Some(Box::new(truncated_to_depth(
+            cause,
+            budget.0 - FIELD_OVERHEAD,
+            depth - 1,
+        ))),
         _ => None,
     };
-    Failure { message, source, stack_trace, cause, failure_info, ..Failure::default() }
+    Failure {
+        message,
+        source,
+        stack_trace,
+        cause,
+        failure_info,
+        ..Failure::default()
+    }
 }
 
 /// Approximate encoding overhead of a field, in bytes.
@@ -134,7 +153,10 @@ mod tests {
     use alloc::string::ToString;
 
     fn application(message: String, cause: Option<Failure>) -> Failure {
-        let info = ApplicationFailureInfo { r#type: "Mine".to_string(), ..ApplicationFailureInfo::default() };
+        let info = ApplicationFailureInfo {
+            r#type: "Mine".to_string(),
+            ..ApplicationFailureInfo::default()
+        };
         Failure {
             message,
             stack_trace: "at line 1".to_string(),
@@ -154,12 +176,22 @@ mod tests {
 
     #[test]
     fn truncates_at_a_character_boundary() {
-        let limits = Limits { activity_failure_bytes_max: 64, ..Limits::default() };
+        let limits = Limits {
+            activity_failure_bytes_max: 64,
+            ..Limits::default()
+        };
         let kept = truncate_for_retry(&application("ä".repeat(100), None), &limits);
-        assert_eq!(kept.message, "Failure exceeds size limit. (setting: limit.mutableStateActivityFailureSize.error)");
+        assert_eq!(
+            kept.message,
+            "Failure exceeds size limit. (setting: limit.mutableStateActivityFailureSize.error)"
+        );
         let cause = kept.cause.expect("the failure itself is the cause");
         assert!(cause.encoded_len() <= 64, "{} bytes", cause.encoded_len());
-        assert!(cause.message.len() > 30 && cause.message.chars().all(|c| c == 'ä'), "{}", cause.message);
+        assert!(
+            cause.message.len() > 30 && cause.message.chars().all(|c| c == 'ä'),
+            "{}",
+            cause.message
+        );
         assert_eq!(cause.stack_trace, "");
         let Some(FailureInfo::ApplicationFailureInfo(info)) = cause.failure_info else {
             panic!("the kind of failure is kept")
@@ -169,7 +201,10 @@ mod tests {
 
     #[test]
     fn limits_the_number_of_causes() {
-        let limits = Limits { activity_failure_bytes_max: 4096, ..Limits::default() };
+        let limits = Limits {
+            activity_failure_bytes_max: 4096,
+            ..Limits::default()
+        };
         let mut failure = application("first".to_string(), None);
         for _ in 0..200 {
             failure = application("next".to_string(), Some(failure));
@@ -185,9 +220,15 @@ mod tests {
 
     #[test]
     fn oversized_failure_is_wrapped_in_a_server_failure() {
-        let limits = Limits { blob_bytes_max: 400, ..Limits::default() };
+        let limits = Limits {
+            blob_bytes_max: 400,
+            ..Limits::default()
+        };
         let replaced = truncate_for_history(&application("x".repeat(500), None), &limits).expect("it is too large");
         assert_eq!(replaced.failure_info, server("", true).failure_info);
-        assert_eq!(replaced.cause.map(|cause| cause.message.len()), Some(100 - 4 - FIELD_OVERHEAD - 8));
+        assert_eq!(
+            replaced.cause.map(|cause| cause.message.len()),
+            Some(100 - 4 - FIELD_OVERHEAD - 8)
+        );
     }
 }

@@ -62,7 +62,11 @@ impl Display for Value<'_> {
 /// Parses `text` as a single JSON value. Returns `None` if it is invalid or nested too deeply.
 pub(crate) fn parse(text: &str) -> Option<Value<'_>> {
     let (value, rest) = split_first_value(text)?;
-    if rest.is_empty() { decode(value, DEPTH_MAX) } else { None }
+    if rest.is_empty() {
+        decode(value, DEPTH_MAX)
+    } else {
+        None
+    }
 }
 
 /// Validates the first value in `text`, and returns its text and the remainder, both without leading whitespace.
@@ -85,7 +89,10 @@ fn decode(text: &str, depth_max: usize) -> Option<Value<'_>> {
         b'"' => Value::String(Deserializer::from_str(text).deserialize_bytes(LossyString).ok()?),
         b'[' => {
             let mut items = Vec::new();
-            let mut rest = text.strip_prefix('[')?.strip_suffix(']')?.trim_start_matches(WHITESPACE);
+            let mut rest = text
+                .strip_prefix('[')?
+                .strip_suffix(']')?
+                .trim_start_matches(WHITESPACE);
             while !rest.is_empty() {
                 let (item, after) = split_first_value(rest)?;
                 items.push(decode(item, item_depth_max)?);
@@ -131,14 +138,25 @@ mod tests {
     #[test]
     fn parses_every_type() {
         assert_eq!(parse(" null "), Some(Value::Null));
-        assert_eq!(parse(r#""a\"\u00e4\ud83d\ude00\ud83dx""#), Some(Value::String("a\"ä😀\u{fffd}x".to_string())));
+        assert_eq!(
+            parse(r#""a\"\u00e4\ud83d\ude00\ud83dx""#),
+            Some(Value::String("a\"ä😀\u{fffd}x".to_string()))
+        );
         assert_eq!(
             parse("[1, true,\"x\"]"),
-            Some(Value::Array(vec![Value::Number("1"), Value::Bool(true), Value::String("x".to_string())]))
+            Some(Value::Array(vec![
+                Value::Number("1"),
+                Value::Bool(true),
+                Value::String("x".to_string())
+            ]))
         );
         assert_eq!(parse("[ ]"), Some(Value::Array(Vec::new())));
         assert_eq!(parse(r#"{"a": {"b": []}, "c": 1}"#), Some(Value::Object));
-        assert_eq!(parse(r#"{"a": 1, "a": 2}"#), Some(Value::Object), "duplicate keys are valid");
+        assert_eq!(
+            parse(r#"{"a": 1, "a": 2}"#),
+            Some(Value::Object),
+            "duplicate keys are valid"
+        );
     }
 
     #[test]
@@ -162,7 +180,9 @@ mod tests {
 
     #[test]
     fn rejects_invalid_json() {
-        for text in ["", "nul", "01", "1.", "+1", ".5", "\"a", "\"\\x\"", "[1,]", "[1 2]", "{\"a\"}", "{a:1}", "1 2"] {
+        for text in [
+            "", "nul", "01", "1.", "+1", ".5", "\"a", "\"\\x\"", "[1,]", "[1 2]", "{\"a\"}", "{a:1}", "1 2",
+        ] {
             assert_eq!(parse(text), None, "{text}");
         }
         assert_eq!(parse("\"\n\""), None, "control characters must be escaped");
@@ -171,7 +191,10 @@ mod tests {
     #[test]
     fn deep_nesting_does_not_overflow_the_stack() {
         let nested = |open: &str, close: &str, depth| format!("{}0{}", open.repeat(depth), close.repeat(depth));
-        assert_eq!(parse(&nested("[", "]", 3)).map(|value| value.to_string()), Some("[[[0]]]".to_string()));
+        assert_eq!(
+            parse(&nested("[", "]", 3)).map(|value| value.to_string()),
+            Some("[[[0]]]".to_string())
+        );
         assert_eq!(parse(&"[".repeat(100)), None);
         assert_eq!(parse(&nested("[", "]", 40)), None, "too deep");
         assert_eq!(parse(&nested("[", "]", 100_000)), None, "too deep");

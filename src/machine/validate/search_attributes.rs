@@ -78,12 +78,16 @@ pub(crate) fn drop_unregistered(
 pub(crate) fn check(attributes: Option<&SearchAttributes>, ctx: &StepContext<'_>) -> Result<(), String> {
     let Some(attributes) = attributes else { return Ok(()) };
     // Temporal maps names to their stored form before it validates, so it reports an unknown name first.
-    if let Some(name) =
-        attributes.indexed_fields.keys().find(|name| !is_server_only(name) && type_of(name, ctx).is_none())
+    if let Some(name) = attributes
+        .indexed_fields
+        .keys()
+        .find(|name| !is_server_only(name) && type_of(name, ctx).is_none())
     {
         ctx.namespaces.note_missing();
         let namespace = &ctx.namespace.name;
-        return Err(format!("Namespace {namespace} has no mapping defined for search attribute {name}"));
+        return Err(format!(
+            "Namespace {namespace} has no mapping defined for search attribute {name}"
+        ));
     }
     let (count, limit) = (attributes.indexed_fields.len(), ctx.limits.search_attributes_max);
     if count > limit {
@@ -103,7 +107,9 @@ pub(crate) fn check(attributes: Option<&SearchAttributes>, ctx: &StepContext<'_>
             let type_name = type_name(value_type);
             let text = String::from_utf8_lossy(&payload.data);
             let value = json::parse(&text).map_or_else(|| text.to_string(), |value| value.to_string());
-            return Err(format!("invalid value for search attribute {name} of type {type_name}: {value}"));
+            return Err(format!(
+                "invalid value for search attribute {name} of type {type_name}: {value}"
+            ));
         }
     }
     Ok(())
@@ -146,7 +152,11 @@ pub(crate) fn registered_types(
         };
         Some((name.clone(), registered))
     };
-    attributes.iter().flat_map(|attributes| &attributes.indexed_fields).filter_map(entry).collect()
+    attributes
+        .iter()
+        .flat_map(|attributes| &attributes.indexed_fields)
+        .filter_map(entry)
+        .collect()
 }
 
 /// Returns the attributes as stored in visibility records, with the registered type in each payload's metadata.
@@ -156,9 +166,13 @@ pub(crate) fn with_registered_types(
 ) -> Option<SearchAttributes> {
     let mut attributes = attributes?.clone();
     for (name, kind) in types {
-        if let (Some(payload), Ok(kind)) = (attributes.indexed_fields.get_mut(name), IndexedValueType::try_from(*kind))
-        {
-            payload.metadata.insert("type".into(), Bytes::from_static(type_name(kind).as_bytes()));
+        if let (Some(payload), Ok(kind)) = (
+            attributes.indexed_fields.get_mut(name),
+            IndexedValueType::try_from(*kind),
+        ) {
+            payload
+                .metadata
+                .insert("type".into(), Bytes::from_static(type_name(kind).as_bytes()));
         }
     }
     Some(attributes)
@@ -191,7 +205,11 @@ fn type_of(name: &str, ctx: &StepContext<'_>) -> Option<IndexedValueType> {
         "BatcherNamespace" | "BatcherUser" | "TemporalScheduledById" | "TemporalNamespaceDivision" => Some(T::Keyword),
         "TemporalScheduledStartTime" => Some(T::Datetime),
         "TemporalSchedulePaused" => Some(T::Bool),
-        custom => ctx.namespace.search_attributes.get(custom).and_then(|number| T::try_from(*number).ok()),
+        custom => ctx
+            .namespace
+            .search_attributes
+            .get(custom)
+            .and_then(|number| T::try_from(*number).ok()),
     }
 }
 
@@ -202,10 +220,14 @@ fn payload_has_type(payload: &Payload, value_type: IndexedValueType) -> bool {
         Some(b"json/plain") => {}
         _ => return false,
     }
-    let Some(value) = core::str::from_utf8(&payload.data).ok().and_then(json::parse) else { return false };
+    let Some(value) = core::str::from_utf8(&payload.data).ok().and_then(json::parse) else {
+        return false;
+    };
     match &value {
         Value::Null => true,
-        Value::Array(items) => items.iter().all(|item| *item == Value::Null || has_type(item, value_type)),
+        Value::Array(items) => items
+            .iter()
+            .all(|item| *item == Value::Null || has_type(item, value_type)),
         // A `KeywordList` must be a JSON array, even if it has only one element.
         value => value_type != IndexedValueType::KeywordList && has_type(value, value_type),
     }
@@ -264,9 +286,15 @@ mod tests {
             ("When", IndexedValueType::Datetime),
             ("Yes", IndexedValueType::Bool),
         ];
-        let search_attributes: BTreeMap<_, _> =
-            search_attributes.into_iter().map(|(name, t)| (name.to_string(), t.into())).collect();
-        let namespace = Namespace { name: "default".into(), search_attributes, ..Namespace::default() };
+        let search_attributes: BTreeMap<_, _> = search_attributes
+            .into_iter()
+            .map(|(name, t)| (name.to_string(), t.into()))
+            .collect();
+        let namespace = Namespace {
+            name: "default".into(),
+            search_attributes,
+            ..Namespace::default()
+        };
         let limits = Limits::default();
         let ctx = context(&limits, &namespace);
         let indexed_fields = [(name.to_string(), json_payload(text))].into_iter().collect();
@@ -317,11 +345,19 @@ mod tests {
 
     #[test]
     fn drops_inherited_values_whose_type_has_changed() {
-        let search_attributes = [("Whole".to_string(), IndexedValueType::Int.into())].into_iter().collect();
-        let namespace = Namespace { name: "default".into(), search_attributes, ..Namespace::default() };
+        let search_attributes = [("Whole".to_string(), IndexedValueType::Int.into())]
+            .into_iter()
+            .collect();
+        let namespace = Namespace {
+            name: "default".into(),
+            search_attributes,
+            ..Namespace::default()
+        };
         let limits = Limits::default();
         let ctx = context(&limits, &namespace);
-        let with = |text: &str| SearchAttributes { indexed_fields: [("Whole".to_string(), json_payload(text))].into() };
+        let with = |text: &str| SearchAttributes {
+            indexed_fields: [("Whole".to_string(), json_payload(text))].into(),
+        };
         let is_kept = |now: &str, inherited: &str| {
             let mut attributes = with(now);
             drop_unregistered(&mut attributes, &with(inherited), &ctx);
@@ -345,15 +381,25 @@ mod tests {
         let unknown = "Namespace default has no mapping defined for search attribute Other";
         assert_eq!(check_one("Other", "1"), Err(unknown.to_string()));
         for name in ["WorkflowId", "TemporalWorkerDeployment"] {
-            assert_eq!(check_one(name, "\"x\""), Err(format!("{name} attribute can't be set in SearchAttributes")));
+            assert_eq!(
+                check_one(name, "\"x\""),
+                Err(format!("{name} attribute can't be set in SearchAttributes"))
+            );
         }
     }
 
     #[test]
     fn enforces_size_limits() {
-        let limits = Limits { search_attribute_bytes_max: 4, search_attributes_bytes_max: 100, ..Limits::default() };
+        let limits = Limits {
+            search_attribute_bytes_max: 4,
+            search_attributes_bytes_max: 100,
+            ..Limits::default()
+        };
         let attributes = |names: &[&str], text: &str| SearchAttributes {
-            indexed_fields: names.iter().map(|name| (name.to_string(), json_payload(text))).collect(),
+            indexed_fields: names
+                .iter()
+                .map(|name| (name.to_string(), json_payload(text)))
+                .collect(),
         };
         assert_eq!(check_size(Some(&attributes(&["A"], "1234")), &limits), Ok(()));
         assert_eq!(

@@ -61,7 +61,11 @@ pub(crate) fn deliver(draft: &mut Draft<'_>, run_id: &str, cancel: &Cancel<'_>) 
         external_workflow_execution: cancel.sender.map(|(sender, _)| sender.clone()),
         identity: cancel.identity.to_string(),
     };
-    draft.add_linked(run_id, Attributes::WorkflowExecutionCancelRequestedEventAttributes(attributes), cancel.links);
+    draft.add_linked(
+        run_id,
+        Attributes::WorkflowExecutionCancelRequestedEventAttributes(attributes),
+        cancel.links,
+    );
     draft.run_mut(run_id).head.cancel_request_id = cancel.request_id.to_string();
     draft.schedule_workflow_task(run_id);
 }

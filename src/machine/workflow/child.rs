@@ -71,11 +71,17 @@ pub(crate) fn start_child(mut draft: Draft<'_>, input: &StartChild) -> Step {
         info.is_some_and(|info| info.event_type == EventType::WorkflowExecutionStarted as i32)
     });
     if let Some(record) = retried {
-        let response =
-            ChildStarted { run_id: record.current_run_id.clone(), first_run_id: record.first_run_id.clone() };
+        let response = ChildStarted {
+            run_id: record.current_run_id.clone(),
+            first_run_id: record.first_run_id.clone(),
+        };
         return draft.unchanged(reply::of(ReplyKind::ChildStarted(response)));
     }
-    match policy::decide(&draft, request.workflow_id_reuse_policy(), request.workflow_id_conflict_policy()) {
+    match policy::decide(
+        &draft,
+        request.workflow_id_reuse_policy(),
+        request.workflow_id_conflict_policy(),
+    ) {
         Ok(Decision::Create) => {}
         Ok(Decision::TerminateExisting(existing)) => {
             let run_id = draft.new_run_id();
@@ -110,8 +116,10 @@ fn create(
     let parent_id = parent.entity.clone().unwrap_or_default();
     new.attributes.parent_workflow_namespace = parent_id.namespace;
     new.attributes.parent_workflow_namespace_id = parent_id.namespace_id;
-    new.attributes.parent_workflow_execution =
-        Some(WorkflowExecution { workflow_id: parent_id.encoded_id, run_id: parent.run_id.clone() });
+    new.attributes.parent_workflow_execution = Some(WorkflowExecution {
+        workflow_id: parent_id.encoded_id,
+        run_id: parent.run_id.clone(),
+    });
     new.attributes.parent_initiated_event_id = input.initiated_event_id;
     new.attributes.root_workflow_execution.clone_from(&input.root);
     if let Some(inherited) = input.inherited.as_deref() {
@@ -120,7 +128,10 @@ fn create(
     draft.create_run(new);
     let head = &mut draft.run_mut(&run_id).head;
     (head.awaits_parent, head.depth) = (true, input.depth);
-    let response = ChildStarted { run_id: run_id.clone(), first_run_id: run_id };
+    let response = ChildStarted {
+        run_id: run_id.clone(),
+        first_run_id: run_id,
+    };
     draft.finish(reply::of(ReplyKind::ChildStarted(response)))
 }
 
@@ -154,7 +165,10 @@ fn request(
 /// Handles `ParentRecorded`: the child's start is now in the parent's history, so the child may begin executing.
 pub(crate) fn parent_recorded(mut draft: Draft<'_>, input: &ParentRecorded) -> Step {
     let run_id = &input.run_id;
-    if !draft.get(run_id).is_some_and(|run| run.is_running() && run.head.awaits_parent) {
+    if !draft
+        .get(run_id)
+        .is_some_and(|run| run.is_running() && run.head.awaits_parent)
+    {
         return draft.unchanged(reply::done());
     }
     draft.begin_transition(run_id);
@@ -165,13 +179,17 @@ pub(crate) fn parent_recorded(mut draft: Draft<'_>, input: &ParentRecorded) -> S
 
 /// Handles `ParentClosed`: applies the parent close policy to the current run of the child's chain of runs.
 pub(crate) fn parent_closed(mut draft: Draft<'_>, input: &ParentClosed) -> Step {
-    let Some(parent) = &input.parent else { return draft.unchanged(reply::done()) };
+    let Some(parent) = &input.parent else {
+        return draft.unchanged(reply::done());
+    };
     let child = draft.find_run("").ok().filter(|run_id| {
         let run = draft.run(run_id);
         let of_parent = is_parent(run, parent) || is_parent_after_reset(run, input);
         run.is_running() && of_parent && draft.belongs_to_chain(run_id, &input.first_run_id)
     });
-    let Some(run_id) = child else { return draft.unchanged(reply::done()) };
+    let Some(run_id) = child else {
+        return draft.unchanged(reply::done());
+    };
     match input.policy() {
         ParentClosePolicy::Abandon => draft.unchanged(reply::done()),
         ParentClosePolicy::RequestCancel => {
@@ -184,10 +202,23 @@ pub(crate) fn parent_closed(mut draft: Draft<'_>, input: &ParentClosed) -> Step 
                 draft.begin_transition(&run_id);
                 draft.schedule_workflow_task(&run_id);
             } else {
-                let workflow_id = parent.entity.as_ref().map(|entity| entity.encoded_id.clone()).unwrap_or_default();
-                let sender = WorkflowExecution { workflow_id, run_id: parent.run_id.clone() };
+                let workflow_id = parent
+                    .entity
+                    .as_ref()
+                    .map(|entity| entity.encoded_id.clone())
+                    .unwrap_or_default();
+                let sender = WorkflowExecution {
+                    workflow_id,
+                    run_id: parent.run_id.clone(),
+                };
                 let sender = Some((&sender, 0));
-                let cancel = Cancel { reason: "", identity: event::SERVER, request_id: "", links: &[], sender };
+                let cancel = Cancel {
+                    reason: "",
+                    identity: event::SERVER,
+                    request_id: "",
+                    links: &[],
+                    sender,
+                };
                 cancel::deliver(&mut draft, &run_id, &cancel);
             }
             // `ParentRecorded` may never arrive now. Stop waiting for it, so that a paused child starts when unpaused.
@@ -246,7 +277,10 @@ pub(crate) fn on_start_reply(
     match (response, child) {
         (Ok(ReplyKind::ChildStarted(started)), Some(child)) if child.started_event_id == 0 => {
             draft.begin_transition(run_id);
-            let header = message.attributes.as_ref().and_then(|attributes| attributes.header.clone());
+            let header = message
+                .attributes
+                .as_ref()
+                .and_then(|attributes| attributes.header.clone());
             add_started(draft, run_id, &child, &started.run_id, header);
             draft.schedule_workflow_task(run_id);
             send_parent_recorded(draft, run_id, target, id, &started.run_id);
@@ -281,13 +315,18 @@ pub(crate) fn withdraw_orphans(draft: &mut Draft<'_>) {
 
 /// Withdraws a blocked `StartChild` if no open run waits for it, and the parent close policy would end the child.
 pub(crate) fn withdraw_if_orphaned(draft: &mut Draft<'_>, sequence: u64) {
-    let Some(send) = draft.entity().sends.get(&sequence) else { return };
+    let Some(send) = draft.entity().sends.get(&sequence) else {
+        return;
+    };
     let Some(input::Kind::StartChild(start)) = send.input.as_ref().and_then(|input| input.kind.as_ref()) else {
         return;
     };
     let is_wanted = draft.get(&send.run_id).is_some_and(Run::is_running)
         || run_awaiting_start(draft, &send.run_id, start.initiated_event_id).is_some()
-        || start.attributes.as_ref().is_some_and(|child| child.parent_close_policy() == ParentClosePolicy::Abandon);
+        || start
+            .attributes
+            .as_ref()
+            .is_some_and(|child| child.parent_close_policy() == ParentClosePolicy::Abandon);
     if !is_wanted {
         outbox::withdraw(draft, sequence);
     }
@@ -300,8 +339,15 @@ fn send_parent_recorded(
     initiated_event_id: i64,
     child_run_id: &str,
 ) {
-    let parent = RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() };
-    let message = ParentRecorded { parent: Some(parent), run_id: child_run_id.into(), initiated_event_id };
+    let parent = RunRef {
+        entity: Some(draft.id().clone()),
+        run_id: run_id.into(),
+    };
+    let message = ParentRecorded {
+        parent: Some(parent),
+        run_id: child_run_id.into(),
+        initiated_event_id,
+    };
     draft.send(run_id, target.clone(), input::Kind::ParentRecorded(message));
 }
 
@@ -317,7 +363,10 @@ fn add_started(draft: &mut Draft<'_>, run_id: &str, child: &record::Child, child
         workflow_type: workflow_type(child),
         header,
     };
-    draft.add(run_id, Attributes::ChildWorkflowExecutionStartedEventAttributes(attributes));
+    draft.add(
+        run_id,
+        Attributes::ChildWorkflowExecutionStartedEventAttributes(attributes),
+    );
 }
 
 fn add_failed(draft: &mut Draft<'_>, run_id: &str, child: &record::Child, message: &StartChild, rejection: &Rejection) {
@@ -339,15 +388,24 @@ fn add_failed(draft: &mut Draft<'_>, run_id: &str, child: &record::Child, messag
         initiated_event_id: child.initiated_event_id,
         workflow_task_completed_event_id: 0,
     };
-    draft.add(run_id, Attributes::StartChildWorkflowExecutionFailedEventAttributes(attributes));
+    draft.add(
+        run_id,
+        Attributes::StartChildWorkflowExecutionFailedEventAttributes(attributes),
+    );
 }
 
 /// Handles `ChildClosed`. If the reply to `StartChild` is still in flight, records the child's start first.
 pub(crate) fn child_closed(mut draft: Draft<'_>, input: &ChildClosed) -> Step {
     let id = input.initiated_event_id;
     let run_id = &current_parent(&draft, input);
-    let child = draft.get(run_id).filter(|run| run.is_running()).and_then(|run| run.children.get(&id)).cloned();
-    let (Some(child), Some(closed)) = (child, &input.child) else { return draft.unchanged(reply::done()) };
+    let child = draft
+        .get(run_id)
+        .filter(|run| run.is_running())
+        .and_then(|run| run.children.get(&id))
+        .cloned();
+    let (Some(child), Some(closed)) = (child, &input.child) else {
+        return draft.unchanged(reply::done());
+    };
     let expected = child.first_run_id.is_empty() || child.first_run_id == input.first_run_id;
     let Some(end) = input.close_event.as_ref().and_then(|event| event.attributes.as_ref()) else {
         return draft.unchanged(reply::done());
@@ -361,9 +419,19 @@ pub(crate) fn child_closed(mut draft: Draft<'_>, input: &ChildClosed) -> Step {
         let header = header.and_then(|attributes| attributes.header);
         add_started(&mut draft, run_id, &child, &input.first_run_id, header);
     }
-    let started_event_id = draft.run(run_id).children.get(&id).map_or(0, |child| child.started_event_id.max(0));
-    let closed_child = ClosedChild { child: &child, execution: closed, started_event_id };
-    let Some(event) = closed_child.event(end) else { return draft.unchanged(reply::done()) };
+    let started_event_id = draft
+        .run(run_id)
+        .children
+        .get(&id)
+        .map_or(0, |child| child.started_event_id.max(0));
+    let closed_child = ClosedChild {
+        child: &child,
+        execution: closed,
+        started_event_id,
+    };
+    let Some(event) = closed_child.event(end) else {
+        return draft.unchanged(reply::done());
+    };
     draft.add(run_id, event);
     draft.schedule_workflow_task(run_id);
     draft.finish(reply::done())
@@ -371,7 +439,11 @@ pub(crate) fn child_closed(mut draft: Draft<'_>, input: &ChildClosed) -> Step {
 
 /// Returns the namespace id of the pending child whose close `input` reports, if there is such a child.
 pub(crate) fn pending_namespace_id<'a>(draft: &'a Draft<'_>, input: &ChildClosed) -> Option<&'a str> {
-    let id = &draft.get(&current_parent(draft, input))?.children.get(&input.initiated_event_id)?.namespace_id;
+    let id = &draft
+        .get(&current_parent(draft, input))?
+        .children
+        .get(&input.initiated_event_id)?
+        .namespace_id;
     // Old servers wrote only the namespace's name.
     Some(if id.is_empty() { &draft.id().namespace_id } else { id })
 }
@@ -381,41 +453,69 @@ fn current_parent(draft: &Draft<'_>, input: &ChildClosed) -> String {
     let (run_id, id) = (&input.parent_run_id, input.initiated_event_id);
     let starting =
         || run_awaiting_start(draft, run_id, id).filter(|_| outbox::start_child_of(draft, run_id, id).is_some());
-    run_with_started_child(draft, id, &input.first_run_id).or_else(starting).unwrap_or_else(|| run_id.clone())
+    run_with_started_child(draft, id, &input.first_run_id)
+        .or_else(starting)
+        .unwrap_or_else(|| run_id.clone())
 }
 
 /// Returns the current run if it has recorded the start of this child. A first run id identifies exactly one child.
 fn run_with_started_child(draft: &Draft<'_>, initiated_event_id: i64, first_run_id: &str) -> Option<String> {
-    let knows =
-        |run: &&Run| run.children.get(&initiated_event_id).is_some_and(|child| child.first_run_id == first_run_id);
-    draft.entity().current().filter(|_| !first_run_id.is_empty()).filter(knows).map(|run| run.id.clone())
+    let knows = |run: &&Run| {
+        run.children
+            .get(&initiated_event_id)
+            .is_some_and(|child| child.first_run_id == first_run_id)
+    };
+    draft
+        .entity()
+        .current()
+        .filter(|_| !first_run_id.is_empty())
+        .filter(knows)
+        .map(|run| run.id.clone())
 }
 
 /// If `run_id` was reset, returns the open run that inherited its pending `StartChild`. Returns `None` if the open
 /// run sent a `StartChild` itself, because it then waits for the reply to that message.
 fn run_awaiting_start(draft: &Draft<'_>, run_id: &str, initiated_event_id: i64) -> Option<String> {
-    let waits = |run: &&Run| run.children.get(&initiated_event_id).is_some_and(|child| child.started_event_id == 0);
-    let run = draft.entity().current().filter(|run| run.is_running() && was_reset(draft, run_id)).filter(waits)?;
-    outbox::start_child_of(draft, &run.id, initiated_event_id).is_none().then(|| run.id.clone())
+    let waits = |run: &&Run| {
+        run.children
+            .get(&initiated_event_id)
+            .is_some_and(|child| child.started_event_id == 0)
+    };
+    let run = draft
+        .entity()
+        .current()
+        .filter(|run| run.is_running() && was_reset(draft, run_id))
+        .filter(waits)?;
+    outbox::start_child_of(draft, &run.id, initiated_event_id)
+        .is_none()
+        .then(|| run.id.clone())
 }
 
 /// Returns the initiated event ids of in-flight `StartChild` messages whose sender has since been reset, possibly more
 /// than once. Their replies are redirected to the current run.
 pub(crate) fn starts_of_reset_runs(draft: &Draft<'_>) -> BTreeSet<i64> {
-    let starts = draft.entity().sends.iter().filter_map(|(_, send)| match send.input.as_ref()?.kind.as_ref()? {
-        input::Kind::StartChild(start) if was_reset(draft, &send.run_id) => Some(start.initiated_event_id),
-        _ => None,
-    });
+    let starts = draft
+        .entity()
+        .sends
+        .iter()
+        .filter_map(|(_, send)| match send.input.as_ref()?.kind.as_ref()? {
+            input::Kind::StartChild(start) if was_reset(draft, &send.run_id) => Some(start.initiated_event_id),
+            _ => None,
+        });
     starts.collect()
 }
 
 /// Returns whether the run was reset. Also returns `true` if the run no longer exists, because it may have been reset.
 fn was_reset(draft: &Draft<'_>, run_id: &str) -> bool {
-    draft.get(run_id).is_none_or(|run| !run.is_running() && !run.head.reset_run_id.is_empty())
+    draft
+        .get(run_id)
+        .is_none_or(|run| !run.is_running() && !run.head.reset_run_id.is_empty())
 }
 
 fn workflow_type(child: &record::Child) -> Option<WorkflowType> {
-    Some(WorkflowType { name: child.workflow_type.clone() })
+    Some(WorkflowType {
+        name: child.workflow_type.clone(),
+    })
 }
 
 /// The fields shared by all events that record a child's close in the parent.

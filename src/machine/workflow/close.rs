@@ -38,10 +38,18 @@ pub(crate) fn close(draft: &mut Draft<'_>, run_id: &str, event: HistoryEvent) ->
     }
     notify_parent(draft, run_id, event_id);
     schedule::notify_closed(draft, run_id, event_id);
-    let parent = RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() };
+    let parent = RunRef {
+        entity: Some(draft.id().clone()),
+        run_id: run_id.into(),
+    };
     for (initiated_event_id, target, first_run_id, policy) in children {
         let parent = Some(parent.clone());
-        let message = ParentClosed { parent, policy: policy.into(), first_run_id, initiated_event_id };
+        let message = ParentClosed {
+            parent,
+            policy: policy.into(),
+            first_run_id,
+            initiated_event_id,
+        };
         draft.send(run_id, target, input::Kind::ParentClosed(message));
     }
     event_id
@@ -66,16 +74,25 @@ fn close_target(child: &record::Child) -> Option<(EntityId, String, ParentCloseP
 fn notify_parent(draft: &mut Draft<'_>, run_id: &str, event_id: i64) {
     let run = draft.run(run_id);
     let started = run.started.clone();
-    let Some(parent) = started.parent_workflow_execution.as_ref() else { return };
+    let Some(parent) = started.parent_workflow_execution.as_ref() else {
+        return;
+    };
     if !run.head.successor_run_id.is_empty() || !run.head.reset_run_id.is_empty() {
         return;
     }
     let message = ChildClosed {
         parent_run_id: parent.run_id.clone(),
         initiated_event_id: started.parent_initiated_event_id,
-        child: Some(WorkflowExecution { workflow_id: draft.id().encoded_id.clone(), run_id: run_id.into() }),
+        child: Some(WorkflowExecution {
+            workflow_id: draft.id().encoded_id.clone(),
+            run_id: run_id.into(),
+        }),
         first_run_id: started.first_execution_run_id.clone(),
-        workflow_type: started.workflow_type.as_ref().map(|t| t.name.clone()).unwrap_or_default(),
+        workflow_type: started
+            .workflow_type
+            .as_ref()
+            .map(|t| t.name.clone())
+            .unwrap_or_default(),
         close_event: draft.new_event(run_id, event_id).cloned().map(Into::into),
     };
     let target = EntityId {

@@ -92,23 +92,38 @@ pub(crate) struct CommandFailure {
 impl CommandFailure {
     /// Returns a failure that fails the workflow task.
     pub fn new(cause: Cause, message: impl Into<String>) -> Self {
-        Self { cause, message: message.into(), terminate: false, rejection: None }
+        Self {
+            cause,
+            message: message.into(),
+            terminate: false,
+            rejection: None,
+        }
     }
 
     /// Returns a failure that fails the workflow task and terminates the workflow.
     pub fn fatal(cause: Cause, message: impl Into<String>) -> Self {
-        Self { terminate: true, ..Self::new(cause, message) }
+        Self {
+            terminate: true,
+            ..Self::new(cause, message)
+        }
     }
 
     /// Returns a failure that only rejects the request, for errors on which Temporal does not fail the workflow task.
     pub fn rejected(rejection: Rejection) -> Self {
-        Self { rejection: Some(rejection), ..Self::new(Cause::Unspecified, "") }
+        Self {
+            rejection: Some(rejection),
+            ..Self::new(Cause::Unspecified, "")
+        }
     }
 
     /// Returns the message that is sent to the worker and recorded in history.
     pub fn text(&self) -> String {
         let cause = cause_name(self.cause);
-        if self.message.is_empty() { cause } else { format!("{cause}: {}", self.message) }
+        if self.message.is_empty() {
+            cause
+        } else {
+            format!("{cause}: {}", self.message)
+        }
     }
 }
 
@@ -118,8 +133,13 @@ impl CommandFailure {
 /// Fails if the command is malformed, exceeds a limit, or is not allowed in the run's current state. The caller must
 /// then discard the draft.
 pub(crate) fn apply(draft: &mut Draft<'_>, ctx: &mut CommandContext, command: &Command) -> Result<(), CommandFailure> {
-    let attributes = command.attributes.as_ref().filter(|attributes| type_of(attributes) == command.command_type());
-    let Some(attributes) = attributes else { return Err(missing_attributes(command.command_type())) };
+    let attributes = command
+        .attributes
+        .as_ref()
+        .filter(|attributes| type_of(attributes) == command.command_type());
+    let Some(attributes) = attributes else {
+        return Err(missing_attributes(command.command_type()));
+    };
     validate::user_metadata(command.user_metadata.as_ref(), draft.ctx().limits)
         .map_err(|text| CommandFailure::new(bad_attributes(command.command_type()), text))?;
     // A protocol message has no event of its own.
@@ -167,9 +187,14 @@ fn apply_attributes(
 /// # Errors
 /// Returns a message for the worker if either exceeds what one step may process.
 pub(crate) fn check_counts(commands: usize, messages: usize) -> Result<(), String> {
-    for (what, count, limit) in [("commands", commands, COMMANDS_MAX), ("messages", messages, MESSAGES_MAX)] {
+    for (what, count, limit) in [
+        ("commands", commands, COMMANDS_MAX),
+        ("messages", messages, MESSAGES_MAX),
+    ] {
         if count > limit {
-            return Err(format!("the workflow task completion has {count} {what}; the limit is {limit}"));
+            return Err(format!(
+                "the workflow task completion has {count} {what}; the limit is {limit}"
+            ));
         }
     }
     Ok(())
@@ -183,7 +208,10 @@ pub(crate) fn check_sequence(commands: &[Command]) -> Result<(), String> {
     let mut closed_by = None;
     for command in commands {
         if let Some(closing) = closed_by {
-            let names: Vec<String> = commands.iter().map(|command| type_name(command.command_type())).collect();
+            let names: Vec<String> = commands
+                .iter()
+                .map(|command| type_name(command.command_type()))
+                .collect();
             return Err(format!(
                 "invalid command sequence: [{}], command {} must be the last command.",
                 names.join(", "),
@@ -244,7 +272,10 @@ fn resolve_target(
 ) -> Result<EntityId, CommandFailure> {
     let (own, ctx) = (draft.id(), draft.ctx());
     if namespace.is_empty() || namespace == own.namespace || namespace == ctx.namespace.name {
-        return Ok(EntityId { encoded_id: workflow_id.into(), ..own.clone() });
+        return Ok(EntityId {
+            encoded_id: workflow_id.into(),
+            ..own.clone()
+        });
     }
     let Some(namespace_id) = ctx.namespaces.id_of(namespace) else {
         return Err(CommandFailure::rejected(reply::namespace_not_found(namespace)));
@@ -252,7 +283,11 @@ fn resolve_target(
     if !ctx.limits.cross_namespace_commands {
         return Err(CommandFailure::new(cause, "cross namespace commands are not allowed"));
     }
-    Ok(EntityId { namespace_id, encoded_id: workflow_id.into(), namespace: namespace.into() })
+    Ok(EntityId {
+        namespace_id,
+        encoded_id: workflow_id.into(),
+        namespace: namespace.into(),
+    })
 }
 
 /// Checks that a timer id is set and within the length limit, and returns it.
@@ -273,7 +308,10 @@ fn timer_id<'a>(id: &'a str, command: &str, cause: Cause, limits: &Limits) -> Re
 
 /// Returns the total size in bytes of the keys and payload data.
 fn map_bytes(fields: &BTreeMap<String, Payload>) -> usize {
-    fields.iter().map(|(name, payload)| name.len() + payload.data.len()).sum()
+    fields
+        .iter()
+        .map(|(name, payload)| name.len() + payload.data.len())
+        .sum()
 }
 
 /// Returns the encoded size of a memo or of search attributes after an upsert, given their size `before`. Reads only
@@ -284,11 +322,21 @@ fn bytes_after_upsert(
     upserted: &BTreeMap<String, Payload>,
 ) -> usize {
     // Both messages consist of one map with field number 1.
-    let encoded =
-        |name: &String, payload: &Payload| Memo { fields: [(name.clone(), payload.clone())].into() }.encoded_len();
+    let encoded = |name: &String, payload: &Payload| {
+        Memo {
+            fields: [(name.clone(), payload.clone())].into(),
+        }
+        .encoded_len()
+    };
     upserted.iter().fold(before, |bytes, (name, payload)| {
-        let removed = fields.and_then(|fields| fields.get(name)).map_or(0, |old| encoded(name, old));
-        let added = if fold::is_nil(payload) { 0 } else { encoded(name, payload) };
+        let removed = fields
+            .and_then(|fields| fields.get(name))
+            .map_or(0, |old| encoded(name, old));
+        let added = if fold::is_nil(payload) {
+            0
+        } else {
+            encoded(name, payload)
+        };
         bytes.saturating_sub(removed) + added
     })
 }
@@ -296,12 +344,23 @@ fn bytes_after_upsert(
 /// Closes the run with an event that has these attributes.
 fn close(draft: &mut Draft<'_>, ctx: &CommandContext, command: &Command, attributes: EventAttributes) {
     let event = event::new(draft.now(), attributes);
-    close::close(draft, &ctx.run_id, HistoryEvent { user_metadata: command.user_metadata.clone(), ..event });
+    close::close(
+        draft,
+        &ctx.run_id,
+        HistoryEvent {
+            user_metadata: command.user_metadata.clone(),
+            ..event
+        },
+    );
 }
 
 /// Fails if events are buffered: a run cannot close before the workflow has seen them.
 fn check_no_buffered_events(ctx: &CommandContext) -> Result<(), CommandFailure> {
-    if ctx.has_buffered { Err(CommandFailure::new(Cause::UnhandledCommand, "")) } else { Ok(()) }
+    if ctx.has_buffered {
+        Err(CommandFailure::new(Cause::UnhandledCommand, ""))
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns the command type that matches the attributes.

@@ -33,7 +33,10 @@ use crate::workflow::{fold, options, successor, time_skipping};
 use crate::{Step, activity, callback, nexus, reply};
 
 /// The expiration time reported for a run with no timeout: Go's zero `time.Time`, which Go clients treat as unset.
-const NO_EXPIRATION: Timestamp = Timestamp { seconds: -62_135_596_800, nanos: 0 };
+const NO_EXPIRATION: Timestamp = Timestamp {
+    seconds: -62_135_596_800,
+    nanos: 0,
+};
 
 /// Handles DescribeWorkflowExecution. Like [`crate::workflow::history_head`], it persists a soft start before exposing
 /// it.
@@ -50,14 +53,22 @@ pub(crate) fn describe(mut draft: Draft<'_>, request: &DescribeWorkflowExecution
     let mut response = response(draft.id(), draft.run(&run_id), draft.ctx());
     response.callbacks = callback::describe_workflow(&draft, &run_id);
     let reply = reply::of(Kind::Describe(response.into()));
-    if persists_start { draft.finish(reply) } else { draft.unchanged(reply) }
+    if persists_start {
+        draft.finish(reply)
+    } else {
+        draft.unchanged(reply)
+    }
 }
 
 fn response(entity: &EntityId, run: &Run, ctx: &StepContext<'_>) -> DescribeWorkflowExecutionResponse {
     DescribeWorkflowExecutionResponse {
         execution_config: Some(config(run)),
         workflow_execution_info: Some(info(entity, run, ctx)),
-        pending_activities: run.activities.iter().map(|(_, activity)| pending_activity(run, activity, ctx)).collect(),
+        pending_activities: run
+            .activities
+            .iter()
+            .map(|(_, activity)| pending_activity(run, activity, ctx))
+            .collect(),
         pending_children: run.children.iter().map(|(_, child)| pending_child(child)).collect(),
         pending_workflow_task: run.pending_task().map(|task| pending_task(run, task)),
         callbacks: Vec::new(),
@@ -81,7 +92,10 @@ fn config(run: &Run) -> WorkflowExecutionConfig {
 }
 
 fn info(entity: &EntityId, run: &Run, ctx: &StepContext<'_>) -> WorkflowExecutionInfo {
-    let this = WorkflowExecution { workflow_id: entity.encoded_id.clone(), run_id: run.id.clone() };
+    let this = WorkflowExecution {
+        workflow_id: entity.encoded_id.clone(),
+        run_id: run.id.clone(),
+    };
     let execution_time = successor::execution_time(run);
     let close_time = run.head.close_time.as_ref();
     let versioning = run.head.versioning.as_ref();
@@ -90,7 +104,11 @@ fn info(entity: &EntityId, run: &Run, ctx: &StepContext<'_>) -> WorkflowExecutio
         None => run.head.auto_reset_points.clone(),
     };
     WorkflowExecutionInfo {
-        root_execution: run.started.root_workflow_execution.clone().or_else(|| Some(this.clone())),
+        root_execution: run
+            .started
+            .root_workflow_execution
+            .clone()
+            .or_else(|| Some(this.clone())),
         execution: Some(this),
         r#type: run.started.workflow_type.clone(),
         start_time: Some(timestamp(run.start_time)),
@@ -122,10 +140,21 @@ fn info(entity: &EntityId, run: &Run, ctx: &StepContext<'_>) -> WorkflowExecutio
 fn extended_info(run: &Run, ctx: &StepContext<'_>) -> WorkflowExecutionExtendedInfo {
     // A reset's request id is stored only to detect retries, so it is not reported.
     let shown = |info: &record::RequestIdInfo| info.event_type != EventType::WorkflowTaskFailed as i32;
-    let signals = run.signal_requests.iter().filter(|(_, request)| request.event_id != 0).map(|(id, request)| {
-        let (event_type, event_id) = (EventType::WorkflowExecutionSignaled.into(), request.event_id.max(0));
-        (id.clone(), RequestIdInfo { event_type, event_id, buffered: event_id == 0 })
-    });
+    let signals = run
+        .signal_requests
+        .iter()
+        .filter(|(_, request)| request.event_id != 0)
+        .map(|(id, request)| {
+            let (event_type, event_id) = (EventType::WorkflowExecutionSignaled.into(), request.event_id.max(0));
+            (
+                id.clone(),
+                RequestIdInfo {
+                    event_type,
+                    event_id,
+                    buffered: event_id == 0,
+                },
+            )
+        });
     let request_id_infos: BTreeMap<String, RequestIdInfo> = run
         .head
         .request_ids
@@ -133,7 +162,14 @@ fn extended_info(run: &Run, ctx: &StepContext<'_>) -> WorkflowExecutionExtendedI
         .filter(|(_, info)| shown(info))
         .map(|(id, info)| {
             let buffered = info.event_id == 0;
-            (id.clone(), RequestIdInfo { event_type: info.event_type, event_id: info.event_id, buffered })
+            (
+                id.clone(),
+                RequestIdInfo {
+                    event_type: info.event_type,
+                    event_id: info.event_id,
+                    buffered,
+                },
+            )
         })
         .chain(signals)
         .collect();
@@ -187,11 +223,17 @@ fn pending_activity(run: &Run, pending: &record::Activity, ctx: &StepContext<'_>
     let last_attempt = pending.last_attempt_complete_time.as_ref().map_or(0, nanos);
     let schedule_to_close = duration_nanos(pending.schedule_to_close_timeout.as_ref());
     let first = pending.first_scheduled_time.as_ref().map_or(0, nanos);
-    let worker = if pending.identity.is_empty() { &pending.last_worker_identity } else { &pending.identity };
+    let worker = if pending.identity.is_empty() {
+        &pending.last_worker_identity
+    } else {
+        &pending.identity
+    };
     let version = pending.last_deployment_version.as_ref();
     PendingActivityInfo {
         activity_id: pending.activity_id.clone(),
-        activity_type: Some(ActivityType { name: pending.activity_type.clone() }),
+        activity_type: Some(ActivityType {
+            name: pending.activity_type.clone(),
+        }),
         state: state.into(),
         heartbeat_details: pending.heartbeat_details.clone(),
         last_heartbeat_time: pending.last_heartbeat_time,
@@ -234,10 +276,19 @@ fn pause(pending: &record::Activity, rules: &[Rule]) -> Option<PauseInfo> {
         pause_info::PausedBy::Manual(pause_info::Manual { identity, reason })
     } else {
         let rule = rules.iter().find(|rule| rule.id == *rule_id);
-        let (identity, reason) = rule.map(|rule| (rule.identity.clone(), rule.description.clone())).unwrap_or_default();
-        pause_info::PausedBy::Rule(pause_info::Rule { rule_id: rule_id.clone(), identity, reason })
+        let (identity, reason) = rule
+            .map(|rule| (rule.identity.clone(), rule.description.clone()))
+            .unwrap_or_default();
+        pause_info::PausedBy::Rule(pause_info::Rule {
+            rule_id: rule_id.clone(),
+            identity,
+            reason,
+        })
     };
-    pending.paused.then_some(PauseInfo { pause_time: pending.paused_time, paused_by: Some(paused_by) })
+    pending.paused.then_some(PauseInfo {
+        pause_time: pending.paused_time,
+        paused_by: Some(paused_by),
+    })
 }
 
 fn options(pending: &record::Activity, policy: RetryPolicy) -> ActivityOptions {
@@ -251,7 +302,10 @@ fn options(pending: &record::Activity, policy: RetryPolicy) -> ActivityOptions {
         schedule_to_start_timeout: pending.schedule_to_start_timeout,
         start_to_close_timeout: pending.start_to_close_timeout,
         heartbeat_timeout: pending.heartbeat_timeout,
-        retry_policy: Some(RetryPolicy { non_retryable_error_types: Vec::new(), ..policy }),
+        retry_policy: Some(RetryPolicy {
+            non_retryable_error_types: Vec::new(),
+            ..policy
+        }),
         priority: pending.priority.clone(),
         ..ActivityOptions::default()
     }

@@ -107,7 +107,10 @@ fn target(
         return Err(reply::workflow_not_found(&draft.id().encoded_id, run_id));
     }
     let run_id = draft.find_run(run_id)?;
-    let execution = WorkflowExecution { workflow_id: entity.encoded_id.clone(), run_id: sender.run_id.clone() };
+    let execution = WorkflowExecution {
+        workflow_id: entity.encoded_id.clone(),
+        run_id: sender.run_id.clone(),
+    };
     Ok((run_id, sender.clone(), execution))
 }
 
@@ -126,8 +129,14 @@ pub(crate) fn on_signal_reply(
 ) {
     let id = message.initiated_event_id;
     let run = draft.get(run_id).filter(|run| run.is_running());
-    let Some(external) = run.and_then(|run| run.external_signals.get(&id)).cloned() else { return };
-    let Target { namespace, namespace_id, execution } = Target::of(draft, &external);
+    let Some(external) = run.and_then(|run| run.external_signals.get(&id)).cloned() else {
+        return;
+    };
+    let Target {
+        namespace,
+        namespace_id,
+        execution,
+    } = Target::of(draft, &external);
     let attributes = match response {
         Ok(_) => Attributes::ExternalWorkflowExecutionSignaledEventAttributes(
             ExternalWorkflowExecutionSignaledEventAttributes {
@@ -174,8 +183,14 @@ pub(crate) fn on_cancel_reply(
 ) {
     let id = message.initiated_event_id;
     let run = draft.get(run_id).filter(|run| run.is_running());
-    let Some(external) = run.and_then(|run| run.external_cancels.get(&id)).cloned() else { return };
-    let Target { namespace, namespace_id, execution } = Target::of(draft, &external);
+    let Some(external) = run.and_then(|run| run.external_cancels.get(&id)).cloned() else {
+        return;
+    };
+    let Target {
+        namespace,
+        namespace_id,
+        execution,
+    } = Target::of(draft, &external);
     let attributes = match response {
         Ok(_) => Attributes::ExternalWorkflowExecutionCancelRequestedEventAttributes(
             ExternalWorkflowExecutionCancelRequestedEventAttributes {
@@ -222,7 +237,10 @@ impl Target {
         Self {
             namespace: if named.is_empty() { &draft.id().namespace } else { named }.clone(),
             namespace_id: external.namespace_id.clone(),
-            execution: WorkflowExecution { workflow_id: external.workflow_id.clone(), run_id: external.run_id.clone() },
+            execution: WorkflowExecution {
+                workflow_id: external.workflow_id.clone(),
+                run_id: external.run_id.clone(),
+            },
         }
     }
 }

@@ -73,7 +73,9 @@ impl Sum {
     }
 
     fn update(&mut self, request: Option<&Request>) {
-        let Some(input) = request.and_then(|request| request.input.as_ref()) else { return };
+        let Some(input) = request.and_then(|request| request.input.as_ref()) else {
+            return;
+        };
         self.payloads(input.args.as_ref());
         self.header(input.header.as_ref());
     }

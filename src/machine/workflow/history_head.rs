@@ -18,7 +18,11 @@ pub(crate) fn history_head(mut draft: Draft<'_>, input: &HistoryHead) -> Step {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
-    if input.paging.as_ref().is_some_and(|paging| timeout::extend(&mut draft, &run_id, paging)) {
+    if input
+        .paging
+        .as_ref()
+        .is_some_and(|paging| timeout::extend(&mut draft, &run_id, paging))
+    {
         let end = end(draft.run(&run_id), input.with_virtual_events);
         return draft.finish(reply::of(Kind::HistoryEnd(end)));
     }
@@ -40,8 +44,16 @@ fn end(run: &Run, with_virtual_events: bool) -> HistoryEnd {
         next_event_id: changes.unwrap_or(run.head.next_event_id),
         last_batch_id: run.head.last_batch_id,
         running: run.is_running(),
-        virtual_events: if with_virtual_events { virtual_events(run) } else { Vec::new() },
-        serialization_context: run.started.propagated_nexus_serialization_context.clone().map(Into::into),
+        virtual_events: if with_virtual_events {
+            virtual_events(run)
+        } else {
+            Vec::new()
+        },
+        serialization_context: run
+            .started
+            .propagated_nexus_serialization_context
+            .clone()
+            .map(Into::into),
         ..HistoryEnd::default()
     }
 }
@@ -50,9 +62,14 @@ fn end(run: &Run, with_virtual_events: bool) -> HistoryEnd {
 fn virtual_events(run: &Run) -> Vec<HistoryEvent> {
     if let Some(task) = &run.speculative {
         let started = run.soft_start.as_ref().map(|soft| soft.started_event.clone());
-        return [response::scheduled_event(run, task)].into_iter().chain(started).collect();
+        return [response::scheduled_event(run, task)]
+            .into_iter()
+            .chain(started)
+            .collect();
     }
-    let Some(task) = run.head.workflow_task.as_ref().filter(|task| task.attempt > 1) else { return Vec::new() };
+    let Some(task) = run.head.workflow_task.as_ref().filter(|task| task.attempt > 1) else {
+        return Vec::new();
+    };
     match &task.started_event {
         Some(started) => vec![response::scheduled_event(run, task), started.clone()],
         // A task that has not started is shown only if its event id is still the next one.

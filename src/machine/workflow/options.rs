@@ -40,7 +40,11 @@ pub(crate) fn update_workflow_options(mut draft: Draft<'_>, request: &UpdateWork
         Err(rejection) => return draft.reject(rejection),
     };
     let options = request.workflow_execution_options.clone().unwrap_or_default();
-    let paths = request.update_mask.as_ref().map(|mask| mask.paths.as_slice()).unwrap_or_default();
+    let paths = request
+        .update_mask
+        .as_ref()
+        .map(|mask| mask.paths.as_slice())
+        .unwrap_or_default();
     match apply(&mut draft, &run_id, options, paths, &request.identity) {
         Ok((options, changed)) => {
             let response = UpdateWorkflowExecutionOptionsResponse {
@@ -48,7 +52,11 @@ pub(crate) fn update_workflow_options(mut draft: Draft<'_>, request: &UpdateWork
                 update_time: changed.then(|| timestamp(draft.now())),
             };
             let reply = reply::of(ReplyKind::WorkflowOptions(response));
-            if changed { draft.finish(reply) } else { draft.unchanged(reply) }
+            if changed {
+                draft.finish(reply)
+            } else {
+                draft.unchanged(reply)
+            }
         }
         Err(rejection) => draft.reject(rejection),
     }
@@ -56,10 +64,16 @@ pub(crate) fn update_workflow_options(mut draft: Draft<'_>, request: &UpdateWork
 
 /// Validates the request and returns the id of the open run that it targets.
 fn validate_request(draft: &Draft<'_>, request: &UpdateWorkflowExecutionOptionsRequest) -> Result<String, Rejection> {
-    if request.workflow_execution.as_ref().is_none_or(|execution| execution.workflow_id.is_empty()) {
+    if request
+        .workflow_execution
+        .as_ref()
+        .is_none_or(|execution| execution.workflow_id.is_empty())
+    {
         return Err(reply::invalid_argument("WorkflowId is not set on request."));
     }
-    let Some(mask) = &request.update_mask else { return Err(reply::invalid_argument("UpdateMask is required")) };
+    let Some(mask) = &request.update_mask else {
+        return Err(reply::invalid_argument("UpdateMask is required"));
+    };
     let Some(options) = &request.workflow_execution_options else {
         return Err(reply::invalid_argument("WorkflowExecutionOptions is required"));
     };
@@ -96,7 +110,10 @@ pub(crate) fn apply(
         .map_err(|error| reply::invalid_argument(format!("error applying update_options: {error}")))?;
     // Repeating a fast-forward starts it again from the current time.
     let fast_forwards = paths.iter().any(|path| path == TIME_SKIPPING_PATH)
-        && merged.time_skipping_config.as_ref().is_some_and(|config| config.fast_forward_config.is_some());
+        && merged
+            .time_skipping_config
+            .as_ref()
+            .is_some_and(|config| config.fast_forward_config.is_some());
     if merged == current && !fast_forwards {
         return Ok((merged, false));
     }
@@ -110,7 +127,10 @@ pub(crate) fn apply(
         time_skipping_config_updated: fast_forwards || merged.time_skipping_config != current.time_skipping_config,
         ..WorkflowExecutionOptionsUpdatedEventAttributes::default()
     };
-    draft.add_ignorable(run_id, Attributes::WorkflowExecutionOptionsUpdatedEventAttributes(attributes));
+    draft.add_ignorable(
+        run_id,
+        Attributes::WorkflowExecutionOptionsUpdatedEventAttributes(attributes),
+    );
     start_queue::follow_priority(draft, run_id);
     Ok((merged, true))
 }
@@ -118,7 +138,11 @@ pub(crate) fn apply(
 /// Returns the run's current options.
 fn current_options(run: &Run) -> WorkflowExecutionOptions {
     WorkflowExecutionOptions {
-        versioning_override: run.head.versioning.as_ref().and_then(|versioning| versioning.versioning_override.clone()),
+        versioning_override: run
+            .head
+            .versioning
+            .as_ref()
+            .and_then(|versioning| versioning.versioning_override.clone()),
         priority: run.head.priority.clone(),
         time_skipping_config: time_skipping::config(run).cloned(),
     }
@@ -130,9 +154,13 @@ fn default_pinned_version(
     workflow_id: &str,
     requested: &mut WorkflowExecutionOptions,
 ) -> Result<(), Rejection> {
-    let versioning_override =
-        requested.versioning_override.as_mut().and_then(|requested| requested.r#override.as_mut());
-    let Some(Override::Pinned(pinned)) = versioning_override else { return Ok(()) };
+    let versioning_override = requested
+        .versioning_override
+        .as_mut()
+        .and_then(|requested| requested.r#override.as_mut());
+    let Some(Override::Pinned(pinned)) = versioning_override else {
+        return Ok(());
+    };
     if pinned.behavior() == PinnedOverrideBehavior::Unspecified || pinned.version.is_some() {
         return Ok(());
     }
@@ -152,9 +180,15 @@ fn default_pinned_version(
 pub(crate) fn effective(
     versioning: Option<&WorkflowExecutionVersioningInfo>,
 ) -> (VersioningBehavior, Option<WorkerDeploymentVersion>) {
-    let Some(versioning) = versioning else { return (VersioningBehavior::Unspecified, None) };
+    let Some(versioning) = versioning else {
+        return (VersioningBehavior::Unspecified, None);
+    };
     let own = versioning.deployment_version.clone();
-    match versioning.versioning_override.as_ref().map(|requested| in_new_fields(requested).r#override) {
+    match versioning
+        .versioning_override
+        .as_ref()
+        .map(|requested| in_new_fields(requested).r#override)
+    {
         Some(Some(Override::Pinned(pinned))) => (VersioningBehavior::Pinned, pinned.version),
         Some(Some(Override::OneTime(once))) => (VersioningBehavior::Pinned, once.target_deployment_version),
         Some(Some(Override::AutoUpgrade(true))) => (VersioningBehavior::AutoUpgrade, own),
@@ -165,8 +199,14 @@ pub(crate) fn effective(
 /// Converts an override that uses deprecated fields to the current `override` field.
 pub(crate) fn in_new_fields(requested: &VersioningOverride) -> VersioningOverride {
     let pinned = |deployment_name: &str, build_id: &str| {
-        let version = WorkerDeploymentVersion { deployment_name: deployment_name.into(), build_id: build_id.into() };
-        Override::Pinned(PinnedOverride { behavior: PinnedOverrideBehavior::Pinned.into(), version: Some(version) })
+        let version = WorkerDeploymentVersion {
+            deployment_name: deployment_name.into(),
+            build_id: build_id.into(),
+        };
+        Override::Pinned(PinnedOverride {
+            behavior: PinnedOverrideBehavior::Pinned.into(),
+            version: Some(version),
+        })
     };
     let mut now = requested.r#override.clone();
     if requested.behavior() == VersioningBehavior::AutoUpgrade {
@@ -178,13 +218,19 @@ pub(crate) fn in_new_fields(requested: &VersioningOverride) -> VersioningOverrid
     if let Some(version) = parse_legacy(&requested.pinned_version) {
         now = Some(pinned(&version.deployment_name, &version.build_id));
     }
-    VersioningOverride { r#override: now, ..VersioningOverride::default() }
+    VersioningOverride {
+        r#override: now,
+        ..VersioningOverride::default()
+    }
 }
 
 /// Returns the override as events record it, without deprecated fields. Returns `None` if it overrides nothing.
 pub(crate) fn for_event(sent: &VersioningOverride) -> Option<VersioningOverride> {
     let current = sent.r#override.clone().or_else(|| in_new_fields(sent).r#override)?;
-    Some(VersioningOverride { r#override: Some(current), ..VersioningOverride::default() })
+    Some(VersioningOverride {
+        r#override: Some(current),
+        ..VersioningOverride::default()
+    })
 }
 
 /// Returns the versioning info for a describe response, including the deprecated fields that older clients read.
@@ -221,8 +267,13 @@ pub(crate) fn check_override(draft: &Draft<'_>, requested: &VersioningOverride, 
     check_override_fields(requested).map_err(reply::invalid_argument)?;
     let version = of_override(requested);
     let namespace_id = &draft.id().namespace_id;
-    let missing = version.filter(|it| !ctx.namespaces.version_has_queue(namespace_id, it, TaskKind::Workflow, queue));
-    let Some(version) = missing.as_ref().map(version_string) else { return Ok(()) };
+    let missing = version.filter(|it| {
+        !ctx.namespaces
+            .version_has_queue(namespace_id, it, TaskKind::Workflow, queue)
+    });
+    let Some(version) = missing.as_ref().map(version_string) else {
+        return Ok(());
+    };
     ctx.namespaces.note_missing();
     let message = format!("Pinned version '{version}' is not present in task queue '{queue}' of type 'Workflow'");
     Err(reply::caused_by(reply::Cause::VersionNotInQueue, message))
@@ -260,9 +311,9 @@ pub(crate) fn check_override_fields(requested: &VersioningOverride) -> Result<()
             None if version.is_empty() => {
                 Err("must provide deployment (deprecated) or pinned version if behavior is 'PINNED'".into())
             }
-            None if parse_legacy(version).is_none() => {
-                Err(format!("invalid version string {version:?}, expected format is \"<deployment_name>.<build_id>\""))
-            }
+            None if parse_legacy(version).is_none() => Err(format!(
+                "invalid version string {version:?}, expected format is \"<deployment_name>.<build_id>\""
+            )),
             None => Ok(()),
         },
         Ok(VersioningBehavior::AutoUpgrade) if deployment.is_some() => {
@@ -287,7 +338,10 @@ fn merged(
         return Err(error);
     }
     let named = |name: &str| paths.iter().any(|path| path == name);
-    let parts = (named("versioning_override.deployment"), named("versioning_override.behavior"));
+    let parts = (
+        named("versioning_override.deployment"),
+        named("versioning_override.behavior"),
+    );
     if parts.0 != parts.1 {
         return Err("versioning_override fields must be updated together".into());
     }
@@ -302,7 +356,10 @@ fn merged(
         into.priority.get_or_insert_default().priority_key = given.priority_key;
     }
     if named("priority.fairness_key") {
-        into.priority.get_or_insert_default().fairness_key.clone_from(&given.fairness_key);
+        into.priority
+            .get_or_insert_default()
+            .fairness_key
+            .clone_from(&given.fairness_key);
     }
     if named("priority.fairness_weight") {
         into.priority.get_or_insert_default().fairness_weight = given.fairness_weight;
@@ -346,7 +403,9 @@ fn unknown_path_error(paths: &[String]) -> Option<String> {
         "time_skipping_config.max_session_skip_count",
     ];
     let wrong = paths.iter().find(|path| !KNOWN.contains(&path.as_str()))?;
-    Some(format!("proto: invalid path {wrong:?} for message \"temporal.api.workflow.v1.WorkflowExecutionOptions\""))
+    Some(format!(
+        "proto: invalid path {wrong:?} for message \"temporal.api.workflow.v1.WorkflowExecutionOptions\""
+    ))
 }
 
 #[cfg(test)]
@@ -361,27 +420,49 @@ mod tests {
     }
 
     fn pinned(name: &str, build_id: &str) -> Option<Override> {
-        let version = WorkerDeploymentVersion { deployment_name: name.into(), build_id: build_id.into() };
+        let version = WorkerDeploymentVersion {
+            deployment_name: name.into(),
+            build_id: build_id.into(),
+        };
         let behavior = PinnedOverrideBehavior::Pinned.into();
-        Some(Override::Pinned(PinnedOverride { behavior, version: Some(version) }))
+        Some(Override::Pinned(PinnedOverride {
+            behavior,
+            version: Some(version),
+        }))
     }
 
     #[test]
     fn merges_only_masked_fields() {
         let requested = WorkflowExecutionOptions {
-            versioning_override: Some(VersioningOverride { r#override: pinned("d", "1"), ..Default::default() }),
-            priority: Some(Priority { priority_key: 2, fairness_key: "k".into(), fairness_weight: 3.0 }),
+            versioning_override: Some(VersioningOverride {
+                r#override: pinned("d", "1"),
+                ..Default::default()
+            }),
+            priority: Some(Priority {
+                priority_key: 2,
+                fairness_key: "k".into(),
+                fairness_weight: 3.0,
+            }),
             ..WorkflowExecutionOptions::default()
         };
         let nothing = WorkflowExecutionOptions::default;
         let merge = |names: &[&str]| merged(nothing(), &requested, &paths(names));
         assert_eq!(merge(&[]), Ok(nothing()));
         assert_eq!(merge(&["priority"]).map(|m| m.priority), Ok(requested.priority.clone()));
-        let key = Some(Priority { priority_key: 2, ..Priority::default() });
+        let key = Some(Priority {
+            priority_key: 2,
+            ..Priority::default()
+        });
         assert_eq!(merge(&["priority.priority_key"]).map(|m| m.priority), Ok(key));
-        assert_eq!(merge(&["versioning_override"]).map(|m| m.versioning_override), Ok(requested.versioning_override));
+        assert_eq!(
+            merge(&["versioning_override"]).map(|m| m.versioning_override),
+            Ok(requested.versioning_override)
+        );
         let apart = "versioning_override fields must be updated together";
-        assert_eq!(merged(nothing(), &nothing(), &paths(&["versioning_override.behavior"])), Err(apart.into()));
+        assert_eq!(
+            merged(nothing(), &nothing(), &paths(&["versioning_override.behavior"])),
+            Err(apart.into())
+        );
         let unknown = merged(nothing(), &nothing(), &paths(&["priorities"])).expect_err("no such path");
         assert!(unknown.starts_with("proto: invalid path \"priorities\""), "{unknown}");
     }
@@ -389,12 +470,25 @@ mod tests {
     #[test]
     fn deprecated_fields_appear_in_descriptions_but_not_events() {
         let behavior = VersioningBehavior::Pinned.into();
-        let old = VersioningOverride { behavior, pinned_version: "d.1".into(), ..Default::default() };
-        let new = VersioningOverride { r#override: pinned("d", "1"), ..Default::default() };
-        let both = VersioningOverride { r#override: pinned("d", "1"), ..old.clone() };
+        let old = VersioningOverride {
+            behavior,
+            pinned_version: "d.1".into(),
+            ..Default::default()
+        };
+        let new = VersioningOverride {
+            r#override: pinned("d", "1"),
+            ..Default::default()
+        };
+        let both = VersioningOverride {
+            r#override: pinned("d", "1"),
+            ..old.clone()
+        };
         for sent in [old, new.clone(), both.clone()] {
             assert_eq!(for_event(&sent), Some(new.clone()));
-            let stored = WorkflowExecutionVersioningInfo { versioning_override: Some(sent), ..Default::default() };
+            let stored = WorkflowExecutionVersioningInfo {
+                versioning_override: Some(sent),
+                ..Default::default()
+            };
             assert_eq!(for_description(&stored).versioning_override, Some(both.clone()));
         }
         assert_eq!(for_event(&VersioningOverride::default()), None);
@@ -402,17 +496,34 @@ mod tests {
 
     #[test]
     fn converts_deprecated_override_fields() {
-        let deployment = Some(Deployment { series_name: "d".into(), build_id: "1".into() });
+        let deployment = Some(Deployment {
+            series_name: "d".into(),
+            build_id: "1".into(),
+        });
         let behavior = VersioningBehavior::Pinned.into();
-        let by_deployment = VersioningOverride { behavior, deployment, ..Default::default() };
-        let by_text = VersioningOverride { behavior, pinned_version: "d.1".into(), ..Default::default() };
+        let by_deployment = VersioningOverride {
+            behavior,
+            deployment,
+            ..Default::default()
+        };
+        let by_text = VersioningOverride {
+            behavior,
+            pinned_version: "d.1".into(),
+            ..Default::default()
+        };
         for old in [by_deployment, by_text] {
             assert_eq!(check_override_fields(&old), Ok(()));
             assert_eq!(in_new_fields(&old).r#override, pinned("d", "1"));
         }
-        let upgrade = VersioningOverride { behavior: VersioningBehavior::AutoUpgrade.into(), ..Default::default() };
+        let upgrade = VersioningOverride {
+            behavior: VersioningBehavior::AutoUpgrade.into(),
+            ..Default::default()
+        };
         assert_eq!(in_new_fields(&upgrade).r#override, Some(Override::AutoUpgrade(true)));
         let nothing = VersioningOverride::default();
-        assert_eq!(check_override_fields(&nothing), Err("override behavior is required".into()));
+        assert_eq!(
+            check_override_fields(&nothing),
+            Err("override behavior is required".into())
+        );
     }
 }

@@ -82,7 +82,10 @@ pub(crate) fn unpause(mut draft: Draft<'_>, request: &UnpauseWorkflowExecutionRe
         reason: request.reason.clone(),
         request_id: request.request_id.clone(),
     };
-    draft.add_ignorable(&run_id, Attributes::WorkflowExecutionUnpausedEventAttributes(attributes));
+    draft.add_ignorable(
+        &run_id,
+        Attributes::WorkflowExecutionUnpausedEventAttributes(attributes),
+    );
     let run = draft.run(&run_id);
     // The first workflow task still has to wait for its backoff, or for the parent to record the child's start.
     if !run.is_backing_off() && !run.head.awaits_parent {
@@ -92,13 +95,18 @@ pub(crate) fn unpause(mut draft: Draft<'_>, request: &UnpauseWorkflowExecutionRe
 }
 
 fn find(draft: &Draft<'_>, workflow_id: &str, run_id: &str) -> Result<alloc::string::String, Rejection> {
-    draft.find_running(Some(&WorkflowExecution { workflow_id: workflow_id.to_string(), run_id: run_id.to_string() }))
+    draft.find_running(Some(&WorkflowExecution {
+        workflow_id: workflow_id.to_string(),
+        run_id: run_id.to_string(),
+    }))
 }
 
 fn check_lengths(reason: &str, request_id: &str, identity: &str, limits: &Limits) -> Result<(), Rejection> {
     for (text, what) in [(reason, "reason"), (request_id, "request id"), (identity, "identity")] {
         if text.len() > limits.id_bytes_max {
-            return Err(reply::invalid_argument(alloc::format!("{what} is too long. (setting: limit.maxIDLength)")));
+            return Err(reply::invalid_argument(alloc::format!(
+                "{what} is too long. (setting: limit.maxIDLength)"
+            )));
         }
     }
     Ok(())

@@ -26,7 +26,10 @@ pub(crate) fn query(draft: Draft<'_>, request: &QueryWorkflowRequest) -> Step {
     let routed = draft.find(request.execution.as_ref()).and_then(|run_id| {
         let run = draft.run(&run_id);
         let route = route(run, request.query_reject_condition(), &draft)?;
-        Ok(QueryRoute { run_id: run.id.clone(), route: Some(route) })
+        Ok(QueryRoute {
+            run_id: run.id.clone(),
+            route: Some(route),
+        })
     });
     match routed {
         Ok(route) => draft.unchanged(reply::of(Kind::QueryRoute(route))),
@@ -78,7 +81,11 @@ fn not_ready_yet(run: &Run, ctx: &StepContext<'_>) -> Result<Route, Rejection> {
 }
 
 fn direct(draft: &Draft<'_>, run: &Run) -> DirectQuery {
-    let sticky = run.head.sticky.as_ref().filter(|_| !routing::is_sticky_outdated(draft, run));
+    let sticky = run
+        .head
+        .sticky
+        .as_ref()
+        .filter(|_| !routing::is_sticky_outdated(draft, run));
     DirectQuery {
         workflow_type: run.started.workflow_type.clone(),
         sticky_queue: sticky.map(|sticky| sticky.queue.clone()).unwrap_or_default(),

@@ -32,7 +32,9 @@ pub fn rebuild(run_id: &str, batches: &[Vec<HistoryEvent>], buffered: &[HistoryE
 
 /// Applies a stored batch of events to a run, and counts them as part of its history.
 pub(crate) fn fold_batch(run: &mut Run, batch: &[HistoryEvent], limits: &Limits, deferred: &mut fold::Deferred) {
-    let Some(batch_id) = batch.first().map(|first| first.event_id) else { return };
+    let Some(batch_id) = batch.first().map(|first| first.event_id) else {
+        return;
+    };
     for event in batch {
         fold_event(run, event, batch_id, limits, deferred);
     }

@@ -58,7 +58,9 @@ const RESETTER: &str = "history-resetter";
 
 /// Handles ResetWorkflowExecution, and automatic resets caused by a bad binary. Idempotent by request id.
 pub(crate) fn reset(mut draft: Draft<'_>, input: &Reset) -> Step {
-    let Some(request) = &input.request else { return draft.reject(reply::invalid_argument("Request is nil.")) };
+    let Some(request) = &input.request else {
+        return draft.reject(reply::invalid_argument("Request is nil."));
+    };
     if !input.bad_run_id.is_empty() && !bad_binary::is_still_needed(&draft, &input.bad_run_id) {
         return draft.unchanged(reply::done());
     }
@@ -78,14 +80,19 @@ fn response(run_id: String) -> bristlecone_proto::entity::Reply {
 /// Returns the current run if an earlier attempt of this request created it.
 fn retried_reset(draft: &Draft<'_>, request: &ResetWorkflowExecutionRequest) -> Option<String> {
     let record = draft.record()?;
-    record.request_ids.contains_key(&request.request_id).then(|| record.current_run_id.clone())
+    record
+        .request_ids
+        .contains_key(&request.request_id)
+        .then(|| record.current_run_id.clone())
 }
 
 fn execute(draft: &mut Draft<'_>, request: &ResetWorkflowExecutionRequest, input: &Reset) -> Result<String, Rejection> {
     let base_id = draft.find(request.workflow_execution.as_ref())?;
     let finish = request.workflow_task_finish_event_id;
     if finish <= 1 || finish >= draft.run(&base_id).head.next_event_id {
-        return Err(reply::invalid_argument("Workflow task finish ID must be > 1 && <= workflow last event ID."));
+        return Err(reply::invalid_argument(
+            "Workflow task finish ID must be > 1 && <= workflow last event ID.",
+        ));
     }
     let operations = operations(request)?;
     let was_open = draft.run(&base_id).is_running();
@@ -95,8 +102,17 @@ fn execute(draft: &mut Draft<'_>, request: &ResetWorkflowExecutionRequest, input
     };
     reschedule_activities(draft, &new_run_id);
     draft.run_mut(&new_run_id).head.is_reset_of_import = draft.run(&base_id).head.has_imported_events();
-    let access = if input.may_cross_namespaces { Access::AllNamespaces } else { Access::OwnNamespace };
-    resend(draft, &new_run_id, input.staged.as_ref().map_or(&[][..], |staged| &staged.events), access)?;
+    let access = if input.may_cross_namespaces {
+        Access::AllNamespaces
+    } else {
+        Access::OwnNamespace
+    };
+    resend(
+        draft,
+        &new_run_id,
+        input.staged.as_ref().map_or(&[][..], |staged| &staged.events),
+        access,
+    )?;
     child::withdraw_orphans(draft);
     // The new run may have missed a child's close if the base run was closed, or if no event was reapplied.
     if !was_open || reapply::excludes_everything(request) {
@@ -136,7 +152,13 @@ fn copy_at_once(
     // This lets the run take over a workflow limit's permit. `branch` sets the time in the run's own clock.
     run.head.reset_start_time = Some(timestamp(draft.now()));
     draft.adopt_run(run, before);
-    branch(draft, request, (base_id, &new_run_id), last_task_id, &started_activities)?;
+    branch(
+        draft,
+        request,
+        (base_id, &new_run_id),
+        last_task_id,
+        &started_activities,
+    )?;
     reapply::reapply(draft, &new_run_id, after, request, (true, 0))?;
     Ok(new_run_id)
 }
@@ -167,7 +189,12 @@ struct RunEvents {
 
 /// Decodes the histories, and checks that they begin with the run `first_id` and are still up to date.
 fn decode_histories(draft: &Draft<'_>, first_id: &str, runs: &[RunHistory]) -> Result<Vec<RunEvents>, Rejection> {
-    let stale = || reply::plain(reply::code::ABORTED, "the workflow has changed since its history was read");
+    let stale = || {
+        reply::plain(
+            reply::code::ABORTED,
+            "the workflow has changed since its history was read",
+        )
+    };
     if runs.first().is_none_or(|run| run.run_id != first_id) {
         return Err(stale());
     }
@@ -188,9 +215,15 @@ fn decode_histories(draft: &Draft<'_>, first_id: &str, runs: &[RunHistory]) -> R
         if !is_complete {
             return Err(stale());
         }
-        histories.push(RunEvents { run_id: run.run_id.clone(), batches });
+        histories.push(RunEvents {
+            run_id: run.run_id.clone(),
+            batches,
+        });
     }
-    let last = histories.last().and_then(|run| run.batches.last()).and_then(|batch| batch.last());
+    let last = histories
+        .last()
+        .and_then(|run| run.batches.last())
+        .and_then(|batch| batch.last());
     if let Some(Attributes::WorkflowExecutionContinuedAsNewEventAttributes(last)) =
         last.and_then(|event| event.attributes.as_ref())
         && draft.get(&last.new_execution_run_id).is_some_and(Run::is_running)
@@ -204,7 +237,11 @@ fn decode_histories(draft: &Draft<'_>, first_id: &str, runs: &[RunHistory]) -> R
 fn check_boundary(base: Option<&RunEvents>, finish: i64) -> Result<(), Rejection> {
     let id = |event: Option<&HistoryEvent>| event.map_or(0, |event| event.event_id);
     let is_cut = |batch: &Vec<HistoryEvent>| id(batch.first()) < finish && finish <= id(batch.last());
-    if base.is_some_and(|base| base.batches.iter().any(is_cut)) { Err(not_at_boundary(finish)) } else { Ok(()) }
+    if base.is_some_and(|base| base.batches.iter().any(is_cut)) {
+        Err(not_at_boundary(finish))
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns the error for a reset whose event `finish` is not the first of its batch.
@@ -225,7 +262,11 @@ fn terminate_current(
     started: &BTreeSet<String>,
     histories: &mut [RunEvents],
 ) {
-    let current = draft.entity().current().filter(|run| run.is_running()).map(|run| run.id.clone());
+    let current = draft
+        .entity()
+        .current()
+        .filter(|run| run.is_running())
+        .map(|run| run.id.clone());
     if let Some(current) = &current {
         draft.drop_unclaimed_task(current);
     }
@@ -240,12 +281,26 @@ fn terminate_current(
         draft.run_mut(&current).head.reset_run_id = new_run_id.to_string();
     }
     // Remove these children during the termination, so that the parent close policy is not applied to them.
-    let spared = spared_children(draft.run(&current), base_id, started, request.workflow_task_finish_event_id);
+    let spared = spared_children(
+        draft.run(&current),
+        base_id,
+        started,
+        request.workflow_task_finish_event_id,
+    );
     for (id, _) in &spared {
         draft.run_mut(&current).children.remove(id);
     }
     let reason = &request.reason;
-    terminate::run(draft, &current, Terminate { reason, details: None, identity: RESETTER, links: &[] });
+    terminate::run(
+        draft,
+        &current,
+        Terminate {
+            reason,
+            details: None,
+            identity: RESETTER,
+            links: &[],
+        },
+    );
     for (id, child) in spared {
         draft.run_mut(&current).children.put(id, child);
     }
@@ -277,7 +332,10 @@ fn spared_children(run: &Run, base_id: &str, started: &BTreeSet<String>, finish:
 
 /// Returns the first run ids of the children whose start the base run recorded before the reset point.
 fn started_before(histories: &[RunEvents], finish: i64) -> BTreeSet<String> {
-    let events = histories.first().into_iter().flat_map(|base| base.batches.iter().flatten());
+    let events = histories
+        .first()
+        .into_iter()
+        .flat_map(|base| base.batches.iter().flatten());
     let before = events.take_while(|event| event.event_id < finish);
     let child = |event: &HistoryEvent| match &event.attributes {
         Some(Attributes::ChildWorkflowExecutionStartedEventAttributes(a)) => a.workflow_execution.clone(),
@@ -317,7 +375,9 @@ fn branch(
     started_activities: &BTreeMap<i64, i64>,
 ) -> Result<(), Rejection> {
     if !draft.run(new_run_id).is_running() {
-        return Err(reply::invalid_argument("Cannot reset a workflow to a point after its end."));
+        return Err(reply::invalid_argument(
+            "Cannot reset a workflow to a point after its end.",
+        ));
     }
     let base = draft.run(base_id);
     let (mut request_ids, scheduled_by) = (base.head.request_ids.clone(), base.head.scheduled_by.clone());
@@ -326,14 +386,24 @@ fn branch(
     let head = &mut draft.run_mut(new_run_id).head;
     request_ids.extend(core::mem::take(&mut head.request_ids));
     let event_type = EventType::WorkflowTaskFailed.into();
-    let info = record::RequestIdInfo { event_type, event_id: head.next_event_id, ..Default::default() };
+    let info = record::RequestIdInfo {
+        event_type,
+        event_id: head.next_event_id,
+        ..Default::default()
+    };
     request_ids.insert(request.request_id.clone(), info);
     head.request_ids = request_ids;
     head.scheduled_by = scheduled_by;
     head.first_task_backoff_until = None;
     head.transitions = 1;
     restart_clock(draft, new_run_id, last_task_id);
-    fail_workflow_task(draft, base_id, new_run_id, request.workflow_task_finish_event_id, &request.reason)?;
+    fail_workflow_task(
+        draft,
+        base_id,
+        new_run_id,
+        request.workflow_task_finish_event_id,
+        &request.reason,
+    )?;
     fail_started_activities(draft, new_run_id, &request.reason, started_activities);
     Ok(())
 }
@@ -364,7 +434,12 @@ fn fail_workflow_task(
         draft.schedule_workflow_task(new_run_id);
     }
     if !draft.run(new_run_id).has_started_task() {
-        let server = Worker { request_id: NO_REQUEST, identity: event::SERVER, stamp: None, version: None };
+        let server = Worker {
+            request_id: NO_REQUEST,
+            identity: event::SERVER,
+            stamp: None,
+            version: None,
+        };
         start_now(draft, new_run_id, server);
     }
     let Some(task) = draft.run(new_run_id).head.workflow_task.clone() else {
@@ -384,7 +459,11 @@ fn fail_workflow_task(
     };
     let failed = draft.add(new_run_id, Attributes::WorkflowTaskFailedEventAttributes(attributes));
     let head = &mut draft.run_mut(new_run_id).head;
-    for info in head.request_ids.values_mut().filter(|i| i.event_type == EventType::WorkflowTaskFailed as i32) {
+    for info in head
+        .request_ids
+        .values_mut()
+        .filter(|i| i.event_type == EventType::WorkflowTaskFailed as i32)
+    {
         info.event_id = failed;
     }
     Ok(())
@@ -404,7 +483,11 @@ fn reschedule_activities(draft: &mut Draft<'_>, run_id: &str) {
 
 /// Fails started activities, because their attempts belong to the base run.
 fn fail_started_activities(draft: &mut Draft<'_>, run_id: &str, reason: &str, started_ids: &BTreeMap<i64, i64>) {
-    let started = draft.run(run_id).activities.iter().filter(|(_, pending)| activity::is_started(pending));
+    let started = draft
+        .run(run_id)
+        .activities
+        .iter()
+        .filter(|(_, pending)| activity::is_started(pending));
     let started: Vec<(i64, record::Activity)> = started.map(|(id, pending)| (*id, pending.clone())).collect();
     for (scheduled_event_id, pending) in started {
         let attributes = ActivityTaskFailedEventAttributes {
@@ -434,6 +517,10 @@ fn failure(
 /// Applies a post-reset operation that updates the new run's options.
 fn add_options(draft: &mut Draft<'_>, run_id: &str, operation: &UpdateWorkflowOptions) -> Result<(), Rejection> {
     let options = operation.workflow_execution_options.clone().unwrap_or_default();
-    let paths = operation.update_mask.as_ref().map(|mask| mask.paths.as_slice()).unwrap_or_default();
+    let paths = operation
+        .update_mask
+        .as_ref()
+        .map(|mask| mask.paths.as_slice())
+        .unwrap_or_default();
     options::apply(draft, run_id, options, paths, "").map(|_| ())
 }

@@ -101,7 +101,11 @@ pub(crate) fn exponential(policy: &RetryPolicy, attempt: i32) -> i64 {
         exponent >>= 1;
     }
     let interval = initial * factor;
-    if interval.is_finite() && interval < OVERFLOW_NANOS { interval as i64 } else { 0 }
+    if interval.is_finite() && interval < OVERFLOW_NANOS {
+        interval as i64
+    } else {
+        0
+    }
 }
 
 #[cfg(test)]
@@ -122,8 +126,14 @@ mod tests {
     }
 
     fn delayed(delay: i64) -> Failure {
-        let info = ApplicationFailureInfo { next_retry_delay: Some(duration(delay)), ..Default::default() };
-        Failure { failure_info: Some(FailureInfo::ApplicationFailureInfo(info)), ..Failure::default() }
+        let info = ApplicationFailureInfo {
+            next_retry_delay: Some(duration(delay)),
+            ..Default::default()
+        };
+        Failure {
+            failure_info: Some(FailureInfo::ApplicationFailureInfo(info)),
+            ..Failure::default()
+        }
     }
 
     #[test]
@@ -138,17 +148,29 @@ mod tests {
 
     #[test]
     fn overflow_without_a_maximum_is_a_timeout() {
-        let uncapped = RetryPolicy { maximum_interval: None, ..policy() };
+        let uncapped = RetryPolicy {
+            maximum_interval: None,
+            ..policy()
+        };
         assert_eq!(backoff(0, 100, &uncapped, None, None, false), Err(RetryState::Timeout));
     }
 
     #[test]
     fn stops_at_maximum_attempts_or_expiration() {
-        let three = RetryPolicy { maximum_attempts: 3, ..policy() };
+        let three = RetryPolicy {
+            maximum_attempts: 3,
+            ..policy()
+        };
         assert_eq!(backoff(0, 2, &three, None, None, false), Ok(2 * SECOND));
-        assert_eq!(backoff(0, 3, &three, None, None, false), Err(RetryState::MaximumAttemptsReached));
+        assert_eq!(
+            backoff(0, 3, &three, None, None, false),
+            Err(RetryState::MaximumAttemptsReached)
+        );
         assert_eq!(backoff(0, 1, &policy(), Some(SECOND), None, false), Ok(SECOND));
-        assert_eq!(backoff(1, 1, &policy(), Some(SECOND), None, false), Err(RetryState::Timeout));
+        assert_eq!(
+            backoff(1, 1, &policy(), Some(SECOND), None, false),
+            Err(RetryState::Timeout)
+        );
     }
 
     #[test]
@@ -160,10 +182,22 @@ mod tests {
 
     #[test]
     fn listed_types_are_not_retried() {
-        let info = ApplicationFailureInfo { r#type: "Fatal".into(), ..Default::default() };
-        let failure = Failure { failure_info: Some(FailureInfo::ApplicationFailureInfo(info)), ..Failure::default() };
-        let non_retryable = RetryPolicy { non_retryable_error_types: alloc::vec!["Fatal".into()], ..policy() };
-        assert_eq!(backoff(0, 1, &non_retryable, None, Some(&failure), false), Err(RetryState::NonRetryableFailure));
+        let info = ApplicationFailureInfo {
+            r#type: "Fatal".into(),
+            ..Default::default()
+        };
+        let failure = Failure {
+            failure_info: Some(FailureInfo::ApplicationFailureInfo(info)),
+            ..Failure::default()
+        };
+        let non_retryable = RetryPolicy {
+            non_retryable_error_types: alloc::vec!["Fatal".into()],
+            ..policy()
+        };
+        assert_eq!(
+            backoff(0, 1, &non_retryable, None, Some(&failure), false),
+            Err(RetryState::NonRetryableFailure)
+        );
         assert_eq!(backoff(0, 1, &policy(), None, Some(&failure), false), Ok(SECOND));
     }
 }

@@ -34,7 +34,10 @@ use crate::workflow::workflow_task::leave_sticky_queue;
 
 /// Returns the rejection for a claim by a version that may not start the task now.
 pub(crate) fn misrouted() -> Rejection {
-    reply::caused_by(reply::Cause::Misrouted, "the worker's deployment version may not start this task now")
+    reply::caused_by(
+        reply::Cause::Misrouted,
+        "the worker's deployment version may not start this task now",
+    )
 }
 
 /// Returns the behavior and the version that route the run's tasks. A transition takes precedence over an override.
@@ -48,7 +51,9 @@ pub(crate) fn effective(run: &Run) -> (VersioningBehavior, Option<WorkerDeployme
 
 /// Returns the key version that the run's tasks should have.
 pub(crate) fn key_version(run: &Run) -> String {
-    let Some(versioning) = run.head.versioning.as_ref() else { return String::new() };
+    let Some(versioning) = run.head.versioning.as_ref() else {
+        return String::new();
+    };
     let asks_for_ramp = run.head.previous_started_event_id == 0
         && versioning.continue_as_new_initial_versioning_behavior()
             == ContinueAsNewVersioningBehavior::UseRampingVersion;
@@ -77,7 +82,13 @@ pub(crate) fn may_start_workflow_task(draft: &Draft<'_>, run: &Run, worker_versi
 /// Returns whether a workflow task queue has neither a current nor a ramping version. No user has then chosen another
 /// version than that of a worker that asks for a task in a response, and there may be no unversioned worker.
 pub(crate) fn is_unrouted(draft: &Draft<'_>, queue: &str) -> bool {
-    let route = Route::of_tasks(draft.ctx().namespaces, &draft.id().namespace_id, TaskKind::Workflow, queue, "");
+    let route = Route::of_tasks(
+        draft.ctx().namespaces,
+        &draft.id().namespace_id,
+        TaskKind::Workflow,
+        queue,
+        "",
+    );
     route.current.version.is_empty() && route.ramping.version.is_empty()
 }
 
@@ -111,9 +122,20 @@ pub(crate) fn routed_start(draft: &Draft<'_>, run: &Run, worker_version: &str) -
     if is_unversioned {
         return None;
     }
-    let key = if key_version(run) == RAMPING_KEY { RAMPING_KEY } else { "" };
-    let Target { version: target_version, revision } = target(draft, TaskKind::Workflow, normal_queue(run), key);
-    Some(Box::new(RoutedStart { worker_version: worker_version.into(), target_version, revision }))
+    let key = if key_version(run) == RAMPING_KEY {
+        RAMPING_KEY
+    } else {
+        ""
+    };
+    let Target {
+        version: target_version,
+        revision,
+    } = target(draft, TaskKind::Workflow, normal_queue(run), key);
+    Some(Box::new(RoutedStart {
+        worker_version: worker_version.into(),
+        target_version,
+        revision,
+    }))
 }
 
 /// Returns whether a workflow task tells its pinned workflow that the queue routes to another version.
@@ -121,7 +143,12 @@ pub(crate) fn reports_new_target(run: &Run, start: &RoutedStart, limits: &Limits
     if !limits.reports_target_version || !is_pinned_off_target(run, start) {
         return false;
     }
-    let Some(declined) = run.head.routing.as_ref().and_then(|routing| routing.declined_target.as_ref()) else {
+    let Some(declined) = run
+        .head
+        .routing
+        .as_ref()
+        .and_then(|routing| routing.declined_target.as_ref())
+    else {
         return true;
     };
     // A target from before the declined one comes from stale metadata. Reporting it would make a workflow that
@@ -136,10 +163,17 @@ pub(crate) fn reports_new_target(run: &Run, start: &RoutedStart, limits: &Limits
 pub(crate) fn apply_start(run: &mut Run, start: &RoutedStart, limits: &Limits) {
     if reports_new_target(run, start, limits) {
         let deployment_version = parse(&start.target_version);
-        let notified = DeclinedTargetVersionUpgrade { deployment_version, revision_number: start.revision };
-        update(run, |routing| (routing.notified_target, routing.declined_target) = (Some(notified), None));
+        let notified = DeclinedTargetVersionUpgrade {
+            deployment_version,
+            revision_number: start.revision,
+        };
+        update(run, |routing| {
+            (routing.notified_target, routing.declined_target) = (Some(notified), None)
+        });
     } else if run.head.routing.is_some() && !is_pinned_off_target(run, start) {
-        update(run, |routing| (routing.notified_target, routing.declined_target) = (None, None));
+        update(run, |routing| {
+            (routing.notified_target, routing.declined_target) = (None, None)
+        });
     }
     if effective(run).0 != VersioningBehavior::Pinned && own_version(run) != start.worker_version {
         begin_version_transition(run, &start.worker_version, start.revision);
@@ -171,16 +205,35 @@ pub(crate) fn follow_activity(draft: &mut Draft<'_>, run_id: &str, worker_versio
 pub(crate) fn note_completion(draft: &mut Draft<'_>, run_id: &str, worker_version: &str, held_for: Option<i64>) {
     let now = draft.now();
     let run = draft.run_mut(run_id);
-    let is_recorded = run.head.versioning.as_ref().is_some_and(|versioning| versioning.deployment_version.is_some());
+    let is_recorded = run
+        .head
+        .versioning
+        .as_ref()
+        .is_some_and(|versioning| versioning.deployment_version.is_some());
     let unrecorded = if is_recorded { "" } else { worker_version };
-    if run.head.routing.as_ref().map_or("", |routing| &routing.version_without_behavior) != unrecorded {
+    if run
+        .head
+        .routing
+        .as_ref()
+        .map_or("", |routing| &routing.version_without_behavior)
+        != unrecorded
+    {
         update(run, |routing| routing.version_without_behavior = unrecorded.into());
     }
     // The time for which activities were held back does not count towards their schedule-to-start timeouts.
     let Some(held_for) = held_for else { return };
-    let held: Vec<i64> = run.activities.iter().filter(|(_, activity)| activity.offered).map(|(id, _)| *id).collect();
+    let held: Vec<i64> = run
+        .activities
+        .iter()
+        .filter(|(_, activity)| activity.offered)
+        .map(|(id, _)| *id)
+        .collect();
     for id in held {
-        if let Some(scheduled) = run.activities.get_mut(&id).and_then(|activity| activity.scheduled_time.as_mut()) {
+        if let Some(scheduled) = run
+            .activities
+            .get_mut(&id)
+            .and_then(|activity| activity.scheduled_time.as_mut())
+        {
             *scheduled = timestamp(nanos(scheduled).saturating_add(held_for).min(now));
         }
     }
@@ -203,7 +256,11 @@ fn own_version(run: &Run) -> String {
 
 /// Returns whether the run is pinned by its own behavior to a version other than its queue's target.
 fn is_pinned_off_target(run: &Run, start: &RoutedStart) -> bool {
-    let has_override = run.head.versioning.as_ref().is_some_and(|versioning| versioning.versioning_override.is_some());
+    let has_override = run
+        .head
+        .versioning
+        .as_ref()
+        .is_some_and(|versioning| versioning.versioning_override.is_some());
     !has_override && effective(run).0 == VersioningBehavior::Pinned && own_version(run) != start.target_version
 }
 
@@ -212,7 +269,11 @@ fn is_pinned_off_target(run: &Run, start: &RoutedStart) -> bool {
 /// moves a run back.
 fn confirm_move(draft: &Draft<'_>, run: &Run, target: &Target) {
     let own = own_version(run);
-    let revision = run.head.versioning.as_ref().map_or(0, |versioning| versioning.revision_number);
+    let revision = run
+        .head
+        .versioning
+        .as_ref()
+        .map_or(0, |versioning| versioning.revision_number);
     let is_newer = is_same_deployment(&own, &target.version) && target.revision >= revision;
     if !own.is_empty() && own != target.version && !is_newer {
         draft.ctx().namespaces.note_missing();
@@ -220,12 +281,18 @@ fn confirm_move(draft: &Draft<'_>, run: &Run, target: &Target) {
 }
 
 fn is_same_deployment(first: &str, second: &str) -> bool {
-    first.split_once(':').zip(second.split_once(':')).is_some_and(|((first, _), (second, _))| first == second)
+    first
+        .split_once(':')
+        .zip(second.split_once(':'))
+        .is_some_and(|((first, _), (second, _))| first == second)
 }
 
 fn begin_version_transition(run: &mut Run, version: &str, revision: i64) {
     let versioning = run.head.versioning.get_or_insert_default();
-    let transition = DeploymentVersionTransition { deployment_version: parse(version), ..Default::default() };
+    let transition = DeploymentVersionTransition {
+        deployment_version: parse(version),
+        ..Default::default()
+    };
     versioning.version_transition = Some(transition);
     versioning.revision_number = revision;
 }

@@ -57,9 +57,15 @@ pub(crate) fn signal(mut draft: Draft<'_>, request: &SignalWorkflowExecutionRequ
         });
     match outcome {
         Ok((run_id, is_new)) => {
-            let response = SignalWorkflowExecutionResponse { link: Some(link(&draft, &run_id, &signal)) };
+            let response = SignalWorkflowExecutionResponse {
+                link: Some(link(&draft, &run_id, &signal)),
+            };
             let reply = reply::of(Kind::Signal(response));
-            if is_new { draft.finish(reply) } else { draft.unchanged(reply) }
+            if is_new {
+                draft.finish(reply)
+            } else {
+                draft.unchanged(reply)
+            }
         }
         Err(rejection) => draft.reject(rejection),
     }
@@ -105,7 +111,9 @@ pub(crate) fn check(draft: &Draft<'_>, run_id: &str, signal: &Signal<'_>) -> Res
         ));
     }
     if run.head.close_attempted && (run.has_started_task() || run.soft_start.is_some()) {
-        return Err(reply::busy_workflow("workflow operation can not be applied because workflow is closing"));
+        return Err(reply::busy_workflow(
+            "workflow operation can not be applied because workflow is closing",
+        ));
     }
     Ok(())
 }
@@ -122,5 +130,9 @@ pub(crate) fn deliver(draft: &mut Draft<'_>, run_id: &str, signal: &Signal<'_>) 
         request_id: signal.request_id.to_string(),
         ..WorkflowExecutionSignaledEventAttributes::default()
     };
-    draft.add_linked(run_id, Attributes::WorkflowExecutionSignaledEventAttributes(attributes), signal.links);
+    draft.add_linked(
+        run_id,
+        Attributes::WorkflowExecutionSignaledEventAttributes(attributes),
+        signal.links,
+    );
 }

@@ -32,7 +32,11 @@ pub(crate) fn signal_with_start(draft: Draft<'_>, request: &SignalWithStartWorkf
         let reply = response(&draft, run_id, &signal, false);
         return draft.unchanged(reply);
     }
-    match policy::decide(&draft, checked.workflow_id_reuse_policy(), checked.workflow_id_conflict_policy()) {
+    match policy::decide(
+        &draft,
+        checked.workflow_id_reuse_policy(),
+        checked.workflow_id_conflict_policy(),
+    ) {
         Err(rejection) => draft.reject(rejection),
         Ok(Decision::UseExisting(run_id)) => signal_existing(draft, &run_id, &signal),
         Ok(Decision::Create) => create(draft, checked, &signal, fingerprint, None),
@@ -85,12 +89,22 @@ fn started_by(draft: &Draft<'_>, signal: &Signal<'_>, fingerprint: u64) -> Optio
 /// Returns a hash that distinguishes a retry from a new request with the same request id. Never 0.
 fn fingerprint(request: &SignalWithStartWorkflowExecutionRequest, signal: &Signal<'_>) -> u64 {
     let policies = [request.workflow_id_reuse_policy, request.workflow_id_conflict_policy];
-    ids::hash(policies.into_iter().flat_map(i32::to_le_bytes).chain(hash(signal).to_le_bytes())).max(1)
+    ids::hash(
+        policies
+            .into_iter()
+            .flat_map(i32::to_le_bytes)
+            .chain(hash(signal).to_le_bytes()),
+    )
+    .max(1)
 }
 
 /// Hashes the signal's name and payload data. Never returns 0, which means "no signal".
 fn hash(signal: &Signal<'_>) -> u64 {
-    let payloads = signal.input.iter().flat_map(|input| &input.payloads).flat_map(|payload| &payload.data);
+    let payloads = signal
+        .input
+        .iter()
+        .flat_map(|input| &input.payloads)
+        .flat_map(|payload| &payload.data);
     ids::hash(signal.name.bytes().chain([0]).chain(payloads.copied())).max(1)
 }
 
@@ -137,7 +151,10 @@ fn response(draft: &Draft<'_>, run_id: String, signal: &Signal<'_>, started: boo
     crate::reply::of(reply::Kind::SignalWithStart(SignalWithStartWorkflowExecutionResponse {
         signal_link: Some(signal::link(draft, &run_id, signal)),
         run_id,
-        first_execution_run_id: draft.record().map(|record| record.first_run_id.clone()).unwrap_or_default(),
+        first_execution_run_id: draft
+            .record()
+            .map(|record| record.first_run_id.clone())
+            .unwrap_or_default(),
         started,
     }))
 }

@@ -49,11 +49,18 @@ pub(crate) fn start(mut draft: Draft<'_>, request: &StartWorkflowExecutionReques
     if request.request_id.is_empty() {
         request.request_id = draft.new_id();
     }
-    if let Some(info) = draft.record().and_then(|record| record.request_ids.get(&request.request_id)) {
+    if let Some(info) = draft
+        .record()
+        .and_then(|record| record.request_ids.get(&request.request_id))
+    {
         let info = *info;
         return respond_to_retry(draft, &request, info);
     }
-    match policy::decide(&draft, request.workflow_id_reuse_policy(), request.workflow_id_conflict_policy()) {
+    match policy::decide(
+        &draft,
+        request.workflow_id_reuse_policy(),
+        request.workflow_id_conflict_policy(),
+    ) {
         Err(rejection) => draft.reject(rejection),
         Ok(Decision::Create) => create(draft, request, None),
         Ok(Decision::TerminateExisting(run_id)) => create(draft, request, Some(run_id)),
@@ -102,7 +109,12 @@ fn create(mut draft: Draft<'_>, request: StartWorkflowExecutionRequest, terminat
         let reply = response::started(&draft, &run_id, None);
         return draft.finish(reply);
     }
-    let worker = task_start::Worker { request_id: &request_id, identity: &identity, stamp: None, version };
+    let worker = task_start::Worker {
+        request_id: &request_id,
+        identity: &identity,
+        stamp: None,
+        version,
+    };
     task_start::start_now(&mut draft, &run_id, worker);
     let events = draft.new_events(&run_id).cloned().collect();
     let reply = response::started(&draft, &run_id, Some(events));
@@ -112,10 +124,17 @@ fn create(mut draft: Draft<'_>, request: StartWorkflowExecutionRequest, terminat
 /// Returns whether the version of the worker that asks to run the first workflow task eagerly may run it.
 fn is_for_eager_worker(draft: &Draft<'_>, request: &StartWorkflowExecutionRequest) -> bool {
     let versioning_override = request.versioning_override.clone();
-    let (_, pinned) =
-        options::effective(Some(&WorkflowExecutionVersioningInfo { versioning_override, ..Default::default() }));
+    let (_, pinned) = options::effective(Some(&WorkflowExecutionVersioningInfo {
+        versioning_override,
+        ..Default::default()
+    }));
     let queue = request.task_queue.as_ref().map_or("", |queue| &queue.name);
-    let target = routing::target(draft, TaskKind::Workflow, queue, &versioning::version_or_empty(pinned.as_ref()));
+    let target = routing::target(
+        draft,
+        TaskKind::Workflow,
+        queue,
+        &versioning::version_or_empty(pinned.as_ref()),
+    );
     target.version == eager_worker_version(request) || (pinned.is_none() && routing::is_unrouted(draft, queue))
 }
 
@@ -239,15 +258,25 @@ fn use_existing(mut draft: Draft<'_>, request: &StartWorkflowExecutionRequest, r
         return draft.reject(rejection);
     }
     draft.begin_transition(run_id);
-    let attached_request_id = if options.attach_request_id { request.request_id.clone() } else { String::new() };
-    let attached_completion_callbacks =
-        if options.attach_completion_callbacks { request.completion_callbacks.clone() } else { Default::default() };
+    let attached_request_id = if options.attach_request_id {
+        request.request_id.clone()
+    } else {
+        String::new()
+    };
+    let attached_completion_callbacks = if options.attach_completion_callbacks {
+        request.completion_callbacks.clone()
+    } else {
+        Default::default()
+    };
     let attributes = WorkflowExecutionOptionsUpdatedEventAttributes {
         attached_request_id,
         attached_completion_callbacks,
         ..WorkflowExecutionOptionsUpdatedEventAttributes::default()
     };
-    let mut event = event::new(draft.now(), Attributes::WorkflowExecutionOptionsUpdatedEventAttributes(attributes));
+    let mut event = event::new(
+        draft.now(),
+        Attributes::WorkflowExecutionOptionsUpdatedEventAttributes(attributes),
+    );
     event.worker_may_ignore = true;
     if options.attach_links {
         event.links.clone_from(&request.links);

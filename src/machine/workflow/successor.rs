@@ -45,7 +45,13 @@ pub(crate) fn after_failure(run: &Run, failure: &Failure, now: UnixNanos) -> (Op
         }
     };
     match retried {
-        Ok(backoff) => (Some(Plan { initiator: ContinueAsNewInitiator::Retry, backoff }), RetryState::InProgress),
+        Ok(backoff) => (
+            Some(Plan {
+                initiator: ContinueAsNewInitiator::Retry,
+                backoff,
+            }),
+            RetryState::InProgress,
+        ),
         Err(state) => (after_success(run, now), state),
     }
 }
@@ -53,7 +59,10 @@ pub(crate) fn after_failure(run: &Run, failure: &Failure, now: UnixNanos) -> (Op
 /// Plans the next cron run, if the run has a cron schedule.
 pub(crate) fn after_success(run: &Run, now: UnixNanos) -> Option<Plan> {
     let backoff = cron::backoff(&run.started.cron_schedule, execution_time(run), now)?;
-    Some(Plan { initiator: ContinueAsNewInitiator::CronSchedule, backoff })
+    Some(Plan {
+        initiator: ContinueAsNewInitiator::CronSchedule,
+        backoff,
+    })
 }
 
 /// Starts the retry or cron run described by `plan`.
@@ -90,7 +99,14 @@ pub(crate) fn start_again(
         priority: started.priority.clone(),
         ..inherited(draft, run, &new_run_id)
     };
-    inherit::apply(if is_retry { inherit::for_retry(run) } else { inherit::for_cron(run) }, &mut attributes);
+    inherit::apply(
+        if is_retry {
+            inherit::for_retry(run)
+        } else {
+            inherit::for_cron(run)
+        },
+        &mut attributes,
+    );
     create(draft, closed_run_id, new_run_id, attributes);
 }
 
@@ -114,7 +130,11 @@ pub(crate) fn continue_as_new(
         continued_failure: command.failure.clone(),
         last_completion_result: command.last_completion_result.clone(),
         retry_policy: command.retry_policy.clone(),
-        attempt: if is_retry { run.started.attempt.saturating_add(1) } else { 1 },
+        attempt: if is_retry {
+            run.started.attempt.saturating_add(1)
+        } else {
+            1
+        },
         cron_schedule: command.cron_schedule.clone(),
         first_workflow_task_backoff: with_minimum_spacing(draft, run, command.backoff_start_interval),
         memo: new_run::memo(command.memo.clone()),
@@ -126,7 +146,10 @@ pub(crate) fn continue_as_new(
         ..inherited(draft, run, &new_run_id)
     };
     let (queue, initial) = (command.task_queue.as_ref(), command.initial_versioning_behavior());
-    inherit::apply(inherit::for_continue_as_new(draft, run, queue, initial), &mut attributes);
+    inherit::apply(
+        inherit::for_continue_as_new(draft, run, queue, initial),
+        &mut attributes,
+    );
     create(draft, closed_run_id, new_run_id, attributes);
 }
 
@@ -140,7 +163,13 @@ fn create(
     let scheduled_by = draft.run(closed_run_id).head.scheduled_by.clone();
     let stuck_state = failed_runs::for_successor(draft.run(closed_run_id), attributes.continued_failure.as_ref());
     let request_id = draft.new_id();
-    let new = NewRun { run_id: new_run_id.clone(), request_id, attributes, user_metadata: None, links };
+    let new = NewRun {
+        run_id: new_run_id.clone(),
+        request_id,
+        attributes,
+        user_metadata: None,
+        links,
+    };
     draft.create_run(new);
     draft.run_mut(&new_run_id).head.scheduled_by = scheduled_by;
     draft.run_mut(&new_run_id).head.stuck_state = stuck_state;
@@ -177,7 +206,9 @@ fn inherited(draft: &Draft<'_>, run: &Run, new_run_id: &str) -> WorkflowExecutio
 pub(crate) fn reset_points(run: &Run, now: UnixNanos, ctx: &StepContext<'_>) -> Option<ResetPoints> {
     let retention = ctx.namespace.retention_of(run.head.status(), ctx.now);
     let mut points = run.head.auto_reset_points.clone()?;
-    points.points.retain(|point| point.expire_time.as_ref().is_none_or(|at| nanos(at) >= now));
+    points
+        .points
+        .retain(|point| point.expire_time.as_ref().is_none_or(|at| nanos(at) >= now));
     if retention > 0 {
         for point in points.points.iter_mut().filter(|point| point.run_id == run.id) {
             point.expire_time = Some(timestamp(now.saturating_add(retention)));

@@ -48,7 +48,16 @@ pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateWorkflowExecuti
 
 /// Terminates an open run with the server's identity.
 pub(crate) fn by_server(draft: &mut Draft<'_>, run_id: &str, reason: &str) {
-    run(draft, run_id, Terminate { reason, details: None, identity: event::SERVER, links: &[] });
+    run(
+        draft,
+        run_id,
+        Terminate {
+            reason,
+            details: None,
+            identity: event::SERVER,
+            links: &[],
+        },
+    );
 }
 
 /// Terminates an open run. A started workflow task is failed first, which flushes the buffered events.
@@ -61,8 +70,18 @@ pub(crate) fn run(draft: &mut Draft<'_>, run_id: &str, terminate: Terminate<'_>)
         details: terminate.details,
         identity: terminate.identity.to_string(),
     };
-    let event = event::new(draft.now(), Attributes::WorkflowExecutionTerminatedEventAttributes(attributes));
-    close::close(draft, run_id, HistoryEvent { links: terminate.links.to_vec(), ..event });
+    let event = event::new(
+        draft.now(),
+        Attributes::WorkflowExecutionTerminatedEventAttributes(attributes),
+    );
+    close::close(
+        draft,
+        run_id,
+        HistoryEvent {
+            links: terminate.links.to_vec(),
+            ..event
+        },
+    );
 }
 
 fn or<'a>(text: &'a str, default: &'a str) -> &'a str {

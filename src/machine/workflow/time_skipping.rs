@@ -48,14 +48,20 @@ pub(crate) fn check_fields(config: &mut TimeSkippingConfig, limits: &Limits) -> 
     if config.max_session_skip_count <= 0 {
         config.max_session_skip_count = i32::try_from(limits.time_skips_default.max(1)).unwrap_or(i32::MAX);
     }
-    let Some(fast_forward) = &config.fast_forward_config else { return Ok(()) };
+    let Some(fast_forward) = &config.fast_forward_config else {
+        return Ok(());
+    };
     if duration_nanos(fast_forward.duration.as_ref()) <= 0 {
-        return Err(reply::invalid_argument("Time skipping config invalid: fast_forward duration must be positive"));
+        return Err(reply::invalid_argument(
+            "Time skipping config invalid: fast_forward duration must be positive",
+        ));
     }
     check_fast_forward_id(&fast_forward.id)?;
     crate::validate::length(&fast_forward.id, "fast_forward_id", limits).map_err(reply::invalid_argument)?;
     if !config.enabled {
-        return Err(reply::invalid_argument("time_skipping_config: cannot set fast_forward when enabled is false"));
+        return Err(reply::invalid_argument(
+            "time_skipping_config: cannot set fast_forward when enabled is false",
+        ));
     }
     Ok(())
 }
@@ -78,7 +84,9 @@ pub fn check_enabled(limits: &Limits) -> Result<(), Rejection> {
 /// `INVALID_ARGUMENT` if it is blank.
 pub fn check_fast_forward_id(id: &str) -> Result<(), Rejection> {
     if id.trim().is_empty() {
-        return Err(reply::invalid_argument("Time skipping config invalid: fast_forward_id must be set"));
+        return Err(reply::invalid_argument(
+            "Time skipping config invalid: fast_forward_id must be set",
+        ));
     }
     Ok(())
 }
@@ -92,7 +100,9 @@ pub(crate) fn skip_if_idle(draft: &mut Draft<'_>, run_id: &str) {
     if !config(run).is_some_and(|config| config.enabled) || !has_room || !is_idle(run) {
         return;
     }
-    let Some(target) = next_deadline(run).filter(|at| draft.now() < *at && *at <= SKIP_TARGET_MAX) else { return };
+    let Some(target) = next_deadline(run).filter(|at| draft.now() < *at && *at <= SKIP_TARGET_MAX) else {
+        return;
+    };
     let ends_fast_forward = pending_fast_forward(run) == Some(target);
     add_transition(draft, run_id, Some(target), ends_fast_forward);
     draft.flush_buffer(run_id);
@@ -118,7 +128,9 @@ pub(crate) fn config(run: &Run) -> Option<&TimeSkippingConfig> {
 
 /// Returns the settings and state for the next run in the chain of runs.
 pub(crate) fn for_successor(run: &Run) -> Inherited {
-    let Some(skipping) = &run.head.time_skipping else { return (None, None) };
+    let Some(skipping) = &run.head.time_skipping else {
+        return (None, None);
+    };
     let state = TimeSkippingStatePropagation {
         initial_skipped_duration: Some(duration(skipping.offset)),
         fast_forward_target_time: skipping.fast_forward_target,
@@ -139,7 +151,9 @@ pub(crate) fn for_started_by(skipping: Option<&TimeSkipping>) -> Inherited {
     let mut target = None;
     if let Some(config) = &mut config {
         let is_pending = config.enabled;
-        config.fast_forward_config.take_if(|forward| !(is_pending && forward.enable_fast_forward_propagation));
+        config
+            .fast_forward_config
+            .take_if(|forward| !(is_pending && forward.enable_fast_forward_propagation));
         target = config.fast_forward_config.as_ref().and(skipping.fast_forward_target);
     }
     let state = (skipping.offset > 0 || target.is_some()).then(|| TimeSkippingStatePropagation {
@@ -157,7 +171,10 @@ pub fn inherited_offset(state: Option<&TimeSkippingStatePropagation>) -> i64 {
 
 /// Returns the run's clock and settings for DescribeWorkflowExecution.
 pub(crate) fn describe(run: &Run, ctx: &StepContext<'_>) -> Option<TimeSkippingInfo> {
-    run.head.time_skipping.as_deref().map(|skipping| info(skipping, run.virtual_time(ctx.now)))
+    run.head
+        .time_skipping
+        .as_deref()
+        .map(|skipping| info(skipping, run.virtual_time(ctx.now)))
 }
 
 /// Describes a clock that shows `now`.

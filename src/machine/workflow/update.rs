@@ -70,7 +70,11 @@ pub(crate) fn status(run: &Run, update_id: &str) -> Option<UpdateStatus> {
         update_id: update_id.to_string(),
         stage: stage.into(),
         serialization_context: match admitted {
-            Some(update) => update.request.propagated_nexus_serialization_context.clone().map(Into::into),
+            Some(update) => update
+                .request
+                .propagated_nexus_serialization_context
+                .clone()
+                .map(Into::into),
             None => stored.and_then(|update| update.serialization_context.clone()),
         },
         ..UpdateStatus::default()
@@ -80,19 +84,34 @@ pub(crate) fn status(run: &Run, update_id: &str) -> Option<UpdateStatus> {
     }
     let update = stored?;
     Some(if update.completed_event_id != 0 {
-        UpdateStatus { completed_event_id: update.completed_event_id, ..status(Stage::Completed) }
+        UpdateStatus {
+            completed_event_id: update.completed_event_id,
+            ..status(Stage::Completed)
+        }
     } else if run.is_running() {
-        status(if update.accepted_event_id == 0 { Stage::Admitted } else { Stage::Accepted })
+        status(if update.accepted_event_id == 0 {
+            Stage::Admitted
+        } else {
+            Stage::Accepted
+        })
     } else if update.accepted_event_id == 0 {
         return None;
     } else {
-        UpdateStatus { outcome: Some(failed(run_closed())), ..status(Stage::Completed) }
+        UpdateStatus {
+            outcome: Some(failed(run_closed())),
+            ..status(Stage::Completed)
+        }
     })
 }
 
 /// Returns the number of the run's updates that have not completed.
 pub(crate) fn in_flight(run: &Run) -> usize {
-    run.admitted.len() + run.updates.iter().filter(|(_, update)| update.completed_event_id == 0).count()
+    run.admitted.len()
+        + run
+            .updates
+            .iter()
+            .filter(|(_, update)| update.completed_event_id == 0)
+            .count()
 }
 
 /// Marks admitted updates as sent, and returns their request messages for a starting workflow task. A `heartbeat` task
@@ -107,7 +126,12 @@ pub(crate) fn send(
         return Vec::new();
     }
     let mut messages = Vec::new();
-    for update in draft.soft_mut(run_id).admitted.iter_mut().filter(|update| !heartbeat || !update.sent) {
+    for update in draft
+        .soft_mut(run_id)
+        .admitted
+        .iter_mut()
+        .filter(|update| !heartbeat || !update.sent)
+    {
         update.sent = true;
         messages.push(request_message(&update.id, &*update.request, started_event_id));
     }
@@ -117,7 +141,8 @@ pub(crate) fn send(
 /// Returns the messages that [`send`] has already sent, for a retried task start.
 pub(crate) fn sent(run: &Run, started_event_id: i64) -> Vec<ProtocolMessage> {
     let sent = run.admitted.iter().filter(|update| update.sent);
-    sent.map(|update| request_message(&update.id, &*update.request, started_event_id)).collect()
+    sent.map(|update| request_message(&update.id, &*update.request, started_event_id))
+        .collect()
 }
 
 fn request_message<M: Name>(id: &str, request: &M, started_event_id: i64) -> ProtocolMessage {
@@ -125,7 +150,10 @@ fn request_message<M: Name>(id: &str, request: &M, started_event_id: i64) -> Pro
     ProtocolMessage {
         id: outgoing_id(id),
         protocol_instance_id: id.to_string(),
-        body: Some(Any { type_url, value: request.encode_to_vec() }),
+        body: Some(Any {
+            type_url,
+            value: request.encode_to_vec(),
+        }),
         sequencing_id: Some(SequencingId::EventId(started_event_id - 1)),
     }
 }
@@ -136,7 +164,9 @@ fn outgoing_id(update_id: &str) -> String {
 }
 
 fn failed(failure: Failure) -> Outcome {
-    Outcome { value: Some(outcome::Value::Failure(failure)) }
+    Outcome {
+        value: Some(outcome::Value::Failure(failure)),
+    }
 }
 
 /// Returns the failure of an update whose run closed before completing it.
@@ -156,7 +186,11 @@ fn unprocessed() -> Failure {
 }
 
 fn server_failure(message: &str, failure_type: &str) -> Failure {
-    let info = ApplicationFailureInfo { r#type: failure_type.to_string(), non_retryable: true, ..Default::default() };
+    let info = ApplicationFailureInfo {
+        r#type: failure_type.to_string(),
+        non_retryable: true,
+        ..Default::default()
+    };
     Failure {
         message: message.to_string(),
         source: "Server".to_string(),

@@ -49,7 +49,10 @@ impl ExpectedPause {
     pub(crate) fn of(open_runs: u64, routing_changes: usize) -> Self {
         let runs = u32::try_from(open_runs).unwrap_or(u32::MAX);
         let routing = Duration::from_secs(routing_changes.saturating_sub(ROUTING_BURST) as u64);
-        Self { shortest: RUN_TIME_MIN * runs, longest: Duration::from_secs(1) + routing.max(RUN_TIME_SLOW * runs) }
+        Self {
+            shortest: RUN_TIME_MIN * runs,
+            longest: Duration::from_secs(1) + routing.max(RUN_TIME_SLOW * runs),
+        }
     }
 }
 
@@ -67,7 +70,12 @@ impl std::fmt::Display for ExpectedPause {
 impl Lasting {
     /// Takes the blockers that a scan has found. Activities that may be restarted do not count.
     pub fn update(&mut self, found: &[Blocker], options: Options, now: Instant) {
-        let since = |blocker| self.0.iter().find(|(known, _)| known == blocker).map_or(now, |(_, since)| *since);
+        let since = |blocker| {
+            self.0
+                .iter()
+                .find(|(known, _)| known == blocker)
+                .map_or(now, |(_, since)| *since)
+        };
         let counts =
             |kind| explain(kind).0 == Ends::Soon || (kind == Kind::RunningActivity && !options.restarts_activities);
         let brief = found.iter().filter(|blocker| counts(blocker.kind()));
@@ -76,7 +84,12 @@ impl Lasting {
 
     /// Describes those that have existed since `time`, or longer.
     pub fn describe_since(&self, time: Instant) -> Option<String> {
-        let old: Vec<Blocker> = self.0.iter().filter(|(_, since)| *since <= time).map(|(it, _)| it.clone()).collect();
+        let old: Vec<Blocker> = self
+            .0
+            .iter()
+            .filter(|(_, since)| *since <= time)
+            .map(|(it, _)| it.clone())
+            .collect();
         describe(&old, |_| true)
     }
 }
@@ -103,7 +116,9 @@ pub(super) fn check_deadlines(
 
 /// Describes the blockers that the drain waits for, other than activities.
 pub(super) fn of_running_work(found: &[Blocker]) -> Option<String> {
-    describe(found, |kind| explain(kind).0 == Ends::Later && kind != Kind::RunningActivity)
+    describe(found, |kind| {
+        explain(kind).0 == Ends::Later && kind != Kind::RunningActivity
+    })
 }
 
 /// Describes the schedules that cannot move if Temporal creates CHASM schedules.
@@ -113,8 +128,10 @@ pub(super) fn of_jitter(found: &[Blocker]) -> Option<String> {
 
 /// Fails if there are blockers that waiting does not remove, and names them all.
 pub(super) fn check_permanent(found: &[Blocker], options: Options) -> Result<()> {
-    describe(found, |kind| explain(kind).0 == Ends::Never && !is_restarted(kind, options))
-        .map_or(Ok(()), |reasons| Err(Error::Permanent(reasons)))
+    describe(found, |kind| {
+        explain(kind).0 == Ends::Never && !is_restarted(kind, options)
+    })
+    .map_or(Ok(()), |reasons| Err(Error::Permanent(reasons)))
 }
 
 /// Describes the blockers that must end before applications are paused, or returns `None` if the drain is complete.
@@ -122,7 +139,9 @@ pub(super) fn check_permanent(found: &[Blocker], options: Options) -> Result<()>
 pub(super) fn of_drain(found: &[Blocker], options: Options, time_left: Duration) -> Result<Option<String>> {
     check_permanent(found, options)?;
     let is_late = time_left.is_zero();
-    match describe(found, |kind| explain(kind).0 == Ends::Later && !(is_late && is_restarted(kind, options))) {
+    match describe(found, |kind| {
+        explain(kind).0 == Ends::Later && !(is_late && is_restarted(kind, options))
+    }) {
         Some(reason) if is_late => Err(Error::Permanent(format!("--drain-timeout has passed, and {reason}"))),
         reason => Ok(reason),
     }
@@ -130,7 +149,9 @@ pub(super) fn of_drain(found: &[Blocker], options: Options, time_left: Duration)
 
 /// Describes the blockers that must end before open runs are copied.
 pub(super) fn of_open_runs(found: &[Blocker], options: Options) -> Option<String> {
-    describe(found, |kind| explain(kind).0 != Ends::Depends && !is_restarted(kind, options))
+    describe(found, |kind| {
+        explain(kind).0 != Ends::Depends && !is_restarted(kind, options)
+    })
 }
 
 /// Fails if `count` open runs, which take at least `shortest`, cannot be copied within `pause_max`.
@@ -155,7 +176,9 @@ fn describe(found: &[Blocker], matters: impl Fn(Kind) -> bool) -> Option<String>
     kinds.dedup();
     let sentence = |kind: Kind| {
         let of_kind = found.iter().filter(|blocker| blocker.kind() == kind).take(EXAMPLES_MAX);
-        let ids: Vec<String> = of_kind.map(|it| format!("{:?}", EntityKind::decode(&it.encoded_id).1)).collect();
+        let ids: Vec<String> = of_kind
+            .map(|it| format!("{:?}", EntityKind::decode(&it.encoded_id).1))
+            .collect();
         let (_, problem, remedy) = explain(kind);
         format!("{problem}, for example in {}; {remedy}", ids.join(", "))
     };
@@ -169,17 +192,37 @@ fn explain(kind: Kind) -> (Ends, &'static str, &'static str) {
             "activities are running",
             "allow a longer --drain-timeout, or pass --restart-activities to run them again in Temporal",
         ),
-        Kind::NexusOperation => (Ends::Later, "Nexus operations are pending", "let them finish, or cancel them"),
-        Kind::Callback => (Ends::Later, "callbacks or Nexus calls have not been delivered", "check their destinations"),
-        Kind::RunningWorkflowTask => {
-            (Ends::Soon, "workflow tasks are running", "let their local activities finish, or check their workers")
-        }
-        Kind::Message => (Ends::Soon, "messages to other workflows are in flight", "check their receivers"),
-        Kind::Standalone => {
-            (Ends::Never, "standalone activities or Nexus operations are open", "let them finish, or terminate them")
-        }
+        Kind::NexusOperation => (
+            Ends::Later,
+            "Nexus operations are pending",
+            "let them finish, or cancel them",
+        ),
+        Kind::Callback => (
+            Ends::Later,
+            "callbacks or Nexus calls have not been delivered",
+            "check their destinations",
+        ),
+        Kind::RunningWorkflowTask => (
+            Ends::Soon,
+            "workflow tasks are running",
+            "let their local activities finish, or check their workers",
+        ),
+        Kind::Message => (
+            Ends::Soon,
+            "messages to other workflows are in flight",
+            "check their receivers",
+        ),
+        Kind::Standalone => (
+            Ends::Never,
+            "standalone activities or Nexus operations are open",
+            "let them finish, or terminate them",
+        ),
         Kind::BatchJob => (Ends::Never, "batch jobs are running", "let them finish, or stop them"),
-        Kind::TimeSkipping => (Ends::Never, "time skipping is used", "delete those workflows or schedules"),
+        Kind::TimeSkipping => (
+            Ends::Never,
+            "time skipping is used",
+            "delete those workflows or schedules",
+        ),
         Kind::OtherNamespace => (
             Ends::Never,
             "open runs have a parent or child in another namespace, or a Nexus caller in this cluster",
@@ -195,7 +238,11 @@ fn explain(kind: Kind) -> (Ends, &'static str, &'static str) {
             "activities with a schedule-to-start timeout are being retried, and would time out in Temporal",
             "let them finish",
         ),
-        Kind::Paused => (Ends::Never, "workflows are paused, which Temporal cannot import", "unpause them"),
+        Kind::Paused => (
+            Ends::Never,
+            "workflows are paused, which Temporal cannot import",
+            "unpause them",
+        ),
         Kind::InheritedChild => (
             Ends::Never,
             "workflows wait for a child from before their reset, which would not report to them in Temporal",
@@ -216,9 +263,11 @@ fn explain(kind: Kind) -> (Ends, &'static str, &'static str) {
             "sessions are open, which cannot finish while activities are held back",
             "let them finish first",
         ),
-        Kind::RemovedAttribute => {
-            (Ends::Never, "a search attribute that was removed is still in use", "create it again")
-        }
+        Kind::RemovedAttribute => (
+            Ends::Never,
+            "a search attribute that was removed is still in use",
+            "create it again",
+        ),
         Kind::WaitingActivityDeadline => (
             Ends::Depends,
             "activities would reach their schedule-to-start, schedule-to-close or run timeout while they are held back",
@@ -235,7 +284,11 @@ fn explain(kind: Kind) -> (Ends, &'static str, &'static str) {
             "turn off history.enableCHASMSchedulerCreation in Temporal, or remove the jitter",
         ),
         Kind::Quarantine => (Ends::Never, "workflows are quarantined", "release or delete them"),
-        Kind::Unspecified => (Ends::Never, "a newer node reports an unknown blocker", "finish the upgrade"),
+        Kind::Unspecified => (
+            Ends::Never,
+            "a newer node reports an unknown blocker",
+            "finish the upgrade",
+        ),
     }
 }
 
@@ -248,19 +301,28 @@ mod tests {
     fn found(kinds: &[Kind]) -> Vec<Blocker> {
         kinds
             .iter()
-            .map(|kind| Blocker { kind: (*kind).into(), encoded_id: "order".into(), time: 10_000_000_000 })
+            .map(|kind| Blocker {
+                kind: (*kind).into(),
+                encoded_id: "order".into(),
+                time: 10_000_000_000,
+            })
             .collect()
     }
 
     fn failure<T: std::fmt::Debug>(outcome: Result<T>) -> String {
-        let Err(Error::Permanent(reason)) = outcome else { panic!("{outcome:?}") };
+        let Err(Error::Permanent(reason)) = outcome else {
+            panic!("{outcome:?}")
+        };
         reason
     }
 
     #[test]
     fn a_drain_waits_for_activities_until_its_timeout() {
         let (running, options) = (found(&[Kind::RunningActivity]), Options::default());
-        let restarting = Options { restarts_activities: true, ..options };
+        let restarting = Options {
+            restarts_activities: true,
+            ..options
+        };
         assert!(of_drain(&running, options, SECOND).unwrap().is_some());
         assert!(of_drain(&running, restarting, SECOND).unwrap().is_some());
         assert!(failure(of_drain(&running, options, Duration::ZERO)).starts_with("--drain-timeout has passed"));
@@ -282,7 +344,16 @@ mod tests {
             failure(of_drain(&mixed, Options::default(), SECOND)),
             r#"workflows are paused, which Temporal cannot import, for example in "order"; unpause them"#
         );
-        assert!(check_permanent(&[Blocker { kind: i32::MAX, ..Blocker::default() }], Options::default()).is_err());
+        assert!(
+            check_permanent(
+                &[Blocker {
+                    kind: i32::MAX,
+                    ..Blocker::default()
+                }],
+                Options::default()
+            )
+            .is_err()
+        );
     }
 
     #[test]
@@ -294,7 +365,10 @@ mod tests {
     #[test]
     fn an_export_ends_before_an_activity_that_it_holds_back_times_out() {
         let is_late = |kind, restarts_activities, drain: u32, pause: u32| {
-            let options = Options { restarts_activities, ..Options::default() };
+            let options = Options {
+                restarts_activities,
+                ..Options::default()
+            };
             check_deadlines(&found(&[kind]), options, 0, drain * SECOND, pause * SECOND).is_err()
         };
         let (waiting, running) = (Kind::WaitingActivityDeadline, Kind::RunningActivityDeadline);

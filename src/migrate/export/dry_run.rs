@@ -41,7 +41,11 @@ async fn check(ctx: &Context, client: Client, namespace: &Namespace, options: Op
     let (count, pause) = ctx.expected_pause(id).await?;
     let fits = blockers::check_copy_time(count, pause.shortest, pause_max(options));
     // The search for blockers reads every open run in one call.
-    let found = if fits.is_ok() { scan(Part::Blockers).await?.blockers } else { Vec::new() };
+    let found = if fits.is_ok() {
+        scan(Part::Blockers).await?.blockers
+    } else {
+        Vec::new()
+    };
     let (now, began, mut lasting) = (ctx.clock.wall(), Instant::now(), Lasting::default());
     lasting.update(&found, options, began);
     if lasting.describe_since(began).is_some() {
@@ -60,7 +64,10 @@ async fn check(ctx: &Context, client: Client, namespace: &Namespace, options: Op
         ("Temporal", in_temporal),
         ("the pause", fits),
         ("open runs", blockers::check_permanent(&found, options)),
-        ("activities", blockers::check_deadlines(&found, options, now, drain_timeout(options), pause.shortest)),
+        (
+            "activities",
+            blockers::check_deadlines(&found, options, now, drain_timeout(options), pause.shortest),
+        ),
         ("closed runs", closed.map(drop)),
     ];
     let mut findings = Vec::new();
@@ -77,7 +84,11 @@ async fn check(ctx: &Context, client: Client, namespace: &Namespace, options: Op
         ("if Temporal creates CHASM schedules", blockers::of_jitter(&found)),
         ("closed runs", unchecked),
     ];
-    findings.extend(notes.into_iter().filter_map(|(subject, it)| Some(ctx.finding(Kind::Note, subject.into(), it?))));
+    findings.extend(
+        notes
+            .into_iter()
+            .filter_map(|(subject, it)| Some(ctx.finding(Kind::Note, subject.into(), it?))),
+    );
     Ok(findings)
 }
 
@@ -85,7 +96,11 @@ async fn check(ctx: &Context, client: Client, namespace: &Namespace, options: Op
 async fn check_closed_runs(ctx: &Context, namespace: &Namespace, options: Options) -> Result<bool> {
     let (mut cursors, began) = (BTreeMap::<u32, Cursor>::new(), Instant::now());
     while began.elapsed() < CLOSED_RUNS_TIME {
-        let closed = ctx.scanner.scan_runs(&namespace.id, Part::Closed, &cursors, deadline()).await?.runs;
+        let closed = ctx
+            .scanner
+            .scan_runs(&namespace.id, Part::Closed, &cursors, deadline())
+            .await?
+            .runs;
         if closed.is_empty() {
             return Ok(true);
         }

@@ -65,7 +65,12 @@ impl Export<'_> {
     /// Copies the next few closed runs of each slot. Returns whether there were at most `few`, and no slot has more.
     pub(super) async fn copy_closed_runs(&self, few: usize) -> Result<bool> {
         let cursors = self.state.lock().closed.clone();
-        let runs = self.ctx.scanner.scan_runs(self.id, Part::Closed, &cursors, deadline()).await?.runs;
+        let runs = self
+            .ctx
+            .scanner
+            .scan_runs(self.id, Part::Closed, &cursors, deadline())
+            .await?
+            .runs;
         let mut slots = runs.chunk_by(|run, next| run.slot == next.slot);
         let is_caught_up = runs.len() <= few && slots.all(|of_slot| of_slot.len() < RUNS_PER_SLOT);
         self.copy_all(runs, Part::Closed).await?;
@@ -78,14 +83,22 @@ impl Export<'_> {
         for is_schedule in [false, true] {
             let mut cursors: BTreeMap<u32, Cursor> = BTreeMap::new();
             loop {
-                let scan =
-                    || async { Ok(self.ctx.scanner.scan_runs(self.id, Part::Open, &cursors, deadline()).await?) };
+                let scan = || async {
+                    Ok(self
+                        .ctx
+                        .scanner
+                        .scan_runs(self.id, Part::Open, &cursors, deadline())
+                        .await?)
+                };
                 let mut runs = self.retry(scan).await?.runs;
                 if runs.is_empty() {
                     break;
                 }
                 for run in &runs {
-                    cursors.entry(run.slot).or_default().advance(run.time, run.run_id.clone());
+                    cursors
+                        .entry(run.slot)
+                        .or_default()
+                        .advance(run.time, run.run_id.clone());
                 }
                 runs.retain(|run| run.schedule.is_some() == is_schedule);
                 self.copy_all(runs, Part::Open).await?;
@@ -107,8 +120,14 @@ impl Export<'_> {
         for run in runs {
             by_slot.entry(run.slot).or_default().push(run);
         }
-        let copies: Vec<_> = by_slot.into_values().map(|runs| self.copy_in_order(runs, part)).collect();
-        stream::iter(copies).buffer_unordered(CONCURRENT_COPIES).try_collect().await
+        let copies: Vec<_> = by_slot
+            .into_values()
+            .map(|runs| self.copy_in_order(runs, part))
+            .collect();
+        stream::iter(copies)
+            .buffer_unordered(CONCURRENT_COPIES)
+            .try_collect()
+            .await
     }
 
     async fn copy_in_order(&self, runs: Vec<Run>, part: Part) -> Result<()> {
@@ -129,35 +148,66 @@ impl Export<'_> {
     async fn copy(&self, run: &Run, part: Part) -> Result<()> {
         let (_, id) = EntityKind::decode(&run.encoded_id);
         if let (Some(schedule), Some(head)) = (&run.schedule, &run.schedule_head) {
-            return self.copy_schedule(schedule, head).await.map_err(|error| error.about(&format!("schedule {id:?}")));
+            return self
+                .copy_schedule(schedule, head)
+                .await
+                .map_err(|error| error.about(&format!("schedule {id:?}")));
         }
         if !is_workflow(run) {
             let message = "have closed, and are not copied, because Temporal imports only workflows";
             self.note("standalone activities, Nexus operations and batch jobs", message, 1);
             return Ok(());
         }
-        self.copy_run(run, part).await.map_err(|error| error.about(&subject(run)))
+        self.copy_run(run, part)
+            .await
+            .map_err(|error| error.about(&subject(run)))
     }
 
     async fn copy_run(&self, run: &Run, part: Part) -> Result<()> {
         let namespace = self.namespace()?;
-        let options = namespace.migration.as_ref().and_then(|it| it.options).unwrap_or_default();
+        let options = namespace
+            .migration
+            .as_ref()
+            .and_then(|it| it.options)
+            .unwrap_or_default();
         if part == Part::Closed && !is_kept(run, &namespace, options, self.ctx.clock.wall())? {
-            self.note("closed runs", "are not copied, because Temporal's retention would delete them at once", 1);
+            self.note(
+                "closed runs",
+                "are not copied, because Temporal's retention would delete them at once",
+                1,
+            );
             return Ok(());
         }
-        let execution = WorkflowExecution { workflow_id: run.encoded_id.clone(), run_id: run.run_id.clone() };
-        let latest = self.last_task_id(&WorkflowExecution { run_id: String::new(), ..execution.clone() }).await?;
+        let execution = WorkflowExecution {
+            workflow_id: run.encoded_id.clone(),
+            run_id: run.run_id.clone(),
+        };
+        let latest = self
+            .last_task_id(&WorkflowExecution {
+                run_id: String::new(),
+                ..execution.clone()
+            })
+            .await?;
         let exists = latest.is_some() && self.last_task_id(&execution).await?.is_some();
         let after = Some(latest.unwrap_or(0)).filter(|_| !exists);
         let mut permit = self.large_copies.acquire().await.ok();
-        let Some(digests) = self.import(run, &execution, after, &mut permit).await? else { return Ok(()) };
+        let Some(digests) = self.import(run, &execution, after, &mut permit).await? else {
+            return Ok(());
+        };
         self.compare(&execution, &digests, part).await?;
         for activity in &run.activities {
             self.copy_activity_state(&execution, activity).await?;
         }
-        let restarted = run.activities.iter().filter(|it| it.attempt > 1 || it.started_time.is_some()).count();
-        self.note("pending activities", "start again at attempt 1, without their heartbeat details", restarted);
+        let restarted = run
+            .activities
+            .iter()
+            .filter(|it| it.attempt > 1 || it.started_time.is_some())
+            .count();
+        self.note(
+            "pending activities",
+            "start again at attempt 1, without their heartbeat details",
+            restarted,
+        );
         let mut state = self.state.lock();
         state.progress.runs_copied += 1;
         state.progress.runs_total = state.progress.runs_total.max(state.progress.runs_copied);
@@ -172,9 +222,20 @@ impl Export<'_> {
             maximum_page_size: 1,
             next_page_token: Bytes::new(),
         };
-        let page: Option<api::GetWorkflowExecutionHistoryReverseResponse> =
-            if_found(self.target.workflow("GetWorkflowExecutionHistoryReverse", &request).await)?;
-        Ok(page.map(|page| page.history.unwrap_or_default().events.iter().map(|it| it.task_id).max().unwrap_or(0)))
+        let page: Option<api::GetWorkflowExecutionHistoryReverseResponse> = if_found(
+            self.target
+                .workflow("GetWorkflowExecutionHistoryReverse", &request)
+                .await,
+        )?;
+        Ok(page.map(|page| {
+            page.history
+                .unwrap_or_default()
+                .events
+                .iter()
+                .map(|it| it.task_id)
+                .max()
+                .unwrap_or(0)
+        }))
     }
 
     /// Reads a run, and imports it with task ids above `after`, unless that is `None`. Returns a digest of each event,
@@ -187,7 +248,9 @@ impl Export<'_> {
         permit: &mut Option<SemaphorePermit<'_>>,
     ) -> Result<Option<Vec<u64>>> {
         let entity = EntityId::new(self.id, &self.rename.from_name, EntityKind::Workflow, &run.encoded_id);
-        let items = vec![VersionHistoryItem { event_id: run.next_event_id - 1 }];
+        let items = vec![VersionHistoryItem {
+            event_id: run.next_event_id - 1,
+        }];
         let mut request = ImportRequest {
             namespace: self.target.name(),
             execution: Some(execution.clone()),
@@ -223,11 +286,18 @@ impl Export<'_> {
                     self.send_batches(&mut request).await?;
                 }
                 self.state.lock().progress.bytes_copied += data.len() as u64;
-                request.history_batches.push(DataBlob { encoding_type: EncodingType::Proto3.into(), data });
+                request.history_batches.push(DataBlob {
+                    encoding_type: EncodingType::Proto3.into(),
+                    data,
+                });
             }
         }
         if digests.len() as i64 != end - 1 {
-            return Err(Error::Transient(format!("only {} of its {} events could be read", digests.len(), end - 1)));
+            return Err(Error::Transient(format!(
+                "only {} of its {} events could be read",
+                digests.len(),
+                end - 1
+            )));
         }
         if after.is_some() {
             self.send_batches(&mut request).await?;
@@ -253,11 +323,17 @@ impl Export<'_> {
 
     /// Sends the request's batches, and clears them. A request without batches commits the import.
     async fn send_batches(&self, request: &mut ImportRequest) -> Result<()> {
-        let response: ImportResponse = match self.target.call(ADMIN_SERVICE, "ImportWorkflowExecution", &*request).await
+        let response: ImportResponse = match self
+            .target
+            .call(ADMIN_SERVICE, "ImportWorkflowExecution", &*request)
+            .await
         {
             Err(status) if is_invalid_search_attribute(&status) => {
                 let remedy = "if that search attribute was removed here, create it again";
-                return Err(Error::Permanent(format!("Temporal says: {}; {remedy}", status.message())));
+                return Err(Error::Permanent(format!(
+                    "Temporal says: {}; {remedy}",
+                    status.message()
+                )));
             }
             response => response?,
         };
@@ -312,14 +388,21 @@ impl Export<'_> {
     /// Copies an activity's changed options and its pause, which no event records. Temporal restarts its attempts at 1,
     /// so the attempts that it has used are subtracted from its maximum.
     async fn copy_activity_state(&self, execution: &WorkflowExecution, activity: &record::Activity) -> Result<()> {
-        let (namespace, execution, id) = (self.target.name(), Some(execution.clone()), activity.activity_id.clone());
+        let (namespace, execution, id) = (
+            self.target.name(),
+            Some(execution.clone()),
+            activity.activity_id.clone(),
+        );
         let mut retry_policy = activity.retry_policy.clone();
         if let Some(policy) = retry_policy.as_mut().filter(|policy| policy.maximum_attempts > 0) {
             policy.maximum_attempts = (policy.maximum_attempts - (activity.attempt - 1)).max(1);
         }
         if activity.original_options.is_some() || retry_policy != activity.retry_policy {
             let options = ActivityOptions {
-                task_queue: Some(TaskQueue { name: activity.task_queue.clone(), ..TaskQueue::default() }),
+                task_queue: Some(TaskQueue {
+                    name: activity.task_queue.clone(),
+                    ..TaskQueue::default()
+                }),
                 schedule_to_close_timeout: activity.schedule_to_close_timeout,
                 schedule_to_start_timeout: activity.schedule_to_start_timeout,
                 start_to_close_timeout: activity.start_to_close_timeout,
@@ -332,7 +415,9 @@ impl Export<'_> {
                 execution: execution.clone(),
                 identity: settings::IDENTITY.into(),
                 activity_options: Some(options),
-                update_mask: Some(FieldMask { paths: OPTION_PATHS.map(String::from).into() }),
+                update_mask: Some(FieldMask {
+                    paths: OPTION_PATHS.map(String::from).into(),
+                }),
                 activity: Some(api::update_activity_options_request::Activity::Id(id.clone())),
                 restore_original: false,
             };
@@ -358,23 +443,34 @@ impl Export<'_> {
 /// the run, or would delete one that this cluster keeps for longer.
 pub(super) fn is_kept(run: &Run, namespace: &record::Namespace, options: Options, now: i64) -> Result<bool> {
     if run.skips_time {
-        return Err(Error::Permanent("it uses time skipping, which Temporal cannot import; delete it".into()));
+        return Err(Error::Permanent(
+            "it uses time skipping, which Temporal cannot import; delete it".into(),
+        ));
     }
     let retention = duration_nanos(Some(&settings::retention(namespace)));
     let lasts = |since: i64, period: i64| since.saturating_add(period.saturating_sub(RETENTION_MARGIN)) >= now;
-    let grace = namespace.retention_grace.as_ref().filter(|grace| grace.until.is_none_or(|until| nanos(&until) > now));
-    let former = grace.map_or(0, |grace| grace.periods.values().copied().fold(grace.default_period, i64::max));
+    let grace = namespace
+        .retention_grace
+        .as_ref()
+        .filter(|grace| grace.until.is_none_or(|until| nanos(&until) > now));
+    let former = grace.map_or(0, |grace| {
+        grace.periods.values().copied().fold(grace.default_period, i64::max)
+    });
     if lasts(run.time, retention) {
         if run.lacks_current_run && !options.allows_earlier_runs {
             let problem =
                 "a later run of its id was deleted, and Temporal would make this one current for the id reuse policy";
-            return Err(Error::Permanent(format!("{problem}; delete it too, or pass --allow-earlier-runs")));
+            return Err(Error::Permanent(format!(
+                "{problem}; delete it too, or pass --allow-earlier-runs"
+            )));
         }
         return Ok(true);
     }
     if lasts(run.restored_time, retention) || lasts(run.time, former) {
         let problem = "it was restored or is in a grace period, but Temporal's retention would delete it at once";
-        return Err(Error::Permanent(format!("{problem}; lengthen the retention, or delete the run")));
+        return Err(Error::Permanent(format!(
+            "{problem}; lengthen the retention, or delete the run"
+        )));
     }
     Ok(false)
 }
@@ -391,7 +487,10 @@ pub(super) fn subject(run: &Run) -> String {
 fn digest(mut event: HistoryEvent) -> u64 {
     event.task_id = 0;
     if let Some(attributes) = crate::source::search_attributes(&mut event) {
-        attributes.indexed_fields.values_mut().for_each(|value| drop(value.metadata.remove("type")));
+        attributes
+            .indexed_fields
+            .values_mut()
+            .for_each(|value| drop(value.metadata.remove("type")));
     }
     xxh3_64(&event.encode_to_vec())
 }
@@ -415,10 +514,17 @@ mod tests {
     #[test]
     fn a_closed_run_is_left_out_only_if_it_expires_here_too() {
         const DAY: i64 = 86_400_000_000_000;
-        let mut namespace = record::Namespace { retention: Some(duration(3 * DAY)), ..Default::default() };
+        let mut namespace = record::Namespace {
+            retention: Some(duration(3 * DAY)),
+            ..Default::default()
+        };
         let kept = |namespace: &record::Namespace, closed, restored| {
             is_kept(
-                &Run { time: closed * DAY, restored_time: restored * DAY, ..Run::default() },
+                &Run {
+                    time: closed * DAY,
+                    restored_time: restored * DAY,
+                    ..Run::default()
+                },
                 namespace,
                 Options::default(),
                 10 * DAY,

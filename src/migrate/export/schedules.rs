@@ -39,49 +39,87 @@ pub(super) const PROBE_ID: &str = "bristlecone-export-probe";
 impl Export<'_> {
     /// Fails if a schedule has jitter, and Temporal creates CHASM schedules.
     pub(super) async fn check_jitter(&self) -> Result<()> {
-        let Some(reason) = blockers::of_jitter(&self.blockers().await?) else { return Ok(()) };
+        let Some(reason) = blockers::of_jitter(&self.blockers().await?) else {
+            return Ok(());
+        };
         let start = NewWorkflowExecutionInfo {
             workflow_id: PROBE_ID.into(),
             workflow_type: Some(WorkflowType { name: PROBE_ID.into() }),
-            task_queue: Some(TaskQueue { name: PROBE_ID.into(), ..TaskQueue::default() }),
+            task_queue: Some(TaskQueue {
+                name: PROBE_ID.into(),
+                ..TaskQueue::default()
+            }),
             ..NewWorkflowExecutionInfo::default()
         };
-        let action =
-            Some(schedule::ScheduleAction { action: Some(schedule::schedule_action::Action::StartWorkflow(start)) });
+        let action = Some(schedule::ScheduleAction {
+            action: Some(schedule::schedule_action::Action::StartWorkflow(start)),
+        });
         let (namespace, schedule_id, identity) = (self.target.name(), PROBE_ID.to_owned(), IDENTITY.to_owned());
         let create = api::CreateScheduleRequest {
             namespace: namespace.clone(),
             schedule_id: schedule_id.clone(),
-            schedule: Some(schedule::Schedule { spec: Some(ScheduleSpec::default()), action, ..Default::default() }),
+            schedule: Some(schedule::Schedule {
+                spec: Some(ScheduleSpec::default()),
+                action,
+                ..Default::default()
+            }),
             request_id: self.request_id(PROBE_ID, &self.ctx.clock.wall().to_string()),
             ..api::CreateScheduleRequest::default()
         };
         self.create_schedule(&create).await?;
         let is_chasm = self.is_chasm(PROBE_ID).await?;
-        let delete = api::DeleteScheduleRequest { namespace, schedule_id, identity };
+        let delete = api::DeleteScheduleRequest {
+            namespace,
+            schedule_id,
+            identity,
+        };
         if_found(self.target.workflow::<()>("DeleteSchedule", &delete).await)?;
-        if is_chasm { Err(Error::Permanent(reason)) } else { Ok(()) }
+        if is_chasm {
+            Err(Error::Permanent(reason))
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) async fn copy_schedule(&self, definition: &Schedule, head: &ScheduleHead) -> Result<()> {
         let (id, state) = (&definition.schedule_id, head.state.clone().unwrap_or_default());
         let needs_update = state.limited_actions || jitter(definition) > 0;
-        let notes = if needs_update { UNFINISHED.to_owned() } else { state.notes.clone() };
+        let notes = if needs_update {
+            UNFINISHED.to_owned()
+        } else {
+            state.notes.clone()
+        };
         // Temporal runs a backfill whatever the schedule's state, and does not count it against the limit.
         let policy = definition.policies.unwrap_or_default().overlap_policy();
-        let (allowed, mut automatic) = (automatic_starts_max(policy, &state, &schedule::ScheduleInfo::default()), 0);
+        let (allowed, mut automatic) = (
+            automatic_starts_max(policy, &state, &schedule::ScheduleInfo::default()),
+            0,
+        );
         let mut buffered = head.buffered.clone();
         buffered.retain(|it| {
             automatic += usize::from(!it.manual);
             it.manual || automatic <= allowed
         });
-        let deduct = |from: i64, used: usize| if state.limited_actions { (from - used as i64).max(0) } else { from };
+        let deduct = |from: i64, used: usize| {
+            if state.limited_actions {
+                (from - used as i64).max(0)
+            } else {
+                from
+            }
+        };
         let remaining_actions = deduct(state.remaining_actions, automatic.min(allowed));
         let wanted = schedule::Schedule {
-            spec: definition.spec.clone().map(|spec| ScheduleSpec { jitter: None, ..spec }),
+            spec: definition
+                .spec
+                .clone()
+                .map(|spec| ScheduleSpec { jitter: None, ..spec }),
             action: definition.action.clone(),
             policies: definition.policies,
-            state: Some(ScheduleState { notes, remaining_actions, ..state.clone() }),
+            state: Some(ScheduleState {
+                notes,
+                remaining_actions,
+                ..state.clone()
+            }),
         };
         let create = api::CreateScheduleRequest {
             namespace: self.target.name(),
@@ -95,7 +133,11 @@ impl Export<'_> {
         };
         self.create_schedule(&create).await?;
         let mut described = self.describe_schedule(id).await?;
-        if !described.schedule.as_ref().is_some_and(|theirs| is_equivalent(&wanted, theirs)) {
+        if !described
+            .schedule
+            .as_ref()
+            .is_some_and(|theirs| is_equivalent(&wanted, theirs))
+        {
             return Err(Error::Permanent("it is different in Temporal".into()));
         }
         // During a gradual rollout, the kind depends on the id.
@@ -104,19 +146,31 @@ impl Export<'_> {
             let remedy = "turn off history.enableCHASMSchedulerCreation in Temporal, or remove the jitter";
             return Err(Error::Permanent(format!("{problem}; {remedy}")));
         }
-        let created = described.info.as_ref().and_then(|info| info.create_time.as_ref()).map_or(0, nanos);
+        let created = described
+            .info
+            .as_ref()
+            .and_then(|info| info.create_time.as_ref())
+            .map_or(0, nanos);
         let mut missed = self.missed_times(definition, head, created).await?;
         missed.truncate(allowed.saturating_sub(automatic));
         if !needs_update || is_unfinished(&described) {
             // The missed times are due together, so the schedule's own policy would drop all but one or two.
             let runs_in_turn =
                 policy != ScheduleOverlapPolicy::AllowAll && head.skipped_actions == 0 && buffered.is_empty();
-            let for_missed =
-                if runs_in_turn { ScheduleOverlapPolicy::BufferAll } else { ScheduleOverlapPolicy::Unspecified };
+            let for_missed = if runs_in_turn {
+                ScheduleOverlapPolicy::BufferAll
+            } else {
+                ScheduleOverlapPolicy::Unspecified
+            };
             let may_skip = runs_in_turn && policy != ScheduleOverlapPolicy::BufferAll && missed.len() > 1;
             let message = "have several delayed times, and their overlap policy can skip a later time while those run";
             self.note("schedules", message, usize::from(may_skip));
-            for (number, patch) in self.patches(id, &buffered, &missed, for_missed).await?.into_iter().enumerate() {
+            for (number, patch) in self
+                .patches(id, &buffered, &missed, for_missed)
+                .await?
+                .into_iter()
+                .enumerate()
+            {
                 self.patch(id, &format!("times {number}"), patch).await?;
                 // This returns once the patch has been applied.
                 described = self.describe_schedule(id).await?;
@@ -124,12 +178,22 @@ impl Export<'_> {
         }
         // The update has no effect if the schedule has taken an action since it was read.
         while needs_update && is_unfinished(&described) {
-            let left = described.schedule.and_then(|it| it.state).map_or(0, |it| it.remaining_actions);
-            let state = Some(ScheduleState { remaining_actions: deduct(left, missed.len()), ..state.clone() });
+            let left = described
+                .schedule
+                .and_then(|it| it.state)
+                .map_or(0, |it| it.remaining_actions);
+            let state = Some(ScheduleState {
+                remaining_actions: deduct(left, missed.len()),
+                ..state.clone()
+            });
             let update = api::UpdateScheduleRequest {
                 namespace: self.target.name(),
                 schedule_id: id.clone(),
-                schedule: Some(schedule::Schedule { spec: definition.spec.clone(), state, ..wanted.clone() }),
+                schedule: Some(schedule::Schedule {
+                    spec: definition.spec.clone(),
+                    state,
+                    ..wanted.clone()
+                }),
                 identity: IDENTITY.into(),
                 request_id: self.request_id(id, &format!("update {:?}", described.conflict_token)),
                 conflict_token: described.conflict_token,
@@ -144,14 +208,23 @@ impl Export<'_> {
         if !head.backfills.is_empty() {
             // Here a backfill excludes its start time.
             let unfinished = head.backfills.iter().map(|backfill| BackfillRequest {
-                start_time: backfill.start_time.map(|time| timestamp(nanos(&time).saturating_add(NANOS_PER_MS))),
+                start_time: backfill
+                    .start_time
+                    .map(|time| timestamp(nanos(&time).saturating_add(NANOS_PER_MS))),
                 ..*backfill
             });
-            let patch = SchedulePatch { backfill_request: unfinished.collect(), ..SchedulePatch::default() };
+            let patch = SchedulePatch {
+                backfill_request: unfinished.collect(),
+                ..SchedulePatch::default()
+            };
             self.patch(id, "backfills", patch).await?;
         }
         let dropped = if state.paused { automatic } else { 0 };
-        self.note("buffered actions of paused schedules", "are dropped, because they would run at once", dropped);
+        self.note(
+            "buffered actions of paused schedules",
+            "are dropped, because they would run at once",
+            dropped,
+        );
         let message = "are unknown to their schedules in Temporal, so the next action may overlap them";
         self.note("running scheduled workflows", message, head.running.len());
         let mut state = self.state.lock();
@@ -163,10 +236,13 @@ impl Export<'_> {
     /// Returns the scheduled times after this cluster stopped and before the new schedule was created.
     async fn missed_times(&self, definition: &Schedule, head: &ScheduleHead, created: i64) -> Result<Vec<Timestamp>> {
         let window = duration_nanos(definition.policies.as_ref().and_then(|it| it.catchup_window.as_ref()));
-        let earliest =
-            created.saturating_sub(window.max(MOVE_DELAY_MAX)).max(head.update_time.as_ref().map_or(0, nanos));
+        let earliest = created
+            .saturating_sub(window.max(MOVE_DELAY_MAX))
+            .max(head.update_time.as_ref().map_or(0, nanos));
         // Jitter may have delayed a time that was due before that.
-        let after = earliest.saturating_sub(jitter(definition)).max(head.processed.as_ref().map_or(created, nanos));
+        let after = earliest
+            .saturating_sub(jitter(definition))
+            .max(head.processed.as_ref().map_or(created, nanos));
         if after >= created || head.state.as_ref().is_some_and(|state| state.paused) {
             return Ok(Vec::new());
         }
@@ -181,24 +257,44 @@ impl Export<'_> {
         missed: &[Timestamp],
         for_missed: ScheduleOverlapPolicy,
     ) -> Result<Vec<SchedulePatch>> {
-        let buffered = buffered.iter().map(|it| (it.nominal_time.unwrap_or_default(), it.overlap_policy));
+        let buffered = buffered
+            .iter()
+            .map(|it| (it.nominal_time.unwrap_or_default(), it.overlap_policy));
         let times = buffered.clone().map(|(time, _)| nanos(&time));
         let in_spec = match times.clone().min().zip(times.max()) {
-            Some((first, last)) => self.matching_times(id, first.saturating_sub(NANOS_PER_MS), last).await?,
+            Some((first, last)) => {
+                self.matching_times(id, first.saturating_sub(NANOS_PER_MS), last)
+                    .await?
+            }
             None => Vec::new(),
         };
         let mut patches: Vec<SchedulePatch> = Vec::new();
         for (time, overlap_policy) in buffered.chain(missed.iter().map(|time| (*time, for_missed.into()))) {
             if !in_spec.contains(&time) && !missed.contains(&time) {
-                let trigger_immediately =
-                    Some(TriggerImmediatelyRequest { overlap_policy, scheduled_time: Some(time) });
-                patches.push(SchedulePatch { trigger_immediately, ..SchedulePatch::default() });
+                let trigger_immediately = Some(TriggerImmediatelyRequest {
+                    overlap_policy,
+                    scheduled_time: Some(time),
+                });
+                patches.push(SchedulePatch {
+                    trigger_immediately,
+                    ..SchedulePatch::default()
+                });
                 continue;
             }
-            let backfill = BackfillRequest { start_time: Some(time), end_time: Some(time), overlap_policy };
-            match patches.last_mut().filter(|last| (1..TIMES_PER_PATCH).contains(&last.backfill_request.len())) {
+            let backfill = BackfillRequest {
+                start_time: Some(time),
+                end_time: Some(time),
+                overlap_policy,
+            };
+            match patches
+                .last_mut()
+                .filter(|last| (1..TIMES_PER_PATCH).contains(&last.backfill_request.len()))
+            {
                 Some(last) => last.backfill_request.push(backfill),
-                None => patches.push(SchedulePatch { backfill_request: vec![backfill], ..SchedulePatch::default() }),
+                None => patches.push(SchedulePatch {
+                    backfill_request: vec![backfill],
+                    ..SchedulePatch::default()
+                }),
             }
         }
         Ok(patches)
@@ -219,8 +315,14 @@ impl Export<'_> {
 
     /// Returns whether Temporal has created a CHASM schedule, which no workflow runs.
     async fn is_chasm(&self, id: &str) -> Result<bool> {
-        let execution = Some(WorkflowExecution { workflow_id: EntityKind::Schedule.encode(id), run_id: String::new() });
-        let request = api::DescribeWorkflowExecutionRequest { namespace: self.target.name(), execution };
+        let execution = Some(WorkflowExecution {
+            workflow_id: EntityKind::Schedule.encode(id),
+            run_id: String::new(),
+        });
+        let request = api::DescribeWorkflowExecutionRequest {
+            namespace: self.target.name(),
+            execution,
+        };
         let described = if_found(self.target.workflow("DescribeWorkflowExecution", &request).await)?;
         Ok(described.and_then(as_scheduler).is_none())
     }
@@ -233,7 +335,10 @@ impl Export<'_> {
     }
 
     async fn describe_schedule(&self, id: &str) -> Result<api::DescribeScheduleResponse> {
-        let request = api::DescribeScheduleRequest { namespace: self.target.name(), schedule_id: id.to_owned() };
+        let request = api::DescribeScheduleRequest {
+            namespace: self.target.name(),
+            schedule_id: id.to_owned(),
+        };
         Ok(self.target.workflow("DescribeSchedule", &request).await?)
     }
 
@@ -251,7 +356,9 @@ impl Export<'_> {
     /// Returns an id that is the same whenever a step is repeated.
     fn request_id(&self, id: &str, step: &str) -> String {
         let seed = format!("{}/{id}/{step}", self.rename.to_id);
-        uuid::Builder::from_random_bytes(xxh3_128(seed.as_bytes()).to_be_bytes()).into_uuid().to_string()
+        uuid::Builder::from_random_bytes(xxh3_128(seed.as_bytes()).to_be_bytes())
+            .into_uuid()
+            .to_string()
     }
 }
 
@@ -260,7 +367,11 @@ fn jitter(definition: &Schedule) -> i64 {
 }
 
 fn is_unfinished(described: &api::DescribeScheduleResponse) -> bool {
-    described.schedule.as_ref().and_then(|it| it.state.as_ref()).is_some_and(|state| state.notes == UNFINISHED)
+    described
+        .schedule
+        .as_ref()
+        .and_then(|it| it.state.as_ref())
+        .is_some_and(|state| state.notes == UNFINISHED)
 }
 
 /// Compares the spec, the action and the pause. Other fields may differ, because each server fills in its own defaults.
@@ -268,11 +379,21 @@ fn is_equivalent(ours: &schedule::Schedule, theirs: &schedule::Schedule) -> bool
     let compared_fields = |it: &schedule::Schedule| {
         let start = it.action.clone().and_then(|action| action.action).map(|action| {
             let schedule::schedule_action::Action::StartWorkflow(start) = action;
-            (start.workflow_id, start.workflow_type, start.task_queue.map(|queue| queue.name), start.input)
+            (
+                start.workflow_id,
+                start.workflow_type,
+                start.task_queue.map(|queue| queue.name),
+                start.input,
+            )
         });
         let mut spec = it.spec.clone().unwrap_or_default();
         complete_ranges(&mut spec);
-        let times = (spec.structured_calendar, spec.interval, spec.exclude_structured_calendar, spec.timezone_name);
+        let times = (
+            spec.structured_calendar,
+            spec.interval,
+            spec.exclude_structured_calendar,
+            spec.timezone_name,
+        );
         (start, times, it.state.as_ref().is_some_and(|state| state.paused))
     };
     compared_fields(ours) == compared_fields(theirs)

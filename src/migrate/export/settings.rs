@@ -47,13 +47,20 @@ impl Export<'_> {
     /// Copies the settings in the namespace's record, unless Temporal already has them.
     pub(super) async fn copy_settings(&self) -> Result<()> {
         let mut namespace = self.namespace()?;
-        let is_live = namespace.migration.take().is_some_and(|it| it.phase() == Phase::ExportCopying);
+        let is_live = namespace
+            .migration
+            .take()
+            .is_some_and(|it| it.phase() == Phase::ExportCopying);
         if self.state.lock().copied_settings.as_ref() == Some(&namespace) {
             return Ok(());
         }
         self.target.refresh_namespace_cache(&self.rename.to_id).await?;
-        self.update_namespace(&namespace).await.map_err(|error| error.about("the namespace's settings"))?;
-        self.add_search_attributes(&namespace).await.map_err(|error| error.about("the search attributes"))?;
+        self.update_namespace(&namespace)
+            .await
+            .map_err(|error| error.about("the namespace's settings"))?;
+        self.add_search_attributes(&namespace)
+            .await
+            .map_err(|error| error.about("the search attributes"))?;
         if is_live {
             // Lets Temporal's other services reload the namespace. Only the frontend's cache can be checked.
             sleep(RELOAD_TIME).await;
@@ -81,7 +88,11 @@ impl Export<'_> {
             }
         }
         let view = self.ctx.meta.view();
-        for deployment in view.deployments(self.id).into_iter().flat_map(NamespaceDeployments::iter) {
+        for deployment in view
+            .deployments(self.id)
+            .into_iter()
+            .flat_map(NamespaceDeployments::iter)
+        {
             self.copy_deployment(deployment).await?;
         }
         for ((_, kind, queue), config) in view.queue_configs().iter().filter(|((id, _, _), _)| id == self.id) {
@@ -100,13 +111,22 @@ impl Export<'_> {
                 set_fairness_weight_overrides: config.fairness_weight_overrides.clone(),
                 ..api::UpdateTaskQueueConfigRequest::default()
             };
-            self.change(&format!("task queue {queue:?}"), "UpdateTaskQueueConfig", &request).await?;
+            self.change(&format!("task queue {queue:?}"), "UpdateTaskQueueConfig", &request)
+                .await?;
         }
-        let limits = view.concurrency_limits().iter().filter(|(id, _, _)| *id == self.id).count();
+        let limits = view
+            .concurrency_limits()
+            .iter()
+            .filter(|(id, _, _)| *id == self.id)
+            .count();
         self.note("concurrency and workflow limits", "do not apply in Temporal", limits);
         let archives = [&namespace.history_archival_uri, &namespace.visibility_archival_uri];
         let message = "stay where they are, and Temporal cannot read them; use `bristlecone archive export`";
-        self.note("archives", message, usize::from(archives.iter().any(|uri| !uri.is_empty())));
+        self.note(
+            "archives",
+            message,
+            usize::from(archives.iter().any(|uri| !uri.is_empty())),
+        );
         Ok(())
     }
 
@@ -114,14 +134,21 @@ impl Export<'_> {
     pub(super) async fn check_system_worker(&self) -> Result<()> {
         let request = api::DescribeTaskQueueRequest {
             namespace: self.target.name(),
-            task_queue: Some(TaskQueue { name: SYSTEM_QUEUE.into(), ..TaskQueue::default() }),
+            task_queue: Some(TaskQueue {
+                name: SYSTEM_QUEUE.into(),
+                ..TaskQueue::default()
+            }),
             task_queue_type: TaskQueueType::Workflow.into(),
             ..api::DescribeTaskQueueRequest::default()
         };
-        match self.target.workflow::<api::DescribeTaskQueueResponse>("DescribeTaskQueue", &request).await {
-            Ok(queue) if queue.pollers.is_empty() => {
-                Err(Error::Transient("Temporal's worker service does not serve the namespace yet".into()))
-            }
+        match self
+            .target
+            .workflow::<api::DescribeTaskQueueResponse>("DescribeTaskQueue", &request)
+            .await
+        {
+            Ok(queue) if queue.pollers.is_empty() => Err(Error::Transient(
+                "Temporal's worker service does not serve the namespace yet".into(),
+            )),
             Err(status) if is_transient(&status) => Err(status.into()),
             _ => Ok(()),
         }
@@ -135,8 +162,9 @@ impl Export<'_> {
         let routing = routing.unwrap_or_default();
         // If an earlier attempt has set the manager, Temporal accepts changes only from that identity.
         let identity = if manager.is_empty() { IDENTITY } else { manager };
-        let (in_use, idle): (Vec<_>, Vec<_>) =
-            deployment.versions().partition(|it| matches!(it.info.status(), Current | Ramping | Draining));
+        let (in_use, idle): (Vec<_>, Vec<_>) = deployment
+            .versions()
+            .partition(|it| matches!(it.info.status(), Current | Ramping | Draining));
         // A version drains only if it has been current. Otherwise it would seem safe to stop its workers.
         let draining = in_use.iter().filter(|it| it.info.status() == Draining);
         let mut current_in_turn: Vec<String> = draining.map(|it| it.version.build_id.clone()).collect();
@@ -155,7 +183,8 @@ impl Export<'_> {
                 allow_no_pollers: true,
                 ..Default::default()
             };
-            self.change(&subject, "SetWorkerDeploymentCurrentVersion", &request).await?;
+            self.change(&subject, "SetWorkerDeploymentCurrentVersion", &request)
+                .await?;
         }
         if is_ramping {
             let request = api::SetWorkerDeploymentRampingVersionRequest {
@@ -168,10 +197,13 @@ impl Export<'_> {
                 allow_no_pollers: true,
                 ..Default::default()
             };
-            self.change(&subject, "SetWorkerDeploymentRampingVersion", &request).await?;
+            self.change(&subject, "SetWorkerDeploymentRampingVersion", &request)
+                .await?;
         }
         for version in in_use {
-            let Some(metadata) = version.info.metadata.clone().filter(|it| !it.entries.is_empty()) else { continue };
+            let Some(metadata) = version.info.metadata.clone().filter(|it| !it.entries.is_empty()) else {
+                continue;
+            };
             let request = api::UpdateWorkerDeploymentVersionMetadataRequest {
                 namespace: self.target.name(),
                 deployment_version: Some(version.version.clone()),
@@ -179,7 +211,8 @@ impl Export<'_> {
                 identity: identity.into(),
                 ..Default::default()
             };
-            self.change(&subject, "UpdateWorkerDeploymentVersionMetadata", &request).await?;
+            self.change(&subject, "UpdateWorkerDeploymentVersionMetadata", &request)
+                .await?;
         }
         if exists && !manager.is_empty() {
             let request = api::SetWorkerDeploymentManagerRequest {
@@ -198,7 +231,13 @@ impl Export<'_> {
 
     /// Sends a change of routing until it is accepted. By default, Temporal accepts one a second after the first ten.
     async fn change(&self, subject: &str, method: &str, request: &impl Message) -> Result<()> {
-        self.retry(|| async { self.target.send(method, request).await.map_err(|error| error.about(subject)) }).await
+        self.retry(|| async {
+            self.target
+                .send(method, request)
+                .await
+                .map_err(|error| error.about(subject))
+        })
+        .await
     }
 
     async fn update_namespace(&self, namespace: &Namespace) -> Result<()> {
@@ -206,7 +245,14 @@ impl Export<'_> {
         data.remove(STAGE_KEY);
         let binaries = namespace.bad_binaries.iter().map(|(checksum, it)| {
             let (reason, operator) = (it.reason.clone(), it.operator.clone());
-            (checksum.clone(), BadBinaryInfo { reason, operator, create_time: it.created })
+            (
+                checksum.clone(),
+                BadBinaryInfo {
+                    reason,
+                    operator,
+                    create_time: it.created,
+                },
+            )
         });
         let request = api::UpdateNamespaceRequest {
             namespace: self.target.name(),
@@ -218,7 +264,9 @@ impl Export<'_> {
             }),
             config: Some(NamespaceConfig {
                 workflow_execution_retention_ttl: Some(retention(namespace)),
-                bad_binaries: Some(BadBinaries { binaries: binaries.collect() }),
+                bad_binaries: Some(BadBinaries {
+                    binaries: binaries.collect(),
+                }),
                 ..NamespaceConfig::default()
             }),
             ..api::UpdateNamespaceRequest::default()
@@ -227,34 +275,51 @@ impl Export<'_> {
     }
 
     async fn add_search_attributes(&self, namespace: &Namespace) -> Result<()> {
-        let request = operator::ListSearchAttributesRequest { namespace: self.target.name() };
-        let known: operator::ListSearchAttributesResponse =
-            self.target.call(OPERATOR_SERVICE, "ListSearchAttributes", &request).await?;
+        let request = operator::ListSearchAttributesRequest {
+            namespace: self.target.name(),
+        };
+        let known: operator::ListSearchAttributesResponse = self
+            .target
+            .call(OPERATOR_SERVICE, "ListSearchAttributes", &request)
+            .await?;
         let mut missing = BTreeMap::new();
         for (name, kind) in &namespace.search_attributes {
             match known.custom_attributes.get(name) {
                 Some(theirs) if theirs == kind => {}
                 Some(_) => {
-                    return Err(Error::Permanent(format!("{name} has another type in Temporal; remove it there")));
+                    return Err(Error::Permanent(format!(
+                        "{name} has another type in Temporal; remove it there"
+                    )));
                 }
                 None => missing.extend([(name.clone(), *kind)]),
             }
         }
         if !missing.is_empty() {
-            let add =
-                operator::AddSearchAttributesRequest { search_attributes: missing, namespace: self.target.name() };
-            self.target.call::<()>(OPERATOR_SERVICE, "AddSearchAttributes", &add).await?;
+            let add = operator::AddSearchAttributesRequest {
+                search_attributes: missing,
+                namespace: self.target.name(),
+            };
+            self.target
+                .call::<()>(OPERATOR_SERVICE, "AddSearchAttributes", &add)
+                .await?;
         }
         Ok(())
     }
 
     /// Checks that the frontend's caches have the search attributes. With Elasticsearch, that can take a minute.
     async fn check_search_attributes(&self, namespace: &Namespace) -> Result<()> {
-        let tests: Vec<String> = namespace.search_attributes.keys().map(|name| format!("`{name}` IS NULL")).collect();
+        let tests: Vec<String> = namespace
+            .search_attributes
+            .keys()
+            .map(|name| format!("`{name}` IS NULL"))
+            .collect();
         if tests.is_empty() {
             return Ok(());
         }
-        let count = api::CountWorkflowExecutionsRequest { namespace: self.target.name(), query: tests.join(" AND ") };
+        let count = api::CountWorkflowExecutionsRequest {
+            namespace: self.target.name(),
+            query: tests.join(" AND "),
+        };
         match self.target.workflow::<()>("CountWorkflowExecutions", &count).await {
             Err(status) if status.code() == tonic::Code::InvalidArgument => Err(Error::Transient(format!(
                 "Temporal has not loaded the search attributes yet: {}",
@@ -267,6 +332,13 @@ impl Export<'_> {
 
 fn rate_update(config: Option<&RateLimitConfig>) -> Option<RateLimitUpdate> {
     let config = config.filter(|config| config.rate_limit.is_some())?;
-    let reason = config.metadata.as_ref().map(|metadata| metadata.reason.clone()).unwrap_or_default();
-    Some(RateLimitUpdate { rate_limit: config.rate_limit, reason })
+    let reason = config
+        .metadata
+        .as_ref()
+        .map(|metadata| metadata.reason.clone())
+        .unwrap_or_default();
+    Some(RateLimitUpdate {
+        rate_limit: config.rate_limit,
+        reason,
+    })
 }

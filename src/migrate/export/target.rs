@@ -81,7 +81,10 @@ impl Stage {
 
 impl Target {
     pub(super) fn new(client: Client, origin: &str) -> Self {
-        Self { client, origin: origin.to_owned() }
+        Self {
+            client,
+            origin: origin.to_owned(),
+        }
     }
 
     /// Returns the namespace's name in Temporal.
@@ -121,7 +124,11 @@ impl Target {
 
     /// Returns the stage of the namespace, or `None` unless it has the id `id` and is a copy of the exported one.
     pub(super) async fn stage(&self, id: &str) -> Result<Option<Stage>> {
-        Ok(self.describe().await?.filter(|info| info.id == id).and_then(|info| self.stage_of(&info)))
+        Ok(self
+            .describe()
+            .await?
+            .filter(|info| info.id == id)
+            .and_then(|info| self.stage_of(&info)))
     }
 
     /// Checks that Temporal's frontend resolves the namespace's name to `id`. Its cache may still hold a deleted
@@ -130,8 +137,11 @@ impl Target {
     pub(super) async fn refresh_namespace_cache(&self, id: &str) -> Result<()> {
         // The id is the first field of a token. This one names no task, so the call has no effect.
         let task_token = prost::Message::encode_to_vec(&id.to_owned()).into();
-        let probe =
-            api::RecordActivityTaskHeartbeatRequest { namespace: self.name(), task_token, ..Default::default() };
+        let probe = api::RecordActivityTaskHeartbeatRequest {
+            namespace: self.name(),
+            task_token,
+            ..Default::default()
+        };
         match self.workflow::<()>("RecordActivityTaskHeartbeat", &probe).await {
             Err(status) if is_transient(&status) => Err(status.into()),
             Err(status) if is_namespace_mismatch(&status) => {
@@ -146,7 +156,10 @@ impl Target {
         for kind in [TaskQueueType::Workflow, TaskQueueType::Activity] {
             let request = api::DescribeTaskQueueRequest {
                 namespace: self.name(),
-                task_queue: Some(TaskQueue { name: queue.into(), ..TaskQueue::default() }),
+                task_queue: Some(TaskQueue {
+                    name: queue.into(),
+                    ..TaskQueue::default()
+                }),
                 task_queue_type: kind.into(),
                 ..api::DescribeTaskQueueRequest::default()
             };
@@ -160,8 +173,15 @@ impl Target {
     }
 
     pub(super) async fn set_stage(&self, stage: Stage) -> Result<()> {
-        let update_info = Some(UpdateNamespaceInfo { data: self.data_of(stage), ..UpdateNamespaceInfo::default() });
-        let update = api::UpdateNamespaceRequest { namespace: self.name(), update_info, ..Default::default() };
+        let update_info = Some(UpdateNamespaceInfo {
+            data: self.data_of(stage),
+            ..UpdateNamespaceInfo::default()
+        });
+        let update = api::UpdateNamespaceRequest {
+            namespace: self.name(),
+            update_info,
+            ..Default::default()
+        };
         self.send("UpdateNamespace", &update).await
     }
 
@@ -171,7 +191,10 @@ impl Target {
         if stage != Some(Stage::Open) {
             return Ok(stage);
         }
-        let request = DeleteNamespaceRequest { namespace_id: id.to_owned(), ..DeleteNamespaceRequest::default() };
+        let request = DeleteNamespaceRequest {
+            namespace_id: id.to_owned(),
+            ..DeleteNamespaceRequest::default()
+        };
         self.call::<()>(OPERATOR_SERVICE, "DeleteNamespace", &request).await?;
         Ok(None)
     }
@@ -205,13 +228,25 @@ impl Target {
             return Err(Error::Permanent(format!("Temporal cannot import workflows: {reason}")));
         }
         let name = self.name();
-        let Some(info) = self.describe().await? else { return Ok(None) };
+        let Some(info) = self.describe().await? else {
+            return Ok(None);
+        };
         self.refresh_namespace_cache(&info.id).await?;
         let is_earlier_copy = self.stage_of(&info) == Some(Stage::Closed);
-        let query = if is_earlier_copy { "ExecutionStatus = 'Running'" } else { "" };
-        let count = api::CountWorkflowExecutionsRequest { namespace: name.clone(), query: query.into() };
+        let query = if is_earlier_copy {
+            "ExecutionStatus = 'Running'"
+        } else {
+            ""
+        };
+        let count = api::CountWorkflowExecutionsRequest {
+            namespace: name.clone(),
+            query: query.into(),
+        };
         let runs: api::CountWorkflowExecutionsResponse = self.workflow("CountWorkflowExecutions", &count).await?;
-        let list = api::ListSchedulesRequest { namespace: name.clone(), ..Default::default() };
+        let list = api::ListSchedulesRequest {
+            namespace: name.clone(),
+            ..Default::default()
+        };
         let schedules: api::ListSchedulesResponse = self.workflow("ListSchedules", &list).await?;
         if runs.count > 0
             || info.state() == NamespaceState::Deprecated
@@ -227,9 +262,18 @@ impl Target {
     }
 
     async fn describe(&self) -> Result<Option<NamespaceInfo>> {
-        let request = api::DescribeNamespaceRequest { namespace: self.name(), ..Default::default() };
-        let described = if_found(self.workflow::<api::DescribeNamespaceResponse>("DescribeNamespace", &request).await)?;
-        if described.as_ref().is_some_and(|described| described.is_global_namespace) {
+        let request = api::DescribeNamespaceRequest {
+            namespace: self.name(),
+            ..Default::default()
+        };
+        let described = if_found(
+            self.workflow::<api::DescribeNamespaceResponse>("DescribeNamespace", &request)
+                .await,
+        )?;
+        if described
+            .as_ref()
+            .is_some_and(|described| described.is_global_namespace)
+        {
             let name = self.name();
             return Err(Error::Permanent(format!(
                 "namespace {name} in Temporal is global; export to a local or new one"
@@ -239,7 +283,9 @@ impl Target {
     }
 
     fn stage_of(&self, info: &NamespaceInfo) -> Option<Stage> {
-        Stage::ALL.into_iter().find(|stage| info.data.get(STAGE_KEY) == Some(&stage.text(&self.origin)))
+        Stage::ALL
+            .into_iter()
+            .find(|stage| info.data.get(STAGE_KEY) == Some(&stage.text(&self.origin)))
     }
 
     fn data_of(&self, stage: Stage) -> BTreeMap<String, String> {

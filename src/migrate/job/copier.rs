@@ -108,10 +108,16 @@ impl Session<'_> {
 
     /// Copies each dirty entity once.
     pub async fn pass(&self, urgency: Urgency) -> Result<Pass> {
-        self.deferrals.lock().retain(|_, it| urgency == Urgency::Background && it.until > Instant::now());
+        self.deferrals
+            .lock()
+            .retain(|_, it| urgency == Urgency::Background && it.until > Instant::now());
         let (mut pass, mut after) = (Pass::default(), String::new());
         loop {
-            let page = self.ctx.scanner.dirty_markers(&self.id, &after, PAGE_SIZE, COUNT_MAX, call_deadline()).await?;
+            let page = self
+                .ctx
+                .scanner
+                .dirty_markers(&self.id, &after, PAGE_SIZE, COUNT_MAX, call_deadline())
+                .await?;
             self.progress.lock().counts.backlog = page.count;
             let Some(last) = page.items.last() else { break };
             after.clone_from(&last.encoded_id);
@@ -150,12 +156,23 @@ impl Session<'_> {
         if let Some(deferral) = self.deferrals.lock().get(&item.encoded_id) {
             return (subject(&entity), deferral.outcome.clone());
         }
-        let outcome = self.copy_and_clear(&entity, item.dirty_marker.unwrap_or_default()).await;
+        let outcome = self
+            .copy_and_clear(&entity, item.dirty_marker.unwrap_or_default())
+            .await;
         let delay = delay_after(&outcome);
         if !delay.is_zero() && self.deferrals.lock().len() < DEFERRALS_MAX {
             // A run that is not read cannot show progress, so it must not count as stalled.
-            let outcome = outcome.clone().map(|copied| Copied { unsettled: None, ..copied });
-            self.deferrals.lock().insert(item.encoded_id, Deferral { until: Instant::now() + delay, outcome });
+            let outcome = outcome.clone().map(|copied| Copied {
+                unsettled: None,
+                ..copied
+            });
+            self.deferrals.lock().insert(
+                item.encoded_id,
+                Deferral {
+                    until: Instant::now() + delay,
+                    outcome,
+                },
+            );
         }
         (subject(&entity), outcome)
     }
@@ -164,10 +181,21 @@ impl Session<'_> {
         let named: Vec<String> = marker.runs.into_keys().collect();
         let mut copied = self.copy(entity, named.clone(), marker.counter, None).await?;
         let (is_partial, counter) = (!copied.is_complete(), marker.counter);
-        let remaining_run_ids = if is_partial { copied.remaining(named.clone()) } else { Vec::new() };
+        let remaining_run_ids = if is_partial {
+            copied.remaining(named.clone())
+        } else {
+            Vec::new()
+        };
         if !is_partial || remaining_run_ids != named {
-            let clear = ClearDirtyMarker { counter, is_partial, remaining_run_ids };
-            self.ctx.router.clear_dirty_marker(entity, clear, call_deadline()).await?;
+            let clear = ClearDirtyMarker {
+                counter,
+                is_partial,
+                remaining_run_ids,
+            };
+            self.ctx
+                .router
+                .clear_dirty_marker(entity, clear, call_deadline())
+                .await?;
         }
         copied.finished_run_ids.clear();
         copied.refusals.truncate(LIST_MAX);
@@ -197,14 +225,20 @@ impl Session<'_> {
                 {
                     return Ok(Copied::unsettled("Temporal has not deleted it yet"));
                 }
-                let workflow =
-                    Workflow { session: self, source: self.source().await?, entity, marker_counter, run_ids: named };
+                let workflow = Workflow {
+                    session: self,
+                    source: self.source().await?,
+                    entity,
+                    marker_counter,
+                    run_ids: named,
+                };
                 Box::pin(workflow.copy(seen)).await
             }
             EntityKind::Schedule => Box::pin(self.copy_schedule(entity, marker_counter)).await,
-            EntityKind::Activity | EntityKind::NexusOperation => {
-                Err(Error::Refused { subject: subject(entity), message: "a standalone execution cannot move".into() })
-            }
+            EntityKind::Activity | EntityKind::NexusOperation => Err(Error::Refused {
+                subject: subject(entity),
+                message: "a standalone execution cannot move".into(),
+            }),
         }
     }
 
@@ -226,8 +260,16 @@ impl Session<'_> {
 
     /// Marks an entity dirty. `run_ids` are the runs to copy besides its current one.
     pub async fn mark_dirty(&self, entity: &EntityId, run_ids: Vec<String>) -> Result<()> {
-        let marker = AddDirtyMarker { run_ids, is_from_proxy: false };
-        if self.ctx.router.add_dirty_marker(entity, marker, call_deadline()).await? {
+        let marker = AddDirtyMarker {
+            run_ids,
+            is_from_proxy: false,
+        };
+        if self
+            .ctx
+            .router
+            .add_dirty_marker(entity, marker, call_deadline())
+            .await?
+        {
             return Ok(());
         }
         Err(Error::Transient("the namespace is no longer being copied".into()))
@@ -237,10 +279,17 @@ impl Session<'_> {
     pub async fn mark_runs_dirty(&self, runs: Vec<Relative>) -> Result<()> {
         let mut by_workflow: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for Relative { workflow_id, run_id } in runs {
-            by_workflow.entry(workflow_id).or_default().extend(Some(run_id).filter(|id| !id.is_empty()));
+            by_workflow
+                .entry(workflow_id)
+                .or_default()
+                .extend(Some(run_id).filter(|id| !id.is_empty()));
         }
         let writes = stream::iter(by_workflow).map(|(workflow_id, run_ids)| async move {
-            self.mark_dirty(&self.entity(EntityKind::Workflow, &workflow_id), run_ids.into_iter().collect()).await
+            self.mark_dirty(
+                &self.entity(EntityKind::Workflow, &workflow_id),
+                run_ids.into_iter().collect(),
+            )
+            .await
         });
         writes.buffer_unordered(URGENT_CONCURRENCY).try_collect().await
     }
@@ -260,7 +309,13 @@ impl Session<'_> {
 impl Copied {
     /// Returns the outcome for a cause that ends by itself, at the latest with the seal.
     pub fn unsettled(reason: &str) -> Self {
-        Self { unsettled: Some(Unsettled { reason: reason.to_owned(), run: None }), ..Self::default() }
+        Self {
+            unsettled: Some(Unsettled {
+                reason: reason.to_owned(),
+                run: None,
+            }),
+            ..Self::default()
+        }
     }
 
     /// Returns the outcome of an import that the shard has rejected.
@@ -268,9 +323,10 @@ impl Copied {
         match rejection.code {
             // Another import came first.
             code::ABORTED => Ok(Self::unsettled(&rejection.message)),
-            code::INVALID_ARGUMENT | code::FAILED_PRECONDITION | code::ALREADY_EXISTS => {
-                Err(Error::Refused { subject: subject.to_owned(), message: rejection.message })
-            }
+            code::INVALID_ARGUMENT | code::FAILED_PRECONDITION | code::ALREADY_EXISTS => Err(Error::Refused {
+                subject: subject.to_owned(),
+                message: rejection.message,
+            }),
             _ => Err(rejection.into()),
         }
     }
@@ -297,13 +353,21 @@ impl Copied {
 impl Pass {
     fn add(&mut self, subject: String, outcome: Result<Copied>) {
         match outcome {
-            Ok(Copied { unsettled: Some(unsettled), refusals, .. }) if refusals.is_empty() => {
-                self.blocker.get_or_insert_with(|| format!("{subject}: {}", unsettled.reason));
+            Ok(Copied {
+                unsettled: Some(unsettled),
+                refusals,
+                ..
+            }) if refusals.is_empty() => {
+                self.blocker
+                    .get_or_insert_with(|| format!("{subject}: {}", unsettled.reason));
                 if self.unsettled.len() < DEFERRALS_MAX {
                     self.unsettled.push((subject.clone(), unsettled));
                 }
             }
-            Ok(copied) => copied.refusals.into_iter().for_each(|(_, refusal)| self.add_error(refusal)),
+            Ok(copied) => copied
+                .refusals
+                .into_iter()
+                .for_each(|(_, refusal)| self.add_error(refusal)),
             Err(error) => self.add_error(error.about(&subject)),
         }
         self.example = Some(subject);
@@ -312,7 +376,8 @@ impl Pass {
     fn add_error(&mut self, error: Error) {
         match error {
             Error::Refused { subject, message } if self.refused.len() < LIST_MAX => {
-                self.refused.push(new_finding(finding::Kind::Refused, &subject, &message, None));
+                self.refused
+                    .push(new_finding(finding::Kind::Refused, &subject, &message, None));
             }
             Error::Refused { .. } => {}
             // The operator must see a permanent error, so a transient one does not replace it.
@@ -328,7 +393,11 @@ fn delay_after(outcome: &Result<Copied>) -> Duration {
         Ok(copied) if !copied.refusals.is_empty() => RECHECK_PAUSE_MAX,
         Ok(copied) => {
             let for_size = Duration::from_secs((copied.history_bytes >> 20).min(LARGE_DELAY_SECONDS_MAX));
-            if copied.has_evicted { for_size.max(EVICTION_DELAY) } else { for_size }
+            if copied.has_evicted {
+                for_size.max(EVICTION_DELAY)
+            } else {
+                for_size
+            }
         }
         Err(error) if error.is_transient() => Duration::ZERO,
         Err(_) => RECHECK_PAUSE_MAX,
@@ -356,14 +425,26 @@ mod tests {
     fn a_rejected_import_is_unsettled_refused_or_transient_by_its_code() {
         let outcome = |code| Copied::rejected("workflow order", reply::plain(code, "reason"));
         assert!(outcome(code::ABORTED).unwrap().unsettled.is_some());
-        assert_eq!(outcome(code::INVALID_ARGUMENT).unwrap_err().to_string(), "workflow order: reason");
+        assert_eq!(
+            outcome(code::INVALID_ARGUMENT).unwrap_err().to_string(),
+            "workflow order: reason"
+        );
         assert!(outcome(code::UNAVAILABLE).unwrap_err().is_transient());
     }
 
     #[test]
     fn large_histories_and_permanent_errors_defer_the_next_copy() {
-        let after_reading = |history_bytes| delay_after(&Ok(Copied { history_bytes, ..Copied::default() })).as_secs();
-        assert_eq!([1 << 10, 3 << 20, 1 << 30].map(after_reading), [0, 3, LARGE_DELAY_SECONDS_MAX]);
+        let after_reading = |history_bytes| {
+            delay_after(&Ok(Copied {
+                history_bytes,
+                ..Copied::default()
+            }))
+            .as_secs()
+        };
+        assert_eq!(
+            [1 << 10, 3 << 20, 1 << 30].map(after_reading),
+            [0, 3, LARGE_DELAY_SECONDS_MAX]
+        );
         assert_eq!(delay_after(&Err(Error::Transient(String::new()))), Duration::ZERO);
         assert_eq!(delay_after(&Err(Error::Permanent(String::new()))), RECHECK_PAUSE_MAX);
     }
@@ -373,7 +454,10 @@ mod tests {
         let mut pass = Pass::default();
         pass.add(
             "workflow a".into(),
-            Err(Error::Refused { subject: "workflow a".into(), message: "too large".into() }),
+            Err(Error::Refused {
+                subject: "workflow a".into(),
+                message: "too large".into(),
+            }),
         );
         assert!(pass.refused.len() == 1 && pass.failure.is_none() && pass.blocker.is_none());
         pass.add("workflow a".into(), Err(Error::Permanent("denied".into())));

@@ -89,7 +89,11 @@ impl Session<'_> {
         let confirmed = settled.and(self.confirm_all_writers().await);
         self.report().await?;
         let migration = self.migration();
-        if migration.cutover.as_ref().is_none_or(|it| it.number != request.number || it.finished.is_some()) {
+        if migration
+            .cutover
+            .as_ref()
+            .is_none_or(|it| it.number != request.number || it.finished.is_some())
+        {
             return Ok(None);
         }
         if let Err(error) = confirmed.and_then(|()| self.check_blockers(quiet)) {
@@ -98,26 +102,51 @@ impl Session<'_> {
                 .await
                 .map(|()| None);
         }
-        self.advance(migration.attempt, Phase::Copying, Phase::Preparing, String::new()).await?;
-        let pause_max = request.pause_max.and_then(|time| time.try_into().ok()).unwrap_or_default();
-        let attempt = Attempt { session: self, number: migration.attempt + 1, pause_max, quiet };
+        self.advance(migration.attempt, Phase::Copying, Phase::Preparing, String::new())
+            .await?;
+        let pause_max = request
+            .pause_max
+            .and_then(|time| time.try_into().ok())
+            .unwrap_or_default();
+        let attempt = Attempt {
+            session: self,
+            number: migration.attempt + 1,
+            pause_max,
+            quiet,
+        };
         Ok(attempt.run(began).await.err().map(|error| error.to_string()))
     }
 
     /// Returns to the phase `Copying`. Without a `failure`, an earlier leader began the attempt, and the cutover is
     /// retried.
     pub async fn roll_back(&self, migration: &Migration, failure: Option<String>) -> Result<()> {
-        let is_last = migration.cutover.as_ref().is_some_and(|cutover| cutover.attempts >= ATTEMPTS_MAX);
+        let is_last = migration
+            .cutover
+            .as_ref()
+            .is_some_and(|cutover| cutover.attempts >= ATTEMPTS_MAX);
         let interrupted = is_last.then(|| format!("{ATTEMPTS_MAX} attempts were interrupted by a change of leader"));
         let failure = shortened(&failure.or(interrupted).unwrap_or_default());
         tracing::info!(namespace = self.name, reason = failure, "rolling back a cutover");
-        self.advance(migration.attempt, migration.phase(), Phase::Copying, failure).await
+        self.advance(migration.attempt, migration.phase(), Phase::Copying, failure)
+            .await
     }
 
     /// Commits the next phase.
     pub async fn advance(&self, attempt: u64, from: Phase, to: Phase, failure: String) -> Result<()> {
-        tracing::info!(namespace = self.name, phase = to.label(), "advancing a migration to its next phase");
-        self.change(attempt, Kind::Advance(Advance { from: from.into(), to: to.into(), failure })).await
+        tracing::info!(
+            namespace = self.name,
+            phase = to.label(),
+            "advancing a migration to its next phase"
+        );
+        self.change(
+            attempt,
+            Kind::Advance(Advance {
+                from: from.into(),
+                to: to.into(),
+                failure,
+            }),
+        )
+        .await
     }
 
     /// Copies until every unsettled workflow has made progress, or something is refused. Fails if a copy keeps failing.
@@ -148,19 +177,28 @@ impl Attempt<'_> {
         // Each step outlives its timeout, because dropping it would remove its error.
         {
             let mut prepare = Box::pin(self.prepare(compared));
-            timeout_at(Instant::now() + PREPARE_TIMEOUT, &mut prepare).await.map_err(|_| {
-                let reason = self.failure().map(|failure| format!(": {failure}")).unwrap_or_default();
-                Error::Transient(format!("Temporal's schedules could not be paused and copied in time{reason}"))
-            })??;
+            timeout_at(Instant::now() + PREPARE_TIMEOUT, &mut prepare)
+                .await
+                .map_err(|_| {
+                    let reason = self.failure().map(|failure| format!(": {failure}")).unwrap_or_default();
+                    Error::Transient(format!(
+                        "Temporal's schedules could not be paused and copied in time{reason}"
+                    ))
+                })??;
         }
         self.advance(Phase::Preparing, Phase::Draining).await?;
         self.drain().await;
         self.session.check_blockers(self.quiet)?;
         let delay = Mutex::new(Delay::Step("this cluster's metadata was being committed".into()));
         let mut pause = Box::pin(self.pause(began, &delay));
-        timeout_at(Instant::now() + self.pause_max, &mut pause).await.map_err(|_| {
-            too_slow(self.pause_max, &self.failure().map_or_else(|| delay.lock().clone(), Delay::Failure))
-        })??;
+        timeout_at(Instant::now() + self.pause_max, &mut pause)
+            .await
+            .map_err(|_| {
+                too_slow(
+                    self.pause_max,
+                    &self.failure().map_or_else(|| delay.lock().clone(), Delay::Failure),
+                )
+            })??;
         self.advance(Phase::Sealed, Phase::Watching).await
     }
 
@@ -174,7 +212,9 @@ impl Attempt<'_> {
         // A schedule remembers only its last ten runs.
         self.copy_since(Listing::ScheduledSince, since).await;
         // From here on, only dirty deployments are read, so the pause does not grow with their number.
-        session.retry_forever(|| session.copy_metadata(Metadata::Deployment(""))).await;
+        session
+            .retry_forever(|| session.copy_metadata(Metadata::Deployment("")))
+            .await;
         for _ in 0..CATCH_UP_PASSES_MAX {
             let began = Instant::now();
             let pass = session.retry_forever(|| session.pass(Urgency::Urgent)).await;
@@ -183,13 +223,18 @@ impl Attempt<'_> {
                 return Ok(());
             }
         }
-        Err(too_slow(self.pause_max, &Delay::Step("workflows change faster than they can be copied".into())))
+        Err(too_slow(
+            self.pause_max,
+            &Delay::Step("workflows change faster than they can be copied".into()),
+        ))
     }
 
     /// Copies the runs of a listing that begins at `since`, except for those that stay behind.
     async fn copy_since(&self, listing: fn(prost_types::Timestamp) -> Listing, since: UnixNanos) {
         let since = timestamp(since.max(self.session.closed_since()));
-        self.session.copy_listed(listing(since), BTreeSet::new(), Expect::SomeCopied).await;
+        self.session
+            .copy_listed(listing(since), BTreeSet::new(), Expect::SomeCopied)
+            .await;
     }
 
     /// Keeps copying while the forwarded polls end, and then the workflow tasks that cannot be copied while they run.
@@ -211,7 +256,12 @@ impl Attempt<'_> {
 
     /// Makes passes until one leaves no entity unsettled.
     async fn copy_until_settled(&self) {
-        while !self.session.pass(Urgency::Urgent).await.is_ok_and(|pass| pass.blocker.is_none()) {
+        while !self
+            .session
+            .pass(Urgency::Urgent)
+            .await
+            .is_ok_and(|pass| pass.blocker.is_none())
+        {
             sleep(SETTLE_PAUSE).await;
         }
     }
@@ -220,7 +270,8 @@ impl Attempt<'_> {
     async fn pause(&self, prepared: UnixNanos, delay: &Mutex<Delay>) -> Result<()> {
         let session = self.session;
         self.advance(Phase::Draining, Phase::Paused).await?;
-        self.await_calls(Calls::Writes, WRITES_TIMEOUT.min(self.pause_max / 4)).await;
+        self.await_calls(Calls::Writes, WRITES_TIMEOUT.min(self.pause_max / 4))
+            .await;
         self.advance(Phase::Paused, Phase::Sealed).await?;
         // The migration proxy acknowledges a change of the namespace's settings only if it then sees an earlier phase.
         // So this refresh reads every acknowledged change.
@@ -229,7 +280,8 @@ impl Attempt<'_> {
             *delay.lock() = Delay::Step("Temporal had not responded".into());
             let source = session.retry_forever(|| session.refresh()).await;
             // A client may have seen a timeout in a listing, which adds no marker.
-            self.copy_since(Listing::TimedOutSince, prepared.saturating_sub(TIMEOUTS_OVERLAP_NANOS)).await;
+            self.copy_since(Listing::TimedOutSince, prepared.saturating_sub(TIMEOUTS_OVERLAP_NANOS))
+                .await;
             *delay.lock() = Delay::Step("a shard of this cluster had not responded".into());
             session.check_handover(&source)
         };
@@ -244,7 +296,11 @@ impl Attempt<'_> {
         let mut empty_listings = 0;
         while empty_listings < 2 {
             let outcome = self.session.pass(Urgency::Urgent).await;
-            empty_listings = if outcome.as_ref().is_ok_and(|pass| pass.markers == 0) { empty_listings + 1 } else { 0 };
+            empty_listings = if outcome.as_ref().is_ok_and(|pass| pass.markers == 0) {
+                empty_listings + 1
+            } else {
+                0
+            };
             let is_blocked = !outcome.as_ref().is_ok_and(|pass| pass.blocker.is_none());
             *delay.lock() = Delay::after(outcome);
             self.session.check_blockers(self.quiet)?;
@@ -276,18 +332,29 @@ impl Attempt<'_> {
     }
 
     fn failure(&self) -> Option<String> {
-        self.session.progress.lock().error_older_than(Duration::ZERO).map(Error::to_string)
+        self.session
+            .progress
+            .lock()
+            .error_older_than(Duration::ZERO)
+            .map(Error::to_string)
     }
 }
 
 impl Delay {
     fn after(pass: Result<Pass>) -> Self {
         match pass {
-            Err(error) | Ok(Pass { failure: Some(error), .. }) => Self::Failure(error.to_string()),
-            Ok(Pass { blocker: Some(blocker), .. }) => Self::Step(blocker),
-            Ok(Pass { example: Some(example), markers, .. }) => {
-                Self::Step(format!("{markers} changes remained, such as of {example}"))
-            }
+            Err(error)
+            | Ok(Pass {
+                failure: Some(error), ..
+            }) => Self::Failure(error.to_string()),
+            Ok(Pass {
+                blocker: Some(blocker), ..
+            }) => Self::Step(blocker),
+            Ok(Pass {
+                example: Some(example),
+                markers,
+                ..
+            }) => Self::Step(format!("{markers} changes remained, such as of {example}")),
             Ok(_) => Self::Step("the copy was being checked".into()),
         }
     }
@@ -306,7 +373,10 @@ fn too_slow(limit: Duration, delay: &Delay) -> Error {
 /// written directly while `quiet`.
 fn first_blocker(progress: &Progress, quiet: QuietPeriod) -> Option<Error> {
     if let Some(refusal) = progress.refusal() {
-        return Some(Error::Refused { subject: refusal.subject.clone(), message: refusal.message.clone() });
+        return Some(Error::Refused {
+            subject: refusal.subject.clone(),
+            message: refusal.message.clone(),
+        });
     }
     if let Some(worker) = progress.workers.first().filter(|_| !quiet.ignores_workers) {
         return Some(Error::Permanent(format!(
@@ -328,11 +398,18 @@ mod tests {
     use super::*;
     use crate::job::report::new_finding;
 
-    const QUIET: QuietPeriod = QuietPeriod { length: Duration::from_secs(30), since: 1_000, ignores_workers: false };
+    const QUIET: QuietPeriod = QuietPeriod {
+        length: Duration::from_secs(30),
+        since: 1_000,
+        ignores_workers: false,
+    };
 
     fn blocker_with(kind: finding::Kind, time: UnixNanos) -> Option<String> {
         let findings = vec![new_finding(kind, "subject", "message", Some(time))];
-        let progress = Progress::resume(&Migration { findings, ..Migration::default() });
+        let progress = Progress::resume(&Migration {
+            findings,
+            ..Migration::default()
+        });
         first_blocker(&progress, QUIET).map(|error| error.to_string())
     }
 
@@ -354,7 +431,11 @@ mod tests {
 
     #[test]
     fn a_direct_worker_blocks_a_cutover_whatever_the_quiet_period() {
-        assert!(blocker_with(finding::Kind::DirectWorker, 0).unwrap().starts_with("subject message"));
+        assert!(
+            blocker_with(finding::Kind::DirectWorker, 0)
+                .unwrap()
+                .starts_with("subject message")
+        );
     }
 
     #[test]

@@ -75,12 +75,19 @@ impl Error {
 
 impl Backoff {
     pub fn new() -> Self {
-        Self { transient: RETRY.begin(), permanent: RECHECK.begin() }
+        Self {
+            transient: RETRY.begin(),
+            permanent: RECHECK.begin(),
+        }
     }
 
     /// Waits until the step that has failed with `error` is due again.
     pub async fn pause(&mut self, error: &Error) {
-        let retries = if error.is_transient() { &mut self.transient } else { &mut self.permanent };
+        let retries = if error.is_transient() {
+            &mut self.transient
+        } else {
+            &mut self.permanent
+        };
         retries.pause().await;
     }
 }
@@ -102,9 +109,10 @@ impl From<source::Error> for Error {
         match error {
             source::Error::Call(status) => Self::Temporal(status),
             source::Error::Stale => Self::Transient(error.to_string()),
-            source::Error::Refused(finding) => {
-                Self::Refused { message: message_of(&finding), subject: finding.subject }
-            }
+            source::Error::Refused(finding) => Self::Refused {
+                message: message_of(&finding),
+                subject: finding.subject,
+            },
         }
     }
 }
@@ -119,13 +127,27 @@ mod tests {
 
     #[test]
     fn the_status_code_decides_whether_a_failed_call_is_transient() {
-        let transient =
-            [code::UNAVAILABLE, code::DEADLINE_EXCEEDED, code::RESOURCE_EXHAUSTED, code::ABORTED, code::NOT_FOUND];
-        let permanent = [code::PERMISSION_DENIED, code::INVALID_ARGUMENT, code::FAILED_PRECONDITION, code::DATA_LOSS];
+        let transient = [
+            code::UNAVAILABLE,
+            code::DEADLINE_EXCEEDED,
+            code::RESOURCE_EXHAUSTED,
+            code::ABORTED,
+            code::NOT_FOUND,
+        ];
+        let permanent = [
+            code::PERMISSION_DENIED,
+            code::INVALID_ARGUMENT,
+            code::FAILED_PRECONDITION,
+            code::DATA_LOSS,
+        ];
         for code in transient.into_iter().chain(permanent) {
             let ours = Error::from(reply::plain(code, "retry"));
             let theirs = Error::from(source::Error::Call(Status::new(code.into(), "retry")));
-            assert_eq!([ours.is_transient(), theirs.is_transient()], [transient.contains(&code); 2], "{code}");
+            assert_eq!(
+                [ours.is_transient(), theirs.is_transient()],
+                [transient.contains(&code); 2],
+                "{code}"
+            );
         }
     }
 

@@ -59,13 +59,23 @@ impl Poller<'_> {
     /// Returns the fingerprint of a poll that begins at this time.
     pub fn of_call(self, time: UnixNanos) -> u64 {
         let (minute, kind) = ((time / MINUTE_NANOS).to_le_bytes(), [self.kind as u8]);
-        let parts = [self.namespace_id.as_bytes(), self.queue.as_bytes(), &kind, self.identity.as_bytes(), &minute];
+        let parts = [
+            self.namespace_id.as_bytes(),
+            self.queue.as_bytes(),
+            &kind,
+            self.identity.as_bytes(),
+            &minute,
+        ];
         parts.into_iter().fold(0, |hash, part| xxh3_64_with_seed(part, hash))
     }
 
     /// Returns a fingerprint of the queue's name, within the migration that `started` then.
     pub fn of_queue(self, started: UnixNanos) -> u64 {
-        let queue = Self { kind: TaskQueueType::Unspecified, identity: "", ..self };
+        let queue = Self {
+            kind: TaskQueueType::Unspecified,
+            identity: "",
+            ..self
+        };
         queue.of_call(0) ^ started.cast_unsigned()
     }
 
@@ -91,10 +101,19 @@ impl Writer<'_> {
                 vec![start, by_id, by_content]
             }
             "UpdateWorkflowExecution" => {
-                vec![self.update(UpdateWorkflowExecutionRequest::decode(request).unwrap_or_default().request.as_ref())]
+                vec![
+                    self.update(
+                        UpdateWorkflowExecutionRequest::decode(request)
+                            .unwrap_or_default()
+                            .request
+                            .as_ref(),
+                    ),
+                ]
             }
             "ExecuteMultiOperation" => {
-                let operations = ExecuteMultiOperationRequest::decode(request).unwrap_or_default().operations;
+                let operations = ExecuteMultiOperationRequest::decode(request)
+                    .unwrap_or_default()
+                    .operations;
                 let of = |operation: Option<Operation>| match operation {
                     Some(Operation::UpdateWorkflow(it)) => self.update(it.request.as_ref()),
                     _ => start,
@@ -141,12 +160,22 @@ impl Writer<'_> {
 
     fn signal(self, request_id: &str, name: &str, input: Option<&Payloads>) -> [u64; 2] {
         let mut content = vec![name.as_bytes()];
-        content.extend(input.into_iter().flat_map(|input| &input.payloads).map(|payload| payload.data.as_ref()));
-        [self.hash(Write::Signal, &[request_id.as_bytes()]), self.hash(Write::Signal, &content)]
+        content.extend(
+            input
+                .into_iter()
+                .flat_map(|input| &input.payloads)
+                .map(|payload| payload.data.as_ref()),
+        );
+        [
+            self.hash(Write::Signal, &[request_id.as_bytes()]),
+            self.hash(Write::Signal, &content),
+        ]
     }
 
     fn update(self, request: Option<&Request>) -> u64 {
-        let id = request.and_then(|request| request.meta.as_ref()).map_or("", |meta| &meta.update_id);
+        let id = request
+            .and_then(|request| request.meta.as_ref())
+            .map_or("", |meta| &meta.update_id);
         // An update may have another identity than the start that it comes with.
         Self { identity: "", ..self }.hash(Write::Update, &[id.as_bytes()])
     }

@@ -27,13 +27,16 @@ impl Session<'_> {
         let source = self.retry_forever(|| self.refresh()).await;
         self.check_handover(&source)?;
         let begun = source.handover().claimed_by(self.cluster_id());
-        self.retry_forever(|| async { self.note_if_denied(source.record_handover(&begun).await) }).await;
+        self.retry_forever(|| async { self.note_if_denied(source.record_handover(&begun).await) })
+            .await;
         Ok(())
     }
 
     /// Fails if Temporal's record says that the namespace has moved, or is moving to another cluster.
     pub fn check_handover(&self, source: &Source) -> Result<()> {
-        source.check_handover(&self.cluster_id()).map_or(Ok(()), |found| Err(source::Error::Refused(found).into()))
+        source
+            .check_handover(&self.cluster_id())
+            .map_or(Ok(()), |found| Err(source::Error::Refused(found).into()))
     }
 
     /// Removes the record of a cutover that was rolled back.
@@ -48,15 +51,21 @@ impl Session<'_> {
     pub async fn finish_handover(&self, cutover: &Cutover, end: Instant) {
         let (queues, committed) = (self.names.recent_queues(), Handover::Committed(self.cluster_id()));
         let finish = async {
-            let (committed, source) = (&committed, RETRY.begin().run(|| self.source(), Error::is_transient).await?);
-            self.change_source(|source| async move { source.record_handover(committed).await }).await?;
+            let (committed, source) = (
+                &committed,
+                RETRY.begin().run(|| self.source(), Error::is_transient).await?,
+            );
+            self.change_source(|source| async move { source.record_handover(committed).await })
+                .await?;
             if cutover.skips_lock {
                 return Ok(());
             }
-            self.change_source(|source| async move { source.lock_namespace().await }).await?;
+            self.change_source(|source| async move { source.lock_namespace().await })
+                .await?;
             if source.has(Ability::QueueConfig) {
                 for name in &(&queues | &self.names.recent_queues()) {
-                    self.change_source(|source| async move { source.lock_queue(name).await }).await?;
+                    self.change_source(|source| async move { source.lock_queue(name).await })
+                        .await?;
                 }
             }
             Ok(())
@@ -65,7 +74,10 @@ impl Session<'_> {
         if let Err(error) =
             outcome.unwrap_or_else(|_| Err(Error::Transient("Temporal did not accept it in time".into())))
         {
-            self.add_note(LOCK, &format!("it is incomplete ({error}); block Temporal's address for all applications"));
+            self.add_note(
+                LOCK,
+                &format!("it is incomplete ({error}); block Temporal's address for all applications"),
+            );
         }
     }
 
@@ -74,18 +86,31 @@ impl Session<'_> {
         self.ctx.data.fence_shards(&self.id, call_deadline()).await?;
         let (mut after, mut count) = (String::new(), 0);
         loop {
-            let page = self.ctx.scanner.dirty_markers(&self.id, &after, PAGE_SIZE, 0, call_deadline()).await?;
+            let page = self
+                .ctx
+                .scanner
+                .dirty_markers(&self.id, &after, PAGE_SIZE, 0, call_deadline())
+                .await?;
             let Some(last) = page.items.last() else { break };
             after.clone_from(&last.encoded_id);
             for item in page.items {
                 let (kind, business_id) = EntityKind::decode(&item.encoded_id);
-                let (entity, counter) = (self.entity(kind, business_id), item.dirty_marker.unwrap_or_default().counter);
+                let (entity, counter) = (
+                    self.entity(kind, business_id),
+                    item.dirty_marker.unwrap_or_default().counter,
+                );
                 self.add_note(
                     &subject(&entity),
                     "its last changes were not copied; check it, and reset it if it is stuck",
                 );
-                let clear = ClearDirtyMarker { counter, ..ClearDirtyMarker::default() };
-                self.ctx.router.clear_dirty_marker(&entity, clear, call_deadline()).await?;
+                let clear = ClearDirtyMarker {
+                    counter,
+                    ..ClearDirtyMarker::default()
+                };
+                self.ctx
+                    .router
+                    .clear_dirty_marker(&entity, clear, call_deadline())
+                    .await?;
                 count += 1;
             }
         }
@@ -95,7 +120,8 @@ impl Session<'_> {
         );
         self.add_note("the cutover", &message);
         self.report().await?;
-        self.advance(attempt, Phase::Sealed, Phase::Watching, String::new()).await
+        self.advance(attempt, Phase::Sealed, Phase::Watching, String::new())
+            .await
     }
 
     /// Retries a change. Each attempt first checks the namespace's id, because the operator may reuse its name.

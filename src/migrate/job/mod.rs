@@ -165,7 +165,9 @@ impl Context {
     async fn serve(&self, namespace: Namespace, assigned: Assignment, names: Names, memory: &Semaphore) -> String {
         let session = Session::new(self, &namespace, assigned.clone(), names, memory);
         let has_changed = |view: &MetaView| {
-            let current = view.namespace_by_id(&namespace.id).and_then(|entry| assignment(&entry.record));
+            let current = view
+                .namespace_by_id(&namespace.id)
+                .and_then(|entry| assignment(&entry.record));
             (current.as_ref() != Some(&assigned)).then_some(())
         };
         tokio::select! {
@@ -184,8 +186,13 @@ impl Context {
             (!error.is_empty()).then(|| format!("namespace {}: {error}", namespace.name))
         };
         let record = |view: &MetaView| {
-            let mut selected = view.namespaces().map(|entry| &entry.record).filter(|record| is_selected(record));
-            self.meta.jobs().record(job, selected.find_map(error_of).map_or(Ok(()), Err));
+            let mut selected = view
+                .namespaces()
+                .map(|entry| &entry.record)
+                .filter(|record| is_selected(record));
+            self.meta
+                .jobs()
+                .record(job, selected.find_map(error_of).map_or(Ok(()), Err));
             None
         };
         self.wait_for(record).await

@@ -74,9 +74,17 @@ struct ErrorGuard<'a>(&'a Session<'a>, Operation);
 impl Progress {
     /// Takes over what an earlier leader has reported.
     pub fn resume(migration: &Migration) -> Self {
-        let of =
-            |kind: finding::Kind| migration.findings.iter().filter(|it| it.kind() == kind).cloned().collect::<Vec<_>>();
-        let (notes, checked) = of(finding::Kind::Note).into_iter().partition(|note| note.time.is_some());
+        let of = |kind: finding::Kind| {
+            migration
+                .findings
+                .iter()
+                .filter(|it| it.kind() == kind)
+                .cloned()
+                .collect::<Vec<_>>()
+        };
+        let (notes, checked) = of(finding::Kind::Note)
+            .into_iter()
+            .partition(|note| note.time.is_some());
         Self {
             counts: migration.progress.clone().unwrap_or_default(),
             checked,
@@ -91,38 +99,62 @@ impl Progress {
 
     /// Returns the first finding about something that cannot move.
     pub fn refusal(&self) -> Option<&Finding> {
-        self.checked.iter().chain(&self.refused).find(|finding| finding.kind() == finding::Kind::Refused)
+        self.checked
+            .iter()
+            .chain(&self.refused)
+            .find(|finding| finding.kind() == finding::Kind::Refused)
     }
 
     /// Stores an operation's error. Returns whether it is news: the first error, or the first permanent one.
     fn add_error(&mut self, operation: Operation, error: &Error) -> bool {
         let is_news = self.errors.is_empty() || (!error.is_transient() && self.permanent_error().is_none());
-        let since = self.errors.get(&operation).map_or_else(Instant::now, |(_, since)| *since);
+        let since = self
+            .errors
+            .get(&operation)
+            .map_or_else(Instant::now, |(_, since)| *since);
         self.errors.insert(operation, (error.clone(), since));
         is_news
     }
 
     fn permanent_error(&self) -> Option<&Error> {
-        self.errors.values().map(|(error, _)| error).find(|error| !error.is_transient())
+        self.errors
+            .values()
+            .map(|(error, _)| error)
+            .find(|error| !error.is_transient())
     }
 
     pub fn error_older_than(&self, age: Duration) -> Option<&Error> {
-        self.errors.values().find(|(_, since)| since.elapsed() >= age).map(|(error, _)| error)
+        self.errors
+            .values()
+            .find(|(_, since)| since.elapsed() >= age)
+            .map(|(error, _)| error)
     }
 
     fn report(&self) -> Report {
-        let error = self.permanent_error().or_else(|| self.error_older_than(TRANSIENT_ERROR_GRACE));
+        let error = self
+            .permanent_error()
+            .or_else(|| self.error_older_than(TRANSIENT_ERROR_GRACE));
         let counts = migration::Progress {
             error: error.map(|error| shortened(&error.to_string())).unwrap_or_default(),
             runs_total: self.counts.runs_total.max(self.counts.runs_copied),
             schedules_total: self.counts.schedules_total.max(self.counts.schedules_copied),
             ..self.counts.clone()
         };
-        let lists = [&self.checked, &self.refused, &self.writers, &self.workers, &self.differences, &self.notes];
+        let lists = [
+            &self.checked,
+            &self.refused,
+            &self.writers,
+            &self.workers,
+            &self.differences,
+            &self.notes,
+        ];
         let mut findings: Vec<Finding> = lists.into_iter().flatten().cloned().collect();
         findings.sort_by_key(|it| (it.kind() == finding::Kind::Note, it.kind, it.time.is_none()));
         findings.truncate(FINDINGS_MAX);
-        Report { progress: Some(counts), findings }
+        Report {
+            progress: Some(counts),
+            findings,
+        }
     }
 }
 
@@ -154,14 +186,23 @@ impl Session<'_> {
         let (report, lasting_error) = {
             let mut progress = self.progress.lock();
             progress.counts.nexus_endpoints = self.names.endpoints();
-            (progress.report(), progress.error_older_than(CUTOVER_ERROR_TIMEOUT).map(Error::to_string))
+            (
+                progress.report(),
+                progress.error_older_than(CUTOVER_ERROR_TIMEOUT).map(Error::to_string),
+            )
         };
         if (&report.progress, &report.findings) != (&migration.progress, &migration.findings) {
             self.change(migration.attempt, Kind::Report(report)).await?;
         }
-        let is_requested = migration.cutover.as_ref().is_some_and(|cutover| cutover.finished.is_none());
+        let is_requested = migration
+            .cutover
+            .as_ref()
+            .is_some_and(|cutover| cutover.finished.is_none());
         match lasting_error.filter(|_| is_requested && migration.phase() == Phase::Copying) {
-            Some(error) => self.change(migration.attempt, Kind::RefuseCutover(shortened(&error))).await,
+            Some(error) => {
+                self.change(migration.attempt, Kind::RefuseCutover(shortened(&error)))
+                    .await
+            }
             None => Ok(()),
         }
     }
@@ -226,7 +267,12 @@ impl Drop for ErrorGuard<'_> {
 
 /// Returns a finding of limited size. Only one about an event has a `time`, so the others stay equal.
 pub(super) fn new_finding(kind: finding::Kind, subject: &str, message: &str, time: Option<UnixNanos>) -> Finding {
-    Finding { kind: kind.into(), subject: shortened(subject), message: shortened(message), time: time.map(timestamp) }
+    Finding {
+        kind: kind.into(),
+        subject: shortened(subject),
+        message: shortened(message),
+        time: time.map(timestamp),
+    }
 }
 
 /// Returns the time of a finding about an event.
@@ -276,6 +322,9 @@ mod tests {
             writers: list(finding::Kind::DirectWriter),
             ..Progress::default()
         };
-        assert_eq!(progress.report().findings, [progress.refused, progress.writers].concat());
+        assert_eq!(
+            progress.report().findings,
+            [progress.refused, progress.writers].concat()
+        );
     }
 }

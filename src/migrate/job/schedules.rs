@@ -81,7 +81,9 @@ impl Session<'_> {
             let page = source.list_schedules(position).await?;
             theirs.extend(page.items);
             if theirs.len() > SCHEDULES_MAX {
-                return Err(Error::Permanent(format!("the namespace has more than {SCHEDULES_MAX} schedules")));
+                return Err(Error::Permanent(format!(
+                    "the namespace has more than {SCHEDULES_MAX} schedules"
+                )));
             }
             token = Some(page.next).filter(|next| !next.is_empty());
         }
@@ -89,7 +91,11 @@ impl Session<'_> {
         let (mut ours, mut after) = (BTreeSet::new(), Some(Bytes::new()));
         while let Some(position) = after {
             let (copies, next) = self.copies(Copies::Schedules, position).await?;
-            ours.extend(copies.iter().map(|copy| EntityKind::decode(&copy.workflow_id).1.to_owned()));
+            ours.extend(
+                copies
+                    .iter()
+                    .map(|copy| EntityKind::decode(&copy.workflow_id).1.to_owned()),
+            );
             after = next;
         }
         let ids: BTreeSet<String> = match which {
@@ -108,7 +114,16 @@ impl Session<'_> {
         };
         source.check_schedule(id, &description).await?;
         if let Some(pause) = pause_notes(&description, now).filter(|_| self.migration().phase().is_cutting_over()) {
-            self.patch(&source, id, &description, SchedulePatch { pause, ..SchedulePatch::default() }).await?;
+            self.patch(
+                &source,
+                id,
+                &description,
+                SchedulePatch {
+                    pause,
+                    ..SchedulePatch::default()
+                },
+            )
+            .await?;
             match source.read_schedule(id).await? {
                 Some(paused) if pause_notes(&paused, now).is_none() => description = paused,
                 _ => return Ok(Copied::unsettled("Temporal has not paused it yet")),
@@ -119,18 +134,29 @@ impl Session<'_> {
         let processed = undo_pause(&mut description).map(|time| time.max(earliest));
         // A CHASM schedule counts the pause as an update, and a schedule skips all times before its last update.
         if let Some((info, processed)) = description.info.as_mut().zip(processed) {
-            info.update_time = info.update_time.map(|time| timestamp(nanos(&time).clamp(0, processed.max(0))));
+            info.update_time = info
+                .update_time
+                .map(|time| timestamp(nanos(&time).clamp(0, processed.max(0))));
         }
         // A schedule skips a time that was due before `processed`, even if its jitter delays it until afterwards.
         let before_delayed = match processed.filter(|_| jitter(&description) > 0) {
-            Some(time) => Some(timestamp(first_missed(&source, id, &description, time).await? - NANOS_PER_MS)),
+            Some(time) => Some(timestamp(
+                first_missed(&source, id, &description, time).await? - NANOS_PER_MS,
+            )),
             None => None,
         };
         self.mark_started_runs_dirty(&description).await?;
-        let cutover_delay =
-            processed.map(|time| CutoverDelay { runs_in_turn: runs_in_turn(&description, time), is_buffered: false });
+        let cutover_delay = processed.map(|time| CutoverDelay {
+            runs_in_turn: runs_in_turn(&description, time),
+            is_buffered: false,
+        });
         let (description, processed) = (Some(description), Some(timestamp(processed.unwrap_or(now))));
-        let mut schedule = ImportSchedule { description, processed, cutover_delay, ..ImportSchedule::default() };
+        let mut schedule = ImportSchedule {
+            description,
+            processed,
+            cutover_delay,
+            ..ImportSchedule::default()
+        };
         // A cutover copies every schedule again, so earlier copies need no results, buffered actions or backfills.
         let phase = self.migration().phase();
         if phase.is_cutting_over() {
@@ -139,7 +165,9 @@ impl Session<'_> {
         schedule.processed = before_delayed.or(schedule.processed);
         let may_act = phase != Phase::Sealed && has_manual_actions(&schedule);
         match self.ctx.router.import_schedule(entity, marker_counter, schedule).await {
-            Ok(()) if may_act => Ok(Copied::unsettled("its triggers and backfills run even while it is paused")),
+            Ok(()) if may_act => Ok(Copied::unsettled(
+                "its triggers and backfills run even while it is paused",
+            )),
             Ok(()) => Ok(Copied::default()),
             Err(rejection) => Copied::rejected(&subject(entity), rejection),
         }
@@ -151,11 +179,18 @@ impl Session<'_> {
         // If another cluster has begun a cutover since, they must stay paused for that one.
         if self.check_handover(&source).is_ok() {
             // In a locked namespace, a schedule would retry its first start for ever.
-            let schedules = if source.is_locked() { Vec::new() } else { self.schedules(Schedules::All).await? };
+            let schedules = if source.is_locked() {
+                Vec::new()
+            } else {
+                self.schedules(Schedules::All).await?
+            };
             let resumptions = stream::iter(schedules).map(|entity| self.resume_schedule(entity));
             // One that fails must not keep the others paused.
             let first_error = |first: Result<()>, next| std::future::ready(first.and(next));
-            resumptions.buffer_unordered(URGENT_CONCURRENCY).fold(Ok(()), first_error).await?;
+            resumptions
+                .buffer_unordered(URGENT_CONCURRENCY)
+                .fold(Ok(()), first_error)
+                .await?;
             self.cancel_handover(&source).await?;
         }
         self.change(attempt, Kind::ResumedSchedules(Done {})).await
@@ -166,9 +201,15 @@ impl Session<'_> {
         let (source, id) = (self.source().await?, entity.business_id());
         let (mut removed_jitter, mut before) = (0, None);
         for _ in 0..RESUME_STEPS_MAX {
-            let Some(description) = source.read_schedule(id).await? else { return Ok(()) };
+            let Some(description) = source.read_schedule(id).await? else {
+                return Ok(());
+            };
             let (mut state, mut unpaused) = (state_of(&description), description.clone());
-            let notes_now = if state.paused { String::new() } else { state.notes.clone() };
+            let notes_now = if state.paused {
+                String::new()
+            } else {
+                state.notes.clone()
+            };
             if let Some(processed) = undo_pause(&mut unpaused) {
                 // Unlike a patch, an update records its time, which `last_missed` needs to count actions exactly.
                 let uses_update =
@@ -176,21 +217,38 @@ impl Session<'_> {
                 removed_jitter = if uses_update { jitter(&description) } else { 0 };
                 // Only the resumed schedule shows where the missed times end.
                 let first = first_missed(&source, id, &description, processed).await?;
-                before = description.info.clone().filter(|_| !state.limited_actions).map(|info| (first, info));
+                before = description
+                    .info
+                    .clone()
+                    .filter(|_| !state.limited_actions)
+                    .map(|info| (first, info));
                 let times = [first, self.ctx.clock.wall()];
                 let unpause = notes(RESUMING, times, removed_jitter, &state_of(&unpaused).notes);
                 if uses_update {
                     (state.paused, state.notes) = (false, unpause);
                     self.update(&source, id, description, state, Some(0)).await?;
                 } else {
-                    self.patch(&source, id, &description, SchedulePatch { unpause, ..Default::default() }).await?;
+                    self.patch(
+                        &source,
+                        id,
+                        &description,
+                        SchedulePatch {
+                            unpause,
+                            ..Default::default()
+                        },
+                    )
+                    .await?;
                 }
             } else if let Some(([first, resumed], jitter, former)) = parse_notes(RESUMING, &notes_now) {
                 removed_jitter = jitter;
                 let missed = [first, last_missed(&description, first, resumed)];
                 if !state.limited_actions {
                     let mut patch = backfill(missed, jitter, former);
-                    for request in patch.backfill_request.iter_mut().filter(|_| runs_in_turn(&description, first)) {
+                    for request in patch
+                        .backfill_request
+                        .iter_mut()
+                        .filter(|_| runs_in_turn(&description, first))
+                    {
                         request.set_overlap_policy(ScheduleOverlapPolicy::BufferAll);
                     }
                     self.patch(&source, id, &description, patch).await?;
@@ -203,20 +261,29 @@ impl Session<'_> {
                 self.update(&source, id, description, state, None).await?;
             } else if let Some((missed, jitter, former)) = parse_notes(BACKFILLING, &notes_now) {
                 removed_jitter = jitter;
-                self.patch(&source, id, &description, backfill(missed, jitter, former)).await?;
+                self.patch(&source, id, &description, backfill(missed, jitter, former))
+                    .await?;
             } else if let Some((_, jitter, former)) = parse_notes(RESUMED, &state.notes.clone()) {
                 (removed_jitter, state.notes) = (jitter, former.to_owned());
-                self.update(&source, id, description, state, (jitter > 0).then_some(jitter)).await?;
+                self.update(&source, id, description, state, (jitter > 0).then_some(jitter))
+                    .await?;
             } else if removed_jitter > 0 && jitter(&description) == 0 {
                 // Its owner has replaced the notes meanwhile.
-                self.update(&source, id, description, state, Some(removed_jitter)).await?;
+                self.update(&source, id, description, state, Some(removed_jitter))
+                    .await?;
             } else {
                 if let Some((first, before)) = &before {
                     let audit = || check_times(&source, id, *first, before);
-                    if let Err(error) =
-                        RETRY.with_attempts(AUDIT_ATTEMPTS).begin().run(audit, Error::is_transient).await
+                    if let Err(error) = RETRY
+                        .with_attempts(AUDIT_ATTEMPTS)
+                        .begin()
+                        .run(audit, Error::is_transient)
+                        .await
                     {
-                        self.add_note(&subject(&entity), &format!("a cutover paused it and was rolled back; {error}"));
+                        self.add_note(
+                            &subject(&entity),
+                            &format!("a cutover paused it and was rolled back; {error}"),
+                        );
                     }
                 }
                 return Ok(());
@@ -242,7 +309,10 @@ impl Session<'_> {
             identity: IDENTITY.to_owned(),
             request_id,
         };
-        source.client().workflow::<PatchScheduleResponse>("PatchSchedule", &request).await?;
+        source
+            .client()
+            .workflow::<PatchScheduleResponse>("PatchSchedule", &request)
+            .await?;
         Ok(())
     }
 
@@ -271,7 +341,10 @@ impl Session<'_> {
             identity: IDENTITY.to_owned(),
             ..UpdateScheduleRequest::default()
         };
-        source.client().workflow::<UpdateScheduleResponse>("UpdateSchedule", &request).await?;
+        source
+            .client()
+            .workflow::<UpdateScheduleResponse>("UpdateSchedule", &request)
+            .await?;
         Ok(())
     }
 
@@ -280,15 +353,24 @@ impl Session<'_> {
     async fn mark_started_runs_dirty(&self, description: &DescribeScheduleResponse) -> Result<()> {
         let mut info = description.info.clone().unwrap_or_default();
         let since = self.listed_before().max(self.closed_since());
-        info.recent_actions.retain(|action| action.actual_time.is_some_and(|time| nanos(&time) >= since));
-        info.running_workflows
-            .extend(info.recent_actions.into_iter().filter_map(|action| action.start_workflow_result));
+        info.recent_actions
+            .retain(|action| action.actual_time.is_some_and(|time| nanos(&time) >= since));
+        info.running_workflows.extend(
+            info.recent_actions
+                .into_iter()
+                .filter_map(|action| action.start_workflow_result),
+        );
         let mut missing = Vec::new();
         for run in info.running_workflows {
-            let known = self.inspect(&self.entity(EntityKind::Workflow, &run.workflow_id), &run.run_id).await?;
+            let known = self
+                .inspect(&self.entity(EntityKind::Workflow, &run.workflow_id), &run.run_id)
+                .await?;
             // A deleted run must not be marked for ever, if its closed successor marks the schedule in turn.
             if !known.exists && self.source().await?.describe(run.clone()).await?.is_some() {
-                missing.push(Relative { workflow_id: run.workflow_id, run_id: run.run_id });
+                missing.push(Relative {
+                    workflow_id: run.workflow_id,
+                    run_id: run.run_id,
+                });
             }
         }
         self.mark_runs_dirty(missing).await
@@ -299,10 +381,18 @@ impl Session<'_> {
 /// jitter. Returns whether there was such a change.
 pub fn undo_cutover_changes(schedule: &mut Schedule) -> bool {
     let Some(state) = &mut schedule.state else { return false };
-    let of_step = [RESUMING, BACKFILLING, RESUMED].into_iter().find_map(|prefix| parse_notes(prefix, &state.notes));
-    let Some((_, jitter, former)) = of_step else { return undo_cutover_pause(state).is_some() };
+    let of_step = [RESUMING, BACKFILLING, RESUMED]
+        .into_iter()
+        .find_map(|prefix| parse_notes(prefix, &state.notes));
+    let Some((_, jitter, former)) = of_step else {
+        return undo_cutover_pause(state).is_some();
+    };
     state.notes = former.to_owned();
-    if let Some(spec) = schedule.spec.as_mut().filter(|spec| jitter > 0 && duration_nanos(spec.jitter.as_ref()) == 0) {
+    if let Some(spec) = schedule
+        .spec
+        .as_mut()
+        .filter(|spec| jitter > 0 && duration_nanos(spec.jitter.as_ref()) == 0)
+    {
         spec.jitter = Some(duration(jitter));
     }
     true
@@ -312,8 +402,17 @@ pub fn undo_cutover_changes(schedule: &mut Schedule) -> bool {
 /// due together, so its overlap policy would drop all but one or two. That is right only if a workflow was running
 /// anyway.
 fn runs_in_turn(description: &DescribeScheduleResponse, paused: UnixNanos) -> bool {
-    let policy = description.schedule.as_ref().and_then(|it| it.policies).unwrap_or_default().overlap_policy();
-    let Some(info) = description.info.as_ref().filter(|_| policy != ScheduleOverlapPolicy::AllowAll) else {
+    let policy = description
+        .schedule
+        .as_ref()
+        .and_then(|it| it.policies)
+        .unwrap_or_default()
+        .overlap_policy();
+    let Some(info) = description
+        .info
+        .as_ref()
+        .filter(|_| policy != ScheduleOverlapPolicy::AllowAll)
+    else {
         return false;
     };
     let has_just_started = info.overlap_skipped == 0 && last_action(description) >= paused - JUST_STARTED_NANOS;
@@ -322,11 +421,19 @@ fn runs_in_turn(description: &DescribeScheduleResponse, paused: UnixNanos) -> bo
 
 /// Compares the times of a resumed schedule from `first` on with its actions since it had the info `before`.
 async fn check_times(source: &Source, id: &str, first: UnixNanos, before: &ScheduleInfo) -> Result<()> {
-    let Some(now) = source.read_schedule(id).await?.filter(|it| !state_of(it).paused).and_then(|it| it.info) else {
+    let Some(now) = source
+        .read_schedule(id)
+        .await?
+        .filter(|it| !state_of(it).paused)
+        .and_then(|it| it.info)
+    else {
         return Ok(());
     };
-    let Some(last) =
-        now.future_action_times.first().map(|next| nanos(next) - NANOS_PER_MS).filter(|last| *last >= first)
+    let Some(last) = now
+        .future_action_times
+        .first()
+        .map(|next| nanos(next) - NANOS_PER_MS)
+        .filter(|last| *last >= first)
     else {
         return Ok(());
     };
@@ -349,9 +456,17 @@ fn lost_times(due: usize, before: &ScheduleInfo, after: &ScheduleInfo) -> usize 
 /// If a cutover has paused a schedule with this state, restores the former state. Returns the time up to which it had
 /// run, and whether it had buffered actions.
 fn undo_cutover_pause(state: &mut ScheduleState) -> Option<(UnixNanos, bool)> {
-    let (record, former) = state.notes.strip_prefix(PAUSED).filter(|_| state.paused)?.split_once("):")?;
+    let (record, former) = state
+        .notes
+        .strip_prefix(PAUSED)
+        .filter(|_| state.paused)?
+        .split_once("):")?;
     let had_buffer = record.ends_with(BUFFERED);
-    let processed = record.trim_end_matches(BUFFERED).parse::<i64>().ok()?.checked_mul(NANOS_PER_MS)?;
+    let processed = record
+        .trim_end_matches(BUFFERED)
+        .parse::<i64>()
+        .ok()?
+        .checked_mul(NANOS_PER_MS)?;
     state.notes = former.strip_prefix(' ').unwrap_or(former).to_owned();
     state.paused = false;
     Some((processed, had_buffer))
@@ -388,17 +503,31 @@ async fn first_missed(
     let info = description.info.clone().unwrap_or_default();
     // A triggered action has no scheduled time, and a backfill can run times in the future.
     let taken = info.recent_actions.iter().filter_map(|action| {
-        let (due, started) = (nanos(action.schedule_time.as_ref()?), nanos(action.actual_time.as_ref()?));
+        let (due, started) = (
+            nanos(action.schedule_time.as_ref()?),
+            nanos(action.actual_time.as_ref()?),
+        );
         (due <= started).then_some(due)
     });
     let taken: BTreeSet<UnixNanos> = taken.collect();
-    let earliest = processed.saturating_sub(jitter(description)).max(info.create_time.as_ref().map_or(0, nanos));
+    let earliest = processed
+        .saturating_sub(jitter(description))
+        .max(info.create_time.as_ref().map_or(0, nanos));
     let latest = taken.last().map_or(processed, |last| processed.max(*last));
     // An earlier rollback has backfilled its times without their jitter, so the listing below lacks them.
-    let mut first = earliest.max(taken.range(..=processed).rfind(|time| is_of_spec(**time)).copied().unwrap_or(0));
+    let mut first = earliest.max(
+        taken
+            .range(..=processed)
+            .rfind(|time| is_of_spec(**time))
+            .copied()
+            .unwrap_or(0),
+    );
     while first < latest {
         let times = matching_times(source, schedule_id, first, latest).await?;
-        match times.into_iter().rfind(|time| *time <= processed || taken.contains(time)) {
+        match times
+            .into_iter()
+            .rfind(|time| *time <= processed || taken.contains(time))
+        {
             Some(time) if time > first => first = time,
             _ => break,
         }
@@ -409,14 +538,27 @@ async fn first_missed(
 /// Returns the end of the range of times that a schedule has missed, from `first` until it was `resumed`.
 fn last_missed(description: &DescribeScheduleResponse, first: UnixNanos, resumed: UnixNanos) -> UnixNanos {
     let info = description.info.clone().unwrap_or_default();
-    let recent = info.recent_actions.iter().filter_map(|action| action.schedule_time.as_ref().map(nanos));
+    let recent = info
+        .recent_actions
+        .iter()
+        .filter_map(|action| action.schedule_time.as_ref().map(nanos));
     let is_regular = |time: UnixNanos| is_of_spec(time) || (jitter(description) > 0 && time > resumed);
     let since: Vec<UnixNanos> = recent.filter(|time| *time >= first && is_regular(*time)).collect();
-    let next = since.iter().copied().chain(info.future_action_times.first().map(nanos)).min();
-    let last = next.filter(|_| since.len() < RECENT_ACTIONS).map_or(resumed, |next| next - NANOS_PER_MS);
+    let next = since
+        .iter()
+        .copied()
+        .chain(info.future_action_times.first().map(nanos))
+        .min();
+    let last = next
+        .filter(|_| since.len() < RECENT_ACTIONS)
+        .map_or(resumed, |next| next - NANOS_PER_MS);
     // An action that waits, as for Temporal's rate limit, is neither recent nor in the future. But the schedule takes
     // all times after the update that resumed it.
-    let updated = info.update_time.as_ref().map(nanos).filter(|time| *time >= resumed && jitter(description) == 0);
+    let updated = info
+        .update_time
+        .as_ref()
+        .map(nanos)
+        .filter(|time| *time >= resumed && jitter(description) == 0);
     updated.map_or(last, |updated| updated.min(last))
 }
 
@@ -426,7 +568,12 @@ fn is_of_spec(time: UnixNanos) -> bool {
 }
 
 fn jitter(description: &DescribeScheduleResponse) -> i64 {
-    duration_nanos(description.schedule.as_ref().and_then(|schedule| schedule.spec.as_ref()?.jitter.as_ref()))
+    duration_nanos(
+        description
+            .schedule
+            .as_ref()
+            .and_then(|schedule| schedule.spec.as_ref()?.jitter.as_ref()),
+    )
 }
 
 /// Returns how many runs a backfill of a range may start within the schedule's remaining actions, and where it must end
@@ -437,7 +584,12 @@ async fn limit_backfill(
     description: &DescribeScheduleResponse,
     [first, last]: [UnixNanos; 2],
 ) -> Result<(usize, UnixNanos)> {
-    let policy = description.schedule.as_ref().and_then(|it| it.policies).unwrap_or_default().overlap_policy();
+    let policy = description
+        .schedule
+        .as_ref()
+        .and_then(|it| it.policies)
+        .unwrap_or_default()
+        .overlap_policy();
     let info = description.info.clone().unwrap_or_default();
     let count = automatic_starts_max(policy, &state_of(description), &info).min(MATCHING_TIMES_MAX - 1);
     if first > last || count == 0 {
@@ -445,7 +597,10 @@ async fn limit_backfill(
     }
     let times = matching_times(source, schedule_id, first - NANOS_PER_MS, last).await?;
     // The jitter may come back before the backfill ends, and then delays a time until just before the next.
-    Ok((count.min(times.len()), times.get(count).map_or(last, |next| next - NANOS_PER_MS)))
+    Ok((
+        count.min(times.len()),
+        times.get(count).map_or(last, |next| next - NANOS_PER_MS),
+    ))
 }
 
 /// Returns the first [`MATCHING_TIMES_MAX`] times, with their jitter, that are due after `after` and happen by `last`.
@@ -466,11 +621,19 @@ fn backfill([first, last]: [UnixNanos; 2], jitter: i64, former: &str) -> Schedul
     // In older releases, a backfill excludes its start.
     let start = if is_of_spec(first) { first - NANOS_PER_MS } else { first };
     let (start_time, end_time) = (Some(timestamp(start)), Some(timestamp(last)));
-    let missed = BackfillRequest { start_time, end_time, ..BackfillRequest::default() };
+    let missed = BackfillRequest {
+        start_time,
+        end_time,
+        ..BackfillRequest::default()
+    };
     let needs_update = former.is_empty() || jitter > 0;
     SchedulePatch {
         // The notes are part of the request id, which must be the same even if two leaders disagree on the range.
-        unpause: if needs_update { notes(RESUMED, [0, 0], jitter, former) } else { former.to_owned() },
+        unpause: if needs_update {
+            notes(RESUMED, [0, 0], jitter, former)
+        } else {
+            former.to_owned()
+        },
         backfill_request: Vec::from_iter((first <= last).then_some(missed)),
         ..SchedulePatch::default()
     }
@@ -484,8 +647,14 @@ fn notes(prefix: &str, [first, second]: [UnixNanos; 2], jitter: i64, former: &st
 /// Returns the times, the jitter and the former notes, if [`notes`] made `text` with this prefix.
 fn parse_notes<'a>(prefix: &str, text: &'a str) -> Option<([UnixNanos; 2], i64, &'a str)> {
     let (record, former) = text.strip_prefix(prefix)?.split_once("):")?;
-    let mut numbers = record.split(' ').map(|ms| ms.parse::<i64>().ok()?.checked_mul(NANOS_PER_MS));
-    Some(([numbers.next()??, numbers.next()??], numbers.next()??, former.strip_prefix(' ').unwrap_or(former)))
+    let mut numbers = record
+        .split(' ')
+        .map(|ms| ms.parse::<i64>().ok()?.checked_mul(NANOS_PER_MS));
+    Some((
+        [numbers.next()??, numbers.next()??],
+        numbers.next()??,
+        former.strip_prefix(' ').unwrap_or(former),
+    ))
 }
 
 fn request_id(step: &impl std::fmt::Debug) -> String {
@@ -493,13 +662,20 @@ fn request_id(step: &impl std::fmt::Debug) -> String {
 }
 
 fn state_of(description: &DescribeScheduleResponse) -> ScheduleState {
-    description.schedule.as_ref().and_then(|schedule| schedule.state.clone()).unwrap_or_default()
+    description
+        .schedule
+        .as_ref()
+        .and_then(|schedule| schedule.state.clone())
+        .unwrap_or_default()
 }
 
 /// Returns the scheduled time of the latest action, or 0.
 fn last_action(description: &DescribeScheduleResponse) -> UnixNanos {
     let actions = description.info.iter().flat_map(|info| &info.recent_actions);
-    actions.filter_map(|action| action.schedule_time.as_ref().map(nanos)).max().unwrap_or(0)
+    actions
+        .filter_map(|action| action.schedule_time.as_ref().map(nanos))
+        .max()
+        .unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -510,18 +686,31 @@ mod tests {
 
     fn described(state: ScheduleState) -> DescribeScheduleResponse {
         DescribeScheduleResponse {
-            schedule: Some(Schedule { state: Some(state), ..Schedule::default() }),
-            info: Some(ScheduleInfo { future_action_times: vec![timestamp(60 * SECOND)], ..ScheduleInfo::default() }),
+            schedule: Some(Schedule {
+                state: Some(state),
+                ..Schedule::default()
+            }),
+            info: Some(ScheduleInfo {
+                future_action_times: vec![timestamp(60 * SECOND)],
+                ..ScheduleInfo::default()
+            }),
             ..DescribeScheduleResponse::default()
         }
     }
 
     #[test]
     fn undoing_a_pause_restores_the_state_and_skips_no_time() {
-        let before = ScheduleState { notes: "owner (a): b".into(), ..ScheduleState::default() };
+        let before = ScheduleState {
+            notes: "owner (a): b".into(),
+            ..ScheduleState::default()
+        };
         for (now, processed) in [(50 * SECOND, 50 * SECOND), (70 * SECOND, 60 * SECOND - NANOS_PER_MS)] {
             let notes = pause_notes(&described(before.clone()), now).unwrap();
-            let mut state = ScheduleState { paused: true, notes, ..ScheduleState::default() };
+            let mut state = ScheduleState {
+                paused: true,
+                notes,
+                ..ScheduleState::default()
+            };
             assert_eq!(undo_cutover_pause(&mut state), Some((processed, false)));
             assert_eq!(state, before);
         }
@@ -529,7 +718,11 @@ mod tests {
 
     #[test]
     fn a_schedule_that_its_owner_paused_is_neither_paused_again_nor_resumed() {
-        let mut state = ScheduleState { paused: true, notes: "maintenance".into(), ..ScheduleState::default() };
+        let mut state = ScheduleState {
+            paused: true,
+            notes: "maintenance".into(),
+            ..ScheduleState::default()
+        };
         assert_eq!(pause_notes(&described(state.clone()), SECOND), None);
         assert_eq!(undo_cutover_pause(&mut state), None);
         assert!(state.paused);
@@ -548,30 +741,56 @@ mod tests {
     #[test]
     fn the_notes_of_each_resume_step_parse_only_as_that_step() {
         let text = notes(RESUMING, [SECOND, 2 * SECOND], 3 * SECOND, "owner (a): b");
-        assert_eq!(parse_notes(RESUMING, &text), Some(([SECOND, 2 * SECOND], 3 * SECOND, "owner (a): b")));
+        assert_eq!(
+            parse_notes(RESUMING, &text),
+            Some(([SECOND, 2 * SECOND], 3 * SECOND, "owner (a): b"))
+        );
         assert_eq!(parse_notes(RESUMED, &text), None);
     }
 
     #[test]
     fn a_schedule_that_was_read_during_a_rollback_gets_its_notes_and_jitter_back() {
-        let state = Some(ScheduleState { notes: notes(RESUMING, [1, 2], SECOND, "mine"), ..ScheduleState::default() });
-        let mut schedule = Schedule { state, spec: Some(Default::default()), ..Schedule::default() };
+        let state = Some(ScheduleState {
+            notes: notes(RESUMING, [1, 2], SECOND, "mine"),
+            ..ScheduleState::default()
+        });
+        let mut schedule = Schedule {
+            state,
+            spec: Some(Default::default()),
+            ..Schedule::default()
+        };
         assert!(undo_cutover_changes(&mut schedule) && !undo_cutover_changes(&mut schedule));
-        assert_eq!((&*schedule.state.unwrap().notes, schedule.spec.unwrap().jitter), ("mine", Some(duration(SECOND))));
+        assert_eq!(
+            (&*schedule.state.unwrap().notes, schedule.spec.unwrap().jitter),
+            ("mine", Some(duration(SECOND)))
+        );
     }
 
     #[test]
     fn delayed_times_run_in_turn_unless_a_workflow_was_running_anyway() {
         let mut description = described(ScheduleState::default());
         assert!(runs_in_turn(&description, 50 * SECOND));
-        description.info.as_mut().unwrap().running_workflows.push(Default::default());
+        description
+            .info
+            .as_mut()
+            .unwrap()
+            .running_workflows
+            .push(Default::default());
         assert!(runs_in_turn(&description, SECOND) && !runs_in_turn(&description, 50 * SECOND));
     }
 
     #[test]
     fn a_time_is_lost_unless_it_was_started_buffered_or_skipped_for_an_overlap() {
-        let before = ScheduleInfo { action_count: 5, ..ScheduleInfo::default() };
-        let after = ScheduleInfo { action_count: 6, buffer_size: 1, overlap_skipped: 1, ..ScheduleInfo::default() };
+        let before = ScheduleInfo {
+            action_count: 5,
+            ..ScheduleInfo::default()
+        };
+        let after = ScheduleInfo {
+            action_count: 6,
+            buffer_size: 1,
+            overlap_skipped: 1,
+            ..ScheduleInfo::default()
+        };
         assert_eq!([2, 3, 4].map(|due| lost_times(due, &before, &after)), [0, 0, 1]);
     }
 }

@@ -68,7 +68,11 @@ impl<'a> Session<'a> {
         memory: &'a Semaphore,
     ) -> Self {
         let progress = namespace.migration.as_deref().map(Progress::resume).unwrap_or_default();
-        progress.counts.nexus_endpoints.iter().for_each(|name| names.add_endpoint(name));
+        progress
+            .counts
+            .nexus_endpoints
+            .iter()
+            .for_each(|name| names.add_endpoint(name));
         Self {
             ctx,
             id: namespace.id.clone(),
@@ -133,7 +137,9 @@ impl<'a> Session<'a> {
     /// Returns the record as this node knows it.
     pub fn migration(&self) -> Migration {
         let view = self.ctx.meta.view();
-        view.namespace_by_id(&self.id).and_then(|entry| entry.record.migration.as_deref().cloned()).unwrap_or_default()
+        view.namespace_by_id(&self.id)
+            .and_then(|entry| entry.record.migration.as_deref().cloned())
+            .unwrap_or_default()
     }
 
     /// Commits a change of the record.
@@ -178,14 +184,26 @@ impl<'a> Session<'a> {
         let source = match known {
             Some(known) => known.refresh().await?,
             None => {
-                let api = if self.assignment.options.uses_public_api { Api::Public } else { Api::Admin };
+                let api = if self.assignment.options.uses_public_api {
+                    Api::Public
+                } else {
+                    Api::Admin
+                };
                 Source::open(self.connect()?, api, self.names.clone()).await?
             }
         };
         if source.namespace_id() != self.id {
-            return Err(Error::Permanent("the namespace was recreated in Temporal; abort the migration".into()));
+            return Err(Error::Permanent(
+                "the namespace was recreated in Temporal; abort the migration".into(),
+            ));
         }
-        let ours = self.ctx.meta.view().namespace_by_id(&self.id).map(|entry| entry.record.clone()).unwrap_or_default();
+        let ours = self
+            .ctx
+            .meta
+            .view()
+            .namespace_by_id(&self.id)
+            .map(|entry| entry.record.clone())
+            .unwrap_or_default();
         let mut wanted = ours.clone();
         copy_settings(&mut wanted, source.namespace().clone());
         if wanted != ours && self.assignment.is_importing {
@@ -216,7 +234,10 @@ impl<'a> Session<'a> {
     fn connect(&self) -> Result<Client> {
         let connection = self.ctx.dialer.dial(&self.assignment.endpoint)?;
         let caller = Caller::Job(self.ctx.meta.clone(), self.id.clone());
-        Ok(Client::new(Arc::new(Throttled::new(connection, self.assignment.options.rate, caller)), &self.name))
+        Ok(Client::new(
+            Arc::new(Throttled::new(connection, self.assignment.options.rate, caller)),
+            &self.name,
+        ))
     }
 }
 
@@ -238,8 +259,14 @@ mod tests {
 
     #[test]
     fn an_interrupted_cutover_is_rolled_back_and_its_schedules_are_resumed_before_anything_else() {
-        let running = |phase: Phase| Migration { phase: phase.into(), ..Migration::default() };
-        let paused = |phase| Migration { has_paused_schedules: true, ..running(phase) };
+        let running = |phase: Phase| Migration {
+            phase: phase.into(),
+            ..Migration::default()
+        };
+        let paused = |phase| Migration {
+            has_paused_schedules: true,
+            ..running(phase)
+        };
         for phase in [Phase::Preparing, Phase::Draining, Phase::Paused, Phase::Sealed] {
             assert_eq!(next_step(&paused(phase)), Step::RollBack);
         }

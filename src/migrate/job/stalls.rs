@@ -25,11 +25,23 @@ pub(super) struct Unsettled {
 impl Stalls {
     /// Takes all that a pass has left unsettled. Returns the subjects and reasons of those that have stalled.
     pub fn update(&mut self, unsettled: &[(String, Unsettled)], now: Instant) -> Vec<(String, String)> {
-        let since = |subject, state| self.0.get(subject).filter(|(known, _)| known == state).map_or(now, |it| it.1);
+        let since = |subject, state| {
+            self.0
+                .get(subject)
+                .filter(|(known, _)| known == state)
+                .map_or(now, |it| it.1)
+        };
         let tracked = unsettled.iter().filter(|(_, state)| state.run.is_some());
-        self.0 = tracked.map(|(subject, state)| (subject.clone(), (state.clone(), since(subject, state)))).collect();
-        let stalled = self.0.iter().filter(|(_, (_, since))| now.duration_since(*since) >= STALL_TIME);
-        stalled.map(|(subject, (state, _))| (subject.clone(), state.reason.clone())).collect()
+        self.0 = tracked
+            .map(|(subject, state)| (subject.clone(), (state.clone(), since(subject, state))))
+            .collect();
+        let stalled = self
+            .0
+            .iter()
+            .filter(|(_, (_, since))| now.duration_since(*since) >= STALL_TIME);
+        stalled
+            .map(|(subject, (state, _))| (subject.clone(), state.reason.clone()))
+            .collect()
     }
 
     /// Returns whether a workflow has been unsettled without progress since `time`, or longer.
@@ -45,12 +57,27 @@ mod tests {
     #[test]
     fn only_a_run_without_progress_stalls() {
         let state = |subject: &str, version: Option<i64>| {
-            (subject.to_owned(), Unsettled { reason: "why".into(), run: version.map(|it| ("run".into(), it)) })
+            (
+                subject.to_owned(),
+                Unsettled {
+                    reason: "why".into(),
+                    run: version.map(|it| ("run".into(), it)),
+                },
+            )
         };
-        let pass = |busy| [state("busy", Some(busy)), state("deleted", None), state("stuck", Some(1))];
+        let pass = |busy| {
+            [
+                state("busy", Some(busy)),
+                state("deleted", None),
+                state("stuck", Some(1)),
+            ]
+        };
         let (mut stalls, began) = (Stalls::default(), Instant::now());
         assert_eq!(stalls.update(&pass(1), began), []);
-        assert_eq!(stalls.update(&pass(2), began + STALL_TIME), [("stuck".into(), "why".into())]);
+        assert_eq!(
+            stalls.update(&pass(2), began + STALL_TIME),
+            [("stuck".into(), "why".into())]
+        );
         assert!(stalls.has_waited_since(began));
         assert_eq!(stalls.update(&pass(3)[..2], began + 2 * STALL_TIME), []);
         assert!(!stalls.has_waited_since(began));

@@ -35,7 +35,11 @@ impl Context {
         Box::pin(async move {
             self.meta.catch_up().await?;
             self.check_enabled()?;
-            let local = self.meta.view().namespace(&request.namespace).map(|entry| entry.record.clone());
+            let local = self
+                .meta
+                .view()
+                .namespace(&request.namespace)
+                .map(|entry| entry.record.clone());
             if let Some(known) = local.as_ref().and_then(|local| local.migration.as_deref())
                 && known.phase().is_suspended()
                 && !(request.after_restore && known.phase() == Phase::Suspended)
@@ -43,7 +47,10 @@ impl Context {
                 return Err(reply::failed_precondition(summary(known)));
             }
             let endpoint = request.source.clone().unwrap_or_default();
-            let connection = self.dialer.dial(&endpoint).map_err(|status| reply::invalid_argument(status.message()))?;
+            let connection = self
+                .dialer
+                .dial(&endpoint)
+                .map_err(|status| reply::invalid_argument(status.message()))?;
             let unreadable = |problem: String| {
                 let (name, address) = (&request.namespace, &endpoint.address);
                 reply::failed_precondition(format!(
@@ -51,29 +58,42 @@ impl Context {
                 ))
             };
             let api = if request.public_api { Api::Public } else { Api::Admin };
-            let source =
-                timeout_at(deadline, Source::open(Client::new(connection, &request.namespace), api, Names::default()))
-                    .await
-                    .map_err(|_| unreadable("it did not respond in time".into()))?
-                    .map_err(|error: source::Error| unreadable(error.to_string()))?;
+            let source = timeout_at(
+                deadline,
+                Source::open(Client::new(connection, &request.namespace), api, Names::default()),
+            )
+            .await
+            .map_err(|_| unreadable("it did not respond in time".into()))?
+            .map_err(|error: source::Error| unreadable(error.to_string()))?;
             if source.namespace().name != request.namespace {
                 return Err(unreadable("it describes a namespace with another name".into()));
             }
             let handed_over = source.check_handover(&self.meta.view().cluster.cluster_id);
             // If this cluster serves the namespace, beginning fails with a better message, and the record must stay.
-            let is_served =
-                local.as_ref().is_some_and(|it| it.id == source.namespace_id() && !it.migration_phase().is_held());
-            let is_restored = local.as_ref().is_some_and(|it| it.migration_phase() == Phase::Suspended);
-            let refusal = handed_over.clone().filter(|_| !(request.ignore_handover || is_restored || is_served));
+            let is_served = local
+                .as_ref()
+                .is_some_and(|it| it.id == source.namespace_id() && !it.migration_phase().is_held());
+            let is_restored = local
+                .as_ref()
+                .is_some_and(|it| it.migration_phase() == Phase::Suspended);
+            let refusal = handed_over
+                .clone()
+                .filter(|_| !(request.ignore_handover || is_restored || is_served));
             if let Some(finding) = source.check_server().into_iter().chain(refusal).next() {
                 return Err(unreadable(source::Error::Refused(finding).to_string()));
             }
-            let running = local.as_ref().filter(|local| local.migration_phase().is_importing() || is_restored);
+            let running = local
+                .as_ref()
+                .filter(|local| local.migration_phase().is_importing() || is_restored);
             let known = running.and_then(|local| local.migration.as_ref()?.options);
             let options = Some(options(&request, known, self.clock.wall())?);
             let has_paused_schedules = handed_over.is_some();
-            let migration =
-                Migration { endpoint: Some(endpoint.clone()), options, has_paused_schedules, ..Migration::default() };
+            let migration = Migration {
+                endpoint: Some(endpoint.clone()),
+                options,
+                has_paused_schedules,
+                ..Migration::default()
+            };
             let namespace = Namespace {
                 migration: Some(Box::new(migration)),
                 created: Some(timestamp(self.clock.wall())),
@@ -84,10 +104,18 @@ impl Context {
                 None => String::new(),
             };
             if handed_over.is_some() && !is_served {
-                let claimed = source.handover().claimed_by(self.meta.view().cluster.cluster_id.clone());
-                source.record_handover(&claimed).await.map_err(|error| unreadable(error.to_string()))?;
+                let claimed = source
+                    .handover()
+                    .claimed_by(self.meta.view().cluster.cluster_id.clone());
+                source
+                    .record_handover(&claimed)
+                    .await
+                    .map_err(|error| unreadable(error.to_string()))?;
             }
-            let begin = Kind::Begin(Begin { namespace: Some(namespace), replaces });
+            let begin = Kind::Begin(Begin {
+                namespace: Some(namespace),
+                replaces,
+            });
             self.meta.change_migration("", 0, begin, deadline).await
         })
     }
@@ -103,7 +131,11 @@ impl Context {
         };
         if namespace.migration_phase().is_held() {
             let is_exported = namespace.migration_phase() == Phase::Exported;
-            let first = if is_exported { "" } else { "`bristlecone migrate abort`, and then " };
+            let first = if is_exported {
+                ""
+            } else {
+                "`bristlecone migrate abort`, and then "
+            };
             return Err(reply::failed_precondition(format!(
                 "namespace {name} belongs to another migration or export; point its clients and workers at Temporal, \
                  and end that with {first}`bristlecone migrate abort --stop-forwarding`"
@@ -113,12 +145,21 @@ impl Context {
             return Err(in_use());
         }
         if namespace.deleted.is_none() {
-            namespace.former = Some(FormerNamespace { name: name.clone(), state: namespace.state });
+            namespace.former = Some(FormerNamespace {
+                name: name.clone(),
+                state: namespace.state,
+            });
             namespace.set_state(NamespaceState::Deleted);
             namespace.deleted = Some(timestamp(self.clock.wall()));
             namespace.delete_delay = Some(duration(UNDELETE_NANOS));
-            let delete = DeleteNamespace { namespace: Some(namespace), allow_targets: false, ..Default::default() };
-            self.meta.call(meta_call::Kind::DeleteNamespace(delete), deadline).await?;
+            let delete = DeleteNamespace {
+                namespace: Some(namespace),
+                allow_targets: false,
+                ..Default::default()
+            };
+            self.meta
+                .call(meta_call::Kind::DeleteNamespace(delete), deadline)
+                .await?;
         }
         let is_empty = match self.data.fence_shards(&id, deadline).await {
             Ok(()) => self.is_empty(&id, deadline).await,
@@ -128,27 +169,42 @@ impl Context {
             return Ok(id);
         }
         self.meta.call(meta_call::Kind::UndeleteNamespace(id), deadline).await?;
-        Err(is_empty.map_or_else(|rejection| reply::plain(code::UNAVAILABLE, rejection.message), |_| in_use()))
+        Err(is_empty.map_or_else(
+            |rejection| reply::plain(code::UNAVAILABLE, rejection.message),
+            |_| in_use(),
+        ))
     }
 
     /// Returns whether a namespace has no run and no schedule.
     async fn is_empty(&self, namespace_id: &str, deadline: Instant) -> Result<bool, Rejection> {
-        self.data.is_empty(namespace_id, list_remains::Table::Runs, deadline).await
+        self.data
+            .is_empty(namespace_id, list_remains::Table::Runs, deadline)
+            .await
     }
 }
 
 /// Returns the options of a request. Those that it leaves out stay as they are `known` from a running migration.
 fn options(request: &StartMigrationRequest, known: Option<Options>, now: i64) -> Result<Options, Rejection> {
-    let known = known.unwrap_or(Options { rate: RATE_DEFAULT, ..Options::default() });
+    let known = known.unwrap_or(Options {
+        rate: RATE_DEFAULT,
+        ..Options::default()
+    });
     let closed_since = match request.closed_within.as_ref().map(|time| duration_nanos(Some(time))) {
         Some(..0) => {
-            return Err(reply::invalid_argument("the time within which runs have closed must not be negative"));
+            return Err(reply::invalid_argument(
+                "the time within which runs have closed must not be negative",
+            ));
         }
         Some(within) => now.saturating_sub(within).max(0),
         None => known.closed_since,
     };
     let rate = if request.rate == 0 { known.rate } else { request.rate };
-    Ok(Options { rate, closed_since, uses_public_api: request.public_api, ..Options::default() })
+    Ok(Options {
+        rate,
+        closed_since,
+        uses_public_api: request.public_api,
+        ..Options::default()
+    })
 }
 
 #[cfg(test)]
@@ -157,7 +213,11 @@ mod tests {
 
     #[test]
     fn a_repeated_start_keeps_the_options_that_it_leaves_out() {
-        let request = StartMigrationRequest { rate: 7, closed_within: Some(duration(30)), ..Default::default() };
+        let request = StartMigrationRequest {
+            rate: 7,
+            closed_within: Some(duration(30)),
+            ..Default::default()
+        };
         let first = options(&request, None, 100).unwrap();
         assert_eq!((first.rate, first.closed_since), (7, 70));
         assert_eq!(options(&StartMigrationRequest::default(), Some(first), 200), Ok(first));

@@ -14,8 +14,14 @@ const LATE_WRITE_NANOS: i64 = 86_400_000_000_000;
 /// Says who owns the namespace, and what happens next.
 pub fn summary(migration: &Migration) -> String {
     let address = migration.address();
-    let is_copied = migration.progress.as_ref().is_some_and(|progress| progress.is_first_pass_done);
-    let is_requested = migration.cutover.as_ref().is_some_and(|cutover| cutover.finished.is_none());
+    let is_copied = migration
+        .progress
+        .as_ref()
+        .is_some_and(|progress| progress.is_first_pass_done);
+    let is_requested = migration
+        .cutover
+        .as_ref()
+        .is_some_and(|cutover| cutover.finished.is_none());
     let remote = |next: &str| format!("Temporal at {address} owns the namespace. {next}");
     let local = |next: &str| format!("This cluster owns the namespace. {next}");
     match migration.phase() {
@@ -31,10 +37,12 @@ pub fn summary(migration: &Migration) -> String {
         Phase::Preparing => remote("The cutover is pausing its schedules."),
         Phase::Draining => remote("The cutover is waiting for the workers' polls to end."),
         Phase::Paused | Phase::Sealed => remote("Calls wait while the cutover copies the last changes."),
-        Phase::Watching => local(&format!("Temporal at {address} is watched for clients that still write there.")),
-        Phase::Completed => {
-            local(&format!("It was moved from Temporal at {address}. Revoke the migration's credentials there."))
-        }
+        Phase::Watching => local(&format!(
+            "Temporal at {address} is watched for clients that still write there."
+        )),
+        Phase::Completed => local(&format!(
+            "It was moved from Temporal at {address}. Revoke the migration's credentials there."
+        )),
         Phase::Discarding => remote("The migration was aborted. Calls are forwarded, and the copy is being deleted."),
         Phase::Forwarding => remote(
             "The migration was aborted, but calls are still forwarded. Point all clients and workers at Temporal, \
@@ -80,7 +88,9 @@ pub fn warnings(view: &MetaView, now: UnixNanos) -> Vec<String> {
 /// Adds the gauges of all migrations to the current round.
 pub fn sample(gauges: &mut SampledGauges, view: &MetaView, now: UnixNanos) {
     for entry in view.namespaces().filter(|entry| !entry.is_deleted()) {
-        let Some(migration) = entry.record.migration.as_deref() else { continue };
+        let Some(migration) = entry.record.migration.as_deref() else {
+            continue;
+        };
         let (phase, progress) = (migration.phase(), migration.progress.clone().unwrap_or_default());
         let mut set = |name, value: f64| gauges.max(&entry.metrics, name, [&[], &[]], value);
         if late_write(migration, now).is_some() {
@@ -109,8 +119,15 @@ fn blocker(migration: &Migration) -> Option<String> {
     if migration.phase().is_suspended() {
         return Some(summary(migration));
     }
-    let error = migration.progress.as_ref().map(|progress| progress.error.clone()).filter(|error| !error.is_empty());
-    let refused = migration.findings.iter().find(|finding| finding.kind() == Kind::Refused);
+    let error = migration
+        .progress
+        .as_ref()
+        .map(|progress| progress.error.clone())
+        .filter(|error| !error.is_empty());
+    let refused = migration
+        .findings
+        .iter()
+        .find(|finding| finding.kind() == Kind::Refused);
     error.or_else(|| refused.map(|finding| format!("{}: {}", finding.subject, finding.message)))
 }
 
@@ -133,14 +150,21 @@ mod tests {
 
     fn migration(phase: Phase, kind: Kind) -> Migration {
         let findings = vec![new_finding(kind, "workflow a", "reason", Some(1))];
-        Migration { phase: phase.into(), findings, ..Migration::default() }
+        Migration {
+            phase: phase.into(),
+            findings,
+            ..Migration::default()
+        }
     }
 
     #[test]
     fn an_error_or_a_refusal_blocks_only_an_unfinished_migration() {
         let refused = migration(Phase::Copying, Kind::Refused);
         assert_eq!(blocker(&refused).unwrap(), "workflow a: reason");
-        let progress = Some(Progress { error: "denied".into(), ..Progress::default() });
+        let progress = Some(Progress {
+            error: "denied".into(),
+            ..Progress::default()
+        });
         assert_eq!(blocker(&Migration { progress, ..refused }).unwrap(), "denied");
         assert_eq!(blocker(&migration(Phase::Copying, Kind::DirectWriter)), None);
         assert_eq!(blocker(&migration(Phase::Completed, Kind::Refused)), None);

@@ -84,11 +84,17 @@ impl Session<'_> {
                 () = self.requested(), if is_interruptible => continue,
             }
             let pause = (timer.elapsed() * PAUSE_FACTOR).max(PAUSE_MIN);
-            if let Some(request) = migration.verification.as_ref().filter(|request| request.finished.is_none()) {
+            if let Some(request) = migration
+                .verification
+                .as_ref()
+                .filter(|request| request.finished.is_none())
+            {
                 self.verify(migration.attempt, request.number, began).await;
             }
             if let Some(request) = migration.cutover.filter(|request| request.finished.is_none()) {
-                let (_, since) = requested.filter(|(number, _)| *number == request.number).unwrap_or((0, began));
+                let (_, since) = requested
+                    .filter(|(number, _)| *number == request.number)
+                    .unwrap_or((0, began));
                 requested = Some((request.number, since));
                 if !self.awaits_workers(&request, since) {
                     return Compared { request, began };
@@ -118,20 +124,30 @@ impl Session<'_> {
         let began = self.ctx.clock.wall();
         let is_first = !self.progress.lock().counts.is_first_pass_done;
         let has_copies = !is_first || self.progress.lock().counts.runs_copied > 0;
-        let expect = if has_copies { Expect::SomeCopied } else { Expect::NoneCopied };
+        let expect = if has_copies {
+            Expect::SomeCopied
+        } else {
+            Expect::NoneCopied
+        };
         self.retry_forever(|| self.refresh()).await;
         self.count_runs().await;
         // Temporal's listings do not show that an open run has changed, or that a run was deleted.
         let (mut compared, mut after) = (BTreeSet::new(), Some(Bytes::new()));
         while let Some(position) = after {
-            let (runs, next) = self.retry_forever(|| self.copies(Copies::OpenRuns, position.clone())).await;
+            let (runs, next) = self
+                .retry_forever(|| self.copies(Copies::OpenRuns, position.clone()))
+                .await;
             if compared.len() < COMPARED_MAX {
                 compared.extend(runs.iter().map(|run| xxh3_128(run.run_id.as_bytes())));
             }
-            let entities = runs.into_iter().map(|run| self.entity(EntityKind::Workflow, &run.workflow_id));
+            let entities = runs
+                .into_iter()
+                .map(|run| self.entity(EntityKind::Workflow, &run.workflow_id));
             let entities: Vec<EntityId> = entities.collect();
             let copy = |entity| self.copy_or_mark_dirty(entity, Vec::new(), None);
-            stream::iter(entities).for_each_concurrent(self.concurrency(), copy).await;
+            stream::iter(entities)
+                .for_each_concurrent(self.concurrency(), copy)
+                .await;
             after = next;
         }
         // In this order, a run that closes meanwhile is in at least one listing.
@@ -154,7 +170,10 @@ impl Session<'_> {
         let (saved, closed_since) = (self.progress.lock().counts.import_position.clone(), self.closed_since());
         let mut position = saved
             .filter(|saved| saved.closed_since == closed_since)
-            .unwrap_or(ImportPosition { closed_since, ..ImportPosition::default() });
+            .unwrap_or(ImportPosition {
+                closed_since,
+                ..ImportPosition::default()
+            });
         let mut is_resumed = !position.page_token.is_empty();
         loop {
             let listing = closed_listing(&position);
@@ -197,19 +216,25 @@ impl Session<'_> {
             by_workflow.entry(run.workflow_id.clone()).or_default().push(run);
         }
         let copy = |(id, runs)| self.copy_missing(id, runs, expect);
-        stream::iter(by_workflow).for_each_concurrent(self.concurrency(), copy).await;
+        stream::iter(by_workflow)
+            .for_each_concurrent(self.concurrency(), copy)
+            .await;
     }
 
     async fn copy_missing(&self, workflow_id: String, runs: Vec<Listed>, expect: Expect) {
         let entity = self.entity(EntityKind::Workflow, &workflow_id);
         for (index, run) in runs.into_iter().enumerate() {
             let known = if expect == Expect::NoneCopied && index == 0 {
-                ImportProgress { next_event_id: 1, ..ImportProgress::default() }
+                ImportProgress {
+                    next_event_id: 1,
+                    ..ImportProgress::default()
+                }
             } else {
                 self.retry_forever(|| self.inspect(&entity, &run.run_id)).await
             };
             if !known.exists || known.is_unsettled || (known.is_open && run.close_time.is_some()) {
-                self.copy_or_mark_dirty(entity.clone(), vec![run.run_id], Some(known)).await;
+                self.copy_or_mark_dirty(entity.clone(), vec![run.run_id], Some(known))
+                    .await;
             }
         }
     }
@@ -220,7 +245,9 @@ impl Session<'_> {
         let schedules = self.retry_forever(|| self.schedules(which)).await;
         let mark_dirty =
             |entity: EntityId| async move { self.retry_forever(|| self.mark_dirty(&entity, Vec::new())).await };
-        stream::iter(schedules).for_each_concurrent(URGENT_CONCURRENCY, mark_dirty).await;
+        stream::iter(schedules)
+            .for_each_concurrent(URGENT_CONCURRENCY, mark_dirty)
+            .await;
     }
 
     /// Copies a workflow and its `named` runs now, or else marks it dirty, so that the copier retries and reports the
@@ -241,8 +268,11 @@ impl Session<'_> {
         self.find_direct_workers(&queues, read).await?;
         // An operator has taken the namespace over from an earlier cutover, so Temporal serves it again.
         if queues.iter().any(|queue| queue.is_locked) && self.check_handover(&self.refresh().await?).is_ok() {
-            for name in
-                queues.into_iter().filter(|queue| queue.is_locked).map(|queue| queue.key.name).collect::<Vec<_>>()
+            for name in queues
+                .into_iter()
+                .filter(|queue| queue.is_locked)
+                .map(|queue| queue.key.name)
+                .collect::<Vec<_>>()
             {
                 source.unlock_queue(&name).await?;
             }
@@ -254,8 +284,17 @@ impl Session<'_> {
                 format!("those from before {since} stay in Temporal, so their workflow ids count as unused here");
             checked.push(new_finding(finding::Kind::Note, "closed runs", &message, None));
         }
-        for it in source.check().await?.into_iter().chain(source.check_handover(&self.cluster_id())) {
-            let kind = if it.is_blocking { finding::Kind::Refused } else { finding::Kind::Note };
+        for it in source
+            .check()
+            .await?
+            .into_iter()
+            .chain(source.check_handover(&self.cluster_id()))
+        {
+            let kind = if it.is_blocking {
+                finding::Kind::Refused
+            } else {
+                finding::Kind::Note
+            };
             checked.push(new_finding(kind, &it.subject, &message_of(&it), None));
         }
         checked.sort_by_key(|finding| finding.kind);
@@ -290,12 +329,22 @@ impl Session<'_> {
     }
 
     async fn count(&self, which: Copies) -> Result<u64> {
-        Ok(self.ctx.visibility.count(&self.id, &filter(which)?, call_deadline()).await?.count.unsigned_abs())
+        Ok(self
+            .ctx
+            .visibility
+            .count(&self.id, &filter(which)?, call_deadline())
+            .await?
+            .count
+            .unsigned_abs())
     }
 
     /// Returns a page of the copies, and the position of the next one.
     pub async fn copies(&self, which: Copies, after: Bytes) -> Result<(Vec<Visibility>, Option<Bytes>)> {
-        let page = self.ctx.visibility.list(&self.id, &filter(which)?, PAGE_SIZE, after, call_deadline()).await?;
+        let page = self
+            .ctx
+            .visibility
+            .list(&self.id, &filter(which)?, PAGE_SIZE, after, call_deadline())
+            .await?;
         let has_more = page.is_truncated || page.rows.len() >= PAGE_SIZE as usize;
         let next = page.rows.last().map(|row| row.sort_key.clone()).filter(|_| has_more);
         Ok((page.rows.into_iter().filter_map(|row| row.visibility).collect(), next))
@@ -312,7 +361,12 @@ fn unusable_endpoints(view: &MetaView, namespace_id: &str, names: Vec<String>) -
             }
             None => "workflows have called it, but this cluster lacks it; create it here",
         };
-        Some(new_finding(finding::Kind::Refused, &format!("Nexus endpoint {name}"), message, None))
+        Some(new_finding(
+            finding::Kind::Refused,
+            &format!("Nexus endpoint {name}"),
+            message,
+            None,
+        ))
     };
     names.into_iter().filter_map(blocker).collect()
 }
@@ -323,9 +377,17 @@ fn closed_listing(position: &ImportPosition) -> Listing {
 
 /// Returns the position after a page of closed runs that was read in a sweep which `began` then.
 fn after_page(position: &ImportPosition, began: UnixNanos, next: Option<Bytes>) -> ImportPosition {
-    let began = if position.page_token.is_empty() { began } else { position.began };
+    let began = if position.page_token.is_empty() {
+        began
+    } else {
+        position.began
+    };
     match next {
-        Some(page_token) => ImportPosition { began, page_token, ..*position },
+        Some(page_token) => ImportPosition {
+            began,
+            page_token,
+            ..*position
+        },
         None => ImportPosition {
             listed: began - began.rem_euclid(LISTED_STEP_NANOS),
             began: 0,
@@ -336,8 +398,14 @@ fn after_page(position: &ImportPosition, began: UnixNanos, next: Option<Bytes>) 
 }
 
 fn has_request(migration: &Migration) -> bool {
-    migration.cutover.as_ref().is_some_and(|request| request.finished.is_none())
-        || migration.verification.as_ref().is_some_and(|request| request.finished.is_none())
+    migration
+        .cutover
+        .as_ref()
+        .is_some_and(|request| request.finished.is_none())
+        || migration
+            .verification
+            .as_ref()
+            .is_some_and(|request| request.finished.is_none())
 }
 
 fn filter(which: Copies) -> Result<Filter> {
@@ -360,11 +428,17 @@ mod tests {
         let (first_sweep, later_sweep) = (100 * LISTED_STEP_NANOS + 7, 900 * LISTED_STEP_NANOS);
         let interrupted = after_page(&ImportPosition::default(), first_sweep, Some("2".into()));
         let resumed = after_page(&interrupted, later_sweep, Some("3".into()));
-        assert_eq!((closed_listing(&resumed), &resumed.page_token[..]), (Listing::Closed, &b"3"[..]));
+        assert_eq!(
+            (closed_listing(&resumed), &resumed.page_token[..]),
+            (Listing::Closed, &b"3"[..])
+        );
 
         let finished = after_page(&resumed, later_sweep, None);
         let since = timestamp(100 * LISTED_STEP_NANOS - LAG_NANOS_MAX);
-        assert_eq!((closed_listing(&finished), finished.page_token.len()), (Listing::ClosedSince(since), 0));
+        assert_eq!(
+            (closed_listing(&finished), finished.page_token.len()),
+            (Listing::ClosedSince(since), 0)
+        );
         assert_eq!(after_page(&finished, later_sweep, None).listed, later_sweep);
     }
 }

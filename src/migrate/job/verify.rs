@@ -45,12 +45,20 @@ impl Session<'_> {
     pub async fn verify(&self, attempt: u64, number: u64, swept: i64) {
         self.retry_forever(|| self.pass(Urgency::Urgent)).await;
         let refused = self.progress.lock().refused.len() as u64;
-        let mut result = Verification { number, runs_different: refused, ..Verification::default() };
+        let mut result = Verification {
+            number,
+            runs_different: refused,
+            ..Verification::default()
+        };
         let (mut differences, mut after) = (Vec::new(), Some(Bytes::new()));
         while let Some(position) = after {
             let (runs, next) = self.retry_forever(|| self.copies(Copies::Runs, position.clone())).await;
             let verdicts = stream::iter(runs).map(|run| self.verify_run(run));
-            count(verdicts.buffer_unordered(self.concurrency()).collect().await, &mut result, &mut differences);
+            count(
+                verdicts.buffer_unordered(self.concurrency()).collect().await,
+                &mut result,
+                &mut differences,
+            );
             after = next;
         }
         for listing in [Listing::Open, Listing::closed_since(self.closed_since())] {
@@ -58,15 +66,19 @@ impl Session<'_> {
             while let Some(position) = token {
                 let (runs, next) = self.retry_forever(|| self.listed(listing, position.clone())).await;
                 let find = |run: Listed| async move { self.retry_forever(|| self.find_copy(&run, swept)).await };
-                let verdicts: Vec<_> =
-                    stream::iter(runs).map(find).buffer_unordered(self.concurrency()).collect().await;
+                let verdicts: Vec<_> = stream::iter(runs)
+                    .map(find)
+                    .buffer_unordered(self.concurrency())
+                    .collect()
+                    .await;
                 count(verdicts.into_iter().flatten().collect(), &mut result, &mut differences);
                 token = next;
             }
         }
         self.progress.lock().differences = differences;
         self.retry_forever(|| self.report()).await;
-        self.retry_forever(|| self.change(attempt, Kind::Verified(result.clone()))).await;
+        self.retry_forever(|| self.change(attempt, Kind::Verified(result.clone())))
+            .await;
     }
 
     async fn verify_run(&self, run: Visibility) -> Verdict {
@@ -84,32 +96,55 @@ impl Session<'_> {
     async fn find_copy(&self, run: &Listed, swept: i64) -> Result<Option<Verdict>> {
         let entity = self.entity(EntityKind::Workflow, &run.workflow_id);
         let copy = self.inspect(&entity, &run.run_id).await?;
-        let execution = WorkflowExecution { workflow_id: run.workflow_id.clone(), run_id: run.run_id.clone() };
+        let execution = WorkflowExecution {
+            workflow_id: run.workflow_id.clone(),
+            run_id: run.run_id.clone(),
+        };
         // The copier reports on a dirty workflow, and a listing may still have a deleted run.
         if copy.exists || copy.dirty_marker.is_some() || self.source().await?.describe(execution).await?.is_none() {
             return Ok(None);
         }
         self.mark_dirty(&entity, vec![run.run_id.clone()]).await?;
-        let is_old = run.close_time.is_some_and(|time| nanos(&time) < swept.saturating_sub(LAG_NANOS_MAX));
-        let message = format!("run {} was missing, because Temporal listed it late, so it is copied now", run.run_id);
-        Ok(Some(if is_old { Verdict::Different { subject: subject(&entity), message } } else { Verdict::Behind }))
+        let is_old = run
+            .close_time
+            .is_some_and(|time| nanos(&time) < swept.saturating_sub(LAG_NANOS_MAX));
+        let message = format!(
+            "run {} was missing, because Temporal listed it late, so it is copied now",
+            run.run_id
+        );
+        Ok(Some(if is_old {
+            Verdict::Different {
+                subject: subject(&entity),
+                message,
+            }
+        } else {
+            Verdict::Behind
+        }))
     }
 
     /// Compares one run, and marks it dirty unless it is equal.
     async fn compare(&self, entity: &EntityId, run_id: &str) -> Result<Verdict> {
-        let execution = WorkflowExecution { workflow_id: entity.business_id().to_owned(), run_id: run_id.to_owned() };
+        let execution = WorkflowExecution {
+            workflow_id: entity.business_id().to_owned(),
+            run_id: run_id.to_owned(),
+        };
         // The copy is read first, so the original is never older.
         let (source, copy) = (self.source().await?, self.inspect(entity, run_id).await?);
         let mut difference = None;
         if copy.exists {
-            let describe =
-                DescribeWorkflowExecutionRequest { namespace: self.name.clone(), execution: Some(execution.clone()) };
+            let describe = DescribeWorkflowExecutionRequest {
+                namespace: self.name.clone(),
+                execution: Some(execution.clone()),
+            };
             let ours = self.ctx.router.call(entity, describe, call_deadline()).await?;
             if let Some(theirs) = source.describe(execution).await? {
                 let (in_state, original) = (state_difference(&ours, &theirs), source.run_of(theirs));
                 let is_current =
                     (copy.transitions, copy.next_event_id) == (original.transitions, original.next_event_id);
-                let event = self.first_difference(entity, &original, &copy).await?.map(|id| format!("event {id}"));
+                let event = self
+                    .first_difference(entity, &original, &copy)
+                    .await?
+                    .map(|id| format!("event {id}"));
                 difference = event.or(in_state.filter(|_| is_current && !copy.is_unsettled).map(str::to_owned));
                 if difference.is_none() && copy.next_event_id == original.next_event_id {
                     return Ok(Verdict::Equal);
@@ -117,13 +152,22 @@ impl Session<'_> {
             }
         }
         self.mark_dirty(entity, vec![run_id.to_owned()]).await?;
-        let Some(part) = difference else { return Ok(Verdict::Behind) };
-        let counter = self.inspect(entity, run_id).await?.dirty_marker.map_or(0, |marker| marker.counter);
+        let Some(part) = difference else {
+            return Ok(Verdict::Behind);
+        };
+        let counter = self
+            .inspect(entity, run_id)
+            .await?
+            .dirty_marker
+            .map_or(0, |marker| marker.counter);
         self.ctx.router.remove_copy(entity, run_id, counter).await?;
         // The copier may have cleared the first marker before the removal.
         self.mark_dirty(entity, vec![run_id.to_owned()]).await?;
         let message = format!("{part} of run {run_id} differed from Temporal's, so the run is copied again");
-        Ok(Verdict::Different { subject: subject(entity), message })
+        Ok(Verdict::Different {
+            subject: subject(entity),
+            message,
+        })
     }
 
     /// Returns the id of the copy's first event that the original does not have.
@@ -141,7 +185,10 @@ impl Session<'_> {
                     return Ok(None);
                 }
                 if ours.len() == 0 {
-                    ours = self.events(entity, &run.run_id, id, copy.next_event_id).await?.into_iter();
+                    ours = self
+                        .events(entity, &run.run_id, id, copy.next_event_id)
+                        .await?
+                        .into_iter();
                 }
                 if ours.next().map(comparable) != Some(comparable(event)) {
                     return Ok(Some(id));
@@ -156,7 +203,15 @@ impl Session<'_> {
         let page = self
             .ctx
             .history
-            .read_events(entity, run_id, first, end, PAGE_EVENTS, EventOrder::OldestFirst, call_deadline())
+            .read_events(
+                entity,
+                run_id,
+                first,
+                end,
+                PAGE_EVENTS,
+                EventOrder::OldestFirst,
+                call_deadline(),
+            )
             .await?;
         let mut events = Vec::new();
         for batch in page.batches {
@@ -191,13 +246,33 @@ fn state_difference(
         let info = described.workflow_execution_info.as_ref();
         // Without the admin service, a running workflow task hides the events that end activities and children.
         let is_idle = info.is_some_and(|it| it.close_time.is_none())
-            && described.pending_workflow_task.as_ref().is_none_or(|task| task.started_time.is_none());
+            && described
+                .pending_workflow_task
+                .as_ref()
+                .is_none_or(|task| task.started_time.is_none());
         let activities = described.pending_activities.iter().map(|it| {
-            let details = it.heartbeat_details.iter().flat_map(|details| &details.payloads).map(|it| &it.data);
-            (&it.activity_id, it.attempt.max(1), it.paused, details.collect::<Vec<_>>())
+            let details = it
+                .heartbeat_details
+                .iter()
+                .flat_map(|details| &details.payloads)
+                .map(|it| &it.data);
+            (
+                &it.activity_id,
+                it.attempt.max(1),
+                it.paused,
+                details.collect::<Vec<_>>(),
+            )
         });
-        let children = described.pending_children.iter().map(|it| (it.initiated_id, &it.run_id));
-        (info.map(|it| it.status), is_idle, activities.collect::<BTreeSet<_>>(), children.collect::<BTreeSet<_>>())
+        let children = described
+            .pending_children
+            .iter()
+            .map(|it| (it.initiated_id, &it.run_id));
+        (
+            info.map(|it| it.status),
+            is_idle,
+            activities.collect::<BTreeSet<_>>(),
+            children.collect::<BTreeSet<_>>(),
+        )
     });
     let ((status, _, activities, children), (their_status, is_idle, their_activities, their_children)) = (ours, theirs);
     let parts = [
@@ -213,7 +288,10 @@ fn comparable(mut event: HistoryEvent) -> HistoryEvent {
     if let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) = &mut event.attributes {
         started.workflow_id.clear();
     }
-    for value in search_attributes(&mut event).into_iter().flat_map(|it| it.indexed_fields.values_mut()) {
+    for value in search_attributes(&mut event)
+        .into_iter()
+        .flat_map(|it| it.indexed_fields.values_mut())
+    {
         value.metadata.remove("type");
     }
     event

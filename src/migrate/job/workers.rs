@@ -38,10 +38,17 @@ impl Session<'_> {
     pub async fn find_direct_workers(&self, queues: &[Queue], read: UnixNanos) -> Result<()> {
         let mut direct = Vec::new();
         for pollers in pollers_since(queues, read.saturating_sub(POLL_NANOS_MAX)).chunks(POLLERS_PER_ASK) {
-            let fingerprints = pollers.iter().flat_map(|(poller, time)| poller.of_access(*time)).collect();
+            let fingerprints = pollers
+                .iter()
+                .flat_map(|(poller, time)| poller.of_access(*time))
+                .collect();
             let (forwarded, _) = self.ask_forwarded(fingerprints).await?;
             let is_forwarded = |fingerprint: &u64| forwarded.contains(fingerprint);
-            direct.extend(pollers.iter().filter(|(poller, time)| !poller.of_access(*time).iter().any(is_forwarded)));
+            direct.extend(
+                pollers
+                    .iter()
+                    .filter(|(poller, time)| !poller.of_access(*time).iter().any(is_forwarded)),
+            );
         }
         self.progress.lock().workers = findings(direct, "point it at this cluster, or stop it");
         Ok(())
@@ -50,7 +57,10 @@ impl Session<'_> {
     /// Reports the workers that have polled Temporal after `time`, when no poll was forwarded any more.
     pub async fn find_late_workers(&self, time: UnixNanos) -> Result<()> {
         let queues = self.source().await?.read_queues_in_use(BTreeSet::new()).await?;
-        let late = findings(pollers_since(&queues, time), "stop it now, because its tasks also run in this cluster");
+        let late = findings(
+            pollers_since(&queues, time),
+            "stop it now, because its tasks also run in this cluster",
+        );
         if !late.is_empty() {
             self.progress.lock().workers = late;
         }
@@ -75,7 +85,15 @@ fn pollers_since(queues: &[Queue], since: UnixNanos) -> Vec<(Poller<'_>, UnixNan
         let (namespace_id, kind) = (&key.namespace_id, TaskQueueType::try_from(key.kind).unwrap_or_default());
         found.extend(pollers.iter().filter_map(|it| {
             let time = it.last_access_time.as_ref().map(nanos).filter(|time| *time >= since)?;
-            Some((Poller { namespace_id, queue: &key.name, kind, identity: &it.identity }, time))
+            Some((
+                Poller {
+                    namespace_id,
+                    queue: &key.name,
+                    kind,
+                    identity: &it.identity,
+                },
+                time,
+            ))
         }));
     }
     found
@@ -87,8 +105,16 @@ fn findings(mut pollers: Vec<(Poller<'_>, UnixNanos)>, remedy: &str) -> Vec<Find
     let mut identities = BTreeSet::new();
     pollers.retain(|(poller, _)| identities.len() < LIST_MAX && identities.insert(poller.identity));
     let finding = |(Poller { queue, identity, .. }, time)| {
-        let message = format!("polled task queue {queue} in Temporal directly at {}; {remedy}", timestamp(time));
-        new_finding(finding::Kind::DirectWorker, &format!("worker {identity}"), &message, Some(time))
+        let message = format!(
+            "polled task queue {queue} in Temporal directly at {}; {remedy}",
+            timestamp(time)
+        );
+        new_finding(
+            finding::Kind::DirectWorker,
+            &format!("worker {identity}"),
+            &message,
+            Some(time),
+        )
     };
     pollers.into_iter().map(finding).collect()
 }
@@ -97,15 +123,32 @@ fn findings(mut pollers: Vec<(Poller<'_>, UnixNanos)>, remedy: &str) -> Vec<Find
 mod tests {
     use super::*;
 
-    const POLLER: Poller<'_> = Poller { namespace_id: "id", queue: "q", kind: TaskQueueType::Activity, identity: "a" };
+    const POLLER: Poller<'_> = Poller {
+        namespace_id: "id",
+        queue: "q",
+        kind: TaskQueueType::Activity,
+        identity: "a",
+    };
 
     #[test]
     fn a_forwarded_poll_explains_only_its_own_access() {
         for began in (0..60).map(|second| (6_000 + second) * 1_000 * NANOS_PER_MS) {
             let explains = |poller: Poller<'_>, later| poller.of_access(began + later).contains(&POLLER.of_call(began));
             assert!(explains(POLLER, 0) && explains(POLLER, POLL_NANOS_MAX) && !explains(POLLER, 3 * POLL_NANOS_MAX));
-            assert!(!explains(Poller { queue: "other", ..POLLER }, 0));
-            assert!(!explains(Poller { kind: TaskQueueType::Workflow, ..POLLER }, 0));
+            assert!(!explains(
+                Poller {
+                    queue: "other",
+                    ..POLLER
+                },
+                0
+            ));
+            assert!(!explains(
+                Poller {
+                    kind: TaskQueueType::Workflow,
+                    ..POLLER
+                },
+                0
+            ));
         }
     }
 
@@ -113,6 +156,9 @@ mod tests {
     fn a_worker_is_known_to_run_once_it_polls_after_the_request() {
         let found = findings(vec![(POLLER, 5), (POLLER, 10)], "");
         assert_eq!((found.len(), Workers::of(&[], 1)), (1, Workers::None));
-        assert_eq!([Workers::of(&found, 11), Workers::of(&found, 9)], [Workers::Undecided, Workers::Running]);
+        assert_eq!(
+            [Workers::of(&found, 11), Workers::of(&found, 9)],
+            [Workers::Undecided, Workers::Running]
+        );
     }
 }

@@ -47,12 +47,20 @@ impl Workflow<'_> {
         // In a first copy there is no current run, so `seen` is complete, which saves two reads.
         let (inspected_id, local) = match seen.filter(|seen| seen.current_run_id.is_empty()) {
             Some(seen) => (self.run_ids.first().cloned().unwrap_or_default(), seen),
-            None => session.inspect(entity, "").await.map(|local| (local.current_run_id.clone(), local))?,
+            None => session
+                .inspect(entity, "")
+                .await
+                .map(|local| (local.current_run_id.clone(), local))?,
         };
         if self.marker_counter == 0 && local.dirty_marker.is_some() {
             return Ok(Copied::unsettled("it has a dirty marker"));
         }
-        if local.dirty_marker.as_ref().is_some_and(|marker| marker.has_dropped_runs) && !self.add_listed_runs().await? {
+        if local
+            .dirty_marker
+            .as_ref()
+            .is_some_and(|marker| marker.has_dropped_runs)
+            && !self.add_listed_runs().await?
+        {
             copied = Copied::unsettled("it has many runs left to copy");
         }
         let current = copied.unless_refused("", self.read_current(&local).await)?.flatten();
@@ -64,8 +72,16 @@ impl Workflow<'_> {
             copied.add(&run_id, self.copy_earlier(&run_id, current.as_ref()).await)?;
         }
         if let Some(run) = current {
-            let change = if local.current_run_id == current_id { CurrentRun::Unchanged } else { CurrentRun::Replaced };
-            let known = if inspected_id == current_id { local } else { session.inspect(entity, &current_id).await? };
+            let change = if local.current_run_id == current_id {
+                CurrentRun::Unchanged
+            } else {
+                CurrentRun::Replaced
+            };
+            let known = if inspected_id == current_id {
+                local
+            } else {
+                session.inspect(entity, &current_id).await?
+            };
             copied.has_evicted = self.source.evicts_runs() && run.is_open() && !is_copied(&known, &run);
             copied.add(&current_id, self.copy_run(run, &known, change).await)?;
         }
@@ -78,7 +94,9 @@ impl Workflow<'_> {
         loop {
             let page = self.source.list_runs_of(self.entity.business_id(), token).await?;
             for run in page.items {
-                let is_wanted = run.close_time.is_none_or(|time| nanos(&time) >= self.session.closed_since());
+                let is_wanted = run
+                    .close_time
+                    .is_none_or(|time| nanos(&time) >= self.session.closed_since());
                 if is_wanted
                     && !self.run_ids.contains(&run.run_id)
                     && !self.session.inspect(self.entity, &run.run_id).await?.exists
@@ -110,15 +128,29 @@ impl Workflow<'_> {
 
     async fn copy_earlier(&self, run_id: &str, current: Option<&Run>) -> Result<Copied> {
         let known = self.session.inspect(self.entity, run_id).await?;
-        match self.source.read_earlier(self.entity.business_id(), run_id, current).await? {
+        match self
+            .source
+            .read_earlier(self.entity.business_id(), run_id, current)
+            .await?
+        {
             None if known.next_event_id > 1 => {
-                self.session.ctx.router.remove_copy(self.entity, run_id, self.marker_counter).await?;
+                self.session
+                    .ctx
+                    .router
+                    .remove_copy(self.entity, run_id, self.marker_counter)
+                    .await?;
                 Ok(Copied::default())
             }
             None => Ok(Copied::default()),
             Some(run) if run.is_open() => {
-                let unsettled = Some(unsettled(&run, format!("its run {run_id} is open, but not its current run")));
-                Ok(Copied { unsettled, ..Copied::default() })
+                let unsettled = Some(unsettled(
+                    &run,
+                    format!("its run {run_id} is open, but not its current run"),
+                ));
+                Ok(Copied {
+                    unsettled,
+                    ..Copied::default()
+                })
             }
             Some(run) => self.copy_run(run, &known, CurrentRun::Unchanged).await,
         }
@@ -128,7 +160,9 @@ impl Workflow<'_> {
     async fn copy_run(&self, run: Run, known: &ImportProgress, current: CurrentRun) -> Result<Copied> {
         self.source.check_run(&run)?;
         let (mut reason, mut history_bytes) = (self.source.unsettled(&run).await?, 0);
-        let is_recent = run.close_time.is_none_or(|time| nanos(&time) >= self.session.listed_before());
+        let is_recent = run
+            .close_time
+            .is_none_or(|time| nanos(&time) >= self.session.listed_before());
         if is_recent {
             self.session.names.add_queue(&run.task_queue);
         }
@@ -144,18 +178,29 @@ impl Workflow<'_> {
             history_bytes = u64::try_from(run.history_bytes).unwrap_or(0);
             match Box::pin(self.import(&run, known.next_event_id)).await? {
                 Ok(progress) => is_waiting = progress.is_unsettled,
-                Err(rejection) => reason = Copied::rejected(&run.subject(), rejection)?.unsettled.map(|it| it.reason),
+                Err(rejection) => {
+                    reason = Copied::rejected(&run.subject(), rejection)?
+                        .unsettled
+                        .map(|it| it.reason)
+                }
             }
         }
         let reason = reason.or(is_waiting.then(|| "it waits for Temporal to deliver a message".into()));
-        Ok(Copied { unsettled: reason.map(|reason| unsettled(&run, reason)), history_bytes, ..Copied::default() })
+        Ok(Copied {
+            unsettled: reason.map(|reason| unsettled(&run, reason)),
+            history_bytes,
+            ..Copied::default()
+        })
     }
 
     /// Imports a run's events from `first` on, and its state. The inner error is the shard's.
     async fn import(&self, run: &Run, first: i64) -> Result<std::result::Result<ImportProgress, Rejection>> {
         let session = self.session;
         let _memory = session.memory_for(run).await;
-        let mut import = session.ctx.router.begin_import(self.entity, &run.run_id, self.marker_counter);
+        let mut import = session
+            .ctx
+            .router
+            .begin_import(self.entity, &run.run_id, self.marker_counter);
         let (mut history, mut is_reapplied) = (self.source.history(run, first), false);
         while let Some(batches) = history.next().await? {
             let mut relatives = Vec::new();
@@ -184,8 +229,14 @@ impl Workflow<'_> {
     async fn mark_parent_and_children_dirty(&self, run: &Run) -> Result<()> {
         let session = self.session;
         // Until a cutover, the copy of a schedule has no results.
-        if let Some(id) = run.schedule_id.as_ref().filter(|_| session.migration().phase().is_cutting_over()) {
-            session.mark_dirty(&session.entity(EntityKind::Schedule, id), Vec::new()).await?;
+        if let Some(id) = run
+            .schedule_id
+            .as_ref()
+            .filter(|_| session.migration().phase().is_cutting_over())
+        {
+            session
+                .mark_dirty(&session.entity(EntityKind::Schedule, id), Vec::new())
+                .await?;
         }
         let mut affected = Vec::new();
         for relative in run.relatives() {
@@ -200,15 +251,22 @@ impl Workflow<'_> {
         let (session, mut missing) = (self.session, Vec::new());
         for relative in run.family() {
             if !self.inspect(&relative).await?.is_current_open {
-                missing.push(Relative { run_id: String::new(), ..relative });
+                missing.push(Relative {
+                    run_id: String::new(),
+                    ..relative
+                });
             }
         }
         session.mark_runs_dirty(missing).await?;
         // A recent run also means that the schedule has changed.
-        if let Some(id) =
-            run.schedule_id.as_ref().filter(|id| is_recent || !session.named_schedules.lock().contains(*id))
+        if let Some(id) = run
+            .schedule_id
+            .as_ref()
+            .filter(|id| is_recent || !session.named_schedules.lock().contains(*id))
         {
-            session.mark_dirty(&session.entity(EntityKind::Schedule, id), Vec::new()).await?;
+            session
+                .mark_dirty(&session.entity(EntityKind::Schedule, id), Vec::new())
+                .await?;
             let mut named = session.named_schedules.lock();
             if named.len() < NAMED_SCHEDULES_MAX {
                 named.insert(id.clone());
@@ -218,7 +276,12 @@ impl Workflow<'_> {
     }
 
     async fn inspect(&self, relative: &Relative) -> Result<ImportProgress> {
-        self.session.inspect(&self.session.entity(EntityKind::Workflow, &relative.workflow_id), &relative.run_id).await
+        self.session
+            .inspect(
+                &self.session.entity(EntityKind::Workflow, &relative.workflow_id),
+                &relative.run_id,
+            )
+            .await
     }
 
     /// Records which client caused a new event, and adds the runs that it names to `relatives`. `is_reapplied` tracks
@@ -236,7 +299,10 @@ impl Workflow<'_> {
             .is_none_or(|time| nanos(time) >= session.listed_before().max(session.closed_since()))
         {
             relatives.extend(source::relatives(&session.id, event));
-            let own = |run_id: &str| Relative { workflow_id: self.entity.business_id().into(), run_id: run_id.into() };
+            let own = |run_id: &str| Relative {
+                workflow_id: self.entity.business_id().into(),
+                run_id: run_id.into(),
+            };
             relatives.extend(source::linked_run_id(event).map(own));
         }
     }
@@ -251,7 +317,9 @@ impl Workflow<'_> {
 impl Copied {
     /// Adds the outcome for one run. Only an error that is not about that run fails the whole copy.
     fn add(&mut self, run_id: &str, outcome: Result<Self>) -> Result<()> {
-        let Some(of_run) = self.unless_refused(run_id, outcome)? else { return Ok(()) };
+        let Some(of_run) = self.unless_refused(run_id, outcome)? else {
+            return Ok(());
+        };
         self.history_bytes = self.history_bytes.max(of_run.history_bytes);
         if let Some(unsettled) = of_run.unsettled {
             self.unsettled.get_or_insert(unsettled);
@@ -287,7 +355,10 @@ fn earlier_runs(local_current: &str, mut named: Vec<String>, current: &str) -> V
 /// name the first run in turn, without end.
 fn affected_run(relative: Relative, known: &ImportProgress) -> Option<Relative> {
     let may_be_open = known.is_current_open || (known.current_run_id.is_empty() && !known.exists);
-    may_be_open.then(|| Relative { run_id: if known.exists { String::new() } else { relative.run_id }, ..relative })
+    may_be_open.then(|| Relative {
+        run_id: if known.exists { String::new() } else { relative.run_id },
+        ..relative
+    })
 }
 
 /// An import that was interrupted between two chunks leaves the copy unsettled, whatever its version.
@@ -298,7 +369,10 @@ fn is_copied(known: &ImportProgress, run: &Run) -> bool {
 }
 
 fn unsettled(run: &Run, reason: String) -> Unsettled {
-    Unsettled { reason, run: Some((run.run_id.clone(), run.version())) }
+    Unsettled {
+        reason,
+        run: Some((run.run_id.clone(), run.version())),
+    }
 }
 
 #[cfg(test)]
@@ -308,13 +382,27 @@ mod tests {
     #[test]
     fn a_close_never_names_a_closed_copy_again() {
         let affected = |exists, is_current_open, current: &str| {
-            let known =
-                ImportProgress { exists, is_current_open, current_run_id: current.into(), ..Default::default() };
-            affected_run(Relative { workflow_id: "child".into(), run_id: "first".into() }, &known).map(|it| it.run_id)
+            let known = ImportProgress {
+                exists,
+                is_current_open,
+                current_run_id: current.into(),
+                ..Default::default()
+            };
+            affected_run(
+                Relative {
+                    workflow_id: "child".into(),
+                    run_id: "first".into(),
+                },
+                &known,
+            )
+            .map(|it| it.run_id)
         };
         assert_eq!(affected(true, true, "later").unwrap(), "");
         assert_eq!(affected(false, false, "").unwrap(), "first");
-        assert_eq!([affected(true, false, "first"), affected(false, false, "later")], [None, None]);
+        assert_eq!(
+            [affected(true, false, "first"), affected(false, false, "later")],
+            [None, None]
+        );
     }
 
     #[test]
@@ -327,7 +415,15 @@ mod tests {
     #[test]
     fn a_refusal_affects_only_its_own_run() {
         let mut copied = Copied::default();
-        copied.add("a", Err(Error::Refused { subject: String::new(), message: String::new() })).unwrap();
+        copied
+            .add(
+                "a",
+                Err(Error::Refused {
+                    subject: String::new(),
+                    message: String::new(),
+                }),
+            )
+            .unwrap();
         copied.add("b", Ok(Copied::default())).unwrap();
         copied.add("c", Ok(Copied::unsettled("busy"))).unwrap();
         assert_eq!(copied.remaining(["b", "c"].map(String::from).to_vec()), ["c", "a"]);

@@ -74,9 +74,17 @@ impl UnconfirmedWrite {
 impl Session<'_> {
     /// Remembers an event for [`Self::confirm_writers`], if a client caused it during the migration.
     pub fn add_unconfirmed_write(&self, workflow_id: &str, event: &HistoryEvent, timing: Timing) {
-        let Some(identity) = source::client_identity(event) else { return };
-        let (writer, time) =
-            (Writer { namespace_id: &self.id, workflow_id, identity }, event.event_time.as_ref().map_or(0, nanos));
+        let Some(identity) = source::client_identity(event) else {
+            return;
+        };
+        let (writer, time) = (
+            Writer {
+                namespace_id: &self.id,
+                workflow_id,
+                identity,
+            },
+            event.event_time.as_ref().map_or(0, nanos),
+        );
         if time > self.started() {
             self.remember(
                 writer.of_event(event),
@@ -91,8 +99,11 @@ impl Session<'_> {
             let [started, time] =
                 [activity.started_time, activity.last_heartbeat_time].map(|it| it.as_ref().map_or(0, nanos));
             if started > 0 && time > started.max(self.started()) {
-                let writer =
-                    Writer { namespace_id: &self.id, workflow_id: &run.workflow_id, identity: &activity.identity };
+                let writer = Writer {
+                    namespace_id: &self.id,
+                    workflow_id: &run.workflow_id,
+                    identity: &activity.identity,
+                };
                 self.remember(
                     [writer.of_heartbeat(); 2],
                     UnconfirmedWrite::new(writer, None, time, Timing::BeforeCutover),
@@ -124,34 +135,56 @@ impl Session<'_> {
             let is_forwarded = writer.iter().any(|fingerprint| forwarded.contains(fingerprint));
             let is_direct =
                 |it: &UnconfirmedWrite| it.timing == Timing::AfterCutover || (it.time > known_since && !is_forwarded);
-            let Some(it) = progress.unconfirmed_writes.remove(&writer).filter(is_direct) else { continue };
-            let (event, time) =
-                (it.event_type.map_or_else(|| "a heartbeat".into(), |it| format!("{it:?}")), timestamp(it.time));
+            let Some(it) = progress.unconfirmed_writes.remove(&writer).filter(is_direct) else {
+                continue;
+            };
+            let (event, time) = (
+                it.event_type
+                    .map_or_else(|| "a heartbeat".into(), |it| format!("{it:?}")),
+                timestamp(it.time),
+            );
             let remedy = it.event_type.filter(|_| is_lost).map_or("", remedy_for_lost);
-            let message =
-                format!("wrote to Temporal directly at {time} ({event} in workflow {}){remedy}", it.workflow_id);
+            let message = format!(
+                "wrote to Temporal directly at {time} ({event} in workflow {}){remedy}",
+                it.workflow_id
+            );
             let subject = if it.identity.is_empty() {
                 "a client without an identity".into()
             } else {
                 format!("client {}", it.identity)
             };
-            progress.writers.push(new_finding(finding::Kind::DirectWriter, &subject, &message, Some(it.time)));
+            progress.writers.push(new_finding(
+                finding::Kind::DirectWriter,
+                &subject,
+                &message,
+                Some(it.time),
+            ));
         }
-        progress.writers.sort_by_key(|writer| std::cmp::Reverse(time_of(writer)));
+        progress
+            .writers
+            .sort_by_key(|writer| std::cmp::Reverse(time_of(writer)));
         let mut subjects = BTreeSet::new();
-        progress.writers.retain(|writer| subjects.len() < LIST_MAX && subjects.insert(writer.subject.clone()));
+        progress
+            .writers
+            .retain(|writer| subjects.len() < LIST_MAX && subjects.insert(writer.subject.clone()));
         Ok(())
     }
 
     /// Returns those of the fingerprints whose calls a node has forwarded, and the time from which all forwarded writes
     /// are known. Fails if a node that may still be running has not responded.
     pub async fn ask_forwarded(&self, fingerprints: Vec<u64>) -> Result<(BTreeSet<u64>, UnixNanos)> {
-        let ask =
-            AskMigrationProxy { namespace_id: self.id.clone(), writers: fingerprints, ..AskMigrationProxy::default() };
+        let ask = AskMigrationProxy {
+            namespace_id: self.id.clone(),
+            writers: fingerprints,
+            ..AskMigrationProxy::default()
+        };
         let Responses { by_node, silent } = self.ask_proxies(ask, ASK_TIMEOUT).await;
         let peers = self.ctx.router.peers();
-        let running: BTreeSet<u64> =
-            silent.keys().copied().filter(|node| peers.heard_within(*node, SILENCE_MAX)).collect();
+        let running: BTreeSet<u64> = silent
+            .keys()
+            .copied()
+            .filter(|node| peers.heard_within(*node, SILENCE_MAX))
+            .collect();
         if !running.is_empty() {
             return Err(Error::Transient(format!(
                 "{} did not report the calls forwarded to Temporal",
@@ -159,14 +192,25 @@ impl Session<'_> {
             )));
         }
         let forwarded: BTreeSet<u64> = by_node.values().flat_map(|reply| &reply.writers).copied().collect();
-        let remembered = by_node.values().map(|reply| Some(Duration::from_millis(reply.memory_ms)));
-        let silences = silent.keys().map(|node| peers.last_heard(*node).map(|time| time.elapsed()));
-        Ok((forwarded, forwarding_known_since(self.ctx.clock.wall(), remembered.chain(silences))))
+        let remembered = by_node
+            .values()
+            .map(|reply| Some(Duration::from_millis(reply.memory_ms)));
+        let silences = silent
+            .keys()
+            .map(|node| peers.last_heard(*node).map(|time| time.elapsed()));
+        Ok((
+            forwarded,
+            forwarding_known_since(self.ctx.clock.wall(), remembered.chain(silences)),
+        ))
     }
 
     /// Like [`Self::confirm_writers`], but waits for a node that is slow or has just failed.
     pub async fn confirm_all_writers(&self) -> Result<()> {
-        RETRY.with_time_limit(3 * SILENCE_MAX).begin().run(|| self.confirm_writers(), Error::is_transient).await
+        RETRY
+            .with_time_limit(3 * SILENCE_MAX)
+            .begin()
+            .run(|| self.confirm_writers(), Error::is_transient)
+            .await
     }
 
     /// Asks all members about their forwarded calls.
@@ -189,7 +233,10 @@ impl Session<'_> {
         if !peers.heard_lately(node_id) {
             return Err("it is presumed down".to_string());
         }
-        match peers.ask(node_id, request::Kind::AskMigrationProxy(ask), deadline).await {
+        match peers
+            .ask(node_id, request::Kind::AskMigrationProxy(ask), deadline)
+            .await
+        {
             Ok(Some(response::Kind::MigrationProxy(reply))) => Ok(reply),
             other => Err(bristlecone_engine::routing::errors::reason_of(other)),
         }
@@ -204,12 +251,17 @@ impl Session<'_> {
         self.progress.lock().counts.backlog = 0;
         let cutover = migration.cutover.clone().unwrap_or_default();
         if !cutover.is_without_temporal {
-            join(Box::pin(self.finish_handover(&cutover, end)), self.watch_until(committed, end)).await;
+            join(
+                Box::pin(self.finish_handover(&cutover, end)),
+                self.watch_until(committed, end),
+            )
+            .await;
         }
         self.record_outcome(Operation::Watch, None);
         self.confirm_all_writers().await?;
         self.report().await?;
-        self.advance(migration.attempt, Phase::Watching, Phase::Completed, String::new()).await
+        self.advance(migration.attempt, Phase::Watching, Phase::Completed, String::new())
+            .await
     }
 
     async fn watch_until(&self, committed: UnixNanos, end: Instant) {
@@ -217,7 +269,8 @@ impl Session<'_> {
             let began = Instant::now();
             let outcome = async {
                 self.find_lost_writes(committed).await?;
-                self.find_late_workers(committed.saturating_add(POLLS_END_NANOS)).await?;
+                self.find_late_workers(committed.saturating_add(POLLS_END_NANOS))
+                    .await?;
                 self.find_active_schedules().await
             };
             // The operator may have shut Temporal down, which must not keep the migration from ending.
@@ -249,7 +302,10 @@ impl Session<'_> {
 
     /// A direct write is lost if it came after the run was last copied, which may have been well before the commit.
     async fn find_lost_writes(&self, committed: UnixNanos) -> Result<()> {
-        for listing in [Listing::Open, Listing::ClosedSince(timestamp(committed.saturating_sub(LAG_NANOS_MAX)))] {
+        for listing in [
+            Listing::Open,
+            Listing::ClosedSince(timestamp(committed.saturating_sub(LAG_NANOS_MAX))),
+        ] {
             let mut token = Some(Bytes::new());
             while let Some(position) = token {
                 let (runs, next) = self.listed(listing, position).await?;
@@ -270,12 +326,18 @@ impl Session<'_> {
         }
         let request = GetWorkflowExecutionHistoryReverseRequest {
             namespace: self.name.clone(),
-            execution: Some(WorkflowExecution { workflow_id: run.workflow_id.clone(), run_id: run.run_id.clone() }),
+            execution: Some(WorkflowExecution {
+                workflow_id: run.workflow_id.clone(),
+                run_id: run.run_id.clone(),
+            }),
             maximum_page_size: TAIL_BATCHES,
             ..GetWorkflowExecutionHistoryReverseRequest::default()
         };
         let source = self.source().await?;
-        let read = source.client().workflow("GetWorkflowExecutionHistoryReverse", &request).await;
+        let read = source
+            .client()
+            .workflow("GetWorkflowExecutionHistoryReverse", &request)
+            .await;
         let response: GetWorkflowExecutionHistoryReverseResponse = match read {
             Err(status) if status.code() == Code::NotFound => return Ok(()),
             read => read?,
@@ -295,7 +357,11 @@ impl Session<'_> {
                 }
             }
             let is_late = time > committed.saturating_add(SLACK_NANOS);
-            let timing = if is_late { Timing::AfterCutover } else { Timing::BeforeCutover };
+            let timing = if is_late {
+                Timing::AfterCutover
+            } else {
+                Timing::BeforeCutover
+            };
             self.add_unconfirmed_write(&run.workflow_id, &event, timing);
         }
         Ok(())
@@ -318,8 +384,12 @@ fn remedy_for_lost(event: EventType) -> &'static str {
 /// Returns the time from which all forwarded calls are known. Each node has an entry in `ages`: how far back it
 /// remembers its calls, or how long it has been silent, or `None` if it has never been heard.
 fn forwarding_known_since(now: UnixNanos, ages: impl Iterator<Item = Option<Duration>>) -> UnixNanos {
-    let ages = ages.map(|age| age.and_then(|age| i64::try_from(age.as_nanos()).ok()).unwrap_or(i64::MAX));
-    ages.map(|age| now.saturating_sub(age).saturating_add(SLACK_NANOS)).fold(0, i64::max)
+    let ages = ages.map(|age| {
+        age.and_then(|age| i64::try_from(age.as_nanos()).ok())
+            .unwrap_or(i64::MAX)
+    });
+    ages.map(|age| now.saturating_sub(age).saturating_add(SLACK_NANOS))
+        .fold(0, i64::max)
 }
 
 #[cfg(test)]

@@ -35,7 +35,11 @@ impl TrialImport {
         let context = StepContext {
             now: self.now,
             seed: 0,
-            limits: &Limits { history_bytes_max: i64::MAX, history_events_max: i64::MAX, ..Limits::default() },
+            limits: &Limits {
+                history_bytes_max: i64::MAX,
+                history_events_max: i64::MAX,
+                ..Limits::default()
+            },
             namespace: &self.namespace,
             namespaces: &MetaView::default(),
             caller_timeout_ms: 0,
@@ -43,8 +47,16 @@ impl TrialImport {
             feature_level: u32::MAX,
             request_id_version: 0,
         };
-        let import = Import { id: 1, is_copy: true, marker_counter: 0, kind: Some(part) };
-        let input = Input { kind: Some(input::Kind::Import(import.into())), origin: None };
+        let import = Import {
+            id: 1,
+            is_copy: true,
+            marker_counter: 0,
+            kind: Some(part),
+        };
+        let input = Input {
+            kind: Some(input::Kind::Import(import.into())),
+            origin: None,
+        };
         let step = bristlecone_machine::step(&self.entity, &input, &context);
         if let Some(reply::Kind::Rejected(rejection)) = step.reply.kind {
             return Err(rejection);

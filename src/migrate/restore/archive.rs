@@ -26,7 +26,12 @@ impl Restorer<'_> {
             }
             Ok(upload.state_of_history())
         };
-        self.restore_runs(runs.into_iter().map(|run| (run.workflow_id.clone(), run.run_id.clone(), run)), read).await
+        self.restore_runs(
+            runs.into_iter()
+                .map(|run| (run.workflow_id.clone(), run.run_id.clone(), run)),
+            read,
+        )
+        .await
     }
 }
 

@@ -19,8 +19,14 @@ use bristlecone_storage::state::{Direction, Error, KeyRange, Limit, StateStore};
 
 use super::{CONCURRENT_WORKFLOWS, NotRestored, Restorer, Upload};
 
-const INDEX_PAGE: Limit = Limit { rows: 1_000, bytes: 1 << 20 };
-const HISTORY_PAGE: Limit = Limit { rows: 256, bytes: 512 << 10 };
+const INDEX_PAGE: Limit = Limit {
+    rows: 1_000,
+    bytes: 1 << 20,
+};
+const HISTORY_PAGE: Limit = Limit {
+    rows: 256,
+    bytes: 512 << 10,
+};
 
 /// What to restore of a namespace.
 #[derive(Debug, Clone)]
@@ -53,16 +59,27 @@ struct Open {
 impl Selection {
     /// Returns whether the selection needs the rows in `keys`, for the namespace with the id `namespace_id`.
     pub fn needs(&self, namespace_id: &str, keys: &KeyRange) -> bool {
-        self.index_ranges(namespace_id).iter().any(|range| keys.contains(&range.start))
+        self.index_ranges(namespace_id)
+            .iter()
+            .any(|range| keys.contains(&range.start))
     }
 
     fn index_ranges(&self, namespace_id: &str) -> Vec<KeyRange> {
         match self {
-            Self::All => (0..keys::SLOTS).map(|slot| keys::index(slot, namespace_id, &Attribute::All)).collect(),
+            Self::All => (0..keys::SLOTS)
+                .map(|slot| keys::index(slot, namespace_id, &Attribute::All))
+                .collect(),
             Self::Entities { encoded_ids, .. } => {
                 let range = |id: &String| {
-                    let value = IndexValue::Keyword { value: id.as_str().into() };
-                    keys::index_of(keys::slot_of(namespace_id, id), namespace_id, &Attribute::WorkflowId, &value)
+                    let value = IndexValue::Keyword {
+                        value: id.as_str().into(),
+                    };
+                    keys::index_of(
+                        keys::slot_of(namespace_id, id),
+                        namespace_id,
+                        &Attribute::WorkflowId,
+                        &value,
+                    )
                 };
                 encoded_ids.iter().map(range).collect()
             }
@@ -88,7 +105,9 @@ impl Restorer<'_> {
             loop {
                 let page = rows.page(&range, Direction::Forward, INDEX_PAGE)?;
                 for (key, _) in &page.rows {
-                    let Ok((slot, Key::Index { close, run, .. })) = Key::parse(key) else { continue };
+                    let Ok((slot, Key::Index { close, run, .. })) = Key::parse(key) else {
+                        continue;
+                    };
                     let run_id = run.to_string();
                     if matches!(selection, Selection::Entities { run_id: Some(wanted), .. } if *wanted != run_id) {
                         continue;
@@ -99,7 +118,9 @@ impl Restorer<'_> {
                 if closed.len() >= INDEX_PAGE.rows {
                     self.restore_entries(rows, std::mem::take(&mut closed)).await?;
                 }
-                let Some((last, _)) = page.rows.last().filter(|_| page.more) else { break };
+                let Some((last, _)) = page.rows.last().filter(|_| page.more) else {
+                    break;
+                };
                 range.start = [last.as_ref(), &[0]].concat().into();
             }
             if let Selection::Entities { encoded_ids, .. } = selection
@@ -115,10 +136,14 @@ impl Restorer<'_> {
         // Nothing runs in a held namespace, so the order does not matter there.
         let at_once = if self.is_held { 64 * CONCURRENT_WORKFLOWS } else { 1 };
         while runs.peek().is_some() {
-            self.restore_entries(rows, runs.by_ref().take(at_once).collect()).await?;
+            self.restore_entries(rows, runs.by_ref().take(at_once).collect())
+                .await?;
         }
         for Entry { entity, .. } in open.schedules {
-            self.observe(&subject(&entity.encoded_id), self.restore_schedule(rows, &entity, now).await)?;
+            self.observe(
+                &subject(&entity.encoded_id),
+                self.restore_schedule(rows, &entity, now).await,
+            )?;
         }
         Ok(())
     }
@@ -133,7 +158,11 @@ impl Restorer<'_> {
         open: &mut Open,
     ) -> anyhow::Result<Option<Entry>> {
         let namespace_id = self.rename.from_id.clone();
-        let key = Key::Visibility { namespace: Id::new(&namespace_id), run: Id::new(&run_id) }.encode(slot);
+        let key = Key::Visibility {
+            namespace: Id::new(&namespace_id),
+            run: Id::new(&run_id),
+        }
+        .encode(slot);
         let Some(listed) = rows.get(&key)?.and_then(|row| Visibility::decode(row).ok()) else {
             self.observe(
                 &format!("run {run_id}"),
@@ -141,7 +170,11 @@ impl Restorer<'_> {
             )?;
             return Ok(None);
         };
-        let entity = EntityId { namespace_id, encoded_id: listed.workflow_id, namespace: String::new() };
+        let entity = EntityId {
+            namespace_id,
+            encoded_id: listed.workflow_id,
+            namespace: String::new(),
+        };
         let is_open = close_time == OPEN;
         match entity.kind() {
             EntityKind::Workflow if is_open && listed.workflow_type.starts_with(BATCH_JOB_TYPE) => {
@@ -151,7 +184,8 @@ impl Restorer<'_> {
             EntityKind::Workflow if is_open => {
                 // A reset gives a parent a later start time than its children.
                 let run = loader::run(rows, slot, &entity, &run_id).ok().flatten();
-                open.runs.push((run.map_or(0, |(run, _)| run.first_event_time), Entry { entity, run_id }));
+                open.runs
+                    .push((run.map_or(0, |(run, _)| run.first_event_time), Entry { entity, run_id }));
             }
             EntityKind::Workflow => return Ok(Some(Entry { entity, run_id })),
             EntityKind::Schedule => open.schedules.push(Entry { entity, run_id }),
@@ -181,7 +215,9 @@ impl Restorer<'_> {
                 range = keys::history_from(slot, &run_id, upload.next_event_id);
             }
         };
-        let runs = runs.into_iter().map(|entry| (entry.entity.encoded_id.clone(), entry.run_id.clone(), entry));
+        let runs = runs
+            .into_iter()
+            .map(|entry| (entry.entity.encoded_id.clone(), entry.run_id.clone(), entry));
         self.restore_runs(runs, read).await
     }
 
@@ -197,7 +233,9 @@ impl Restorer<'_> {
         let definition = record::Schedule::clone(&stored.definition);
         let head = record::ScheduleHead::clone(&stored.head);
         if head.time_skipping.is_some() {
-            return Err(NotRestored::Failed("a schedule that skips time cannot be restored".into()));
+            return Err(NotRestored::Failed(
+                "a schedule that skips time cannot be restored".into(),
+            ));
         }
         let running = head.running.into_iter().map(|it| {
             let (workflow_id, run_id) = (it.workflow_id, it.first_run_id);
@@ -214,8 +252,20 @@ impl Restorer<'_> {
             update_time: head.update_time,
             ..ScheduleInfo::default()
         };
-        let record::Schedule { spec, action, policies, memo, search_attributes, .. } = definition;
-        let schedule = Some(Schedule { spec, action, policies, state: head.state });
+        let record::Schedule {
+            spec,
+            action,
+            policies,
+            memo,
+            search_attributes,
+            ..
+        } = definition;
+        let schedule = Some(Schedule {
+            spec,
+            action,
+            policies,
+            state: head.state,
+        });
         let schedule = ImportSchedule {
             description: Some(DescribeScheduleResponse {
                 schedule,
@@ -229,7 +279,9 @@ impl Restorer<'_> {
             ..ImportSchedule::default()
         };
         let kind = import::Kind::Schedule(Box::new(schedule));
-        self.send(entity.encoded_id.clone(), self.new_import_id(), kind).await.map(drop)
+        self.send(entity.encoded_id.clone(), self.new_import_id(), kind)
+            .await
+            .map(drop)
     }
 }
 
@@ -258,7 +310,13 @@ fn state_of(rows: &dyn StateStore, slot: Slot, entity: &EntityId, run: &Run) -> 
         versioning: head.versioning,
         reset_run_id: head.reset_run_id,
         cancel_request_id: head.cancel_request_id,
-        callbacks: run.callbacks.iter().map(|(_, row)| row).filter(|row| row.update_id.is_empty()).cloned().collect(),
+        callbacks: run
+            .callbacks
+            .iter()
+            .map(|(_, row)| row)
+            .filter(|row| row.update_id.is_empty())
+            .cloned()
+            .collect(),
         start_time: head.reset_start_time,
     })
 }

@@ -18,22 +18,44 @@ use crate::source::decode_whole;
 /// The fields that Temporal has renamed or removed: a message, a former name, and the current name or nothing.
 const RETIRED_FIELDS: [(&str, &str, &str); 9] = [
     ("ActivityTaskScheduledEventAttributes", "namespace", ""),
-    ("ActivityTaskScheduledEventAttributes", "useCompatibleVersion", "useWorkflowBuildId"),
+    (
+        "ActivityTaskScheduledEventAttributes",
+        "useCompatibleVersion",
+        "useWorkflowBuildId",
+    ),
     (
         "HistoryEvent",
         "workflowExecutionUpdateRequestedEventAttributes",
         "workflowExecutionUpdateAdmittedEventAttributes",
     ),
-    ("StartChildWorkflowExecutionInitiatedEventAttributes", "useCompatibleVersion", "inheritBuildId"),
+    (
+        "StartChildWorkflowExecutionInitiatedEventAttributes",
+        "useCompatibleVersion",
+        "inheritBuildId",
+    ),
     ("WorkerVersionStamp", "bundleId", ""),
     ("WorkerVersionStamp", "workerBuildId", "buildId"),
-    ("WorkflowExecutionContinuedAsNewEventAttributes", "useCompatibleVersion", "inheritBuildId"),
-    ("WorkflowExecutionStartedEventAttributes", "parentPinnedDeploymentVersion", ""),
-    ("WorkflowTaskCompletedEventAttributes", "workerVersioningId", "workerVersion"),
+    (
+        "WorkflowExecutionContinuedAsNewEventAttributes",
+        "useCompatibleVersion",
+        "inheritBuildId",
+    ),
+    (
+        "WorkflowExecutionStartedEventAttributes",
+        "parentPinnedDeploymentVersion",
+        "",
+    ),
+    (
+        "WorkflowTaskCompletedEventAttributes",
+        "workerVersioningId",
+        "workerVersion",
+    ),
 ];
 /// The parts of enum values that Temporal has renamed.
-const RETIRED_VALUES: [(&str, &str); 2] =
-    [("UPDATE_REQUESTED", "UPDATE_ADMITTED"), ("UpdateRequested", "UpdateAdmitted")];
+const RETIRED_VALUES: [(&str, &str); 2] = [
+    ("UPDATE_REQUESTED", "UPDATE_ADMITTED"),
+    ("UpdateRequested", "UpdateAdmitted"),
+];
 
 /// A history, and the ids that it implies.
 #[derive(Debug)]
@@ -51,7 +73,9 @@ impl JsonRun {
     /// # Errors
     /// The text is not a history, has an unknown field or event type, or does not begin with a run's start.
     pub fn parse(json: &[u8]) -> anyhow::Result<Self> {
-        let descriptor = proto_json::pool().get_message_by_name(&History::full_name()).context("no descriptor")?;
+        let descriptor = proto_json::pool()
+            .get_message_by_name(&History::full_name())
+            .context("no descriptor")?;
         let mut value: Value = serde_json::from_slice(json).context("it is not JSON")?;
         modernize(&mut value, &Kind::Message(descriptor.clone()))?;
         let hint = "it is not a history with encoded payloads, as `temporal workflow show --output json` writes it";
@@ -76,7 +100,11 @@ impl JsonRun {
             _ => None,
         });
         let run_id = reset_id.unwrap_or_else(|| started.original_execution_run_id.clone());
-        Ok(Self { workflow_id: started.workflow_id.clone(), run_id, events })
+        Ok(Self {
+            workflow_id: started.workflow_id.clone(),
+            run_id,
+            events,
+        })
     }
 
     /// Returns the names of the namespaces of the run's parent and children.
@@ -91,7 +119,10 @@ impl JsonRun {
 
     /// Returns when the run started, in Unix nanoseconds.
     pub fn start_time(&self) -> i64 {
-        self.events.first().and_then(|event| event.event_time.as_ref()).map_or(0, bristlecone_machine::time::nanos)
+        self.events
+            .first()
+            .and_then(|event| event.event_time.as_ref())
+            .map_or(0, bristlecone_machine::time::nanos)
     }
 }
 
@@ -101,8 +132,15 @@ impl Restorer<'_> {
     /// # Errors
     /// An id is missing, or the cluster failed.
     pub async fn restore_json(&self, run: JsonRun) -> anyhow::Result<()> {
-        let JsonRun { workflow_id, run_id, mut events } = run;
-        ensure!(!workflow_id.is_empty(), "the history does not name its workflow; pass --workflow-id");
+        let JsonRun {
+            workflow_id,
+            run_id,
+            mut events,
+        } = run;
+        ensure!(
+            !workflow_id.is_empty(),
+            "the history does not name its workflow; pass --workflow-id"
+        );
         ensure!(!run_id.is_empty(), "the history does not name its run; pass --run-id");
         if let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) =
             events.first_mut().and_then(|event| event.attributes.as_mut())
@@ -128,7 +166,9 @@ fn modernize(value: &mut Value, kind: &Kind) -> anyhow::Result<()> {
             *fields = modernize_fields(std::mem::take(fields), message)?;
         }
         (Value::String(short), Kind::Enum(names)) if names.get_value_by_name(short).is_none() => {
-            *short = RETIRED_VALUES.iter().fold(short.clone(), |name, (former, current)| name.replace(former, current));
+            *short = RETIRED_VALUES
+                .iter()
+                .fold(short.clone(), |name, (former, current)| name.replace(former, current));
             let zero = names.default_value();
             let prefix = zero.name().trim_end_matches("UNSPECIFIED");
             let is_it = |name: &str| name.strip_prefix(prefix).is_some_and(|rest| camel(rest) == *short);
@@ -146,16 +186,24 @@ fn modernize_fields(fields: Map<String, Value>, message: &MessageDescriptor) -> 
     for (given, mut value) in fields {
         // Some tools write the names of the proto files, such as `bundle_id`.
         let is_given = |former: &str| former.eq_ignore_ascii_case(&given.replace('_', ""));
-        let retired = RETIRED_FIELDS.iter().find(|(of, former, _)| *of == message.name() && is_given(former));
+        let retired = RETIRED_FIELDS
+            .iter()
+            .find(|(of, former, _)| *of == message.name() && is_given(former));
         let name = retired.map_or(given.as_str(), |(_, _, name)| name);
-        match message.get_field_by_json_name(name).or_else(|| message.get_field_by_name(name)) {
+        match message
+            .get_field_by_json_name(name)
+            .or_else(|| message.get_field_by_name(name))
+        {
             _ if value.is_null() => {}
             Some(field) => {
                 modernize(&mut value, &field.kind())?;
                 current.insert(name.to_owned(), value);
             }
             None if retired.is_some() => {}
-            None => bail!("it has the unknown field {given:?} in {}; a later version may know it", message.name()),
+            None => bail!(
+                "it has the unknown field {given:?} in {}; a later version may know it",
+                message.name()
+            ),
         }
     }
     Ok(current)

@@ -24,11 +24,18 @@ impl Restorer<'_> {
     pub async fn restore_settings(&self, view: &MetaView) -> anyhow::Result<()> {
         for (subject, change) in changes(view, &self.rename.from_id) {
             let (namespace, change) = (self.rename.to_name.clone(), Some(change));
-            let request = RecreateNamespaceRequest { namespace, change, ..RecreateNamespaceRequest::default() };
+            let request = RecreateNamespaceRequest {
+                namespace,
+                change,
+                ..RecreateNamespaceRequest::default()
+            };
             match retry(async || self.admin.clone().recreate_namespace(request.clone()).await).await {
                 Ok(_) => {}
                 Err(status) if is_transient(&status) => {
-                    return Err(anyhow!("cannot restore {subject}: {}; run the command again", status.message()));
+                    return Err(anyhow!(
+                        "cannot restore {subject}: {}; run the command again",
+                        status.message()
+                    ));
                 }
                 Err(status) => (self.observer)(&subject, Outcome::Failed(status.message().to_owned())),
             }
@@ -41,8 +48,17 @@ impl Restorer<'_> {
 fn changes(view: &MetaView, id: &str) -> Vec<(String, Change)> {
     let mut changes = Vec::new();
     for entry in view.deployments(id).into_iter().flat_map(NamespaceDeployments::iter) {
-        let versions = entry.versions().map(|it| (it.version.build_id.clone(), it.info.clone())).collect();
-        let (name, deployment) = (&entry.record.name, Deployment { record: entry.record.clone(), versions });
+        let versions = entry
+            .versions()
+            .map(|it| (it.version.build_id.clone(), it.info.clone()))
+            .collect();
+        let (name, deployment) = (
+            &entry.record.name,
+            Deployment {
+                record: entry.record.clone(),
+                versions,
+            },
+        );
         for call in deployment_changes(id, name, None, Some(&deployment)) {
             if let meta_call::Kind::Deployment(change) = call {
                 changes.push((format!("worker deployment {name:?}"), Change::Deployment(change)));
@@ -50,7 +66,11 @@ fn changes(view: &MetaView, id: &str) -> Vec<(String, Change)> {
         }
     }
     for ((_, kind, name), config) in view.queue_configs().iter().filter(|(key, _)| key.0 == id) {
-        let queue = QueueKey { namespace_id: id.to_owned(), name: name.clone(), kind: *kind };
+        let queue = QueueKey {
+            namespace_id: id.to_owned(),
+            name: name.clone(),
+            kind: *kind,
+        };
         if let Some(meta_call::Kind::UpdateQueueConfig(update)) =
             queue_change(queue, &TaskQueueConfig::default(), TaskQueueConfig::clone(config))
         {
@@ -70,7 +90,10 @@ fn changes(view: &MetaView, id: &str) -> Vec<(String, Change)> {
             changes.push((format!("the concurrency limit of {name:?}"), set("", record)));
         }
         for (workflow_type, limit) in &record.workflow_types {
-            changes.push((format!("the workflow limit of {workflow_type:?}"), set(workflow_type, limit)));
+            changes.push((
+                format!("the workflow limit of {workflow_type:?}"),
+                set(workflow_type, limit),
+            ));
         }
     }
     changes

@@ -29,11 +29,18 @@ impl Source {
     /// Returns why the namespace cannot be copied from this Temporal at all.
     pub fn check_server(&self) -> Vec<SourceFinding> {
         let subject = format!("Temporal {}", self.version);
-        let untested =
-            self.release().refusal().map(|(problem, remedy)| blocker("untested-version", &subject, problem, &remedy));
+        let untested = self
+            .release()
+            .refusal()
+            .map(|(problem, remedy)| blocker("untested-version", &subject, problem, &remedy));
         let basic = (!self.has_queries).then(|| {
             let problem = "its visibility store accepts no queries, so not all runs can be found";
-            blocker("basic-visibility", &subject, problem, "give Temporal an advanced visibility store first")
+            blocker(
+                "basic-visibility",
+                &subject,
+                problem,
+                "give Temporal an advanced visibility store first",
+            )
         });
         let updates = self.endangers_updates.then(|| {
             let problem = "updates are on, and in this release the admin service can make a pending one hang";
@@ -69,8 +76,14 @@ impl Source {
                 "set those again through this cluster's address",
             ));
         }
-        findings.extend(self.check_standalone("CountActivityExecutions", "standalone activities").await?);
-        findings.extend(self.check_standalone("CountNexusOperationExecutions", "standalone Nexus operations").await?);
+        findings.extend(
+            self.check_standalone("CountActivityExecutions", "standalone activities")
+                .await?,
+        );
+        findings.extend(
+            self.check_standalone("CountNexusOperationExecutions", "standalone Nexus operations")
+                .await?,
+        );
         if self.has_queries {
             let (open, closed) = self.release().open_and_closed();
             let hidden = format!(
@@ -90,15 +103,28 @@ impl Source {
     /// Counts standalone activities or Nexus operations. The two methods have wire-compatible messages.
     async fn check_standalone(&self, method: &str, subject: &str) -> Result<Option<SourceFinding>> {
         for (query, is_open) in [("ExecutionStatus = 'Running'", true), ("", false)] {
-            let request = CountActivityExecutionsRequest { namespace: self.name(), query: query.to_owned() };
+            let request = CountActivityExecutionsRequest {
+                namespace: self.name(),
+                query: query.to_owned(),
+            };
             let CountActivityExecutionsResponse { count, .. } =
                 unless_unimplemented(self.client.workflow(method, &request).await)?.unwrap_or_default();
             if count > 0 && is_open {
                 let problem = format!("they cannot move, and Temporal is running {count}");
-                return Ok(Some(blocker("running-standalone", subject, problem, "let them finish before the cutover")));
+                return Ok(Some(blocker(
+                    "running-standalone",
+                    subject,
+                    problem,
+                    "let them finish before the cutover",
+                )));
             } else if count > 0 {
                 let problem = format!("they cannot move, and Temporal keeps the results of {count}");
-                return Ok(Some(warning("closed-standalone", subject, problem, "read those before the cutover")));
+                return Ok(Some(warning(
+                    "closed-standalone",
+                    subject,
+                    problem,
+                    "read those before the cutover",
+                )));
             }
         }
         Ok(None)
@@ -133,7 +159,12 @@ impl Source {
                 }
                 Err(status) if is_denied(&status) || status.code() == Code::NotFound => {
                     let problem = "they cannot be listed, and one that targets this namespace stops working";
-                    return Ok(vec![warning("nexus-endpoints-unknown", "Nexus endpoints", problem, REMEDY)]);
+                    return Ok(vec![warning(
+                        "nexus-endpoints-unknown",
+                        "Nexus endpoints",
+                        problem,
+                        REMEDY,
+                    )]);
                 }
                 outcome => outcome?,
             };
@@ -142,7 +173,12 @@ impl Source {
                     && target.namespace == self.client.namespace()
                 {
                     let problem = "it targets this namespace, whose workers no longer poll Temporal after the cutover";
-                    findings.push(blocker("nexus-endpoint", format!("Nexus endpoint {}", spec.name), problem, REMEDY));
+                    findings.push(blocker(
+                        "nexus-endpoint",
+                        format!("Nexus endpoint {}", spec.name),
+                        problem,
+                        REMEDY,
+                    ));
                 }
             }
             if page.next_page_token.is_empty() {
@@ -167,9 +203,12 @@ fn hidden_run(info: WorkflowExecutionInfo) -> Option<SourceFinding> {
             format_args!("it stays behind, because its {NAMESPACE_DIVISION} is {division}"),
             "read its result before the cutover",
         )),
-        "TemporalBatcher" | "TemporalAdminBatcher" => {
-            Some(blocker("batch-job", format!("batch job {id}"), "it is running", "let it finish, or stop it"))
-        }
+        "TemporalBatcher" | "TemporalAdminBatcher" => Some(blocker(
+            "batch-job",
+            format!("batch job {id}"),
+            "it is running",
+            "let it finish, or stop it",
+        )),
         _ => Some(blocker(
             "hidden-workflow",
             format!("workflow {id}"),
@@ -180,6 +219,14 @@ fn hidden_run(info: WorkflowExecutionInfo) -> Option<SourceFinding> {
 }
 
 fn reserved_id(info: WorkflowExecutionInfo) -> Option<SourceFinding> {
-    let id = info.execution.map(|it| it.workflow_id).filter(|id| EntityKind::of(id) != EntityKind::Workflow)?;
-    Some(blocker("reserved-id", format!("workflow {id}"), "its id has a prefix that is reserved here", "delete it"))
+    let id = info
+        .execution
+        .map(|it| it.workflow_id)
+        .filter(|id| EntityKind::of(id) != EntityKind::Workflow)?;
+    Some(blocker(
+        "reserved-id",
+        format!("workflow {id}"),
+        "its id has a prefix that is reserved here",
+        "delete it",
+    ))
 }

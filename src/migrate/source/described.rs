@@ -16,13 +16,16 @@ use super::{Relative, Result, Run, Source, if_set, unless_missing};
 
 impl Source {
     pub(super) async fn read_described(&self, execution: WorkflowExecution) -> Result<Option<Run>> {
-        let Some(described) = self.describe(execution).await? else { return Ok(None) };
+        let Some(described) = self.describe(execution).await? else {
+            return Ok(None);
+        };
         let mut run = convert(self.namespace_id(), described);
         // Older releases leave it out. Only a parent and a schedule refer to a chain by it.
         if run.relations.first_run_id.is_empty()
             && (run.relations.parent.is_some() || run.schedule_id.is_some())
-            && let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) =
-                self.one_event(run.execution(), HistoryEventFilterType::AllEvent).await?
+            && let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) = self
+                .one_event(run.execution(), HistoryEventFilterType::AllEvent)
+                .await?
         {
             run.relations.first_run_id = started.first_execution_run_id;
         }
@@ -33,7 +36,10 @@ impl Source {
         &self,
         execution: WorkflowExecution,
     ) -> Result<Option<DescribeWorkflowExecutionResponse>> {
-        let request = DescribeWorkflowExecutionRequest { namespace: self.name(), execution: Some(execution) };
+        let request = DescribeWorkflowExecutionRequest {
+            namespace: self.name(),
+            execution: Some(execution),
+        };
         unless_missing(self.client.workflow("DescribeWorkflowExecution", &request).await)
     }
 }
@@ -45,16 +51,33 @@ pub(super) fn convert(namespace_id: &str, mut described: DescribeWorkflowExecuti
     let extended = described.workflow_extended_info.take().unwrap_or_default();
     let (status, next_event_id) = (info.status(), info.history_length + 1);
     let task = described.pending_workflow_task.take();
-    let has_workflow_task = task.as_ref().is_some_and(|task| task.state() == PendingWorkflowTaskState::Started);
-    let task_began = task.as_ref().and_then(|task| task.original_scheduled_time).filter(|_| has_workflow_task);
+    let has_workflow_task = task
+        .as_ref()
+        .is_some_and(|task| task.state() == PendingWorkflowTaskState::Started);
+    let task_began = task
+        .as_ref()
+        .and_then(|task| task.original_scheduled_time)
+        .filter(|_| has_workflow_task);
     let request_id = |(id, info): (String, RequestIdInfo)| {
-        (id, record::RequestIdInfo { event_type: info.event_type, event_id: info.event_id, signal_hash: 0 })
+        (
+            id,
+            record::RequestIdInfo {
+                event_type: info.event_type,
+                event_id: info.event_id,
+                signal_hash: 0,
+            },
+        )
     };
     let state = RunState {
         next_event_id,
         transitions: info.state_transition_count,
-        activities: std::mem::take(&mut described.pending_activities).into_iter().map(activity).collect(),
-        workflow_task: task.filter(|task| task.attempt > 1).map(|task| retried_task(next_event_id, &task)),
+        activities: std::mem::take(&mut described.pending_activities)
+            .into_iter()
+            .map(activity)
+            .collect(),
+        workflow_task: task
+            .filter(|task| task.attempt > 1)
+            .map(|task| retried_task(next_event_id, &task)),
         request_ids: extended.request_id_infos.into_iter().map(request_id).collect(),
         versioning: info.versioning_info,
         reset_run_id: extended.reset_run_id,
@@ -87,9 +110,18 @@ pub(super) fn convert(namespace_id: &str, mut described: DescribeWorkflowExecuti
         relations,
     };
     let parent = info.parent_execution.unwrap_or_default();
-    run.record_parent(&info.parent_namespace_id, Relative { workflow_id: parent.workflow_id, run_id: parent.run_id });
+    run.record_parent(
+        &info.parent_namespace_id,
+        Relative {
+            workflow_id: parent.workflow_id,
+            run_id: parent.run_id,
+        },
+    );
     for child in std::mem::take(&mut described.pending_children) {
-        let relative = Relative { workflow_id: child.workflow_id, run_id: child.run_id };
+        let relative = Relative {
+            workflow_id: child.workflow_id,
+            run_id: child.run_id,
+        };
         run.record_child("", relative, child.parent_close_policy);
     }
     run.record_build_id(info.assigned_build_id, info.most_recent_worker_version_stamp);
@@ -114,7 +146,10 @@ fn activity(info: PendingActivityInfo) -> record::Activity {
     // Temporal clears the time when an attempt ends. The `state` field does not show whether an attempt is running once
     // a cancellation is requested.
     let started_time = if_set(info.last_started_time);
-    let (options, pause) = (info.activity_options.unwrap_or_default(), info.pause_info.unwrap_or_default());
+    let (options, pause) = (
+        info.activity_options.unwrap_or_default(),
+        info.pause_info.unwrap_or_default(),
+    );
     let (paused_by, pause_reason, paused_by_rule) = match pause.paused_by {
         Some(PausedBy::Manual(manual)) => (manual.identity, manual.reason, String::new()),
         Some(PausedBy::Rule(rule)) => (rule.identity, rule.reason, rule.rule_id),
@@ -131,7 +166,9 @@ fn activity(info: PendingActivityInfo) -> record::Activity {
         attempt: info.attempt.max(1),
         scheduled_time: if_set(info.scheduled_time),
         started_time,
-        identity: started_time.map(|_| info.last_worker_identity.clone()).unwrap_or_default(),
+        identity: started_time
+            .map(|_| info.last_worker_identity.clone())
+            .unwrap_or_default(),
         last_heartbeat_time: if_set(info.last_heartbeat_time),
         heartbeat_details: info.heartbeat_details,
         last_failure: info.last_failure,

@@ -12,8 +12,13 @@ use super::{Error, Result, Run, refused};
 use crate::temporal::errors::is_undecodable;
 
 /// The prefixes of the identities with which Temporal itself acts on workflows.
-const SERVER_IDENTITIES: [&str; 5] =
-    ["history-service", "history-resetter", "worker-service", "temporal-scheduler-", "temporal-sys-"];
+const SERVER_IDENTITIES: [&str; 5] = [
+    "history-service",
+    "history-resetter",
+    "worker-service",
+    "temporal-scheduler-",
+    "temporal-sys-",
+];
 /// The fields that old releases wrote, and that Temporal has since removed without a replacement.
 const RETIRED_FIELDS: [(&str, u32); 3] = [
     ("ActivityTaskScheduledEventAttributes", 3),
@@ -38,15 +43,23 @@ struct FirstUnknown(Option<(&'static str, u32)>);
 pub fn relatives(namespace_id: &str, event: &HistoryEvent) -> Vec<Relative> {
     let other = |id: &str, execution: &Option<WorkflowExecution>| {
         let execution = execution.clone().filter(|_| id.is_empty() || id == namespace_id)?;
-        Some(Relative { workflow_id: execution.workflow_id, run_id: execution.run_id })
+        Some(Relative {
+            workflow_id: execution.workflow_id,
+            run_id: execution.run_id,
+        })
     };
-    let Some(attributes) = &event.attributes else { return Vec::new() };
+    let Some(attributes) = &event.attributes else {
+        return Vec::new();
+    };
     let found = match attributes {
         A::WorkflowExecutionStartedEventAttributes(it) => {
             other(&it.parent_workflow_namespace_id, &it.parent_workflow_execution)
         }
         A::StartChildWorkflowExecutionInitiatedEventAttributes(it) => {
-            let child = WorkflowExecution { workflow_id: it.workflow_id.clone(), run_id: String::new() };
+            let child = WorkflowExecution {
+                workflow_id: it.workflow_id.clone(),
+                run_id: String::new(),
+            };
             other(&it.namespace_id, &Some(child))
         }
         A::ChildWorkflowExecutionStartedEventAttributes(it) => other(&it.namespace_id, &it.workflow_execution),
@@ -69,7 +82,10 @@ pub fn relatives(namespace_id: &str, event: &HistoryEvent) -> Vec<Relative> {
         A::WorkflowExecutionCancelRequestedEventAttributes(it) => other("", &it.external_workflow_execution),
         _ => None,
     };
-    found.into_iter().filter(|relative| !relative.workflow_id.is_empty()).collect()
+    found
+        .into_iter()
+        .filter(|relative| !relative.workflow_id.is_empty())
+        .collect()
 }
 
 /// Returns the other run of the same workflow that an event names: a predecessor, a successor, or a reset's base.
@@ -116,7 +132,9 @@ pub fn client_identity(event: &HistoryEvent) -> Option<&str> {
 
 /// Returns whether a reset wrote the event. The events up to the next workflow task are those that it reapplied.
 pub(crate) fn is_reset(event: &HistoryEvent) -> bool {
-    let Some(A::WorkflowTaskFailedEventAttributes(failed)) = &event.attributes else { return false };
+    let Some(A::WorkflowTaskFailedEventAttributes(failed)) = &event.attributes else {
+        return false;
+    };
     failed.cause() == WorkflowTaskFailedCause::ResetWorkflow
 }
 
@@ -128,7 +146,12 @@ pub(crate) fn decode_whole<M: Name + Default>(encoded: Bytes) -> std::result::Re
     let mut unknown = FirstUnknown::default();
     let checked = shape::check_screened(M::PACKAGE, M::NAME, encoded, &mut unknown).map_err(|it| it.message)?;
     let decoded = M::decode(checked.bytes).map_err(|error| error.to_string())?;
-    Ok((decoded, unknown.0.map(|(message, number)| format!("field {number} of {message}"))))
+    Ok((
+        decoded,
+        unknown
+            .0
+            .map(|(message, number)| format!("field {number} of {message}")),
+    ))
 }
 
 /// Decodes a part of `run`, and refuses it if that would lose anything.
@@ -147,14 +170,22 @@ pub(super) fn decode_event(run: &Run, encoded: Bytes) -> Result<HistoryEvent> {
 
 pub(super) fn check_type(run: &Run, event: &HistoryEvent) -> Result<()> {
     if event.event_type() == EventType::Unspecified {
-        return Err(unknown_content(run, &format!("event type {} in event {}", event.event_type, event.event_id)));
+        return Err(unknown_content(
+            run,
+            &format!("event type {} in event {}", event.event_type, event.event_id),
+        ));
     }
     Ok(())
 }
 
 pub(super) fn bad_history(run: &Run, reason: &str) -> Error {
     let remedy = "reset the run to before that, or let it close; then delete it";
-    refused("bad-history", run.subject(), format_args!("it cannot be read: {reason}"), remedy)
+    refused(
+        "bad-history",
+        run.subject(),
+        format_args!("it cannot be read: {reason}"),
+        remedy,
+    )
 }
 
 /// Turns a decoding error, ours or Temporal's, into a refusal of the run. No retry would fix it.
@@ -167,7 +198,12 @@ pub(super) fn refuse_if_undecodable(run: &Run, error: Error) -> Error {
 
 fn unknown_content(run: &Run, what: &str) -> Error {
     let problem = format!("its history has the unknown {what}");
-    refused("unknown-history", run.subject(), problem, "upgrade Bristlecone, or delete the run")
+    refused(
+        "unknown-history",
+        run.subject(),
+        problem,
+        "upgrade Bristlecone, or delete the run",
+    )
 }
 
 /// Returns the search attributes that an event sets.

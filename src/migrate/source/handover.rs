@@ -55,7 +55,10 @@ impl Handover {
         let text = info.data.remove(HANDOVER_KEY).unwrap_or_default();
         let handover = match text.strip_prefix(BEGUN) {
             Some(ids) => match ids.split_once(EARLIER) {
-                Some((by, earlier)) => Self::Overridden { by: by.to_owned(), earlier: earlier.to_owned() },
+                Some((by, earlier)) => Self::Overridden {
+                    by: by.to_owned(),
+                    earlier: earlier.to_owned(),
+                },
                 None => Self::Begun(ids.to_owned()),
             },
             None if text.is_empty() => Self::None,
@@ -70,7 +73,10 @@ impl Handover {
             Self::None => Self::Begun(cluster_id),
             _ if self.allows(&cluster_id) => self.clone(),
             Self::Begun(earlier) | Self::Committed(earlier) | Self::Overridden { by: earlier, .. } => {
-                Self::Overridden { by: cluster_id, earlier: earlier.clone() }
+                Self::Overridden {
+                    by: cluster_id,
+                    earlier: earlier.clone(),
+                }
             }
         }
     }
@@ -108,16 +114,25 @@ impl Source {
 
     /// Returns a blocker if the record does not let the cluster with this id move the namespace.
     pub(crate) fn check_handover(&self, cluster_id: &str) -> Option<SourceFinding> {
-        let problem =
-            format!("Temporal has recorded it as \"{}\", so its workflows may run there", self.handover().text());
+        let problem = format!(
+            "Temporal has recorded it as \"{}\", so its workflows may run there",
+            self.handover().text()
+        );
         let remedy = "stop them in that cluster, and then pass --ignore-handover to `bristlecone migrate start`";
-        (!self.handover().allows(cluster_id))
-            .then(|| blocker("handed-over", format_args!("namespace {}", self.name()), problem, remedy))
+        (!self.handover().allows(cluster_id)).then(|| {
+            blocker(
+                "handed-over",
+                format_args!("namespace {}", self.name()),
+                problem,
+                remedy,
+            )
+        })
     }
 
     /// Replaces the record.
     pub(crate) async fn record_handover(&self, handover: &Handover) -> Result<()> {
-        self.update_namespace(HANDOVER_KEY, handover.text(), NamespaceState::Unspecified).await
+        self.update_namespace(HANDOVER_KEY, handover.text(), NamespaceState::Unspecified)
+            .await
     }
 
     /// Makes Temporal reject new workflows.
@@ -125,13 +140,16 @@ impl Source {
         if self.namespace().state() == NamespaceState::Deprecated {
             return Ok(());
         }
-        self.update_namespace(DEPRECATED_KEY, "true".into(), NamespaceState::Deprecated).await
+        self.update_namespace(DEPRECATED_KEY, "true".into(), NamespaceState::Deprecated)
+            .await
     }
 
     /// Makes Temporal dispatch no activity task of a queue. Idempotent.
     pub(crate) async fn lock_queue(&self, name: &str) -> Result<()> {
         let described = unless_invalid(self.describe_queue(name, TaskQueueType::Activity).await.map(Some))?;
-        let Some(mut config) = described.map(|it| it.config.unwrap_or_default()) else { return Ok(()) };
+        let Some(mut config) = described.map(|it| it.config.unwrap_or_default()) else {
+            return Ok(());
+        };
         if undo_lock(&mut config) {
             return Ok(());
         }
@@ -140,12 +158,23 @@ impl Source {
 
     /// Restores the former rate limit of a queue, if it is locked.
     pub(crate) async fn unlock_queue(&self, name: &str) -> Result<()> {
-        let mut config = self.describe_queue(name, TaskQueueType::Activity).await?.config.unwrap_or_default();
+        let mut config = self
+            .describe_queue(name, TaskQueueType::Activity)
+            .await?
+            .config
+            .unwrap_or_default();
         if !undo_lock(&mut config) {
             return Ok(());
         }
         let rate_limit = config.queue_rate_limit.and_then(|limit| limit.rate_limit);
-        self.limit_queue(name, RateLimitUpdate { rate_limit, reason: String::new() }).await
+        self.limit_queue(
+            name,
+            RateLimitUpdate {
+                rate_limit,
+                reason: String::new(),
+            },
+        )
+        .await
     }
 
     async fn limit_queue(&self, name: &str, update: RateLimitUpdate) -> Result<()> {
@@ -160,21 +189,35 @@ impl Source {
         // If this write is cancelled midway, Temporal can refuse all later ones until it unloads the queue.
         let client = self.client.clone();
         let written = tokio::spawn(async move { client.workflow("UpdateTaskQueueConfig", &request).await });
-        Ok(written.await.map_err(|error| tonic::Status::cancelled(error.to_string()))??)
+        Ok(written
+            .await
+            .map_err(|error| tonic::Status::cancelled(error.to_string()))??)
     }
 
     async fn update_namespace(&self, key: &str, value: String, state: NamespaceState) -> Result<()> {
         let data = BTreeMap::from([(key.to_owned(), value)]);
-        let update_info = Some(UpdateNamespaceInfo { data, state: state.into(), ..UpdateNamespaceInfo::default() });
-        let request = UpdateNamespaceRequest { namespace: self.name(), update_info, ..Default::default() };
+        let update_info = Some(UpdateNamespaceInfo {
+            data,
+            state: state.into(),
+            ..UpdateNamespaceInfo::default()
+        });
+        let request = UpdateNamespaceRequest {
+            namespace: self.name(),
+            update_info,
+            ..Default::default()
+        };
         Ok(self.client.workflow("UpdateNamespace", &request).await?)
     }
 }
 
 /// Gives a locked queue's configuration its former rate limit. Returns whether it was locked.
 pub(super) fn undo_lock(config: &mut TaskQueueConfig) -> bool {
-    let Some(limit) = &mut config.queue_rate_limit else { return false };
-    let Some(metadata) = limit.metadata.take_if(|metadata| metadata.reason.starts_with(LOCKED)) else { return false };
+    let Some(limit) = &mut config.queue_rate_limit else {
+        return false;
+    };
+    let Some(metadata) = limit.metadata.take_if(|metadata| metadata.reason.starts_with(LOCKED)) else {
+        return false;
+    };
     let former = metadata.reason.trim_start_matches(LOCKED).parse().ok();
     limit.rate_limit = former.map(|requests_per_second| RateLimit { requests_per_second });
     true
@@ -183,7 +226,10 @@ pub(super) fn undo_lock(config: &mut TaskQueueConfig) -> bool {
 fn lock_of(config: &TaskQueueConfig) -> RateLimitUpdate {
     let former = config.queue_rate_limit.as_ref().and_then(|limit| limit.rate_limit);
     let former = former.map_or_else(|| "unlimited".into(), |limit| limit.requests_per_second.to_string());
-    RateLimitUpdate { rate_limit: Some(RateLimit::default()), reason: format!("{LOCKED}{former}") }
+    RateLimitUpdate {
+        rate_limit: Some(RateLimit::default()),
+        reason: format!("{LOCKED}{former}"),
+    }
 }
 
 #[cfg(test)]
@@ -195,10 +241,24 @@ mod tests {
     #[test]
     fn only_the_cluster_that_began_a_handover_may_continue_it() {
         let overridden = Handover::Committed("b".into()).claimed_by("a".into());
-        assert_eq!(overridden.claimed_by("a".into()).text(), "moving to cluster a, after a move to cluster b");
-        let records = [Handover::None, Handover::Begun("a".into()), overridden, Handover::Committed("a".into())];
-        for (record, allowed) in records.into_iter().zip([[true, true], [true, false], [true, false], [false, false]]) {
-            let mut info = NamespaceInfo { data: [(HANDOVER_KEY.into(), record.text())].into(), ..Default::default() };
+        assert_eq!(
+            overridden.claimed_by("a".into()).text(),
+            "moving to cluster a, after a move to cluster b"
+        );
+        let records = [
+            Handover::None,
+            Handover::Begun("a".into()),
+            overridden,
+            Handover::Committed("a".into()),
+        ];
+        for (record, allowed) in records
+            .into_iter()
+            .zip([[true, true], [true, false], [true, false], [false, false]])
+        {
+            let mut info = NamespaceInfo {
+                data: [(HANDOVER_KEY.into(), record.text())].into(),
+                ..Default::default()
+            };
             assert_eq!(["a", "b"].map(|cluster_id| record.allows(cluster_id)), allowed);
             assert_eq!((Handover::take(&mut info).0, info.data.len()), (record, 0));
         }
@@ -211,9 +271,18 @@ mod tests {
             ..TaskQueueConfig::default()
         };
         for former in [None, Some(0.0), Some(7.5)] {
-            let mut before = config(former.map(|requests_per_second| RateLimit { requests_per_second }), None);
+            let mut before = config(
+                former.map(|requests_per_second| RateLimit { requests_per_second }),
+                None,
+            );
             let RateLimitUpdate { rate_limit, reason } = lock_of(&before);
-            let mut locked = config(rate_limit, Some(ConfigMetadata { reason, ..ConfigMetadata::default() }));
+            let mut locked = config(
+                rate_limit,
+                Some(ConfigMetadata {
+                    reason,
+                    ..ConfigMetadata::default()
+                }),
+            );
             assert!(undo_lock(&mut locked) && !undo_lock(&mut before));
             assert_eq!(locked, before);
         }

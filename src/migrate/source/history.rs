@@ -54,9 +54,17 @@ impl Source {
             // A batch has about three events.
             bytes => (run.next_event_id.saturating_mul(LARGE_BYTES) / bytes / 3).clamp(1, LARGE_HISTORY_PAGE_MAX),
         };
-        let children = if run.is_open() && !self.has_admin { run.relations.children.clone() } else { Vec::new() };
+        let children = if run.is_open() && !self.has_admin {
+            run.relations.children.clone()
+        } else {
+            Vec::new()
+        };
         let run = Run {
-            relations: Relations { namespace_id: run.relations.namespace_id.clone(), children, ..Relations::default() },
+            relations: Relations {
+                namespace_id: run.relations.namespace_id.clone(),
+                children,
+                ..Relations::default()
+            },
             workflow_id: run.workflow_id.clone(),
             run_id: run.run_id.clone(),
             next_event_id: run.next_event_id,
@@ -65,7 +73,13 @@ impl Source {
             ..Run::default()
         };
         let page_size = i32::try_from(page_size).unwrap_or(1);
-        History { source: self.clone(), run, next_event_id: from_event_id.max(1), page_size, token: None }
+        History {
+            source: self.clone(),
+            run,
+            next_event_id: from_event_id.max(1),
+            page_size,
+            token: None,
+        }
     }
 }
 
@@ -109,21 +123,31 @@ impl History {
             maximum_page_size: i32::try_from(wanted + TAIL_SLACK).unwrap_or(i32::MAX),
             next_page_token: Bytes::new(),
         };
-        let called = self.source.client.raw(WORKFLOW_SERVICE, "GetWorkflowExecutionHistoryReverse", &request).await;
+        let called = self
+            .source
+            .client
+            .raw(WORKFLOW_SERVICE, "GetWorkflowExecutionHistoryReverse", &request)
+            .await;
         // Falls back to reading forwards, which reports the error if it persists.
         let Ok(encoded) = called else { return Ok(None) };
         let response: GetWorkflowExecutionHistoryReverseResponse = events::decode(&self.run, encoded)?;
         let mut tail = response.history.unwrap_or_default().events;
         tail.retain(|event| (self.next_event_id..self.run.next_event_id).contains(&event.event_id));
         tail.reverse();
-        Ok(i64::try_from(tail.len()).is_ok_and(|count| count == wanted).then(|| into_batches(tail)))
+        Ok(i64::try_from(tail.len())
+            .is_ok_and(|count| count == wanted)
+            .then(|| into_batches(tail)))
     }
 
     /// Reads the next page, and returns it with the token of the one after it.
     async fn read_page(&mut self) -> Result<(Vec<Batch>, Bytes)> {
         loop {
             let token = self.token.clone().unwrap_or_default();
-            let page = if self.source.has_admin { self.read_raw(token).await } else { self.read_public(token).await };
+            let page = if self.source.has_admin {
+                self.read_raw(token).await
+            } else {
+                self.read_public(token).await
+            };
             match page {
                 Err(Error::Call(status)) if is_too_large(&status) && self.page_size > 1 => self.page_size /= 2,
                 page => return page.map_err(|error| events::refuse_if_undecodable(&self.run, error)),
@@ -159,7 +183,11 @@ impl History {
             skip_archival: true,
             ..GetWorkflowExecutionHistoryRequest::default()
         };
-        let encoded = self.source.client.raw(WORKFLOW_SERVICE, "GetWorkflowExecutionHistory", &request).await?;
+        let encoded = self
+            .source
+            .client
+            .raw(WORKFLOW_SERVICE, "GetWorkflowExecutionHistory", &request)
+            .await?;
         let page: GetWorkflowExecutionHistoryResponse = events::decode(&self.run, encoded)?;
         // Temporal can be set to send the stored batches instead.
         let mut batches = self.decode_stored(page.raw_history).await?;
@@ -192,7 +220,9 @@ impl History {
     fn select(&self, mut batches: Vec<Batch>) -> Result<Vec<Batch>> {
         let mut expected = self.next_event_id;
         for batch in &mut batches {
-            batch.events.retain(|event| (self.next_event_id..self.run.next_event_id).contains(&event.event_id));
+            batch
+                .events
+                .retain(|event| (self.next_event_id..self.run.next_event_id).contains(&event.event_id));
             for event in &batch.events {
                 if event.event_id != expected {
                     let reason = format!("event {} is in the place of event {expected}", event.event_id);
@@ -209,14 +239,19 @@ impl History {
     fn inspect(&self, event: &HistoryEvent) -> Result<()> {
         match &event.attributes {
             Some(Attributes::ActivityTaskScheduledEventAttributes(scheduled)) if self.run.is_open() => {
-                self.source.names.add_queue(scheduled.task_queue.as_ref().map_or("", |queue| queue.name.as_str()));
+                self.source
+                    .names
+                    .add_queue(scheduled.task_queue.as_ref().map_or("", |queue| queue.name.as_str()));
             }
             Some(Attributes::NexusOperationScheduledEventAttributes(it)) => {
                 self.source.names.add_endpoint(&it.endpoint);
             }
             // The public description of a run does not say in which namespaces its children are.
             Some(Attributes::ChildWorkflowExecutionStartedEventAttributes(started)) => {
-                let run_id = started.workflow_execution.as_ref().map_or("", |child| child.run_id.as_str());
+                let run_id = started
+                    .workflow_execution
+                    .as_ref()
+                    .map_or("", |child| child.run_id.as_str());
                 self.run.check_child(&started.namespace_id, run_id)?;
             }
             _ => {}
@@ -227,7 +262,11 @@ impl History {
     /// Returns the error for a history that ends early. Temporal deletes a run's state before its history, so the
     /// history is corrupt if the state still exists.
     async fn ended_early(&self) -> Error {
-        match self.source.read_unchecked(&self.run.workflow_id, &self.run.run_id).await {
+        match self
+            .source
+            .read_unchecked(&self.run.workflow_id, &self.run.run_id)
+            .await
+        {
             Ok(Some(_)) => events::bad_history(&self.run, &format!("event {} is missing", self.next_event_id)),
             Ok(None) => Status::not_found(format!("{} has been deleted", self.run.subject())).into(),
             Err(error) => error,
@@ -238,7 +277,10 @@ impl History {
 /// Replaces the names of fields with their aliases, adds the types, and returns the fields that have no name. As in
 /// Temporal, those are dropped only if another field is renamed.
 pub(super) fn rename(settings: &Settings, attributes: &mut SearchAttributes) -> Vec<String> {
-    let is_renamed = attributes.indexed_fields.keys().any(|field| settings.aliases.contains_key(field));
+    let is_renamed = attributes
+        .indexed_fields
+        .keys()
+        .any(|field| settings.aliases.contains_key(field));
     let (mut renamed, mut unnamed) = (BTreeMap::new(), Vec::new());
     for (field, mut value) in std::mem::take(&mut attributes.indexed_fields) {
         let name = settings.aliases.get(&field).cloned().unwrap_or(field);
@@ -246,7 +288,10 @@ pub(super) fn rename(settings: &Settings, attributes: &mut SearchAttributes) -> 
         let kind = registered.and_then(|kind| IndexedValueType::try_from(kind).ok());
         match kind.or_else(|| bristlecone_query::type_of(&name)) {
             Some(kind) => {
-                value.metadata.entry("type".to_owned()).or_insert_with(|| type_name(kind));
+                value
+                    .metadata
+                    .entry("type".to_owned())
+                    .or_insert_with(|| type_name(kind));
             }
             None if bristlecone_query::is_reserved(&name) => {}
             None => {
@@ -256,7 +301,9 @@ pub(super) fn rename(settings: &Settings, attributes: &mut SearchAttributes) -> 
                 }
                 // A field of an SQL store is named after its type, as in `Keyword08`.
                 let prefix = name.trim_end_matches(|c: char| c.is_ascii_digit());
-                let mut types = (0..).map_while(|number| IndexedValueType::try_from(number).ok()).map(type_name);
+                let mut types = (0..)
+                    .map_while(|number| IndexedValueType::try_from(number).ok())
+                    .map(type_name);
                 if let Some(kind) = types.find(|kind| kind == prefix) {
                     value.metadata.entry("type".to_owned()).or_insert(kind);
                 }

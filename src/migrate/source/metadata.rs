@@ -104,7 +104,11 @@ impl Source {
         }
         let queues = match part {
             Metadata::All => {
-                let configured = view.queue_configs().keys().filter(|key| key.0 == id).map(|key| key.2.clone());
+                let configured = view
+                    .queue_configs()
+                    .keys()
+                    .filter(|key| key.0 == id)
+                    .map(|key| key.2.clone());
                 let configured: BTreeSet<String> = configured.collect();
                 self.read_queues_in_use(configured).await?
             }
@@ -115,7 +119,10 @@ impl Source {
             }
         };
         for Queue { key, config, .. } in &queues {
-            let known = view.queue_config(key).map(|known| TaskQueueConfig::clone(known)).unwrap_or_default();
+            let known = view
+                .queue_config(key)
+                .map(|known| TaskQueueConfig::clone(known))
+                .unwrap_or_default();
             changes.extend(queue_change(key.clone(), &known, config.clone()));
         }
         Ok((changes, queues))
@@ -144,7 +151,10 @@ impl Source {
     }
 
     async fn read_deployments_and(&self, mut names: BTreeSet<String>) -> Result<Vec<Deployment>> {
-        let mut request = ListWorkerDeploymentsRequest { namespace: self.name(), ..Default::default() };
+        let mut request = ListWorkerDeploymentsRequest {
+            namespace: self.name(),
+            ..Default::default()
+        };
         loop {
             let page: ListWorkerDeploymentsResponse =
                 match self.client.workflow("ListWorkerDeployments", &request).await {
@@ -157,20 +167,34 @@ impl Source {
             }
             request.next_page_token = page.next_page_token;
         }
-        let reads: Vec<_> = names.into_iter().map(|name| self.read_deployment(name).boxed()).collect();
+        let reads: Vec<_> = names
+            .into_iter()
+            .map(|name| self.read_deployment(name).boxed())
+            .collect();
         let found: Vec<Option<Deployment>> = stream::iter(reads).buffered(READS_MAX).try_collect().await?;
         Ok(found.into_iter().flatten().collect())
     }
 
     async fn read_deployment(&self, deployment_name: String) -> Result<Option<Deployment>> {
-        let request = DescribeWorkerDeploymentRequest { namespace: self.name(), deployment_name };
+        let request = DescribeWorkerDeploymentRequest {
+            namespace: self.name(),
+            deployment_name,
+        };
         let described: Option<DescribeWorkerDeploymentResponse> =
             unless_missing(self.client.workflow("DescribeWorkerDeployment", &request).await)?;
-        let Some(mut info) = described.and_then(|described| described.worker_deployment_info) else { return Ok(None) };
+        let Some(mut info) = described.and_then(|described| described.worker_deployment_info) else {
+            return Ok(None);
+        };
         let summaries = std::mem::take(&mut info.version_summaries);
-        let reads: Vec<_> = summaries.into_iter().map(|summary| self.read_version(summary).boxed()).collect();
+        let reads: Vec<_> = summaries
+            .into_iter()
+            .map(|summary| self.read_version(summary).boxed())
+            .collect();
         let found: Vec<_> = stream::iter(reads).buffered(READS_MAX).try_collect().await?;
-        Ok(Some(Deployment { record: deployment_record(info), versions: found.into_iter().flatten().collect() }))
+        Ok(Some(Deployment {
+            record: deployment_record(info),
+            versions: found.into_iter().flatten().collect(),
+        }))
     }
 
     /// The role of a version is taken from its summary, which agrees with the routing that was read with it.
@@ -186,8 +210,11 @@ impl Source {
         let described: Option<DescribeWorkerDeploymentVersionResponse> =
             unless_missing(self.client.workflow("DescribeWorkerDeploymentVersion", &request).await)?;
         let Some(described) = described else { return Ok(None) };
-        let queues: BTreeSet<(String, i32)> =
-            described.version_task_queues.into_iter().map(|queue| (queue.name, queue.r#type)).collect();
+        let queues: BTreeSet<(String, i32)> = described
+            .version_task_queues
+            .into_iter()
+            .map(|queue| (queue.name, queue.r#type))
+            .collect();
         for (name, _) in &queues {
             self.names.add_queue(name);
         }
@@ -202,7 +229,10 @@ impl Source {
             last_current_time: summary.last_current_time,
             last_deactivation_time: summary.last_deactivation_time,
             ramp_percentage: info.ramp_percentage,
-            task_queue_infos: queues.into_iter().map(|(name, r#type)| VersionTaskQueueInfo { name, r#type }).collect(),
+            task_queue_infos: queues
+                .into_iter()
+                .map(|(name, r#type)| VersionTaskQueueInfo { name, r#type })
+                .collect(),
             drainage_info: summary.drainage_info.filter(|drainage| drainage.status != 0),
             metadata: info.metadata,
             compute_config: info.compute_config,
@@ -213,9 +243,15 @@ impl Source {
     }
 
     async fn read_queues(&self, names: &BTreeSet<String>) -> Result<Vec<Queue>> {
-        let (mut reads, nexus) = (Vec::new(), self.has(Ability::QueueConfig).then_some(TaskQueueType::Nexus));
+        let (mut reads, nexus) = (
+            Vec::new(),
+            self.has(Ability::QueueConfig).then_some(TaskQueueType::Nexus),
+        );
         for name in names {
-            for kind in [TaskQueueType::Workflow, TaskQueueType::Activity].into_iter().chain(nexus) {
+            for kind in [TaskQueueType::Workflow, TaskQueueType::Activity]
+                .into_iter()
+                .chain(nexus)
+            {
                 reads.push(self.read_queue(name, kind).boxed());
             }
         }
@@ -227,29 +263,56 @@ impl Source {
         // That was the root partition. Each of the others passes one idle poll at a time on to it.
         if !described.pollers.is_empty() {
             for partition in unless_invalid(self.other_partitions(name, kind).await)? {
-                described.pollers.extend(unless_invalid(self.describe_queue(&partition, kind).await)?.pollers);
+                described
+                    .pollers
+                    .extend(unless_invalid(self.describe_queue(&partition, kind).await)?.pollers);
             }
         }
         // Our kinds of tasks have the same numbers.
-        let key = QueueKey { namespace_id: self.namespace_id().to_owned(), name: name.to_owned(), kind: kind.into() };
+        let key = QueueKey {
+            namespace_id: self.namespace_id().to_owned(),
+            name: name.to_owned(),
+            kind: kind.into(),
+        };
         let mut config = described.config.unwrap_or_default();
-        Ok(Queue { key, is_locked: undo_lock(&mut config), config, pollers: described.pollers })
+        Ok(Queue {
+            key,
+            is_locked: undo_lock(&mut config),
+            config,
+            pollers: described.pollers,
+        })
     }
 
     async fn other_partitions(&self, name: &str, kind: TaskQueueType) -> Result<Vec<String>> {
-        let task_queue = Some(TaskQueue { name: name.to_owned(), ..TaskQueue::default() });
-        let request = ListTaskQueuePartitionsRequest { namespace: self.name(), task_queue };
+        let task_queue = Some(TaskQueue {
+            name: name.to_owned(),
+            ..TaskQueue::default()
+        });
+        let request = ListTaskQueuePartitionsRequest {
+            namespace: self.name(),
+            task_queue,
+        };
         let listed: ListTaskQueuePartitionsResponse = self.client.workflow("ListTaskQueuePartitions", &request).await?;
         let is_activity = kind == TaskQueueType::Activity;
-        let partitions =
-            if is_activity { listed.activity_task_queue_partitions } else { listed.workflow_task_queue_partitions };
-        Ok(partitions.into_iter().map(|partition| partition.key).filter(|key| key != name).collect())
+        let partitions = if is_activity {
+            listed.activity_task_queue_partitions
+        } else {
+            listed.workflow_task_queue_partitions
+        };
+        Ok(partitions
+            .into_iter()
+            .map(|partition| partition.key)
+            .filter(|key| key != name)
+            .collect())
     }
 
     pub(super) async fn describe_queue(&self, name: &str, kind: TaskQueueType) -> Result<DescribeTaskQueueResponse> {
         let request = DescribeTaskQueueRequest {
             namespace: self.name(),
-            task_queue: Some(TaskQueue { name: name.to_owned(), ..TaskQueue::default() }),
+            task_queue: Some(TaskQueue {
+                name: name.to_owned(),
+                ..TaskQueue::default()
+            }),
             task_queue_type: kind.into(),
             report_config: true,
             ..DescribeTaskQueueRequest::default()
@@ -306,13 +369,31 @@ pub(crate) fn deployment_changes(
     };
     let mut changes = Vec::new();
     if let Some(theirs) = theirs {
-        let known = ours.map(|entry| record::Deployment { conflict_token: 0, ..entry.record.clone() });
+        let known = ours.map(|entry| record::Deployment {
+            conflict_token: 0,
+            ..entry.record.clone()
+        });
         if known.as_ref() != Some(&theirs.record) {
-            changes.push(change("", Imported { deployment: Some(theirs.record.clone()), version: None }));
+            changes.push(change(
+                "",
+                Imported {
+                    deployment: Some(theirs.record.clone()),
+                    version: None,
+                },
+            ));
         }
         for (build_id, info) in &theirs.versions {
-            if ours.and_then(|entry| entry.version(build_id)).is_none_or(|known| known.info != *info) {
-                changes.push(change(build_id, Imported { deployment: None, version: Some(info.clone()) }));
+            if ours
+                .and_then(|entry| entry.version(build_id))
+                .is_none_or(|known| known.info != *info)
+            {
+                changes.push(change(
+                    build_id,
+                    Imported {
+                        deployment: None,
+                        version: Some(info.clone()),
+                    },
+                ));
             }
         }
     }
@@ -339,7 +420,11 @@ pub(crate) fn queue_change(
         (limit(ours) != rate_limit).then_some(RateLimitUpdate { rate_limit, reason })
     };
     let (known, mut weights) = (&ours.fairness_weight_overrides, theirs.fairness_weight_overrides);
-    let removed = known.keys().filter(|key| !weights.contains_key(*key)).cloned().collect();
+    let removed = known
+        .keys()
+        .filter(|key| !weights.contains_key(*key))
+        .cloned()
+        .collect();
     weights.retain(|key, weight| known.get(key) != Some(&*weight));
     let request = UpdateTaskQueueConfigRequest {
         update_queue_rate_limit: update(ours.queue_rate_limit.as_ref(), theirs.queue_rate_limit),
@@ -352,7 +437,11 @@ pub(crate) fn queue_change(
         ..UpdateTaskQueueConfigRequest::default()
     };
     (request != UpdateTaskQueueConfigRequest::default()).then(|| {
-        let update = UpdateQueueConfig { queue: Some(queue), request: Some(request), overrides_max: None };
+        let update = UpdateQueueConfig {
+            queue: Some(queue),
+            request: Some(request),
+            overrides_max: None,
+        };
         meta_call::Kind::UpdateQueueConfig(update)
     })
 }

@@ -18,13 +18,19 @@ use crate::temporal::Client;
 
 pub(super) async fn read(client: &Client) -> Result<Settings> {
     let name = client.namespace();
-    let request = DescribeNamespaceRequest { namespace: name.to_owned(), ..DescribeNamespaceRequest::default() };
+    let request = DescribeNamespaceRequest {
+        namespace: name.to_owned(),
+        ..DescribeNamespaceRequest::default()
+    };
     let described: DescribeNamespaceResponse = match client.workflow("DescribeNamespace", &request).await {
         Err(status) if status.code() == Code::NotFound => return Err(missing(name)),
         outcome => outcome?,
     };
     let mut findings = findings(name, &described);
-    let (mut info, config) = (described.namespace_info.unwrap_or_default(), described.config.unwrap_or_default());
+    let (mut info, config) = (
+        described.namespace_info.unwrap_or_default(),
+        described.config.unwrap_or_default(),
+    );
     if info.state() == NamespaceState::Deleted {
         return Err(missing(name));
     }
@@ -44,12 +50,24 @@ pub(super) async fn read(client: &Client) -> Result<Settings> {
         let is_reserved = bristlecone_query::is_reserved(attribute);
         if is_reserved {
             let subject = format!("search attribute {attribute}");
-            findings.push(blocker("reserved-attribute", subject, "the name is reserved here", "remove the attribute"));
+            findings.push(blocker(
+                "reserved-attribute",
+                subject,
+                "the name is reserved here",
+                "remove the attribute",
+            ));
         }
         !is_reserved
     });
     let bad_binary = |(checksum, info): (String, BadBinaryInfo)| {
-        (checksum, record::BadBinary { reason: info.reason, operator: info.operator, created: info.create_time })
+        (
+            checksum,
+            record::BadBinary {
+                reason: info.reason,
+                operator: info.operator,
+                created: info.create_time,
+            },
+        )
     };
     let record = record::Namespace {
         id: info.id,
@@ -62,21 +80,42 @@ pub(super) async fn read(client: &Client) -> Result<Settings> {
         history_archival_state: ArchivalState::Disabled.into(),
         visibility_archival_state: ArchivalState::Disabled.into(),
         search_attributes,
-        bad_binaries: config.bad_binaries.unwrap_or_default().binaries.into_iter().map(bad_binary).collect(),
+        bad_binaries: config
+            .bad_binaries
+            .unwrap_or_default()
+            .binaries
+            .into_iter()
+            .map(bad_binary)
+            .collect(),
         workflow_rules: read_rules(client).await?,
         ..record::Namespace::default()
     };
-    Ok(Settings { record, aliases, findings, handover, is_locked })
+    Ok(Settings {
+        record,
+        aliases,
+        findings,
+        handover,
+        is_locked,
+    })
 }
 
 fn missing(name: &str) -> super::Error {
-    refused("namespace-missing", format_args!("namespace {name}"), "Temporal has no such namespace", "check its name")
+    refused(
+        "namespace-missing",
+        format_args!("namespace {name}"),
+        "Temporal has no such namespace",
+        "check its name",
+    )
 }
 
 fn findings(name: &str, described: &DescribeNamespaceResponse) -> Vec<SourceFinding> {
     let mut findings = Vec::new();
     let subject = format!("namespace {name}");
-    if described.replication_config.as_ref().is_some_and(|config| config.clusters.len() > 1) {
+    if described
+        .replication_config
+        .as_ref()
+        .is_some_and(|config| config.clusters.len() > 1)
+    {
         findings.push(blocker(
             "replicated-namespace",
             &subject,
@@ -84,8 +123,10 @@ fn findings(name: &str, described: &DescribeNamespaceResponse) -> Vec<SourceFind
             "remove the other clusters from it with `temporal operator namespace update --cluster`",
         ));
     }
-    let mut states =
-        described.config.iter().flat_map(|it| [it.history_archival_state(), it.visibility_archival_state()]);
+    let mut states = described
+        .config
+        .iter()
+        .flat_map(|it| [it.history_archival_state(), it.visibility_archival_state()]);
     if states.any(|state| state == ArchivalState::Enabled) {
         findings.push(warning(
             "archival",
@@ -99,7 +140,9 @@ fn findings(name: &str, described: &DescribeNamespaceResponse) -> Vec<SourceFind
 
 /// Returns the types of the custom search attributes by the names that clients use.
 async fn read_search_attributes(client: &Client, aliases: &BTreeMap<String, String>) -> Result<BTreeMap<String, i32>> {
-    let request = ListSearchAttributesRequest { namespace: client.namespace().to_owned() };
+    let request = ListSearchAttributesRequest {
+        namespace: client.namespace().to_owned(),
+    };
     let listed: ListSearchAttributesResponse =
         unless_unimplemented(client.operator("ListSearchAttributes", &request).await)?.unwrap_or_default();
     // With Elasticsearch, the list has the fields of the whole cluster.
@@ -109,13 +152,22 @@ async fn read_search_attributes(client: &Client, aliases: &BTreeMap<String, Stri
 
 async fn read_rules(client: &Client) -> Result<BTreeMap<String, record::WorkflowRule>> {
     let mut rules = BTreeMap::new();
-    let mut request = ListWorkflowRulesRequest { namespace: client.namespace().to_owned(), ..Default::default() };
+    let mut request = ListWorkflowRulesRequest {
+        namespace: client.namespace().to_owned(),
+        ..Default::default()
+    };
     loop {
         let page: ListWorkflowRulesResponse =
             unless_unimplemented(client.workflow("ListWorkflowRules", &request).await)?.unwrap_or_default();
         for rule in page.rules {
             let id = rule.spec.as_ref().map(|spec| spec.id.clone()).unwrap_or_default();
-            rules.insert(id, record::WorkflowRule { rule: Some(rule), request_id: String::new() });
+            rules.insert(
+                id,
+                record::WorkflowRule {
+                    rule: Some(rule),
+                    request_id: String::new(),
+                },
+            );
         }
         if page.next_page_token.is_empty() {
             return Ok(rules);

@@ -39,7 +39,9 @@ pub(crate) enum Ability {
 impl Release {
     /// Parses a version. One of another form counts as newer than all that are known.
     pub fn of(version: &str) -> Self {
-        let minor = version.strip_prefix("1.").and_then(|rest| rest.split('.').next()?.parse().ok());
+        let minor = version
+            .strip_prefix("1.")
+            .and_then(|rest| rest.split('.').next()?.parse().ok());
         Self(minor.unwrap_or(u32::MAX))
     }
 
@@ -61,8 +63,11 @@ impl Release {
             return Some((problem.into(), format!("upgrade Temporal to 1.{}", FAILED + 1)));
         }
         let (oldest, newest) = (TESTED.start(), TESTED.end());
-        let remedy =
-            if self.0 < *oldest { format!("upgrade Temporal to 1.{oldest}") } else { "upgrade Bristlecone".into() };
+        let remedy = if self.0 < *oldest {
+            format!("upgrade Temporal to 1.{oldest}")
+        } else {
+            "upgrade Bristlecone".into()
+        };
         (!TESTED.contains(&self.0)).then(|| (format!("only releases 1.{oldest} to 1.{newest} can be moved"), remedy))
     }
 

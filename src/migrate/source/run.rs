@@ -85,7 +85,10 @@ pub(super) struct Relations {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Blocker {
     BuildId(String),
-    OtherNamespace { relation: &'static str, workflow_id: String },
+    OtherNamespace {
+        relation: &'static str,
+        workflow_id: String,
+    },
     NexusOperation(String),
     NexusCaller,
     FailingCallback(String),
@@ -117,8 +120,15 @@ impl Source {
             run.relations.has_successor =
                 current.is_some_and(|it| it.relations.first_run_id == run.relations.first_run_id);
             // The description of 1.27 does not say to which run one was reset. That run waits for the same children.
-            let is_heir = |it: &&Run| run.relations.children.iter().any(|child| it.relations.children.contains(child));
-            if let Some(heir) = current.filter(|_| !self.has_admin && run.state.reset_run_id.is_empty()).filter(is_heir)
+            let is_heir = |it: &&Run| {
+                run.relations
+                    .children
+                    .iter()
+                    .any(|child| it.relations.children.contains(child))
+            };
+            if let Some(heir) = current
+                .filter(|_| !self.has_admin && run.state.reset_run_id.is_empty())
+                .filter(is_heir)
             {
                 run.state.reset_run_id.clone_from(&heir.run_id);
             }
@@ -130,13 +140,21 @@ impl Source {
     pub(crate) fn check_run(&self, run: &Run) -> Result<()> {
         if run.is_open() {
             self.names.add_queue(&run.task_queue);
-            run.state.activities.iter().for_each(|activity| self.names.add_queue(&activity.task_queue));
+            run.state
+                .activities
+                .iter()
+                .for_each(|activity| self.names.add_queue(&activity.task_queue));
         }
         let applies = |blocker: &&Blocker| run.is_open() || matches!(blocker, Blocker::FailingCallback(_));
         if let Some(blocker) = run.relations.blocker.as_ref().filter(applies) {
             return Err(blocker.refusal(run));
         }
-        for failure in run.state.activities.iter().filter_map(|activity| activity.last_failure.as_ref()) {
+        for failure in run
+            .state
+            .activities
+            .iter()
+            .filter_map(|activity| activity.last_failure.as_ref())
+        {
             events::decode::<Failure>(run, failure.encode_to_vec().into())?;
         }
         Ok(())
@@ -149,10 +167,21 @@ impl Source {
 
     /// Reads a run, whether or not it can move. Temporal's own workflows count as missing.
     pub(crate) async fn read_unchecked(&self, workflow_id: &str, run_id: &str) -> Result<Option<Run>> {
-        let execution = WorkflowExecution { workflow_id: workflow_id.to_owned(), run_id: run_id.to_owned() };
-        let run = if self.has_admin { self.read_stored(execution).await } else { self.read_described(execution).await };
+        let execution = WorkflowExecution {
+            workflow_id: workflow_id.to_owned(),
+            run_id: run_id.to_owned(),
+        };
+        let run = if self.has_admin {
+            self.read_stored(execution).await
+        } else {
+            self.read_described(execution).await
+        };
         let run = run.map_err(|error| {
-            let named = Run { workflow_id: workflow_id.to_owned(), run_id: run_id.to_owned(), ..Run::default() };
+            let named = Run {
+                workflow_id: workflow_id.to_owned(),
+                run_id: run_id.to_owned(),
+                ..Run::default()
+            };
             events::refuse_if_undecodable(&named, error)
         })?;
         Ok(run.filter(|run| run.task_queue != INTERNAL_TASK_QUEUE).map(|mut run| {
@@ -165,18 +194,32 @@ impl Source {
 impl Run {
     /// Returns whether the run is running or paused.
     pub fn is_open(&self) -> bool {
-        matches!(self.status, WorkflowExecutionStatus::Running | WorkflowExecutionStatus::Paused)
+        matches!(
+            self.status,
+            WorkflowExecutionStatus::Running | WorkflowExecutionStatus::Paused
+        )
     }
 
     /// Returns the workflows that this state may have affected, apart from those that its history names: those of its
     /// buffered events, and once it has closed, its parent and the children to which a close policy applies.
     pub fn relatives(&self) -> Vec<Relative> {
-        let buffered =
-            self.state.buffered_events.iter().flat_map(|event| relatives(&self.relations.namespace_id, event));
+        let buffered = self
+            .state
+            .buffered_events
+            .iter()
+            .flat_map(|event| relatives(&self.relations.namespace_id, event));
         let mut found: Vec<Relative> = buffered.collect();
         if !self.is_open() {
-            let children = self.relations.children.iter().filter(|(_, policy)| *policy != ParentClosePolicy::Abandon);
-            found.extend(children.map(|(child, _)| child.clone()).chain(self.relations.parent.clone()));
+            let children = self
+                .relations
+                .children
+                .iter()
+                .filter(|(_, policy)| *policy != ParentClosePolicy::Abandon);
+            found.extend(
+                children
+                    .map(|(child, _)| child.clone())
+                    .chain(self.relations.parent.clone()),
+            );
         }
         found
     }
@@ -184,22 +227,34 @@ impl Run {
     /// Returns the workflows that may be open because of this run: its pending children, and an open run's parent.
     pub(crate) fn family(&self) -> Vec<Relative> {
         let children = self.relations.children.iter().map(|(child, _)| child.clone());
-        children.chain(self.relations.parent.clone().filter(|_| self.is_open())).collect()
+        children
+            .chain(self.relations.parent.clone().filter(|_| self.is_open()))
+            .collect()
     }
 
     /// Returns a number that changes when what keeps the run unsettled has ended, however busy the run is.
     pub(crate) fn version(&self) -> i64 {
-        self.relations.oldest_request.or(self.relations.task_began.as_ref().map(nanos)).unwrap_or(self.transitions)
+        self.relations
+            .oldest_request
+            .or(self.relations.task_began.as_ref().map(nanos))
+            .unwrap_or(self.transitions)
     }
 
     /// Returns how findings name the run.
     pub fn subject(&self) -> String {
-        let run = if self.run_id.is_empty() { "its current run".to_owned() } else { format!("run {}", self.run_id) };
+        let run = if self.run_id.is_empty() {
+            "its current run".to_owned()
+        } else {
+            format!("run {}", self.run_id)
+        };
         format!("workflow {}, {run}", self.workflow_id)
     }
 
     pub(super) fn execution(&self) -> WorkflowExecution {
-        WorkflowExecution { workflow_id: self.workflow_id.clone(), run_id: self.run_id.clone() }
+        WorkflowExecution {
+            workflow_id: self.workflow_id.clone(),
+            run_id: self.run_id.clone(),
+        }
     }
 
     /// Records the parent, if there is one. `namespace_id` may be empty in old runs.
@@ -210,20 +265,26 @@ impl Run {
         if namespace_id.is_empty() || namespace_id == self.relations.namespace_id {
             self.relations.parent = Some(parent);
         } else {
-            self.relations.blocker =
-                Some(Blocker::OtherNamespace { relation: "parent", workflow_id: parent.workflow_id });
+            self.relations.blocker = Some(Blocker::OtherNamespace {
+                relation: "parent",
+                workflow_id: parent.workflow_id,
+            });
         }
     }
 
     /// Records a pending child. `namespace_id` may be empty in old runs.
     pub(super) fn record_child(&mut self, namespace_id: &str, child: Relative, policy: i32) {
         if !namespace_id.is_empty() && namespace_id != self.relations.namespace_id {
-            self.relations.blocker =
-                Some(Blocker::OtherNamespace { relation: "child", workflow_id: child.workflow_id });
+            self.relations.blocker = Some(Blocker::OtherNamespace {
+                relation: "child",
+                workflow_id: child.workflow_id,
+            });
         } else if child.run_id.is_empty() {
             self.relations.has_unanswered_request = true;
         } else {
-            self.relations.children.push((child, ParentClosePolicy::try_from(policy).unwrap_or_default()));
+            self.relations
+                .children
+                .push((child, ParentClosePolicy::try_from(policy).unwrap_or_default()));
         }
     }
 
@@ -235,13 +296,19 @@ impl Run {
         let Some((child, _)) = self.relations.children.iter().find(|(child, _)| child.run_id == run_id) else {
             return Ok(());
         };
-        Err(Blocker::OtherNamespace { relation: "child", workflow_id: child.workflow_id.clone() }.refusal(self))
+        Err(Blocker::OtherNamespace {
+            relation: "child",
+            workflow_id: child.workflow_id.clone(),
+        }
+        .refusal(self))
     }
 
     /// Records whether the run is versioned in one of the ways that deployments have replaced.
     pub(super) fn record_build_id(&mut self, assigned: String, stamp: Option<WorkerVersionStamp>) {
         let stamped = stamp.filter(|stamp| stamp.use_versioning && self.state.versioning.is_none());
-        let build_id = Some(assigned).filter(|id| !id.is_empty()).or(stamped.map(|stamp| stamp.build_id));
+        let build_id = Some(assigned)
+            .filter(|id| !id.is_empty())
+            .or(stamped.map(|stamp| stamp.build_id));
         if let Some(build_id) = build_id {
             self.relations.blocker = Some(Blocker::BuildId(build_id));
         }
@@ -250,7 +317,10 @@ impl Run {
     /// Records the run's callbacks and Nexus operations.
     pub(super) fn record_calls(&mut self, described: &DescribeWorkflowExecutionResponse) {
         if let Some(pending) = described.pending_nexus_operations.first() {
-            let name = format!("{}/{} on endpoint {}", pending.service, pending.operation, pending.endpoint);
+            let name = format!(
+                "{}/{} on endpoint {}",
+                pending.service, pending.operation, pending.endpoint
+            );
             self.relations.blocker = Some(Blocker::NexusOperation(name));
         }
         for info in &described.callbacks {
@@ -266,7 +336,12 @@ impl Run {
                     due: None,
                 };
                 let (callback, state, call) = (info.callback.clone(), info.state, Some(call));
-                self.state.callbacks.push(record::Callback { callback, state, call, ..record::Callback::default() });
+                self.state.callbacks.push(record::Callback {
+                    callback,
+                    state,
+                    call,
+                    ..record::Callback::default()
+                });
             } else if url != SCHEDULER_CALLBACK {
                 self.relations.has_due_callback |= info.state() != CallbackState::Standby;
                 if info.attempt >= CALLBACK_ATTEMPTS_MAX {
@@ -313,7 +388,11 @@ impl Blocker {
                 format!("Temporal keeps failing to deliver one of its completion callbacks: {reason}"),
                 "repair the callback's receiver, or delete the run",
             ),
-            Self::Unknown(name) => ("unknown-state", format!("its state has the unknown part {name}"), LET_IT_CLOSE),
+            Self::Unknown(name) => (
+                "unknown-state",
+                format!("its state has the unknown part {name}"),
+                LET_IT_CLOSE,
+            ),
         };
         refused(kind, run.subject(), problem, remedy)
     }

@@ -46,8 +46,11 @@ pub fn has_manual_actions(schedule: &ImportSchedule) -> bool {
 
 /// Returns the described run if it runs a schedule, and does not just reserve the id for a CHASM schedule.
 pub(crate) fn as_scheduler(described: DescribeWorkflowExecutionResponse) -> Option<WorkflowExecution> {
-    let run = described.workflow_execution_info.filter(|run| run.close_time.is_none())?;
-    run.execution.filter(|_| run.r#type.is_some_and(|kind| kind.name == SCHEDULER_TYPE))
+    let run = described
+        .workflow_execution_info
+        .filter(|run| run.close_time.is_none())?;
+    run.execution
+        .filter(|_| run.r#type.is_some_and(|kind| kind.name == SCHEDULER_TYPE))
 }
 
 impl Source {
@@ -57,7 +60,10 @@ impl Source {
     /// The call failed.
     pub async fn list_schedules(&self, token: Bytes) -> Result<Page<String>> {
         let page = self.list_schedule_entries(token).await?;
-        Ok(Page { items: page.items.into_iter().map(|entry| entry.schedule_id).collect(), next: page.next })
+        Ok(Page {
+            items: page.items.into_iter().map(|entry| entry.schedule_id).collect(),
+            next: page.next,
+        })
     }
 
     /// Returns the ids of up to `limit` schedules that will take further actions.
@@ -91,7 +97,10 @@ impl Source {
             Err(_) if !self.has_queries => ListSchedulesResponse::default(),
             page => unless_unimplemented(page)?.unwrap_or_default(),
         };
-        Ok(Page { items: page.schedules, next: page.next_page_token })
+        Ok(Page {
+            items: page.schedules,
+            next: page.next_page_token,
+        })
     }
 
     /// Describes a schedule, or returns `None` if there is none with this id.
@@ -99,12 +108,18 @@ impl Source {
     /// # Errors
     /// The call failed.
     pub async fn read_schedule(&self, id: &str) -> Result<Option<DescribeScheduleResponse>> {
-        let request = DescribeScheduleRequest { namespace: self.name(), schedule_id: id.to_owned() };
+        let request = DescribeScheduleRequest {
+            namespace: self.name(),
+            schedule_id: id.to_owned(),
+        };
         let described: Option<DescribeScheduleResponse> =
             unless_missing(self.client.workflow("DescribeSchedule", &request).await)?;
-        let action = described.as_ref().and_then(|it| it.schedule.as_ref()?.action.as_ref()?.action.as_ref());
+        let action = described
+            .as_ref()
+            .and_then(|it| it.schedule.as_ref()?.action.as_ref()?.action.as_ref());
         if let Some(Action::StartWorkflow(workflow)) = action {
-            self.names.add_queue(workflow.task_queue.as_ref().map_or("", |queue| &queue.name));
+            self.names
+                .add_queue(workflow.task_queue.as_ref().map_or("", |queue| &queue.name));
         }
         Ok(described)
     }
@@ -114,14 +129,22 @@ impl Source {
     /// # Errors
     /// A call failed, or the schedule cannot move.
     pub async fn check_schedule(&self, id: &str, description: &DescribeScheduleResponse) -> Result<()> {
-        let state = description.schedule.as_ref().and_then(|schedule| schedule.state.as_ref());
+        let state = description
+            .schedule
+            .as_ref()
+            .and_then(|schedule| schedule.state.as_ref());
         if is_active(description) && state.is_some_and(|state| state.notes.len() > NOTES_BYTES_MAX) {
-            let (problem, remedy) =
-                ("a cutover could not restore its notes", format!("shorten them to {NOTES_BYTES_MAX} bytes"));
+            let (problem, remedy) = (
+                "a cutover could not restore its notes",
+                format!("shorten them to {NOTES_BYTES_MAX} bytes"),
+            );
             return Err(refused("long-notes", format_args!("schedule {id}"), problem, &remedy));
         }
         match description.info.as_ref().filter(|info| info.buffer_size > 0) {
-            Some(info) => self.scheduler(id).await?.map_or_else(|| refuse_if_buffered(id, info), |_| Ok(())),
+            Some(info) => self
+                .scheduler(id)
+                .await?
+                .map_or_else(|| refuse_if_buffered(id, info), |_| Ok(())),
             None => Ok(()),
         }
     }
@@ -132,10 +155,18 @@ impl Source {
     /// # Errors
     /// A call failed, or there is such a backfill.
     pub(crate) async fn check_backfill(&self, id: &str, description: &DescribeScheduleResponse) -> Result<()> {
-        let Some(before) = description.info.as_ref().filter(|info| may_be_backfilling(info)) else { return Ok(()) };
+        let Some(before) = description.info.as_ref().filter(|info| may_be_backfilling(info)) else {
+            return Ok(());
+        };
         sleep(BACKFILL_SAMPLE_TIME).await;
-        let after = self.read_schedule(id).await?.and_then(|it| it.info).filter(may_be_backfilling);
-        after.filter(|after| after.action_count > before.action_count).map_or(Ok(()), |_| Err(running_backfill(id)))
+        let after = self
+            .read_schedule(id)
+            .await?
+            .and_then(|it| it.info)
+            .filter(may_be_backfilling);
+        after
+            .filter(|after| after.action_count > before.action_count)
+            .map_or(Ok(()), |_| Err(running_backfill(id)))
     }
 
     /// Adds the last result, the buffered actions and the backfills to a described schedule. The workflow behind it may
@@ -144,25 +175,42 @@ impl Source {
     /// # Errors
     /// A call failed, the schedule has changed since it was described, or it has actions that cannot move.
     pub async fn complete_schedule(&self, id: &str, schedule: &mut ImportSchedule) -> Result<()> {
-        let DescribeScheduleResponse { schedule: definition, info, .. } =
-            schedule.description.clone().unwrap_or_default();
-        let (info, policies) = (info.unwrap_or_default(), definition.and_then(|it| it.policies).unwrap_or_default());
+        let DescribeScheduleResponse {
+            schedule: definition,
+            info,
+            ..
+        } = schedule.description.clone().unwrap_or_default();
+        let (info, policies) = (
+            info.unwrap_or_default(),
+            definition.and_then(|it| it.policies).unwrap_or_default(),
+        );
         let overlaps = |policy| match policy {
             ScheduleOverlapPolicy::Unspecified => policies.overlap_policy() == ScheduleOverlapPolicy::AllowAll,
             policy => policy == ScheduleOverlapPolicy::AllowAll,
         };
         let state = self.read_scheduler(id, &info).await?;
-        if state.ongoing_backfills.first().is_some_and(|backfill| overlaps(backfill.overlap_policy())) {
+        if state
+            .ongoing_backfills
+            .first()
+            .is_some_and(|backfill| overlaps(backfill.overlap_policy()))
+        {
             return Err(running_backfill(id));
         }
         (schedule.buffered, schedule.backfills) = (state.buffered_starts, state.ongoing_backfills);
         // Temporal does not follow workflows that may overlap.
-        let last = info.recent_actions.last().filter(|_| !overlaps(ScheduleOverlapPolicy::Unspecified));
+        let last = info
+            .recent_actions
+            .last()
+            .filter(|_| !overlaps(ScheduleOverlapPolicy::Unspecified));
         let Some((action, first)) = last.and_then(|it| Some((it, it.start_workflow_result.clone()?))) else {
             return Ok(());
         };
         let is_running = info.running_workflows.contains(&first);
-        let closed = if is_running { None } else { self.read_unchecked(&first.workflow_id, "").await? };
+        let closed = if is_running {
+            None
+        } else {
+            self.read_unchecked(&first.workflow_id, "").await?
+        };
         let closed = closed.filter(|run| !run.is_open() && run.relations.first_run_id == first.run_id);
         let result = self.last_result(first, closed.as_ref()).await?;
         // Temporal notices a failure late, and does not act on it while the cutover has paused the schedule.
@@ -171,7 +219,10 @@ impl Source {
             action.start_workflow_status() == WorkflowExecutionStatus::Running
                 || run.close_time.is_some_and(|time| nanos(&time) >= paused_since)
         };
-        let state = schedule.description.as_mut().and_then(|it| it.schedule.as_mut()?.state.as_mut());
+        let state = schedule
+            .description
+            .as_mut()
+            .and_then(|it| it.schedule.as_mut()?.state.as_mut());
         if let Some(state) = state.filter(|state| policies.pause_on_failure && !state.paused)
             && let Some(note) = closed.filter(is_new).and_then(|run| failure_note(&run, &result))
         {
@@ -205,7 +256,9 @@ impl Source {
             Some(Attributes::WorkflowExecutionContinuedAsNewEventAttributes(next)) => next.input,
             _ => None,
         };
-        let payload = input.and_then(|input| input.payloads.into_iter().next()).unwrap_or_default();
+        let payload = input
+            .and_then(|input| input.payloads.into_iter().next())
+            .unwrap_or_default();
         let args: wire::StartScheduleArgs = decode("SignalWorkflowExecution", payload.data)?;
         let count = |state: &wire::ScheduleState| i64::try_from(state.buffered_starts.len()).unwrap_or(i64::MAX);
         match args.info.zip(args.state) {
@@ -218,7 +271,10 @@ impl Source {
 
     /// Returns the run behind a schedule. A CHASM schedule has none.
     pub(crate) async fn scheduler(&self, id: &str) -> Result<Option<WorkflowExecution>> {
-        let execution = WorkflowExecution { workflow_id: EntityKind::Schedule.encode(id), run_id: String::new() };
+        let execution = WorkflowExecution {
+            workflow_id: EntityKind::Schedule.encode(id),
+            run_id: String::new(),
+        };
         Ok(self.describe(execution).await?.and_then(as_scheduler))
     }
 
@@ -233,12 +289,18 @@ impl Source {
             result.continued_failure = started.continued_failure;
         }
         let outcome = match closed {
-            Some(last) => self.one_event(last.execution(), HistoryEventFilterType::CloseEvent).await?,
+            Some(last) => {
+                self.one_event(last.execution(), HistoryEventFilterType::CloseEvent)
+                    .await?
+            }
             None => None,
         };
         match outcome {
             Some(Attributes::WorkflowExecutionCompletedEventAttributes(completed)) if completed.result.is_some() => {
-                result = ScheduleResult { last_completion_result: completed.result, continued_failure: None };
+                result = ScheduleResult {
+                    last_completion_result: completed.result,
+                    continued_failure: None,
+                };
             }
             Some(Attributes::WorkflowExecutionFailedEventAttributes(failed)) => {
                 result.continued_failure = failed.failure;
@@ -265,11 +327,20 @@ impl Source {
         };
         let page: Option<GetWorkflowExecutionHistoryResponse> =
             unless_missing(self.client.workflow("GetWorkflowExecutionHistory", &request).await)?;
-        let GetWorkflowExecutionHistoryResponse { history, raw_history, .. } = page.unwrap_or_default();
+        let GetWorkflowExecutionHistoryResponse {
+            history, raw_history, ..
+        } = page.unwrap_or_default();
         // Temporal can be set to send the stored batch instead, which ends with the close event.
-        let stored = raw_history.into_iter().next().map(|blob| decode("GetWorkflowExecutionHistory", blob.data));
+        let stored = raw_history
+            .into_iter()
+            .next()
+            .map(|blob| decode("GetWorkflowExecutionHistory", blob.data));
         let mut events = stored.transpose()?.or(history).unwrap_or_default().events.into_iter();
-        let event = if request.wait_new_event { events.next_back() } else { events.next() };
+        let event = if request.wait_new_event {
+            events.next_back()
+        } else {
+            events.next()
+        };
         Ok(event.and_then(|event| event.attributes))
     }
 }
@@ -282,17 +353,32 @@ fn is_off_time(action: &ScheduleActionResult) -> bool {
 /// Temporal does not list the workflows that may overlap as running.
 fn may_be_backfilling(info: &ScheduleInfo) -> bool {
     let is_listed = |run: &WorkflowExecution| info.running_workflows.contains(run);
-    info.recent_actions.last().is_some_and(|it| is_off_time(it) && !it.start_workflow_result.iter().any(is_listed))
+    info.recent_actions
+        .last()
+        .is_some_and(|it| is_off_time(it) && !it.start_workflow_result.iter().any(is_listed))
 }
 
 fn running_backfill(id: &str) -> Error {
     let problem = "a backfill is starting its workflows, which pausing the schedule does not stop";
-    refused("running-backfill", format_args!("schedule {id}"), problem, "let it finish")
+    refused(
+        "running-backfill",
+        format_args!("schedule {id}"),
+        problem,
+        "let it finish",
+    )
 }
 
 fn is_active(description: &DescribeScheduleResponse) -> bool {
-    let is_paused = description.schedule.as_ref().and_then(|it| it.state.as_ref()).is_some_and(|state| state.paused);
-    !is_paused && description.info.as_ref().is_some_and(|info| !info.future_action_times.is_empty())
+    let is_paused = description
+        .schedule
+        .as_ref()
+        .and_then(|it| it.state.as_ref())
+        .is_some_and(|state| state.paused);
+    !is_paused
+        && description
+            .info
+            .as_ref()
+            .is_some_and(|info| !info.future_action_times.is_empty())
 }
 
 /// Refuses a schedule whose state Temporal does not show, if it has buffered actions.
@@ -300,13 +386,24 @@ fn refuse_if_buffered(id: &str, info: &ScheduleInfo) -> Result<()> {
     if info.buffer_size <= 0 {
         return Ok(());
     }
-    let problem = format!("it has {} buffered actions, and Temporal does not show them", info.buffer_size);
-    Err(refused("buffered-actions", format_args!("schedule {id}"), problem, "let them start before the cutover"))
+    let problem = format!(
+        "it has {} buffered actions, and Temporal does not show them",
+        info.buffer_size
+    );
+    Err(refused(
+        "buffered-actions",
+        format_args!("schedule {id}"),
+        problem,
+        "let them start before the cutover",
+    ))
 }
 
 /// Returns the notes of a schedule that pauses itself because of this run, or `None` if it would not.
 fn failure_note(run: &Run, result: &ScheduleResult) -> Option<String> {
-    let (id, failure) = (&run.workflow_id, result.continued_failure.as_ref().map_or("", |it| &it.message));
+    let (id, failure) = (
+        &run.workflow_id,
+        result.continued_failure.as_ref().map_or("", |it| &it.message),
+    );
     match run.status {
         WorkflowExecutionStatus::Failed => Some(format!("paused due to workflow failure: {id}: {failure}")),
         WorkflowExecutionStatus::TimedOut => Some(format!("paused due to workflow timeout: {id}")),

@@ -23,7 +23,12 @@ const POLICY_NANOS_MAX: i64 = 60_000 * NANOS_PER_MS;
 /// Returns the blocker for a run that has been unsettled for [`STALL_TIME`].
 pub(crate) fn stalled(subject: &str, reason: &str) -> SourceFinding {
     let remedy = "wait until Temporal has done that, or terminate the workflow that waits";
-    blocker("stalled", subject, format_args!("for over {STALL_TIME:?}, {reason}"), remedy)
+    blocker(
+        "stalled",
+        subject,
+        format_args!("for over {STALL_TIME:?}, {reason}"),
+        remedy,
+    )
 }
 
 impl Source {
@@ -37,10 +42,14 @@ impl Source {
             return Ok(Some("it changed while it was read".to_owned()));
         }
         if run.relations.has_due_callback {
-            return Ok(Some("Temporal has not delivered one of its completion callbacks yet".to_owned()));
+            return Ok(Some(
+                "Temporal has not delivered one of its completion callbacks yet".to_owned(),
+            ));
         }
         if run.is_open() && run.relations.has_unanswered_request {
-            return Ok(Some("it waits for Temporal to deliver a message or to start a child".to_owned()));
+            return Ok(Some(
+                "it waits for Temporal to deliver a message or to start a child".to_owned(),
+            ));
         }
         if run.is_open() {
             let may_hide_events = run.has_workflow_task && !self.has_admin;
@@ -57,11 +66,17 @@ impl Source {
         if let Some(parent) = run.relations.parent.as_ref().filter(|_| is_final)
             && self.awaits_close_report(parent, run).await?
         {
-            return Ok(Some(format!("its parent {} has not seen it close yet", parent.workflow_id)));
+            return Ok(Some(format!(
+                "its parent {} has not seen it close yet",
+                parent.workflow_id
+            )));
         }
         for (child, policy) in &run.relations.children {
             if self.awaits_close_policy(child, *policy, run).await? {
-                return Ok(Some(format!("its close policy has not reached its child {} yet", child.workflow_id)));
+                return Ok(Some(format!(
+                    "its close policy has not reached its child {} yet",
+                    child.workflow_id
+                )));
             }
         }
         Ok(None)
@@ -72,7 +87,9 @@ impl Source {
         let closed = |run: &Run| nanos(&run.close_time.unwrap_or_default());
         let (mut run_id, mut was_closed) = (parent.run_id.clone(), false);
         for _ in 0..RESETS_MAX {
-            let Some(found) = self.read_relative(&parent.workflow_id, &run_id).await? else { break };
+            let Some(found) = self.read_relative(&parent.workflow_id, &run_id).await? else {
+                break;
+            };
             let mut pending = found.relations.children.iter().map(|(pending, _)| pending);
             let is_pending =
                 pending.any(|it| it.workflow_id == child.workflow_id && it.run_id == child.relations.first_run_id);
@@ -99,7 +116,12 @@ impl Source {
         }
         let current = self.read_relative(&child.workflow_id, "").await?;
         // Temporal applies no policy to a child that its parent has inherited through a reset.
-        let is_own = |run: &Run| run.relations.parent.as_ref().is_some_and(|it| it.run_id == parent.run_id);
+        let is_own = |run: &Run| {
+            run.relations
+                .parent
+                .as_ref()
+                .is_some_and(|it| it.run_id == parent.run_id)
+        };
         let Some(mut current) =
             current.filter(|it| it.is_open() && it.relations.first_run_id == child.run_id && is_own(it))
         else {
@@ -119,14 +141,25 @@ impl Source {
         let later = nanos(&current.relations.start_time) - nanos(&parent.close_time.unwrap_or_default());
         Ok(match policy {
             ParentClosePolicy::RequestCancel => !current.relations.is_cancel_requested && later <= 0,
-            _ => later <= if current.relations.is_reset { 0 } else { POLICY_NANOS_MAX },
+            _ => {
+                later
+                    <= if current.relations.is_reset {
+                        0
+                    } else {
+                        POLICY_NANOS_MAX
+                    }
+            }
         })
     }
 
     /// Reads a parent or a child, without evicting it while it is open.
     async fn read_relative(&self, workflow_id: &str, run_id: &str) -> Result<Option<Run>> {
         if self.evicts_runs()
-            && let Some(open) = self.public().read_unchecked(workflow_id, run_id).await?.filter(Run::is_open)
+            && let Some(open) = self
+                .public()
+                .read_unchecked(workflow_id, run_id)
+                .await?
+                .filter(Run::is_open)
         {
             return Ok(Some(open));
         }

@@ -13,7 +13,13 @@ use super::wire::{self, ActivityInfo, ExecutionInfo, MutableState};
 use super::{Relative, Result, Run, Source, events, if_set, refused, unless_missing};
 
 /// The parts of a run's state that hold callbacks or Nexus operations, in either of Temporal's forms.
-const CALL_PARTS: [&str; 5] = ["callbacks.Callback", "nexusoperations.Operation", "Callbacks", "Operations", "Updates"];
+const CALL_PARTS: [&str; 5] = [
+    "callbacks.Callback",
+    "nexusoperations.Operation",
+    "Callbacks",
+    "Operations",
+    "Updates",
+];
 /// The other parts that we know: the run itself, and links to signals that the history has too.
 const PLAIN_PARTS: [&str; 2] = ["", "IncomingSignals"];
 
@@ -37,9 +43,14 @@ impl Source {
             run.state.buffered_events.push(event);
         }
         if parts.iter().any(|part| CALL_PARTS.contains(&part.as_str())) {
-            let Some(described) = self.describe(run.execution()).await? else { return Ok(None) };
+            let Some(described) = self.describe(run.execution()).await? else {
+                return Ok(None);
+            };
             // An operation that has ended in between is in neither this history nor that description.
-            let transitions = described.workflow_execution_info.as_ref().map_or(0, |info| info.state_transition_count);
+            let transitions = described
+                .workflow_execution_info
+                .as_ref()
+                .map_or(0, |info| info.state_transition_count);
             run.relations.is_torn = transitions != run.transitions;
             run.record_calls(&described);
         }
@@ -53,21 +64,41 @@ impl Source {
 
 /// Returns the names of the state's optional parts.
 fn parts(stored: &MutableState) -> Vec<String> {
-    let machines = stored.execution_info.iter().flat_map(|info| info.sub_state_machines_by_type.keys().cloned());
-    let nodes = stored.chasm_nodes.keys().filter_map(|path| path.split(['$', '#']).next().map(str::to_owned));
+    let machines = stored
+        .execution_info
+        .iter()
+        .flat_map(|info| info.sub_state_machines_by_type.keys().cloned());
+    let nodes = stored
+        .chasm_nodes
+        .keys()
+        .filter_map(|path| path.split(['$', '#']).next().map(str::to_owned));
     machines.chain(nodes).collect()
 }
 
 fn convert(workflow_id: String, stored: MutableState) -> Result<Run> {
-    let (info, execution) = (stored.execution_info.unwrap_or_default(), stored.execution_state.unwrap_or_default());
+    let (info, execution) = (
+        stored.execution_info.unwrap_or_default(),
+        stored.execution_state.unwrap_or_default(),
+    );
     let start_time = if_set(execution.start_time).or(info.start_time);
     let request_id = |(id, info): (String, wire::RequestIdInfo)| {
-        (id, record::RequestIdInfo { event_type: info.event_type, event_id: info.event_id.max(0), signal_hash: 0 })
+        (
+            id,
+            record::RequestIdInfo {
+                event_type: info.event_type,
+                event_id: info.event_id.max(0),
+                signal_hash: 0,
+            },
+        )
     };
     let mut state = RunState {
         next_event_id: stored.next_event_id,
         transitions: info.state_transition_count,
-        activities: stored.activity_infos.into_iter().map(|(id, info)| activity(id, info)).collect(),
+        activities: stored
+            .activity_infos
+            .into_iter()
+            .map(|(id, info)| activity(id, info))
+            .collect(),
         workflow_task: workflow_task(&info),
         request_ids: execution.request_ids.into_iter().map(request_id).collect(),
         signal_request_ids: stored.signal_requested_ids,
@@ -81,13 +112,28 @@ fn convert(workflow_id: String, stored: MutableState) -> Result<Run> {
     state.signal_request_ids.sort();
     if state.request_ids.is_empty() && !execution.create_request_id.is_empty() {
         let event_type = EventType::WorkflowExecutionStarted.into();
-        let started = record::RequestIdInfo { event_type, event_id: 1, signal_hash: 0 };
+        let started = record::RequestIdInfo {
+            event_type,
+            event_id: 1,
+            signal_hash: 0,
+        };
         state.request_ids.insert(execution.create_request_id, started);
     }
-    let first_run_ids = [execution.first_execution_run_id, info.first_execution_run_id, execution.run_id.clone()];
-    let starts = stored.child_execution_infos.iter().filter(|(_, it)| it.started_run_id.is_empty()).map(|(id, _)| id);
-    let oldest_request =
-        starts.chain(stored.signal_infos.keys()).chain(stored.request_cancel_infos.keys()).min().copied();
+    let first_run_ids = [
+        execution.first_execution_run_id,
+        info.first_execution_run_id,
+        execution.run_id.clone(),
+    ];
+    let starts = stored
+        .child_execution_infos
+        .iter()
+        .filter(|(_, it)| it.started_run_id.is_empty())
+        .map(|(id, _)| id);
+    let oldest_request = starts
+        .chain(stored.signal_infos.keys())
+        .chain(stored.request_cancel_infos.keys())
+        .min()
+        .copied();
     let relations = Relations {
         namespace_id: info.namespace_id,
         first_run_id: first_run_ids.into_iter().find(|id| !id.is_empty()).unwrap_or_default(),
@@ -114,13 +160,27 @@ fn convert(workflow_id: String, stored: MutableState) -> Result<Run> {
         relations,
     };
     if execution.state > wire::STATE_COMPLETED || run.status == WorkflowExecutionStatus::Unspecified {
-        let problem = format!("it has the unusual state {} with status {}", execution.state, execution.status);
-        return Err(refused("unknown-state", run.subject(), problem, "delete the run with tdbg"));
+        let problem = format!(
+            "it has the unusual state {} with status {}",
+            execution.state, execution.status
+        );
+        return Err(refused(
+            "unknown-state",
+            run.subject(),
+            problem,
+            "delete the run with tdbg",
+        ));
     }
-    let parent = Relative { workflow_id: info.parent_workflow_id, run_id: info.parent_run_id };
+    let parent = Relative {
+        workflow_id: info.parent_workflow_id,
+        run_id: info.parent_run_id,
+    };
     run.record_parent(&info.parent_namespace_id, parent);
     for child in stored.child_execution_infos.into_values() {
-        let relative = Relative { workflow_id: child.started_workflow_id, run_id: child.started_run_id };
+        let relative = Relative {
+            workflow_id: child.started_workflow_id,
+            run_id: child.started_run_id,
+        };
         run.record_child(&child.namespace_id, relative, child.parent_close_policy);
     }
     run.record_build_id(info.assigned_build_id, info.most_recent_worker_version_stamp);
@@ -134,19 +194,25 @@ fn workflow_task(info: &ExecutionInfo) -> Option<record::WorkflowTask> {
     }
     let is_started = info.workflow_task_started_event_id != 0;
     let started_time = info.workflow_task_started_time.filter(|_| is_started);
-    let request_id = if is_started { info.workflow_task_request_id.clone() } else { String::new() };
+    let request_id = if is_started {
+        info.workflow_task_request_id.clone()
+    } else {
+        String::new()
+    };
     let started_event = is_started.then(|| HistoryEvent {
         event_id: info.workflow_task_started_event_id,
         event_time: started_time,
         event_type: EventType::WorkflowTaskStarted.into(),
-        attributes: Some(Attributes::WorkflowTaskStartedEventAttributes(WorkflowTaskStartedEventAttributes {
-            scheduled_event_id: info.workflow_task_scheduled_event_id,
-            request_id: request_id.clone(),
-            suggest_continue_as_new: info.workflow_task_suggest_continue_as_new,
-            suggest_continue_as_new_reasons: info.workflow_task_suggest_continue_as_new_reasons.clone(),
-            history_size_bytes: info.workflow_task_history_size_bytes,
-            ..WorkflowTaskStartedEventAttributes::default()
-        })),
+        attributes: Some(Attributes::WorkflowTaskStartedEventAttributes(
+            WorkflowTaskStartedEventAttributes {
+                scheduled_event_id: info.workflow_task_scheduled_event_id,
+                request_id: request_id.clone(),
+                suggest_continue_as_new: info.workflow_task_suggest_continue_as_new,
+                suggest_continue_as_new_reasons: info.workflow_task_suggest_continue_as_new_reasons.clone(),
+                history_size_bytes: info.workflow_task_history_size_bytes,
+                ..WorkflowTaskStartedEventAttributes::default()
+            },
+        )),
         ..HistoryEvent::default()
     });
     Some(record::WorkflowTask {
@@ -169,7 +235,10 @@ fn activity(scheduled_event_id: i64, info: ActivityInfo) -> record::Activity {
     let pause = info.pause_info.filter(|_| info.paused).unwrap_or_default();
     let manual = pause.manual.unwrap_or_default();
     let last_attempt_complete_time = if_set(info.last_attempt_complete_time);
-    let backoff = info.scheduled_time.zip(last_attempt_complete_time).map(|(due, ended)| nanos(&due) - nanos(&ended));
+    let backoff = info
+        .scheduled_time
+        .zip(last_attempt_complete_time)
+        .map(|(due, ended)| nanos(&due) - nanos(&ended));
     let retry_policy = RetryPolicy {
         initial_interval: info.retry_initial_interval,
         backoff_coefficient: info.retry_backoff_coefficient,

@@ -3,7 +3,10 @@
 //! The numbers are those of `proto/internal/temporal/server/api` in Temporal 1.22 to 1.32. Older releases lack
 //! some fields, but none was reassigned.
 
-#![allow(missing_docs, reason = "the messages and fields are Temporal's, and have the same names there")]
+#![allow(
+    missing_docs,
+    reason = "the messages and fields are Temporal's, and have the same names there"
+)]
 
 use std::collections::BTreeMap;
 

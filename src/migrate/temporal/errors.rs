@@ -41,7 +41,9 @@ pub fn is_poll_timeout_too_short(rejection: &Rejection) -> bool {
 /// Returns whether a request has a search attribute that the namespace lacks, or one with an invalid value.
 pub(crate) fn is_invalid_search_attribute(status: &Status) -> bool {
     status.code() == Code::InvalidArgument
-        && ["no mapping defined", "search attribute"].iter().any(|text| status.message().contains(text))
+        && ["no mapping defined", "search attribute"]
+            .iter()
+            .any(|text| status.message().contains(text))
 }
 
 /// Returns whether a schedule has changed since the request's conflict token was read.
@@ -108,20 +110,29 @@ mod tests {
                 assert_eq!(recognizes(status), row == column, "function {row}, {status}");
             }
         }
-        assert!(is_poll_timeout_too_short(&reply::failed_precondition("Context timeout is too short.")));
+        assert!(is_poll_timeout_too_short(&reply::failed_precondition(
+            "Context timeout is too short."
+        )));
     }
 
     #[test]
     fn the_code_counts_where_a_text_is_ambiguous() {
         assert!(is_unauthorized(&Status::unauthenticated("")));
-        assert!(!is_unauthorized(&Status::permission_denied("Worker versioning is disabled on this namespace.")));
-        assert!(!is_invalid_search_attribute(&Status::unavailable("unable to read search attribute types")));
+        assert!(!is_unauthorized(&Status::permission_denied(
+            "Worker versioning is disabled on this namespace."
+        )));
+        assert!(!is_invalid_search_attribute(&Status::unavailable(
+            "unable to read search attribute types"
+        )));
     }
 
     #[test]
     fn a_missing_namespace_differs_from_a_missing_run_by_its_detail() {
         let with_detail = |name: &str| {
-            let mut status = rpc::Status { details: vec![Default::default()], ..rpc::Status::default() };
+            let mut status = rpc::Status {
+                details: vec![Default::default()],
+                ..rpc::Status::default()
+            };
             status.details[0].type_url = format!("type.googleapis.com/temporal.api.errordetails.v1.{name}");
             Status::with_details(Code::NotFound, "not found", status.encode_to_vec().into())
         };

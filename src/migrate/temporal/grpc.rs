@@ -75,18 +75,30 @@ impl Dialer for SystemDialer {
 /// Says whether it is unreachable, or which flag to change.
 pub async fn check_connection(endpoint: &TemporalEndpoint) -> Result<(), String> {
     let connector = connector(endpoint).map_err(|error| format!("{error:#}"))?;
-    connector.channel(&endpoint.address, None).map_err(|error| format!("{error:#}"))?;
-    connector.check(&endpoint.address).await.map_err(|error| unreachable(&endpoint.address, &error))
+    connector
+        .channel(&endpoint.address, None)
+        .map_err(|error| format!("{error:#}"))?;
+    connector
+        .check(&endpoint.address)
+        .await
+        .map_err(|error| unreachable(&endpoint.address, &error))
 }
 
 impl Temporal for Connection {
     fn call(&self, call: Call) -> BoxFuture<'_, Result<Bytes, Status>> {
         async move {
             let deadline = Instant::now() + call.timeout;
-            let pool = if call.may_wait { &self.for_waits } else { &self.for_short_calls };
+            let pool = if call.may_wait {
+                &self.for_waits
+            } else {
+                &self.for_short_calls
+            };
             let channel = pool.lock().acquire(|| self.open())?;
             let timed_out = || self.timed_out(pool, &channel);
-            match timeout_at(deadline, self.send(&channel, call)).await.map_err(|_| timed_out())? {
+            match timeout_at(deadline, self.send(&channel, call))
+                .await
+                .map_err(|_| timed_out())?
+            {
                 // Only a status that was made on this side has a source. Its code is arbitrary.
                 Err(status) if status.source().is_some() && Instant::now() >= deadline => Err(timed_out()),
                 Err(status) if status.source().is_some() => Err(self.broken(&status)),
@@ -103,8 +115,14 @@ impl Temporal for Connection {
 
 impl Connection {
     fn open(&self) -> Result<Channel, Status> {
-        let inner = self.connector.channel(&self.address, None).map_err(|error| self.broken(error.as_ref()))?;
-        Ok(Channel { inner, heard: Mutex::new(Instant::now()) })
+        let inner = self
+            .connector
+            .channel(&self.address, None)
+            .map_err(|error| self.broken(error.as_ref()))?;
+        Ok(Channel {
+            inner,
+            heard: Mutex::new(Instant::now()),
+        })
     }
 
     async fn send(&self, channel: &Channel, call: Call) -> Result<Bytes, Status> {
@@ -112,8 +130,13 @@ impl Connection {
         let mut request = Request::new(call.request);
         *request.metadata_mut() = call.metadata;
         request.set_timeout(call.timeout);
-        request.metadata_mut().insert(MIGRATION_HEADER, MetadataValue::from_static("1"));
-        let channel = channel.inner.clone().map_response(|response| response.map(Body::new).map(charged));
+        request
+            .metadata_mut()
+            .insert(MIGRATION_HEADER, MetadataValue::from_static("1"));
+        let channel = channel
+            .inner
+            .clone()
+            .map_response(|response| response.map(Body::new).map(charged));
         let mut grpc = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         grpc.ready().await.map_err(|error| self.broken(&error))?;
         Ok(grpc.unary(request, path, RawCodec).await?.into_inner())
@@ -133,7 +156,11 @@ impl Connection {
             error = cause;
         }
         let is_known = self.has_responded.load(Ordering::Relaxed);
-        let hint = if is_known { "" } else { "; check that this is its gRPC port, and --temporal-tls" };
+        let hint = if is_known {
+            ""
+        } else {
+            "; check that this is its gRPC port, and --temporal-tls"
+        };
         Status::unavailable(unreachable(&self.address, error) + hint)
     }
 }
@@ -157,9 +184,17 @@ fn charged(body: Body) -> Body {
 
 fn connector(endpoint: &TemporalEndpoint) -> anyhow::Result<Connector> {
     let flags = Flags::Temporal;
-    let api_key = if endpoint.api_key.is_empty() { ApiKey::default() } else { ApiKey::new(&endpoint.api_key, flags)? };
+    let api_key = if endpoint.api_key.is_empty() {
+        ApiKey::default()
+    } else {
+        ApiKey::new(&endpoint.api_key, flags)?
+    };
     if !endpoint.tls {
-        return Ok(Connector { tls: None, api_key, flags });
+        return Ok(Connector {
+            tls: None,
+            api_key,
+            flags,
+        });
     }
     let trust = match endpoint.tls_ca.as_str() {
         "" => Trust::System,
@@ -171,12 +206,19 @@ fn connector(endpoint: &TemporalEndpoint) -> anyhow::Result<Connector> {
             bail!("a client certificate needs both --temporal-tls-cert-path and --temporal-tls-key-path")
         }
         (cert, key) => {
-            let (cert, key) = (Pem::new("--temporal-tls-cert-path", cert), Pem::new("--temporal-tls-key-path", key));
+            let (cert, key) = (
+                Pem::new("--temporal-tls-cert-path", cert),
+                Pem::new("--temporal-tls-key-path", key),
+            );
             Some(pem::certified_key(&cert, &key, Purpose::Client, unix_now())?)
         }
     };
     let server_name = Some(endpoint.tls_server_name.as_str()).filter(|name| !name.is_empty());
-    Ok(Connector { tls: Some(ClientTls::new(trust, identity, server_name, flags)?), api_key, flags })
+    Ok(Connector {
+        tls: Some(ClientTls::new(trust, identity, server_name, flags)?),
+        api_key,
+        flags,
+    })
 }
 
 fn unreachable(address: &str, error: &dyn Error) -> String {

@@ -30,7 +30,12 @@ impl<C> Pool<C> {
             // It closes once its calls have ended.
             self.0.pop_front();
         }
-        let least_busy = self.0.iter().enumerate().min_by_key(|(_, it)| calls(it)).map(|(index, _)| index);
+        let least_busy = self
+            .0
+            .iter()
+            .enumerate()
+            .min_by_key(|(_, it)| calls(it))
+            .map(|(index, _)| index);
         let has_enough = self.0.len() >= needed.min(CONNECTIONS_MAX);
         let connection = match least_busy.filter(|_| has_enough).and_then(|index| self.0.remove(index)) {
             Some(known) => known,
@@ -54,7 +59,11 @@ mod tests {
     fn a_pool_grows_and_shrinks_with_its_calls() {
         let (mut pool, open) = (Pool::new(), || Ok::<_, ()>(()));
         let calls: Vec<_> = (0..1_000).map(|_| pool.acquire(open).unwrap()).collect();
-        assert!(calls.iter().all(|connection| Arc::strong_count(connection) <= CALLS_PER_CONNECTION + 1));
+        assert!(
+            calls
+                .iter()
+                .all(|connection| Arc::strong_count(connection) <= CALLS_PER_CONNECTION + 1)
+        );
         assert_eq!(pool.0.len(), 1_000_usize.div_ceil(CALLS_PER_CONNECTION));
         drop(calls);
         for _ in 0..100 {

@@ -54,25 +54,53 @@ impl Applicant {
     pub fn new(node: Newcomer<'_>, key: String, restored: Option<&RestoredData>) -> anyhow::Result<Self> {
         let dir = node.env.data_dir(node.config)?;
         let settings = match node.config.role {
-            Role::JoinOrBootstrap { expect, shards, replication_factor, .. } => {
-                Some(BootstrapSettings { expect, shards, replication_factor })
-            }
+            Role::JoinOrBootstrap {
+                expect,
+                shards,
+                replication_factor,
+                ..
+            } => Some(BootstrapSettings {
+                expect,
+                shards,
+                replication_factor,
+            }),
             Role::Restart | Role::Bootstrap { .. } | Role::Join { .. } => None,
         };
         let candidate = first_start::candidate(key, node.me, restored);
         let restored_shards = restored.map(first_start::shards).unwrap_or_default();
         // A promotion changes its first members only once the earlier ones can have no quorum.
-        let promise = if node.config.standby_of.is_some() { Promise::default() } else { dir.promise()? };
-        let state = State { promise, dir, promises: 0, reached: Vec::new(), is_committed: false };
+        let promise = if node.config.standby_of.is_some() {
+            Promise::default()
+        } else {
+            dir.promise()?
+        };
+        let state = State {
+            promise,
+            dir,
+            promises: 0,
+            reached: Vec::new(),
+            is_committed: false,
+        };
         let (callers, tasks) = (node.callers.clone(), node.env.tasks.clone());
-        Ok(Self { candidate, settings, restored_shards, callers, tasks, state: Arc::new(Mutex::new(state)) })
+        Ok(Self {
+            candidate,
+            settings,
+            restored_shards,
+            callers,
+            tasks,
+            state: Arc::new(Mutex::new(state)),
+        })
     }
 
     /// Returns the response to another node's join request, or `None` if this node has found its cluster.
     pub async fn describe(&self) -> Option<Unjoined> {
         let state = self.state.lock().await;
         let (candidate, reached) = (Some(self.candidate.clone()), state.reached.clone());
-        (!state.is_committed).then_some(Unjoined { candidate, settings: self.settings, reached })
+        (!state.is_committed).then_some(Unjoined {
+            candidate,
+            settings: self.settings,
+            reached,
+        })
     }
 
     /// Records the candidates to which this node's seeds lead.
@@ -97,7 +125,9 @@ impl Applicant {
             ));
         }
         if promise.candidates.len() > FIRST_MEMBERS_MAX {
-            return Err(format!("at most {FIRST_MEMBERS_MAX} nodes can create a cluster; start the others afterwards"));
+            return Err(format!(
+                "at most {FIRST_MEMBERS_MAX} nodes can create a cluster; start the others afterwards"
+            ));
         }
         if state.reached.is_empty() || keys(&promise.candidates) != state.reached {
             return Err("the node's seeds lead to other nodes".to_string());
@@ -113,7 +143,10 @@ impl Applicant {
         }
         let write = move || {
             state.promises += 1;
-            state.dir.write_promise(&promise).map_err(|error| format!("{error:#}"))?;
+            state
+                .dir
+                .write_promise(&promise)
+                .map_err(|error| format!("{error:#}"))?;
             state.promise = promise;
             Ok(state.promises)
         };

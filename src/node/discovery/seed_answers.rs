@@ -42,21 +42,36 @@ struct Entry {
 
 impl SeedAnswers {
     pub fn record(&mut self, seed: &str, address: &str, answer: Answer) {
-        self.0.push(Entry { seed: seed.to_string(), address: address.to_string(), answer });
+        self.0.push(Entry {
+            seed: seed.to_string(),
+            address: address.to_string(),
+            answer,
+        });
     }
 
     /// Returns each seed's address and answer for the operator, except for the node with `own_key`.
     pub fn describe(&self, own_key: &str) -> Vec<(String, String)> {
-        let others = self.entries().filter(|entry| entry.unjoined().is_none_or(|(node, _)| node.key != own_key));
+        let others = self
+            .entries()
+            .filter(|entry| entry.unjoined().is_none_or(|(node, _)| node.key != own_key));
         let describe = |Entry { seed, address, answer }: &Entry| {
-            (if seed == address { seed.clone() } else { format!("{seed} ({address})") }, answer.to_string())
+            (
+                if seed == address {
+                    seed.clone()
+                } else {
+                    format!("{seed} ({address})")
+                },
+                answer.to_string(),
+            )
         };
         others.map(describe).collect()
     }
 
     /// Returns an address at which the node with `key` responded.
     pub fn address_of(&self, key: &str) -> Option<&str> {
-        let entry = self.entries().find(|entry| entry.unjoined().is_some_and(|(node, _)| node.key == key))?;
+        let entry = self
+            .entries()
+            .find(|entry| entry.unjoined().is_some_and(|(node, _)| node.key == key))?;
         Some(&entry.address)
     }
 
@@ -69,7 +84,12 @@ impl SeedAnswers {
         for (node, unjoined) in self.entries().filter_map(Entry::unjoined) {
             let Some(theirs) = unjoined.settings else { continue };
             if theirs != settings {
-                return Err(format!("{} has {}, but this node has {}", name_of(node), flags(theirs), flags(settings)));
+                return Err(format!(
+                    "{} has {}, but this node has {}",
+                    name_of(node),
+                    flags(theirs),
+                    flags(settings)
+                ));
             }
             if node.restore != me.restore {
                 return Err(format!(
@@ -92,7 +112,10 @@ impl SeedAnswers {
             }
         }
         let is_excused = |entry: &Entry| planted!(SilenceMeansEmpty) && entry.is_silent();
-        if self.entries().any(|entry| entry.unjoined().is_none() && !is_excused(entry)) {
+        if self
+            .entries()
+            .any(|entry| entry.unjoined().is_none() && !is_excused(entry))
+        {
             return Err("no seed has accepted it, and not all have confirmed that they are in no cluster".to_string());
         }
         // Compare lengths first, so that n10 follows n9.
@@ -112,7 +135,9 @@ impl SeedAnswers {
     ) -> Result<(), String> {
         let (found, expect) = (candidates.len(), settings.expect);
         if found < expect as usize {
-            return Err(format!("the seeds lead to only {found} of {expect} nodes with --bootstrap-expect {expect}"));
+            return Err(format!(
+                "the seeds lead to only {found} of {expect} nodes with --bootstrap-expect {expect}"
+            ));
         }
         let (keys, unjoined) = (keys(candidates), self.entries().filter_map(Entry::unjoined));
         for (node, theirs) in unjoined.filter(|(node, theirs)| theirs.settings.is_some() && node.key != me.key) {
@@ -120,7 +145,10 @@ impl SeedAnswers {
                 return Err(format!("{} has not heard from all of its own seeds", name_of(node)));
             }
             if theirs.reached != keys {
-                return Err(format!("the --join list of {} leads to other nodes than this node's", name_of(node)));
+                return Err(format!(
+                    "the --join list of {} leads to other nodes than this node's",
+                    name_of(node)
+                ));
             }
         }
         match candidates.first() {
@@ -133,7 +161,11 @@ impl SeedAnswers {
     /// kind, so a family that is entirely silent is ignored if the other one responds.
     fn entries(&self) -> impl Iterator<Item = &Entry> {
         self.0.iter().filter(|entry| {
-            let responsive = || self.0.iter().filter(|other| other.seed == entry.seed && !other.is_silent());
+            let responsive = || {
+                self.0
+                    .iter()
+                    .filter(|other| other.seed == entry.seed && !other.is_silent())
+            };
             responsive().next().is_none() || responsive().any(|other| other.is_ipv6() == entry.is_ipv6())
         })
     }
@@ -141,7 +173,9 @@ impl SeedAnswers {
 
 impl Entry {
     fn unjoined(&self) -> Option<(&Candidate, &Unjoined)> {
-        let Answer::Unjoined(unjoined) = &self.answer else { return None };
+        let Answer::Unjoined(unjoined) = &self.answer else {
+            return None;
+        };
         Some((unjoined.candidate.as_ref()?, unjoined))
     }
 
@@ -176,10 +210,18 @@ pub(super) fn name_of(node: &Candidate) -> String {
 }
 
 fn name_and_address(node: &Candidate) -> (&str, &str) {
-    node.member.as_ref().map_or(("", ""), |member| (&member.name, &member.internal_address))
+    node.member
+        .as_ref()
+        .map_or(("", ""), |member| (&member.name, &member.internal_address))
 }
 
-fn flags(BootstrapSettings { expect, shards, replication_factor }: BootstrapSettings) -> String {
+fn flags(
+    BootstrapSettings {
+        expect,
+        shards,
+        replication_factor,
+    }: BootstrapSettings,
+) -> String {
     format!("--bootstrap-expect {expect} --replication-factor {replication_factor} ({shards} shards)")
 }
 
@@ -189,11 +231,23 @@ mod tests {
 
     use super::*;
 
-    const THREE: BootstrapSettings = BootstrapSettings { expect: 3, shards: 3, replication_factor: 3 };
+    const THREE: BootstrapSettings = BootstrapSettings {
+        expect: 3,
+        shards: 3,
+        replication_factor: 3,
+    };
 
     fn node(name: char) -> Candidate {
-        let member = Member { name: name.into(), internal_address: format!("{name}:1"), ..Member::default() };
-        Candidate { key: name.into(), member: Some(member), ..Candidate::default() }
+        let member = Member {
+            name: name.into(),
+            internal_address: format!("{name}:1"),
+            ..Member::default()
+        };
+        Candidate {
+            key: name.into(),
+            member: Some(member),
+            ..Candidate::default()
+        }
     }
 
     fn empty(name: char, reached: &str) -> Unjoined {
@@ -215,14 +269,23 @@ mod tests {
 
     fn verdict(answers: &SeedAnswers, me: char) -> String {
         let candidates = answers.candidates(&node(me), THREE);
-        candidates.and_then(|all| answers.check_agreement(&node(me), THREE, &all)).err().unwrap_or("create".into())
+        candidates
+            .and_then(|all| answers.check_agreement(&node(me), THREE, &all))
+            .err()
+            .unwrap_or("create".into())
     }
 
     #[test]
     fn the_first_node_creates_the_cluster_once_all_agree() {
         let with = |third: Unjoined| answers_of([empty('b', "abc"), empty('a', "abc"), empty('b', "abc"), third]);
-        let restored = Candidate { restore: Some(Default::default()), ..node('c') };
-        let clone = Candidate { key: "b".into(), ..node('c') };
+        let restored = Candidate {
+            restore: Some(Default::default()),
+            ..node('c')
+        };
+        let clone = Candidate {
+            key: "b".into(),
+            ..node('c')
+        };
         for (third, me, expected) in [
             (empty('c', "abc"), 'a', "create"),
             (empty('c', "abc"), 'b', "waiting for a at a:1"),
@@ -230,10 +293,38 @@ mod tests {
             (empty('c', "cde"), 'a', "--join list of c at c:1"),
             (empty('c', ""), 'a', "has not heard from all"),
             (empty('a', "abc"), 'a', "only 2 of 3"),
-            (Unjoined { settings: None, ..empty('c', "") }, 'a', "only 2 of 3"),
-            (Unjoined { settings: Some(BootstrapSettings { expect: 2, ..THREE }), ..empty('c', "") }, 'a', "expect 2"),
-            (Unjoined { candidate: Some(restored), ..empty('c', "abc") }, 'a', "this node has no restored data"),
-            (Unjoined { candidate: Some(clone), ..empty('c', "abc") }, 'a', "copies of one data directory"),
+            (
+                Unjoined {
+                    settings: None,
+                    ..empty('c', "")
+                },
+                'a',
+                "only 2 of 3",
+            ),
+            (
+                Unjoined {
+                    settings: Some(BootstrapSettings { expect: 2, ..THREE }),
+                    ..empty('c', "")
+                },
+                'a',
+                "expect 2",
+            ),
+            (
+                Unjoined {
+                    candidate: Some(restored),
+                    ..empty('c', "abc")
+                },
+                'a',
+                "this node has no restored data",
+            ),
+            (
+                Unjoined {
+                    candidate: Some(clone),
+                    ..empty('c', "abc")
+                },
+                'a',
+                "copies of one data directory",
+            ),
         ] {
             let verdict = verdict(&with(third), me);
             assert!(verdict.contains(expected), "{expected}: {verdict}");

@@ -29,16 +29,30 @@ pub(super) fn items() -> Items {
     let id = EntityId::new(NAMESPACE_ID, "shop", EntityKind::Workflow, "order-1");
     let started = start(&id);
     let tasks = activity_tasks(started.next.expect("the workflow starts"));
-    let closed = Row::Visibility { run_id: RUN_ID.into(), before: None, now: Some(closed_run()) };
+    let closed = Row::Visibility {
+        run_id: RUN_ID.into(),
+        before: None,
+        now: Some(closed_run()),
+    };
     let mut items = Items::new();
-    for (name, rows) in [("start", started.rows), ("activity", tasks), ("closed run", vec![closed])] {
+    for (name, rows) in [
+        ("start", started.rows),
+        ("activity", tasks),
+        ("closed run", vec![closed]),
+    ] {
         for (number, key) in keys_of(&id, &rows).iter().enumerate() {
-            items.insert(format!("sample {name} #{number:03}"), key.iter().map(|byte| format!("{byte:02x}")).collect());
+            items.insert(
+                format!("sample {name} #{number:03}"),
+                key.iter().map(|byte| format!("{byte:02x}")).collect(),
+            );
         }
     }
     for kind in EntityKind::ALL {
         let encoded = kind.encode("id");
-        items.insert(format!("sample id {kind:?}"), format!("{encoded} in slot {}", slot_of(NAMESPACE_ID, &encoded)));
+        items.insert(
+            format!("sample id {kind:?}"),
+            format!("{encoded} in slot {}", slot_of(NAMESPACE_ID, &encoded)),
+        );
     }
     items
 }
@@ -64,7 +78,10 @@ fn start(id: &EntityId) -> Step {
         namespace: id.namespace.clone(),
         workflow_id: id.encoded_id.clone(),
         workflow_type: Some(WorkflowType { name: "Order".into() }),
-        task_queue: Some(TaskQueue { name: "orders".into(), ..TaskQueue::default() }),
+        task_queue: Some(TaskQueue {
+            name: "orders".into(),
+            ..TaskQueue::default()
+        }),
         workflow_run_timeout: Some(prost_types::Duration { seconds: 60, nanos: 0 }),
         request_id: "start".into(),
         ..StartWorkflowExecutionRequest::default()
@@ -73,14 +90,25 @@ fn start(id: &EntityId) -> Step {
         now: RealTime(NOW),
         seed: 1,
         limits: &Limits::default(),
-        namespace: &Namespace { id: id.namespace_id.clone(), name: id.namespace.clone(), ..Namespace::default() },
+        namespace: &Namespace {
+            id: id.namespace_id.clone(),
+            name: id.namespace.clone(),
+            ..Namespace::default()
+        },
         namespaces: &MetaView::default(),
         caller_timeout_ms: 0,
         schedule_starts_max: 0,
         feature_level: bristlecone_proto::FEATURE_LEVEL_MIN,
         request_id_version: 0,
     };
-    step(&Entity::new(id.clone()), &Input { kind: Some(input::Kind::Start(request.into())), origin: None }, &ctx)
+    step(
+        &Entity::new(id.clone()),
+        &Input {
+            kind: Some(input::Kind::Start(request.into())),
+            origin: None,
+        },
+        &ctx,
+    )
 }
 
 /// Returns the task rows of a run with activities of the default, a valid and an excessive priority.
@@ -91,21 +119,36 @@ fn activity_tasks(mut entity: Entity) -> Vec<Row> {
             scheduled_event_id,
             task_queue: "steps".into(),
             scheduled_time: Some(timestamp(NOW)),
-            priority: Some(Priority { priority_key, ..Priority::default() }),
+            priority: Some(Priority {
+                priority_key,
+                ..Priority::default()
+            }),
             offered: true,
             ..record::Activity::default()
         };
         run.activities.put(scheduled_event_id, activity);
     }
-    waiting_tasks(&entity).into_iter().map(|(key, task)| Row::Task { key, task: Some(task) }).collect()
+    waiting_tasks(&entity)
+        .into_iter()
+        .map(|(key, task)| Row::Task { key, task: Some(task) })
+        .collect()
 }
 
 /// Returns the visibility record of a closed child workflow with a search attribute of each type.
 fn closed_run() -> record::Visibility {
     let attribute = |(name, kind, json): (&str, &'static str, &'static str)| {
-        let metadata = [("encoding", "json/plain"), ("type", kind)].into_iter().filter(|(_, value)| !value.is_empty());
+        let metadata = [("encoding", "json/plain"), ("type", kind)]
+            .into_iter()
+            .filter(|(_, value)| !value.is_empty());
         let metadata = metadata.map(|(key, value)| (key.to_string(), value.into())).collect();
-        (name.to_string(), Payload { metadata, data: json.into(), ..Payload::default() })
+        (
+            name.to_string(),
+            Payload {
+                metadata,
+                data: json.into(),
+                ..Payload::default()
+            },
+        )
     };
     let attributes = [
         ("B", "Bool", "true"),
@@ -126,7 +169,9 @@ fn closed_run() -> record::Visibility {
         close_time: Some(timestamp(NOW + 1)),
         parent_workflow_id: "parent".into(),
         root_workflow_id: "root".into(),
-        search_attributes: Some(SearchAttributes { indexed_fields: attributes.into_iter().map(attribute).collect() }),
+        search_attributes: Some(SearchAttributes {
+            indexed_fields: attributes.into_iter().map(attribute).collect(),
+        }),
         ..record::Visibility::default()
     }
 }

@@ -28,7 +28,9 @@ pub(super) fn items() -> Items {
 /// Lists the messages and enums in the selected packages of an encoded `FileDescriptorSet`.
 fn described(descriptors: &[u8], is_selected: impl Fn(&str) -> bool) -> Items {
     let mut items = Items::new();
-    let files = FileDescriptorSet::decode(descriptors).expect("the build wrote them").file;
+    let files = FileDescriptorSet::decode(descriptors)
+        .expect("the build wrote them")
+        .file;
     for file in files.iter().filter(|file| is_selected(file.package())) {
         add_scope(file.package(), &file.message_type, &file.enum_type, &mut items);
     }
@@ -45,13 +47,19 @@ fn add_scope(scope: &str, messages: &[DescriptorProto], enums: &[EnumDescriptorP
     }
     for enumeration in enums {
         for value in &enumeration.value {
-            items.insert(format!("{scope}.{} #{:03}", enumeration.name(), value.number()), value.name().to_string());
+            items.insert(
+                format!("{scope}.{} #{:03}", enumeration.name(), value.number()),
+                value.name().to_string(),
+            );
         }
     }
 }
 
 fn definition(message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
-    let label = match field.oneof_index.and_then(|index| message.oneof_decl.get(usize::try_from(index).ok()?)) {
+    let label = match field
+        .oneof_index
+        .and_then(|index| message.oneof_decl.get(usize::try_from(index).ok()?))
+    {
         _ if field.proto3_optional() => "optional ".to_string(),
         Some(oneof) => format!("oneof {}: ", oneof.name()),
         None if field.label() == Label::Repeated => "repeated ".to_string(),
@@ -70,13 +78,19 @@ fn add_derived_messages(dir: &Path, items: &mut Items) {
     let pattern = Regex::new(pattern).expect("a valid pattern");
     let mut dirs = vec![dir.to_path_buf()];
     while let Some(dir) = dirs.pop() {
-        for path in fs::read_dir(dir).expect("readable").map(|entry| entry.expect("readable").path()) {
+        for path in fs::read_dir(dir)
+            .expect("readable")
+            .map(|entry| entry.expect("readable").path())
+        {
             if path.is_dir() {
                 dirs.push(path);
                 continue;
             }
             let source = fs::read_to_string(path).unwrap_or_default();
-            let code = source.split("\nmod tests {").next().filter(|code| code.contains("#[prost("));
+            let code = source
+                .split("\nmod tests {")
+                .next()
+                .filter(|code| code.contains("#[prost("));
             let mut message = "";
             for found in pattern.captures_iter(code.unwrap_or_default()) {
                 match found.name("struct") {
@@ -101,7 +115,11 @@ fn add_key_layouts(items: &mut Items) {
         match found.name("enum") {
             Some(name) => enumeration = name.as_str(),
             None => {
-                let layout = found["layout"].split_whitespace().collect::<Vec<_>>().join(" ").replace(", }", " }");
+                let layout = found["layout"]
+                    .split_whitespace()
+                    .collect::<Vec<_>>()
+                    .join(" ")
+                    .replace(", }", " }");
                 items.insert(format!("key {enumeration} {}", &found["tag"]), layout);
             }
         }

@@ -56,7 +56,11 @@ impl LeaderJob for Indexing {
 impl Indexing {
     /// Creates the job.
     pub fn new(meta: Meta, visibility: Arc<VisibilityClient>) -> Self {
-        Self { meta, visibility, position: None }
+        Self {
+            meta,
+            visibility,
+            position: None,
+        }
     }
 
     async fn build_and_save(&mut self) -> Result<()> {
@@ -64,7 +68,9 @@ impl Indexing {
         let (slot, from) = self.position.get_or_insert_with(|| start_of(saved));
         let save_at = Instant::now() + SAVE_INTERVAL;
         while *slot < SLOTS {
-            self.meta.jobs().set_progress(Self::JOB, &format!("{slot} of {SLOTS} slots"));
+            self.meta
+                .jobs()
+                .set_progress(Self::JOB, &format!("{slot} of {SLOTS} slots"));
             let deadline = Instant::now() + CALL_TIMEOUT;
             let report = self.visibility.audit_slice("", from, true, deadline).await?;
             // The shard stops rebuilding at the deadline. Otherwise, only corrupt runs are left.
@@ -80,8 +86,13 @@ impl Indexing {
                 break;
             }
         }
-        let progress = IndexProgress { version: INDEX_VERSION, next_slot: (*slot).into() };
-        self.meta.call(meta_call::Kind::IndexProgress(progress), Instant::now() + CALL_TIMEOUT).await?;
+        let progress = IndexProgress {
+            version: INDEX_VERSION,
+            next_slot: (*slot).into(),
+        };
+        self.meta
+            .call(meta_call::Kind::IndexProgress(progress), Instant::now() + CALL_TIMEOUT)
+            .await?;
         if *slot == SLOTS {
             tracing::info!(version = INDEX_VERSION, "visibility indexes built");
         }

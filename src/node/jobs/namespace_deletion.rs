@@ -124,7 +124,13 @@ impl NamespaceDeletion {
     /// Creates the job. It measures the delete delay with `clocks`, which ignores a jump of this node's clock
     /// unless a majority confirms it.
     pub fn new(meta: Meta, router: Router, data: Arc<NamespaceData>, clocks: Arc<Clocks>) -> Self {
-        Self { meta, router, data, clocks, unfinished: BTreeMap::new() }
+        Self {
+            meta,
+            router,
+            data,
+            clocks,
+            unfinished: BTreeMap::new(),
+        }
     }
 
     /// Makes a deletion final once its delay has passed. The write is rejected if the namespace has changed meanwhile.
@@ -134,13 +140,20 @@ impl NamespaceDeletion {
         if self.clocks.wall() < until || !self.clocks.is_trusted() {
             return Ok(());
         }
-        let finalize = meta_call::Kind::PutNamespace(record::Namespace { former: None, ..namespace.clone() });
+        let finalize = meta_call::Kind::PutNamespace(record::Namespace {
+            former: None,
+            ..namespace.clone()
+        });
         self.meta.call(finalize, call_deadline()).await.map(drop)
     }
 
     async fn begin(&self, namespace: &record::Namespace) -> Result<Progress> {
         self.data.fence_shards(&namespace.id, call_deadline()).await?;
-        Ok(Progress { sweep: Sweep::new(Table::Runs), has_found: false, without_runs_since: None })
+        Ok(Progress {
+            sweep: Sweep::new(Table::Runs),
+            has_found: false,
+            without_runs_since: None,
+        })
     }
 
     /// Deletes one page of a namespace's data. Returns whether to continue with the next page immediately.
@@ -148,7 +161,10 @@ impl NamespaceDeletion {
         let table = progress.sweep.table();
         let limit = if table == Table::Outbox { 1 } else { PAGE_SIZE };
         if !progress.sweep.is_finished() {
-            let items = self.data.next_remains(&namespace.id, &mut progress.sweep, limit, call_deadline()).await?;
+            let items = self
+                .data
+                .next_remains(&namespace.id, &mut progress.sweep, limit, call_deadline())
+                .await?;
             progress.has_found |= !items.is_empty();
             if table != Table::Outbox {
                 self.remove(namespace, items).await?;
@@ -166,13 +182,17 @@ impl NamespaceDeletion {
                 (Table::Outbox, true)
             }
             (Table::Outbox, true)
-                if progress.without_runs_since.is_none_or(|since| since.elapsed() <= OUTBOX_GRACE) =>
+                if progress
+                    .without_runs_since
+                    .is_none_or(|since| since.elapsed() <= OUTBOX_GRACE) =>
             {
                 (Table::Runs, false)
             }
             (Table::Outbox, _) => (Table::Entities, true),
             (Table::Entities, false) => {
-                self.meta.call(meta_call::Kind::RemoveNamespace(namespace.id.clone()), call_deadline()).await?;
+                self.meta
+                    .call(meta_call::Kind::RemoveNamespace(namespace.id.clone()), call_deadline())
+                    .await?;
                 if self.meta.view().namespace_by_id(&namespace.id).is_none() {
                     tracing::info!(namespace = namespace.name, "namespace removal completed");
                 }
@@ -185,27 +205,39 @@ impl NamespaceDeletion {
 
     /// Deletes runs and purges entities. Fails only if all removals fail.
     async fn remove(&self, namespace: &record::Namespace, items: Vec<remains::Item>) -> Result<()> {
-        let removals = items.into_iter().map(|remains::Item { encoded_id, run_id }| async move {
-            let entity = EntityId {
-                namespace_id: namespace.id.clone(),
-                encoded_id: encoded_id.clone(),
-                // Leave the name empty. If the rename during deletion failed, the namespace still has its original
-                // name, and shards reject requests that carry that name.
-                namespace: String::new(),
-            };
-            let removed = if run_id.is_empty() {
-                self.router.call(&entity, PurgeEntity {}, call_deadline()).await
-            } else {
-                let workflow_execution = Some(WorkflowExecution { workflow_id: encoded_id, run_id });
-                let request = DeleteWorkflowExecutionRequest { namespace: namespace.name.clone(), workflow_execution };
-                self.router.call(&entity, request, call_deadline()).await
-            };
-            if let Err(rejection) = &removed {
-                let reason = &rejection.message;
-                tracing::info!(entity = entity.encoded_id, reason, "failed to remove an entity; will retry");
-            }
-            removed.map(|_| metrics::counter!("namespace_deletion_removals").increment(1))
-        });
+        let removals = items
+            .into_iter()
+            .map(|remains::Item { encoded_id, run_id }| async move {
+                let entity = EntityId {
+                    namespace_id: namespace.id.clone(),
+                    encoded_id: encoded_id.clone(),
+                    // Leave the name empty. If the rename during deletion failed, the namespace still has its original
+                    // name, and shards reject requests that carry that name.
+                    namespace: String::new(),
+                };
+                let removed = if run_id.is_empty() {
+                    self.router.call(&entity, PurgeEntity {}, call_deadline()).await
+                } else {
+                    let workflow_execution = Some(WorkflowExecution {
+                        workflow_id: encoded_id,
+                        run_id,
+                    });
+                    let request = DeleteWorkflowExecutionRequest {
+                        namespace: namespace.name.clone(),
+                        workflow_execution,
+                    };
+                    self.router.call(&entity, request, call_deadline()).await
+                };
+                if let Err(rejection) = &removed {
+                    let reason = &rejection.message;
+                    tracing::info!(
+                        entity = entity.encoded_id,
+                        reason,
+                        "failed to remove an entity; will retry"
+                    );
+                }
+                removed.map(|_| metrics::counter!("namespace_deletion_removals").increment(1))
+            });
         let results = stream::iter(removals).buffer_unordered(CONCURRENT_REMOVALS);
         let results: Vec<Result<()>> = results.collect().await;
         results.into_iter().reduce(Result::or).unwrap_or(Ok(()))

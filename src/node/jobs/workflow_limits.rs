@@ -95,17 +95,31 @@ impl LeaderJob for WorkflowCounting {
 impl WorkflowCounting {
     /// Creates the job.
     pub fn new(router: Router, data: Arc<NamespaceData>, visibility: Arc<VisibilityClient>) -> Self {
-        Self { view: router.metadata().watch(), router, data, visibility, unfinished: BTreeMap::new() }
+        Self {
+            view: router.metadata().watch(),
+            router,
+            data,
+            visibility,
+            unfinished: BTreeMap::new(),
+        }
     }
 
     /// Counts the next page of runs. Returns whether that has finished the count.
     async fn count_page(&self, limit: &Limit, progress: &mut Progress) -> Result<bool> {
-        let Limit { namespace_id, workflow_type, version, .. } = limit;
+        let Limit {
+            namespace_id,
+            workflow_type,
+            version,
+            ..
+        } = limit;
         if progress.after.is_empty() {
             self.data.fence_shards(namespace_id, call_deadline()).await?;
         }
         let (filter, after) = (open_runs(workflow_type)?, progress.after.clone());
-        let page = self.visibility.list(namespace_id, &filter, PAGE_SIZE, after, call_deadline()).await?;
+        let page = self
+            .visibility
+            .list(namespace_id, &filter, PAGE_SIZE, after, call_deadline())
+            .await?;
         // More permits would take too much memory. No run is dequeued while there are that many.
         let continues = progress.permits < RUNNING_MAX && !planted!(EarlierRunsUncounted);
         if let Some(last) = page.rows.last().map(|row| row.sort_key.clone()).filter(|_| continues) {
@@ -122,14 +136,25 @@ impl WorkflowCounting {
             counted_version: *version,
             ..ChangeConcurrencyLimit::default()
         };
-        self.router.metadata().call(meta_call::Kind::ChangeConcurrencyLimit(counted), call_deadline()).await?;
+        self.router
+            .metadata()
+            .call(meta_call::Kind::ChangeConcurrencyLimit(counted), call_deadline())
+            .await?;
         Ok(true)
     }
 
     /// Returns whether the run has a permit now. A quarantined run has none.
     async fn count(&self, namespace_id: &str, run: Visibility) -> Result<bool> {
-        let entity = EntityId { namespace_id: namespace_id.into(), encoded_id: run.workflow_id, ..EntityId::default() };
-        match self.router.call(&entity, CountWorkflow { run_id: run.run_id }, call_deadline()).await {
+        let entity = EntityId {
+            namespace_id: namespace_id.into(),
+            encoded_id: run.workflow_id,
+            ..EntityId::default()
+        };
+        match self
+            .router
+            .call(&entity, CountWorkflow { run_id: run.run_id }, call_deadline())
+            .await
+        {
             Err(rejection) if matches!(rejection.code, code::FAILED_PRECONDITION | code::NOT_FOUND) => Ok(false),
             result => result,
         }
@@ -140,7 +165,9 @@ impl WorkflowCounting {
 fn counting(view: &MetaView) -> Vec<Limit> {
     let mut limits = Vec::new();
     for (namespace_id, _, record) in view.concurrency_limits().iter() {
-        let Some(entry) = view.namespace_by_id(namespace_id).filter(|entry| !entry.is_deleted()) else { continue };
+        let Some(entry) = view.namespace_by_id(namespace_id).filter(|entry| !entry.is_deleted()) else {
+            continue;
+        };
         for (workflow_type, limit) in record.workflow_types.iter().filter(|(_, limit)| limit.is_counting) {
             let (namespace, namespace_id) = (entry.record.name.clone(), namespace_id.clone());
             limits.push(Limit {

@@ -53,9 +53,14 @@ fn publish_moves(status: &StatusReply) {
     gauge!("cluster_moves").set(status.moves.len() as f64);
     gauge!("cluster_moves_stuck").set(status.moves.iter().filter(|current| current.is_stuck).count() as f64);
     let snapshots = status.moves.iter().filter_map(|current| current.snapshot);
-    let remaining: u64 = snapshots.map(|snapshot| snapshot.estimated_bytes.saturating_sub(snapshot.sent_bytes)).sum();
+    let remaining: u64 = snapshots
+        .map(|snapshot| snapshot.estimated_bytes.saturating_sub(snapshot.sent_bytes))
+        .sum();
     gauge!("cluster_moves_remaining_bytes").set(remaining as f64);
-    let stuck_splits = status.split_seconds.values().filter(|seconds| **seconds >= SPLIT_SECONDS_MAX);
+    let stuck_splits = status
+        .split_seconds
+        .values()
+        .filter(|seconds| **seconds >= SPLIT_SECONDS_MAX);
     gauge!("cluster_splits_stuck").set(stuck_splits.count() as f64);
 }
 
@@ -72,7 +77,11 @@ fn publish_jobs(status: &StatusReply) {
 fn publish_health(ctx: &ReconcilerContext, status: &StatusReply, view: &MetaView) {
     let Some(node) = &status.node else { return };
     let cluster_id = view.cluster.cluster_id.clone();
-    let labels = [("cluster_id", cluster_id), ("node_id", node.node_id.to_string()), ("node_name", node.name.clone())];
+    let labels = [
+        ("cluster_id", cluster_id),
+        ("node_id", node.node_id.to_string()),
+        ("node_name", node.name.clone()),
+    ];
     gauge!("bristlecone_node_info", &labels).set(1);
     gauge!("node_ready").set(u8::from(node.ready));
     gauge!("node_stalled").set(u8::from(ctx.clocks.is_stalled()));
@@ -83,7 +92,10 @@ fn publish_health(ctx: &ReconcilerContext, status: &StatusReply, view: &MetaView
 
 /// Returns how many entries of the leader's log each other replica lacks. Only the leader knows that.
 fn replica_lags(group: &GroupStatus) -> impl Iterator<Item = (u64, u64)> {
-    let others = group.matched.iter().filter(|(node, _)| group.role == "leader" && **node != group.leader);
+    let others = group
+        .matched
+        .iter()
+        .filter(|(node, _)| group.role == "leader" && **node != group.leader);
     others.map(|(node, matched)| (*node, group.last_index.saturating_sub(*matched)))
 }
 
@@ -94,8 +106,13 @@ mod tests {
     #[test]
     fn only_the_current_leader_reports_lag() {
         let matched = [(1, 90), (2, 100), (3, 40)].into();
-        let mut group =
-            GroupStatus { role: "leader".into(), leader: 1, last_index: 100, matched, ..Default::default() };
+        let mut group = GroupStatus {
+            role: "leader".into(),
+            leader: 1,
+            last_index: 100,
+            matched,
+            ..Default::default()
+        };
         assert_eq!(replica_lags(&group).collect::<Vec<_>>(), [(2, 0), (3, 60)]);
         group.role = "former leader".into();
         assert_eq!(replica_lags(&group).count(), 0);

@@ -26,7 +26,9 @@ pub(super) fn publish_storage(log: &Log, store: &dyn StateStore) {
     gauge!("wal_disk_bytes").set(stats.disk_bytes as f64);
     gauge!("wal_queued_bytes").set(stats.queued_bytes as f64);
     // A store that has failed is about to stop the node.
-    let (Ok(usage), Ok(activity)) = (store.usage(), store.activity()) else { return };
+    let (Ok(usage), Ok(activity)) = (store.usage(), store.activity()) else {
+        return;
+    };
     gauge!("storage_memtable_bytes").set(usage.unflushed as f64);
     gauge!("storage_block_cache_bytes").set(usage.cache as f64);
     gauge!("storage_level0_files").set(activity.level0_files as f64);

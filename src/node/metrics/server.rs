@@ -47,7 +47,9 @@ pub(super) async fn accept_all(listener: Listener, routes: Router, tasks: Tasks)
 
 async fn serve_connection(stream: TcpStream, tls: Option<&ServerTls>, routes: Router, slot: &Slot) {
     let remote = stream.peer_addr().ok().map(RemoteAddress);
-    let Some(Accepted { stream, client, .. }) = tls::accept(tls, Port::Metrics, stream, slot).await else { return };
+    let Some(Accepted { stream, client, .. }) = tls::accept(tls, Port::Metrics, stream, slot).await else {
+        return;
+    };
     let service = hyper::service::service_fn(|mut request: http::Request<hyper::body::Incoming>| {
         if let Some(remote) = remote {
             request.extensions_mut().insert(remote);
@@ -83,12 +85,20 @@ pub(super) struct Renderer {
 impl Renderer {
     /// Creates a renderer that runs on the blocking threads of `tasks`.
     pub fn new(recorder: Recorder, tasks: Tasks) -> Self {
-        Self { recorder, tasks, next_render: Arc::new(Mutex::new(Instant::now())) }
+        Self {
+            recorder,
+            tasks,
+            next_render: Arc::new(Mutex::new(Instant::now())),
+        }
     }
 
     /// Returns the metrics in Prometheus's text format.
     pub async fn render(self) -> String {
-        let Self { recorder, tasks, next_render } = self;
+        let Self {
+            recorder,
+            tasks,
+            next_render,
+        } = self;
         let mut next_render = next_render.lock_owned().await;
         sleep_until(*next_render).await;
         // The closure owns the lock because it keeps running if the scraper disconnects.

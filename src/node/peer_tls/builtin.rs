@@ -28,7 +28,11 @@ impl Issued {
             Some(signer) => authority::issue(signer, &keyring.cluster_id, keyring.node_id, &keyring.node_key, now)?,
             None => authority::anonymous_certificate(&keyring.node_key)?,
         };
-        Ok(Self { certificate, authority_id: id_of(signer(keyring)), at: now })
+        Ok(Self {
+            certificate,
+            authority_id: id_of(signer(keyring)),
+            at: now,
+        })
     }
 
     /// Returns whether the certificate must be replaced. That includes a clock that was set back.
@@ -44,22 +48,40 @@ pub(super) fn credentials(keyring: &Keyring, issued: &Issued, view: &MetaView, i
     let member_keys = if is_pinned {
         keyring.member_keys.clone()
     } else {
-        view.members().map(|member| (member.node_id, member.peer_key.clone())).collect()
+        view.members()
+            .map(|member| (member.node_id, member.peer_key.clone()))
+            .collect()
     };
     let trust = |authority: &Authority, is_limited_to_members| Trust {
         certificate: authority.certificate.to_vec().into(),
         is_limited_to_members,
     };
-    let current = keyring.authority.iter().map(|current| trust(current, is_pinned || is_view_current));
-    let mut trusted: Vec<Trust> = current.chain(keyring.next_authority.iter().map(|next| trust(next, false))).collect();
+    let current = keyring
+        .authority
+        .iter()
+        .map(|current| trust(current, is_pinned || is_view_current));
+    let mut trusted: Vec<Trust> = current
+        .chain(keyring.next_authority.iter().map(|next| trust(next, false)))
+        .collect();
     if keyring.signs_with_next {
         trusted.reverse();
     }
     let certificate = Arc::clone(&issued.certificate);
-    let token_secret =
-        keyring.next_authority.as_ref().or(keyring.authority.as_ref()).map(token::secret_of).unwrap_or_default();
+    let token_secret = keyring
+        .next_authority
+        .as_ref()
+        .or(keyring.authority.as_ref())
+        .map(token::secret_of)
+        .unwrap_or_default();
     let tokens = tokens(keyring, view, &token_secret);
-    Credentials { certificate, trusted, required_name: None, member_keys, tokens, token_secret }
+    Credentials {
+        certificate,
+        trusted,
+        required_name: None,
+        member_keys,
+        tokens,
+        token_secret,
+    }
 }
 
 /// Returns the tokens that a node accepts and offers.
@@ -75,11 +97,20 @@ fn tokens(keyring: &Keyring, view: &MetaView, secret: &[u8]) -> Vec<JoinToken> {
             return Some(stored.clone());
         }
         let derived = token::parse(&token::derive_expiring(secret, &stored.nonce)).ok()?;
-        (derived.id == stored.id).then(|| JoinToken { key: derived.key, ..stored.clone() })
+        (derived.id == stored.id).then(|| JoinToken {
+            key: derived.key,
+            ..stored.clone()
+        })
     };
-    own.cloned().chain(stored.tokens.values().filter_map(with_key)).collect()
+    own.cloned()
+        .chain(stored.tokens.values().filter_map(with_key))
+        .collect()
 }
 
 fn signer(keyring: &Keyring) -> Option<&Authority> {
-    if keyring.signs_with_next { keyring.next_authority.as_ref() } else { keyring.authority.as_ref() }
+    if keyring.signs_with_next {
+        keyring.next_authority.as_ref()
+    } else {
+        keyring.authority.as_ref()
+    }
 }

@@ -81,8 +81,15 @@ impl NodeTls {
         }
         let source = Source::load(config.peer_tls.clone(), &env.tasks).await?;
         let keyring = starting_keyring(&dir, stored, &source)?;
-        let peer_key = if source.is_external() { Bytes::new() } else { authority::key_digest(&keyring.node_key)? };
-        let state = State { issued: Issued::new(&keyring, seconds(&*env.clock))?, keyring: Arc::new(keyring) };
+        let peer_key = if source.is_external() {
+            Bytes::new()
+        } else {
+            authority::key_digest(&keyring.node_key)?
+        };
+        let state = State {
+            issued: Issued::new(&keyring, seconds(&*env.clock))?,
+            keyring: Arc::new(keyring),
+        };
         let credentials = state.credentials(&source, &MetaView::default(), false);
         let tls = Arc::new(PeerTls::new(credentials, Arc::clone(&env.clock))?);
         peers.set_tls(Arc::clone(&tls));
@@ -99,28 +106,40 @@ impl NodeTls {
             tasks: env.tasks.clone(),
         });
         shared.store((*shared.keyring()).clone()).await?;
-        env.tasks.spawn_service("node TLS", upkeep::refresh(Arc::clone(&shared)));
+        env.tasks
+            .spawn_service("node TLS", upkeep::refresh(Arc::clone(&shared)));
         Ok(Self(Some(shared)))
     }
 
     /// Wraps the handler of the internal port, so that it also gives the CA to members.
     pub(super) fn handler(&self, inner: Arc<dyn Handler>) -> Arc<dyn Handler> {
         match self.built_in() {
-            Some(shared) => Arc::new(sharing::AuthorityHandler { shared: Arc::clone(shared), inner }),
+            Some(shared) => Arc::new(sharing::AuthorityHandler {
+                shared: Arc::clone(shared),
+                inner,
+            }),
             None => inner,
         }
     }
 
     /// Returns the value of this node's `Member::peer_key`.
     pub(super) fn peer_key(&self) -> Bytes {
-        self.0.as_ref().map(|shared| shared.peer_key.clone()).unwrap_or_default()
+        self.0
+            .as_ref()
+            .map(|shared| shared.peer_key.clone())
+            .unwrap_or_default()
     }
 
     /// Fails if the current external certificate names another node.
     pub(super) fn check_named_node(&self, node_id: u64) -> anyhow::Result<()> {
-        let Some(certificate) = self.0.as_ref().and_then(|shared| shared.external_certificate()) else { return Ok(()) };
+        let Some(certificate) = self.0.as_ref().and_then(|shared| shared.external_certificate()) else {
+            return Ok(());
+        };
         let named = named_node(&certificate)?.unwrap_or(node_id);
-        ensure!(named == node_id, "the certificate in --peer-cert names node {named}, but this is node {node_id}");
+        ensure!(
+            named == node_id,
+            "the certificate in --peer-cert names node {named}, but this is node {node_id}"
+        );
         Ok(())
     }
 
@@ -132,7 +151,11 @@ impl NodeTls {
     pub(super) async fn adopt(&self, startup: &Startup) -> anyhow::Result<()> {
         let Some(shared) = &self.0 else { return Ok(()) };
         let (cluster_id, node_id) = (startup.identity.cluster_id.clone(), startup.identity.node_id);
-        let mut keyring = Keyring { cluster_id, node_id, ..shared.source.with_token(&shared.keyring()) };
+        let mut keyring = Keyring {
+            cluster_id,
+            node_id,
+            ..shared.source.with_token(&shared.keyring())
+        };
         if shared.source.is_external() {
             self.check_named_node(node_id)?;
         } else if startup.authority.is_some() {
@@ -140,7 +163,10 @@ impl NodeTls {
         } else if startup.is_new {
             ensure!(node_id == FIRST_NODE_ID, "the join response has no CA");
             ensure!(
-                !keyring.token.as_ref().is_some_and(|token| token::is_expiring(&token.id)),
+                !keyring
+                    .token
+                    .as_ref()
+                    .is_some_and(|token| token::is_expiring(&token.id)),
                 "the join token is for an existing cluster; a new one needs a token from `bristlecone cluster token \
                  generate`"
             );
@@ -153,11 +179,16 @@ impl NodeTls {
     pub(super) fn follow(&self, meta: &Meta, seeds: &[String]) {
         let Some(shared) = self.built_in() else { return };
         drop(shared.meta.set(meta.clone()));
-        shared.tasks.spawn(upkeep::follow_view(Arc::clone(shared), meta.clone()));
-        shared.tasks.spawn(upkeep::confirm_view(Arc::clone(shared), meta.clone()));
         shared
             .tasks
-            .spawn_service("keyring", upkeep::maintain_keyring(Arc::clone(shared), meta.clone(), seeds.to_vec()));
+            .spawn(upkeep::follow_view(Arc::clone(shared), meta.clone()));
+        shared
+            .tasks
+            .spawn(upkeep::confirm_view(Arc::clone(shared), meta.clone()));
+        shared.tasks.spawn_service(
+            "keyring",
+            upkeep::maintain_keyring(Arc::clone(shared), meta.clone(), seeds.to_vec()),
+        );
     }
 
     fn built_in(&self) -> Option<&Arc<Shared>> {
@@ -198,7 +229,9 @@ impl Shared {
 
     /// Describes the node's certificate if it is an external one.
     fn external_certificate(&self) -> Option<CertificateInfo> {
-        let Source::External(credentials) = &self.source else { return None };
+        let Source::External(credentials) = &self.source else {
+            return None;
+        };
         CertificateInfo::parse(credentials.current().certificate.cert.first()?).ok()
     }
 
@@ -237,7 +270,13 @@ fn starting_keyring(dir: &DataDir, stored: Option<Keyring>, source: &Source) -> 
         }
         (None, Some(identity)) => {
             let (cluster_id, node_key) = (identity.cluster_id.clone(), authority::generate_key()?);
-            Keyring { cluster_id, node_id: identity.node_id, node_key, is_converted: true, ..Keyring::default() }
+            Keyring {
+                cluster_id,
+                node_id: identity.node_id,
+                node_key,
+                is_converted: true,
+                ..Keyring::default()
+            }
         }
         (stored, None) => {
             // A retried join must announce the same key. Any other key is from an earlier node in this directory, which
@@ -245,7 +284,11 @@ fn starting_keyring(dir: &DataDir, stored: Option<Keyring>, source: &Source) -> 
             let join_key = dir.join_key().unwrap_or_default();
             let announced = stored.filter(|stored| !join_key.is_empty() && stored.join_key == join_key);
             let node_key = announced.map_or_else(authority::generate_key, |stored| Ok(stored.node_key))?;
-            Keyring { node_key, join_key, ..Keyring::default() }
+            Keyring {
+                node_key,
+                join_key,
+                ..Keyring::default()
+            }
         }
     };
     if let Source::BuiltIn(None) = source {
@@ -253,7 +296,11 @@ fn starting_keyring(dir: &DataDir, stored: Option<Keyring>, source: &Source) -> 
             identity.is_some() && !keyring.is_external,
             "this directory was used with node TLS, and does not fall back to plaintext; pass {}, or see \"Turning it \
              off\" in docs/operate/node-tls.md before deleting {path}",
-            if keyring.is_external { "--peer-cert, --peer-key and --peer-ca" } else { "--join-token or --peer-cert" }
+            if keyring.is_external {
+                "--peer-cert, --peer-key and --peer-ca"
+            } else {
+                "--join-token or --peer-cert"
+            }
         );
     }
     // A node that leaves external certificates is in the same position as one that leaves plaintext.

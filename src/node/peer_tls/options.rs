@@ -50,9 +50,10 @@ impl PeerTlsOptions {
     pub fn check(&self) -> Option<(&Path, anyhow::Result<()>)> {
         match self {
             Self::JoinToken(_) => None,
-            Self::JoinTokenFile(path) => {
-                Some((path, Files::read([path]).and_then(|files| token_in(&files, path)).map(drop)))
-            }
+            Self::JoinTokenFile(path) => Some((
+                path,
+                Files::read([path]).and_then(|files| token_in(&files, path)).map(drop),
+            )),
             Self::External(external) => {
                 let checked = Files::read(external.paths()).and_then(|files| external.credentials(&files));
                 Some((&external.cert, checked.map(drop)))
@@ -74,7 +75,10 @@ impl PeerCertificates {
         let certificate = pem::certified_key(&files.pem(&self.cert), &files.pem(&self.key), Purpose::Server, now)?;
         let bundle = files.pem(&self.ca);
         bundle.authorities(now)?;
-        let trust = |certificate| Trust { certificate, is_limited_to_members: false };
+        let trust = |certificate| Trust {
+            certificate,
+            is_limited_to_members: false,
+        };
         let credentials = Credentials {
             certificate: Arc::new(certificate),
             trusted: bundle.certificates()?.into_iter().map(trust).collect(),
@@ -111,7 +115,10 @@ impl Source {
     /// Returns `keyring` with the currently configured join token. Without one, the stored token stays in use.
     pub(super) fn with_token(&self, keyring: &Keyring) -> Keyring {
         match self {
-            Self::BuiltIn(Some(token)) => Keyring { token: Some((*token.current()).clone()), ..keyring.clone() },
+            Self::BuiltIn(Some(token)) => Keyring {
+                token: Some((*token.current()).clone()),
+                ..keyring.clone()
+            },
             Self::BuiltIn(None) | Self::External(_) => keyring.clone(),
         }
     }

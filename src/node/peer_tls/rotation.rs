@@ -46,8 +46,18 @@ pub(super) fn next_step(keyring: &Keyring, view: &MetaView) -> Option<Step> {
     let next_id = id_of(keyring.next_authority.as_ref());
     let (stage, wanted) = match common {
         Stage::Started => {
-            let member_keys = view.present_members().map(|member| (member.node_id, member.peer_key.clone())).collect();
-            (Stage::Pinned, Keyring { member_keys, has_rotated: true, ..keyring.clone() })
+            let member_keys = view
+                .present_members()
+                .map(|member| (member.node_id, member.peer_key.clone()))
+                .collect();
+            (
+                Stage::Pinned,
+                Keyring {
+                    member_keys,
+                    has_rotated: true,
+                    ..keyring.clone()
+                },
+            )
         }
         Stage::Pinned => {
             let holders: Vec<u64> = holders(&rotation).collect();
@@ -55,11 +65,20 @@ pub(super) fn next_step(keyring: &Keyring, view: &MetaView) -> Option<Step> {
                 return Some(Step::Create);
             }
             if !holders.is_empty() && next_id != rotation.authority_id {
-                return Some(Step::Fetch { authority_id: rotation.authority_id, holders });
+                return Some(Step::Fetch {
+                    authority_id: rotation.authority_id,
+                    holders,
+                });
             }
             (Stage::Trusted, keyring.clone())
         }
-        Stage::Trusted => (Stage::Switched, Keyring { signs_with_next: true, ..keyring.clone() }),
+        Stage::Trusted => (
+            Stage::Switched,
+            Keyring {
+                signs_with_next: true,
+                ..keyring.clone()
+            },
+        ),
         Stage::Switched => (Stage::Complete, completed(keyring.clone())),
         Stage::Complete => return None,
     };
@@ -71,7 +90,11 @@ pub(super) fn next_step(keyring: &Keyring, view: &MetaView) -> Option<Step> {
         number: rotation.number,
         node_id: keyring.node_id,
         stage: stage.into(),
-        authority_id: if stage == Stage::Complete { id_of(keyring.authority.as_ref()) } else { next_id },
+        authority_id: if stage == Stage::Complete {
+            id_of(keyring.authority.as_ref())
+        } else {
+            next_id
+        },
         seen_authority_id: rotation.authority_id,
         token_id: initial_token.map(|token| token.id.clone()).unwrap_or_default(),
     }))
@@ -87,5 +110,7 @@ fn completed(mut keyring: Keyring) -> Keyring {
 
 /// Returns the id of a CA, or an empty string for none.
 pub(super) fn id_of(authority: Option<&Authority>) -> String {
-    authority.map(|authority| authority::id(&authority.certificate)).unwrap_or_default()
+    authority
+        .map(|authority| authority::id(&authority.certificate))
+        .unwrap_or_default()
 }

@@ -40,7 +40,10 @@ pub(super) struct AuthorityHandler {
 
 impl Handler for AuthorityHandler {
     fn request(&self, from: PeerIdentity, request: Request) -> BoxFuture<'static, Response> {
-        if !matches!(request.kind, Some(request::Kind::Join(_) | request::Kind::FetchAuthority(_))) {
+        if !matches!(
+            request.kind,
+            Some(request::Kind::Join(_) | request::Kind::FetchAuthority(_))
+        ) {
             return self.inner.request(from, request);
         }
         let (shared, inner) = (Arc::clone(&self.shared), Arc::clone(&self.inner));
@@ -49,7 +52,9 @@ impl Handler for AuthorityHandler {
                 Some(request::Kind::FetchAuthority(fetch)) => serve_fetch(&shared, &from, fetch).await,
                 _ => serve_join(&shared, &from, inner.request(from.clone(), request)).await,
             };
-            Response { kind: Some(served.unwrap_or_else(response::Kind::Failed)) }
+            Response {
+                kind: Some(served.unwrap_or_else(response::Kind::Failed)),
+            }
         }
         .boxed()
     }
@@ -73,8 +78,16 @@ pub(super) async fn fetch(
     ensure!(!addresses.is_empty(), "no member's address is known");
     let ask = |address: String| {
         let (cluster_id, node_id) = (keyring.cluster_id.clone(), keyring.node_id);
-        let fetch = FetchAuthority { cluster_id, node_id, authority_id: authority_id.into() };
-        let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::FetchAuthority(fetch)) };
+        let fetch = FetchAuthority {
+            cluster_id,
+            node_id,
+            authority_id: authority_id.into(),
+        };
+        let request = Request {
+            timeout_ms: 0,
+            trace: None,
+            kind: Some(request::Kind::FetchAuthority(fetch)),
+        };
         let response = shared.peers.call_address(&address, request, FETCH_TIMEOUT);
         Box::pin(async move {
             match response.await.map_err(|error| anyhow!("{address}: {error}"))?.kind {
@@ -85,9 +98,18 @@ pub(super) async fn fetch(
         })
     };
     let (fetched, _) = select_ok(addresses.into_iter().map(ask)).await?;
-    ensure!(authority_id.is_empty() || id_of(Some(&fetched)) == authority_id, "a member sent another CA");
+    ensure!(
+        authority_id.is_empty() || id_of(Some(&fetched)) == authority_id,
+        "a member sent another CA"
+    );
     // Never store a CA that this node could not use.
-    authority::issue(&fetched, &keyring.cluster_id, keyring.node_id, &keyring.node_key, shared.now())?;
+    authority::issue(
+        &fetched,
+        &keyring.cluster_id,
+        keyring.node_id,
+        &keyring.node_key,
+        shared.now(),
+    )?;
     Ok(fetched)
 }
 
@@ -95,8 +117,14 @@ pub(super) async fn fetch(
 /// only grow and removal is permanent, so even a stale view never hides a present member with a lower id.
 pub(super) fn must_create(keyring: &Keyring, view: &MetaView) -> bool {
     let me = keyring.node_id;
-    let is_lowest = view.present_members().next().map_or(FIRST_NODE_ID, |lowest| lowest.node_id) == me;
-    let exists = view.present_members().any(|member| member.node_id != me && !member.peer_key.is_empty());
+    let is_lowest = view
+        .present_members()
+        .next()
+        .map_or(FIRST_NODE_ID, |lowest| lowest.node_id)
+        == me;
+    let exists = view
+        .present_members()
+        .any(|member| member.node_id != me && !member.peer_key.is_empty());
     keyring.is_converted && is_lowest && !exists
 }
 
@@ -129,15 +157,25 @@ async fn serve_fetch(
 ) -> Result<response::Kind, Rejection> {
     // Read the keyring before the barrier. A later one could hold a CA from after the caller's removal.
     let keyring = shared.keyring();
-    let wanted = if fetch.authority_id.is_empty() { &keyring.authority } else { &keyring.next_authority };
-    let wanted = wanted.clone().ok_or_else(|| unavailable("the node does not have the CA yet; retry"))?;
+    let wanted = if fetch.authority_id.is_empty() {
+        &keyring.authority
+    } else {
+        &keyring.next_authority
+    };
+    let wanted = wanted
+        .clone()
+        .ok_or_else(|| unavailable("the node does not have the CA yet; retry"))?;
     if fetch.cluster_id != keyring.cluster_id {
         return Err(reply::failed_precondition("the node is in another cluster"));
     }
     if !is_converting(&keyring, &started(shared)?.view(), fetch.node_id) {
         confirm_member(shared, from, fetch.node_id).await?;
     }
-    tracing::info!(peer = fetch.node_id, ca = id_of(Some(&wanted)), "sent the CA to a member");
+    tracing::info!(
+        peer = fetch.node_id,
+        ca = id_of(Some(&wanted)),
+        "sent the CA to a member"
+    );
     Ok(response::Kind::Authority(wanted))
 }
 
@@ -145,7 +183,11 @@ async fn serve_fetch(
 async fn confirm_member(shared: &Shared, from: &PeerIdentity, node_id: u64) -> Result<(), Rejection> {
     let (meta, key) = (started(shared)?, &from.credential.key);
     meta.catch_up().await?;
-    if !key.is_empty() && meta.view().present_members().any(|known| known.node_id == node_id && known.peer_key == *key)
+    if !key.is_empty()
+        && meta
+            .view()
+            .present_members()
+            .any(|known| known.node_id == node_id && known.peer_key == *key)
     {
         return Ok(());
     }
@@ -159,10 +201,15 @@ async fn confirm_member(shared: &Shared, from: &PeerIdentity, node_id: u64) -> R
 fn is_converting(keyring: &Keyring, view: &MetaView, node_id: u64) -> bool {
     // This node registers its key once there is a quorum. Until then, its view may lack members.
     let may_be_stale = view.member(keyring.node_id).is_none_or(|me| me.peer_key.is_empty());
-    let lacks_key = view.member(node_id).map(|member| member.state() != State::Removed && member.peer_key.is_empty());
+    let lacks_key = view
+        .member(node_id)
+        .map(|member| member.state() != State::Removed && member.peer_key.is_empty());
     keyring.is_converted && !keyring.has_rotated && lacks_key.unwrap_or(may_be_stale)
 }
 
 fn started(shared: &Shared) -> Result<&Meta, Rejection> {
-    shared.meta.get().ok_or_else(|| unavailable("the node is starting; retry"))
+    shared
+        .meta
+        .get()
+        .ok_or_else(|| unavailable("the node is starting; retry"))
 }

@@ -46,7 +46,10 @@ pub(super) async fn refresh(shared: Arc<Shared>) {
             && warned.is_none_or(|at| at.elapsed() >= EXPIRY_WARN_INTERVAL)
         {
             let expires = format_time(expires.seconds);
-            tracing::warn!(expires, "the certificate in --peer-cert must be renewed, or one of its issuers");
+            tracing::warn!(
+                expires,
+                "the certificate in --peer-cert must be renewed, or one of its issuers"
+            );
             warned = Some(Instant::now());
         }
         tick(REFRESH_INTERVAL).await;
@@ -68,7 +71,11 @@ pub(super) async fn follow_view(shared: Arc<Shared>, meta: Meta) {
 /// unused node id. An unknown id can be refused only while the view is current, because it may be the new leader's.
 pub(super) async fn confirm_view(shared: Arc<Shared>, meta: Meta) {
     let mut view = meta.watch();
-    if view.wait_for(|view| view.members().any(|member| member.state() == State::Removed)).await.is_err() {
+    if view
+        .wait_for(|view| view.members().any(|member| member.state() == State::Removed))
+        .await
+        .is_err()
+    {
         return;
     }
     loop {
@@ -112,7 +119,9 @@ async fn take_step(shared: &Shared, meta: &Meta, seeds: &[String]) -> anyhow::Re
         obtain_authority(shared, keyring, &meta.view(), seeds).await?;
     } else if rotation::next_step(&keyring, &meta.view()).is_some() {
         meta.catch_up().await.map_err(|rejection| anyhow!(rejection.message))?;
-        let Some(step) = rotation::next_step(&keyring, &meta.view()) else { return Ok(false) };
+        let Some(step) = rotation::next_step(&keyring, &meta.view()) else {
+            return Ok(false);
+        };
         rotate(shared, meta, keyring, step).await?;
     } else {
         return Ok(false);
@@ -124,16 +133,28 @@ async fn obtain_authority(shared: &Shared, keyring: Keyring, view: &MetaView, se
     let authority = if sharing::must_create(&keyring, view) {
         authority::create()?
     } else {
-        let registered = view.present_members().map(|member| (member.node_id, member.internal_address.clone()));
-        let others = registered.chain(shared.peers.remembered_addresses()).filter(|(node, _)| *node != keyring.node_id);
-        let addresses: BTreeSet<String> = others.map(|(_, address)| address).chain(seeds.iter().cloned()).collect();
+        let registered = view
+            .present_members()
+            .map(|member| (member.node_id, member.internal_address.clone()));
+        let others = registered
+            .chain(shared.peers.remembered_addresses())
+            .filter(|(node, _)| *node != keyring.node_id);
+        let addresses: BTreeSet<String> = others
+            .map(|(_, address)| address)
+            .chain(seeds.iter().cloned())
+            .collect();
         let fetched = sharing::fetch(shared, &keyring, "", addresses.into_iter().collect()).await;
         fetched.map_err(|error| {
             anyhow!("no member has provided the CA, which the one with the lowest id creates ({error:#})")
         })?
     };
     let ca = authority::id(&authority.certificate);
-    shared.store(Keyring { authority: Some(authority), ..keyring }).await?;
+    shared
+        .store(Keyring {
+            authority: Some(authority),
+            ..keyring
+        })
+        .await?;
     tracing::info!(ca, "obtained the cluster's CA");
     Ok(())
 }
@@ -142,22 +163,51 @@ async fn rotate(shared: &Shared, meta: &Meta, keyring: Keyring, step: Step) -> a
     match step {
         Step::Store(keyring) => shared.store(*keyring).await,
         Step::Create => {
-            let keeps_tokens = meta.view().peer_credentials.rotation.as_ref().is_some_and(|it| it.keep_tokens);
-            let token_secret =
-                keyring.authority.as_ref().filter(|_| keeps_tokens).map(token::secret_of).unwrap_or_default();
+            let keeps_tokens = meta
+                .view()
+                .peer_credentials
+                .rotation
+                .as_ref()
+                .is_some_and(|it| it.keep_tokens);
+            let token_secret = keyring
+                .authority
+                .as_ref()
+                .filter(|_| keeps_tokens)
+                .map(token::secret_of)
+                .unwrap_or_default();
             shared
-                .store(Keyring { next_authority: Some(Authority { token_secret, ..authority::create()? }), ..keyring })
+                .store(Keyring {
+                    next_authority: Some(Authority {
+                        token_secret,
+                        ..authority::create()?
+                    }),
+                    ..keyring
+                })
                 .await
         }
         Step::Fetch { authority_id, holders } => {
-            let addresses = holders.into_iter().filter_map(|node| Some(shared.peers.address(node)?.to_string()));
+            let addresses = holders
+                .into_iter()
+                .filter_map(|node| Some(shared.peers.address(node)?.to_string()));
             let fetched = sharing::fetch(shared, &keyring, &authority_id, addresses.collect()).await?;
-            shared.store(Keyring { next_authority: Some(fetched), ..keyring }).await
+            shared
+                .store(Keyring {
+                    next_authority: Some(fetched),
+                    ..keyring
+                })
+                .await
         }
         Step::Report(report) => {
             tracing::info!(rotation = report.number, stage = ?report.stage(), "reporting progress of the CA rotation");
-            let change = PeerCredentialsChange { kind: Some(peer_credentials_change::Kind::Report(report)) };
-            let reported = meta.call(meta_call::Kind::PeerCredentials(change), Instant::now() + REPORT_TIMEOUT).await;
+            let change = PeerCredentialsChange {
+                kind: Some(peer_credentials_change::Kind::Report(report)),
+            };
+            let reported = meta
+                .call(
+                    meta_call::Kind::PeerCredentials(change),
+                    Instant::now() + REPORT_TIMEOUT,
+                )
+                .await;
             reported.map(drop).map_err(|rejection| anyhow!(rejection.message))
         }
     }

@@ -50,7 +50,11 @@ pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
     let mut list = ctx.groups.watch_list();
     let (mut attended, mut loops) = (BTreeSet::new(), FuturesUnordered::new());
     loop {
-        let new = ctx.groups.list().into_iter().filter(|group| is_running(group) && attended.insert(group.id()));
+        let new = ctx
+            .groups
+            .list()
+            .into_iter()
+            .filter(|group| is_running(group) && attended.insert(group.id()));
         loops.extend(new.map(|group| attend(&ctx, group)));
         tokio::select! {
             biased;
@@ -79,7 +83,10 @@ async fn lead(ctx: &ReconcilerContext, group: &Group) {
         match reconcile(ctx, group, &mut since).await {
             Ok(Pass::Changed) => pace.wait(true).await,
             Ok(Pass::Waiting) => pace.wait(false).await,
-            Ok(Pass::Settled) => pace.rest(async { drop(leadership.changed().await) }, next_tick(REST_MAX)).await,
+            Ok(Pass::Settled) => {
+                pace.rest(async { drop(leadership.changed().await) }, next_tick(REST_MAX))
+                    .await
+            }
             Err(error) => {
                 tracing::info!(group = group.id(), %error, "group reconciliation failed; will retry");
                 RETRY.begin().pause().await;
@@ -105,10 +112,14 @@ async fn reconcile(ctx: &ReconcilerContext, group: &Group, since: &mut Instant) 
         group.change_voters(voters).await?;
         return Ok(Pass::Changed);
     }
-    let Some(mut situation) = assess(ctx, group, *since) else { return Ok(Pass::Waiting) };
+    let Some(mut situation) = assess(ctx, group, *since) else {
+        return Ok(Pass::Waiting);
+    };
     let mut step = None;
     if situation.membership_step().is_some() && ctx.meta.catch_up().await.is_ok() {
-        let Some(current) = assess(ctx, group, *since) else { return Ok(Pass::Waiting) };
+        let Some(current) = assess(ctx, group, *since) else {
+            return Ok(Pass::Waiting);
+        };
         (step, situation) = (current.membership_step(), current);
     }
     match step.or_else(|| situation.next_leader().map(Step::TransferTo)) {
@@ -117,7 +128,11 @@ async fn reconcile(ctx: &ReconcilerContext, group: &Group, since: &mut Instant) 
         None => return Ok(Pass::Waiting),
         Some(Step::AddLearner(peer)) => {
             tracing::info!(group = group.id(), peer, "adding a replica as learner");
-            let address = ctx.meta.view().member(peer).map(|member| member.internal_address.clone());
+            let address = ctx
+                .meta
+                .view()
+                .member(peer)
+                .map(|member| member.internal_address.clone());
             group.add_learner(peer, address.unwrap_or_default()).await?;
         }
         Some(Step::RemoveLearner(peer)) => {
@@ -163,7 +178,9 @@ async fn reconcile(ctx: &ReconcilerContext, group: &Group, since: &mut Instant) 
 /// Fails unless `peer` has applied nearly all of the log. A new leader serves nothing until it has applied the rest,
 /// and after a long snapshot it receives entries much faster than it applies them.
 fn require_applied(peer: u64, replicas: &[GroupStatus], group_id: u64, applied: u64) -> anyhow::Result<()> {
-    let has_applied = replicas.iter().any(|own| own.group_id == group_id && own.applied_index + LAG_MAX >= applied);
+    let has_applied = replicas
+        .iter()
+        .any(|own| own.group_id == group_id && own.applied_index + LAG_MAX >= applied);
     ensure!(has_applied, "node {peer} has not applied enough of the log to lead");
     Ok(())
 }
@@ -171,11 +188,22 @@ fn require_applied(peer: u64, replicas: &[GroupStatus], group_id: u64, applied: 
 /// Plans the meta group's voters. Like a shard's replica, one is replaced if it stays stalled or its disk is full.
 fn meta_voters(ctx: &ReconcilerContext, view: &MetaView, status: &GroupStatus, ready: &BTreeSet<u64>) -> BTreeSet<u64> {
     let delay = placement::rebuild_after(&view.cluster);
-    let is_stalled = |node: u64| status.stalled_ms.get(&node).is_some_and(|ms| Duration::from_millis(*ms) >= delay);
+    let is_stalled = |node: u64| {
+        status
+            .stalled_ms
+            .get(&node)
+            .is_some_and(|ms| Duration::from_millis(*ms) >= delay)
+    };
     let is_unfit = |node: &u64| !has_room(ctx, *node) || (is_stalled(*node) && !ctx.peers.is_silent(*node));
     let unfit: BTreeSet<u64> = view.present_nodes().filter(is_unfit).collect();
     let lost = &*ctx.lost.lock() | &unfit;
-    placement::meta_voters(view, ctx.me, &status.voters.iter().copied().collect(), &(ready - &unfit), &lost)
+    placement::meta_voters(
+        view,
+        ctx.me,
+        &status.voters.iter().copied().collect(),
+        &(ready - &unfit),
+        &lost,
+    )
 }
 
 /// Returns `None` if this node does not lead the group, the voters are changing, or the metadata lacks the group.
@@ -199,12 +227,26 @@ fn assess(ctx: &ReconcilerContext, group: &Group, since: Instant) -> Option<Situ
     let is_leaving = view.state_of(ctx.me) == State::Leaving;
     let is_urgent = |reason| !(is_leaving && matches!(reason, Ineligible::NotActive));
     let removed = view.members().filter(|member| member.state() == State::Removed);
-    let willing: BTreeSet<u64> = live.iter().copied().filter(|node| accepts_leadership(ctx, &view, *node)).collect();
-    let able = status.voters.iter().copied().filter(|node| ready.contains(node) && willing.contains(node));
-    let preferred_leader =
-        shard.map(|shard| shard.preferred_leader).or_else(|| placement::meta_leader(&view, ctx.me, able));
+    let willing: BTreeSet<u64> = live
+        .iter()
+        .copied()
+        .filter(|node| accepts_leadership(ctx, &view, *node))
+        .collect();
+    let able = status
+        .voters
+        .iter()
+        .copied()
+        .filter(|node| ready.contains(node) && willing.contains(node));
+    let preferred_leader = shard
+        .map(|shard| shard.preferred_leader)
+        .or_else(|| placement::meta_leader(&view, ctx.me, able));
     Some(Situation {
-        home: status.voters.iter().copied().filter(|node| placement::is_home(&view, *node)).collect(),
+        home: status
+            .voters
+            .iter()
+            .copied()
+            .filter(|node| placement::is_home(&view, *node))
+            .collect(),
         status,
         planned_voters,
         planned_members,
@@ -215,7 +257,12 @@ fn assess(ctx: &ReconcilerContext, group: &Group, since: Instant) -> Option<Situ
         removed: removed.map(|member| member.node_id).collect(),
         must_not_lead: ineligibility(ctx, &view).is_some_and(is_urgent) || is_behind_fence(group, &ctx.meta),
         is_leaving,
-        has_tenure: since.elapsed() >= if ctx.clocks.is_starved() { STARVED_TENURE_MIN } else { TENURE_MIN },
+        has_tenure: since.elapsed()
+            >= if ctx.clocks.is_starved() {
+                STARVED_TENURE_MIN
+            } else {
+                TENURE_MIN
+            },
     })
 }
 
@@ -225,7 +272,11 @@ mod tests {
 
     #[test]
     fn a_new_leader_must_have_applied_nearly_all_of_that_group() {
-        let replicas = [GroupStatus { group_id: 2, applied_index: 5, ..GroupStatus::default() }];
+        let replicas = [GroupStatus {
+            group_id: 2,
+            applied_index: 5,
+            ..GroupStatus::default()
+        }];
         assert!(require_applied(1, &replicas, 2, 5 + LAG_MAX).is_ok());
         assert!(require_applied(1, &replicas, 2, 6 + LAG_MAX).is_err());
         assert!(require_applied(1, &replicas, 3, 5).is_err());

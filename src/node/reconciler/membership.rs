@@ -65,7 +65,10 @@ impl Situation {
         if let Some(node) = self.planned_members.intersection(&self.live).find(is_missing) {
             return Some(Step::AddLearner(*node));
         }
-        let unplanned = learners.iter().copied().find(|node| !self.planned_members.contains(node));
+        let unplanned = learners
+            .iter()
+            .copied()
+            .find(|node| !self.planned_members.contains(node));
         unplanned.map(Step::RemoveLearner).or_else(|| self.voter_step())
     }
 
@@ -81,7 +84,9 @@ impl Situation {
             return self.best_leader(willing.filter(|node| self.has_tenure || self.planned_voters.contains(node)));
         }
         let is_settled = self.has_tenure && voters == self.planned_voters && self.status.snapshots.is_empty();
-        willing.copied().find(|node| is_settled && Some(*node) == self.preferred_leader && self.ready.contains(node))
+        willing
+            .copied()
+            .find(|node| is_settled && Some(*node) == self.preferred_leader && self.ready.contains(node))
     }
 
     /// Returns whether the group is as planned, so that no progress of a replica can make a step necessary.
@@ -101,7 +106,9 @@ impl Situation {
             let remaining = &next & &voters;
             if !remaining.is_empty() {
                 let successor = self.best_leader(remaining.intersection(&self.ready));
-                return successor.filter(|node| self.has_tenure || self.willing.contains(node)).map(Step::TransferTo);
+                return successor
+                    .filter(|node| self.has_tenure || self.willing.contains(node))
+                    .map(Step::TransferTo);
             }
             // No voter could take over, so this one stays for another step, in place of a new one if there are several.
             let last = next.pop_last()?;
@@ -114,7 +121,12 @@ impl Situation {
     fn best_leader<'a>(&self, candidates: impl Iterator<Item = &'a u64>) -> Option<u64> {
         candidates.copied().max_by_key(|node| {
             let qualities = [&self.ready, &self.willing, &self.planned_voters].map(|nodes| nodes.contains(node));
-            (qualities, self.home.contains(node), Some(*node) == self.preferred_leader, self.status.matched.get(node))
+            (
+                qualities,
+                self.home.contains(node),
+                Some(*node) == self.preferred_leader,
+                self.status.matched.get(node),
+            )
         })
     }
 
@@ -126,9 +138,16 @@ impl Situation {
 /// Returns the leader, and the replicas that respond to it and have nearly all of its log.
 pub(super) fn ready_replicas(status: &GroupStatus, responds: impl Fn(u64) -> bool) -> Nodes {
     // An empty replica never counts as caught up, however short the log is.
-    let caught_up = status.matched.iter().filter(|(_, index)| **index > 0 && **index + LAG_MAX >= status.last_index);
+    let caught_up = status
+        .matched
+        .iter()
+        .filter(|(_, index)| **index > 0 && **index + LAG_MAX >= status.last_index);
     let is_sound = |node: &u64| !status.suspended.contains(node) && !status.snapshots.contains_key(node);
-    caught_up.map(|(node, _)| *node).filter(|node| is_sound(node) && responds(*node)).chain([status.leader]).collect()
+    caught_up
+        .map(|(node, _)| *node)
+        .filter(|node| is_sound(node) && responds(*node))
+        .chain([status.leader])
+        .collect()
 }
 
 #[cfg(test)]
@@ -140,7 +159,12 @@ mod tests {
     fn led(voters: &[u64], learners: &[u64], planned: &[u64], ready: &[u64]) -> Situation {
         let planned: Nodes = planned.iter().copied().collect();
         Situation {
-            status: GroupStatus { leader: 1, voters: voters.into(), learners: learners.into(), ..Default::default() },
+            status: GroupStatus {
+                leader: 1,
+                voters: voters.into(),
+                learners: learners.into(),
+                ..Default::default()
+            },
             planned_members: planned.clone(),
             planned_voters: planned,
             live: (1..=6).collect(),
@@ -152,7 +176,9 @@ mod tests {
     }
 
     fn step(situation: &Situation) -> Option<Step> {
-        situation.membership_step().or_else(|| situation.next_leader().map(TransferTo))
+        situation
+            .membership_step()
+            .or_else(|| situation.next_leader().map(TransferTo))
     }
 
     const OLD: &[u64] = &[1, 2, 3];
@@ -161,7 +187,13 @@ mod tests {
     #[test]
     fn a_learner_catches_up_and_then_replaces_a_voter_in_one_change() {
         let new = &[1, 2, 4];
-        assert_eq!(step(&Situation { live: [1, 2, 3].into(), ..led(OLD, &[], new, OLD) }), None);
+        assert_eq!(
+            step(&Situation {
+                live: [1, 2, 3].into(),
+                ..led(OLD, &[], new, OLD)
+            }),
+            None
+        );
         assert_eq!(step(&led(OLD, &[], new, OLD)), Some(AddLearner(4)));
         assert_eq!(step(&led(OLD, &[4], new, OLD)), None);
         assert_eq!(step(&led(OLD, &[4], new, ALL)), Some(SetVoters([1, 2, 4].into())));
@@ -178,18 +210,30 @@ mod tests {
 
     #[test]
     fn a_removed_node_is_dropped_at_once_and_is_never_promoted() {
-        let without = |node, ready| Situation { removed: [node].into(), ..led(OLD, &[4], &[1, 2, 4], ready) };
+        let without = |node, ready| Situation {
+            removed: [node].into(),
+            ..led(OLD, &[4], &[1, 2, 4], ready)
+        };
         assert_eq!(step(&without(3, OLD)), Some(SetVoters([1, 2].into())));
         assert_eq!(step(&without(4, ALL)), None);
     }
 
     #[test]
     fn an_outgoing_leader_stays_until_a_remaining_voter_can_take_over() {
-        assert_eq!(step(&Situation { preferred_leader: Some(2), ..led(OLD, &[4], &[2, 3, 4], OLD) }), None);
+        assert_eq!(
+            step(&Situation {
+                preferred_leader: Some(2),
+                ..led(OLD, &[4], &[2, 3, 4], OLD)
+            }),
+            None
+        );
         assert_eq!(step(&led(OLD, &[4], &[2, 3, 4], &[1, 2, 4])), Some(TransferTo(2)));
         assert_eq!(step(&led(OLD, &[], &[3], &[1, 2])), None);
         assert_eq!(step(&led(OLD, &[4, 5, 6], &[4, 5, 6], OLD)), None);
-        assert_eq!(step(&led(OLD, &[4, 5, 6], &[4, 5, 6], ALL)), Some(SetVoters([1, 4, 5].into())));
+        assert_eq!(
+            step(&led(OLD, &[4, 5, 6], &[4, 5, 6], ALL)),
+            Some(SetVoters([1, 4, 5].into()))
+        );
         assert_eq!(step(&led(&[1], &[2], &[2], ALL)), Some(SetVoters([1, 2].into())));
     }
 
@@ -197,20 +241,44 @@ mod tests {
     fn a_leader_hands_over_within_the_preferred_region_if_it_can() {
         let outgoing = led(OLD, &[4], &[2, 3, 4], ALL);
         for home in [2, 3] {
-            assert_eq!(step(&Situation { home: [1, home].into(), ..outgoing.clone() }), Some(TransferTo(home)));
+            assert_eq!(
+                step(&Situation {
+                    home: [1, home].into(),
+                    ..outgoing.clone()
+                }),
+                Some(TransferTo(home))
+            );
         }
     }
 
     #[test]
     fn a_group_is_settled_only_with_its_planned_members_and_its_preferred_leader() {
-        let settled = Situation { preferred_leader: Some(1), ..led(OLD, &[], OLD, &[1]) };
+        let settled = Situation {
+            preferred_leader: Some(1),
+            ..led(OLD, &[], OLD, &[1])
+        };
         assert!(settled.is_settled());
         for unsettled in [
-            Situation { preferred_leader: Some(2), ..settled.clone() },
-            Situation { must_not_lead: true, ..settled.clone() },
-            Situation { removed: [3].into(), ..settled.clone() },
-            Situation { planned_voters: [1, 2, 4].into(), ..settled.clone() },
-            Situation { preferred_leader: Some(1), ..led(OLD, &[4], OLD, ALL) },
+            Situation {
+                preferred_leader: Some(2),
+                ..settled.clone()
+            },
+            Situation {
+                must_not_lead: true,
+                ..settled.clone()
+            },
+            Situation {
+                removed: [3].into(),
+                ..settled.clone()
+            },
+            Situation {
+                planned_voters: [1, 2, 4].into(),
+                ..settled.clone()
+            },
+            Situation {
+                preferred_leader: Some(1),
+                ..led(OLD, &[4], OLD, ALL)
+            },
         ] {
             assert!(!unsettled.is_settled(), "{unsettled:?}");
         }
@@ -218,33 +286,88 @@ mod tests {
 
     #[test]
     fn an_outgoing_and_an_unwilling_leader_do_not_alternate_at_once() {
-        let outgoing = Situation { willing: [4].into(), ..led(OLD, &[4], &[2, 3, 4], ALL) };
-        let unwilling = Situation { willing: [3].into(), must_not_lead: true, ..led(OLD, &[4], &[1, 2, 4], OLD) };
+        let outgoing = Situation {
+            willing: [4].into(),
+            ..led(OLD, &[4], &[2, 3, 4], ALL)
+        };
+        let unwilling = Situation {
+            willing: [3].into(),
+            must_not_lead: true,
+            ..led(OLD, &[4], &[1, 2, 4], OLD)
+        };
         for situation in [outgoing, unwilling] {
             assert_eq!(step(&situation), Some(TransferTo(3)));
-            assert_eq!(step(&Situation { has_tenure: false, ..situation }), None);
+            assert_eq!(
+                step(&Situation {
+                    has_tenure: false,
+                    ..situation
+                }),
+                None
+            );
         }
     }
 
     #[test]
     fn only_an_urgent_transfer_ignores_tenure_snapshots_and_the_preferred_leader() {
-        let settled = Situation { preferred_leader: Some(2), ..led(OLD, &[], OLD, OLD) };
+        let settled = Situation {
+            preferred_leader: Some(2),
+            ..led(OLD, &[], OLD, OLD)
+        };
         assert_eq!(settled.next_leader(), Some(2));
-        let status = GroupStatus { snapshots: [(3, Default::default())].into(), ..settled.status.clone() };
+        let status = GroupStatus {
+            snapshots: [(3, Default::default())].into(),
+            ..settled.status.clone()
+        };
         for (situation, urgent) in [
-            (Situation { has_tenure: false, ..settled.clone() }, 2),
-            (Situation { status, ..settled.clone() }, 2),
-            (Situation { ready: [1, 3].into(), ..settled.clone() }, 3),
-            (Situation { willing: [3].into(), ..settled }, 3),
+            (
+                Situation {
+                    has_tenure: false,
+                    ..settled.clone()
+                },
+                2,
+            ),
+            (
+                Situation {
+                    status,
+                    ..settled.clone()
+                },
+                2,
+            ),
+            (
+                Situation {
+                    ready: [1, 3].into(),
+                    ..settled.clone()
+                },
+                3,
+            ),
+            (
+                Situation {
+                    willing: [3].into(),
+                    ..settled
+                },
+                3,
+            ),
         ] {
             assert_eq!(situation.next_leader(), None);
-            assert_eq!(Situation { must_not_lead: true, ..situation }.next_leader(), Some(urgent));
+            assert_eq!(
+                Situation {
+                    must_not_lead: true,
+                    ..situation
+                }
+                .next_leader(),
+                Some(urgent)
+            );
         }
     }
 
     #[test]
     fn empty_lagging_suspended_and_silent_replicas_are_not_ready() {
-        let mut status = GroupStatus { leader: 1, last_index: 9, suspended: vec![4], ..Default::default() };
+        let mut status = GroupStatus {
+            leader: 1,
+            last_index: 9,
+            suspended: vec![4],
+            ..Default::default()
+        };
         status.matched = [(2, 9), (3, 0), (4, 9), (5, 9), (6, 9)].into();
         status.snapshots.insert(6, Default::default());
         assert_eq!(ready_replicas(&status, |node| node != 5), [1, 2].into());

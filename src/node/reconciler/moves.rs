@@ -36,7 +36,12 @@ const SPLIT_TIME_MAX: Duration = Duration::from_secs(15);
 
 pub(super) fn run(ctx: Arc<ReconcilerContext>) -> BoxFuture<'static, ()> {
     let (jobs, pace) = (ctx.meta.jobs().clone(), Pace::new(&ctx));
-    jobs.run(PlacementJob { ctx, pace, planner: Planner::default(), has_changed: false })
+    jobs.run(PlacementJob {
+        ctx,
+        pace,
+        planner: Planner::default(),
+        has_changed: false,
+    })
 }
 
 struct PlacementJob {
@@ -71,8 +76,14 @@ impl LeaderJob for PlacementJob {
 
     fn reset(&mut self) {
         // A voter that keeps crashing may take the quorum with it each time.
-        let silences = Silences { was_calm: false, ..std::mem::take(&mut self.planner.silences) };
-        self.planner = Planner { silences, ..Planner::default() };
+        let silences = Silences {
+            was_calm: false,
+            ..std::mem::take(&mut self.planner.silences)
+        };
+        self.planner = Planner {
+            silences,
+            ..Planner::default()
+        };
         self.publish();
     }
 }
@@ -80,7 +91,8 @@ impl LeaderJob for PlacementJob {
 impl PlacementJob {
     fn publish(&self) {
         let Self { ctx, planner, .. } = self;
-        ctx.control.set_moves(planner.moves.values().map(|progress| progress.status).collect());
+        ctx.control
+            .set_moves(planner.moves.values().map(|progress| progress.status).collect());
         *ctx.lost.lock() = placement::lost(&ctx.meta.view(), &planner.observed);
     }
 }
@@ -144,7 +156,12 @@ impl Planner {
         let (mut observed, now) = (reports.observe(view), Instant::now());
         let members = view.present_members().map(|member| {
             let node = member.node_id;
-            (node, member.state, self.alive.contains(&node), observed.live.contains(&node))
+            (
+                node,
+                member.state,
+                self.alive.contains(&node),
+                observed.live.contains(&node),
+            )
         });
         let members: Vec<_> = members.collect();
         if members != self.members {
@@ -152,8 +169,11 @@ impl Planner {
         }
         observed.stable_for = now - *self.stable_since.get_or_insert(now);
         let is_calm = placement::outage(view, &observed).is_none();
-        self.silences.count(&mut observed.silent, &view.cluster.silent_seconds, is_calm, now);
-        observed.expected.retain(|node| observed.silent.get(node).is_none_or(|time| *time < RETURN_GRACE));
+        self.silences
+            .count(&mut observed.silent, &view.cluster.silent_seconds, is_calm, now);
+        observed
+            .expected
+            .retain(|node| observed.silent.get(node).is_none_or(|time| *time < RETURN_GRACE));
         let (mut splits, mut oversized) = (BTreeMap::new(), BTreeMap::new());
         for shard in view.shards() {
             let is_stuck = self.follow(view, shard, reports.of_settled_leader(shard.group_id));
@@ -177,20 +197,30 @@ impl Planner {
     /// Updates the progress of a shard's move from its leader's report, and returns whether the move is stuck.
     fn follow(&mut self, view: &MetaView, shard: &Shard, led: Option<&GroupStatus>) -> bool {
         let (group, known) = (shard.group_id, self.moves.remove(&shard.group_id));
-        let before = known.as_ref().map(|known| Move { source: known.status.source, target: known.status.target });
+        let before = known.as_ref().map(|known| Move {
+            source: known.status.source,
+            target: known.status.target,
+        });
         let current = match led {
             Some(led) => placement::remaining_move(view, shard, &BTreeSet::from_iter(led.voters.clone())),
             None => shard.current_move.or(before),
         };
-        let Some(Move { source, target }) = current else { return false };
-        let mut progress = known.filter(|known| known.status.target == target).unwrap_or_else(Progress::new);
+        let Some(Move { source, target }) = current else {
+            return false;
+        };
+        let mut progress = known
+            .filter(|known| known.status.target == target)
+            .unwrap_or_else(Progress::new);
         let was_stuck = progress.status.is_stuck;
         progress.update(MoveStatus {
             group_id: group,
             source,
             target,
             snapshot: led.and_then(|led| led.snapshots.get(&target).copied()),
-            lag: led.and_then(|led| led.last_index.checked_sub(*led.matched.get(&target).filter(|index| **index > 0)?)),
+            lag: led.and_then(|led| {
+                led.last_index
+                    .checked_sub(*led.matched.get(&target).filter(|index| **index > 0)?)
+            }),
             ..MoveStatus::default()
         });
         let is_stuck = progress.status.is_stuck;
@@ -222,7 +252,11 @@ async fn commit(ctx: &ReconcilerContext, changes: &Changes) -> Result<bool> {
 
 /// Writes a shard's record.
 async fn put(ctx: &ReconcilerContext, changes: &Changes, shard: Shard) -> Result<()> {
-    let (group, voters, leader) = (shard.group_id, placement::planned_voters(&shard), shard.preferred_leader);
+    let (group, voters, leader) = (
+        shard.group_id,
+        placement::planned_voters(&shard),
+        shard.preferred_leader,
+    );
     call(ctx, meta_call::Kind::PutShard(shard)).await?;
     if let Some(&reason) = changes.abandoned.get(&group) {
         tracing::info!(group, reason, "abandoned a move");
@@ -258,15 +292,25 @@ impl Silences {
     /// Replaces each reported silence with the part of it that counts. `saved` has the seconds in the metadata.
     fn count(&mut self, silent: &mut BTreeMap<u64, Duration>, saved: &BTreeMap<u64, u64>, is_calm: bool, now: Instant) {
         let elapsed = now - self.counted_at.unwrap_or(now);
-        let added = if is_calm && self.was_calm { elapsed } else { Duration::ZERO };
+        let added = if is_calm && self.was_calm {
+            elapsed
+        } else {
+            Duration::ZERO
+        };
         for (node, silence) in silent.iter_mut() {
             // A member starts over if it was heard while this node may not have been watching.
             let before = self.counted.get(node).filter(|_| self.was_calm || *silence >= elapsed);
             // The member may have been heard since its silence was saved.
             let inherited = Duration::from_secs(saved.get(node).copied().unwrap_or(0)).min(*silence);
-            *silence = before.map_or(added.min(*silence), |before| *before + added).max(inherited);
+            *silence = before
+                .map_or(added.min(*silence), |before| *before + added)
+                .max(inherited);
         }
-        *self = Self { counted: silent.clone(), counted_at: Some(now), was_calm: is_calm };
+        *self = Self {
+            counted: silent.clone(),
+            counted_at: Some(now),
+            was_calm: is_calm,
+        };
     }
 }
 
@@ -285,20 +329,38 @@ struct Progress {
 impl Progress {
     fn new() -> Self {
         let (status, advanced_at) = (MoveStatus::default(), Instant::now());
-        Self { status, advanced_at, sent: 0, sent_max: 0, restarts: 0, lag_min: u64::MAX }
+        Self {
+            status,
+            advanced_at,
+            sent: 0,
+            sent_max: 0,
+            restarts: 0,
+            lag_min: u64::MAX,
+        }
     }
 
     fn update(&mut self, status: MoveStatus) {
         let sent = status.snapshot.map_or(self.sent, |snapshot| snapshot.sent_bytes);
         let lag = status.lag.unwrap_or(u64::MAX);
         self.restarts += u32::from(sent < self.sent);
-        if lag < self.lag_min || sent > if self.restarts > RESTARTS_MAX { self.sent_max } else { self.sent } {
+        if lag < self.lag_min
+            || sent
+                > if self.restarts > RESTARTS_MAX {
+                    self.sent_max
+                } else {
+                    self.sent
+                }
+        {
             self.advanced_at = Instant::now();
         }
         (self.sent, self.sent_max, self.lag_min) = (sent, self.sent_max.max(sent), self.lag_min.min(lag));
         let idle_seconds = self.advanced_at.elapsed().as_secs();
         let is_stuck = idle_seconds >= IDLE_MAX.as_secs() + sent / INSTALL_BYTES_PER_SECOND;
-        self.status = MoveStatus { idle_seconds, is_stuck, ..status };
+        self.status = MoveStatus {
+            idle_seconds,
+            is_stuck,
+            ..status
+        };
     }
 }
 
@@ -316,8 +378,15 @@ mod tests {
     async fn is_stuck(report: fn(u64) -> (u64, Option<u64>)) -> bool {
         let mut progress = Progress::new();
         for (sent_bytes, lag) in (0..100).map(report) {
-            let snapshot = Some(SnapshotProgress { sent_bytes, estimated_bytes: 0 });
-            progress.update(MoveStatus { snapshot, lag, ..MoveStatus::default() });
+            let snapshot = Some(SnapshotProgress {
+                sent_bytes,
+                estimated_bytes: 0,
+            });
+            progress.update(MoveStatus {
+                snapshot,
+                lag,
+                ..MoveStatus::default()
+            });
             tokio::time::advance(Duration::from_secs(1)).await;
         }
         progress.status.is_stuck
@@ -339,20 +408,49 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_delay_of_a_rebuild_counts_only_observed_time_and_stands_still_during_an_outage() {
-        let member = |node_id| Member { node_id, state: State::Active.into(), ..Member::default() };
+        let member = |node_id| Member {
+            node_id,
+            state: State::Active.into(),
+            ..Member::default()
+        };
         let cluster = Some(Cluster::default());
-        let shards = vec![Shard { group_id: 2, replicas: vec![2, 3, 4], ..Shard::default() }];
-        let founding = Founding { cluster, members: (1..=4).map(member).collect(), shards, ..Founding::default() };
+        let shards = vec![Shard {
+            group_id: 2,
+            replicas: vec![2, 3, 4],
+            ..Shard::default()
+        }];
+        let founding = Founding {
+            cluster,
+            members: (1..=4).map(member).collect(),
+            shards,
+            ..Founding::default()
+        };
         let (rows, _) = decide(&MetaView::default(), meta_call::Kind::Initialize(founding), 0).unwrap();
         let view = MetaView::default().after(1, &rows.finish().unwrap()).unwrap();
         let mut planner = Planner::default();
         // The first `running` nodes have not heard from the others for a day.
         let mut lost = |running: u64| {
             let reply = |node_id| {
-                let last_seen_ms = (1..=4).map(|peer| (peer, if peer > running { 86_400_000 } else { 0 })).collect();
-                let node = Some(NodeStatus { node_id, last_seen_ms, ..NodeStatus::default() });
-                let groups = vec![GroupStatus { group_id: META_GROUP, ..GroupStatus::default() }];
-                (node_id, StatusReply { node, groups, ..StatusReply::default() })
+                let last_seen_ms = (1..=4)
+                    .map(|peer| (peer, if peer > running { 86_400_000 } else { 0 }))
+                    .collect();
+                let node = Some(NodeStatus {
+                    node_id,
+                    last_seen_ms,
+                    ..NodeStatus::default()
+                });
+                let groups = vec![GroupStatus {
+                    group_id: META_GROUP,
+                    ..GroupStatus::default()
+                }];
+                (
+                    node_id,
+                    StatusReply {
+                        node,
+                        groups,
+                        ..StatusReply::default()
+                    },
+                )
             };
             planner.observe(&view, &Reports::new((1..=running).map(reply).collect()));
             placement::lost(&view, &planner.observed).len()
@@ -370,7 +468,9 @@ mod tests {
 
     #[test]
     fn a_new_leader_continues_a_saved_delay_unless_the_member_was_heard_since() {
-        let mut silent = [(1, 900), (2, 7), (3, 900)].map(|(node, time)| (node, Duration::from_secs(time))).into();
+        let mut silent = [(1, 900), (2, 7), (3, 900)]
+            .map(|(node, time)| (node, Duration::from_secs(time)))
+            .into();
         Silences::default().count(&mut silent, &[(1, 540), (2, 540)].into(), true, Instant::now());
         assert_eq!(Vec::from_iter(silent.values().map(Duration::as_secs)), [540, 7, 0]);
     }

@@ -32,7 +32,8 @@ pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
             remove_dropped(&ctx, &mut unassigned).await;
         }
         if has_assigned_replicas_only(&ctx) {
-            pace.rest(async { drop(list.changed().await) }, next_tick(REST_MAX)).await;
+            pace.rest(async { drop(list.changed().await) }, next_tick(REST_MAX))
+                .await;
         } else {
             pace.wait(false).await;
         }
@@ -41,7 +42,10 @@ pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
 
 /// Returns whether no replica is left to create or to delete.
 fn has_assigned_replicas_only(ctx: &ReconcilerContext) -> bool {
-    ctx.meta.view().shards().all(|shard| is_assigned(shard, ctx.me) == ctx.groups.group(shard.group_id).is_some())
+    ctx.meta
+        .view()
+        .shards()
+        .all(|shard| is_assigned(shard, ctx.me) == ctx.groups.group(shard.group_id).is_some())
 }
 
 async fn create_assigned(ctx: &ReconcilerContext) {
@@ -49,7 +53,9 @@ async fn create_assigned(ctx: &ReconcilerContext) {
     for shard in view.shards().filter(|shard| is_assigned(shard, ctx.me)) {
         // A parent that has yet to apply its split creates the child with its rows, which saves a snapshot.
         let is_parent = |group: &Group| {
-            group.extent().is_some_and(|extent| (extent.first_slot..extent.end_slot).contains(&shard.first_slot))
+            group
+                .extent()
+                .is_some_and(|extent| (extent.first_slot..extent.end_slot).contains(&shard.first_slot))
         };
         if ctx.groups.group(shard.group_id).is_some() || ctx.groups.list().iter().any(is_parent) {
             continue;
@@ -67,7 +73,11 @@ pub(super) async fn host_shards(ctx: Arc<ReconcilerContext>) {
     let mut changes = ctx.groups.watch_list();
     loop {
         for shard in ctx.shards.all() {
-            if !ctx.groups.group(shard.group.id()).is_some_and(|group| group.is_same(&shard.group)) {
+            if !ctx
+                .groups
+                .group(shard.group.id())
+                .is_some_and(|group| group.is_same(&shard.group))
+            {
                 ctx.shards.close(shard.group.id());
             }
         }
@@ -95,7 +105,10 @@ async fn remove_dropped(ctx: &ReconcilerContext, unassigned: &mut BTreeMap<u64, 
     for group in due {
         let (id, view) = (group.id(), ctx.meta.view());
         unassigned.remove(&id);
-        if view.shard(id).is_some_and(|shard| is_dropped(ctx.me, shard, &group.status(), reports.of_leader(id))) {
+        if view
+            .shard(id)
+            .is_some_and(|shard| is_dropped(ctx.me, shard, &group.status(), reports.of_leader(id)))
+        {
             match ctx.groups.remove(id).await {
                 Ok(()) => tracing::info!(group = id, "local replica removed"),
                 Err(error) => tracing::warn!(group = id, %error, "failed to remove replica"),
@@ -122,12 +135,30 @@ mod tests {
 
     #[test]
     fn a_replica_is_deleted_only_if_both_the_metadata_and_a_current_leader_have_dropped_it() {
-        let shard = Shard { replicas: vec![1], current_move: Some(Move { source: 1, target: 2 }), ..Shard::default() };
-        let leader = GroupStatus { voters: vec![3], learners: vec![4], applied_index: 9, ..GroupStatus::default() };
-        let own = |applied_index| GroupStatus { applied_index, ..GroupStatus::default() };
-        assert_eq!(Vec::from_iter((1..=5).filter(|me| is_dropped(*me, &shard, &own(9), Some(&leader)))), [5]);
+        let shard = Shard {
+            replicas: vec![1],
+            current_move: Some(Move { source: 1, target: 2 }),
+            ..Shard::default()
+        };
+        let leader = GroupStatus {
+            voters: vec![3],
+            learners: vec![4],
+            applied_index: 9,
+            ..GroupStatus::default()
+        };
+        let own = |applied_index| GroupStatus {
+            applied_index,
+            ..GroupStatus::default()
+        };
+        assert_eq!(
+            Vec::from_iter((1..=5).filter(|me| is_dropped(*me, &shard, &own(9), Some(&leader)))),
+            [5]
+        );
         assert!(!is_dropped(5, &shard, &own(9), None));
-        let splitting = Shard { current_split: Some(Split::default()), ..Shard::default() };
+        let splitting = Shard {
+            current_split: Some(Split::default()),
+            ..Shard::default()
+        };
         assert!(!is_dropped(5, &splitting, &own(9), Some(&leader)));
         assert!(!is_dropped(5, &shard, &own(10), Some(&leader)));
     }

@@ -26,9 +26,14 @@ pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
     let (quotas, tasks) = (&ctx.shard_context.quotas, &ctx.shard_context.tasks);
     let (mut peak_bytes, mut compact_at) = (None, None);
     loop {
-        let (store, disk, was_shedding) =
-            (Arc::clone(&ctx.shard_context.store), Arc::clone(&ctx.disk), ctx.health.is_disk_full());
-        let shedding = tasks.blocking(move || disk.check(store.usage().unwrap_or_default(), was_shedding)).await;
+        let (store, disk, was_shedding) = (
+            Arc::clone(&ctx.shard_context.store),
+            Arc::clone(&ctx.disk),
+            ctx.health.is_disk_full(),
+        );
+        let shedding = tasks
+            .blocking(move || disk.check(store.usage().unwrap_or_default(), was_shedding))
+            .await;
         ctx.health.set_shedding(&shedding.unwrap_or_default());
 
         let (view, mine) = (ctx.meta.view(), ctx.disk.room());
@@ -51,12 +56,21 @@ pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
         let is_any_short = !rooms.is_empty();
         quotas.set_rooms(
             rooms,
-            view.namespaces().filter(|it| it.record.name != SYSTEM_NAMESPACE && !it.is_deleted()).count(),
+            view.namespaces()
+                .filter(|it| it.record.name != SYSTEM_NAMESPACE && !it.is_deleted())
+                .count(),
         );
 
-        let stored: i64 = quotas.stored_bytes(|group_id| ctx.groups.group(group_id).is_some()).values().sum();
+        let stored: i64 = quotas
+            .stored_bytes(|group_id| ctx.groups.group(group_id).is_some())
+            .values()
+            .sum();
         // Compact when the disk begins to run out, and then whenever deletions could make a difference.
-        let step = (free_min(Space { free: 0, total: ctx.disk.size() }) / 8).cast_signed();
+        let step = (free_min(Space {
+            free: 0,
+            total: ctx.disk.size(),
+        }) / 8)
+            .cast_signed();
         let is_due = peak_bytes.is_none_or(|peak| stored < peak - step);
         if is_due && mine < Room::FOR_NEW_WORK_ABOVE_SHARE {
             peak_bytes = Some(stored);
@@ -85,11 +99,21 @@ pub(crate) fn has_room(ctx: &ReconcilerContext, node: u64) -> bool {
 
 /// Returns the room that a quorum of `voters` has. If fewer are live, it is the least room among them.
 fn room_of_quorum(ctx: &ReconcilerContext, voters: &[u64]) -> Room {
-    let room = |node: u64| if node == ctx.me { Some(ctx.disk.room()) } else { ctx.clocks.room_of(node) };
+    let room = |node: u64| {
+        if node == ctx.me {
+            Some(ctx.disk.room())
+        } else {
+            ctx.clocks.room_of(node)
+        }
+    };
     let room = |node: u64| room(node).filter(|_| !is_disk_hung(ctx, node));
     let mut rooms: Vec<Room> = voters.iter().copied().filter_map(room).collect();
     rooms.sort_unstable_by(|one, other| other.cmp(one));
-    rooms.get(voters.len() / 2).or(rooms.last()).copied().unwrap_or(Room::AMPLE)
+    rooms
+        .get(voters.len() / 2)
+        .or(rooms.last())
+        .copied()
+        .unwrap_or(Room::AMPLE)
 }
 
 /// Sends the usage of the shards that this node leads to all other members.
@@ -100,7 +124,9 @@ pub(super) async fn report_usage(ctx: Arc<ReconcilerContext>) {
         if was_urgent {
             sleep(REPORT_INTERVAL_MIN).await;
         }
-        was_urgent = timeout_at(next_tick(REPORT_INTERVAL), quotas.report_is_urgent()).await.is_ok();
+        was_urgent = timeout_at(next_tick(REPORT_INTERVAL), quotas.report_is_urgent())
+            .await
+            .is_ok();
         let view = ctx.meta.view();
         let all = Instant::now() >= complete_at;
         if all {
@@ -108,7 +134,12 @@ pub(super) async fn report_usage(ctx: Arc<ReconcilerContext>) {
         }
         for report in quotas.take_reports(all) {
             for member in view.present_members().filter(|member| member.node_id != ctx.me) {
-                drop(ctx.peers.notify(member.node_id, Notice { kind: Some(notice::Kind::Usage(report.clone())) }));
+                drop(ctx.peers.notify(
+                    member.node_id,
+                    Notice {
+                        kind: Some(notice::Kind::Usage(report.clone())),
+                    },
+                ));
             }
         }
     }

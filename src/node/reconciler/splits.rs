@@ -28,8 +28,12 @@ pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
         if children.is_subset(&flushed_for) || flush(&ctx).await {
             flushed_for = children;
         }
-        join_all(intents.iter().map(|(shard, split)| advance(&ctx, shard, *split, flushed_for.contains(&split.child))))
-            .await;
+        join_all(
+            intents
+                .iter()
+                .map(|(shard, split)| advance(&ctx, shard, *split, flushed_for.contains(&split.child))),
+        )
+        .await;
         tokio::select! {
             biased;
             Ok(()) = views.changed() => {}
@@ -41,16 +45,28 @@ pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
 }
 
 fn intent(shard: &Shard) -> Option<Split> {
-    shard.current_split.map(|split| Split { child: split.child_group_id, cut: split.cut })
+    shard.current_split.map(|split| Split {
+        child: split.child_group_id,
+        cut: split.cut,
+    })
 }
 
 async fn flush(ctx: &ReconcilerContext) -> bool {
-    ctx.groups.flush().await.inspect_err(|error| tracing::debug!(%error, "failed to flush before a split")).is_ok()
+    ctx.groups
+        .flush()
+        .await
+        .inspect_err(|error| tracing::debug!(%error, "failed to flush before a split"))
+        .is_ok()
 }
 
 async fn advance(ctx: &ReconcilerContext, shard: &Shard, split: Split, is_flushed: bool) {
-    let Some(local) = ctx.shards.get(shard.group_id) else { return };
-    let is_split = local.group.extent().is_some_and(|extent| extent.generation > shard.generation);
+    let Some(local) = ctx.shards.get(shard.group_id) else {
+        return;
+    };
+    let is_split = local
+        .group
+        .extent()
+        .is_some_and(|extent| extent.generation > shard.generation);
     if !is_split {
         if is_flushed {
             local.request_split(shard.generation, split);
@@ -60,7 +76,11 @@ async fn advance(ctx: &ReconcilerContext, shard: &Shard, split: Split, is_flushe
     if local.group.leadership().borrow().is_local {
         let finish = meta_call::Kind::FinishSplit(shard.clone());
         if let Err(rejection) = ctx.meta.call(finish, Instant::now() + STEP_TIMEOUT).await {
-            tracing::info!(group = shard.group_id, reason = rejection.message, "failed to publish a split; will retry");
+            tracing::info!(
+                group = shard.group_id,
+                reason = rejection.message,
+                "failed to publish a split; will retry"
+            );
         }
     }
 }

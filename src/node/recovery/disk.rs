@@ -31,7 +31,9 @@ impl Disk {
     /// As for [`Disk::open`].
     pub fn system(dir: &Path) -> anyhow::Result<Self> {
         let vfs: Arc<dyn Vfs> = Arc::new(RealVfs);
-        Self::open(&vfs, dir, |state| Ok(Arc::new(RocksStore::open_read_only(state, RocksOptions::small())?)))
+        Self::open(&vfs, dir, |state| {
+            Ok(Arc::new(RocksStore::open_read_only(state, RocksOptions::small())?))
+        })
     }
 
     /// Opens a data directory. `open_store` gets the directory of the state store, and must not change it. A corrupt
@@ -50,7 +52,10 @@ impl Disk {
         };
         let data = DataDir::existing(Arc::clone(vfs), dir);
         let identity = data.identity()?.with_context(|| {
-            format!("{} has no identity file: pass the directory that was the node's --data-dir", dir.display())
+            format!(
+                "{} has no identity file: pass the directory that was the node's --data-dir",
+                dir.display()
+            )
         })?;
         let (store, log) = (open_store(&data.state()), LogReader::open(vfs, &data.log()));
         // Going on would lose writes because of a mistake, such as running as the wrong user.
@@ -62,17 +67,39 @@ impl Disk {
             _ => {}
         }
         // The rows may still be the only copy, so a corrupt record of repairs does not rule them out.
-        let diverged = data.repair().unwrap_or_default().diverged.iter().map(|found| found.group_id).collect();
-        Ok(Self { dir: dir.to_owned(), identity, store, log, diverged, _lock: lock })
+        let diverged = data
+            .repair()
+            .unwrap_or_default()
+            .diverged
+            .iter()
+            .map(|found| found.group_id)
+            .collect();
+        Ok(Self {
+            dir: dir.to_owned(),
+            identity,
+            store,
+            log,
+            diverged,
+            _lock: lock,
+        })
     }
 
     /// Describes what is wrong with the directory as a whole.
     pub(super) fn problems(&self) -> impl Iterator<Item = String> {
-        let store = self.store.as_ref().err().map(|error| format!("its rows cannot be used: {error}"));
+        let store = self
+            .store
+            .as_ref()
+            .err()
+            .map(|error| format!("its rows cannot be used: {error}"));
         let log = match &self.log {
-            Ok(log) => log.lost_tail().map(|error| format!("its newest writes may be missing: {error}")),
+            Ok(log) => log
+                .lost_tail()
+                .map(|error| format!("its newest writes may be missing: {error}")),
             Err(error) => Some(format!("only the rows that it had flushed can be used: {error}")),
         };
-        store.or(log).into_iter().map(|problem| format!("{}: {problem}", self.dir.display()))
+        store
+            .or(log)
+            .into_iter()
+            .map(|problem| format!("{}: {problem}", self.dir.display()))
     }
 }

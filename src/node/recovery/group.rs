@@ -88,7 +88,9 @@ impl Recovered {
         let stored_extent = stored.and_then(|stored| stored.target.extent).unwrap_or_default();
         let stored_cursor = stored.and_then(|stored| stored.target.cursor).unwrap_or_default();
         let replicas = self.replicas(groups, &extent);
-        let witnesses = replicas.iter().filter(|replica| replica.log.is_some_and(|log| log.lost_tail().is_none()));
+        let witnesses = replicas
+            .iter()
+            .filter(|replica| replica.log.is_some_and(|log| log.lost_tail().is_none()));
         let witnesses: BTreeSet<u64> = witnesses.map(|replica| replica.disk.identity.node_id).collect();
         let newest = replicas.iter().map(Replica::rank).max();
         let mut missing: Vec<Slot> = (extent.first_slot..extent.end_slot).flat_map(Slot::try_from).collect();
@@ -103,7 +105,10 @@ impl Recovered {
             let replayed = match replica.replay(&extent, &slots) {
                 Ok(replayed) => replayed,
                 Err(error) => {
-                    self.warn(replica.disk, format_args!("the log of group {group_id} is unusable: {error:#}"));
+                    self.warn(
+                        replica.disk,
+                        format_args!("the log of group {group_id} is unusable: {error:#}"),
+                    );
                     continue;
                 }
             };
@@ -114,7 +119,15 @@ impl Recovered {
             }
             let is_complete = Some(replica.rank()) == newest && report.count_voters(&replayed.membership, &witnesses);
             let last_write = replayed.cursor.time;
-            self.reach.extend(slots.iter().map(|slot| (*slot, Reach { last_write, is_complete })));
+            self.reach.extend(slots.iter().map(|slot| {
+                (
+                    *slot,
+                    Reach {
+                        last_write,
+                        is_complete,
+                    },
+                )
+            }));
             self.rows.merge(replayed.rows);
             missing.retain(|slot| !slots.contains(slot));
             cursor.time = cursor.time.max(last_write);
@@ -131,14 +144,30 @@ impl Recovered {
         if let Some((backup, stored)) = backup.zip(stored).filter(|_| !missing.is_empty()) {
             let (slots, last_write) = (std::mem::take(&mut missing), backup.plan.name.time);
             self.rows.merge(Overlay::of(&(backup.load)(stored)?, &slots));
-            self.reach.extend(slots.iter().map(|slot| (*slot, Reach { last_write, is_complete: false })));
+            self.reach.extend(slots.iter().map(|slot| {
+                (
+                    *slot,
+                    Reach {
+                        last_write,
+                        is_complete: false,
+                    },
+                )
+            }));
             cursor.time = cursor.time.max(stored_cursor.time).max(last_write);
             cursor.feature_level = cursor.feature_level.max(stored_cursor.feature_level);
-            report.sources.push(Source { slots: slots.len(), last_write, ..Source::default() });
+            report.sources.push(Source {
+                slots: slots.len(),
+                last_write,
+                ..Source::default()
+            });
         }
         report.lost_slots = missing;
         let index = replicas.first().map_or(0, |best| best.last.index).max(1);
-        let position = GroupPosition { extent: Some(extent), index, cursor: Some(cursor) };
+        let position = GroupPosition {
+            extent: Some(extent),
+            index,
+            cursor: Some(cursor),
+        };
         self.rows.set_position(position);
         self.positions.push(position);
         self.groups.push(report);
@@ -148,19 +177,45 @@ impl Recovered {
     /// Returns the ways to read a group, best first. A disk's flushed rows rank below the same rows with their log.
     fn replicas<'a>(&mut self, groups: &[Stored<'a>], wanted: &Extent) -> Vec<Replica<'a>> {
         let mut replicas = Vec::new();
-        for Stored { disk, store, extent, state } in groups.iter().filter(|it| contains(&it.extent, wanted)).cloned() {
+        for Stored {
+            disk,
+            store,
+            extent,
+            state,
+        } in groups.iter().filter(|it| contains(&it.extent, wanted)).cloned()
+        {
             if disk.diverged.contains(&extent.group_id) {
                 let group = extent.group_id;
-                self.warn(disk, format_args!("group {group} differed from the majority, so it is only a last resort"));
+                self.warn(
+                    disk,
+                    format_args!("group {group} differed from the majority, so it is only a last resort"),
+                );
             }
             let applied = state.applied.unwrap_or_default();
             if let Ok(log) = &disk.log {
                 // Rows can be ahead of the log, because a node applies committed entries before it has synced them.
-                let logged = log.state(extent.group_id).last.filter(|last| rank(last) > rank(&applied));
+                let logged = log
+                    .state(extent.group_id)
+                    .last
+                    .filter(|last| rank(last) > rank(&applied));
                 let last = logged.unwrap_or(applied);
-                replicas.push(Replica { disk, store, extent, state: state.clone(), log: Some(log), last });
+                replicas.push(Replica {
+                    disk,
+                    store,
+                    extent,
+                    state: state.clone(),
+                    log: Some(log),
+                    last,
+                });
             }
-            replicas.push(Replica { disk, store, extent, state, log: None, last: applied });
+            replicas.push(Replica {
+                disk,
+                store,
+                extent,
+                state,
+                log: None,
+                last: applied,
+            });
         }
         replicas.sort_by_key(|replica| (replica.is_diverged(), Reverse(replica.rank())));
         replicas
@@ -172,8 +227,11 @@ impl Recovered {
         let mut first_error = None;
         let mut readable = slots.to_vec();
         readable.retain(|slot| {
-            let read = replica.store.scan(&keys::one_slot(*slot), Direction::Forward, &mut skip);
-            read.map_err(|error| first_error = first_error.take().or(Some(error))).is_ok()
+            let read = replica
+                .store
+                .scan(&keys::one_slot(*slot), Direction::Forward, &mut skip);
+            read.map_err(|error| first_error = first_error.take().or(Some(error)))
+                .is_ok()
         });
         if let Some(error) = first_error {
             self.warn(replica.disk, format_args!("some rows cannot be read: {error}"));
@@ -204,13 +262,33 @@ impl Replica<'_> {
         let mut rows = Overlay::of(self.store, slots);
         let applied = self.state.applied.unwrap_or_default().index;
         let mut membership = self.state.membership.clone().unwrap_or_default();
-        let mut replay = Replay::new(&self.extent, applied, self.state.cursor.unwrap_or_default(), FEATURE_LEVEL_TEST);
+        let mut replay = Replay::new(
+            &self.extent,
+            applied,
+            self.state.cursor.unwrap_or_default(),
+            FEATURE_LEVEL_TEST,
+        );
         let Some(log) = self.log else {
-            return Ok(Replayed { rows, cursor: replay.cursor(), membership, uncommitted: 0 });
+            return Ok(Replayed {
+                rows,
+                cursor: replay.cursor(),
+                membership,
+                uncommitted: 0,
+            });
         };
-        let marker = log.state(self.extent.group_id).committed.and_then(|marker| LogId::decode(marker).ok());
-        let committed = marker.map_or(0, |marker| marker.index).max(applied).min(self.last.index);
-        let last = if planted!(UncommittedTailDropped) { committed } else { self.last.index };
+        let marker = log
+            .state(self.extent.group_id)
+            .committed
+            .and_then(|marker| LogId::decode(marker).ok());
+        let committed = marker
+            .map_or(0, |marker| marker.index)
+            .max(applied)
+            .min(self.last.index);
+        let last = if planted!(UncommittedTailDropped) {
+            committed
+        } else {
+            self.last.index
+        };
         'log: while replay.index() < last {
             let entries = log.read(self.extent.group_id, replay.index() + 1..last + 1, READ_BYTES)?;
             ensure!(!entries.is_empty(), "entry {} is missing", replay.index() + 1);

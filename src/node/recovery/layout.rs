@@ -35,7 +35,12 @@ impl Recovered {
             let Ok(store) = &disk.store else { continue };
             for id in ids {
                 match read_group(&**store, *id) {
-                    Ok(found) => groups.extend(found.map(|(extent, state)| Stored { disk, store, extent, state })),
+                    Ok(found) => groups.extend(found.map(|(extent, state)| Stored {
+                        disk,
+                        store,
+                        extent,
+                        state,
+                    })),
                     Err(error) => self.warn(disk, format_args!("group {id} is unusable: {error:#}")),
                 }
             }
@@ -66,19 +71,32 @@ impl Recovered {
 /// Returns the recovered shards, ordered by id. `known` has every extent of any source. A child that none of them has
 /// gets an id that is at least `next_id`.
 pub(super) fn shards(known: &[Extent], next_id: u64) -> Vec<Extent> {
-    let bounds = known.iter().flat_map(|extent| [extent.first_slot, extent.end_slot]).chain([0, SLOTS.into()]);
+    let bounds = known
+        .iter()
+        .flat_map(|extent| [extent.first_slot, extent.end_slot])
+        .chain([0, SLOTS.into()]);
     let bounds: BTreeSet<u32> = bounds.filter(|slot| *slot <= u32::from(SLOTS)).collect();
     let mut next_id = known.iter().map(|extent| extent.group_id + 1).fold(next_id, u64::max);
     let mut shards = BTreeMap::new();
     for (&first_slot, &end_slot) in bounds.iter().zip(bounds.iter().skip(1)) {
-        let mut shard = Extent { group_id: next_id, generation: 1, first_slot, end_slot };
+        let mut shard = Extent {
+            group_id: next_id,
+            generation: 1,
+            first_slot,
+            end_slot,
+        };
         // A group keeps its first slot for ever.
-        match known.iter().find(|extent| extent.first_slot == first_slot && !shards.contains_key(&extent.group_id)) {
+        match known
+            .iter()
+            .find(|extent| extent.first_slot == first_slot && !shards.contains_key(&extent.group_id))
+        {
             Some(extent) => shard.group_id = extent.group_id,
             None => next_id += 1,
         }
         let wider = known.iter().filter(|extent| contains(extent, &shard));
-        let generation = wider.map(|it| it.generation + u64::from(!contains(&shard, it))).fold(1, u64::max);
+        let generation = wider
+            .map(|it| it.generation + u64::from(!contains(&shard, it)))
+            .fold(1, u64::max);
         shards.insert(shard.group_id, Extent { generation, ..shard });
     }
     shards.into_values().collect()
@@ -91,8 +109,12 @@ pub(super) fn contains(outer: &Extent, inner: &Extent) -> bool {
 
 /// Returns `None` if the store has no replica of the group, or one that still waits for its first snapshot.
 fn read_group(store: &dyn StateStore, id: u64) -> anyhow::Result<Option<(Extent, GroupState)>> {
-    let Some(extent) = store.get(&keys::group_extent(id))? else { return Ok(None) };
-    let state = store.get(&keys::group_state(id))?.context("its applied state is missing")?;
+    let Some(extent) = store.get(&keys::group_extent(id))? else {
+        return Ok(None);
+    };
+    let state = store
+        .get(&keys::group_state(id))?
+        .context("its applied state is missing")?;
     Ok(Some((Extent::decode(extent)?, GroupState::decode(state)?)))
 }
 
@@ -101,15 +123,31 @@ mod tests {
     use super::*;
 
     fn extent(group_id: u64, generation: u64, first_slot: u32, end_slot: u32) -> Extent {
-        Extent { group_id, generation, first_slot, end_slot }
+        Extent {
+            group_id,
+            generation,
+            first_slot,
+            end_slot,
+        }
     }
 
     #[test]
     fn each_slot_goes_to_its_highest_generation() {
-        let (old, meta) = ([extent(2, 1, 0, 512), extent(3, 1, 512, 1024)], extent(1, 1, 65_000, 65_001));
+        let (old, meta) = (
+            [extent(2, 1, 0, 512), extent(3, 1, 512, 1024)],
+            extent(1, 1, 65_000, 65_001),
+        );
         assert_eq!(shards(&[old[1], meta, old[0], old[0]], 4), old);
-        let new = [extent(2, 2, 0, 256), old[1], extent(4, 3, 256, 384), extent(5, 3, 384, 512)];
-        assert_eq!(shards(&[&old[..], &[extent(4, 2, 256, 512)], &new[..]].concat(), 4), new);
+        let new = [
+            extent(2, 2, 0, 256),
+            old[1],
+            extent(4, 3, 256, 384),
+            extent(5, 3, 384, 512),
+        ];
+        assert_eq!(
+            shards(&[&old[..], &[extent(4, 2, 256, 512)], &new[..]].concat(), 4),
+            new
+        );
     }
 
     #[test]
@@ -118,6 +156,9 @@ mod tests {
         assert_eq!(shards(&[whole, lower], 6), [lower, upper]);
         assert_eq!(shards(&[whole, upper], 3), [lower, upper]);
         let quarter = extent(8, 3, 768, 1024);
-        assert_eq!(shards(&[whole, lower, quarter], 3), [lower, quarter, extent(9, 2, 512, 768)]);
+        assert_eq!(
+            shards(&[whole, lower, quarter], 3),
+            [lower, quarter, extent(9, 2, 512, 768)]
+        );
     }
 }

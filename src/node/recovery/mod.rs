@@ -81,19 +81,48 @@ impl Recovery {
     ) -> anyhow::Result<Self> {
         let cluster_id = common_cluster(&disks)?;
         let warnings = disks.iter().flat_map(Disk::problems).collect();
-        let mut recovered = Recovered { warnings, ..Recovered::default() };
+        let mut recovered = Recovered {
+            warnings,
+            ..Recovered::default()
+        };
         let meta = read_metadata(&mut recovered, &disks, backup)?;
         read_shards(&mut recovered, &disks, backup, &meta, progress)?;
-        let Recovered { mut rows, reach, positions, groups, warnings } = recovered;
+        let Recovered {
+            mut rows,
+            reach,
+            positions,
+            groups,
+            warnings,
+        } = recovered;
         let cursors = || positions.iter().filter_map(|position| position.cursor);
-        let feature_level = cursors().map(|cursor| cursor.feature_level).fold(meta.cluster.feature_level, u32::max);
+        let feature_level = cursors()
+            .map(|cursor| cursor.feature_level)
+            .fold(meta.cluster.feature_level, u32::max);
         // Sequence numbers start at the time of an entity's creation, and rise more slowly than the clock.
         let latest = cursors().map(|cursor| cursor.time).fold(now, i64::max);
-        let sequence_min = if planted!(SendSequenceReused) { 0 } else { latest.cast_unsigned() };
+        let sequence_min = if planted!(SendSequenceReused) {
+            0
+        } else {
+            latest.cast_unsigned()
+        };
         let (backup, cluster) = (known_backup(&meta), meta.description());
         let corrections = Reconciliation::new(&mut rows, meta, &reach, sequence_min).run(feature_level, progress)?;
-        let report = Report { cluster_id, groups, warnings, backup, corrections };
-        Ok(Self { report, rows: Arc::new(rows), positions, feature_level, cluster, sequence_min, _disks: disks })
+        let report = Report {
+            cluster_id,
+            groups,
+            warnings,
+            backup,
+            corrections,
+        };
+        Ok(Self {
+            report,
+            rows: Arc::new(rows),
+            positions,
+            feature_level,
+            cluster,
+            sequence_min,
+            _disks: disks,
+        })
     }
 
     /// Returns what is recovered, and what may be lost.
@@ -108,18 +137,31 @@ impl Recovery {
     pub async fn write(&self, to: &Repository, tasks: &Tasks, progress: &Progress) -> anyhow::Result<PointRef> {
         // A later restore of the newest point must not pick this one by mistake, nor this restore another one.
         if let Some(point) = to.points().try_next().await? {
-            bail!("the destination already has restore point {} of this cluster; choose an empty one", point.id);
+            bail!(
+                "the destination already has restore point {} of this cluster; choose an empty one",
+                point.id
+            );
         }
         let last_write = self.report.last_write();
         let (base_id, time) = (to.new_base_id(last_write), Some(timestamp(last_write)));
-        let mut base = Base { id: base_id.clone(), started: time, finished: time, groups: Vec::new() };
+        let mut base = Base {
+            id: base_id.clone(),
+            started: time,
+            finished: time,
+            groups: Vec::new(),
+        };
         for position in &self.positions {
-            let mut group = GroupBase { start: Some(*position), chunks: Vec::new() };
+            let mut group = GroupBase {
+                start: Some(*position),
+                chunks: Vec::new(),
+            };
             let group_id = position.extent.unwrap_or_default().group_id;
             let mut from = Some(bytes::Bytes::new());
             while let Some(start) = from {
                 let (rows, sequence_min) = (Arc::clone(&self.rows), self.sequence_min);
-                let cut = tasks.blocking(move || next_chunk(&rows, group_id, &start, sequence_min)).await?;
+                let cut = tasks
+                    .blocking(move || next_chunk(&rows, group_id, &start, sequence_min))
+                    .await?;
                 from = (!cut.is_last).then(|| cut.range.end.clone());
                 let chunk = to.put_chunk(&base_id, cut).await?;
                 progress(chunk.stored_bytes);
@@ -159,8 +201,16 @@ pub fn common_cluster(disks: &[Disk]) -> anyhow::Result<String> {
             first.dir.display(),
             first.identity.cluster_id
         );
-        if let Some(twin) = disks.iter().take(count).find(|other| other.identity.node_id == identity.node_id) {
-            bail!("{} and {dir} both belong to node {}; pass only the newer one", twin.dir.display(), identity.node_id);
+        if let Some(twin) = disks
+            .iter()
+            .take(count)
+            .find(|other| other.identity.node_id == identity.node_id)
+        {
+            bail!(
+                "{} and {dir} both belong to node {}; pass only the newer one",
+                twin.dir.display(),
+                identity.node_id
+            );
         }
     }
     Ok(first.identity.cluster_id.clone())
@@ -172,13 +222,22 @@ fn read_metadata(recovered: &mut Recovered, disks: &[Disk], backup: Option<Backu
     recovered.add_group(
         &replicas,
         backup,
-        Extent { group_id: META_GROUP, generation: 1, first_slot, end_slot: first_slot + 1 },
+        Extent {
+            group_id: META_GROUP,
+            generation: 1,
+            first_slot,
+            end_slot: first_slot + 1,
+        },
     )?;
     let meta = MetaView::load(&recovered.rows, 0).context("cannot read the metadata")?;
     ensure!(
         meta.is_initialized(),
         "no disk has the cluster's metadata; add the directory of another node, or the backups with --from{}",
-        recovered.warnings.iter().flat_map(|warning| ["\n", warning]).collect::<String>()
+        recovered
+            .warnings
+            .iter()
+            .flat_map(|warning| ["\n", warning])
+            .collect::<String>()
     );
     Ok(meta)
 }
@@ -191,10 +250,24 @@ fn read_shards(
     progress: &dyn Fn(String),
 ) -> anyhow::Result<()> {
     let mapped = meta.shards().map(|shard| {
-        let Shard { group_id, generation, first_slot, end_slot, .. } = **shard;
-        Extent { group_id, generation, first_slot, end_slot }
+        let Shard {
+            group_id,
+            generation,
+            first_slot,
+            end_slot,
+            ..
+        } = **shard;
+        Extent {
+            group_id,
+            generation,
+            first_slot,
+            end_slot,
+        }
     });
-    let backed_up = backup.into_iter().flat_map(|backup| &backup.plan.groups).filter_map(|group| group.target.extent);
+    let backed_up = backup
+        .into_iter()
+        .flat_map(|backup| &backup.plan.groups)
+        .filter_map(|group| group.target.extent);
     let mut known: Vec<Extent> = mapped.chain(backed_up).collect();
     let mut ids = recovered.list_groups(disks);
     ids.extend(known.iter().map(|extent| extent.group_id));
@@ -210,10 +283,16 @@ fn read_shards(
 
 fn known_backup(meta: &MetaView) -> Option<KnownBackup> {
     let time = meta.backup.progress.as_ref()?.point.as_ref()?.time.as_ref()?;
-    Some(KnownBackup { uri: meta.backup.target.as_ref()?.uri.clone(), time: nanos(time) })
+    Some(KnownBackup {
+        uri: meta.backup.target.as_ref()?.uri.clone(),
+        time: nanos(time),
+    })
 }
 
 fn next_chunk(rows: &Overlay, group_id: u64, from: &[u8], sequence_min: u64) -> anyhow::Result<Cut> {
     let cut = cut_chunk(rows, group_id, from, CHUNK_BYTES)?;
-    Ok(Cut { rows: reconcile::raise_sequences(&cut.rows, sequence_min)?, ..cut })
+    Ok(Cut {
+        rows: reconcile::raise_sequences(&cut.rows, sequence_min)?,
+        ..cut
+    })
 }

@@ -27,7 +27,10 @@ pub(super) struct Overlay {
 impl Overlay {
     /// Returns the rows that `store` has in `slots`.
     pub fn of(store: &Arc<dyn StateStore>, slots: &[Slot]) -> Self {
-        Self { stores: slots.iter().map(|slot| (*slot, Arc::clone(store))).collect(), changes: BTreeMap::new() }
+        Self {
+            stores: slots.iter().map(|slot| (*slot, Arc::clone(store))).collect(),
+            changes: BTreeMap::new(),
+        }
     }
 
     /// Adds the rows of `other`, which has different slots.
@@ -62,10 +65,23 @@ impl Overlay {
     /// Adds the rows that hold a group's position, which belong to no slot.
     pub fn set_position(&mut self, position: GroupPosition) {
         let extent = position.extent.unwrap_or_default();
-        let applied = Some(LogId { index: position.index, ..LogId::default() });
-        let state = GroupState { applied, membership: None, cursor: position.cursor };
-        self.changes.insert(keys::group_state(extent.group_id).into(), Some(state.encode_to_vec().into()));
-        self.changes.insert(keys::group_extent(extent.group_id).into(), Some(extent.encode_to_vec().into()));
+        let applied = Some(LogId {
+            index: position.index,
+            ..LogId::default()
+        });
+        let state = GroupState {
+            applied,
+            membership: None,
+            cursor: position.cursor,
+        };
+        self.changes.insert(
+            keys::group_state(extent.group_id).into(),
+            Some(state.encode_to_vec().into()),
+        );
+        self.changes.insert(
+            keys::group_extent(extent.group_id).into(),
+            Some(extent.encode_to_vec().into()),
+        );
     }
 
     fn clear(&mut self, range: &KeyRange) -> Result<()> {
@@ -79,9 +95,16 @@ impl Overlay {
     }
 
     fn add(&mut self, key: &[u8], amount: i64) -> Result<()> {
-        let stored = self.get(key)?.map_or(Ok([0; 8]), |value| <[u8; 8]>::try_from(value.as_ref()));
+        let stored = self
+            .get(key)?
+            .map_or(Ok([0; 8]), |value| <[u8; 8]>::try_from(value.as_ref()));
         let stored = stored.map_err(|_| Error::Invalid("a counter does not hold a number".into()))?;
-        self.set(key, Some(Bytes::copy_from_slice(&i64::from_le_bytes(stored).wrapping_add(amount).to_le_bytes())));
+        self.set(
+            key,
+            Some(Bytes::copy_from_slice(
+                &i64::from_le_bytes(stored).wrapping_add(amount).to_le_bytes(),
+            )),
+        );
         Ok(())
     }
 
@@ -178,7 +201,16 @@ mod tests {
         let mut overlay = Overlay::of(&store, &[0, 2]);
         overlay.apply(&changes).unwrap();
         let page = |rows: &dyn Read, count| {
-            rows.page(&KeyRange::all(), Direction::Forward, Limit { rows: count, bytes: usize::MAX }).unwrap().rows
+            rows.page(
+                &KeyRange::all(),
+                Direction::Forward,
+                Limit {
+                    rows: count,
+                    bytes: usize::MAX,
+                },
+            )
+            .unwrap()
+            .rows
         };
         let pages: Vec<_> = (1..=8).map(|count| page(&overlay, count)).collect();
 

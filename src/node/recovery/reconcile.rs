@@ -42,7 +42,10 @@ use super::report::{Corrections, Finding, Problem};
 
 /// Allows for skew between the clocks of two shards, and for the delay of a reply.
 const MARGIN_NANOS: i64 = 5_000_000_000;
-const PAGE: Limit = Limit { rows: 1_024, bytes: 4 << 20 };
+const PAGE: Limit = Limit {
+    rows: 1_024,
+    bytes: 4 << 20,
+};
 const ENTITY_TABLE: u8 = 0x01;
 const VISIBILITY_TABLE: u8 = 0x30;
 
@@ -78,7 +81,10 @@ type Result<T = ()> = std::result::Result<T, LoadError>;
 impl<'a> Reconciliation<'a> {
     /// Prepares to reconcile `rows`, whose metadata is `meta`.
     pub fn new(rows: &'a mut Overlay, meta: MetaView, reach: &'a BTreeMap<Slot, Reach>, sequence_min: u64) -> Self {
-        let ends = reach.range(..SLOTS).filter(|(_, reach)| !reach.is_complete).map(|(_, reach)| reach.last_write);
+        let ends = reach
+            .range(..SLOTS)
+            .filter(|(_, reach)| !reach.is_complete)
+            .map(|(_, reach)| reach.last_write);
         let horizon = ends.min().unwrap_or(UnixNanos::MAX).saturating_sub(MARGIN_NANOS);
         Self {
             rows,
@@ -123,7 +129,9 @@ impl<'a> Reconciliation<'a> {
                         visit(self, key, value.clone())?;
                     }
                 }
-                let Some((last, _)) = page.rows.last().filter(|_| page.more) else { break };
+                let Some((last, _)) = page.rows.last().filter(|_| page.more) else {
+                    break;
+                };
                 range.start = KeyRange::one(last.clone()).end;
             }
         }
@@ -132,8 +140,17 @@ impl<'a> Reconciliation<'a> {
 
     /// Notes an entity that holds the receipt of a message which the sender has not sent yet.
     fn check_receipt(&mut self, key: Key<'_>, _: Bytes) -> Result {
-        let Key::Entity { workflow, row, .. } = key else { return Ok(()) };
-        let EntityRow::Receipt { namespace, workflow: from, sequence } = row else { return Ok(()) };
+        let Key::Entity { workflow, row, .. } = key else {
+            return Ok(());
+        };
+        let EntityRow::Receipt {
+            namespace,
+            workflow: from,
+            sequence,
+        } = row
+        else {
+            return Ok(());
+        };
         let sender = self.id(&namespace.to_string(), &from);
         if loader::record(&*self.rows, slot_of(&sender), &sender)?.is_some_and(|record| sequence >= record.next_send) {
             self.forgotten.insert((workflow.into_owned(), sender.encoded_id));
@@ -152,7 +169,9 @@ impl<'a> Reconciliation<'a> {
             return Ok(());
         }
         self.guarded(&id, |this| {
-            let Some(run) = this.load_run(&id, &listed.run_id)? else { return Ok(()) };
+            let Some(run) = this.load_run(&id, &listed.run_id)? else {
+                return Ok(());
+            };
             let entity = this.load_entity(&id)?;
             // A slot that is lost altogether had children of any age.
             this.list_lost_children(&entity, &run)?;
@@ -181,8 +200,15 @@ impl<'a> Reconciliation<'a> {
     }
 
     fn id(&self, namespace_id: &str, encoded_id: &str) -> EntityId {
-        let namespace = self.meta.namespace_by_id(namespace_id).map_or(namespace_id, |entry| &entry.record.name);
-        EntityId { namespace_id: namespace_id.into(), encoded_id: encoded_id.into(), namespace: namespace.into() }
+        let namespace = self
+            .meta
+            .namespace_by_id(namespace_id)
+            .map_or(namespace_id, |entry| &entry.record.name);
+        EntityId {
+            namespace_id: namespace_id.into(),
+            encoded_id: encoded_id.into(),
+            namespace: namespace.into(),
+        }
     }
 
     fn load_entity(&self, id: &EntityId) -> Result<Entity> {
@@ -200,7 +226,9 @@ impl<'a> Reconciliation<'a> {
 
     /// Returns whether the entity has the run `first_run_id`, or a current run that continues it.
     fn has_chain(&self, id: &EntityId, first_run_id: &str) -> Result<bool> {
-        let continues = self.load_current(id)?.is_some_and(|run| run.started.first_execution_run_id == first_run_id);
+        let continues = self
+            .load_current(id)?
+            .is_some_and(|run| run.started.first_execution_run_id == first_run_id);
         Ok(continues || self.load_run(id, first_run_id)?.is_some())
     }
 
@@ -213,12 +241,26 @@ impl<'a> Reconciliation<'a> {
     /// Adds a message to the outbox of `sender`, after those that are already there.
     fn send(&mut self, sender: &EntityId, run_id: &str, target: &EntityId, kind: input::Kind) -> Result {
         let slot = slot_of(sender);
-        let Some(mut record) = loader::record(&*self.rows, slot, sender)? else { return Ok(()) };
+        let Some(mut record) = loader::record(&*self.rows, slot, sender)? else {
+            return Ok(());
+        };
         let sequence = record.next_send.max(self.sequence_min);
         record.next_send = sequence + 1;
-        self.put(slot, &Key::entity(&sender.namespace_id, &sender.encoded_id, EntityRow::Record), &record);
-        let input = Some(Input { kind: Some(kind), origin: None });
-        let send = Send { target: Some(target.clone()), run_id: run_id.into(), input, ..Send::default() };
+        self.put(
+            slot,
+            &Key::entity(&sender.namespace_id, &sender.encoded_id, EntityRow::Record),
+            &record,
+        );
+        let input = Some(Input {
+            kind: Some(kind),
+            origin: None,
+        });
+        let send = Send {
+            target: Some(target.clone()),
+            run_id: run_id.into(),
+            input,
+            ..Send::default()
+        };
         self.put(slot, &outbox_key(sender, sequence), &send);
         self.done.messages += 1;
         Ok(())
@@ -230,7 +272,12 @@ impl<'a> Reconciliation<'a> {
 
     fn list(&mut self, id: &EntityId, problem: Problem, other: &str) {
         let (namespace, workflow_id) = (id.namespace.clone(), id.business_id().to_string());
-        self.done.list(Finding { problem, namespace, workflow_id, other: EntityKind::decode(other).1.into() });
+        self.done.list(Finding {
+            problem,
+            namespace,
+            workflow_id,
+            other: EntityKind::decode(other).1.into(),
+        });
     }
 }
 
@@ -241,7 +288,16 @@ pub(super) fn raise_sequences(chunk: &Batch, sequence_min: u64) -> std::result::
     for op in chunk {
         let Op::Put { key, value } = op else { continue };
         let is_record = key.get(2) == Some(&ENTITY_TABLE)
-            && matches!(Key::parse(key), Ok((_, Key::Entity { row: EntityRow::Record, .. })));
+            && matches!(
+                Key::parse(key),
+                Ok((
+                    _,
+                    Key::Entity {
+                        row: EntityRow::Record,
+                        ..
+                    }
+                ))
+            );
         match is_record.then(|| record::Entity::decode(value)) {
             Some(Ok(record)) => {
                 let next_send = record.next_send.max(sequence_min);
@@ -258,10 +314,17 @@ fn slot_of(id: &EntityId) -> Slot {
 }
 
 fn outbox_key(sender: &EntityId, sequence: u64) -> Key<'_> {
-    Key::Outbox { namespace: Id::new(&sender.namespace_id), workflow: sender.encoded_id.as_str().into(), sequence }
+    Key::Outbox {
+        namespace: Id::new(&sender.namespace_id),
+        workflow: sender.encoded_id.as_str().into(),
+        sequence,
+    }
 }
 
 /// Iterates over the messages in an entity's outbox, with their sequence numbers.
 fn outbox(entity: &Entity) -> impl Iterator<Item = (u64, &input::Kind)> {
-    entity.sends.iter().filter_map(|(sequence, send)| Some((*sequence, send.input.as_ref()?.kind.as_ref()?)))
+    entity
+        .sends
+        .iter()
+        .filter_map(|(sequence, send)| Some((*sequence, send.input.as_ref()?.kind.as_ref()?)))
 }

@@ -135,7 +135,11 @@ impl Report {
 
     /// Returns whether the surviving nodes could run the cluster as they are.
     pub fn has_quorum(&self) -> bool {
-        self.warnings.is_empty() && self.groups.iter().all(|group| 2 * group.surviving_voters > group.voters)
+        self.warnings.is_empty()
+            && self
+                .groups
+                .iter()
+                .all(|group| 2 * group.surviving_voters > group.voters)
     }
 
     /// Returns the number of slots that come back empty.
@@ -145,7 +149,12 @@ impl Report {
 
     /// Returns the time of the newest write that was recovered.
     pub fn last_write(&self) -> UnixNanos {
-        self.groups.iter().flat_map(|group| &group.sources).map(|source| source.last_write).max().unwrap_or(0)
+        self.groups
+            .iter()
+            .flat_map(|group| &group.sources)
+            .map(|source| source.last_write)
+            .max()
+            .unwrap_or(0)
     }
 }
 
@@ -156,14 +165,22 @@ impl GroupReport {
     }
 
     pub(super) fn new(extent: &Extent) -> Self {
-        Self { group_id: extent.group_id, first_slot: extent.first_slot, end_slot: extent.end_slot, ..Self::default() }
+        Self {
+            group_id: extent.group_id,
+            first_slot: extent.first_slot,
+            end_slot: extent.end_slot,
+            ..Self::default()
+        }
     }
 
     /// Records the number of voters, and returns whether every majority of them includes one of `survivors`. During a
     /// membership change, that must hold for the old and the new voters.
     pub(super) fn count_voters(&mut self, membership: &Membership, survivors: &BTreeSet<u64>) -> bool {
         let counts = membership.configs.iter().map(|config| {
-            (config.voters.len(), config.voters.iter().filter(|voter| survivors.contains(voter)).count())
+            (
+                config.voters.len(),
+                config.voters.iter().filter(|voter| survivors.contains(voter)).count(),
+            )
         });
         let weakest = counts.min_by_key(|(voters, surviving)| 2 * *surviving as i64 - *voters as i64);
         (self.voters, self.surviving_voters) = weakest.unwrap_or_default();
@@ -194,13 +211,27 @@ mod tests {
     #[test]
     fn survivors_must_meet_every_majority() {
         let proves = |configs: &[&[u64]], survivors: &[u64]| {
-            let configs = configs.iter().map(|voters| Config { voters: voters.to_vec() }).collect();
-            let membership = Membership { configs, ..Membership::default() };
+            let configs = configs
+                .iter()
+                .map(|voters| Config {
+                    voters: voters.to_vec(),
+                })
+                .collect();
+            let membership = Membership {
+                configs,
+                ..Membership::default()
+            };
             GroupReport::default().count_voters(&membership, &survivors.iter().copied().collect())
         };
         assert!(proves(&[&[1]], &[1]) && proves(&[&[1, 2]], &[2]) && proves(&[&[1, 2, 3]], &[1, 3]));
         assert!(!proves(&[&[1, 2, 3]], &[1]) && !proves(&[&[1, 2, 3, 4, 5]], &[1, 2]) && !proves(&[], &[1]));
-        assert!(!proves(&[&[1, 2, 3]], &[1, 4]), "a learner or former voter proves nothing");
-        assert!(!proves(&[&[1, 2, 3], &[2, 3, 4]], &[1, 2]), "the new voters are not covered");
+        assert!(
+            !proves(&[&[1, 2, 3]], &[1, 4]),
+            "a learner or former voter proves nothing"
+        );
+        assert!(
+            !proves(&[&[1, 2, 3], &[2, 3, 4]], &[1, 2]),
+            "the new voters are not covered"
+        );
     }
 }

@@ -35,8 +35,12 @@ const DISPUTE_INTERVAL: Duration = Duration::from_secs(60);
 /// Starts the checks, which run until the node stops.
 pub(crate) fn spawn_checks(ctx: &Arc<ReconcilerContext>, env: &Env) {
     env.tasks.spawn_service("scrubber", scrub(Arc::clone(ctx)));
-    env.tasks.spawn_service("replica comparison", compare_periodically(Arc::clone(ctx), Arc::clone(&env.clock)));
-    env.tasks.spawn_service("repair monitor", monitor(Arc::clone(ctx), env.clone()));
+    env.tasks.spawn_service(
+        "replica comparison",
+        compare_periodically(Arc::clone(ctx), Arc::clone(&env.clock)),
+    );
+    env.tasks
+        .spawn_service("repair monitor", monitor(Arc::clone(ctx), env.clone()));
 }
 
 async fn scrub(ctx: Arc<ReconcilerContext>) {
@@ -80,8 +84,15 @@ async fn compare_periodically(ctx: Arc<ReconcilerContext>, clock: Arc<dyn Clock>
     loop {
         tick(TICK).await;
         let since = std::mem::replace(&mut now, clock.wall());
-        let Some(interval) = interval(&ctx.shard_context.dynamic) else { continue };
-        for group in ctx.groups.list().into_iter().filter(|group| group.leadership().borrow().is_local) {
+        let Some(interval) = interval(&ctx.shard_context.dynamic) else {
+            continue;
+        };
+        for group in ctx
+            .groups
+            .list()
+            .into_iter()
+            .filter(|group| group.leadership().borrow().is_local)
+        {
             for slots in due_slots(slots_of(&group), since..now, interval) {
                 compare(&ctx, group.id(), keys::slot_range(slots.start, slots.end)).await;
             }
@@ -130,7 +141,11 @@ async fn compare(ctx: &ReconcilerContext, group_id: u64, range: KeyRange) -> Opt
             Ok(bytes) => sleep(Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND)).await,
             Err(rejection) => {
                 metrics::counter!("replica_check_skipped_total").increment(1);
-                tracing::info!(group = group_id, reason = rejection.message, "failed to compare replicas");
+                tracing::info!(
+                    group = group_id,
+                    reason = rejection.message,
+                    "failed to compare replicas"
+                );
                 return None;
             }
         }
@@ -146,7 +161,9 @@ fn interval(dynamic: &DynamicConfig) -> Option<Duration> {
 
 fn slots_of(group: &Group) -> Range<Slot> {
     let slot = |number: u32| Slot::try_from(number).unwrap_or(Slot::MAX);
-    group.extent().map_or(0..0, |extent| slot(extent.first_slot)..slot(extent.end_slot))
+    group
+        .extent()
+        .map_or(0..0, |extent| slot(extent.first_slot)..slot(extent.end_slot))
 }
 
 /// Returns the slots that became due during `time`, in Unix nanoseconds, as at most two ranges.
@@ -172,8 +189,9 @@ mod tests {
     #[test]
     fn each_slot_is_due_once_per_interval() {
         for (slots, tick) in [(341..682, 1), (341..682, 20), (0..1024, 60), (0xFFFD..0xFFFE, 1)] {
-            let ticks =
-                (1_700_000_007..1_700_000_067).step_by(tick).map(|at: i64| at * SECOND..(at + tick as i64) * SECOND);
+            let ticks = (1_700_000_007..1_700_000_067)
+                .step_by(tick)
+                .map(|at: i64| at * SECOND..(at + tick as i64) * SECOND);
             let due = ticks.flat_map(|time| due_slots(slots.clone(), time, Duration::from_secs(60)));
             let mut due: Vec<Slot> = due.flatten().collect();
             due.sort_unstable();

@@ -95,7 +95,15 @@ pub(super) fn open_store(
     finish_swap(dir, &*files).context("cannot put the repaired state store in place")?;
     if dir.repair()?.phase() == Phase::None {
         let error = match files.open() {
-            Ok(store) => return Ok((store, Repairable { files, record: dir.repair()? })),
+            Ok(store) => {
+                return Ok((
+                    store,
+                    Repairable {
+                        files,
+                        record: dir.repair()?,
+                    },
+                ));
+            }
             Err(error) => error,
         };
         if !matches!(error, state::Error::Corrupt { .. }) || !begin(dir, &error.to_string(), Vec::new())? {
@@ -117,16 +125,25 @@ fn open_replacement(dir: &DataDir, files: &dyn StoreFiles, record: &Repair) -> a
         }
     }
     // The record must not name a replacement that is partly deleted.
-    dir.write_repair(&Repair { has_replacement: false, ..record.clone() })?;
+    dir.write_repair(&Repair {
+        has_replacement: false,
+        ..record.clone()
+    })?;
     files.remove_replacement()?;
     let replacement = files.open_replacement()?;
-    dir.write_repair(&Repair { has_replacement: true, ..record.clone() })?;
+    dir.write_repair(&Repair {
+        has_replacement: true,
+        ..record.clone()
+    })?;
     Ok(replacement)
 }
 
 /// Deletes the replacement that an abandoned repair or a standby has left, if there is one.
 pub(super) fn remove_replacement(env: &Env) -> anyhow::Result<()> {
-    Ok(env.repairable.as_ref().map_or(Ok(()), |repairable| repairable.files.remove_replacement())?)
+    Ok(env
+        .repairable
+        .as_ref()
+        .map_or(Ok(()), |repairable| repairable.files.remove_replacement())?)
 }
 
 /// Turns the error of a start into [`Restart`] if a repair would remedy it.
@@ -150,8 +167,13 @@ pub(super) fn after_failed_start(config: &NodeConfig, env: &Env, error: anyhow::
 pub(super) async fn damaged(env: &Env, ctx: &ReconcilerContext) -> String {
     let health = &ctx.health;
     let forks = || {
-        let fork =
-            |group: Group| Some(Divergence { group_id: group.id(), index: group.forked_at()?, node_ids: vec![ctx.me] });
+        let fork = |group: Group| {
+            Some(Divergence {
+                group_id: group.id(),
+                index: group.forked_at()?,
+                node_ids: vec![ctx.me],
+            })
+        };
         ctx.groups.list().into_iter().filter_map(fork)
     };
     loop {
@@ -169,14 +191,21 @@ pub(super) async fn damaged(env: &Env, ctx: &ReconcilerContext) -> String {
 /// Decides how a running node ends after a `failure`, and records the damage if it will repair itself.
 pub(super) fn after_failure(node: &Node, failure: FatalError) -> Ending {
     let (env, health) = (&node.env, &node.reconciler.health);
-    let Some(reason) = damage(env, health).filter(|_| env.repairable.is_some()) else { return Ending::Failed(failure) };
+    let Some(reason) = damage(env, health).filter(|_| env.repairable.is_some()) else {
+        return Ending::Failed(failure);
+    };
     if node.reconciler.peers.remembered_addresses().is_empty() {
         let message = format!("{reason}; there is no other node to repair it from; {ONLY_COPY_ADVICE}");
         return Ending::Failed(FatalError::other(message));
     }
-    health.set_not_serving_reason(Some(format!("the node is restarting to repair its state store: {reason}")));
+    health.set_not_serving_reason(Some(format!(
+        "the node is restarting to repair its state store: {reason}"
+    )));
     health.set_unready_reason(None);
-    match env.data_dir(&node.config).and_then(|dir| begin(&dir, &reason, health.repair.divergences())) {
+    match env
+        .data_dir(&node.config)
+        .and_then(|dir| begin(&dir, &reason, health.repair.divergences()))
+    {
         Ok(true) => Ending::Restart(Restart { reason }),
         Ok(false) => Ending::Failed(failure),
         Err(error) => Ending::Failed(super::flatten(&error)),
@@ -184,9 +213,16 @@ pub(super) fn after_failure(node: &Node, failure: FatalError) -> Ending {
 }
 
 fn damage(env: &Env, health: &Health) -> Option<String> {
-    let diverged = health.repair.divergences().first().map(|&Divergence { group_id, index, .. }| {
-        format!("the rows of {} differ from those of the other replicas at entry {index}", group_name(group_id))
-    });
+    let diverged = health
+        .repair
+        .divergences()
+        .first()
+        .map(|&Divergence { group_id, index, .. }| {
+            format!(
+                "the rows of {} differ from those of the other replicas at entry {index}",
+                group_name(group_id)
+            )
+        });
     diverged.or_else(|| env.state.corruption().map(ToString::to_string))
 }
 
@@ -204,7 +240,8 @@ pub(super) fn begin(dir: &DataDir, reason: &str, diverged: Vec<Divergence>) -> a
         completed: dir.repair()?.completed,
         has_replacement: false,
     };
-    dir.write_repair(&record).with_context(|| format!("{reason}, and the repair cannot be recorded"))?;
+    dir.write_repair(&record)
+        .with_context(|| format!("{reason}, and the repair cannot be recorded"))?;
     Ok(true)
 }
 
@@ -225,7 +262,11 @@ fn finish_swap(dir: &DataDir, files: &dyn StoreFiles) -> anyhow::Result<()> {
     }
     if record.phase() == Phase::Moving {
         files.move_replacement()?;
-        dir.write_repair(&Repair { phase: Phase::None.into(), diverged: Vec::new(), ..record })?;
+        dir.write_repair(&Repair {
+            phase: Phase::None.into(),
+            diverged: Vec::new(),
+            ..record
+        })?;
         tracing::info!("the state store was repaired");
     }
     Ok(())
@@ -233,7 +274,12 @@ fn finish_swap(dir: &DataDir, files: &dyn StoreFiles) -> anyhow::Result<()> {
 
 /// Returns when the recent repairs completed. `now` is in Unix nanoseconds.
 fn recent_repairs(record: &Repair, now: i64) -> Vec<i64> {
-    record.completed.iter().copied().filter(|at| at.abs_diff(now) < RECENT_NANOS).collect()
+    record
+        .completed
+        .iter()
+        .copied()
+        .filter(|at| at.abs_diff(now) < RECENT_NANOS)
+        .collect()
 }
 
 /// Publishes the cause of the latest repair and the number of recent ones.

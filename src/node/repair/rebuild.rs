@@ -65,12 +65,21 @@ impl Repairer<'_> {
             never = self.announce_absence() => match never {},
         };
         match built {
-            Ok(()) => self.commit().err().unwrap_or_else(|| Restart { reason: record.reason.clone() }.into()),
+            Ok(()) => self.commit().err().unwrap_or_else(|| {
+                Restart {
+                    reason: record.reason.clone(),
+                }
+                .into()
+            }),
             Err(error) => {
                 if let Err(error) = self.discard_replacement() {
                     tracing::warn!(%error, "cannot delete the unfinished replacement store");
                 }
-                FatalError { message: format!("{}; {error:#}", record.reason), ..crate::flatten(&error) }.into()
+                FatalError {
+                    message: format!("{}; {error:#}", record.reason),
+                    ..crate::flatten(&error)
+                }
+                .into()
             }
         }
     }
@@ -85,7 +94,8 @@ impl Repairer<'_> {
             return Err(self.give_up(&why, REPLACE_ADVICE));
         }
         let rebuild = Rebuild::new(raft)?;
-        self.server.set_repairing(rebuild.clone(), self.node_id, Arc::clone(&self.ports.health));
+        self.server
+            .set_repairing(rebuild.clone(), self.node_id, Arc::clone(&self.ports.health));
         self.wait_for_room().await?;
         self.copy_sound_groups(&rebuild).await?;
         let mut retries = RETRY.begin();
@@ -95,7 +105,10 @@ impl Repairer<'_> {
                 problems.extend(self.fetch(&rebuild, group).await?.err());
             }
             if let Some(group) = rebuild.lost_split().filter(|group| rebuild.missing().contains(group)) {
-                let why = format!("this node has split {}, but the others went on without that", group_name(group));
+                let why = format!(
+                    "this node has split {}, but the others went on without that",
+                    group_name(group)
+                );
                 return Err(self.give_up(&why, REPLACE_ADVICE));
             }
             if let Some(problem) = problems.first() {
@@ -110,7 +123,11 @@ impl Repairer<'_> {
     fn commit(&self) -> anyhow::Result<()> {
         let (record, now) = (&self.repairable.record, self.env.clock.wall());
         let completed = recent_repairs(record, now).into_iter().chain([now]).collect();
-        let record = Repair { phase: Phase::Discarding.into(), completed, ..record.clone() };
+        let record = Repair {
+            phase: Phase::Discarding.into(),
+            completed,
+            ..record.clone()
+        };
         self.env.data_dir(self.config)?.write_repair(&record)
     }
 
@@ -118,7 +135,10 @@ impl Repairer<'_> {
         let dir = self.env.data_dir(self.config)?;
         let record = dir.repair()?;
         if record.has_replacement {
-            dir.write_repair(&Repair { has_replacement: false, ..record })?;
+            dir.write_repair(&Repair {
+                has_replacement: false,
+                ..record
+            })?;
         }
         Ok(self.repairable.files.remove_replacement()?)
     }
@@ -127,7 +147,10 @@ impl Repairer<'_> {
     /// checksums keep corrupt rows from being served. Nothing would do that for diverged rows, so they stay blocked.
     fn give_up(&self, why: &str, advice: &str) -> anyhow::Error {
         let record = &self.repairable.record;
-        let cleared = Repair { phase: Phase::None.into(), ..record.clone() };
+        let cleared = Repair {
+            phase: Phase::None.into(),
+            ..record.clone()
+        };
         let clear = || self.env.data_dir(self.config)?.write_repair(&cleared);
         match record.diverged.is_empty().then(clear) {
             Some(Err(error)) => error,
@@ -152,7 +175,9 @@ impl Repairer<'_> {
         self.report("opening the old store");
         let (files, handle) = (Arc::clone(&self.repairable.files), rebuild.clone());
         let open = move || files.open_read_only().inspect(|old| handle.read_previous(&**old));
-        let Ok(old) = self.env.tasks.blocking(open).await else { return Ok(()) };
+        let Ok(old) = self.env.tasks.blocking(open).await else {
+            return Ok(());
+        };
         for group in rebuild.missing() {
             if !self.diverged_nodes(group).is_empty() && !planted!(RepairKeepsDivergedRows) {
                 continue;
@@ -187,23 +212,43 @@ impl Repairer<'_> {
                 Err(reason) => reasons.push(format!("node {node}: {reason}")),
             }
         }
-        if self.view.borrow().shard_or_parent(group).is_some_and(|shard| shard.replicas == [self.node_id]) {
-            return Err(self.give_up(&format!("{name} has no other replica to repair it from"), ONLY_COPY_ADVICE));
+        if self
+            .view
+            .borrow()
+            .shard_or_parent(group)
+            .is_some_and(|shard| shard.replicas == [self.node_id])
+        {
+            return Err(self.give_up(
+                &format!("{name} has no other replica to repair it from"),
+                ONLY_COPY_ADVICE,
+            ));
         }
-        Ok(Err(format!("waiting for a sound replica of {name} ({})", reasons.join("; "))))
+        Ok(Err(format!(
+            "waiting for a sound replica of {name} ({})",
+            reasons.join("; ")
+        )))
     }
 
     /// Returns the nodes whose replica of `group` is known to be wrong.
     fn diverged_nodes(&self, group: u64) -> BTreeSet<u64> {
-        let diverged = self.repairable.record.diverged.iter().filter(|divergence| divergence.group_id == group);
-        diverged.flat_map(|divergence| divergence.node_ids.iter().copied().chain([self.node_id])).collect()
+        let diverged = self
+            .repairable
+            .record
+            .diverged
+            .iter()
+            .filter(|divergence| divergence.group_id == group);
+        diverged
+            .flat_map(|divergence| divergence.node_ids.iter().copied().chain([self.node_id]))
+            .collect()
     }
 
     /// Returns the other members, and makes sure that each has an address. The log remembers those that this node has
     /// ever been connected to, so they can be found without the metadata.
     fn other_members(&self) -> BTreeSet<u64> {
         let view = Arc::clone(&self.view.borrow());
-        let registered = view.present_members().map(|member| (member.node_id, member.internal_address.clone()));
+        let registered = view
+            .present_members()
+            .map(|member| (member.node_id, member.internal_address.clone()));
         let is_removed = |node: u64| view.member(node).is_some_and(|member| member.state() == State::Removed);
         let mut members = BTreeSet::new();
         for (node, address) in self.peers.remembered_addresses().into_iter().chain(registered) {
@@ -226,7 +271,12 @@ impl Repairer<'_> {
             reading.set_stop_phase(StopPhase::Drained);
             for node in self.other_members() {
                 // The next reading makes up for a lost one.
-                drop(self.peers.notify(node, Notice { kind: Some(notice::Kind::Clock(reading.clone())) }));
+                drop(self.peers.notify(
+                    node,
+                    Notice {
+                        kind: Some(notice::Kind::Clock(reading.clone())),
+                    },
+                ));
             }
             sleep(clocks::BROADCAST_INTERVAL).await;
         }
@@ -235,7 +285,8 @@ impl Repairer<'_> {
     fn report(&self, progress: &str) {
         if self.ports.health.repair.set_progress(progress) {
             tracing::info!(progress, "repairing the state store");
-            self.ports.report_waiting(format!("the node is repairing its state store: {progress}"));
+            self.ports
+                .report_waiting(format!("the node is repairing its state store: {progress}"));
         }
     }
 }

@@ -25,7 +25,10 @@ pub(super) struct ScrubThrottle {
 impl ScrubThrottle {
     /// Begins the first slice. `progress` is any number that changes when the node does other work.
     pub fn new(progress: u64) -> Self {
-        Self { slice_end: Cell::new(Instant::now() + FIRST_SLICE), progress: Cell::new(progress) }
+        Self {
+            slice_end: Cell::new(Instant::now() + FIRST_SLICE),
+            progress: Cell::new(progress),
+        }
     }
 
     /// Returns the pause that is due now, if any. Calls `progress` only at the end of a slice.

@@ -129,7 +129,11 @@ impl StoreFiles for RocksFiles {
 
 /// Returns the size of a store. A file that is deleted meanwhile does not count.
 fn store_bytes(dir: &Path) -> io::Result<u64> {
-    Ok(store_files(dir)?.into_iter().flat_map(|name| fs::metadata(dir.join(name))).map(|file| file.len()).sum())
+    Ok(store_files(dir)?
+        .into_iter()
+        .flat_map(|name| fs::metadata(dir.join(name)))
+        .map(|file| file.len())
+        .sum())
 }
 
 /// Returns the names of a store's files, beginning with `CURRENT`. That file is deleted first and moved last, so that
@@ -148,12 +152,17 @@ mod tests {
     #[test]
     fn a_store_is_discarded_only_for_a_replacement_and_other_files_stay() {
         let dir = tempfile::tempdir().unwrap();
-        let files = RocksFiles { dir: dir.path().into(), options: RocksOptions::small() };
+        let files = RocksFiles {
+            dir: dir.path().into(),
+            options: RocksOptions::small(),
+        };
         let [own, foreign] = [CURRENT, "notes.txt"].map(|name| dir.path().join(name));
         fs::write(&own, "").and_then(|()| fs::write(&foreign, "")).unwrap();
         assert!(files.discard().is_err() && own.exists());
 
-        fs::create_dir(files.replacement()).and_then(|()| fs::write(files.replacement().join(CURRENT), "")).unwrap();
+        fs::create_dir(files.replacement())
+            .and_then(|()| fs::write(files.replacement().join(CURRENT), ""))
+            .unwrap();
         files.discard().unwrap();
         assert!(!own.exists() && foreign.exists());
     }

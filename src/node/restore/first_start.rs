@@ -33,13 +33,20 @@ use crate::founding::{self, FIRST_NODE_ID};
 /// This process does not support the feature level of the rows, or storage failed.
 pub async fn begin(config: &NodeConfig, env: &Env) -> anyhow::Result<Option<RestoredData>> {
     let dir = env.data_dir(config)?;
-    let Some(restored) = dir.restored()? else { return Ok(None) };
+    let Some(restored) = dir.restored()? else {
+        return Ok(None);
+    };
     dir.check_restored_level(&restored, config.feature_levels())?;
     // A store whose files are gone opens as an empty one, from which the node would create an empty cluster.
     read_cluster(&*env.state)?;
     let store = Arc::clone(&env.state);
-    env.tasks.blocking(move || delete(&*store, &[keys::one_slot(GROUP_SLOT)])).await?;
-    tracing::info!(data = describe_data(restored.restore.as_ref()), "starting from a restored backup");
+    env.tasks
+        .blocking(move || delete(&*store, &[keys::one_slot(GROUP_SLOT)]))
+        .await?;
+    tracing::info!(
+        data = describe_data(restored.restore.as_ref()),
+        "starting from a restored backup"
+    );
     Ok(Some(restored))
 }
 
@@ -56,7 +63,12 @@ pub fn candidate(key: String, me: &Member, restored: Option<&RestoredData>) -> C
 
 /// Returns all shards of the restored point, including those that are not in this directory.
 pub fn shards(restored: &RestoredData) -> Vec<Extent> {
-    restored.groups.iter().filter_map(|group| group.extent).filter(|extent| extent.group_id != META_GROUP).collect()
+    restored
+        .groups
+        .iter()
+        .filter_map(|group| group.extent)
+        .filter(|extent| extent.group_id != META_GROUP)
+        .collect()
 }
 
 /// Checks that the candidates have restored enough copies of each shard.
@@ -79,7 +91,10 @@ pub fn new_cluster(
 ) -> anyhow::Result<Founding> {
     let shards = place(&shards(restored), &candidates, settings).map_err(|reason| anyhow!(reason))?;
     if shards.len() != settings.shards as usize {
-        tracing::info!(shards = shards.len(), "a restored cluster keeps the shards of its backup");
+        tracing::info!(
+            shards = shards.len(),
+            "a restored cluster keeps the shards of its backup"
+        );
     }
     let mut founding = founding::new_cluster(env, settings, candidates);
     let (fresh, source) = (founding.cluster.take().unwrap_or_default(), read_cluster(&*env.state)?);
@@ -92,7 +107,11 @@ pub fn new_cluster(
         name: source.name,
         next_group_id: source.next_group_id,
         placement: source.placement,
-        token_key: if restore.is_clone { fresh.token_key.clone() } else { source.token_key },
+        token_key: if restore.is_clone {
+            fresh.token_key.clone()
+        } else {
+            source.token_key
+        },
         token_key_since: source.token_key_since,
         other_token_keys: source.other_token_keys,
         feature_level: source.feature_level,
@@ -101,7 +120,12 @@ pub fn new_cluster(
         restore: Some(restore),
         ..fresh
     };
-    Ok(Founding { cluster: Some(cluster), shards, namespaces: Vec::new(), ..founding })
+    Ok(Founding {
+        cluster: Some(cluster),
+        shards,
+        namespaces: Vec::new(),
+        ..founding
+    })
 }
 
 /// Checks that a node whose directory was restored from `joining` may join `cluster`.
@@ -110,7 +134,13 @@ pub fn new_cluster(
 /// The reason, for the operator.
 pub fn check_join(joining: Option<&Restore>, cluster: &Cluster) -> Result<(), String> {
     let Some(joining) = joining else { return Ok(()) };
-    let origin = |restore: &Restore| (restore.source_cluster_id.clone(), restore.point_id.clone(), restore.is_clone);
+    let origin = |restore: &Restore| {
+        (
+            restore.source_cluster_id.clone(),
+            restore.point_id.clone(),
+            restore.is_clone,
+        )
+    };
     if cluster.restore.as_ref().map(origin) == Some(origin(joining)) {
         return Ok(());
     }
@@ -155,16 +185,27 @@ pub async fn finish(config: &NodeConfig, env: &Env) -> anyhow::Result<()> {
     let store = Arc::clone(&env.state);
     let delete_unused = move || {
         let mut unused = Vec::new();
-        for extent in restored.groups.iter().filter(|group| group.is_loaded).filter_map(|group| group.extent) {
+        for extent in restored
+            .groups
+            .iter()
+            .filter(|group| group.is_loaded)
+            .filter_map(|group| group.extent)
+        {
             if store.get(&keys::group_state(extent.group_id))?.is_none() {
                 let slots = slots_of(&extent)?;
                 unused.push(keys::slot_range(slots.start, slots.end));
             }
         }
         delete(&*store, &unused)?;
-        unused.iter().try_for_each(|range| store.reclaim(range)).map_err(anyhow::Error::from)
+        unused
+            .iter()
+            .try_for_each(|range| store.reclaim(range))
+            .map_err(anyhow::Error::from)
     };
-    env.tasks.blocking(delete_unused).await.context("cannot delete unused restored rows")?;
+    env.tasks
+        .blocking(delete_unused)
+        .await
+        .context("cannot delete unused restored rows")?;
     dir.remove_restored()
 }
 
@@ -173,7 +214,12 @@ fn place(shards: &[Extent], candidates: &[Candidate], settings: BootstrapSetting
     let factor = (settings.replication_factor as usize).max(1).min(candidates.len());
     let nodes: Vec<(u64, &Candidate)> = (FIRST_NODE_ID..).zip(candidates).collect();
     let shard = |(n, extent): (usize, &Extent)| {
-        let Extent { group_id, generation, first_slot, end_slot } = *extent;
+        let Extent {
+            group_id,
+            generation,
+            first_slot,
+            end_slot,
+        } = *extent;
         let rotated = nodes.iter().cycle().skip(n).take(nodes.len());
         let holders = rotated.filter(|(_, node)| node.restored_groups.contains(&group_id));
         let mut replicas: Vec<u64> = holders.map(|(node_id, _)| *node_id).take(factor).collect();
@@ -188,7 +234,15 @@ fn place(shards: &[Extent], candidates: &[Candidate], settings: BootstrapSetting
         }
         let preferred_leader = replicas.first().copied().unwrap_or_default();
         replicas.sort_unstable();
-        Ok(Shard { group_id, generation, first_slot, end_slot, replicas, preferred_leader, ..Shard::default() })
+        Ok(Shard {
+            group_id,
+            generation,
+            first_slot,
+            end_slot,
+            replicas,
+            preferred_leader,
+            ..Shard::default()
+        })
     };
     shards.iter().enumerate().map(shard).collect()
 }
@@ -218,18 +272,38 @@ mod tests {
     use super::*;
 
     fn placed(groups: &[&[u64]], replication_factor: u32) -> Result<Vec<Vec<u64>>, String> {
-        let shards = [2, 3, 4].map(|group_id| Extent { group_id, ..Extent::default() });
-        let node = |groups: &&[u64]| Candidate { restored_groups: groups.to_vec(), ..Candidate::default() };
+        let shards = [2, 3, 4].map(|group_id| Extent {
+            group_id,
+            ..Extent::default()
+        });
+        let node = |groups: &&[u64]| Candidate {
+            restored_groups: groups.to_vec(),
+            ..Candidate::default()
+        };
         let candidates: Vec<Candidate> = groups.iter().map(node).collect();
-        let placed = place(&shards, &candidates, BootstrapSettings { expect: 1, shards: 3, replication_factor })?;
+        let placed = place(
+            &shards,
+            &candidates,
+            BootstrapSettings {
+                expect: 1,
+                shards: 3,
+                replication_factor,
+            },
+        )?;
         Ok(placed.into_iter().map(|shard| shard.replicas).collect())
     }
 
     #[test]
     fn places_shards_only_where_their_rows_are() {
         assert_eq!(placed(&[&[2, 3, 4]], 3), Ok(vec![vec![1]; 3]));
-        assert_eq!(placed(&[&[2, 3, 4], &[2, 3, 4]], 1), Ok(vec![vec![1], vec![2], vec![1]]));
-        assert_eq!(placed(&[&[3, 4], &[2, 4], &[2, 3]], 2), Ok(vec![vec![2, 3], vec![1, 3], vec![1, 2]]));
+        assert_eq!(
+            placed(&[&[2, 3, 4], &[2, 3, 4]], 1),
+            Ok(vec![vec![1], vec![2], vec![1]])
+        );
+        assert_eq!(
+            placed(&[&[3, 4], &[2, 4], &[2, 3]], 2),
+            Ok(vec![vec![2, 3], vec![1, 3], vec![1, 2]])
+        );
         let error = placed(&[&[3, 4], &[3, 4], &[2, 3]], 2).expect_err("two nodes restored the same share");
         assert!(error.starts_with("shard 2 was restored on 1 of"), "{error}");
     }

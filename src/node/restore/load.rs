@@ -62,8 +62,12 @@ impl Loader<'_> {
                     }
                     Ok(Some(Rows::Replayed(batches))) => {
                         self.load_chunks(group, &mut sorted).await?;
-                        self.advance(group, reader.position().context("the backup reader has failed")?, batches)
-                            .await?;
+                        self.advance(
+                            group,
+                            reader.position().context("the backup reader has failed")?,
+                            batches,
+                        )
+                        .await?;
                     }
                     end @ (Ok(None) | Err(_)) => {
                         self.load_chunks(group, &mut sorted).await?;
@@ -82,7 +86,10 @@ impl Loader<'_> {
     /// Loads several groups, and makes them durable. After a failure, that saves the progress.
     pub(crate) async fn load_groups(&self, groups: &[&GroupPlan]) -> anyhow::Result<()> {
         let loads: Vec<_> = groups.iter().map(|group| self.load_group(group)).collect();
-        let loaded = stream::iter(loads).buffer_unordered(CONCURRENT_GROUPS).try_collect::<()>().await;
+        let loaded = stream::iter(loads)
+            .buffer_unordered(CONCURRENT_GROUPS)
+            .try_collect::<()>()
+            .await;
         loaded.and(self.flush().await)
     }
 
@@ -111,7 +118,14 @@ impl Loader<'_> {
         let read_progress = self.with_store(move |store| {
             let state = store.get(&keys::group_state(id))?.map(GroupState::decode).transpose()?;
             let extent = store.get(&keys::group_extent(id))?.map(Extent::decode).transpose()?;
-            Ok((state, extent, store.page(&rows, Direction::Reverse, Limit { rows: 1, bytes: 1 })?.rows.pop()))
+            Ok((
+                state,
+                extent,
+                store
+                    .page(&rows, Direction::Reverse, Limit { rows: 1, bytes: 1 })?
+                    .rows
+                    .pop(),
+            ))
         });
         let (state, extent, last_row) = read_progress.await?;
         let reached = state.map(|state| GroupPosition {
@@ -136,17 +150,30 @@ impl Loader<'_> {
         if sorted.is_empty() {
             return Ok(());
         }
-        let (sorted, file) = (std::mem::take(sorted), self.staging.join(format!("{}.sst", group.group_id())));
+        let (sorted, file) = (
+            std::mem::take(sorted),
+            self.staging.join(format!("{}.sst", group.group_id())),
+        );
         self.with_store(move |store| Ok(store.load(&sorted, &file)?)).await
     }
 
     /// Atomically writes replayed mutations and the position that they lead to, which may be in an ancestor's log.
     async fn advance(&self, group: &GroupPlan, to: GroupPosition, mut batches: Vec<Batch>) -> anyhow::Result<()> {
-        let applied = Some(LogId { index: to.index, ..LogId::default() });
-        let state = GroupState { applied, membership: None, cursor: to.cursor };
+        let applied = Some(LogId {
+            index: to.index,
+            ..LogId::default()
+        });
+        let state = GroupState {
+            applied,
+            membership: None,
+            cursor: to.cursor,
+        };
         let mut progress = BatchBuilder::new();
         progress.put(&keys::group_state(group.group_id()), &state.encode_to_vec());
-        progress.put(&keys::group_extent(group.group_id()), &to.extent.unwrap_or_default().encode_to_vec());
+        progress.put(
+            &keys::group_extent(group.group_id()),
+            &to.extent.unwrap_or_default().encode_to_vec(),
+        );
         batches.push(progress.finish()?);
         self.with_store(move |store| Ok(store.write(&batches)?)).await
     }

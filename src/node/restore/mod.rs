@@ -87,7 +87,11 @@ impl Occupant {
     pub fn describe(&self) -> String {
         match self {
             Self::Node(node) if node.origin.is_some() => {
-                format!("a node of cluster {}, which is {}", node.cluster_id, describe_data(node.origin.as_ref()))
+                format!(
+                    "a node of cluster {}, which is {}",
+                    node.cluster_id,
+                    describe_data(node.origin.as_ref())
+                )
             }
             Self::Node(node) => format!("a node of cluster {}", node.cluster_id),
             Self::Restore(data) => describe_data(data.restore.as_ref()),
@@ -123,13 +127,24 @@ pub async fn restore(
     let store = open_store(&dir.state())?;
     // A store that keeps no files in the directory may still have the rows of an earlier attempt.
     let first_row = Limit { rows: 1, bytes: 1 };
-    if interrupted.is_none() && !store.page(&KeyRange::all(), Direction::Forward, first_row)?.rows.is_empty() {
+    if interrupted.is_none()
+        && !store
+            .page(&KeyRange::all(), Direction::Forward, first_row)?
+            .rows
+            .is_empty()
+    {
         first_start::delete(&*store, &[KeyRange::all()])?;
     }
     restored.continues_to = interrupted.map_or_else(|| base_of(plan), |earlier| earlier.continues_to);
     dir.write_restored(&restored)?;
 
-    let loader = Loader { repository, store: &store, tasks: target.tasks, staging: &staging, progress };
+    let loader = Loader {
+        repository,
+        store: &store,
+        tasks: target.tasks,
+        staging: &staging,
+        progress,
+    };
     let groups = options.groups(plan);
     let (meta, shards) = groups.split_first().context("the point has no groups")?;
     let summary = restore_metadata(&loader, meta, restored.clone()).await?;
@@ -140,11 +155,16 @@ pub async fn restore(
     dir.write_restored(&restored)?;
     for shard in shards {
         let slots = slots_of(&shard.target.extent.unwrap_or_default())?;
-        loader.with_store(move |store| rewrite::leave_sticky_queues(store, slots)).await?;
+        loader
+            .with_store(move |store| rewrite::leave_sticky_queues(store, slots))
+            .await?;
     }
     loader.flush().await?;
     target.vfs.remove_dir_all(&staging)?;
-    dir.write_restored(&RestoredData { is_complete: true, ..restored })?;
+    dir.write_restored(&RestoredData {
+        is_complete: true,
+        ..restored
+    })?;
     Ok(summary)
 }
 
@@ -160,14 +180,22 @@ pub(super) fn finish_in_place(dir: &DataDir, store: &dyn StateStore, restored: R
     }
     rewrite::leave_sticky_queues(store, 0..SLOTS)?;
     store.flush()?;
-    dir.write_restored(&RestoredData { is_complete: true, ..restored })
+    dir.write_restored(&RestoredData {
+        is_complete: true,
+        ..restored
+    })
 }
 
 /// Describes the data in a directory that is in no cluster, for the operator.
 pub fn describe_data(restore: Option<&Restore>) -> String {
-    let Some(restore) = restore else { return "no restored data".to_string() };
+    let Some(restore) = restore else {
+        return "no restored data".to_string();
+    };
     let kind = if restore.is_clone { "a clone" } else { "a restore" };
-    format!("{kind} of point {} of cluster {}", restore.point_id, restore.source_cluster_id)
+    format!(
+        "{kind} of point {} of cluster {}",
+        restore.point_id, restore.source_cluster_id
+    )
 }
 
 impl Target<'_> {
@@ -189,8 +217,13 @@ impl Target<'_> {
     /// # Errors
     /// It has one, or is unreadable.
     pub fn require_vacant(&self) -> anyhow::Result<()> {
-        let Some(contents) = self.occupant()?.as_ref().map(Occupant::describe) else { return Ok(()) };
-        bail!("{} is not empty: it holds {contents}. Restore into an empty directory", self.dir.display())
+        let Some(contents) = self.occupant()?.as_ref().map(Occupant::describe) else {
+            return Ok(());
+        };
+        bail!(
+            "{} is not empty: it holds {contents}. Restore into an empty directory",
+            self.dir.display()
+        )
     }
 
     /// Returns the interrupted restore in the directory, if a restore of `plan` continues from it.
@@ -213,7 +246,11 @@ impl Target<'_> {
 impl Options {
     /// Returns whether `restored` has exactly the shards that these options select.
     pub fn has_shards_of(&self, restored: &RestoredData) -> bool {
-        let mut shards = restored.groups.iter().filter(|group| id_of(group) != META_GROUP).enumerate();
+        let mut shards = restored
+            .groups
+            .iter()
+            .filter(|group| id_of(group) != META_GROUP)
+            .enumerate();
         shards.all(|(n, shard)| shard.is_loaded == self.share.is_none_or(|share| share.has_shard(n)))
     }
 
@@ -221,7 +258,10 @@ impl Options {
     pub fn groups<'p>(&self, plan: &'p RestorePlan) -> Vec<&'p GroupPlan> {
         let (mut shards, meta): (Vec<_>, Vec<_>) = plan.groups.iter().partition(|group| group.group_id() != META_GROUP);
         shards.sort_by_key(|shard| shard.group_id());
-        let own = shards.into_iter().enumerate().filter(|(n, _)| self.share.is_none_or(|share| share.has_shard(*n)));
+        let own = shards
+            .into_iter()
+            .enumerate()
+            .filter(|(n, _)| self.share.is_none_or(|share| share.has_shard(*n)));
         meta.into_iter().chain(own.map(|(_, shard)| shard)).collect()
     }
 }
@@ -246,7 +286,10 @@ fn slots_of(extent: &Extent) -> anyhow::Result<Range<Slot>> {
 fn describe(plan: &RestorePlan, options: Options) -> RestoredData {
     let loaded: Vec<u64> = options.groups(plan).into_iter().map(GroupPlan::group_id).collect();
     let mut restored = describe_point(&plan.name, &plan.point, options.is_clone);
-    restored.groups.iter_mut().for_each(|group| group.is_loaded = loaded.contains(&id_of(group)));
+    restored
+        .groups
+        .iter_mut()
+        .for_each(|group| group.is_loaded = loaded.contains(&id_of(group)));
     restored
 }
 
@@ -254,12 +297,25 @@ fn describe(plan: &RestorePlan, options: Options) -> RestoredData {
 pub(super) fn describe_point(name: &PointRef, point: &Point, is_clone: bool) -> RestoredData {
     let group = |at: &GroupPosition| {
         // The epoch and the meta index count in the logs of the source, which the new groups do not continue.
-        let cursor = Cursor { term: 0, restart: 0, number: 0, meta_index: 0, ..at.cursor.unwrap_or_default() };
-        restored_data::Group { extent: at.extent, cursor: Some(cursor), is_loaded: true }
+        let cursor = Cursor {
+            term: 0,
+            restart: 0,
+            number: 0,
+            meta_index: 0,
+            ..at.cursor.unwrap_or_default()
+        };
+        restored_data::Group {
+            extent: at.extent,
+            cursor: Some(cursor),
+            is_loaded: true,
+        }
     };
     let mut groups: Vec<restored_data::Group> = point.groups.iter().map(group).collect();
     groups.sort_by_key(id_of);
-    let levels = groups.iter().filter_map(|group| group.cursor).map(|cursor| cursor.feature_level);
+    let levels = groups
+        .iter()
+        .filter_map(|group| group.cursor)
+        .map(|cursor| cursor.feature_level);
     let feature_level = levels.fold(point.feature_level, u32::max);
     let restore = Restore {
         source_cluster_id: point.cluster_id.clone(),
@@ -270,7 +326,12 @@ pub(super) fn describe_point(name: &PointRef, point: &Point, is_clone: bool) -> 
         read_only_since: point.read_only_since,
         ..Restore::default()
     };
-    RestoredData { restore: Some(restore), groups, feature_level, ..RestoredData::default() }
+    RestoredData {
+        restore: Some(restore),
+        groups,
+        feature_level,
+        ..RestoredData::default()
+    }
 }
 
 /// Identifies the chunks that a point builds on.
@@ -282,7 +343,9 @@ fn base_of(plan: &RestorePlan) -> String {
 async fn restore_metadata(loader: &Loader<'_>, group: &GroupPlan, restored: RestoredData) -> anyhow::Result<Summary> {
     loader.discard(group).await?;
     loader.load_group(group).await?;
-    loader.with_store(move |store| rewrite::metadata(store, &restored)).await
+    loader
+        .with_store(move |store| rewrite::metadata(store, &restored))
+        .await
 }
 
 #[cfg(test)]
@@ -293,8 +356,14 @@ mod tests {
     fn the_shares_hold_each_shard_as_often_as_the_replication_factor() {
         for (members, replication_factor) in [(1, 3), (3, 1), (3, 2), (3, 3), (5, 3)] {
             for shard in 0..12 {
-                let holders =
-                    (1..=members).filter(|&member| Share { member, members, replication_factor }.has_shard(shard));
+                let holders = (1..=members).filter(|&member| {
+                    Share {
+                        member,
+                        members,
+                        replication_factor,
+                    }
+                    .has_shard(shard)
+                });
                 assert_eq!(holders.count(), replication_factor.min(members));
             }
         }

@@ -51,8 +51,15 @@ pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData) -> anyho
     );
     // The source knows nothing of the place to which `cluster recover` has written.
     let own_uri = || source.backup.target.clone().unwrap_or_default().uri;
-    restore.source_backup_uri = if restore.is_inconsistent { own_uri() } else { restored.from_uri.clone() };
-    restore.source_addresses = source.present_members().map(|member| member.api_address.clone()).collect();
+    restore.source_backup_uri = if restore.is_inconsistent {
+        own_uri()
+    } else {
+        restored.from_uri.clone()
+    };
+    restore.source_addresses = source
+        .present_members()
+        .map(|member| member.api_address.clone())
+        .collect();
     let (mut summary, mut has_cluster) = (Summary::default(), false);
     let mut changes = BatchBuilder::new();
     each_row(store, keys::one_slot(META_SLOT), |key, value, _| {
@@ -60,7 +67,11 @@ pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData) -> anyho
         match &row {
             Key::Cluster => {
                 has_cluster = true;
-                changes.put_row(META_SLOT, &row, &new_cluster(Cluster::decode(value)?, &restore, restored));
+                changes.put_row(
+                    META_SLOT,
+                    &row,
+                    &new_cluster(Cluster::decode(value)?, &restore, restored),
+                );
             }
             Key::Namespace { .. } => {
                 let mut namespace = Namespace::decode(value)?;
@@ -102,7 +113,9 @@ pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData) -> anyho
 pub(super) fn leave_sticky_queues(store: &dyn StateStore, slots: Range<Slot>) -> anyhow::Result<()> {
     for slot in slots {
         // The tasks come first, because only their heads know the name of the normal queue.
-        each_row(store, keys::tasks(slot), |key, value, changes| move_task(store, key, value, changes))?;
+        each_row(store, keys::tasks(slot), |key, value, changes| {
+            move_task(store, key, value, changes)
+        })?;
         let mut namespaces = BTreeSet::new();
         each_row(store, keys::usage(slot), |key, _, _| {
             if let Ok((_, Key::Usage { namespace, .. })) = Key::parse(key) {
@@ -120,7 +133,9 @@ pub(super) fn leave_sticky_queues(store: &dyn StateStore, slots: Range<Slot>) ->
 
 /// Moves the run of an index entry to its normal queue, if it has a sticky one.
 fn move_run(store: &dyn StateStore, key: &[u8], changes: &mut BatchBuilder) -> anyhow::Result<()> {
-    let Ok((slot, Key::Index { run, .. })) = Key::parse(key) else { return Ok(()) };
+    let Ok((slot, Key::Index { run, .. })) = Key::parse(key) else {
+        return Ok(());
+    };
     let row = Key::Run { run, row: RunRow::Head };
     if let Some(Ok(mut head)) = store.get(&row.encode(slot))?.map(Head::decode)
         && head.sticky.take().is_some()
@@ -153,7 +168,11 @@ fn each_row(
                 return ControlFlow::Break(());
             }
             outcome = visit(key, value, &mut changes);
-            if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            if outcome.is_ok() {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
         })?;
         outcome?;
         if !changes.is_empty() {
@@ -166,26 +185,58 @@ fn each_row(
 
 fn new_cluster(source: Cluster, restore: &Restore, restored: &RestoredData) -> Cluster {
     // Workflows must not go back to request ids that an earlier restore has retired.
-    let Restore { request_id_version, mut earlier, timeline, point_time, resumed, source_cluster_id, .. } =
-        source.restore.unwrap_or_default();
+    let Restore {
+        request_id_version,
+        mut earlier,
+        timeline,
+        point_time,
+        resumed,
+        source_cluster_id,
+        ..
+    } = source.restore.unwrap_or_default();
     if timeline != 0 {
         let resumed = resumed.or(restore.point_time);
-        earlier.push(Restore { source_cluster_id, timeline, point_time, resumed, ..Restore::default() });
+        earlier.push(Restore {
+            source_cluster_id,
+            timeline,
+            point_time,
+            resumed,
+            ..Restore::default()
+        });
         earlier.drain(..earlier.len().saturating_sub(EARLIER_RESTORES_MAX));
     }
     Cluster {
         name: source.name,
         // Metadata that was recovered from disks may be older than a split.
-        next_group_id: restored.groups.iter().map(|group| id_of(group) + 1).fold(source.next_group_id, u64::max),
+        next_group_id: restored
+            .groups
+            .iter()
+            .map(|group| id_of(group) + 1)
+            .fold(source.next_group_id, u64::max),
         // A freeze would keep the shards from spreading over the new members.
-        placement: source.placement.map(|placement| Placement { is_frozen: false, ..placement }),
-        token_key: if restore.is_clone { Bytes::new() } else { source.token_key },
+        placement: source.placement.map(|placement| Placement {
+            is_frozen: false,
+            ..placement
+        }),
+        token_key: if restore.is_clone {
+            Bytes::new()
+        } else {
+            source.token_key
+        },
         token_key_since: source.token_key_since,
-        other_token_keys: if restore.is_clone { Vec::new() } else { source.other_token_keys },
+        other_token_keys: if restore.is_clone {
+            Vec::new()
+        } else {
+            source.other_token_keys
+        },
         feature_level: restored.feature_level.max(source.feature_level),
         index_version: source.index_version,
         index_built: source.index_built,
-        restore: Some(Restore { request_id_version, earlier, ..restore.clone() }),
+        restore: Some(Restore {
+            request_id_version,
+            earlier,
+            ..restore.clone()
+        }),
         ..Cluster::default()
     }
 }
@@ -193,7 +244,10 @@ fn new_cluster(source: Cluster, restore: &Restore, restored: &RestoredData) -> C
 /// Keeps the schedule, but leaves it inactive: the restored cluster may yet be discarded. The clusters that the source
 /// has replaced must still be stopped.
 fn inherited_backups(source: &backup::State) -> backup::State {
-    let own = source.schedule.map(|schedule| SetSchedule { target: source.target.clone(), schedule: Some(schedule) });
+    let own = source.schedule.map(|schedule| SetSchedule {
+        target: source.target.clone(),
+        schedule: Some(schedule),
+    });
     backup::State {
         inherited: own.or_else(|| source.inherited.clone()),
         unwritten_takeovers: source.unwritten_takeovers.clone(),
@@ -214,15 +268,46 @@ fn without_archive(namespace: Namespace) -> Namespace {
 
 /// Moves a backlog row to the normal queue of its run, if it is in a sticky queue.
 fn move_task(store: &dyn StateStore, key: &[u8], value: &[u8], changes: &mut BatchBuilder) -> anyhow::Result<()> {
-    let Some(task) = Task::decode(value).ok().filter(|task| task.sticky) else { return Ok(()) };
-    let Ok((slot, Key::Task { namespace, kind, version, priority, scheduled, run, event, .. })) = Key::parse(key)
+    let Some(task) = Task::decode(value).ok().filter(|task| task.sticky) else {
+        return Ok(());
+    };
+    let Ok((
+        slot,
+        Key::Task {
+            namespace,
+            kind,
+            version,
+            priority,
+            scheduled,
+            run,
+            event,
+            ..
+        },
+    )) = Key::parse(key)
     else {
         return Ok(());
     };
-    let head = store.get(&Key::Run { run: run.clone(), row: RunRow::Head }.encode(slot))?;
-    let head = head.and_then(|head| Head::decode(head).ok()).filter(|head| head.sticky.is_some());
+    let head = store.get(
+        &Key::Run {
+            run: run.clone(),
+            row: RunRow::Head,
+        }
+        .encode(slot),
+    )?;
+    let head = head
+        .and_then(|head| Head::decode(head).ok())
+        .filter(|head| head.sticky.is_some());
     if let Some(normal) = head.as_ref().and_then(normal_queue_of_waiting_task) {
-        let moved = Key::Task { namespace, kind, queue: normal.name.into(), version, priority, scheduled, run, event };
+        let moved = Key::Task {
+            namespace,
+            kind,
+            queue: normal.name.into(),
+            version,
+            priority,
+            scheduled,
+            run,
+            event,
+        };
         changes.delete(key);
         changes.put_row(slot, &moved, &Task { sticky: false, ..task });
     }
@@ -232,8 +317,15 @@ fn move_task(store: &dyn StateStore, key: &[u8], value: &[u8], changes: &mut Bat
 /// Returns the run's normal queue if its workflow task is waiting in a sticky queue.
 fn normal_queue_of_waiting_task(head: &Head) -> Option<TaskQueue> {
     let task = head.workflow_task.as_ref().filter(|task| task.started_event_id == 0)?;
-    let sticky = task.queue.as_ref().filter(|queue| queue.kind() == TaskQueueKind::Sticky)?;
-    Some(TaskQueue { name: sticky.normal_name.clone(), kind: TaskQueueKind::Normal.into(), ..TaskQueue::default() })
+    let sticky = task
+        .queue
+        .as_ref()
+        .filter(|queue| queue.kind() == TaskQueueKind::Sticky)?;
+    Some(TaskQueue {
+        name: sticky.normal_name.clone(),
+        kind: TaskQueueKind::Normal.into(),
+        ..TaskQueue::default()
+    })
 }
 
 #[cfg(test)]
@@ -250,19 +342,60 @@ mod tests {
     fn store_with(queue: TaskQueue) -> RocksStore {
         let is_sticky = queue.kind() == TaskQueueKind::Sticky;
         let (namespace, run, name, version) = (Id::new("n"), Id::new("r"), queue.name.clone().into(), "".into());
-        let task = Key::Task { namespace, kind: 1, queue: name, version, priority: 3, scheduled: 9, run, event: 5 };
+        let task = Key::Task {
+            namespace,
+            kind: 1,
+            queue: name,
+            version,
+            priority: 3,
+            scheduled: 9,
+            run,
+            event: 5,
+        };
         let head = Head {
-            sticky: is_sticky.then(|| Sticky { queue: queue.name.clone(), ..Sticky::default() }),
-            workflow_task: Some(WorkflowTask { queue: Some(queue), ..WorkflowTask::default() }),
+            sticky: is_sticky.then(|| Sticky {
+                queue: queue.name.clone(),
+                ..Sticky::default()
+            }),
+            workflow_task: Some(WorkflowTask {
+                queue: Some(queue),
+                ..WorkflowTask::default()
+            }),
             ..Head::default()
         };
         let mut rows = BatchBuilder::new();
         rows.put_row(7, &Key::run("r", RunRow::Head), &head);
-        rows.put_row(7, &task, &Task { workflow_id: "w".into(), sticky: is_sticky, ..Task::default() });
+        rows.put_row(
+            7,
+            &task,
+            &Task {
+                workflow_id: "w".into(),
+                sticky: is_sticky,
+                ..Task::default()
+            },
+        );
         let (namespace, attribute, value) = (Id::new("n"), Attribute::All, IndexValue::Absent);
-        rows.add_to_row(7, &Key::Usage { namespace: namespace.clone(), row: keys::UsageRow::OpenRuns }, 1);
+        rows.add_to_row(
+            7,
+            &Key::Usage {
+                namespace: namespace.clone(),
+                row: keys::UsageRow::OpenRuns,
+            },
+            1,
+        );
         let (close, start) = (keys::OPEN, std::cmp::Reverse(1));
-        rows.put(&Key::Index { namespace, attribute, value, close, start, run: Id::new("r") }.encode(7), b"");
+        rows.put(
+            &Key::Index {
+                namespace,
+                attribute,
+                value,
+                close,
+                start,
+                run: Id::new("r"),
+            }
+            .encode(7),
+            b"",
+        );
         let store = RocksStore::in_memory(RocksOptions::small()).expect("a store");
         store.write(&[rows.finish().expect("small")]).expect("written");
         store
@@ -270,24 +403,57 @@ mod tests {
 
     #[test]
     fn the_new_cluster_reuses_no_group_id_and_is_not_frozen() {
-        let group = |group_id| Group { extent: Some(Extent { group_id, ..Extent::default() }), ..Group::default() };
-        let restored = RestoredData { groups: vec![group(2), group(5)], ..RestoredData::default() };
-        let placement = Placement { preferred_region: "west".into(), ..Placement::default() };
+        let group = |group_id| Group {
+            extent: Some(Extent {
+                group_id,
+                ..Extent::default()
+            }),
+            ..Group::default()
+        };
+        let restored = RestoredData {
+            groups: vec![group(2), group(5)],
+            ..RestoredData::default()
+        };
+        let placement = Placement {
+            preferred_region: "west".into(),
+            ..Placement::default()
+        };
         for (before, after) in [(3, 6), (7, 7)] {
-            let frozen = Some(Placement { is_frozen: true, ..placement.clone() });
-            let source = Cluster { next_group_id: before, placement: frozen, ..Cluster::default() };
+            let frozen = Some(Placement {
+                is_frozen: true,
+                ..placement.clone()
+            });
+            let source = Cluster {
+                next_group_id: before,
+                placement: frozen,
+                ..Cluster::default()
+            };
             let cluster = new_cluster(source, &Restore::default(), &restored);
-            assert_eq!((cluster.next_group_id, cluster.placement), (after, Some(placement.clone())));
+            assert_eq!(
+                (cluster.next_group_id, cluster.placement),
+                (after, Some(placement.clone()))
+            );
         }
     }
 
     #[test]
     fn a_task_in_a_sticky_queue_moves_to_the_normal_queue() {
-        let normal = TaskQueue { name: "q".into(), kind: TaskQueueKind::Normal.into(), ..TaskQueue::default() };
-        let sticky = TaskQueue { name: "s".into(), kind: TaskQueueKind::Sticky.into(), normal_name: "q".into() };
+        let normal = TaskQueue {
+            name: "q".into(),
+            kind: TaskQueueKind::Normal.into(),
+            ..TaskQueue::default()
+        };
+        let sticky = TaskQueue {
+            name: "s".into(),
+            kind: TaskQueueKind::Sticky.into(),
+            normal_name: "q".into(),
+        };
         let (moved, expected) = (store_with(sticky), store_with(normal));
         leave_sticky_queues(&moved, 7..8).expect("rewritten");
-        let all = Limit { rows: 9, bytes: usize::MAX };
+        let all = Limit {
+            rows: 9,
+            bytes: usize::MAX,
+        };
         let rows = |store: &RocksStore| store.page(&KeyRange::all(), Direction::Forward, all).expect("readable");
         assert_eq!(rows(&moved), rows(&expected));
     }

@@ -39,10 +39,19 @@ impl ArchivalFlags {
     pub fn into_options(self, data_dir: Option<&Path>) -> anyhow::Result<ArchivalOptions> {
         let allowed: Result<Vec<BlobUri>, _> = self.allow.iter().map(|prefix| prefix.parse()).collect();
         let options = ArchivalOptions {
-            default_uri: self.uri.map(|uri| uri.parse::<BlobUri>()).transpose().context("--archival-uri")?,
+            default_uri: self
+                .uri
+                .map(|uri| uri.parse::<BlobUri>())
+                .transpose()
+                .context("--archival-uri")?,
             allowed: allowed.context("--archival-allow")?,
             allows_any_directory: false,
-            keys: self.key_file.as_deref().map(Keys::load).transpose().context("--archival-key-file")?,
+            keys: self
+                .key_file
+                .as_deref()
+                .map(Keys::load)
+                .transpose()
+                .context("--archival-key-file")?,
             default_parts: ArchiveParts {
                 history: self.default.contains(&ArchivePart::History),
                 visibility: self.default.contains(&ArchivePart::Visibility),

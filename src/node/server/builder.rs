@@ -52,7 +52,10 @@ impl ServerBuilder {
 
     /// Reads settings from a TOML file, as `--config` does. The other methods override it, whatever their order.
     pub fn config_file(self, path: impl Into<PathBuf>) -> Self {
-        Self { file: Some(path.into()), ..self }
+        Self {
+            file: Some(path.into()),
+            ..self
+        }
     }
 
     /// Stores the node's data in this directory. While it is empty, the node also needs [`ServerBuilder::bootstrap`],
@@ -73,7 +76,10 @@ impl ServerBuilder {
 
     /// Keeps all data in memory, where it is lost when the server stops. Such a node is always a cluster of its own.
     pub fn in_memory(self) -> Self {
-        Self { in_memory: true, ..self }
+        Self {
+            in_memory: true,
+            ..self
+        }
     }
 
     /// Sets the node's name, which must be unique in its cluster.
@@ -317,32 +323,66 @@ impl ServerBuilder {
             "log-level and log-format have no effect on an embedded server, which logs through the application's \
              tracing subscriber; remove them from the configuration file"
         );
-        ensure!(settings.has_data_dir() != self.in_memory, "set either a data directory or in_memory, but not both");
-        ensure!(self.namespaces.iter().all(|name| !name.is_empty()), "the name of a namespace must not be empty");
-        settings.memory_limit.get_or_insert_with(|| MEMORY_LIMIT_DEFAULT.to_string());
+        ensure!(
+            settings.has_data_dir() != self.in_memory,
+            "set either a data directory or in_memory, but not both"
+        );
+        ensure!(
+            self.namespaces.iter().all(|name| !name.is_empty()),
+            "the name of a namespace must not be empty"
+        );
+        settings
+            .memory_limit
+            .get_or_insert_with(|| MEMORY_LIMIT_DEFAULT.to_string());
         if self.in_memory {
             settings.bootstrap = Some(true);
             settings.test_shards.get_or_insert(1);
             settings.replication_factor.get_or_insert(1);
         }
         let source = StartSettings::new(self.settings, self.file, &settings, |mut settings| {
-            settings.memory_limit.get_or_insert_with(|| MEMORY_LIMIT_DEFAULT.to_string());
+            settings
+                .memory_limit
+                .get_or_insert_with(|| MEMORY_LIMIT_DEFAULT.to_string());
             settings.resolve().map(drop)
         });
         let source = (!self.in_memory).then(|| Arc::new(source) as _);
         let mut config = settings.resolve()?;
         for namespace in self.namespaces.into_iter().map(RequestedNamespace::named) {
-            namespace.validate(&config.settings).with_context(|| format!("namespace {:?}", namespace.name))?;
+            namespace
+                .validate(&config.settings)
+                .with_context(|| format!("namespace {:?}", namespace.name))?;
             config.namespaces.push(namespace);
         }
         // The in-memory store can neither send nor receive a snapshot.
         ensure!(
-            !self.in_memory || matches!(config.role, Role::Bootstrap { replication_factor: 1, .. }),
+            !self.in_memory
+                || matches!(
+                    config.role,
+                    Role::Bootstrap {
+                        replication_factor: 1,
+                        ..
+                    }
+                ),
             "an in-memory node cannot be replicated or join a cluster; give it a data directory"
         );
-        let AuthOptions { claim_mapper, claim_mapper_wrapper, authorizer, .. } = self.auth;
-        let auth = AuthOptions { claim_mapper, claim_mapper_wrapper, authorizer, ..config.auth };
-        let config = NodeConfig { auth, is_embedded: true, source, ..config };
+        let AuthOptions {
+            claim_mapper,
+            claim_mapper_wrapper,
+            authorizer,
+            ..
+        } = self.auth;
+        let auth = AuthOptions {
+            claim_mapper,
+            claim_mapper_wrapper,
+            authorizer,
+            ..config.auth
+        };
+        let config = NodeConfig {
+            auth,
+            is_embedded: true,
+            source,
+            ..config
+        };
         config.check_exposure()?;
         Ok(config)
     }

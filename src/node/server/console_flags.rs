@@ -26,7 +26,13 @@ impl ConsoleFlags {
     /// # Errors
     /// A value is invalid, or would have no effect.
     pub fn into_options(self, api_ip: IpAddr) -> anyhow::Result<Option<ConsoleOptions>> {
-        let Self { port, ip, public_path, codec_endpoint, codec_auth } = self;
+        let Self {
+            port,
+            ip,
+            public_path,
+            codec_endpoint,
+            codec_auth,
+        } = self;
         let Some(port) = port else {
             ensure!(
                 ip.is_none() && public_path.is_none() && codec_endpoint.is_none() && codec_auth.is_none(),

@@ -42,7 +42,11 @@ impl Error {
     /// Classifies an error of startup by its cause.
     pub(super) fn startup(error: &anyhow::Error) -> Self {
         let message = format!("{error:#}");
-        match error.chain().find_map(|cause| cause.downcast_ref::<io::Error>()).map(io::Error::kind) {
+        match error
+            .chain()
+            .find_map(|cause| cause.downcast_ref::<io::Error>())
+            .map(io::Error::kind)
+        {
             Some(io::ErrorKind::AddrInUse) => Self::AddressInUse(message),
             // Only the lock on the data directory fails with this kind.
             Some(io::ErrorKind::WouldBlock) => Self::DataDirInUse(message),

@@ -35,7 +35,11 @@ impl StartSettings {
         validate: fn(Settings) -> anyhow::Result<()>,
     ) -> Self {
         let file = file.filter(|path| !is_special(path));
-        Self { fixed: if file.is_some() { flags } else { merged.clone() }, file, validate }
+        Self {
+            fixed: if file.is_some() { flags } else { merged.clone() },
+            file,
+            validate,
+        }
     }
 
     fn problems(&self) -> anyhow::Result<FileProblems> {
@@ -43,26 +47,38 @@ impl StartSettings {
         let settings = self.fixed.clone().or(file.unwrap_or_default()).without_pipes();
         let mut found = FileProblems::default();
         for (_, problems) in settings.check_files() {
-            let errors = problems.into_iter().filter(|problem| problem.severity == Severity::Error);
+            let errors = problems
+                .into_iter()
+                .filter(|problem| problem.severity == Severity::Error);
             found.errors.extend(errors.map(|problem| one_line(&problem.message)));
         }
         if let Some(path) = &settings.dynamic_config {
             let mut problems = config::check_file(path);
             problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
             for problem in problems {
-                let list = if problem.severity == Severity::Error { &mut found.errors } else { &mut found.ignored };
+                let list = if problem.severity == Severity::Error {
+                    &mut found.errors
+                } else {
+                    &mut found.ignored
+                };
                 list.push(one_line(&format!("{}: {problem}", path.display())));
             }
         }
-        found.errors.extend((self.validate)(settings).err().map(|error| one_line(&format!("{error:#}"))));
+        found.errors.extend(
+            (self.validate)(settings)
+                .err()
+                .map(|error| one_line(&format!("{error:#}"))),
+        );
         Ok(found)
     }
 }
 
 impl ConfigSource for StartSettings {
     fn check(&self) -> FileProblems {
-        tracing::dispatcher::with_default(&SILENT, || self.problems())
-            .unwrap_or_else(|error| FileProblems { errors: vec![one_line(&format!("{error:#}"))], ignored: Vec::new() })
+        tracing::dispatcher::with_default(&SILENT, || self.problems()).unwrap_or_else(|error| FileProblems {
+            errors: vec![one_line(&format!("{error:#}"))],
+            ignored: Vec::new(),
+        })
     }
 }
 
@@ -70,16 +86,28 @@ impl Settings {
     /// Checks the certificates, keys, tokens, auth configuration and audit log, blocking the calling thread. Returns
     /// each file with its problems. Only the first error in a file is found.
     pub fn check_files(&self) -> Vec<(PathBuf, Vec<Problem>)> {
-        let mut checked = self.tls_options().ok().flatten().as_ref().map(ServerTls::check).unwrap_or_default();
+        let mut checked = self
+            .tls_options()
+            .ok()
+            .flatten()
+            .as_ref()
+            .map(ServerTls::check)
+            .unwrap_or_default();
         let peer_tls = self.peer_tls_options().ok().flatten();
         let others = [
             peer_tls.as_ref().and_then(PeerTlsOptions::check),
-            self.auth_config.as_deref().map(|path| (path, BuiltinClaimMapper::check_config(path))),
-            self.admin_key_file.as_deref().map(|path| (path, BuiltinClaimMapper::check_admin_keys(path))),
+            self.auth_config
+                .as_deref()
+                .map(|path| (path, BuiltinClaimMapper::check_config(path))),
+            self.admin_key_file
+                .as_deref()
+                .map(|path| (path, BuiltinClaimMapper::check_admin_keys(path))),
             self.audit_log_to_check().map(|path| (path, AuditLog::check(path))),
         ];
         for (path, outcome) in others.into_iter().flatten() {
-            let problem = outcome.err().map(|error| Problem::new(Severity::Error, None, "", format_args!("{error:#}")));
+            let problem = outcome
+                .err()
+                .map(|error| Problem::new(Severity::Error, None, "", format_args!("{error:#}")));
             checked.push((path.to_path_buf(), problem.into_iter().collect()));
         }
         checked
@@ -88,7 +116,9 @@ impl Settings {
     /// Returns the value of `--audit-log`, unless the file is in a data directory that the node has yet to create.
     fn audit_log_to_check(&self) -> Option<&Path> {
         let is_pending = |dir: &Path| self.data_dir.as_deref() == Some(dir) && !dir.exists();
-        self.audit_log.as_deref().filter(|path| !path.parent().is_some_and(is_pending))
+        self.audit_log
+            .as_deref()
+            .filter(|path| !path.parent().is_some_and(is_pending))
     }
 
     /// Removes each setting that names a pipe, which can be read only once, and the settings that depend on it.
@@ -100,13 +130,28 @@ impl Settings {
             has_pipe |= is_cleared;
             is_cleared
         };
-        if clear(&mut [&mut self.tls_dir, &mut self.tls_cert, &mut self.tls_key, &mut self.tls_client_ca]) {
+        if clear(&mut [
+            &mut self.tls_dir,
+            &mut self.tls_cert,
+            &mut self.tls_key,
+            &mut self.tls_client_ca,
+        ]) {
             (self.tls_client_auth, self.tls_min_version) = (None, None);
         }
-        if clear(&mut [&mut self.join_token_file, &mut self.peer_cert, &mut self.peer_key, &mut self.peer_ca]) {
+        if clear(&mut [
+            &mut self.join_token_file,
+            &mut self.peer_cert,
+            &mut self.peer_key,
+            &mut self.peer_ca,
+        ]) {
             self.peer_name = None;
         }
-        clear(&mut [&mut self.otlp_headers_file, &mut self.otlp_ca, &mut self.otlp_cert, &mut self.otlp_key]);
+        clear(&mut [
+            &mut self.otlp_headers_file,
+            &mut self.otlp_ca,
+            &mut self.otlp_cert,
+            &mut self.otlp_key,
+        ]);
         clear(&mut [&mut self.auth_config]);
         clear(&mut [&mut self.admin_key_file]);
         clear(&mut [&mut self.backup_key_file]);
@@ -120,6 +165,16 @@ impl Settings {
 
 /// Joins the lines of a message, up to 500 characters. Drops a parser's quotation of the file, which may hold a secret.
 fn one_line(message: &str) -> String {
-    let is_quote = |line: &&str| line.trim_start_matches(|c: char| c == ' ' || c.is_ascii_digit()).starts_with('|');
-    message.lines().filter(|line| !is_quote(line)).collect::<Vec<_>>().join(": ").chars().take(500).collect()
+    let is_quote = |line: &&str| {
+        line.trim_start_matches(|c: char| c == ' ' || c.is_ascii_digit())
+            .starts_with('|')
+    };
+    message
+        .lines()
+        .filter(|line| !is_quote(line))
+        .collect::<Vec<_>>()
+        .join(": ")
+        .chars()
+        .take(500)
+        .collect()
 }

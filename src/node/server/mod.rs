@@ -110,11 +110,15 @@ impl Server {
     /// Returns why the node is not ready, or `None` if it is. Use it in the application's own readiness probe.
     pub fn unready_reason(&self) -> Option<String> {
         match &*self.progress.borrow() {
-            Progress { outcome: Some(outcome), .. } => {
-                Some(outcome.clone().err().unwrap_or(Error::Stopped).to_string())
-            }
-            Progress { running: Some(running), .. } => running.health.unready_reason(),
-            Progress { health, .. } => health.unready_reason().or_else(|| Some("the node is starting".to_string())),
+            Progress {
+                outcome: Some(outcome), ..
+            } => Some(outcome.clone().err().unwrap_or(Error::Stopped).to_string()),
+            Progress {
+                running: Some(running), ..
+            } => running.health.unready_reason(),
+            Progress { health, .. } => health
+                .unready_reason()
+                .or_else(|| Some("the node is starting".to_string())),
         }
     }
 
@@ -122,7 +126,9 @@ impl Server {
     /// certificates and keys without waiting until their changes are noticed.
     pub fn reload(&self) {
         bristlecone_base::tls::reload::request_all();
-        let Some(running) = self.progress.borrow().running.clone() else { return };
+        let Some(running) = self.progress.borrow().running.clone() else {
+            return;
+        };
         running.dynamic.request_reload();
         if let Some(audit) = running.guard.upgrade().as_ref().and_then(|guard| guard.audit.as_ref()) {
             audit.reopen();
@@ -162,7 +168,10 @@ impl Server {
     pub fn new(config: NodeConfig) -> (Self, BoxFuture<'static, ()>) {
         let (stop, stop_requests) = watch::channel(None);
         let (publisher, progress) = watch::channel(Progress::default());
-        (Self { progress, stop }, supervisor::supervise(config, stop_requests, publisher).boxed())
+        (
+            Self { progress, stop },
+            supervisor::supervise(config, stop_requests, publisher).boxed(),
+        )
     }
 
     /// Begins a graceful stop. `cause` is for the log.
@@ -187,7 +196,11 @@ impl Server {
     /// Waits until the node has started. Returns `None` if it ends first.
     async fn running(&self) -> Option<Running> {
         let settled = |progress: &Progress| match progress {
-            Progress { running: None, outcome: None, .. } => None,
+            Progress {
+                running: None,
+                outcome: None,
+                ..
+            } => None,
             Progress { running, .. } => Some(running.clone()),
         };
         self.wait_for(settled).await.flatten()

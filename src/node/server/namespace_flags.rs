@@ -25,7 +25,10 @@ impl RequestedNamespace {
             added.entry(name).or_insert(*kind);
             let limit = max_of_type(IndexedValueType::try_from(*kind).unwrap_or_default());
             let used = added.values().filter(|other| *other == kind).count();
-            ensure!(used <= limit, "a namespace can have only {limit} search attributes of the type of {name}");
+            ensure!(
+                used <= limit,
+                "a namespace can have only {limit} search attributes of the type of {name}"
+            );
         }
         Ok(())
     }
@@ -47,7 +50,9 @@ pub(super) fn namespace(text: &str, settings: &Settings) -> anyhow::Result<Reque
         namespace.retention = Some(retention.with_context(hint)?);
     }
     for part in parts {
-        namespace.search_attributes.push(search_attribute(part).map_err(|message| anyhow!(message))?);
+        namespace
+            .search_attributes
+            .push(search_attribute(part).map_err(|message| anyhow!(message))?);
     }
     namespace.validate(settings)?;
     Ok(namespace)
@@ -58,7 +63,9 @@ pub(super) fn namespace(text: &str, settings: &Settings) -> anyhow::Result<Reque
 /// # Errors
 /// The text has another form, or the type is unknown.
 pub fn search_attribute(text: &str) -> Result<(String, i32), String> {
-    let (name, kind) = text.split_once('=').ok_or_else(|| format!("{text:?} is not NAME=TYPE"))?;
+    let (name, kind) = text
+        .split_once('=')
+        .ok_or_else(|| format!("{text:?} is not NAME=TYPE"))?;
     let kind = match kind.to_ascii_lowercase().as_str() {
         "text" => IndexedValueType::Text,
         "keyword" => IndexedValueType::Keyword,

@@ -21,7 +21,15 @@ impl Settings {
     /// # Errors
     /// The flags are incomplete or conflict, or the token is too short.
     pub fn peer_tls_options(&self) -> anyhow::Result<Option<PeerTlsOptions>> {
-        let Self { join_token, join_token_file, peer_cert, peer_key, peer_ca, peer_name, .. } = self.clone();
+        let Self {
+            join_token,
+            join_token_file,
+            peer_cert,
+            peer_key,
+            peer_ca,
+            peer_name,
+            ..
+        } = self.clone();
         let external = match (peer_cert, peer_key, peer_ca, peer_name) {
             (None, None, None, None) => None,
             (Some(cert), Some(key), Some(ca), name) => {
@@ -35,7 +43,10 @@ impl Settings {
             (None, None, external) => external.map(PeerTlsOptions::External),
             (Some(Token(text)), None, None) => {
                 // A long path would pass as a token, which anybody could guess.
-                ensure!(!Path::new(&text).exists(), "--join-token is the path of a file; use --join-token-file");
+                ensure!(
+                    !Path::new(&text).exists(),
+                    "--join-token is the path of a file; use --join-token-file"
+                );
                 token::parse(&text).context("--join-token is invalid")?;
                 Some(PeerTlsOptions::JoinToken(text))
             }

@@ -102,12 +102,22 @@ pub struct Settings {
     replace_after: Option<String>,
     /// Where the node runs, such as region=west,zone=a. The replicas of each shard are spread over regions and zones.
     /// Other labels are only shown by `cluster members`.
-    #[arg(long, env = "BRISTLECONE_LOCALITY", value_delimiter = ',', value_name = "KEY=VALUE,...")]
+    #[arg(
+        long,
+        env = "BRISTLECONE_LOCALITY",
+        value_delimiter = ',',
+        value_name = "KEY=VALUE,..."
+    )]
     locality: Option<Vec<String>>,
     /// Namespaces to create at every start if they are missing, each with an optional retention and search attributes,
     /// such as `orders:7d:CustomerId=Keyword:Total=Double`. An existing namespace gets the retention and the missing
     /// attributes. Give every node the same list.
-    #[arg(long, env = "BRISTLECONE_NAMESPACES", value_delimiter = ',', value_name = "NAMESPACE,...")]
+    #[arg(
+        long,
+        env = "BRISTLECONE_NAMESPACES",
+        value_delimiter = ',',
+        value_name = "NAMESPACE,..."
+    )]
     namespaces: Option<Vec<String>>,
     /// Port on the --listen host for the JSON API and the Nexus routes [default: 7243 if it is free and the API's port
     /// is 7233, otherwise disabled].
@@ -201,10 +211,21 @@ pub struct Settings {
     #[arg(long, env = "BRISTLECONE_ARCHIVAL_URI", value_name = "URI")]
     pub(super) archival_uri: Option<String>,
     /// URIs at or below which namespaces may archive, in addition to --archival-uri.
-    #[arg(long, env = "BRISTLECONE_ARCHIVAL_ALLOW", value_delimiter = ',', value_name = "PREFIX,...")]
+    #[arg(
+        long,
+        env = "BRISTLECONE_ARCHIVAL_ALLOW",
+        value_delimiter = ',',
+        value_name = "PREFIX,..."
+    )]
     pub(super) archival_allow: Option<Vec<String>>,
     /// The data that a new namespace archives if its registration sets no archival state [default: nothing].
-    #[arg(long, env = "BRISTLECONE_ARCHIVAL_DEFAULT", value_enum, value_delimiter = ',', value_name = "PART,...")]
+    #[arg(
+        long,
+        env = "BRISTLECONE_ARCHIVAL_DEFAULT",
+        value_enum,
+        value_delimiter = ',',
+        value_name = "PART,..."
+    )]
     archival_default: Option<Vec<ArchivePart>>,
     /// File with the keys that encrypt archives, from `backup generate-key`. Give every node the same file, and keep a
     /// copy elsewhere. It is read at startup [default: archives are not encrypted].
@@ -343,7 +364,10 @@ impl Settings {
         let text = config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
         let parsed = toml::from_str(&text).map_err(|mut error: toml::de::Error| {
             // The message quotes the offending line, which must not reveal a token.
-            let offset = error.span().map_or(0, |span| span.start).min(text.len().saturating_sub(1));
+            let offset = error
+                .span()
+                .map_or(0, |span| span.start)
+                .min(text.len().saturating_sub(1));
             let number = text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
             if text.lines().nth(number).is_none_or(|line| line.contains("token")) {
                 error.set_input(None);
@@ -378,12 +402,18 @@ impl Settings {
     /// Splits the lists of settings that `--set` and `BRISTLECONE_SET` accept. An entry of the file is one setting.
     pub fn with_set_split(self) -> Self {
         let split = |lists: Vec<String>| lists.iter().flat_map(|list| config::split_list(list)).collect();
-        Self { set: self.set.map(split), ..self }
+        Self {
+            set: self.set.map(split),
+            ..self
+        }
     }
 
     /// Lets the process's `OTEL_*` variables supply the tracing settings that are not given otherwise.
     pub fn with_otel_variables(self) -> Self {
-        Self { otel_variables: OtelVariables::of_process(), ..self }
+        Self {
+            otel_variables: OtelVariables::of_process(),
+            ..self
+        }
     }
 
     /// Removes and returns the values of `--set` and `--dynamic-config`.
@@ -396,8 +426,24 @@ impl Settings {
     /// # Errors
     /// The settings are incomplete or conflict.
     pub(crate) fn tls_options(&self) -> anyhow::Result<Option<TlsOptions>> {
-        let Self { tls_dir, tls_cert, tls_key, tls_client_ca, tls_client_auth, tls_min_version, .. } = self.clone();
-        TlsFlags { tls_dir, tls_cert, tls_key, tls_client_ca, tls_client_auth, tls_min_version }.into_options()
+        let Self {
+            tls_dir,
+            tls_cert,
+            tls_key,
+            tls_client_ca,
+            tls_client_auth,
+            tls_min_version,
+            ..
+        } = self.clone();
+        TlsFlags {
+            tls_dir,
+            tls_cert,
+            tls_key,
+            tls_client_ca,
+            tls_client_auth,
+            tls_min_version,
+        }
+        .into_options()
     }
 
     /// Returns `--memory-limit` in bytes, if it is valid and does not depend on the machine.
@@ -458,7 +504,12 @@ impl Settings {
         let namespace = |text: &String| {
             namespace_flags::namespace(text, &settings).with_context(|| format!("--namespaces {text:?}"))
         };
-        let namespaces = self.namespaces.iter().flatten().map(namespace).collect::<anyhow::Result<Vec<_>>>()?;
+        let namespaces = self
+            .namespaces
+            .iter()
+            .flatten()
+            .map(namespace)
+            .collect::<anyhow::Result<Vec<_>>>()?;
         let internal_advertise = self.internal_advertise.or_else(|| {
             let host = host_of(self.advertise.as_deref()?)?;
             let port = internal_listen.port();
@@ -500,7 +551,12 @@ impl Settings {
                 audit_log_bytes: self.audit_log_size.as_deref().map(audit_log_bytes).transpose()?,
                 ..Default::default()
             },
-            backup_keys: self.backup_key_file.as_deref().map(Keys::load).transpose().context("--backup-key-file")?,
+            backup_keys: self
+                .backup_key_file
+                .as_deref()
+                .map(Keys::load)
+                .transpose()
+                .context("--backup-key-file")?,
             namespaces,
             metrics_listen: self.metrics_port.map(|port| SocketAddr::new(listen.ip(), port)),
             metrics_insecure: self.metrics_insecure.unwrap_or(false),
@@ -525,7 +581,10 @@ impl Settings {
     /// The default port applies only next to the API's default port, because several nodes may share this host.
     fn http_listen(&self, api: SocketAddr) -> anyhow::Result<Option<SocketAddr>> {
         let is_off = self.no_http.unwrap_or(false);
-        ensure!(!(is_off && self.http_port.is_some()), "--no-http and --http-port cannot be used together");
+        ensure!(
+            !(is_off && self.http_port.is_some()),
+            "--no-http and --http-port cannot be used together"
+        );
         let default = (!is_off && api.port() == API_PORT_DEFAULT).then_some(HTTP_PORT_DEFAULT);
         Ok(self.http_port.or(default).map(|port| SocketAddr::new(api.ip(), port)))
     }
@@ -534,10 +593,23 @@ impl Settings {
         if self.headless.unwrap_or(false) {
             return Ok(None);
         }
-        let ip = self.ui_ip.as_deref().map(parse_ip).transpose().map_err(anyhow::Error::msg).context("--ui-ip")?;
+        let ip = self
+            .ui_ip
+            .as_deref()
+            .map(parse_ip)
+            .transpose()
+            .map_err(anyhow::Error::msg)
+            .context("--ui-ip")?;
         let (public_path, codec_endpoint) = (self.ui_public_path.clone(), self.ui_codec_endpoint.clone());
         let codec_auth = self.ui_codec_auth.clone();
-        ConsoleFlags { port: self.ui_port, ip, public_path, codec_endpoint, codec_auth }.into_options(api.ip())
+        ConsoleFlags {
+            port: self.ui_port,
+            ip,
+            public_path,
+            codec_endpoint,
+            codec_auth,
+        }
+        .into_options(api.ip())
     }
 
     fn trace_options(&self) -> anyhow::Result<Option<TraceOptions>> {
@@ -563,26 +635,39 @@ fn address(flag: &str, text: &str) -> anyhow::Result<SocketAddr> {
         std::io::ErrorKind::InvalidInput => anyhow::anyhow!("{flag} {text:?} is not HOST:PORT: {error}"),
         _ => anyhow::anyhow!("{flag} {text:?}: the name lookup failed: {error}"),
     })?;
-    resolved.into_iter().next().with_context(|| format!("{flag} {text:?} does not resolve to any address"))
+    resolved
+        .into_iter()
+        .next()
+        .with_context(|| format!("{flag} {text:?} does not resolve to any address"))
 }
 
 fn duration(flag: &str, text: &str) -> anyhow::Result<Duration> {
     let nanos = parse_duration(text, Units::GoAndDays).and_then(|nanos| u64::try_from(nanos).ok());
-    nanos.map(Duration::from_nanos).with_context(|| format!("{flag} {text:?} is not a duration such as 5s"))
+    nanos
+        .map(Duration::from_nanos)
+        .with_context(|| format!("{flag} {text:?} is not a duration such as 5s"))
 }
 
 fn feature_level_max(given: Option<u32>, has_test_level: Option<bool>) -> anyhow::Result<u32> {
-    let supported =
-        if has_test_level == Some(true) { FeatureLevels::WITH_TEST_LEVEL } else { FeatureLevels::SUPPORTED };
+    let supported = if has_test_level == Some(true) {
+        FeatureLevels::WITH_TEST_LEVEL
+    } else {
+        FeatureLevels::SUPPORTED
+    };
     let level = given.unwrap_or(supported.max);
-    ensure!(supported.contains(level), "--feature-level-max {level}: this version supports {supported}");
+    ensure!(
+        supported.contains(level),
+        "--feature-level-max {level}: this version supports {supported}"
+    );
     Ok(level)
 }
 
 fn port_above(port: u16) -> anyhow::Result<u16> {
     match port {
         0 => Ok(0),
-        port => port.checked_add(1).context("--listen uses the highest port; set --internal-listen explicitly"),
+        port => port
+            .checked_add(1)
+            .context("--listen uses the highest port; set --internal-listen explicitly"),
     }
 }
 
@@ -611,7 +696,10 @@ fn memory_plan(limit: Option<&str>) -> anyhow::Result<Plan> {
         (Some(text), cgroup) => {
             let bytes = memory_bytes(text)?;
             if let Some(cgroup_bytes) = cgroup.filter(|cgroup| *cgroup < bytes) {
-                tracing::warn!(cgroup_bytes, "--memory-limit {text} exceeds the control group's limit; using that");
+                tracing::warn!(
+                    cgroup_bytes,
+                    "--memory-limit {text} exceeds the control group's limit; using that"
+                );
                 return plan(cgroup_bytes).context("the control group's memory limit");
             }
             plan(bytes).with_context(|| format!("--memory-limit {text}"))
@@ -623,14 +711,20 @@ fn memory_plan(limit: Option<&str>) -> anyhow::Result<Plan> {
                 0 => plan(Plan::development().limit as u64)?,
                 machine => plan(machine / 2).context("half of the machine's memory; set --memory-limit")?,
             };
-            Ok(Plan { store: plan.store.min(STORE_BYTES_UNLIMITED), ..plan })
+            Ok(Plan {
+                store: plan.store.min(STORE_BYTES_UNLIMITED),
+                ..plan
+            })
         }
     }
 }
 
 fn memory_bytes(text: &str) -> anyhow::Result<u64> {
     let bad = || format!("--memory-limit {text:?} is neither a size in KiB, MiB or GiB nor a percentage such as 70%");
-    let percent = text.strip_suffix('%').and_then(|digits| digits.parse::<u64>().ok()).filter(|count| *count <= 100);
+    let percent = text
+        .strip_suffix('%')
+        .and_then(|digits| digits.parse::<u64>().ok())
+        .filter(|count| *count <= 100);
     let share = percent.map(|count| bristlecone_base::platform::machine_memory_bytes() / 100 * count);
     share.or_else(|| size_bytes(text)).with_context(bad)
 }

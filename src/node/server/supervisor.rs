@@ -171,7 +171,11 @@ fn keep_ports(config: &mut NodeConfig, info: &ServerInfo) {
 }
 
 async fn stop_requested(stop: &mut StopRequests) -> &'static str {
-    stop.wait_for(Option::is_some).await.ok().and_then(|cause| *cause).unwrap_or("the server's handle was dropped")
+    stop.wait_for(Option::is_some)
+        .await
+        .ok()
+        .and_then(|cause| *cause)
+        .unwrap_or("the server's handle was dropped")
 }
 
 impl Running {
@@ -187,7 +191,12 @@ impl Running {
             metrics_address: node.metrics_address,
         };
         let (dynamic, guard) = (Arc::clone(node.dynamic()), Arc::downgrade(node.guard()));
-        Self { info, health: node.internals().health, dynamic, guard }
+        Self {
+            info,
+            health: node.internals().health,
+            dynamic,
+            guard,
+        }
     }
 }
 
@@ -209,7 +218,11 @@ mod tests {
         assert!(restarts(LogError::Full("".into()).into()));
         assert!(restarts(in_raft(&state::Error::Full(String::new())).into()));
         assert!(restarts(bristlecone_raft::Error::NoRoom.into()));
-        assert!(!restarts(in_raft(&state::Error::Io("/no space left/state".into())).into()));
-        assert!(!restarts(anyhow::anyhow!("the seed rejected the join: its disk is full")));
+        assert!(!restarts(
+            in_raft(&state::Error::Io("/no space left/state".into())).into()
+        ));
+        assert!(!restarts(anyhow::anyhow!(
+            "the seed rejected the join: its disk is full"
+        )));
     }
 }

@@ -34,7 +34,14 @@ impl TlsFlags {
     /// # Errors
     /// The flags conflict, or one of them would have no effect.
     pub fn into_options(self) -> anyhow::Result<Option<TlsOptions>> {
-        let Self { tls_dir, tls_cert, tls_key, mut tls_client_ca, tls_client_auth, tls_min_version } = self;
+        let Self {
+            tls_dir,
+            tls_cert,
+            tls_key,
+            mut tls_client_ca,
+            tls_client_auth,
+            tls_min_version,
+        } = self;
         let (cert, key) = match (tls_dir, tls_cert, tls_key) {
             (Some(dir), None, None) => {
                 // A file that exists but cannot be read must be an error, so only a missing name counts as absent.

@@ -83,7 +83,11 @@ impl TraceFlags {
     pub fn into_options(self, variables: OtelVariables) -> anyhow::Result<Option<TraceOptions>> {
         let mut warnings = Vec::new();
         let options = self.resolve(variables, &mut warnings)?;
-        options.as_ref().map(TraceOptions::check_files).transpose().context("invalid tracing settings")?;
+        options
+            .as_ref()
+            .map(TraceOptions::check_files)
+            .transpose()
+            .context("invalid tracing settings")?;
         for warning in warnings {
             tracing::warn!("tracing: {warning}");
         }
@@ -93,14 +97,22 @@ impl TraceFlags {
     fn resolve(self, mut env: OtelVariables, warnings: &mut Vec<String>) -> anyhow::Result<Option<TraceOptions>> {
         let exporters = env.take("OTEL_TRACES_EXPORTER");
         if let Some(source) = turned_off_by(env.take("OTEL_SDK_DISABLED"), exporters.as_ref(), warnings) {
-            warnings
-                .extend(self.otlp_endpoint.map(|_| format!("{source} turns tracing off; ignoring --otlp-endpoint")));
+            warnings.extend(
+                self.otlp_endpoint
+                    .map(|_| format!("{source} turns tracing off; ignoring --otlp-endpoint")),
+            );
             return Ok(None);
         }
-        let flag = self.otlp_endpoint.clone().map(|value| Given { source: "--otlp-endpoint".to_owned(), value });
+        let flag = self.otlp_endpoint.clone().map(|value| Given {
+            source: "--otlp-endpoint".to_owned(),
+            value,
+        });
         let endpoint = flag.or(env.take_exporter("ENDPOINT"));
         if endpoint.is_none() && exporters.is_none() {
-            ensure!(self == Self::default(), "the other --otlp-* settings have no effect without --otlp-endpoint");
+            ensure!(
+                self == Self::default(),
+                "the other --otlp-* settings have no effect without --otlp-endpoint"
+            );
             return Ok(None);
         }
         let protocol = match (self.otlp_protocol, env.take_exporter("PROTOCOL")) {
@@ -109,8 +121,13 @@ impl TraceFlags {
             }
             (flag, _) => flag.unwrap_or_default(),
         };
-        let is_insecure = env.take_exporter("INSECURE").is_some_and(|given| given.is_true(warnings));
-        let mut options = TraceOptions { protocol, ..TraceOptions::new(url(endpoint, protocol, is_insecure)?) };
+        let is_insecure = env
+            .take_exporter("INSECURE")
+            .is_some_and(|given| given.is_true(warnings));
+        let mut options = TraceOptions {
+            protocol,
+            ..TraceOptions::new(url(endpoint, protocol, is_insecure)?)
+        };
         self.apply_sampling(&mut options, &mut env)?;
         self.apply_resource(&mut options, &mut env)?;
         self.apply_connection(&mut options, &mut env)?;
@@ -120,14 +137,20 @@ impl TraceFlags {
 
     fn apply_sampling(&self, options: &mut TraceOptions, env: &mut OtelVariables) -> anyhow::Result<()> {
         if let Some(ratio) = self.otlp_sample_ratio {
-            ensure!((0.0..=1.0).contains(&ratio), "--otlp-sample-ratio {ratio} is not between 0 and 1");
+            ensure!(
+                (0.0..=1.0).contains(&ratio),
+                "--otlp-sample-ratio {ratio} is not between 0 and 1"
+            );
             options.sampling.ratio = ratio;
             env.0.retain(|name, _| !name.starts_with("OTEL_TRACES_SAMPLER"));
         } else if let Some(sampler) = env.take("OTEL_TRACES_SAMPLER") {
             options.sampling = sampling(&sampler, env)?;
         }
         options.spans_per_second = self.otlp_spans_per_second.unwrap_or(options.spans_per_second);
-        ensure!(options.spans_per_second > 0, "--otlp-spans-per-second must be at least 1");
+        ensure!(
+            options.spans_per_second > 0,
+            "--otlp-spans-per-second must be at least 1"
+        );
         Ok(())
     }
 
@@ -135,9 +158,14 @@ impl TraceFlags {
         if let Some(Given { source, value }) = env.take("OTEL_RESOURCE_ATTRIBUTES") {
             options.resource = parse_pairs(value.split(',')).context(source)?;
         }
-        let name = self.otlp_service_name.clone().or(env.take("OTEL_SERVICE_NAME").map(|given| given.value));
+        let name = self
+            .otlp_service_name
+            .clone()
+            .or(env.take("OTEL_SERVICE_NAME").map(|given| given.value));
         ensure!(name.as_deref() != Some(""), "--otlp-service-name must not be empty");
-        options.resource.extend(name.map(|name| ("service.name".to_owned(), name)));
+        options
+            .resource
+            .extend(name.map(|name| ("service.name".to_owned(), name)));
         Ok(())
     }
 
@@ -153,8 +181,14 @@ impl TraceFlags {
         }
         let mut file = |flag: Option<PathBuf>, name| flag.or(env.take_exporter(name).map(|given| given.value.into()));
         options.ca = file(self.otlp_ca, "CERTIFICATE");
-        let (cert, key) = (file(self.otlp_cert, "CLIENT_CERTIFICATE"), file(self.otlp_key, "CLIENT_KEY"));
-        ensure!(cert.is_some() == key.is_some(), "a client certificate needs both --otlp-cert and --otlp-key");
+        let (cert, key) = (
+            file(self.otlp_cert, "CLIENT_CERTIFICATE"),
+            file(self.otlp_key, "CLIENT_KEY"),
+        );
+        ensure!(
+            cert.is_some() == key.is_some(),
+            "a client certificate needs both --otlp-cert and --otlp-key"
+        );
         options.identity = cert.zip(key);
         ensure!(
             options.endpoint.scheme() == "https" || (options.ca.is_none() && options.identity.is_none()),
@@ -173,11 +207,17 @@ impl OtelVariables {
     /// Keeps the standard variables. An empty one counts as unset.
     fn new(all: impl Iterator<Item = (String, String)>) -> Self {
         let is_standard = |name: &str| STANDARD_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-        Self(all.filter(|(name, value)| is_standard(name) && !value.trim().is_empty()).collect())
+        Self(
+            all.filter(|(name, value)| is_standard(name) && !value.trim().is_empty())
+                .collect(),
+        )
     }
 
     fn take(&mut self, name: &str) -> Option<Given> {
-        self.0.remove_entry(name).map(|(source, value)| Given { source, value: value.trim().to_owned() })
+        self.0.remove_entry(name).map(|(source, value)| Given {
+            source,
+            value: value.trim().to_owned(),
+        })
     }
 
     /// Takes a setting of the OTLP exporter. The variable for traces takes precedence over the one for all signals.
@@ -192,7 +232,10 @@ impl OtelVariables {
             "OTEL_PROPAGATORS" => matches!(value, "tracecontext" | "tracecontext,baggage"),
             _ => value == "none",
         };
-        let unsupported = self.0.into_iter().filter(move |(name, value)| !is_satisfied(name, value));
+        let unsupported = self
+            .0
+            .into_iter()
+            .filter(move |(name, value)| !is_satisfied(name, value));
         unsupported
             .map(|(name, _)| format!("{name} has no effect; see docs/operate/tracing.md for the supported variables"))
     }
@@ -212,7 +255,11 @@ impl Given {
     /// Reads a Boolean as OpenTelemetry specifies: any other value than `true` is false.
     fn is_true(&self, warnings: &mut Vec<String>) -> bool {
         let value = self.value.to_ascii_lowercase().parse::<bool>();
-        warnings.extend(value.is_err().then(|| format!("{}; assuming false", self.is_not("true or false"))));
+        warnings.extend(
+            value
+                .is_err()
+                .then(|| format!("{}; assuming false", self.is_not("true or false"))),
+        );
         value.unwrap_or(false)
     }
 }
@@ -225,7 +272,9 @@ fn turned_off_by(disabled: Option<Given>, exporters: Option<&Given>, warnings: &
     let Given { source, value } = exporters?;
     let names: Vec<String> = value.split(',').map(|name| name.trim().to_ascii_lowercase()).collect();
     for name in names.iter().filter(|name| !matches!(name.as_str(), "otlp" | "none")) {
-        warnings.push(format!("{source}: ignoring the exporter {name:?}; only otlp is supported"));
+        warnings.push(format!(
+            "{source}: ignoring the exporter {name:?}; only otlp is supported"
+        ));
     }
     (!names.iter().any(|name| name == "otlp")).then(|| source.clone())
 }
@@ -233,13 +282,17 @@ fn turned_off_by(disabled: Option<Given>, exporters: Option<&Given>, warnings: &
 /// Builds the collector's URL. No message quotes it, because it may hold a secret.
 fn url(given: Option<Given>, protocol: Protocol, is_insecure: bool) -> anyhow::Result<Url> {
     let port = if protocol == Protocol::Grpc { 4317 } else { 4318 };
-    let Given { source, mut value } =
-        given.unwrap_or_else(|| Given { source: String::new(), value: format!("http://localhost:{port}") });
+    let Given { source, mut value } = given.unwrap_or_else(|| Given {
+        source: String::new(),
+        value: format!("http://localhost:{port}"),
+    });
     // OpenTelemetry lets a variable name a gRPC endpoint without a scheme.
     if !value.contains("://") && protocol == Protocol::Grpc && source.starts_with("OTEL_") {
         value = format!("{}://{value}", if is_insecure { "http" } else { "https" });
     }
-    let url = Url::parse(&value).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+    let url = Url::parse(&value)
+        .ok()
+        .filter(|url| matches!(url.scheme(), "http" | "https"));
     let mut url =
         url.with_context(|| format!("{source} is not a URL such as http://localhost:{port} or https://..."))?;
     ensure!(
@@ -268,14 +321,21 @@ fn sampling(sampler: &Given, env: &mut OtelVariables) -> anyhow::Result<Sampling
         "always_off" => 0.0,
         "traceidratio" => match env.take("OTEL_TRACES_SAMPLER_ARG") {
             Some(given) => {
-                let ratio = given.value.parse::<f64>().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
+                let ratio = given
+                    .value
+                    .parse::<f64>()
+                    .ok()
+                    .filter(|ratio| (0.0..=1.0).contains(ratio));
                 ratio.ok_or_else(|| given.is_not("a number between 0 and 1"))?
             }
             None => 1.0,
         },
         _ => return Err(sampler.is_not("always_on, always_off or traceidratio, with or without parentbased_")),
     };
-    Ok(Sampling { ratio, is_parent_based: root.is_some() })
+    Ok(Sampling {
+        ratio,
+        is_parent_based: root.is_some(),
+    })
 }
 
 #[cfg(test)]
@@ -296,9 +356,13 @@ mod tests {
         let (variables, flags): (Vec<_>, Vec<_>) = line.split_whitespace().partition(|word| word.starts_with("OTEL_"));
         let variables = variables.iter().filter_map(|word| word.split_once('='));
         let variables = OtelVariables::new(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
-        let flags = Line::try_parse_from(["start"].into_iter().chain(flags)).map_err(|error| error.to_string())?.flags;
+        let flags = Line::try_parse_from(["start"].into_iter().chain(flags))
+            .map_err(|error| error.to_string())?
+            .flags;
         let mut warnings = Vec::new();
-        let options = flags.resolve(variables, &mut warnings).map_err(|error| format!("{error:#}"))?;
+        let options = flags
+            .resolve(variables, &mut warnings)
+            .map_err(|error| format!("{error:#}"))?;
         Ok((options, warnings))
     }
 
@@ -312,14 +376,29 @@ mod tests {
             ("", None),
             ("OTEL_SERVICE_NAME=app ~ENDPOINT= ~PROTOCOL=http/json", None),
             ("OTEL_TRACES_EXPORTER=otlp", Some("http://localhost:4317/")),
-            ("OTEL_TRACES_EXPORTER=otlp ~PROTOCOL=http/protobuf", Some("http://localhost:4318/v1/traces")),
+            (
+                "OTEL_TRACES_EXPORTER=otlp ~PROTOCOL=http/protobuf",
+                Some("http://localhost:4318/v1/traces"),
+            ),
             ("~ENDPOINT=a:1", Some("https://a:1/")),
             ("~ENDPOINT=a:1 ~TRACES_INSECURE=TRUE", Some("http://a:1/")),
             ("~ENDPOINT=http://a ~TRACES_ENDPOINT=http://b", Some("http://b/")),
-            ("~TRACES_ENDPOINT=http://b --otlp-endpoint http://[::1]:2", Some("http://[::1]:2/")),
-            ("~PROTOCOL=http/protobuf ~ENDPOINT=http://a/otlp/", Some("http://a/otlp/v1/traces")),
-            ("~PROTOCOL=http/protobuf ~TRACES_ENDPOINT=http://a/spans", Some("http://a/spans")),
-            ("--otlp-protocol http/protobuf --otlp-endpoint http://a/v1/traces", Some("http://a/v1/traces")),
+            (
+                "~TRACES_ENDPOINT=http://b --otlp-endpoint http://[::1]:2",
+                Some("http://[::1]:2/"),
+            ),
+            (
+                "~PROTOCOL=http/protobuf ~ENDPOINT=http://a/otlp/",
+                Some("http://a/otlp/v1/traces"),
+            ),
+            (
+                "~PROTOCOL=http/protobuf ~TRACES_ENDPOINT=http://a/spans",
+                Some("http://a/spans"),
+            ),
+            (
+                "--otlp-protocol http/protobuf --otlp-endpoint http://a/v1/traces",
+                Some("http://a/v1/traces"),
+            ),
             ("--otlp-endpoint http://a OTEL_SDK_DISABLED=true", None),
             ("~ENDPOINT=http://a OTEL_TRACES_EXPORTER=none", None),
         ] {
@@ -334,7 +413,11 @@ mod tests {
             ("", 1.0, true),
             ("OTEL_TRACES_SAMPLER=always_off", 0.0, false),
             ("OTEL_TRACES_SAMPLER=parentbased_always_off", 0.0, true),
-            ("OTEL_TRACES_SAMPLER=traceidratio OTEL_TRACES_SAMPLER_ARG=0.25", 0.25, false),
+            (
+                "OTEL_TRACES_SAMPLER=traceidratio OTEL_TRACES_SAMPLER_ARG=0.25",
+                0.25,
+                false,
+            ),
             ("OTEL_TRACES_SAMPLER=always_off --otlp-sample-ratio 0.5", 0.5, true),
         ] {
             let sampling = options(&format!("~ENDPOINT=http://a {line}")).sampling;
@@ -349,7 +432,11 @@ mod tests {
              OTEL_RESOURCE_ATTRIBUTES=service.name=x,team=a%2Cb OTEL_SERVICE_NAME=y ~TIMEOUT=1500",
         );
         assert_eq!(options.headers["authorization"], "Basic s3cret==");
-        let resource: Vec<String> = options.resource.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        let resource: Vec<String> = options
+            .resource
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
         assert_eq!(resource, ["service.name=x", "team=a,b", "service.name=y"]);
         assert_eq!(options.timeout, Duration::from_millis(1_500));
         assert!(!format!("{options:?}").contains("s3cret"));
@@ -362,16 +449,28 @@ mod tests {
             ("--otlp-endpoint a:4317", "is not a URL such as"),
             ("--otlp-endpoint http://me:s3cret@a", "must not contain credentials"),
             ("--otlp-endpoint http://a/v1/traces", "--otlp-protocol http/protobuf"),
-            ("--otlp-endpoint http://a --otlp-sample-ratio NaN", "not between 0 and 1"),
+            (
+                "--otlp-endpoint http://a --otlp-sample-ratio NaN",
+                "not between 0 and 1",
+            ),
             ("--otlp-endpoint http://a --otlp-spans-per-second 0", "at least 1"),
-            ("--otlp-endpoint http://a --otlp-ca ca.crt", "unless the endpoint is https"),
+            (
+                "--otlp-endpoint http://a --otlp-ca ca.crt",
+                "unless the endpoint is https",
+            ),
             ("--otlp-endpoint https://a ~CLIENT_KEY=a.key", "needs both"),
             ("~ENDPOINT=http://a ~PROTOCOL=http/json", "not grpc or http/protobuf"),
             ("~ENDPOINT=http://a ~TIMEOUT=10s", "number of milliseconds"),
             ("~ENDPOINT=http://a ~HEADERS=a=1,s3cret", "entry 2 is not NAME=VALUE"),
             ("~ENDPOINT=http://a ~HEADERS=a=s3cret%0A", "not printable ASCII"),
-            ("~ENDPOINT=http://a OTEL_TRACES_SAMPLER=jaeger_remote", "is not always_on"),
-            ("~ENDPOINT=http://a OTEL_TRACES_SAMPLER=traceidratio OTEL_TRACES_SAMPLER_ARG=5", "between 0 and 1"),
+            (
+                "~ENDPOINT=http://a OTEL_TRACES_SAMPLER=jaeger_remote",
+                "is not always_on",
+            ),
+            (
+                "~ENDPOINT=http://a OTEL_TRACES_SAMPLER=traceidratio OTEL_TRACES_SAMPLER_ARG=5",
+                "between 0 and 1",
+            ),
         ] {
             let error = resolve(line).expect_err(line);
             assert!(error.contains(expected) && !error.contains("s3cret"), "{line}: {error}");
@@ -381,17 +480,29 @@ mod tests {
     #[test]
     fn warns_about_settings_without_effect() {
         for (line, expected) in [
-            ("~COMPRESSION=gzip", Some("OTEL_EXPORTER_OTLP_COMPRESSION has no effect")),
+            (
+                "~COMPRESSION=gzip",
+                Some("OTEL_EXPORTER_OTLP_COMPRESSION has no effect"),
+            ),
             ("OTEL_PROPAGATORS=b3", Some("OTEL_PROPAGATORS has no effect")),
-            ("OTEL_TRACES_SAMPLER_ARG=0.1", Some("OTEL_TRACES_SAMPLER_ARG has no effect")),
+            (
+                "OTEL_TRACES_SAMPLER_ARG=0.1",
+                Some("OTEL_TRACES_SAMPLER_ARG has no effect"),
+            ),
             ("OTEL_TRACES_EXPORTER=console,otlp", Some("only otlp is supported")),
             ("OTEL_SDK_DISABLED=1", Some("assuming false")),
             ("OTEL_SDK_DISABLED=true", Some("ignoring --otlp-endpoint")),
-            ("OTEL_COLLECTOR_PORT=tcp://a:1 OTEL_METRICS_EXPORTER=none OTEL_PROPAGATORS=tracecontext", None),
+            (
+                "OTEL_COLLECTOR_PORT=tcp://a:1 OTEL_METRICS_EXPORTER=none OTEL_PROPAGATORS=tracecontext",
+                None,
+            ),
         ] {
             let (_, warnings) = resolve(&format!("--otlp-endpoint http://a {line}")).expect(line);
             assert_eq!(warnings.len(), usize::from(expected.is_some()), "{line}: {warnings:?}");
-            assert!(warnings.concat().contains(expected.unwrap_or_default()), "{line}: {warnings:?}");
+            assert!(
+                warnings.concat().contains(expected.unwrap_or_default()),
+                "{line}: {warnings:?}"
+            );
         }
     }
 }

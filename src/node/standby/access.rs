@@ -24,13 +24,20 @@ impl Standby {
         let mut failures = 0_u32;
         loop {
             drop(self.state.subscribe().wait_for(has_backups).await);
-            let error = async { self.env.blobs.open(&self.source.uri)?.probe().await }.await.err();
+            let error = async { self.env.blobs.open(&self.source.uri)?.probe().await }
+                .await
+                .err();
             if let Some(error) = error.as_ref().filter(|_| failures == 0) {
                 tracing::warn!(%error, "cannot write to the backup store; will retry");
             }
             failures = if error.is_some() { failures.saturating_add(1) } else { 0 };
             self.update(|state| state.report.write_problem = error.map(|it| it.to_string()).unwrap_or_default());
-            sleep(if failures == 0 { CHECK_INTERVAL } else { RETRY.pause_after(failures) }).await;
+            sleep(if failures == 0 {
+                CHECK_INTERVAL
+            } else {
+                RETRY.pause_after(failures)
+            })
+            .await;
         }
     }
 }

@@ -25,9 +25,16 @@ impl Standby {
     pub fn serve(self: Arc<Self>, call: StandbyCall) -> BoxFuture<'static, Result<StandbyNode, String>> {
         // A write must finish under its lock, even if the caller disconnects.
         let served = self.env.tasks.clone().spawn_joined(async move {
-            self.handle(call.kind.context("this version does not support the call")?).await.map(|()| self.describe())
+            self.handle(call.kind.context("this version does not support the call")?)
+                .await
+                .map(|()| self.describe())
         });
-        Box::pin(async move { served.await.map_err(|error| error.to_string())?.map_err(|error| format!("{error:#}")) })
+        Box::pin(async move {
+            served
+                .await
+                .map_err(|error| error.to_string())?
+                .map_err(|error| format!("{error:#}"))
+        })
     }
 
     async fn handle(self: &Arc<Self>, call: Kind) -> anyhow::Result<()> {
@@ -42,7 +49,10 @@ impl Standby {
         };
         let changing = self.changing.lock().await;
         let (node, until) = (self.describe(), Instant::now() + PAUSE_TIME);
-        ensure!(!self.read(|state| state.is_closed), "the node is restarting, or joining a cluster");
+        ensure!(
+            !self.read(|state| state.is_closed),
+            "the node is restarting, or joining a cluster"
+        );
         self.save(after(&node, ballot, &call)?).await?;
         self.update(|state| match &call {
             Kind::Describe(_) => {}
@@ -82,7 +92,10 @@ fn after(node: &StandbyNode, ballot: u64, call: &Kind) -> anyhow::Result<Standby
     stored.ballot = ballot;
     if let Kind::Accept(promotion) | Kind::Commit(promotion) = call {
         let is_member = promotion.members.iter().any(|member| member.key == stored.key);
-        ensure!(!is_member || can_carry_out(node, promotion), "the node does not have the chosen point");
+        ensure!(
+            !is_member || can_carry_out(node, promotion),
+            "the node does not have the chosen point"
+        );
         stored.accepted = Some(promotion.clone());
         if is_member && matches!(call, Kind::Commit(_)) {
             stored.committed = Some(promotion.clone());
@@ -113,7 +126,16 @@ mod tests {
         assert_eq!(commit(&own, &decided).unwrap().committed, Some(decided.clone()));
         assert_eq!(commit(&node('c', "0"), &decided).unwrap().committed, None);
         assert!(commit(&node('b', "2"), &decided).is_err());
-        assert!(commit(&own, &Promotion { version: "other".into(), ..decided.clone() }).is_err());
+        assert!(
+            commit(
+                &own,
+                &Promotion {
+                    version: "other".into(),
+                    ..decided.clone()
+                }
+            )
+            .is_err()
+        );
         own.state = after(&own, decided.ballot + 1, &Kind::Stop(decided.ballot + 1)).ok();
         assert!(commit(&own, &decided).is_err());
     }

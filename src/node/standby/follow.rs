@@ -53,7 +53,11 @@ enum Round {
 
 /// Follows the backup, and returns the error with which the node must stop or restart.
 pub(super) async fn run(standby: &Standby) -> anyhow::Error {
-    let mut follower = Follower { standby, loads: Loads::new(standby), stuck_rounds: 0 };
+    let mut follower = Follower {
+        standby,
+        loads: Loads::new(standby),
+        stuck_rounds: 0,
+    };
     let mut failures = 0_u32;
     loop {
         let (began, outcome) = (Instant::now(), follower.round().await);
@@ -68,13 +72,21 @@ pub(super) async fn run(standby: &Standby) -> anyhow::Error {
             (true, 1..) => tracing::info!("the standby follows the backup again"),
             _ => {}
         }
-        failures = if problem.is_empty() { 0 } else { failures.saturating_add(1) };
+        failures = if problem.is_empty() {
+            0
+        } else {
+            failures.saturating_add(1)
+        };
         standby.update(|state| {
             state.report.problem = problem;
             state.settled = Some(began).filter(|_| is_settled).or(state.settled);
         });
         if is_settled {
-            let pause = if failures == 0 { POLL_INTERVAL } else { RETRY.pause_after(failures) };
+            let pause = if failures == 0 {
+                POLL_INTERVAL
+            } else {
+                RETRY.pause_after(failures)
+            };
             drop(timeout(pause, standby.wake.notified()).await);
         }
     }
@@ -87,11 +99,17 @@ pub(super) fn check_level(config: &NodeConfig, point: &Point) -> Result<(), Erro
         return Ok(());
     }
     let remedy = supported.remedy(level);
-    Err(Error::Invalid(format!("the backup is at feature level {level}, but this node supports {supported}: {remedy}")))
+    Err(Error::Invalid(format!(
+        "the backup is at feature level {level}, but this node supports {supported}: {remedy}"
+    )))
 }
 
 pub(super) fn named(plan: &RestorePlan) -> NamedPoint {
-    NamedPoint { key: plan.name.key(), id: plan.name.id.clone(), content: Some(plan.point.clone()) }
+    NamedPoint {
+        key: plan.name.key(),
+        id: plan.name.id.clone(),
+        content: Some(plan.point.clone()),
+    }
 }
 
 impl Follower<'_> {
@@ -104,22 +122,37 @@ impl Follower<'_> {
         let repository = self.open_source(&root).await?;
         let Some(current) = standby.read(|state| state.report.point.clone()) else {
             let limit = standby.read(|state| state.limit().map(name_of)).transpose()?;
-            let newest = self.newest_until(&repository, limit.map_or(self.horizon(), |limit| limit.time)).await?;
+            let newest = self
+                .newest_until(&repository, limit.map_or(self.horizon(), |limit| limit.time))
+                .await?;
             standby.update(|state| state.report.newest_point_time = Some(timestamp(newest.time)));
             self.loads.load(&repository, &newest).await?;
             return Ok(Round::Behind);
         };
         let later = self.list_after(&repository, &name_of(&current)?).await?;
-        let allowed = later.iter().take_while(|point| standby.read(|state| state.allows(&point.key())));
-        let (allowed, content) = (allowed.cloned().collect::<Vec<_>>(), current.content.clone().unwrap_or_default());
+        let allowed = later
+            .iter()
+            .take_while(|point| standby.read(|state| state.allows(&point.key())));
+        let (allowed, content) = (
+            allowed.cloned().collect::<Vec<_>>(),
+            current.content.clone().unwrap_or_default(),
+        );
         let mut failure = None;
         for (index, point) in candidates(&allowed) {
-            match self.step(&repository, &current, point).await.map_err(anyhow::Error::downcast::<Error>) {
+            match self
+                .step(&repository, &current, point)
+                .await
+                .map_err(anyhow::Error::downcast::<Error>)
+            {
                 Ok(()) => {
                     self.stuck_rounds = 0;
                     self.report_lag(&later);
                     self.loads.abandon()?;
-                    return Ok(if index + 1 == allowed.len() { Round::Settled } else { Round::Behind });
+                    return Ok(if index + 1 == allowed.len() {
+                        Round::Settled
+                    } else {
+                        Round::Behind
+                    });
                 }
                 Err(Ok(error @ Error::Store(_))) => return Err(error.into()),
                 // The error of the very next point is the cause.
@@ -127,10 +160,15 @@ impl Follower<'_> {
                 Err(Err(error)) => return Err(error),
             }
         }
-        let Some((error, newest)) = failure.zip(allowed.last()) else { return Ok(Round::Settled) };
+        let Some((error, newest)) = failure.zip(allowed.last()) else {
+            return Ok(Round::Settled);
+        };
         self.stuck_rounds += 1;
         if self.stuck_rounds >= ROUNDS_BEFORE_LOAD
-            && repository.read_point(newest).await.is_ok_and(|point| may_bypass(&content, &point))
+            && repository
+                .read_point(newest)
+                .await
+                .is_ok_and(|point| may_bypass(&content, &point))
         {
             self.loads.load(&repository, newest).await?;
         }
@@ -143,18 +181,34 @@ impl Follower<'_> {
         if followed.is_empty() {
             let repository = self.standby.repository(root, &self.choose_source(root).await?);
             // A mistaken flag can still be corrected until a point has been read.
-            let point = repository.read_point(&self.newest_until(&repository, self.horizon()).await?).await?;
+            let point = repository
+                .read_point(&self.newest_until(&repository, self.horizon()).await?)
+                .await?;
             if point.cluster.is_some_and(|cluster| cluster.is_clone) {
-                let reason = format!("cluster {} is a clone for testing; pass --standby-cluster-id", point.cluster_id);
+                let reason = format!(
+                    "cluster {} is a clone for testing; pass --standby-cluster-id",
+                    point.cluster_id
+                );
                 return Err(Error::NoMatch(reason).into());
             }
             tracing::info!(cluster_id = point.cluster_id, "following a cluster");
             let _changing = self.standby.changing.lock().await;
             let stored = self.standby.read(|state| state.stored.clone());
-            self.standby.save(StandbyState { source_cluster_id: point.cluster_id, ..stored }).await?;
+            self.standby
+                .save(StandbyState {
+                    source_cluster_id: point.cluster_id,
+                    ..stored
+                })
+                .await?;
             return Ok(repository);
         }
-        match self.standby.source.cluster_id.as_ref().filter(|wanted| **wanted != followed) {
+        match self
+            .standby
+            .source
+            .cluster_id
+            .as_ref()
+            .filter(|wanted| **wanted != followed)
+        {
             None => Ok(self.standby.repository(root, &followed)),
             Some(wanted) => Err(Error::NoMatch(format!(
                 "this data directory follows cluster {followed}, and not {wanted}; correct --standby-cluster-id, or \
@@ -176,8 +230,12 @@ impl Follower<'_> {
             )));
         }
         // A successor counts even before it has stored its first base.
-        let mut current =
-            Vec::from_iter(stored.iter().cloned().chain(lineage.successors().into_iter().map(str::to_owned)));
+        let mut current = Vec::from_iter(
+            stored
+                .iter()
+                .cloned()
+                .chain(lineage.successors().into_iter().map(str::to_owned)),
+        );
         current.retain(|id| lineage.replaced_by(id).is_none());
         current.sort();
         current.dedup();
@@ -217,7 +275,9 @@ impl Follower<'_> {
 
     /// Returns the next thousand points, followed by the newest if there are more.
     async fn list_after(&self, repository: &Repository, current: &PointRef) -> Result<Vec<PointRef>, Error> {
-        let regular = repository.points_from(current).try_filter(|point| ready(!point.is_inconsistent));
+        let regular = repository
+            .points_from(current)
+            .try_filter(|point| ready(!point.is_inconsistent));
         let mut points: Vec<PointRef> = regular.take(LISTED_POINTS_MAX).try_collect().await?;
         if points.len() == LISTED_POINTS_MAX {
             points.push(self.newest_until(repository, self.horizon()).await?);
@@ -251,12 +311,20 @@ impl Follower<'_> {
 
     /// Moves the rows to `next`, unless a promotion has begun during the download.
     async fn step(&self, repository: &Repository, current: &NamedPoint, next: &PointRef) -> anyhow::Result<()> {
-        let Standby { config, env, journal, .. } = self.standby;
-        let plan = repository.open_point_after(&current.content.clone().unwrap_or_default(), next).await?;
+        let Standby {
+            config, env, journal, ..
+        } = self.standby;
+        let plan = repository
+            .open_point_after(&current.content.clone().unwrap_or_default(), next)
+            .await?;
         check_level(config, &plan.point)?;
         let (mut point, beginning, journal) = (named(&plan), journal.clone(), journal.clone());
         let download = Mutex::new(env.tasks.blocking(move || beginning.begin()).await?);
-        let groups: Vec<_> = plan.groups.iter().map(|group| self.download(repository, group, &download)).collect();
+        let groups: Vec<_> = plan
+            .groups
+            .iter()
+            .map(|group| self.download(repository, group, &download))
+            .collect();
         // No download is cancelled, because its write would go on, into the file of the next step.
         let outcomes: Vec<_> = stream::iter(groups).buffered(CONCURRENT_GROUPS).collect().await;
         let downloaded: anyhow::Result<()> = outcomes.into_iter().collect();
@@ -267,10 +335,15 @@ impl Follower<'_> {
         }
         let _changing = self.standby.changing.lock().await;
         if self.standby.read(|state| state.allows(&point.key)) {
-            let apply = move || journal.commit(&download.into_inner(), point).and_then(|()| journal.replay());
+            let apply = move || {
+                journal
+                    .commit(&download.into_inner(), point)
+                    .and_then(|()| journal.replay())
+            };
             let applied = env.tasks.blocking(apply).await;
             // After a failure, the rows may be between two points.
-            self.standby.update(|state| state.report.point = applied.as_ref().ok().cloned().flatten());
+            self.standby
+                .update(|state| state.report.point = applied.as_ref().ok().cloned().flatten());
             applied?;
         }
         downloaded
@@ -301,10 +374,19 @@ impl Follower<'_> {
 /// The first choice stays within one base, because a new one forgets the writers of the earlier log. The others get as
 /// near to a fault as possible, or past a point that is corrupt or belongs to a copy of the primary.
 fn candidates(later: &[PointRef]) -> Vec<(usize, &PointRef)> {
-    let (base, near) = (later.first().map(|point| &point.base_id), later.iter().enumerate().take(STEP_POINTS_MAX));
-    let best = near.clone().take_while(|(_, point)| Some(&point.base_id) == base).last();
+    let (base, near) = (
+        later.first().map(|point| &point.base_id),
+        later.iter().enumerate().take(STEP_POINTS_MAX),
+    );
+    let best = near
+        .clone()
+        .take_while(|(_, point)| Some(&point.base_id) == base)
+        .last();
     let newest = later.iter().enumerate().skip(STEP_POINTS_MAX).next_back();
-    best.into_iter().chain(near.filter(|other| Some(*other) != best)).chain(newest).collect()
+    best.into_iter()
+        .chain(near.filter(|other| Some(*other) != best))
+        .chain(newest)
+        .collect()
 }
 
 #[cfg(test)]
@@ -315,10 +397,16 @@ mod tests {
     fn a_step_ends_with_its_base_and_falls_back_to_single_points() {
         let order = |bases: &str| {
             let name = |base| format!("points/20270101/00/20270101-000000.000-000000_{base}_00000000_continuous.point");
-            let later: Vec<_> = bases.chars().map(|base| PointRef::parse(&name(base)).unwrap()).collect();
+            let later: Vec<_> = bases
+                .chars()
+                .map(|base| PointRef::parse(&name(base)).unwrap())
+                .collect();
             Vec::from_iter(candidates(&later).into_iter().map(|(index, _)| index))
         };
-        assert_eq!((order(""), order("a"), order("aaabb")), (vec![], vec![0], vec![2, 0, 1, 3, 4]));
+        assert_eq!(
+            (order(""), order("a"), order("aaabb")),
+            (vec![], vec![0], vec![2, 0, 1, 3, 4])
+        );
         assert_eq!(order(&"a".repeat(20)), [11, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 19]);
     }
 }

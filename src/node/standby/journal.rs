@@ -59,9 +59,15 @@ impl Journal {
 
     /// Makes a complete download the next step, which leads to `point`. [`Journal::replay`] applies it.
     pub fn commit(&self, download: &Download, point: NamedPoint) -> anyhow::Result<()> {
-        download.write(&JournalFrame { batches: Vec::new(), point: Some(point) })?;
+        download.write(&JournalFrame {
+            batches: Vec::new(),
+            point: Some(point),
+        })?;
         download.0.sync_all()?;
-        Ok(self.vfs.rename(&self.dir.join(DOWNLOAD), &self.dir.join(next_file(&read_progress(&*self.store)?)))?)
+        Ok(self.vfs.rename(
+            &self.dir.join(DOWNLOAD),
+            &self.dir.join(next_file(&read_progress(&*self.store)?)),
+        )?)
     }
 
     /// Applies the steps that the store lacks, and returns the point that it is then at.
@@ -80,11 +86,19 @@ impl Journal {
         let mut progress = read_progress(&*self.store)?;
         let path = self.dir.join(next_file(&progress));
         if !self.vfs.exists(&path)? {
-            return if progress.offset == 0 { Ok(false) } else { Err(CorruptJournal(path).into()) };
+            return if progress.offset == 0 {
+                Ok(false)
+            } else {
+                Err(CorruptJournal(path).into())
+            };
         }
         let frame = read_frame(&*self.vfs.open(&path, Open::ReadOnly)?, progress.offset)?;
         let (frame, end) = frame.ok_or(CorruptJournal(path))?;
-        let mut batches = frame.batches.into_iter().map(Batch::decode).collect::<Result<Vec<_>, _>>()?;
+        let mut batches = frame
+            .batches
+            .into_iter()
+            .map(Batch::decode)
+            .collect::<Result<Vec<_>, _>>()?;
         (progress.offset, progress.loading) = (end, None);
         if frame.point.is_some() {
             (progress.point, progress.steps, progress.offset) = (frame.point, progress.steps + 1, 0);
@@ -99,7 +113,10 @@ impl Journal {
         if names.len() > FILES_MAX {
             self.store.flush()?;
         }
-        let flushed = self.store.persisted(&keys::group_state(PROGRESS_GROUP))?.unwrap_or_default();
+        let flushed = self
+            .store
+            .persisted(&keys::group_state(PROGRESS_GROUP))?
+            .unwrap_or_default();
         let needed = next_file(&StandbyProgress::decode(flushed)?)..next_file(&read_progress(&*self.store)?);
         for name in names.iter().filter(|name| !needed.contains(*name)) {
             self.vfs.remove(&self.dir.join(name))?;
@@ -111,7 +128,10 @@ impl Journal {
 impl Download {
     /// Adds mutations to the step.
     pub fn append(&self, batches: &[Batch]) -> anyhow::Result<()> {
-        self.write(&JournalFrame { batches: batches.iter().map(|batch| batch.bytes().clone()).collect(), point: None })
+        self.write(&JournalFrame {
+            batches: batches.iter().map(|batch| batch.bytes().clone()).collect(),
+            point: None,
+        })
     }
 
     fn write(&self, frame: &JournalFrame) -> anyhow::Result<()> {
@@ -157,7 +177,10 @@ fn read_frame(file: &dyn VfsFile, offset: u64) -> std::io::Result<Option<(Journa
     let mut body = vec![0; length as usize];
     read_exact_at(file, &mut body, offset + HEADER_BYTES)?;
     let is_intact = crc32c::crc32c(&body) == checksum;
-    Ok(JournalFrame::decode(Bytes::from(body)).ok().filter(|_| is_intact).map(|frame| (frame, end)))
+    Ok(JournalFrame::decode(Bytes::from(body))
+        .ok()
+        .filter(|_| is_intact)
+        .map(|frame| (frame, end)))
 }
 
 #[cfg(test)]
@@ -169,14 +192,26 @@ mod tests {
     use super::*;
 
     fn counter() -> Vec<u8> {
-        Key::Usage { namespace: Id::new("n"), row: UsageRow::OpenRuns }.encode(1)
+        Key::Usage {
+            namespace: Id::new("n"),
+            row: UsageRow::OpenRuns,
+        }
+        .encode(1)
     }
 
     fn open() -> (Journal, ModelVfs, Arc<ModelStore>) {
         let disk = ModelVfs::new(1);
         let store = Arc::new(ModelStore::new(Arc::new(disk.clone()), ModelOptions::default()));
         disk.create_dir_all("/journal".as_ref()).unwrap();
-        (Journal { vfs: Arc::new(disk.clone()), dir: "/journal".into(), store: store.clone() }, disk, store)
+        (
+            Journal {
+                vfs: Arc::new(disk.clone()),
+                dir: "/journal".into(),
+                store: store.clone(),
+            },
+            disk,
+            store,
+        )
     }
 
     /// Commits a step of three frames, each of which adds 1.
@@ -187,7 +222,15 @@ mod tests {
             batch.add(&counter(), 1);
             download.append(&[batch.finish().unwrap()]).unwrap();
         }
-        journal.commit(&download, NamedPoint { id: id.into(), ..NamedPoint::default() }).unwrap();
+        journal
+            .commit(
+                &download,
+                NamedPoint {
+                    id: id.into(),
+                    ..NamedPoint::default()
+                },
+            )
+            .unwrap();
     }
 
     #[test]
@@ -203,7 +246,10 @@ mod tests {
             }
             journal.replay().unwrap();
             disk.crash();
-            let journal = Journal { store: Arc::new(store.crash()), ..journal };
+            let journal = Journal {
+                store: Arc::new(store.crash()),
+                ..journal
+            };
             assert_eq!(journal.replay().unwrap().unwrap().id, "b");
             assert_eq!(journal.store.get(&counter()).unwrap().unwrap()[..], 6_i64.to_le_bytes());
         }
@@ -212,7 +258,10 @@ mod tests {
     #[test]
     fn a_loaded_base_survives_a_power_loss() {
         let (_, disk, store) = open();
-        let loaded = StandbyProgress { point: Some(NamedPoint::default()), ..StandbyProgress::default() };
+        let loaded = StandbyProgress {
+            point: Some(NamedPoint::default()),
+            ..StandbyProgress::default()
+        };
         write_progress(&*store, &loaded).unwrap();
         disk.crash();
         assert_eq!(read_progress(&store.crash()).unwrap(), loaded);

@@ -31,7 +31,11 @@ pub(super) struct Loads<'a> {
 
 impl<'a> Loads<'a> {
     pub fn new(standby: &'a Standby) -> Self {
-        Self { standby, replacement: None, may_have_replacement: true }
+        Self {
+            standby,
+            replacement: None,
+            may_have_replacement: true,
+        }
     }
 
     /// Continues the interrupted load if that is possible, and otherwise loads `newest`.
@@ -40,7 +44,11 @@ impl<'a> Loads<'a> {
     /// [`Restart`] once a replacement is complete. Otherwise the backup cannot be read, or storage failed.
     pub async fn load(&mut self, repository: &Repository, newest: &PointRef) -> anyhow::Result<()> {
         let (standby, own) = (self.standby, self.standby.read(|state| state.report.point.clone()));
-        let store = if own.is_some() { self.open_replacement()? } else { Arc::clone(&standby.env.state) };
+        let store = if own.is_some() {
+            self.open_replacement()?
+        } else {
+            Arc::clone(&standby.env.state)
+        };
         let is_newer = |point: &NamedPoint| own.as_ref().is_none_or(|own| point.key > own.key);
         let point = match read_progress(&*store)?.loading.filter(is_newer) {
             None => self.fill(repository, &store, newest).await?,
@@ -58,7 +66,10 @@ impl<'a> Loads<'a> {
         } else if own.is_none() || standby.read(|state| state.allows(&point.key)) {
             let reason = format!("the standby has loaded point {} anew", point.id);
             standby.update(|state| state.is_closed = true);
-            standby.dir.write_repair(&Repair { phase: Phase::Discarding.into(), ..Repair::default() })?;
+            standby.dir.write_repair(&Repair {
+                phase: Phase::Discarding.into(),
+                ..Repair::default()
+            })?;
             return Err(Restart { reason }.into());
         }
         Ok(())
@@ -67,11 +78,21 @@ impl<'a> Loads<'a> {
     /// Deletes an unfinished replacement, because the node's own rows can follow again.
     pub fn abandon(&mut self) -> anyhow::Result<()> {
         self.replacement = None;
-        if std::mem::take(&mut self.may_have_replacement) { remove_replacement(&self.standby.env) } else { Ok(()) }
+        if std::mem::take(&mut self.may_have_replacement) {
+            remove_replacement(&self.standby.env)
+        } else {
+            Ok(())
+        }
     }
 
     fn open_replacement(&mut self) -> anyhow::Result<Arc<dyn StateStore>> {
-        let files = &self.standby.env.repairable.as_ref().context("this node's store cannot be replaced")?.files;
+        let files = &self
+            .standby
+            .env
+            .repairable
+            .as_ref()
+            .context("this node's store cannot be replaced")?
+            .files;
         self.may_have_replacement = true;
         let store = match self.replacement.take().map_or_else(|| files.open_replacement(), Ok) {
             Ok(store) => store,
@@ -98,8 +119,11 @@ impl<'a> Loads<'a> {
         store: &Arc<dyn StateStore>,
         name: &PointRef,
     ) -> anyhow::Result<NamedPoint> {
-        let filled = repository.with_lease(name, Box::pin(self.read(repository, store, name)), Result::is_err).await;
-        self.standby.update(|state| (state.report.load_bytes, state.listed) = (0, None));
+        let filled = repository
+            .with_lease(name, Box::pin(self.read(repository, store, name)), Result::is_err)
+            .await;
+        self.standby
+            .update(|state| (state.report.load_bytes, state.listed) = (0, None));
         filled?
     }
 
@@ -109,20 +133,40 @@ impl<'a> Loads<'a> {
         store: &Arc<dyn StateStore>,
         name: &PointRef,
     ) -> anyhow::Result<NamedPoint> {
-        let Standby { config, env, journal, state, .. } = self.standby;
+        let Standby {
+            config,
+            env,
+            journal,
+            state,
+            ..
+        } = self.standby;
         let plan = repository.open_point(name).await?;
         check_level(config, &plan.point)?;
         let (point, bytes) = (named(&plan), plan.groups.iter().map(GroupPlan::stored_bytes).sum());
         let state = state.clone();
         state.send_modify(|state| (state.report.loaded_bytes, state.report.load_bytes) = (0, bytes));
         let progress = Arc::new(move |bytes| state.send_modify(|state| state.report.loaded_bytes += bytes));
-        let loader = Loader { repository, store, tasks: &env.tasks, staging: &journal.dir, progress };
-        let begun = StandbyProgress { loading: Some(point.clone()), ..StandbyProgress::default() };
-        let finished =
-            StandbyProgress { point: Some(point.clone()), series: env.entropy.next() as u64, ..begun.clone() };
+        let loader = Loader {
+            repository,
+            store,
+            tasks: &env.tasks,
+            staging: &journal.dir,
+            progress,
+        };
+        let begun = StandbyProgress {
+            loading: Some(point.clone()),
+            ..StandbyProgress::default()
+        };
+        let finished = StandbyProgress {
+            point: Some(point.clone()),
+            series: env.entropy.next() as u64,
+            ..begun.clone()
+        };
         if read_progress(&**store)?.loading != begun.loading {
             tracing::info!(point = point.id, bytes, "the standby is loading a base");
-            loader.with_store(move |store| clear(store).and_then(|()| write_progress(store, &begun))).await?;
+            loader
+                .with_store(move |store| clear(store).and_then(|()| write_progress(store, &begun)))
+                .await?;
         }
         loader.load_groups(&Vec::from_iter(&plan.groups)).await?;
         loader.with_store(move |store| write_progress(store, &finished)).await?;
@@ -135,7 +179,13 @@ impl<'a> Loads<'a> {
 /// Only a new base avoids a gap, and only a new coordinator can have forked the log. A point that merely has an
 /// earlier state, and a later time from a wrong clock, must not take the node back.
 pub(super) fn may_bypass(own: &Point, newest: &Point) -> bool {
-    let entries = |point: &Point| point.groups.iter().map(|at: &GroupPosition| u128::from(at.index)).sum::<u128>();
+    let entries = |point: &Point| {
+        point
+            .groups
+            .iter()
+            .map(|at: &GroupPosition| u128::from(at.index))
+            .sum::<u128>()
+    };
     let is_known = newest.base_id < own.base_id || newest.writers.last().is_some_and(|it| own.writers.contains(it));
     let is_outdated = entries(newest) < entries(own) && is_known;
     (&newest.base_id, &newest.writers) != (&own.base_id, &own.writers) && !is_outdated
@@ -146,12 +196,19 @@ async fn is_lost(repository: &Repository, begun: &NamedPoint, newest: &PointRef,
     match (error.downcast_ref(), &begun.content) {
         (None | Some(Error::Store(_)), _) => false,
         (Some(Error::NoMatch(_)), _) | (_, None) => true,
-        (Some(_), Some(begun)) => repository.read_point(newest).await.is_ok_and(|it| may_bypass(begun, &it)),
+        (Some(_), Some(begun)) => repository
+            .read_point(newest)
+            .await
+            .is_ok_and(|it| may_bypass(begun, &it)),
     }
 }
 
 fn clear(store: &dyn StateStore) -> anyhow::Result<()> {
-    if !store.page(&KeyRange::all(), Direction::Forward, Limit { rows: 1, bytes: 1 })?.rows.is_empty() {
+    if !store
+        .page(&KeyRange::all(), Direction::Forward, Limit { rows: 1, bytes: 1 })?
+        .rows
+        .is_empty()
+    {
         first_start::delete(store, &[KeyRange::all()])?;
         store.reclaim(&KeyRange::all())?;
     }
@@ -167,12 +224,18 @@ mod tests {
         let point = |base: &str, writers: &[u64], index| Point {
             base_id: base.into(),
             writers: writers.to_vec(),
-            groups: vec![GroupPosition { index, ..GroupPosition::default() }],
+            groups: vec![GroupPosition {
+                index,
+                ..GroupPosition::default()
+            }],
             ..Point::default()
         };
         let loads = |newest| may_bypass(&point("b", &[1, 2], 50), &newest);
         assert!(loads(point("c", &[2], 60)) && loads(point("b", &[1, 3], 40)));
         assert!(!loads(point("b", &[1, 2], 60)), "it needs the same corrupt log");
-        assert!(!loads(point("b", &[1], 40)) && !loads(point("a", &[9], 10)), "these are old points");
+        assert!(
+            !loads(point("b", &[1], 40)) && !loads(point("a", &[9], 10)),
+            "these are old points"
+        );
     }
 }

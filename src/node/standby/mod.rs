@@ -152,15 +152,25 @@ impl Standby {
             "the data directory holds a restored backup, which cannot follow one: use an empty directory, or remove \
              --standby-of"
         );
-        let stored = stored.unwrap_or_else(|| StandbyState { key: new_id(&*env.entropy), ..StandbyState::default() });
+        let stored = stored.unwrap_or_else(|| StandbyState {
+            key: new_id(&*env.entropy),
+            ..StandbyState::default()
+        });
         Ok(Self {
             config: node.config.clone(),
             source: source.clone(),
             peers: node.peers.clone(),
             health: Arc::clone(&node.ports.health),
-            journal: Journal { vfs: Arc::clone(&env.vfs), dir: dir.journal(), store: Arc::clone(&env.state) },
+            journal: Journal {
+                vfs: Arc::clone(&env.vfs),
+                dir: dir.journal(),
+                store: Arc::clone(&env.state),
+            },
             me: member(node.me, &stored),
-            state: watch::Sender::new(State { stored, ..State::default() }),
+            state: watch::Sender::new(State {
+                stored,
+                ..State::default()
+            }),
             changing: Mutex::default(),
             coordinating: Mutex::default(),
             wake: Notify::new(),
@@ -177,14 +187,19 @@ impl Standby {
     ) -> anyhow::Result<Startup> {
         if self.dir.standby()?.is_none() {
             repair::remove_replacement(&self.env)?;
-            node.ports.report("asking the seeds whether the standby has been promoted");
+            node.ports
+                .report("asking the seeds whether the standby has been promoted");
             if self.find_cluster().await.is_some() {
                 return self.join(node, joins, self.dir.join_key()?).await;
             }
         }
         self.recover().await?;
         joins.set_standby(self);
-        drop(node.ports.standby.set(Arc::downgrade(&(Arc::clone(self) as Arc<dyn StandbyService>))));
+        drop(
+            node.ports
+                .standby
+                .set(Arc::downgrade(&(Arc::clone(self) as Arc<dyn StandbyService>))),
+        );
         tracing::info!(uri = %self.source.uri, "running as a standby");
         let cluster = tokio::select! {
             biased;
@@ -205,8 +220,13 @@ impl Standby {
         }
         self.dir.remove_restored()?;
         self.dir.remove_standby()?;
-        Err(Restart { reason: format!("the standby has become cluster {} without this node", cluster.cluster_id) }
-            .into())
+        Err(Restart {
+            reason: format!(
+                "the standby has become cluster {} without this node",
+                cluster.cluster_id
+            ),
+        }
+        .into())
     }
 
     /// Finds the point that the rows are at, after any crash.
@@ -234,11 +254,22 @@ impl Standby {
     async fn create_cluster(&self, node: Newcomer<'_>, joins: &JoinHandler) -> anyhow::Result<Startup> {
         let mut states = self.state.subscribe();
         loop {
-            let committed = states.wait_for(|state| state.stored.committed.is_some()).await?.stored.committed.clone();
+            let committed = states
+                .wait_for(|state| state.stored.committed.is_some())
+                .await?
+                .stored
+                .committed
+                .clone();
             self.finish_restore(&committed.unwrap_or_default()).await?;
-            let active = states.wait_for(|state| state.active().is_some()).await?.active().cloned();
+            let active = states
+                .wait_for(|state| state.active().is_some())
+                .await?
+                .active()
+                .cloned();
             let promotion = active.unwrap_or_default();
-            let restored = first_start::begin(node.config, node.env).await?.context("the restore is missing")?;
+            let restored = first_start::begin(node.config, node.env)
+                .await?
+                .context("the restore is missing")?;
             let others = promotion.members.iter().filter(|member| member.key != self.me.key);
             let role = Role::JoinOrBootstrap {
                 seeds: others.map(|member| member.internal_address.clone()).collect(),
@@ -247,8 +278,18 @@ impl Standby {
                 replication_factor: promotion.replication_factor,
             };
             // The replaced cluster, or the founder of an earlier decision, may still call this address.
-            let (config, callers) = (NodeConfig { role, ..node.config.clone() }, Callers::default());
-            let node = Newcomer { config: &config, callers: &callers, ..node };
+            let (config, callers) = (
+                NodeConfig {
+                    role,
+                    ..node.config.clone()
+                },
+                Callers::default(),
+            );
+            let node = Newcomer {
+                config: &config,
+                callers: &callers,
+                ..node
+            };
             let is_superseded = |state: &State| state.active() != Some(&promotion);
             let startup = tokio::select! {
                 biased;
@@ -268,12 +309,19 @@ impl Standby {
             return Ok(());
         }
         let point = promotion.point.clone().unwrap_or_default();
-        tracing::info!(point = point.id, members = promotion.members.len(), "promoting the standby");
+        tracing::info!(
+            point = point.id,
+            members = promotion.members.len(),
+            "promoting the standby"
+        );
         let name = name_of(&point)?;
         let mut restored = restore::describe_point(&name, &point.content.unwrap_or_default(), promotion.is_clone);
         restored.from_uri.clone_from(&promotion.uri);
         let (dir, store) = (Arc::clone(&self.dir), Arc::clone(&self.env.state));
-        self.env.tasks.blocking(move || restore::finish_in_place(&dir, &*store, restored)).await
+        self.env
+            .tasks
+            .blocking(move || restore::finish_in_place(&dir, &*store, restored))
+            .await
     }
 
     /// Waits until the standby has become a cluster, and closes this node.
@@ -292,7 +340,10 @@ impl Standby {
     }
 
     async fn find_cluster(self: &Arc<Self>) -> Option<PromotedCluster> {
-        let (site, followed) = (self.survey(false).await, self.read(|state| state.stored.source_cluster_id.clone()));
+        let (site, followed) = (
+            self.survey(false).await,
+            self.read(|state| state.stored.source_cluster_id.clone()),
+        );
         // A node that lost its disk after the promotion may have begun to follow the new cluster itself.
         site.cluster.filter(|cluster| {
             let source = cluster.restore.as_ref().map(|restore| &restore.source_cluster_id);
@@ -302,10 +353,23 @@ impl Standby {
 
     /// Joins the seeds' cluster, and never creates one.
     async fn join(&self, node: Newcomer<'_>, joins: &JoinHandler, key: String) -> anyhow::Result<Startup> {
-        let config =
-            NodeConfig { role: Role::Join { seeds: node.config.role.seeds().to_vec() }, ..node.config.clone() };
+        let config = NodeConfig {
+            role: Role::Join {
+                seeds: node.config.role.seeds().to_vec(),
+            },
+            ..node.config.clone()
+        };
         let restored = first_start::begin(node.config, node.env).await?;
-        bootstrap::discover(Newcomer { config: &config, ..node }, joins, key, restored.as_ref()).await
+        bootstrap::discover(
+            Newcomer {
+                config: &config,
+                ..node
+            },
+            joins,
+            key,
+            restored.as_ref(),
+        )
+        .await
     }
 
     /// Each decision has its own keys, so that the cluster of an earlier one never takes this node as a first member.
@@ -328,7 +392,13 @@ impl Standby {
 
     fn repository(&self, root: &Store, cluster_id: &str) -> Repository {
         let Self { config, env, .. } = self;
-        Repository::new(root, cluster_id, config.backup_keys.clone(), env.tasks.clone(), Arc::clone(&env.entropy))
+        Repository::new(
+            root,
+            cluster_id,
+            config.backup_keys.clone(),
+            env.tasks.clone(),
+            Arc::clone(&env.entropy),
+        )
     }
 
     /// Returns whether the store is the replacement of a corrupt one.
@@ -356,12 +426,19 @@ impl Standby {
 impl State {
     /// Returns the decision that this node may carry out now.
     fn active(&self) -> Option<&Promotion> {
-        self.stored.committed.as_ref().filter(|promotion| promotion.ballot == self.stored.ballot)
+        self.stored
+            .committed
+            .as_ref()
+            .filter(|promotion| promotion.ballot == self.stored.ballot)
     }
 
     /// Returns the point that the follower must not pass.
     fn limit(&self) -> Option<&NamedPoint> {
-        let paused = self.pause.as_ref().filter(|(_, until)| Instant::now() < *until).map(|(point, _)| point);
+        let paused = self
+            .pause
+            .as_ref()
+            .filter(|(_, until)| Instant::now() < *until)
+            .map(|(point, _)| point);
         let [committed, accepted] =
             [&self.stored.committed, &self.stored.accepted].map(|it| it.as_ref()?.point.as_ref());
         committed.or(paused).or(accepted)
@@ -378,7 +455,11 @@ fn name_of(point: &NamedPoint) -> anyhow::Result<PointRef> {
 }
 
 fn member(me: &Member, state: &StandbyState) -> StandbyMember {
-    StandbyMember { key: state.key.clone(), name: me.name.clone(), internal_address: me.internal_address.clone() }
+    StandbyMember {
+        key: state.key.clone(),
+        name: me.name.clone(),
+        internal_address: me.internal_address.clone(),
+    }
 }
 
 /// Identifies this program. Two different ones might rewrite the rows differently.

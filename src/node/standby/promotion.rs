@@ -57,7 +57,10 @@ impl StandbyService for Standby {
             match self.attempt(&request).await {
                 Ok(promotion) => {
                     let members = Vec::from_iter(promotion.members.into_iter().map(|member| member.internal_address));
-                    Ok(format!("the first members to create the cluster ({})", members.join(", ")))
+                    Ok(format!(
+                        "the first members to create the cluster ({})",
+                        members.join(", ")
+                    ))
                 }
                 Err(Halt::Waiting(reason)) => Ok(reason),
                 Err(Halt::Refused(reason)) => Err(reply::failed_precondition(reason)),
@@ -72,20 +75,31 @@ impl Standby {
         let site = self.survey(self.read(|state| state.stored.accepted.is_none())).await;
         check(&site, request)?;
         // A first member is briefly silent while it opens its log, which is no reason to begin again.
-        if let Some(decided) = site.decided().filter(|_| site.nodes.iter().any(|node| node.is_promoting)) {
+        if let Some(decided) = site
+            .decided()
+            .filter(|_| site.nodes.iter().any(|node| node.is_promoting))
+        {
             return Ok(decided.clone());
         }
         check_current(&site, request)?;
         if request.is_switchover && site.decided().is_none() {
             self.refuse_replaced_source(&site).await?;
         }
-        let highest = site.nodes.iter().filter_map(|node| Some(node.state.as_ref()?.ballot)).max().unwrap_or(0);
+        let highest = site
+            .nodes
+            .iter()
+            .filter_map(|node| Some(node.state.as_ref()?.ballot))
+            .max()
+            .unwrap_or(0);
         // The random half keeps two coordinators from using the same ballot.
         let ballot = (((highest >> 32) + 1) << 32) | u64::from(self.env.entropy.next() as u32);
         let stopped = self.ask_again(&site, Kind::Stop(ballot)).await;
         check(&stopped, request)?;
         let promotion = match stopped.binding() {
-            Some(earlier) => Promotion { ballot, ..earlier.clone() },
+            Some(earlier) => Promotion {
+                ballot,
+                ..earlier.clone()
+            },
             None => self.propose(&stopped, ballot, request).await?,
         };
         let accepted = self.ask_again(&stopped, Kind::Accept(promotion.clone())).await;
@@ -96,7 +110,10 @@ impl Standby {
 
     /// A replaced primary stays read-only, so its points promise every write although they lack its successor's.
     async fn refuse_replaced_source(&self, site: &Site) -> Result<(), Halt> {
-        let source = site.point().and_then(|point| point.content.as_ref()).map(|point| point.cluster_id.clone());
+        let source = site
+            .point()
+            .and_then(|point| point.content.as_ref())
+            .map(|point| point.cluster_id.clone());
         // If the search fails, the status and the resume say so.
         let Ok(Some(successor)) = Box::pin(self.find_successor(source.unwrap_or_default())).await else {
             return Ok(());
@@ -116,7 +133,9 @@ impl Standby {
         let (Role::Bootstrap { replication_factor, .. } | Role::JoinOrBootstrap { replication_factor, .. }) =
             self.config.role
         else {
-            return Err(Halt::Refused("this node has neither --bootstrap nor --bootstrap-expect".into()));
+            return Err(Halt::Refused(
+                "this node has neither --bootstrap nor --bootstrap-expect".into(),
+            ));
         };
         let fresh = Promotion {
             point: stopped.point().cloned(),
@@ -125,16 +144,33 @@ impl Standby {
             replication_factor,
             ..Promotion::default()
         };
-        let proposal =
-            Promotion { id: ballot, ballot, members: Vec::new(), ..stopped.decided().cloned().unwrap_or(fresh) };
+        let proposal = Promotion {
+            id: ballot,
+            ballot,
+            members: Vec::new(),
+            ..stopped.decided().cloned().unwrap_or(fresh)
+        };
         let reached = self.ask_again(stopped, Kind::Reach(proposal.clone())).await;
         // During an upgrade, the version that most nodes have is promoted.
         let with_version = |version: &String| {
-            let proposal = Promotion { version: version.clone(), ..proposal.clone() };
-            Promotion { members: reached.first_members(&proposal), ..proposal }
+            let proposal = Promotion {
+                version: version.clone(),
+                ..proposal.clone()
+            };
+            Promotion {
+                members: reached.first_members(&proposal),
+                ..proposal
+            }
         };
-        let versions = reached.nodes.iter().map(|node| &node.version).chain([&proposal.version]);
-        let best = versions.map(with_version).max_by_key(|it| it.members.len()).filter(|it| !it.members.is_empty());
+        let versions = reached
+            .nodes
+            .iter()
+            .map(|node| &node.version)
+            .chain([&proposal.version]);
+        let best = versions
+            .map(with_version)
+            .max_by_key(|it| it.members.len())
+            .filter(|it| !it.members.is_empty());
         best.ok_or_else(|| Halt::Waiting("a node that has the chosen point".into()))
     }
 }
@@ -142,13 +178,20 @@ impl Standby {
 /// Checks that a promotion of these nodes is possible, and is the one that the operator has asked for.
 fn check(site: &Site, request: &PromoteStandbyRequest) -> Result<(), Halt> {
     check_quorum(site, site.binding())?;
-    let sources = site.nodes.iter().filter_map(|node| Some(node.state.as_ref()?.source_cluster_id.as_str()));
+    let sources = site
+        .nodes
+        .iter()
+        .filter_map(|node| Some(node.state.as_ref()?.source_cluster_id.as_str()));
     let sources = Vec::from_iter(sources.filter(|id| !id.is_empty()).collect::<BTreeSet<_>>());
     if sources.len() > 1 {
         let sources = sources.join(", ");
-        return Err(Halt::Refused(format!("the nodes follow different clusters ({sources}); stop the wrong ones")));
+        return Err(Halt::Refused(format!(
+            "the nodes follow different clusters ({sources}); stop the wrong ones"
+        )));
     }
-    let point = site.point().ok_or_else(|| Halt::Refused("no node has loaded a restore point yet".into()))?;
+    let point = site
+        .point()
+        .ok_or_else(|| Halt::Refused("no node has loaded a restore point yet".into()))?;
     if point.id < request.point_id {
         let (id, confirmed) = (&point.id, &request.point_id);
         return Err(Halt::Refused(format!(
@@ -160,9 +203,13 @@ fn check(site: &Site, request: &PromoteStandbyRequest) -> Result<(), Halt> {
     match site.decided() {
         Some(decided) if decided.is_clone != request.is_clone => {
             let flag = if decided.is_clone { "with" } else { "without" };
-            Err(Halt::Refused(format!("a promotion {flag} --clone has begun, and cannot be changed")))
+            Err(Halt::Refused(format!(
+                "a promotion {flag} --clone has begun, and cannot be changed"
+            )))
         }
-        Some(_) if may_lose => Err(Halt::Refused("a promotion has begun at a point that may lack writes".into())),
+        Some(_) if may_lose => Err(Halt::Refused(
+            "a promotion has begun at a point that may lack writes".into(),
+        )),
         None if may_lose => Err(Halt::Waiting(
             "the primary's last point; run `bristlecone cluster hold --read-only` there, and check its backups".into(),
         )),
@@ -172,13 +219,23 @@ fn check(site: &Site, request: &PromoteStandbyRequest) -> Result<(), Halt> {
 
 fn check_quorum(site: &Site, promotion: Option<&Promotion>) -> Result<(), Halt> {
     if let Some(cluster) = &site.cluster {
-        return Err(Halt::Waiting(format!("this node to join cluster {}", cluster.cluster_id)));
+        return Err(Halt::Waiting(format!(
+            "this node to join cluster {}",
+            cluster.cluster_id
+        )));
     }
     if site.votes(promotion) >= site.quorum {
         return Ok(());
     }
-    let reasons: String = site.silent.iter().map(|(address, reason)| format!("; {address}: {reason}")).collect();
-    Err(Halt::Waiting(format!("{} of the standby's nodes to respond{reasons}", site.quorum)))
+    let reasons: String = site
+        .silent
+        .iter()
+        .map(|(address, reason)| format!("; {address}: {reason}"))
+        .collect();
+    Err(Halt::Waiting(format!(
+        "{} of the standby's nodes to respond{reasons}",
+        site.quorum
+    )))
 }
 
 /// Checks that no newer point is within reach. A switchover must know that there is none at all.
@@ -192,7 +249,9 @@ fn check_current(site: &Site, request: &PromoteStandbyRequest) -> Result<(), Hal
     } else if healthy.filter(is_following).count() > 0 {
         Err(Halt::Waiting("the standby to apply the newest points".into()))
     } else if request.is_switchover {
-        Err(Halt::Waiting("a node that can read the newest point; see `bristlecone standby status`".into()))
+        Err(Halt::Waiting(
+            "a node that can read the newest point; see `bristlecone standby status`".into(),
+        ))
     } else {
         Ok(())
     }
@@ -205,7 +264,9 @@ fn without_keys(mut node: StandbyNode) -> StandbyNode {
     if let Some(state) = &mut node.state {
         state.key.clear();
         let promotions = state.accepted.iter_mut().chain(&mut state.committed);
-        promotions.flat_map(|promotion| &mut promotion.members).for_each(|member| member.key.clear());
+        promotions
+            .flat_map(|promotion| &mut promotion.members)
+            .for_each(|member| member.key.clear());
     }
     node
 }
@@ -216,10 +277,17 @@ mod tests {
     use super::*;
 
     fn verdict(change: fn(&mut Site, &mut PromoteStandbyRequest)) -> String {
-        let mut site = Site { nodes: vec![node('a', "1"), node('b', "2")], quorum: 2, ..Site::default() };
+        let mut site = Site {
+            nodes: vec![node('a', "1"), node('b', "2")],
+            quorum: 2,
+            ..Site::default()
+        };
         let mut request = PromoteStandbyRequest::default();
         change(&mut site, &mut request);
-        format!("{:?}", check(&site, &request).and_then(|()| check_current(&site, &request)))
+        format!(
+            "{:?}",
+            check(&site, &request).and_then(|()| check_current(&site, &request))
+        )
     }
 
     #[test]
@@ -241,7 +309,11 @@ mod tests {
         assert!(verdict(|site, _| site.nodes[1].unapplied_points = 9).contains("apply the newest points"));
         assert_eq!(verdict(|site, _| site.nodes[1].problem = "corrupt".into()), "Ok(())");
         let unreadable = |site: &mut Site, request: &mut PromoteStandbyRequest| {
-            let point = site.nodes[1].point.get_or_insert_default().content.get_or_insert_default();
+            let point = site.nodes[1]
+                .point
+                .get_or_insert_default()
+                .content
+                .get_or_insert_default();
             point.read_only_since = Some(timestamp(1));
             (site.nodes[1].problem, request.is_switchover) = ("down".into(), true);
         };

@@ -41,7 +41,11 @@ impl Standby {
             for (seed, lookup) in seeds.iter().zip(lookups) {
                 let found = if seed == own { Ok(vec![own.clone()]) } else { lookup };
                 // A name often has an IPv4 and an IPv6 address for each node.
-                let ipv6 = found.iter().flatten().filter(|address| address.starts_with('[')).count();
+                let ipv6 = found
+                    .iter()
+                    .flatten()
+                    .filter(|address| address.starts_with('['))
+                    .count();
                 size += ipv6.max(found.iter().flatten().count() - ipv6).max(1);
                 match found {
                     Ok(found) => addresses.extend(found),
@@ -67,18 +71,37 @@ impl Standby {
 
     /// Calls the nodes that have responded before.
     pub(super) async fn ask_again(self: &Arc<Self>, before: &Site, call: Kind) -> Site {
-        let mut site = self.ask(before.members().map(|member| member.internal_address.clone()).collect(), &call).await;
+        let mut site = self
+            .ask(
+                before.members().map(|member| member.internal_address.clone()).collect(),
+                &call,
+            )
+            .await;
         site.silent.extend(before.silent.clone());
-        Site { quorum: before.quorum, ..site }
+        Site {
+            quorum: before.quorum,
+            ..site
+        }
     }
 
     async fn ask(self: &Arc<Self>, addresses: Vec<String>, call: &Kind) -> Site {
-        let limit = if *call == Kind::Describe(false) { CALL_TIMEOUT } else { CALL_TIMEOUT + FOLLOW_WAIT };
-        let replies = join_all(addresses.iter().map(|address| timeout(limit, self.call(address, call, limit)))).await;
+        let limit = if *call == Kind::Describe(false) {
+            CALL_TIMEOUT
+        } else {
+            CALL_TIMEOUT + FOLLOW_WAIT
+        };
+        let replies = join_all(
+            addresses
+                .iter()
+                .map(|address| timeout(limit, self.call(address, call, limit))),
+        )
+        .await;
         let mut site = Site::default();
         for (address, reply) in addresses.into_iter().zip(replies) {
             match reply.unwrap_or_else(|_| Err("it did not respond in time".into())) {
-                Ok(StandbyNode { cluster: Some(cluster), .. }) => site.cluster = Some(cluster),
+                Ok(StandbyNode {
+                    cluster: Some(cluster), ..
+                }) => site.cluster = Some(cluster),
                 Ok(node) => site.add(node),
                 Err(reason) => drop(site.silent.insert(address, reason)),
             }
@@ -87,12 +110,24 @@ impl Standby {
     }
 
     async fn call(self: &Arc<Self>, address: &str, call: &Kind, limit: Duration) -> Result<StandbyNode, String> {
-        let call = StandbyCall { kind: Some(call.clone()) };
+        let call = StandbyCall {
+            kind: Some(call.clone()),
+        };
         if address == self.me.internal_address {
             return Arc::clone(self).serve(call).await;
         }
-        let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Standby(Box::new(call))) };
-        match self.peers.call_address(address, request, limit).await.map_err(|error| error.to_string())?.kind {
+        let request = Request {
+            timeout_ms: 0,
+            trace: None,
+            kind: Some(request::Kind::Standby(Box::new(call))),
+        };
+        match self
+            .peers
+            .call_address(address, request, limit)
+            .await
+            .map_err(|error| error.to_string())?
+            .kind
+        {
             Some(response::Kind::Standby(node)) => Ok(*node),
             Some(response::Kind::Failed(rejection)) => Err(rejection.message),
             _ => Err("it sent an unexpected response".into()),
@@ -103,9 +138,17 @@ impl Standby {
 impl Site {
     fn add(&mut self, node: StandbyNode) {
         // Two copies of one data directory have one vote.
-        if node.member.as_ref().is_some_and(|new| self.members().all(|known| known.key != new.key)) {
+        if node
+            .member
+            .as_ref()
+            .is_some_and(|new| self.members().all(|known| known.key != new.key))
+        {
             self.nodes.push(node);
-            self.nodes.sort_by_key(|node| node.member.clone().map(|it| (it.name.len(), it.name, it.internal_address)));
+            self.nodes.sort_by_key(|node| {
+                node.member
+                    .clone()
+                    .map(|it| (it.name.len(), it.name, it.internal_address))
+            });
         }
     }
 
@@ -114,18 +157,26 @@ impl Site {
     }
 
     pub fn node(&self, member: &StandbyMember) -> Option<&StandbyNode> {
-        self.nodes.iter().find(|node| node.member.as_ref().is_some_and(|known| known.key == member.key))
+        self.nodes
+            .iter()
+            .find(|node| node.member.as_ref().is_some_and(|known| known.key == member.key))
     }
 
     /// Returns the proposal with the highest ballot.
     pub fn latest(&self) -> Option<&Promotion> {
-        self.nodes.iter().filter_map(|node| node.state.as_ref()?.accepted.as_ref()).max_by_key(|it| it.ballot)
+        self.nodes
+            .iter()
+            .filter_map(|node| node.state.as_ref()?.accepted.as_ref())
+            .max_by_key(|it| it.ballot)
     }
 
     /// Returns the number of nodes that vote on `promotion`. A member of a forming cluster has voted for that one only.
     pub fn votes(&self, promotion: Option<&Promotion>) -> usize {
         let is_for = |node: &StandbyNode| committed(node).zip(promotion).is_some_and(|(own, it)| own.id == it.id);
-        self.nodes.iter().filter(|node| !node.is_forming || is_for(node)).count()
+        self.nodes
+            .iter()
+            .filter(|node| !node.is_forming || is_for(node))
+            .count()
     }
 
     /// Returns the latest proposal, if it must be adopted whole: its cluster is forming, or these nodes are too few of
@@ -135,7 +186,8 @@ impl Site {
         let mut forming = self.nodes.iter().filter(|node| node.is_forming).filter_map(committed);
         // A node that has lost its disk is in no cluster either.
         let is_known = |member: &&StandbyMember| {
-            self.members().any(|known| known.key == member.key || known.internal_address == member.internal_address)
+            self.members()
+                .any(|known| known.key == member.key || known.internal_address == member.internal_address)
         };
         let silent = latest.members.len() - latest.members.iter().filter(is_known).count();
         (forming.any(|it| it.id == latest.id) || silent > latest.members.len() / 2).then_some(latest)
@@ -144,22 +196,35 @@ impl Site {
     /// Returns the latest proposal, if its point is final. That is also so once a node has rewritten its rows for it.
     pub fn decided(&self) -> Option<&Promotion> {
         let has_begun = |latest: &&Promotion| {
-            self.nodes.iter().any(|node| !node.is_forming && committed(node).is_some() && can_carry_out(node, latest))
+            self.nodes
+                .iter()
+                .any(|node| !node.is_forming && committed(node).is_some() && can_carry_out(node, latest))
         };
         self.binding().or_else(|| self.latest().filter(has_begun))
     }
 
     /// Returns the point that a promotion would yield.
     pub fn point(&self) -> Option<&NamedPoint> {
-        let points = self.nodes.iter().filter(|node| !node.is_forming).filter_map(|node| node.point.as_ref());
-        self.decided().map_or_else(|| points.max_by_key(|point| &point.key), |decided| decided.point.as_ref())
+        let points = self
+            .nodes
+            .iter()
+            .filter(|node| !node.is_forming)
+            .filter_map(|node| node.point.as_ref());
+        self.decided().map_or_else(
+            || points.max_by_key(|point| &point.key),
+            |decided| decided.point.as_ref(),
+        )
     }
 
     /// Returns as many nodes as possible that can carry out `promotion`, and that can all call each other.
     pub fn first_members(&self, promotion: &Promotion) -> Vec<StandbyMember> {
         let calls = |from: &StandbyNode, to: &StandbyNode| to.member.iter().any(|it| from.reached.contains(&it.key));
         let is_linked = |one: &StandbyNode, other: &StandbyNode| calls(one, other) && calls(other, one);
-        let mut able = Vec::from_iter(self.nodes.iter().filter(|it| !it.is_forming && can_carry_out(it, promotion)));
+        let mut able = Vec::from_iter(
+            self.nodes
+                .iter()
+                .filter(|it| !it.is_forming && can_carry_out(it, promotion)),
+        );
         able.sort_by_key(|node| Reverse(self.nodes.iter().filter(|other| is_linked(node, other)).count()));
         let mut chosen: Vec<&StandbyNode> = Vec::new();
         for node in able {
@@ -167,7 +232,11 @@ impl Site {
                 chosen.push(node);
             }
         }
-        self.nodes.iter().filter(|node| chosen.contains(node)).filter_map(|node| node.member.clone()).collect()
+        self.nodes
+            .iter()
+            .filter(|node| chosen.contains(node))
+            .filter_map(|node| node.member.clone())
+            .collect()
     }
 }
 
@@ -183,9 +252,20 @@ pub(super) mod tests {
 
     pub fn node(name: char, point: &str) -> StandbyNode {
         StandbyNode {
-            member: Some(StandbyMember { key: name.into(), name: name.into(), internal_address: name.into() }),
-            state: Some(StandbyState { key: name.into(), ..StandbyState::default() }),
-            point: Some(NamedPoint { key: point.into(), id: point.into(), content: None }),
+            member: Some(StandbyMember {
+                key: name.into(),
+                name: name.into(),
+                internal_address: name.into(),
+            }),
+            state: Some(StandbyState {
+                key: name.into(),
+                ..StandbyState::default()
+            }),
+            point: Some(NamedPoint {
+                key: point.into(),
+                id: point.into(),
+                content: None,
+            }),
             reached: "abcde".chars().map(String::from).collect(),
             ..StandbyNode::default()
         }
@@ -193,14 +273,28 @@ pub(super) mod tests {
 
     pub fn promotion(members: &str, point: &str) -> Promotion {
         let members = members.chars().filter_map(|name| node(name, "").member).collect();
-        Promotion { id: 1, ballot: 1, point: node('a', point).point, members, ..Promotion::default() }
+        Promotion {
+            id: 1,
+            ballot: 1,
+            point: node('a', point).point,
+            members,
+            ..Promotion::default()
+        }
     }
 
     /// Returns the nodes with these names, at the points 1, 2 and so on. The first has accepted a proposal.
     fn site(names: &str, accepted: Promotion) -> Site {
-        let mut nodes = Vec::from_iter(names.chars().zip(1..).map(|(name, point)| node(name, &point.to_string())));
+        let mut nodes = Vec::from_iter(
+            names
+                .chars()
+                .zip(1..)
+                .map(|(name, point)| node(name, &point.to_string())),
+        );
         nodes[0].state.get_or_insert_default().accepted = Some(accepted);
-        Site { nodes, ..Site::default() }
+        Site {
+            nodes,
+            ..Site::default()
+        }
     }
 
     #[test]
@@ -222,7 +316,10 @@ pub(super) mod tests {
 
     #[test]
     fn the_first_members_have_the_same_rows_and_reach_each_other() {
-        let mut site = Site { nodes: "abcde".chars().map(|name| node(name, "1")).collect(), ..Site::default() };
+        let mut site = Site {
+            nodes: "abcde".chars().map(|name| node(name, "1")).collect(),
+            ..Site::default()
+        };
         site.nodes[0].reached.truncate(2);
         site.nodes[3].version = "other".into();
         site.nodes[4].point = None;

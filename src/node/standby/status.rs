@@ -54,7 +54,12 @@ impl Standby {
             let age = |time: Option<_>| time.map_or(0, |time| (now - nanos(&time)).max(0)) as f64 / 1e9;
             gauge!("standby_promotable").set(u8::from(node.point.is_some()));
             gauge!("standby_promoting").set(u8::from(node.state.is_some_and(|state| state.accepted.is_some())));
-            let problems = [&node.problem, &node.takeover_problem, &node.write_problem, &node.successor_id];
+            let problems = [
+                &node.problem,
+                &node.takeover_problem,
+                &node.write_problem,
+                &node.successor_id,
+            ];
             gauge!("standby_failing").set(u8::from(problems.iter().any(|it| !it.is_empty())));
             gauge!("standby_point_age_seconds").set(age(node.point.and_then(|point| point.content?.time)));
             gauge!("standby_backup_age_seconds").set(age(node.newest_point_time));

@@ -19,7 +19,9 @@ impl Standby {
         let is_following = |it: &State| !it.stored.source_cluster_id.is_empty() && it.stored.committed.is_none();
         loop {
             drop(self.state.subscribe().wait_for(is_following).await);
-            let outcome = self.find_successor(self.read(|state| state.stored.source_cluster_id.clone())).await;
+            let outcome = self
+                .find_successor(self.read(|state| state.stored.source_cluster_id.clone()))
+                .await;
             self.update(|State { report, .. }| match outcome {
                 Ok(id) => (report.successor_id, report.takeover_problem) = (id.unwrap_or_default(), String::new()),
                 Err(error) => {
@@ -41,6 +43,10 @@ impl Standby {
         let root = self.env.blobs.open(&self.source.uri)?;
         let source = self.repository(&root, &id);
         // The operator will discard this standby, so the name of a record is not evidence enough.
-        self.lineage(&root, &[id]).await.verified_successor(&source).await.map_err(|failure| anyhow!(failure.message))
+        self.lineage(&root, &[id])
+            .await
+            .verified_successor(&source)
+            .await
+            .map_err(|failure| anyhow!(failure.message))
     }
 }

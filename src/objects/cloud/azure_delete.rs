@@ -22,8 +22,12 @@ pub(super) struct AzureDeleter {
 impl AzureDeleter {
     pub async fn delete(&self, path: &Path) -> object_store::Result<()> {
         let mut url = Url::parse(&format!("{}/{}", self.endpoint, self.container)).map_err(failed)?;
-        url.path_segments_mut().map_err(|()| failed(url::ParseError::RelativeUrlWithoutBase))?.extend(path.parts());
-        let request = http::Request::delete(url.as_str()).header(CONTENT_LENGTH, "0").body(HttpRequestBody::empty());
+        url.path_segments_mut()
+            .map_err(|()| failed(url::ParseError::RelativeUrlWithoutBase))?
+            .extend(path.parts());
+        let request = http::Request::delete(url.as_str())
+            .header(CONTENT_LENGTH, "0")
+            .body(HttpRequestBody::empty());
         let mut request = request.map_err(failed)?;
         let credential = self.credentials.get_credential().await?;
         AzureAuthorizer::new(&credential, &self.account).try_authorize(&mut request)?;
@@ -32,5 +36,8 @@ impl AzureDeleter {
 }
 
 fn failed(error: impl std::error::Error + Send + Sync + 'static) -> object_store::Error {
-    object_store::Error::Generic { store: "Azure", source: Box::new(error) }
+    object_store::Error::Generic {
+        store: "Azure",
+        source: Box::new(error),
+    }
 }

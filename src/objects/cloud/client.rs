@@ -71,12 +71,21 @@ fn s3(settings: &Settings, connector: Connector) -> object_store::Result<Client>
         builder = builder.with_endpoint(endpoint);
     }
     // TLS protects the content, so it need not be hashed on a runtime thread. AWS's own SDKs skip that too.
-    let has_tls = settings.get("endpoint").is_none_or(|endpoint| endpoint.starts_with("https:"));
+    let has_tls = settings
+        .get("endpoint")
+        .is_none_or(|endpoint| endpoint.starts_with("https:"));
     let builder = builder.with_unsigned_payload(has_tls);
     // Not all compatible servers implement bulk deletion.
     let builder = builder.with_config(AmazonS3ConfigKey::DisableBulkDelete, "true");
-    let bucket = builder.with_retry(no_retries()).with_http_connector(connector).build()?;
-    Ok(Client { authenticate: authenticate(bucket.credentials()), bucket: Box::new(bucket), deleter: None })
+    let bucket = builder
+        .with_retry(no_retries())
+        .with_http_connector(connector)
+        .build()?;
+    Ok(Client {
+        authenticate: authenticate(bucket.credentials()),
+        bucket: Box::new(bucket),
+        deleter: None,
+    })
 }
 
 fn gcs(settings: &Settings, connector: Connector) -> object_store::Result<Client> {
@@ -89,8 +98,15 @@ fn gcs(settings: &Settings, connector: Connector) -> object_store::Result<Client
         let anonymous = StaticCredentialProvider::new(GcpCredential { bearer: String::new() });
         builder = builder.with_credentials(Arc::new(anonymous));
     }
-    let bucket = builder.with_retry(no_retries()).with_http_connector(connector).build()?;
-    Ok(Client { authenticate: authenticate(bucket.credentials()), bucket: Box::new(bucket), deleter: None })
+    let bucket = builder
+        .with_retry(no_retries())
+        .with_http_connector(connector)
+        .build()?;
+    Ok(Client {
+        authenticate: authenticate(bucket.credentials()),
+        bucket: Box::new(bucket),
+        deleter: None,
+    })
 }
 
 fn azure(settings: &Settings, connector: Connector) -> object_store::Result<Client> {
@@ -99,13 +115,27 @@ fn azure(settings: &Settings, connector: Connector) -> object_store::Result<Clie
         builder = builder.with_config(name.parse()?, value);
     }
     let http = connector.connect(&ClientOptions::new().with_allow_http(settings.is_on("allow_http")))?;
-    let bucket = builder.with_retry(no_retries()).with_http_connector(connector).build()?;
+    let bucket = builder
+        .with_retry(no_retries())
+        .with_http_connector(connector)
+        .build()?;
     let account = settings.get("account_name").unwrap_or_default().to_string();
-    let endpoint =
-        settings.get("endpoint").map_or_else(|| format!("https://{account}.blob.core.windows.net"), Into::into);
+    let endpoint = settings
+        .get("endpoint")
+        .map_or_else(|| format!("https://{account}.blob.core.windows.net"), Into::into);
     let (credentials, container) = (Arc::clone(bucket.credentials()), settings.uri.bucket().to_string());
-    let deleter = AzureDeleter { http, credentials, account, endpoint, container };
-    Ok(Client { authenticate: authenticate(bucket.credentials()), bucket: Box::new(bucket), deleter: Some(deleter) })
+    let deleter = AzureDeleter {
+        http,
+        credentials,
+        account,
+        endpoint,
+        container,
+    };
+    Ok(Client {
+        authenticate: authenticate(bucket.credentials()),
+        bucket: Box::new(bucket),
+        deleter: Some(deleter),
+    })
 }
 
 /// Returns the text of `error` without a service account's key. The library repeats a key that was given in place of
@@ -123,7 +153,9 @@ fn without_key(error: &object_store::Error, settings: &Settings) -> String {
 
 /// Returns the endpoint with the bucket in its host name, if the operator asked for that style.
 fn virtual_host(settings: &Settings) -> Option<String> {
-    let endpoint = settings.get("endpoint").filter(|_| settings.is_on("virtual_hosted_style_request"))?;
+    let endpoint = settings
+        .get("endpoint")
+        .filter(|_| settings.is_on("virtual_hosted_style_request"))?;
     let mut url = Url::parse(endpoint).ok()?;
     let host = format!("{}.{}", settings.uri.bucket(), url.host_str()?);
     url.set_host(Some(&host)).ok()?;
@@ -132,7 +164,10 @@ fn virtual_host(settings: &Settings) -> Option<String> {
 
 /// The store makes the retries. The library's own would go on for three minutes.
 fn no_retries() -> RetryConfig {
-    RetryConfig { max_retries: 0, ..RetryConfig::default() }
+    RetryConfig {
+        max_retries: 0,
+        ..RetryConfig::default()
+    }
 }
 
 fn authenticate<T: 'static>(provider: &Arc<dyn CredentialProvider<Credential = T>>) -> Authenticate {

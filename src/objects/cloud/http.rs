@@ -70,7 +70,11 @@ pub(super) enum Cause {
     #[error("is not encrypted")]
     PlainHttp,
     #[error("responded with {status}{}", code.as_ref().map(|code| format!(" ({code})")).unwrap_or_default())]
-    Rejected { status: StatusCode, code: Option<String>, region: Option<String> },
+    Rejected {
+        status: StatusCode,
+        code: Option<String>,
+        region: Option<String>,
+    },
 }
 
 impl Connector {
@@ -79,8 +83,12 @@ impl Connector {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         if let Some(path) = settings.get(CA_BUNDLE) {
-            let context =
-                || format!("{} ({path}) must be a file of PEM certificates", settings.variable("AWS_CA_BUNDLE"));
+            let context = || {
+                format!(
+                    "{} ({path}) must be a file of PEM certificates",
+                    settings.variable("AWS_CA_BUNDLE")
+                )
+            };
             let certificates = CertificateDer::pem_slice_iter(&std::fs::read(path).with_context(context)?)
                 .filter_map(Result::ok)
                 .collect::<Vec<_>>();
@@ -110,8 +118,14 @@ impl Connector {
             return Err(Cause::PlainHttp);
         }
         let client = self.client_for(request.uri().host().unwrap_or_default());
-        let response = HttpService::call(client, request).await.map_err(|error| transport_failure(&error))?;
-        if response.status().is_success() { Ok(response) } else { Err(rejection(response).await) }
+        let response = HttpService::call(client, request)
+            .await
+            .map_err(|error| transport_failure(&error))?;
+        if response.status().is_success() {
+            Ok(response)
+        } else {
+            Err(rejection(response).await)
+        }
     }
 
     fn client_for(&self, host: &str) -> &reqwest::Client {
@@ -130,8 +144,13 @@ impl Connector {
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         // The library allows plain HTTP for metadata services, and for the store if the operator does.
-        let allows_http = options.get_config_value(&ClientConfigKey::AllowHttp).is_some_and(|value| value == "true");
-        Ok(HttpClient::new(Self { allows_http, ..self.clone() }))
+        let allows_http = options
+            .get_config_value(&ClientConfigKey::AllowHttp)
+            .is_some_and(|value| value == "true");
+        Ok(HttpClient::new(Self {
+            allows_http,
+            ..self.clone()
+        }))
     }
 }
 
@@ -146,7 +165,9 @@ impl HttpService for Connector {
         let authority = uri.authority().map(http::uri::Authority::as_str).unwrap_or_default();
         let server = format!("{}://{authority}", uri.scheme_str().unwrap_or_default());
         Box::pin(async move {
-            self.send(request).await.map_err(|cause| HttpError::new(HttpErrorKind::Unknown, Failure { server, cause }))
+            self.send(request)
+                .await
+                .map_err(|cause| HttpError::new(HttpErrorKind::Unknown, Failure { server, cause }))
         })
     }
 }
@@ -174,10 +195,18 @@ async fn rejection(response: HttpResponse) -> Cause {
     let body = Limited::new(body, ERROR_BODY_BYTES_MAX).collect().await;
     let body = body.map(http_body_util::Collected::to_bytes).unwrap_or_default();
     let find = |header: &str, pattern: &Option<Regex>| {
-        let in_header = head.headers.get(header).map(http::HeaderValue::as_bytes).filter(|value| value.len() <= 64);
+        let in_header = head
+            .headers
+            .get(header)
+            .map(http::HeaderValue::as_bytes)
+            .filter(|value| value.len() <= 64);
         let found = in_header.or_else(|| Some(pattern.as_ref()?.captures(&body)?.get(1)?.as_bytes()))?;
         Some(String::from_utf8_lossy(found).into_owned())
     };
     let (code, region) = (find("x-ms-error-code", &CODE), find("x-amz-bucket-region", &REGION));
-    Cause::Rejected { status: head.status, code, region }
+    Cause::Rejected {
+        status: head.status,
+        code,
+        region,
+    }
 }

@@ -47,7 +47,11 @@ impl Cloud {
     /// Reads the bucket's settings from the variables that `lookup` returns.
     pub fn with_variables(uri: &BlobUri, lookup: impl Fn(&str) -> Option<String>) -> Result<Self, Error> {
         let settings = Arc::new(Settings::read(uri, lookup)?);
-        Ok(Self { settings, client: Mutex::new(None), had_credentials: AtomicBool::new(false) })
+        Ok(Self {
+            settings,
+            client: Mutex::new(None),
+            had_credentials: AtomicBool::new(false),
+        })
     }
 
     /// Obtains credentials, and then sends `request`. The two steps are separate so that errors can say which failed.
@@ -59,14 +63,21 @@ impl Cloud {
         let outcome = match client.obtain_credentials().await {
             Ok(()) => {
                 self.had_credentials.store(true, Ordering::Relaxed);
-                request(client).await.map_err(|error| explain::request(&error, &self.settings))
+                request(client)
+                    .await
+                    .map_err(|error| explain::request(&error, &self.settings))
             }
-            Err(error) => {
-                Err(explain::credentials(&error, &self.settings, self.had_credentials.load(Ordering::Relaxed)))
-            }
+            Err(error) => Err(explain::credentials(
+                &error,
+                &self.settings,
+                self.had_credentials.load(Ordering::Relaxed),
+            )),
         };
         if matches!(outcome, Err(Error::Denied(_) | Error::Invalid(_))) {
-            self.client.lock().await.take_if(|(_, built)| built.elapsed() > CLIENT_AGE_MIN);
+            self.client
+                .lock()
+                .await
+                .take_if(|(_, built)| built.elapsed() > CLIENT_AGE_MIN);
         }
         outcome
     }
@@ -89,7 +100,8 @@ impl Cloud {
         options: PaginatedListOptions,
     ) -> Result<object_store::list::PaginatedListResult, Error> {
         let prefix = Some(prefix).filter(|prefix| !prefix.is_empty());
-        self.send(|client| async move { client.bucket.list_paginated(prefix, options).await }).await
+        self.send(|client| async move { client.bucket.list_paginated(prefix, options).await })
+            .await
     }
 }
 
@@ -108,7 +120,10 @@ impl Backend for Cloud {
     }
 
     fn get<'a>(&'a self, path: &'a str, range: Option<Range<u64>>) -> Attempt<'a, Download> {
-        let options = GetOptions { range: range.map(GetRange::Bounded), ..GetOptions::default() };
+        let options = GetOptions {
+            range: range.map(GetRange::Bounded),
+            ..GetOptions::default()
+        };
         let settings = Arc::clone(&self.settings);
         Box::pin(self.send(move |client| async move {
             let found = match client.bucket.get_opts(&Path::parse(path)?, options).await {
@@ -117,7 +132,10 @@ impl Backend for Cloud {
             };
             let bytes = found.range.end - found.range.start;
             let body = async move { found.bytes().await.map_err(|error| explain::request(&error, &settings)) };
-            Ok(Download { bytes, body: Box::pin(body) })
+            Ok(Download {
+                bytes,
+                body: Box::pin(body),
+            })
         }))
     }
 
@@ -132,20 +150,32 @@ impl Backend for Cloud {
             let offset = after.and_then(just_before).filter(|offset| offset.as_str() > prefix);
             // Without an offset, SeaweedFS returns a page token that repeats or skips objects. `!` precedes every key.
             let offset = offset.or_else(|| (self.settings.uri.scheme() != Scheme::Azure).then(|| format!("{prefix}!")));
-            let mut options = PaginatedListOptions { offset, max_keys, ..Default::default() };
+            let mut options = PaginatedListOptions {
+                offset,
+                max_keys,
+                ..Default::default()
+            };
             let mut objects = Vec::new();
             loop {
                 let page = self.list_page(prefix, options).await?;
                 // Some servers ignore the offset.
                 let is_wanted = |path: &str| path.starts_with(prefix) && after.is_none_or(|after| path > after);
-                for entry in page.result.objects.iter().filter(|entry| is_wanted(entry.location.as_ref())) {
+                for entry in page
+                    .result
+                    .objects
+                    .iter()
+                    .filter(|entry| is_wanted(entry.location.as_ref()))
+                {
                     append(&mut objects, entry)?;
                 }
                 if objects.len() > limit || page.page_token.is_none() {
                     objects.truncate(limit);
                     return Ok(objects);
                 }
-                options = PaginatedListOptions { page_token: page.page_token, ..Default::default() };
+                options = PaginatedListOptions {
+                    page_token: page.page_token,
+                    ..Default::default()
+                };
             }
         })
     }
@@ -155,9 +185,19 @@ impl Backend for Cloud {
             let (mut names, mut page_token) = (Vec::new(), None);
             loop {
                 let delimiter = Some(Cow::Borrowed("/"));
-                let options = PaginatedListOptions { delimiter, page_token, ..Default::default() };
+                let options = PaginatedListOptions {
+                    delimiter,
+                    page_token,
+                    ..Default::default()
+                };
                 let page = self.list_page(prefix, options).await?;
-                names.extend(page.result.common_prefixes.iter().filter_map(Path::filename).map(str::to_string));
+                names.extend(
+                    page.result
+                        .common_prefixes
+                        .iter()
+                        .filter_map(Path::filename)
+                        .map(str::to_string),
+                );
                 page_token = page.page_token;
                 if page_token.is_none() || names.len() > DIRS_MAX {
                     return Ok(names);
@@ -185,7 +225,11 @@ fn append(objects: &mut Vec<Object>, entry: &ObjectMeta) -> Result<(), Error> {
     objects.pop_if(|last| last.bytes == 0 && key.strip_prefix(&last.key).is_some_and(|rest| rest.starts_with('/')));
     if objects.last().is_none_or(|last| last.key < key) {
         let modified = entry.last_modified.timestamp_nanos_opt().unwrap_or_default();
-        objects.push(Object { key, bytes: entry.size, modified });
+        objects.push(Object {
+            key,
+            bytes: entry.size,
+            modified,
+        });
     } else if entry.size > 0 {
         let last = objects.last().map_or("", |last| last.key.as_str());
         return Err(Error::Invalid(format!(

@@ -26,9 +26,18 @@ const S3: Variables = &[
     ("role_arn", &["AWS_ROLE_ARN"]),
     ("role_session_name", &["AWS_ROLE_SESSION_NAME"]),
     ("endpoint_url_sts", &["AWS_ENDPOINT_URL_STS"]),
-    ("container_credentials_relative_uri", &["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"]),
-    ("container_credentials_full_uri", &["AWS_CONTAINER_CREDENTIALS_FULL_URI"]),
-    ("container_authorization_token_file", &["AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"]),
+    (
+        "container_credentials_relative_uri",
+        &["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"],
+    ),
+    (
+        "container_credentials_full_uri",
+        &["AWS_CONTAINER_CREDENTIALS_FULL_URI"],
+    ),
+    (
+        "container_authorization_token_file",
+        &["AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"],
+    ),
     ("metadata_endpoint", &["AWS_EC2_METADATA_SERVICE_ENDPOINT"]),
     ("region", &["AWS_REGION", "AWS_DEFAULT_REGION"]),
     ("endpoint", &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]),
@@ -79,7 +88,12 @@ const CREDENTIALS: [&str; 11] = [
     "federated_token_file",
     "use_azure_cli",
 ];
-const FLAGS: [&str; 4] = ["allow_http", "virtual_hosted_style_request", "skip_signature", "use_azure_cli"];
+const FLAGS: [&str; 4] = [
+    "allow_http",
+    "virtual_hosted_style_request",
+    "skip_signature",
+    "use_azure_cli",
+];
 const URLS: [&str; 7] = [
     "endpoint",
     "base_url",
@@ -99,7 +113,10 @@ pub(super) struct Settings {
 impl Settings {
     /// Reads and checks the variables that apply to `uri`.
     pub fn read(uri: &BlobUri, lookup: impl Fn(&str) -> Option<String>) -> Result<Self, Error> {
-        let mut settings = Self { uri: uri.clone(), values: BTreeMap::new() };
+        let mut settings = Self {
+            uri: uri.clone(),
+            values: BTreeMap::new(),
+        };
         let mut unsupported = None;
         for (name, variables) in variables(uri.scheme()) {
             // Templates often leave a variable empty, and a secret that was read from a file ends with a line break.
@@ -118,10 +135,15 @@ impl Settings {
         settings.check_named_environment()?;
         // Falling back to the machine's role would act under another identity than the operator chose.
         if let Some(variable) = unsupported.filter(|_| !settings.has_credentials()) {
-            return Err(Error::Invalid(format!("{variable} is not supported; {}", settings.how_to_authenticate())));
+            return Err(Error::Invalid(format!(
+                "{variable} is not supported; {}",
+                settings.how_to_authenticate()
+            )));
         }
         for (option, name) in [("region", "region"), ("account", "account_name")] {
-            settings.values.extend(uri.option(option).map(|value| (name, value.to_string())));
+            settings
+                .values
+                .extend(uri.option(option).map(|value| (name, value.to_string())));
         }
         settings.check_endpoint()?;
         Ok(settings)
@@ -139,17 +161,24 @@ impl Settings {
 
     /// Returns the configuration keys of `object_store`, with their values.
     pub fn options(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.values.iter().filter(|(name, _)| **name != CA_BUNDLE).map(|(name, value)| (*name, value.as_str()))
+        self.values
+            .iter()
+            .filter(|(name, _)| **name != CA_BUNDLE)
+            .map(|(name, value)| (*name, value.as_str()))
     }
 
     /// Returns whether a variable names a source of credentials.
     pub fn has_credentials(&self) -> bool {
-        CREDENTIALS.iter().any(|name| self.get(name).is_some_and(|value| value != "false"))
+        CREDENTIALS
+            .iter()
+            .any(|name| self.get(name).is_some_and(|value| value != "false"))
     }
 
     /// Returns the name under which this bucket reads a variable.
     pub fn variable(&self, name: &str) -> String {
-        self.uri.option("env").map_or_else(|| name.to_string(), |env| format!("{}_{name}", env.to_uppercase()))
+        self.uri
+            .option("env")
+            .map_or_else(|| name.to_string(), |env| format!("{}_{name}", env.to_uppercase()))
     }
 
     /// Returns the remedy for missing credentials.
@@ -179,12 +208,20 @@ impl Settings {
             return Ok(());
         }
         if self.values.is_empty() {
-            return Err(Error::Invalid(format!("none of its variables is set; {}", self.how_to_authenticate())));
+            return Err(Error::Invalid(format!(
+                "none of its variables is set; {}",
+                self.how_to_authenticate()
+            )));
         }
         // The fallback would send the token of the machine's AWS role to another provider.
         if self.uri.scheme() == Scheme::S3 && self.get("endpoint").is_some() && !self.has_credentials() {
-            let (id, key) = (self.variable("AWS_ACCESS_KEY_ID"), self.variable("AWS_SECRET_ACCESS_KEY"));
-            return Err(Error::Invalid(format!("its server needs credentials of its own; set {id} and {key}")));
+            let (id, key) = (
+                self.variable("AWS_ACCESS_KEY_ID"),
+                self.variable("AWS_SECRET_ACCESS_KEY"),
+            );
+            return Err(Error::Invalid(format!(
+                "its server needs credentials of its own; set {id} and {key}"
+            )));
         }
         Ok(())
     }
@@ -192,13 +229,22 @@ impl Settings {
     fn check_endpoint(&self) -> Result<(), Error> {
         if self.uri.scheme() == Scheme::Azure && self.get("account_name").is_none() {
             let variable = self.variable("AZURE_STORAGE_ACCOUNT_NAME");
-            return Err(Error::Invalid(format!("name the storage account in {variable}, or with ?account=NAME")));
+            return Err(Error::Invalid(format!(
+                "name the storage account in {variable}, or with ?account=NAME"
+            )));
         }
-        let endpoint = self.get("endpoint").or_else(|| self.get("base_url")).unwrap_or_default();
+        let endpoint = self
+            .get("endpoint")
+            .or_else(|| self.get("base_url"))
+            .unwrap_or_default();
         if endpoint.starts_with("http:") && !self.is_on("allow_http") {
-            let flag = variables(self.uri.scheme()).iter().find(|(name, _)| *name == "allow_http");
+            let flag = variables(self.uri.scheme())
+                .iter()
+                .find(|(name, _)| *name == "allow_http");
             let variable = self.variable(flag.and_then(|(_, names)| names.first()).unwrap_or(&""));
-            return Err(Error::Invalid(format!("{endpoint} is not encrypted; use https, or set {variable}=true")));
+            return Err(Error::Invalid(format!(
+                "{endpoint} is not encrypted; use https, or set {variable}=true"
+            )));
         }
         Ok(())
     }
@@ -225,7 +271,9 @@ fn normalize(name: &str, value: &str) -> Result<String, &'static str> {
     }
     if URLS.contains(&name) {
         let is_plain = |url: &Url| url.username().is_empty() && url.password().is_none() && url.query().is_none();
-        let url = Url::parse(value).ok().filter(|url| matches!(url.scheme(), "http" | "https") && is_plain(url));
+        let url = Url::parse(value)
+            .ok()
+            .filter(|url| matches!(url.scheme(), "http" | "https") && is_plain(url));
         let url = url.filter(|url| url.as_str().parse::<::http::Uri>().is_ok());
         let url = url.ok_or("must be a URL such as https://HOST:PORT, without credentials or a query")?;
         return Ok(url.as_str().trim_end_matches('/').to_string());

@@ -12,9 +12,18 @@ const ROLE: &str =
     r#"{"AccessKeyId":"role","SecretAccessKey":"hunter2","Token":"hunter2","Expiration":"2200-01-01T00:00:00Z"}"#;
 
 fn open(text: &str, variables: &[(&str, &str)]) -> Result<Store, Error> {
-    let lookup = |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_string());
+    let lookup = |name: &str| {
+        variables
+            .iter()
+            .find(|(known, _)| *known == name)
+            .map(|(_, value)| (*value).to_string())
+    };
     let uri = uri(text);
-    Ok(Store::new(uri.clone(), Arc::new(Cloud::with_variables(&uri, lookup)?), uri.prefix().to_string()))
+    Ok(Store::new(
+        uri.clone(),
+        Arc::new(Cloud::with_variables(&uri, lookup)?),
+        uri.prefix().to_string(),
+    ))
 }
 
 fn s3(server: &Server, variables: &[(&str, &str)]) -> Store {
@@ -23,7 +32,10 @@ fn s3(server: &Server, variables: &[(&str, &str)]) -> Store {
 }
 
 fn azure(server: &Server, variables: &[(&str, &str)]) -> Store {
-    let endpoint = [("AZURE_STORAGE_ENDPOINT", server.url.as_str()), ("AZURE_ALLOW_HTTP", "true")];
+    let endpoint = [
+        ("AZURE_STORAGE_ENDPOINT", server.url.as_str()),
+        ("AZURE_ALLOW_HTTP", "true"),
+    ];
     open("az://box/p?account=acme", &[endpoint.as_slice(), variables].concat()).unwrap()
 }
 
@@ -50,7 +62,10 @@ async fn obtains_aws_credentials_from_each_source() {
     assert_authorizes(&server, s3(&server, &KEYS), "Credential=static/").await;
 
     server.queue("200 OK", ROLE);
-    let container = [("AWS_CONTAINER_CREDENTIALS_FULL_URI", url), ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", token)];
+    let container = [
+        ("AWS_CONTAINER_CREDENTIALS_FULL_URI", url),
+        ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", token),
+    ];
     assert_authorizes(&server, s3(&server, &container), "Credential=role/").await;
 
     for body in ["token", "role-name", ROLE] {
@@ -73,15 +88,26 @@ async fn obtains_aws_credentials_from_each_source() {
         ("AWS_ENDPOINT_URL_STS", sts.url.as_str()),
     ];
     assert_authorizes(&server, s3(&server, &web), "Credential=web/").await;
-    assert_error(&s3(&server, &web[1..]).get("key").await.unwrap_err(), "invalid", "AWS_CA_BUNDLE");
+    assert_error(
+        &s3(&server, &web[1..]).get("key").await.unwrap_err(),
+        "invalid",
+        "AWS_CA_BUNDLE",
+    );
 }
 
 #[tokio::test]
 async fn obtains_azure_credentials_from_each_source() {
     let (server, token) = (Server::start("http").await, file("token"));
     let (url, token) = (server.url.as_str(), token.path().to_str().unwrap());
-    let application = [("AZURE_CLIENT_ID", "id"), ("AZURE_TENANT_ID", "tenant"), ("AZURE_AUTHORITY_HOST", url)];
-    for proof in [("AZURE_CLIENT_SECRET", "hunter2"), ("AZURE_FEDERATED_TOKEN_FILE", token)] {
+    let application = [
+        ("AZURE_CLIENT_ID", "id"),
+        ("AZURE_TENANT_ID", "tenant"),
+        ("AZURE_AUTHORITY_HOST", url),
+    ];
+    for proof in [
+        ("AZURE_CLIENT_SECRET", "hunter2"),
+        ("AZURE_FEDERATED_TOKEN_FILE", token),
+    ] {
         server.queue("200 OK", r#"{"access_token":"entra","expires_in":3600}"#);
         let variables = [application.as_slice(), &[proof]].concat();
         assert_authorizes(&server, azure(&server, &variables), "Bearer entra").await;
@@ -90,35 +116,68 @@ async fn obtains_azure_credentials_from_each_source() {
     assert_authorizes(&server, azure(&server, &[("IDENTITY_ENDPOINT", url)]), "Bearer managed").await;
 
     server.queue("403 Forbidden\r\nx-ms-error-code: AuthenticationFailed", "sig=hunter2");
-    let error = azure(&server, &[("AZURE_STORAGE_SAS_TOKEN", "?sv=1&sig=hunter2")]).get("key").await.unwrap_err();
+    let error = azure(&server, &[("AZURE_STORAGE_SAS_TOKEN", "?sv=1&sig=hunter2")])
+        .get("key")
+        .await
+        .unwrap_err();
     assert_error(&error, "denied", "AuthenticationFailed");
 }
 
 #[tokio::test]
 async fn missing_credentials_name_the_remedy() {
     let server = Server::start("http").await;
-    let error = s3(&server, &[("AWS_EC2_METADATA_SERVICE_ENDPOINT", server.url.as_str())]).probe().await.unwrap_err();
+    let error = s3(&server, &[("AWS_EC2_METADATA_SERVICE_ENDPOINT", server.url.as_str())])
+        .probe()
+        .await
+        .unwrap_err();
     assert_error(&error, "denied", "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY");
     assert_eq!(server.requests().len(), 1);
 
     let federation = file(r#"{"type":"external_account"}"#);
-    let store = open("gs://bucket", &[("GOOGLE_APPLICATION_CREDENTIALS", federation.path().to_str().unwrap())]);
-    assert_error(&store.unwrap().probe().await.unwrap_err(), "invalid", "key file of a service account");
+    let store = open(
+        "gs://bucket",
+        &[("GOOGLE_APPLICATION_CREDENTIALS", federation.path().to_str().unwrap())],
+    );
+    assert_error(
+        &store.unwrap().probe().await.unwrap_err(),
+        "invalid",
+        "key file of a service account",
+    );
 }
 
 #[test]
 fn bad_variables_are_reported_before_any_request() {
     for (text, variable, reason) in [
         ("s3://bucket", ("AWS_PROFILE", "prod"), "AWS_PROFILE is not supported"),
-        ("s3://bucket", ("AWS_ENDPOINT_URL", "http://server"), "set AWS_ALLOW_HTTP=true"),
+        (
+            "s3://bucket",
+            ("AWS_ENDPOINT_URL", "http://server"),
+            "set AWS_ALLOW_HTTP=true",
+        ),
         ("s3://bucket", ("AWS_ENDPOINT_URL", "server:9000"), "must be a URL"),
-        ("s3://bucket", ("AWS_ENDPOINT_URL", "https://key:hunter2@server"), "without credentials"),
+        (
+            "s3://bucket",
+            ("AWS_ENDPOINT_URL", "https://key:hunter2@server"),
+            "without credentials",
+        ),
         ("s3://bucket", ("AWS_REGION", "eu west"), "AWS_REGION must consist"),
         ("s3://bucket", ("AWS_SESSION_TOKEN", "hunter2\nhunter2"), "single line"),
         ("s3://bucket?env=far", KEYS[0], "FAR_AWS_ACCESS_KEY_ID"),
-        ("s3://bucket?env=far", ("FAR_AWS_ENDPOINT_URL", "https://server"), "credentials of its own"),
-        ("az://box", ("AZURE_STORAGE_ACCOUNT_KEY", "hunter2"), "AZURE_STORAGE_ACCOUNT_NAME"),
-        ("az://box", ("AZURE_STORAGE_CONNECTION_STRING", "hunter2"), "is not supported"),
+        (
+            "s3://bucket?env=far",
+            ("FAR_AWS_ENDPOINT_URL", "https://server"),
+            "credentials of its own",
+        ),
+        (
+            "az://box",
+            ("AZURE_STORAGE_ACCOUNT_KEY", "hunter2"),
+            "AZURE_STORAGE_ACCOUNT_NAME",
+        ),
+        (
+            "az://box",
+            ("AZURE_STORAGE_CONNECTION_STRING", "hunter2"),
+            "is not supported",
+        ),
     ] {
         assert_error(&open(text, &[variable]).unwrap_err(), "invalid", reason);
     }
@@ -127,10 +186,20 @@ fn bad_variables_are_reported_before_any_request() {
 #[tokio::test]
 async fn a_misplaced_service_account_key_is_not_repeated() {
     for (variable, text) in [
-        (("GOOGLE_APPLICATION_CREDENTIALS", r#"{"private_key":"SECRET"}"#), "Unable to open"),
-        (("GOOGLE_SERVICE_ACCOUNT_KEY", r#""{\"private_key\":\"SECRET\"}""#), "a JSON string"),
+        (
+            ("GOOGLE_APPLICATION_CREDENTIALS", r#"{"private_key":"SECRET"}"#),
+            "Unable to open",
+        ),
+        (
+            ("GOOGLE_SERVICE_ACCOUNT_KEY", r#""{\"private_key\":\"SECRET\"}""#),
+            "a JSON string",
+        ),
     ] {
-        assert_error(&open("gs://bucket", &[variable]).unwrap().get("key").await.unwrap_err(), "invalid", text);
+        assert_error(
+            &open("gs://bucket", &[variable]).unwrap().get("key").await.unwrap_err(),
+            "invalid",
+            text,
+        );
     }
 }
 
@@ -139,16 +208,61 @@ async fn rejections_are_explained_without_their_body() {
     let server = Server::start("http").await;
     let store = s3(&server, &KEYS);
     for (head, body, kind, text) in [
-        ("404 Not Found", "<Code>NoSuchKey</Code>", "not_found", "cannot read key in s3://bucket/p"),
-        ("404 Not Found", "<Code>NoSuchBucket</Code>", "invalid", "bucket does not exist"),
-        ("404 Not Found", "<html>some proxy</html>", "invalid", "check the endpoint"),
-        ("400 Bad Request", "<Code>ExpiredToken</Code><Token-0>hunter2</Token-0>", "denied", "renew"),
+        (
+            "404 Not Found",
+            "<Code>NoSuchKey</Code>",
+            "not_found",
+            "cannot read key in s3://bucket/p",
+        ),
+        (
+            "404 Not Found",
+            "<Code>NoSuchBucket</Code>",
+            "invalid",
+            "bucket does not exist",
+        ),
+        (
+            "404 Not Found",
+            "<html>some proxy</html>",
+            "invalid",
+            "check the endpoint",
+        ),
+        (
+            "400 Bad Request",
+            "<Code>ExpiredToken</Code><Token-0>hunter2</Token-0>",
+            "denied",
+            "renew",
+        ),
         ("403 Forbidden", "<Code>RequestTimeTooSkewed</Code>", "denied", "clock"),
-        ("403 Forbidden", "<Code>InvalidObjectState</Code>", "denied", "storage class"),
-        ("301 Moved\r\nx-amz-bucket-region: eu-west-1", "", "invalid", "?region=eu-west-1"),
-        ("400 Bad Request", "<Region>eu-west-2</Region>", "invalid", "?region=eu-west-2"),
-        ("413 Payload Too Large", "<html>some proxy</html>", "invalid", "raise the limit"),
-        ("400 Bad Request", "<Code>EntityTooLarge</Code>", "invalid", "raise the limit"),
+        (
+            "403 Forbidden",
+            "<Code>InvalidObjectState</Code>",
+            "denied",
+            "storage class",
+        ),
+        (
+            "301 Moved\r\nx-amz-bucket-region: eu-west-1",
+            "",
+            "invalid",
+            "?region=eu-west-1",
+        ),
+        (
+            "400 Bad Request",
+            "<Region>eu-west-2</Region>",
+            "invalid",
+            "?region=eu-west-2",
+        ),
+        (
+            "413 Payload Too Large",
+            "<html>some proxy</html>",
+            "invalid",
+            "raise the limit",
+        ),
+        (
+            "400 Bad Request",
+            "<Code>EntityTooLarge</Code>",
+            "invalid",
+            "raise the limit",
+        ),
         ("307 Redirect\r\nlocation: /elsewhere", "", "invalid", "307"),
     ] {
         server.queue(head, body);
@@ -177,16 +291,29 @@ async fn listings_skip_folders_and_survive_empty_pages_but_not_disorder() {
         let time = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
         let entry =
             |(key, size): &(&str, u64)| format!("<Contents><Key>{key}</Key><Size>{size}</Size>{time}</Contents>");
-        server.queue("200 OK", &format!("<R>{}{tail}</R>", entries.iter().map(entry).collect::<String>()));
+        server.queue(
+            "200 OK",
+            &format!("<R>{}{tail}</R>", entries.iter().map(entry).collect::<String>()),
+        );
     };
     let more = "<NextContinuationToken>more</NextContinuationToken>";
     queue(&[("p/", 0), ("p/a", 1), ("p/b/", 0)], more);
     queue(&[], more);
-    queue(&[("p/b/c", 0), ("p/d-1", 1), ("p/d/", 0), ("p/d/e", 1), ("p/not ours", 1)], "");
-    assert_eq!(keys(&store.list("", Some("a"), 9).await.unwrap()), ["b/c", "d-1", "d/e"]);
+    queue(
+        &[("p/b/c", 0), ("p/d-1", 1), ("p/d/", 0), ("p/d/e", 1), ("p/not ours", 1)],
+        "",
+    );
+    assert_eq!(
+        keys(&store.list("", Some("a"), 9).await.unwrap()),
+        ["b/c", "d-1", "d/e"]
+    );
 
     queue(&[("p/a/b", 1), ("p/a-1", 1)], "");
-    assert_error(&store.list("", None, 9).await.unwrap_err(), "invalid", r#"in order: "p/a-1" follows "p/a/b""#);
+    assert_error(
+        &store.list("", None, 9).await.unwrap_err(),
+        "invalid",
+        r#"in order: "p/a-1" follows "p/a/b""#,
+    );
     // SeaweedFS needs an offset even for a listing from the start.
     let request = server.requests().pop().unwrap();
     assert!(request.contains("start-after=p%2F%21"), "{request}");

@@ -35,7 +35,9 @@ impl Server {
         let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
         let tls = rustls::ServerConfig::builder_with_provider(bristlecone_base::tls::provider());
         let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-        let tls = TlsAcceptor::from(Arc::new(tls.with_single_cert(vec![identity.cert.der().clone()], key).unwrap()));
+        let tls = TlsAcceptor::from(Arc::new(
+            tls.with_single_cert(vec![identity.cert.der().clone()], key).unwrap(),
+        ));
         let state = Arc::<Mutex<State>>::default();
         let shared = Arc::clone(&state);
         tokio::spawn(async move {

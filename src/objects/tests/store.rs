@@ -19,7 +19,10 @@ fn directory(path: &Path) -> Store {
 
 fn model() -> (ModelBlobs, Store) {
     let model = ModelBlobs::new();
-    (model.clone(), Stores::model(model).open(&uri("s3://bucket/prefix")).unwrap())
+    (
+        model.clone(),
+        Stores::model(model).open(&uri("s3://bucket/prefix")).unwrap(),
+    )
 }
 
 #[tokio::test]
@@ -39,10 +42,16 @@ async fn the_model_and_a_directory_behave_alike() {
         }
         assert_eq!(store.list_dirs("").await, Ok(Vec::new()));
         for key in ["", "/a", "a/", "a//b", "../a", "a/./b", "a b", "~staging/a"] {
-            assert!(matches!(store.put(key, Bytes::new()).await, Err(Error::Invalid(_))), "{key}");
+            assert!(
+                matches!(store.put(key, Bytes::new()).await, Err(Error::Invalid(_))),
+                "{key}"
+            );
         }
         assert!(matches!(store.child("..").get("a").await, Err(Error::Invalid(_))));
-        assert!(matches!(store.child("..").list("", None, 1).await, Err(Error::Invalid(_))));
+        assert!(matches!(
+            store.child("..").list("", None, 1).await,
+            Err(Error::Invalid(_))
+        ));
     }
 }
 
@@ -59,7 +68,10 @@ async fn check_reads(store: &Store) {
 async fn check_listings(store: &Store) {
     for after in KEYS.into_iter().chain(["", "a", "a/", "a/c", "a/c/d/f", "z"]) {
         for (dir, limit) in [("", 1), ("", 2), ("", 99), ("a/", 2), ("a/c/", 99)] {
-            let expected = KEYS.into_iter().filter(|key| *key > after && key.starts_with(dir)).take(limit);
+            let expected = KEYS
+                .into_iter()
+                .filter(|key| *key > after && key.starts_with(dir))
+                .take(limit);
             let found = store.list(dir, Some(after), limit).await.unwrap();
             assert_eq!(keys(&found), expected.collect::<Vec<_>>(), "{dir} after {after}");
         }
@@ -76,10 +88,18 @@ async fn a_directory_is_private_and_ignores_what_others_put_in_it() {
     let store = directory(&root);
     store.put("z/object", Bytes::new()).await.unwrap();
     for (path, mode) in [("", 0o700), ("z", 0o700), ("z/object", 0o600)] {
-        assert_eq!(fs::metadata(root.join(path)).unwrap().permissions().mode() & 0o777, mode);
+        assert_eq!(
+            fs::metadata(root.join(path)).unwrap().permissions().mode() & 0o777,
+            mode
+        );
     }
 
-    for path in [&outside, &root.join("empty1/empty"), &root.join("empty2"), &root.join("lost+found")] {
+    for path in [
+        &outside,
+        &root.join("empty1/empty"),
+        &root.join("empty2"),
+        &root.join("lost+found"),
+    ] {
         fs::create_dir_all(path).unwrap();
     }
     fs::write(outside.join("secret"), "secret").unwrap();
@@ -87,7 +107,10 @@ async fn a_directory_is_private_and_ignores_what_others_put_in_it() {
     symlink(outside.join("secret"), root.join("file")).unwrap();
     assert!(matches!(store.get("file").await, Err(Error::Invalid(_))));
     assert!(matches!(store.get("dir/secret").await, Err(Error::Invalid(_))));
-    assert!(matches!(store.put("dir/new", Bytes::new()).await, Err(Error::Invalid(_))));
+    assert!(matches!(
+        store.put("dir/new", Bytes::new()).await,
+        Err(Error::Invalid(_))
+    ));
     assert!(matches!(store.delete("dir/secret").await, Err(Error::Invalid(_))));
     assert_eq!(fs::read_dir(&outside).unwrap().count(), 1);
     assert_eq!(keys(&store.list("", None, 1).await.unwrap()), ["z/object"]);
@@ -96,9 +119,15 @@ async fn a_directory_is_private_and_ignores_what_others_put_in_it() {
     // The failed write left nothing. Of what a crash leaves, the next process removes the old files.
     let staging = root.join("~staging");
     fs::write(staging.join("recent"), "").unwrap();
-    fs::File::create(staging.join("old")).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    fs::File::create(staging.join("old"))
+        .unwrap()
+        .set_modified(SystemTime::UNIX_EPOCH)
+        .unwrap();
     directory(&root).probe().await.unwrap();
-    let left: Vec<_> = fs::read_dir(&staging).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    let left: Vec<_> = fs::read_dir(&staging)
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name())
+        .collect();
     assert_eq!(left, ["recent"]);
 }
 
@@ -107,7 +136,10 @@ async fn a_failed_write_can_land_late() {
     let (model, store) = model();
     model.set_fault(Some(Fault::LandLate(Duration::from_secs(60))));
     let error = store.put("a", Bytes::new()).await.unwrap_err();
-    assert_eq!(error, Error::Unavailable("cannot write a in s3://bucket/prefix: simulated outage".to_string()));
+    assert_eq!(
+        error,
+        Error::Unavailable("cannot write a in s3://bucket/prefix: simulated outage".to_string())
+    );
     assert!(model.objects().is_empty());
     tokio::time::advance(Duration::from_secs(60)).await;
     assert!(model.objects().contains_key("s3://bucket/prefix/a"));
@@ -123,5 +155,9 @@ async fn a_store_that_hangs_times_out_and_delays_no_other() {
     let began = tokio::time::Instant::now();
     let (outcomes, elapsed) = tokio::join!(calls, async { other.probe().await.map(|()| began.elapsed()) });
     assert_eq!(elapsed, Ok(Duration::ZERO));
-    assert!(outcomes.iter().all(|outcome| matches!(outcome, Err(Error::Unavailable(_)))));
+    assert!(
+        outcomes
+            .iter()
+            .all(|outcome| matches!(outcome, Err(Error::Unavailable(_))))
+    );
 }

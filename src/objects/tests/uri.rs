@@ -10,7 +10,10 @@ fn every_form_has_one_canonical_text() {
     for (text, canonical) in [
         ("s3://bucket/", "s3://bucket"),
         ("S3://bucket/a/%62/", "s3://bucket/a/b"),
-        ("s3://bucket/a%2Fb?region=eu-west-1&env=far", "s3://bucket/a/b?env=far&region=eu-west-1"),
+        (
+            "s3://bucket/a%2Fb?region=eu-west-1&env=far",
+            "s3://bucket/a/b?env=far&region=eu-west-1",
+        ),
         ("gs://my_bucket/100%25 sure", "gs://my_bucket/100%25%20sure"),
         ("azure://box/a", "az://box/a"),
         ("abfss://box@acme.dfs.core.windows.net/a", "az://box/a?account=acme"),
@@ -45,8 +48,14 @@ fn bad_uris_are_rejected_without_being_repeated() {
         ("s3://bucket/a#SECRET", "'#'"),
         ("file:///mnt/a/.\t./SECRET", "control character"),
         ("file:///mnt/a\\..\\SECRET", "backslash"),
-        ("https://acme.blob.core.windows.net/box?sig=SECRET", "environment variables"),
-        ("https://acme.blob.core.windows.net.evil.example/SECRET", "az://CONTAINER"),
+        (
+            "https://acme.blob.core.windows.net/box?sig=SECRET",
+            "environment variables",
+        ),
+        (
+            "https://acme.blob.core.windows.net.evil.example/SECRET",
+            "az://CONTAINER",
+        ),
     ] {
         let error = text.parse::<BlobUri>().unwrap_err().to_string();
         assert!(error.contains(reason) && !error.contains("SECRET"), "{text}: {error}");

@@ -11,7 +11,10 @@ impl Parser {
     pub(super) fn is_at_time(&self) -> bool {
         let ahead = || self.tokens.as_slice().iter().map(|(_, token)| token);
         // The bound keeps the look-ahead short in a query that consists of parentheses.
-        let opened = ahead().take(self.depth_left).take_while(|token| **token == Token::Open).count();
+        let opened = ahead()
+            .take(self.depth_left)
+            .take_while(|token| **token == Token::Open)
+            .count();
         let mut call = ahead().skip(opened);
         let is_now = matches!(call.next(), Some(Token::Name(name)) if name.eq_ignore_ascii_case("now"));
         if !is_now || call.next() != Some(&Token::Open) {
@@ -19,7 +22,10 @@ impl Parser {
         }
         let mut depth = opened + 1;
         call.take_while(|token| {
-            matches!(token, Token::Open | Token::Close | Token::Sign(_) | Token::Text(_) | Token::Int(_))
+            matches!(
+                token,
+                Token::Open | Token::Close | Token::Sign(_) | Token::Text(_) | Token::Int(_)
+            )
         })
         .any(|token| {
             depth = depth + usize::from(*token == Token::Open) - usize::from(*token == Token::Close);
@@ -39,7 +45,11 @@ impl Parser {
             (_, Token::GreaterEqual) => Operator::LessEqual,
             (position, token) => return Err(unexpected(position, &token, "=, !=, <, <=, > or >=")),
         };
-        Ok(Test { name: self.column()?, operator, literals })
+        Ok(Test {
+            name: self.column()?,
+            operator,
+            literals,
+        })
     }
 
     /// Parses the time that [`Parser::is_at_time`] has found.
@@ -77,11 +87,15 @@ impl Parser {
         let nanos = match self.next() {
             (_, Token::Int(nanos)) => nanos,
             (_, Token::Text(text)) => parse_duration(&text).ok_or_else(|| {
-                FilterError::Invalid(format!("invalid duration '{text:.60}' after NOW(); use a form such as '1d2h30m'"))
+                FilterError::Invalid(format!(
+                    "invalid duration '{text:.60}' after NOW(); use a form such as '1d2h30m'"
+                ))
             })?,
             (position, token) => return Err(unexpected(position, &token, "a quoted duration such as '1h'")),
         };
-        (0..opened).try_for_each(|_| self.expect_token(&Token::Close)).map(|()| nanos)
+        (0..opened)
+            .try_for_each(|_| self.expect_token(&Token::Close))
+            .map(|()| nanos)
     }
 
     fn opening_parentheses(&mut self) -> usize {

@@ -32,7 +32,12 @@ pub(super) struct ModelStream {
 impl ModelStream {
     /// Creates a stream that reads from the pipe `read` and writes to the pipe `write`.
     pub(super) fn new(world: Arc<World>, read: u64, write: u64) -> Self {
-        Self { world, read, write, arrival: None }
+        Self {
+            world,
+            read,
+            write,
+            arrival: None,
+        }
     }
 }
 

@@ -81,12 +81,19 @@ impl State {
 
     /// Returns the faults and the latency of one direction, creating a default entry if there is none.
     pub(super) fn condition(&mut self, from: &str, to: &str) -> &mut Condition {
-        self.paths.entry(Path { from: from.into(), to: to.into() }).or_default()
+        self.paths
+            .entry(Path {
+                from: from.into(),
+                to: to.into(),
+            })
+            .or_default()
     }
 
     /// Returns whether a cut or a clog blocks `path`.
     pub(super) fn holds(&self, path: &Path) -> bool {
-        self.paths.get(path).is_some_and(|condition| condition.clogged || condition.cut_since.is_some())
+        self.paths
+            .get(path)
+            .is_some_and(|condition| condition.clogged || condition.cut_since.is_some())
     }
 
     /// Draws a random latency from the range of `path`, or from the network's default range.
@@ -101,9 +108,15 @@ impl State {
     pub(super) fn heal(&mut self, from: &str, to: &str) {
         let condition = self.condition(from, to);
         (condition.clogged, condition.drops_dials, condition.drops_large_packets) = (false, false, false);
-        let lasted = condition.cut_since.take().map(|since| since.elapsed().min(RETRANSMIT_DELAY_MAX));
+        let lasted = condition
+            .cut_since
+            .take()
+            .map(|since| since.elapsed().min(RETRANSMIT_DELAY_MAX));
         let Self { random, pipes, .. } = self;
-        for pipe in pipes.values_mut().filter(|pipe| &*pipe.path.from == from && &*pipe.path.to == to) {
+        for pipe in pipes
+            .values_mut()
+            .filter(|pipe| &*pipe.path.from == from && &*pipe.path.to == to)
+        {
             if let Some(lasted) = lasted {
                 pipe.delay_until(Instant::now() + random.between(Duration::ZERO, lasted));
             }
@@ -152,7 +165,9 @@ impl State {
     }
 
     pub(super) fn pipe(&mut self, id: u64) -> &mut Pipe {
-        self.pipes.get_mut(&id).expect("a pipe lives until both of its ends are dropped")
+        self.pipes
+            .get_mut(&id)
+            .expect("a pipe lives until both of its ends are dropped")
     }
 
     /// Removes a pipe once both of its ends are dropped.

@@ -7,15 +7,24 @@ over_both!(call_gets_a_response, |net: Net| async move {
     let (one, two) = pair(&net).await;
     assert_eq!(one.ask(2, "hello").await, Ok("hello".into()));
     let caller = two.handler.callers.lock().first().cloned().expect("called");
-    assert_eq!((caller.node_id, caller.incarnation, &*caller.version), (1, 1, env!("CARGO_PKG_VERSION")));
+    assert_eq!(
+        (caller.node_id, caller.incarnation, &*caller.version),
+        (1, 1, env!("CARGO_PKG_VERSION"))
+    );
     assert!(one.peers.last_heard(2).is_some() && two.peers.last_heard(1).is_some());
     assert_eq!(one.peers.last_heard(3), None);
 });
 
 over_both!(a_call_by_address_needs_no_id, |net: Net| async move {
     let (one, two) = (Node::start(&net, 1).await, Node::start(&net, 2).await);
-    let response = one.peers.call_address(&two.address, status(), TIMEOUT).await.expect("answered");
-    let Some(response::Kind::Status(status)) = response.kind else { panic!("no status") };
+    let response = one
+        .peers
+        .call_address(&two.address, status(), TIMEOUT)
+        .await
+        .expect("answered");
+    let Some(response::Kind::Status(status)) = response.kind else {
+        panic!("no status")
+    };
     assert_eq!(status.node.expect("a node").node_id, 2);
 });
 
@@ -40,7 +49,11 @@ over_both!(notices_arrive_in_order, |net: Net| async move {
 over_both!(big_messages_pass, |net: Net| async move {
     let (one, _two) = pair(&net).await;
     let text = "x".repeat(20 << 20);
-    let response = one.peers.call(2, read(&text, 40 << 20), TIMEOUT).await.expect("answered");
+    let response = one
+        .peers
+        .call(2, read(&text, 40 << 20), TIMEOUT)
+        .await
+        .expect("answered");
     assert!(echoed(response) == (text, 40 << 20));
     let message = Bytes::from(vec![b'y'; PAYLOAD_BYTES_MAX]);
     let answer = one.peers.raft_call(2, Lane::Snapshot, message.clone(), TIMEOUT).await;
@@ -50,16 +63,29 @@ over_both!(big_messages_pass, |net: Net| async move {
 over_both!(oversized_message_is_rejected_by_its_sender, |net: Net| async move {
     let (one, two) = pair(&net).await;
     let bytes = PAYLOAD_BYTES_MAX + 1;
-    let answer = one.peers.raft_call(2, Lane::AppendEven, Bytes::from(vec![0; bytes]), TIMEOUT).await;
-    assert_eq!(answer, Err(PeerError::TooLarge { bytes, bytes_max: PAYLOAD_BYTES_MAX }));
+    let answer = one
+        .peers
+        .raft_call(2, Lane::AppendEven, Bytes::from(vec![0; bytes]), TIMEOUT)
+        .await;
+    assert_eq!(
+        answer,
+        Err(PeerError::TooLarge {
+            bytes,
+            bytes_max: PAYLOAD_BYTES_MAX
+        })
+    );
     let bytes_max = Kind::Request.payload_bytes_max();
     let long = read(&"x".repeat(bytes_max), 0);
-    for answer in
-        [one.peers.call(2, long.clone(), TIMEOUT).await, one.peers.call_address(&two.address, long, TIMEOUT).await]
-    {
+    for answer in [
+        one.peers.call(2, long.clone(), TIMEOUT).await,
+        one.peers.call_address(&two.address, long, TIMEOUT).await,
+    ] {
         assert!(matches!(answer, Err(PeerError::TooLarge { bytes, .. }) if bytes > bytes_max));
     }
-    let answer = one.peers.call(2, read("long answer", PAYLOAD_BYTES_MAX as u64), TIMEOUT).await;
+    let answer = one
+        .peers
+        .call(2, read("long answer", PAYLOAD_BYTES_MAX as u64), TIMEOUT)
+        .await;
     assert!(
         matches!(answer, Err(PeerError::Failed(why)) if why.contains("cannot send the response: message of 67108"))
     );
@@ -99,8 +125,13 @@ over_both!(dropping_a_call_cancels_its_handler, |net: Net| async move {
 
 over_both!(raft_messages_are_dispatched_in_order, |net: Net| async move {
     let (one, two) = pair(&net).await;
-    let text =
-        |number: u32| if number.is_multiple_of(3) { format!("hold {number:04}") } else { format!("{number:04}") };
+    let text = |number: u32| {
+        if number.is_multiple_of(3) {
+            format!("hold {number:04}")
+        } else {
+            format!("{number:04}")
+        }
+    };
     let mut calls = Vec::new();
     for number in 0..1_000 {
         calls.push(one.peers.raft_call(2, Lane::append(7), text(number).into(), TIMEOUT));
@@ -113,15 +144,21 @@ over_both!(raft_messages_are_dispatched_in_order, |net: Net| async move {
     }
 });
 
-over_both!(raft_message_is_sent_even_if_its_future_is_dropped, |net: Net| async move {
-    let (one, two) = pair(&net).await;
-    drop(one.peers.raft_call(2, Lane::Control, "commit".into(), TIMEOUT));
-    until(&two.handler.begun, |begun| *begun == ["commit"]).await;
-});
+over_both!(
+    raft_message_is_sent_even_if_its_future_is_dropped,
+    |net: Net| async move {
+        let (one, two) = pair(&net).await;
+        drop(one.peers.raft_call(2, Lane::Control, "commit".into(), TIMEOUT));
+        until(&two.handler.begun, |begun| *begun == ["commit"]).await;
+    }
+);
 
 over_both!(handler_failure_is_reported_to_the_caller, |net: Net| async move {
     let (one, _two) = pair(&net).await;
-    let answer = one.peers.raft_call(2, Lane::Control, "fail: no such group".into(), TIMEOUT).await;
+    let answer = one
+        .peers
+        .raft_call(2, Lane::Control, "fail: no such group".into(), TIMEOUT)
+        .await;
     assert_eq!(answer, Err(PeerError::Failed("fail: no such gr".into())));
     let answer = one.ask(2, "panic").await;
     assert!(matches!(answer, Err(PeerError::Failed(why)) if why.contains("without a response")));
@@ -134,7 +171,9 @@ over_both!(handler_failure_is_reported_to_the_caller, |net: Net| async move {
 async fn a_lane_does_not_wait_for_another() {
     let net = Net::Model(Model::new(1));
     let (one, two) = pair(&net).await;
-    let bulk = one.peers.raft_call(2, Lane::Snapshot, Bytes::from(vec![0; PAYLOAD_BYTES_MAX]), TIMEOUT);
+    let bulk = one
+        .peers
+        .raft_call(2, Lane::Snapshot, Bytes::from(vec![0; PAYLOAD_BYTES_MAX]), TIMEOUT);
     let quick = one.peers.raft_call(2, Lane::Control, "beat".into(), TIMEOUT);
     assert_eq!(quick.await, Ok("beat".into()));
     assert_eq!(*two.handler.begun.borrow(), ["beat"]);
@@ -148,17 +187,36 @@ async fn implements_the_raft_transport() {
     let model = Model::new(1);
     let (one, two) = pair(&Net::Model(model.clone())).await;
     let transport: Arc<dyn Transport> = Arc::new(one.peers.clone());
-    for lane in [RaftLane::Control, RaftLane::Append { group: 3 }, RaftLane::Append { group: 4 }, RaftLane::Snapshot] {
-        assert_eq!(transport.call(2, lane, "payload".into(), TIMEOUT).await, Ok("payload".into()));
+    for lane in [
+        RaftLane::Control,
+        RaftLane::Append { group: 3 },
+        RaftLane::Append { group: 4 },
+        RaftLane::Snapshot,
+    ] {
+        assert_eq!(
+            transport.call(2, lane, "payload".into(), TIMEOUT).await,
+            Ok("payload".into())
+        );
     }
-    let held = transport.call(2, RaftLane::Control, "hold".into(), Duration::from_millis(100)).await;
+    let held = transport
+        .call(2, RaftLane::Control, "hold".into(), Duration::from_millis(100))
+        .await;
     assert_eq!(held, Err(TransportError::Timeout));
-    assert_eq!(transport.call(3, RaftLane::Control, "x".into(), TIMEOUT).await, Err(TransportError::Unreachable));
+    assert_eq!(
+        transport.call(3, RaftLane::Control, "x".into(), TIMEOUT).await,
+        Err(TransportError::Unreachable)
+    );
     model.reset("n1", "n2");
-    assert_eq!(transport.call(2, RaftLane::Control, "x".into(), TIMEOUT).await, Err(TransportError::Unreachable));
+    assert_eq!(
+        transport.call(2, RaftLane::Control, "x".into(), TIMEOUT).await,
+        Err(TransportError::Unreachable)
+    );
     // A queued message is sent even if its future is dropped.
     drop(transport.call(2, RaftLane::Append { group: 3 }, "commit".into(), TIMEOUT));
-    until(&two.handler.begun, |begun| begun.last().is_some_and(|text| text == "commit")).await;
+    until(&two.handler.begun, |begun| {
+        begun.last().is_some_and(|text| text == "commit")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -171,7 +229,9 @@ async fn concurrent_callers_get_matching_responses() {
                 let text = format!("{caller} {number}");
                 let answer = peers.call(2, read(&text, number % 7 * 1_000), TIMEOUT).await;
                 assert_eq!(echoed(answer.expect("answered")).0, text);
-                let raft = peers.raft_call(2, Lane::append(caller), text.clone().into(), TIMEOUT).await;
+                let raft = peers
+                    .raft_call(2, Lane::append(caller), text.clone().into(), TIMEOUT)
+                    .await;
                 assert_eq!(raft, Ok(text.into()));
                 // Cancelled before it is sent, or shortly after.
                 let given_up = peers.call(2, read("hold", 0), Duration::from_micros(number * 10)).await;

@@ -15,7 +15,10 @@ struct Outcome {
 }
 
 fn run(seed: u64) -> Outcome {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .start_paused(true)
+        .build();
     runtime.expect("a runtime").block_on(async {
         let start = tokio::time::Instant::now();
         let model = Model::new(seed);
@@ -25,7 +28,11 @@ fn run(seed: u64) -> Outcome {
         for number in 0..300u64 {
             let timeout = Duration::from_millis(50 + rng.roll(3_000));
             let padding = if rng.roll(10) == 0 { 600_000 } else { rng.roll(200) };
-            calls.push(tokio::spawn(one.peers.call(2, read(&format!("{number}"), padding), timeout)));
+            calls.push(tokio::spawn(one.peers.call(
+                2,
+                read(&format!("{number}"), padding),
+                timeout,
+            )));
             // A rejected notice is never sent; a queued one may be lost.
             let _ = one.peers.notify(2, hint(number));
             match rng.roll(30) {
@@ -43,13 +50,22 @@ fn run(seed: u64) -> Outcome {
         for call in calls {
             let answer = call.await.expect("no panic");
             outcomes.push(answer.map(|response| echoed(response).0).map_err(|error| {
-                if error.outcome_unknown() { "unknown".into() } else { format!("not executed: {error}") }
+                if error.outcome_unknown() {
+                    "unknown".into()
+                } else {
+                    format!("not executed: {error}")
+                }
             }));
         }
         eventually(&one, 2, "well again").await;
         let begun = two.handler.begun.borrow().clone();
         let notices = two.handler.notices.borrow().clone();
-        Outcome { calls: outcomes, begun, notices, nanos: start.elapsed().as_nanos() }
+        Outcome {
+            calls: outcomes,
+            begun,
+            notices,
+            nanos: start.elapsed().as_nanos(),
+        }
     })
 }
 
@@ -57,7 +73,9 @@ fn run(seed: u64) -> Outcome {
 fn errors_report_the_outcome_correctly() {
     let (mut answered, mut unknown, mut refused) = (0, 0, 0);
     for seed in 0..60 {
-        let Outcome { calls, begun, notices, .. } = run(seed);
+        let Outcome {
+            calls, begun, notices, ..
+        } = run(seed);
         let mut times = BTreeMap::new();
         for text in &begun {
             *times.entry(text.clone()).or_insert(0) += 1;
@@ -82,7 +100,10 @@ fn errors_report_the_outcome_correctly() {
         assert!(notices.is_sorted_by(|one, next| one < next), "seed {seed}: {notices:?}");
     }
     // Check that the fault rate produces enough of each outcome.
-    assert!(answered > 1_000 && unknown > 100 && refused > 100, "{answered} {unknown} {refused}");
+    assert!(
+        answered > 1_000 && unknown > 100 && refused > 100,
+        "{answered} {unknown} {refused}"
+    );
 }
 
 #[test]
@@ -103,7 +124,10 @@ struct Rng(u64);
 
 impl Rng {
     fn roll(&mut self, sides: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % sides
     }
 }

@@ -23,7 +23,11 @@ struct Disk {
 
 impl Disk {
     fn new(node_id: u64) -> Self {
-        Self { node_id, files: ModelVfs::new(node_id), starts: 0 }
+        Self {
+            node_id,
+            files: ModelVfs::new(node_id),
+            starts: 0,
+        }
     }
 
     fn copy(&self) -> Self {
@@ -35,12 +39,22 @@ impl Disk {
     /// Starts a process that listens on `host`.
     async fn start(&mut self, model: &Model, host: &str) -> Node {
         self.starts += 1;
-        let me = Identity { incarnation: self.starts, boot: rand::random(), ..identity(self.node_id) };
+        let me = Identity {
+            incarnation: self.starts,
+            boot: rand::random(),
+            ..identity(self.node_id)
+        };
         let address = format!("{host}:1");
         let node = Node::start_as(&Net::Model(model.clone()), host, me, Some(&address)).await;
-        let options = LogOptions { segment_bytes: 256 << 10, spare_segments: 1, ..LogOptions::default() };
+        let options = LogOptions {
+            segment_bytes: 256 << 10,
+            spare_segments: 1,
+            ..LogOptions::default()
+        };
         let files = Arc::new(self.files.clone());
-        let log = Log::open(files, PathBuf::from("/log"), options, &node.tasks, &RandomEntropy).await.expect("a log");
+        let log = Log::open(files, PathBuf::from("/log"), options, &node.tasks, &RandomEntropy)
+            .await
+            .expect("a log");
         // The tombstone of a removed replica shares the log.
         log.save_vote((1 << 63) | 2, Bytes::from_static(b"\xff"), Box::new(drop));
         node.peers.load_history(&log, &address, None).expect("decodable");
@@ -99,7 +113,10 @@ async fn rejects_an_older_copy_after_any_number_of_restarts() {
     }
     let (copy, two) = (copied.start(&model, "copy").await, other_disk.start(&model, "n2").await);
     assert_eq!(refusal(&copy, &two).await, Some(Refusal::OlderCopy));
-    assert!(matches!(copy.add_peer(&two).ask(2, "hello").await, Err(PeerError::Refused(_))));
+    assert!(matches!(
+        copy.add_peer(&two).ask(2, "hello").await,
+        Err(PeerError::Refused(_))
+    ));
     assert_eq!(two.peers.address(1), None);
     connect(&disk.start(&model, "n1").await, &two).await;
 }
@@ -114,7 +131,10 @@ async fn a_copy_from_just_before_an_orderly_stop_is_older() {
     one.peers.tick_now();
     sleep(Duration::from_millis(50)).await;
     disk.cut_power(one).await;
-    assert_eq!(refusal(&copied.start(&model, "n1").await, &two).await, Some(Refusal::OlderCopy));
+    assert_eq!(
+        refusal(&copied.start(&model, "n1").await, &two).await,
+        Some(Refusal::OlderCopy)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -129,7 +149,11 @@ async fn snapshots_from_different_moments_form_a_cluster_that_never_mixes_with_t
     sleep(TICKS).await;
     // The copied cluster works both at new addresses and at the same addresses in another network.
     let elsewhere = Model::new(4);
-    connect(&first.copy().start(&elsewhere, "n1").await, &second.copy().start(&elsewhere, "n2").await).await;
+    connect(
+        &first.copy().start(&elsewhere, "n1").await,
+        &second.copy().start(&elsewhere, "n2").await,
+    )
+    .await;
     let (copy_one, copy_two) = (first.start(&model, "c1").await, second.start(&model, "c2").await);
     connect(&copy_one, &copy_two).await;
     disk.cut_power(one).await;
@@ -143,7 +167,10 @@ async fn a_node_that_has_only_seen_the_copy_is_cut_off_from_the_others() {
     let model = Model::new(3);
     let mut disk = Disk::new(1);
     let one = disk.start(&model, "n1").await;
-    let (two, three) = (Disk::new(2).start(&model, "n2").await, Disk::new(3).start(&model, "n3").await);
+    let (two, three) = (
+        Disk::new(2).start(&model, "n2").await,
+        Disk::new(3).start(&model, "n3").await,
+    );
     connect(&one, &two).await;
     connect(&two, &three).await;
     connect(&three, &two).await;
@@ -181,12 +208,26 @@ async fn probe_distinguishes_duplicates_paused_processes_and_other_servers() {
     let one = disk.start(&model, "n1").await;
     sleep(TICKS).await;
     let copy = disk.copy().start(&model, "copy").await;
-    assert_eq!(copy.peers.probe("n1:1", time).await, ProbeResult::Duplicate { is_older: true, is_connected: false });
+    assert_eq!(
+        copy.peers.probe("n1:1", time).await,
+        ProbeResult::Duplicate {
+            is_older: true,
+            is_connected: false
+        }
+    );
     assert_eq!(copy.peers.probe("copy:1", time).await, ProbeResult::Nothing);
     one.tasks.pause();
     assert_eq!(copy.peers.probe("n1:1", time).await, ProbeResult::Hung);
     let mut listener = model.host("other").listen("other:1").await.expect("free");
-    tokio::spawn(async move { listener.accept().await.expect("probed").0.read_to_end(&mut Vec::new()).await });
+    tokio::spawn(async move {
+        listener
+            .accept()
+            .await
+            .expect("probed")
+            .0
+            .read_to_end(&mut Vec::new())
+            .await
+    });
     assert_eq!(copy.peers.probe("other:1", time).await, ProbeResult::Nothing);
 }
 

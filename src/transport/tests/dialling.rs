@@ -29,14 +29,26 @@ async fn every_address_of_a_name_is_tried() {
     let (two, three) = (Node::start(&net, 2).await, Node::start(&net, 3).await);
     model.cut("n1", "unreachable");
     model.set_latency("n1", "n2", Duration::from_millis(20)..=Duration::from_millis(20));
-    let addresses = vec!["unreachable:1".into(), "closed:1".into(), three.address.clone(), two.address.clone()];
+    let addresses = vec![
+        "unreachable:1".into(),
+        "closed:1".into(),
+        three.address.clone(),
+        two.address.clone(),
+    ];
     let policy = Arc::new(TestPolicy {
         identity: identity(1),
         removed: Mutex::default(),
         cluster_level: Mutex::new(bristlecone_proto::FEATURE_LEVEL_MIN),
     });
-    let peers = Peers::new(Arc::new(Named(model.host("n1"), addresses)), policy, Tasks::single_threaded());
+    let peers = Peers::new(
+        Arc::new(Named(model.host("n1"), addresses)),
+        policy,
+        Tasks::single_threaded(),
+    );
     peers.set_address(2, "name:1").expect("few nodes");
     let answer = peers.call(2, read("hello", 0), Duration::from_millis(200)).await;
-    assert_eq!(echoed(answer.expect("found without waiting for the unreachable address")).0, "hello");
+    assert_eq!(
+        echoed(answer.expect("found without waiting for the unreachable address")).0,
+        "hello"
+    );
 }

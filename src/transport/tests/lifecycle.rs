@@ -35,7 +35,10 @@ over_both!(call_to_a_dead_node_fails_fast, |net: Net| async move {
     };
     timeout(TIMEOUT, unreachable).await.expect("in time");
     let error = one.ask(2, "hello").await.expect_err("dead");
-    assert!(!error.outcome_unknown() && error.to_string().contains(&two.address), "{error}");
+    assert!(
+        !error.outcome_unknown() && error.to_string().contains(&two.address),
+        "{error}"
+    );
     let unknown = one.ask(5, "hello").await.expect_err("unknown");
     assert_eq!(unknown, PeerError::Unreachable("node 5 is not known".into()));
 });
@@ -44,7 +47,11 @@ over_both!(a_node_that_comes_back_is_reached_again, |net: Net| async move {
     let (one, two) = pair(&net).await;
     assert!(one.ask(2, "hello").await.is_ok());
     kill(&two);
-    let again = Identity { incarnation: 2, boot: 8, ..identity(2) };
+    let again = Identity {
+        incarnation: 2,
+        boot: 8,
+        ..identity(2)
+    };
     let restarted = async {
         // The port is free when the old listener's task has ended.
         loop {
@@ -73,7 +80,10 @@ over_both!(a_node_that_moves_is_found, |net: Net| async move {
     let (one, two) = pair(&net).await;
     let call = one.peers.call(2, read("hold", 0), TIMEOUT);
     until(&two.handler.begun, |begun| begun.len() == 1).await;
-    let moved = Identity { incarnation: 2, ..identity(2) };
+    let moved = Identity {
+        incarnation: 2,
+        ..identity(2)
+    };
     let moved = Node::start_as(&net, "elsewhere", moved, None).await;
     one.add_peer(&moved);
     assert_eq!(one.peers.address(2).as_deref(), Some(&*moved.address));
@@ -115,8 +125,14 @@ async fn queued_message_fails_as_not_sent() {
     let queued = one.peers.raft_call(2, lane, "queued".into(), TIMEOUT);
     model.reset("n1", "n2");
     let (written, queued) = (written.await.expect_err("reset"), queued.await.expect_err("reset"));
-    assert!(matches!(&written, PeerError::Lost(_)) && written.outcome_unknown(), "{written:?}");
-    assert!(matches!(&queued, PeerError::NotSent(_)) && !queued.outcome_unknown(), "{queued:?}");
+    assert!(
+        matches!(&written, PeerError::Lost(_)) && written.outcome_unknown(),
+        "{written:?}"
+    );
+    assert!(
+        matches!(&queued, PeerError::NotSent(_)) && !queued.outcome_unknown(),
+        "{queued:?}"
+    );
     assert_eq!(two.handler.begun.borrow().len(), 1);
 }
 
@@ -137,7 +153,11 @@ async fn a_cut_is_noticed_and_healed() {
         model.heal(from, to);
         let healed = Instant::now();
         eventually(&one, 2, "well again").await;
-        assert!(healed.elapsed() < Duration::from_millis(1_500), "{:?}", healed.elapsed());
+        assert!(
+            healed.elapsed() < Duration::from_millis(1_500),
+            "{:?}",
+            healed.elapsed()
+        );
         assert!(two.handler.begun.borrow().contains(&"well again".into()));
     }
 }
@@ -196,7 +216,11 @@ async fn configured_latency_is_applied() {
     assert!(one.ask(2, "connect").await.is_ok());
     let start = Instant::now();
     assert!(one.ask(2, "hello").await.is_ok());
-    assert!((100..=103).contains(&start.elapsed().as_millis()), "{:?}", start.elapsed());
+    assert!(
+        (100..=103).contains(&start.elapsed().as_millis()),
+        "{:?}",
+        start.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -251,7 +275,11 @@ async fn calls_fail_fast_during_backoff() {
         removed: Mutex::default(),
         cluster_level: Mutex::new(bristlecone_proto::FEATURE_LEVEL_MIN),
     });
-    let peers = Peers::new(Arc::clone(&network) as Arc<dyn Network>, policy, Tasks::single_threaded());
+    let peers = Peers::new(
+        Arc::clone(&network) as Arc<dyn Network>,
+        policy,
+        Tasks::single_threaded(),
+    );
     peers.set_address(2, "unreachable:1").expect("few nodes");
     let start = Instant::now();
     while start.elapsed() < Duration::from_secs(5) {
@@ -262,8 +290,15 @@ async fn calls_fail_fast_during_backoff() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let dialled = network.dialled.lock().clone();
-    let pauses = dialled.iter().zip(dialled.iter().skip(1)).map(|(a, b)| (*b - *a).as_millis()).collect::<Vec<_>>();
-    assert!(pauses.starts_with(&[50, 100, 200, 400, 800, 1_000, 1_000]), "{pauses:?}");
+    let pauses = dialled
+        .iter()
+        .zip(dialled.iter().skip(1))
+        .map(|(a, b)| (*b - *a).as_millis())
+        .collect::<Vec<_>>();
+    assert!(
+        pauses.starts_with(&[50, 100, 200, 400, 800, 1_000, 1_000]),
+        "{pauses:?}"
+    );
     // A new address is dialled immediately.
     peers.set_address(2, "other:1").expect("few nodes");
     assert!(peers.call(2, read("hello", 0), TIMEOUT).await.is_err());

@@ -62,7 +62,10 @@ async fn limit_on_calls_in_flight_ignores_dropped_calls() {
     }
     assert_eq!(send().await, Err(PeerError::Busy("too many calls are in flight")));
     drop(calls.pop());
-    let last = one.peers.raft_call(2, Lane::Snapshot, "goes".into(), Duration::from_secs(1)).await;
+    let last = one
+        .peers
+        .raft_call(2, Lane::Snapshot, "goes".into(), Duration::from_secs(1))
+        .await;
     // The peer is still handling the dropped call.
     assert_eq!(last, Err(PeerError::Busy("the peer is overloaded")));
     two.handler.release.send_replace(true);
@@ -93,16 +96,32 @@ async fn long_polls_do_not_starve_other_calls_or_namespaces() {
     let (one, _two) = cut_off(&Model::new(1)).await;
     let calls_max = Lane::Calls.limits().calls_max;
     let send = |namespace: &str, kind: input::Kind| {
-        let entity = Some(EntityId { namespace_id: namespace.into(), ..EntityId::default() });
-        let call =
-            EntityCall { entity, input: Some(Input { kind: Some(kind), origin: None }), ..EntityCall::default() };
-        let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Entity(call.into())) };
+        let entity = Some(EntityId {
+            namespace_id: namespace.into(),
+            ..EntityId::default()
+        });
+        let call = EntityCall {
+            entity,
+            input: Some(Input {
+                kind: Some(kind),
+                origin: None,
+            }),
+            ..EntityCall::default()
+        };
+        let request = Request {
+            timeout_ms: 0,
+            trace: None,
+            kind: Some(request::Kind::Entity(call.into())),
+        };
         // A call that was admitted is pending, because the other node is cut off.
         let mut call = Box::pin(one.peers.call(2, request, TIMEOUT));
         (&mut call).now_or_never().is_none().then_some(call)
     };
-    let fill =
-        |namespace, kind: input::Kind| (0..calls_max).map_while(|_| send(namespace, kind.clone())).collect::<Vec<_>>();
+    let fill = |namespace, kind: input::Kind| {
+        (0..calls_max)
+            .map_while(|_| send(namespace, kind.clone()))
+            .collect::<Vec<_>>()
+    };
     let updates = fill("busy", input::Kind::Update(Default::default()));
     assert_eq!(updates.len(), calls_max / 2);
     assert!(send("busy", input::Kind::Query(Default::default())).is_none());
@@ -116,8 +135,13 @@ async fn long_polls_do_not_starve_other_calls_or_namespaces() {
 async fn offers_leave_half_of_the_queue_to_calls() {
     let (one, _two) = cut_off(&Model::new(1)).await;
     let frames_max = Lane::Calls.limits().queued_frames_max;
-    let offer = || Notice { kind: Some(notice::Kind::Offer(Default::default())) };
-    assert_eq!((0..frames_max).filter(|_| one.peers.notify(2, offer()).is_ok()).count(), frames_max / 2);
+    let offer = || Notice {
+        kind: Some(notice::Kind::Offer(Default::default())),
+    };
+    assert_eq!(
+        (0..frames_max).filter(|_| one.peers.notify(2, offer()).is_ok()).count(),
+        frames_max / 2
+    );
     assert!(one.peers.call(2, read("queued", 0), TIMEOUT).now_or_never().is_none());
 }
 
@@ -135,7 +159,13 @@ impl Network for Counting {
 
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>> {
         let (connecting, writes) = (self.network.connect(address), Arc::clone(&self.writes));
-        async move { Ok(Box::new(CountingStream { stream: connecting.await?, writes }) as Box<dyn ByteStream>) }.boxed()
+        async move {
+            Ok(Box::new(CountingStream {
+                stream: connecting.await?,
+                writes,
+            }) as Box<dyn ByteStream>)
+        }
+        .boxed()
     }
 }
 
@@ -170,7 +200,10 @@ impl AsyncWrite for CountingStream {
 async fn counted(net: &Net) -> (Node, Node, Arc<AtomicUsize>) {
     let (mut one, two) = (Node::start(net, 1).await, Node::start(net, 2).await);
     let writes = Arc::new(AtomicUsize::new(0));
-    let counting = Counting { network: net.host("n1"), writes: Arc::clone(&writes) };
+    let counting = Counting {
+        network: net.host("n1"),
+        writes: Arc::clone(&writes),
+    };
     let policy = Arc::clone(&one.policy) as Arc<dyn Policy>;
     one.peers = Peers::new(Arc::new(counting), policy, one.tasks.clone());
     one.add_peer(&two);
@@ -198,7 +231,9 @@ async fn notices_of_tasks_that_are_ready_together_share_a_write() {
     tokio::spawn(async move {
         for number in 0..TASKS {
             let peers = peers.clone();
-            tokio::spawn(async move { peers.notify(2, hint(number)).expect("queued") }).await.expect("no panic");
+            tokio::spawn(async move { peers.notify(2, hint(number)).expect("queued") })
+                .await
+                .expect("no panic");
         }
     });
     until(&two.handler.notices, |notices| notices.iter().copied().eq(0..TASKS)).await;
@@ -214,7 +249,10 @@ async fn heartbeats_of_many_groups_share_writes() {
     let start = tokio::time::Instant::now();
     let mut calls = Vec::new();
     for group in 0..BEATS {
-        calls.push(one.peers.raft_call(2, Lane::Control, format!("{group}").into(), TIMEOUT));
+        calls.push(
+            one.peers
+                .raft_call(2, Lane::Control, format!("{group}").into(), TIMEOUT),
+        );
         tokio::time::advance(COALESCE_WINDOW / 50).await;
         tokio::task::yield_now().await;
     }
@@ -223,7 +261,10 @@ async fn heartbeats_of_many_groups_share_writes() {
     }
     assert_eq!(two.handler.begun.borrow().len(), BEATS);
     let (writes, windows) = (writes.load(Ordering::Relaxed), BEATS / 50);
-    assert!(writes <= 3 * windows + COALESCE_AFTER_FRAMES, "{writes} writes in {windows} windows");
+    assert!(
+        writes <= 3 * windows + COALESCE_AFTER_FRAMES,
+        "{writes} writes in {windows} windows"
+    );
     assert!(start.elapsed() <= COALESCE_WINDOW * (windows as u32 + 3));
 }
 
@@ -231,10 +272,20 @@ async fn heartbeats_of_many_groups_share_writes() {
 async fn sparse_control_messages_are_not_delayed() {
     let net = Net::Model(Model::new(1));
     let (one, _two) = pair(&net).await;
-    assert!(one.peers.raft_call(2, Lane::Control, "connect".into(), TIMEOUT).await.is_ok());
+    assert!(
+        one.peers
+            .raft_call(2, Lane::Control, "connect".into(), TIMEOUT)
+            .await
+            .is_ok()
+    );
     for _ in 0..20 {
         let start = tokio::time::Instant::now();
-        assert!(one.peers.raft_call(2, Lane::Control, "beat".into(), TIMEOUT).await.is_ok());
+        assert!(
+            one.peers
+                .raft_call(2, Lane::Control, "beat".into(), TIMEOUT)
+                .await
+                .is_ok()
+        );
         // Two hops of at most 300 µs; tokio's timers round up to the millisecond.
         assert!(start.elapsed() <= Duration::from_millis(2), "{:?}", start.elapsed());
     }

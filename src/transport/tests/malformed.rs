@@ -18,7 +18,10 @@ struct RawClient {
 impl RawClient {
     async fn connect(net: &Net, node: &Node) -> Self {
         let stream = net.host("stranger").connect(&node.address).await.expect("connects");
-        Self { stream, decoder: Decoder::default() }
+        Self {
+            stream,
+            decoder: Decoder::default(),
+        }
     }
 
     /// Connects and completes a valid handshake as node 9.
@@ -120,20 +123,27 @@ over_both!(rejects_an_old_protocol_with_a_reason, |net: Net| async move {
     assert_eq!(client.receive().await, None);
 });
 
-over_both!(undecodable_request_fails_without_closing_the_connection, |net: Net| async move {
-    let two = Node::start(&net, 2).await;
-    let mut client = RawClient::handshake(&net, &two, Lane::Calls).await;
-    client.send(&frame_of(Kind::Request, 1, b"\xff\xff\xff")).await;
-    let answer = client.receive().await.expect("an answer");
-    assert_eq!((answer.kind, answer.call), (Kind::Error, 1));
-    assert!(
-        answer.payload.ends_with(b"cannot decode the request: failed to decode Protobuf message: invalid varint")
-            || answer.payload.len() > 1
-    );
-    client.send(&frame_of(Kind::Request, 2, &read("fine", 0).encode_to_vec())).await;
-    let answer = client.receive().await.expect("an answer");
-    assert_eq!((answer.kind, answer.call), (Kind::Response, 2));
-});
+over_both!(
+    undecodable_request_fails_without_closing_the_connection,
+    |net: Net| async move {
+        let two = Node::start(&net, 2).await;
+        let mut client = RawClient::handshake(&net, &two, Lane::Calls).await;
+        client.send(&frame_of(Kind::Request, 1, b"\xff\xff\xff")).await;
+        let answer = client.receive().await.expect("an answer");
+        assert_eq!((answer.kind, answer.call), (Kind::Error, 1));
+        assert!(
+            answer
+                .payload
+                .ends_with(b"cannot decode the request: failed to decode Protobuf message: invalid varint")
+                || answer.payload.len() > 1
+        );
+        client
+            .send(&frame_of(Kind::Request, 2, &read("fine", 0).encode_to_vec()))
+            .await;
+        let answer = client.receive().await.expect("an answer");
+        assert_eq!((answer.kind, answer.call), (Kind::Response, 2));
+    }
+);
 
 over_both!(acceptor_limits_calls_in_flight, |net: Net| async move {
     let two = Node::start(&net, 2).await;
@@ -143,7 +153,10 @@ over_both!(acceptor_limits_calls_in_flight, |net: Net| async move {
         client.send(&frame_of(Kind::RaftCall, call, b"hold")).await;
     }
     let answer = client.receive().await.expect("an answer");
-    assert_eq!((answer.kind, answer.call, &answer.payload[..]), (Kind::Error, calls_max + 1, &[1][..]));
+    assert_eq!(
+        (answer.kind, answer.call, &answer.payload[..]),
+        (Kind::Error, calls_max + 1, &[1][..])
+    );
     two.handler.release.send_replace(true);
     for _ in 0..calls_max {
         assert_eq!(client.receive().await.expect("an answer").kind, Kind::RaftAnswer);
@@ -177,7 +190,10 @@ over_both!(dialler_survives_a_malformed_response, |net: Net| async move {
     one.peers.set_address(9, &listener.local_address()).expect("few nodes");
     let call = tokio::spawn(one.peers.call(9, read("hello", 0), TIMEOUT));
     let (mut stream, _) = listener.accept().await.expect("dialled");
-    stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.expect("written");
+    stream
+        .write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+        .await
+        .expect("written");
     let answer = call.await.expect("no panic");
     assert!(matches!(answer, Err(PeerError::Unreachable(why)) if why.contains("not a frame of the peer protocol")));
 });

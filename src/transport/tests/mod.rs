@@ -101,7 +101,12 @@ impl Policy for TestPolicy {
 }
 
 fn identity(node_id: u64) -> Identity {
-    Identity { cluster_id: "blue".into(), node_id, incarnation: 1, boot: node_id * 100 }
+    Identity {
+        cluster_id: "blue".into(),
+        node_id,
+        incarnation: 1,
+        boot: node_id * 100,
+    }
 }
 
 /// A node with only a transport and an echo handler.
@@ -130,17 +135,28 @@ impl Node {
         let address = listener.local_address();
         let handler = Arc::new(TestHandler::new(policy.identity.node_id));
         peers.serve(listener, Arc::clone(&handler) as Arc<dyn Handler>);
-        Self { peers, tasks, address, handler, policy }
+        Self {
+            peers,
+            tasks,
+            address,
+            handler,
+            policy,
+        }
     }
 
     /// Gives this node the address of `other`.
     fn add_peer(&self, other: &Self) -> &Self {
-        self.peers.set_address(other.policy.identity.node_id, &other.address).expect("few nodes");
+        self.peers
+            .set_address(other.policy.identity.node_id, &other.address)
+            .expect("few nodes");
         self
     }
 
     async fn ask(&self, to: u64, text: &str) -> Result<String, PeerError> {
-        self.peers.call(to, read(text, 0), TIMEOUT).await.map(|response| echoed(response).0)
+        self.peers
+            .call(to, read(text, 0), TIMEOUT)
+            .await
+            .map(|response| echoed(response).0)
     }
 }
 
@@ -153,13 +169,28 @@ async fn pair(net: &Net) -> (Node, Node) {
 
 /// Builds a request that [`TestHandler`] echoes with `padding` extra bytes.
 pub(super) fn read(text: &str, padding: u64) -> Request {
-    let entity = EntityId { encoded_id: text.into(), ..EntityId::default() };
-    let call = EntityCall { entity: Some(entity), generation: padding, ..EntityCall::default() };
-    Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Entity(call.into())) }
+    let entity = EntityId {
+        encoded_id: text.into(),
+        ..EntityId::default()
+    };
+    let call = EntityCall {
+        entity: Some(entity),
+        generation: padding,
+        ..EntityCall::default()
+    };
+    Request {
+        timeout_ms: 0,
+        trace: None,
+        kind: Some(request::Kind::Entity(call.into())),
+    }
 }
 
 fn status() -> Request {
-    Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(StatusRequest::default())) }
+    Request {
+        timeout_ms: 0,
+        trace: None,
+        kind: Some(request::Kind::Status(StatusRequest::default())),
+    }
 }
 
 /// Returns the echoed text and the padding length of a response.
@@ -171,7 +202,12 @@ pub(super) fn echoed(response: Response) -> (String, usize) {
 }
 
 pub(super) fn hint(number: u64) -> Notice {
-    Notice { kind: Some(notice::Kind::PollCancel(PollCancel { queue: None, poll_ids: vec![number] })) }
+    Notice {
+        kind: Some(notice::Kind::PollCancel(PollCancel {
+            queue: None,
+            poll_ids: vec![number],
+        })),
+    }
 }
 
 /// Echoes each message. A text that starts with "hold" waits for `release`, "panic" panics, and "fail" fails.
@@ -203,7 +239,10 @@ impl TestHandler {
 
     fn answer(&self, text: String) -> impl Future<Output = Result<String, String>> + Send + use<> {
         let (begun, mut release) = (self.begun.clone(), self.release.subscribe());
-        let mut unfinished = Unfinished { text: Some(text.clone()), dropped: self.dropped.clone() };
+        let mut unfinished = Unfinished {
+            text: Some(text.clone()),
+            dropped: self.dropped.clone(),
+        };
         async move {
             if !text.is_empty() {
                 begun.send_modify(|begun| begun.push(text.clone()));
@@ -249,15 +288,27 @@ impl Handler for TestHandler {
         let answer = self.answer(text);
         async move {
             let name = answer.await.unwrap_or_else(|why| why);
-            let node = NodeStatus { node_id, name, shedding: "p".repeat(padding), ..NodeStatus::default() };
-            let status = StatusReply { node: Some(node), ..StatusReply::default() };
-            Response { kind: Some(response::Kind::Status(status)) }
+            let node = NodeStatus {
+                node_id,
+                name,
+                shedding: "p".repeat(padding),
+                ..NodeStatus::default()
+            };
+            let status = StatusReply {
+                node: Some(node),
+                ..StatusReply::default()
+            };
+            Response {
+                kind: Some(response::Kind::Status(status)),
+            }
         }
         .boxed()
     }
 
     fn notice(&self, _: &PeerIdentity, notice: Notice) {
-        let Some(notice::Kind::PollCancel(cancel)) = notice.kind else { panic!("not a numbered notice: {notice:?}") };
+        let Some(notice::Kind::PollCancel(cancel)) = notice.kind else {
+            panic!("not a numbered notice: {notice:?}")
+        };
         self.notices.send_modify(|notices| notices.extend(cancel.poll_ids));
     }
 
@@ -270,7 +321,10 @@ impl Handler for TestHandler {
 
 /// Waits until the watched value satisfies `wanted`.
 async fn until<T>(watched: &watch::Sender<T>, wanted: impl FnMut(&T) -> bool) {
-    timeout(TIMEOUT, watched.subscribe().wait_for(wanted)).await.expect("in time").expect("the sender lives");
+    timeout(TIMEOUT, watched.subscribe().wait_for(wanted))
+        .await
+        .expect("in time")
+        .expect("the sender lives");
 }
 
 /// Retries a call for as long as it fails on a connection that is closing.

@@ -29,7 +29,10 @@ async fn stream_delivers_all_bytes_in_order_then_ends() {
         let (_, read) = tokio::join!(write, far.read_to_end(&mut received));
         assert_eq!(read.expect("an end"), sent.len());
         assert!(received == sent, "seed {seed}");
-        assert_eq!(far.write_all(b"after close").await.expect_err("gone").kind(), io::ErrorKind::BrokenPipe);
+        assert_eq!(
+            far.write_all(b"after close").await.expect_err("gone").kind(),
+            io::ErrorKind::BrokenPipe
+        );
     }
 }
 
@@ -46,7 +49,10 @@ async fn reset_truncates_bytes_in_flight() {
         let error = far.read_to_end(&mut received).await.expect_err("reset");
         assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
         assert!(sent.starts_with(&received));
-        assert_eq!(near.write(b"more").await.expect_err("reset").kind(), io::ErrorKind::ConnectionReset);
+        assert_eq!(
+            near.write(b"more").await.expect_err("reset").kind(),
+            io::ErrorKind::ConnectionReset
+        );
         lengths.insert(received.len());
     }
     assert!(lengths.len() > 10, "{lengths:?}");
@@ -67,10 +73,19 @@ async fn a_writer_waits_for_a_reader() {
 async fn dial_is_refused_without_a_listener_and_hangs_across_a_cut() {
     let model = Model::new(1);
     let network = model.host("a");
-    assert_eq!(network.connect("b:1").await.expect_err("no listener").kind(), io::ErrorKind::ConnectionRefused);
-    assert_eq!(network.connect("b").await.expect_err("no port").kind(), io::ErrorKind::InvalidInput);
+    assert_eq!(
+        network.connect("b:1").await.expect_err("no listener").kind(),
+        io::ErrorKind::ConnectionRefused
+    );
+    assert_eq!(
+        network.connect("b").await.expect_err("no port").kind(),
+        io::ErrorKind::InvalidInput
+    );
     let listener = model.host("b").listen("b:1").await.expect("listens");
-    assert_eq!(model.host("b").listen("b:1").await.expect_err("taken").kind(), io::ErrorKind::AddrInUse);
+    assert_eq!(
+        model.host("b").listen("b:1").await.expect_err("taken").kind(),
+        io::ErrorKind::AddrInUse
+    );
     for (from, to) in [("a", "b"), ("b", "a")] {
         model.cut(from, to);
         assert!(timeout(TIMEOUT, network.connect("b:1")).await.is_err());
@@ -78,7 +93,10 @@ async fn dial_is_refused_without_a_listener_and_hangs_across_a_cut() {
         assert!(network.connect("b:1").await.is_ok());
     }
     drop(listener);
-    assert_eq!(network.connect("b:1").await.expect_err("closed").kind(), io::ErrorKind::ConnectionRefused);
+    assert_eq!(
+        network.connect("b:1").await.expect_err("closed").kind(),
+        io::ErrorKind::ConnectionRefused
+    );
     assert!(model.host("b").listen("b:1").await.is_ok());
 }
 
@@ -105,5 +123,8 @@ async fn cut_adds_a_retransmission_delay_but_clog_does_not() {
         assert!(after(false, seed).await < Duration::from_millis(2));
         latest = latest.max(after(true, seed).await);
     }
-    assert!(latest > held / 2 && latest <= held + Duration::from_millis(2), "{latest:?}");
+    assert!(
+        latest > held / 2 && latest <= held + Duration::from_millis(2),
+        "{latest:?}"
+    );
 }

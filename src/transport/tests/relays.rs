@@ -12,7 +12,13 @@ async fn triangle(model: &Model, unconnected: &[u64]) -> [Node; 3] {
     one.add_peer(&three).ask(3, "").await.expect("connected");
     three.add_peer(&two).ask(2, "").await.expect("connected");
     model.cut_both("n1", "n2");
-    one.peers.record_announcement(3, &ClockReading { unconnected: unconnected.into(), ..ClockReading::default() });
+    one.peers.record_announcement(
+        3,
+        &ClockReading {
+            unconnected: unconnected.into(),
+            ..ClockReading::default()
+        },
+    );
     [one, two, three]
 }
 
@@ -23,12 +29,18 @@ async fn calls_pass_through_a_relay_until_the_link_works_again() {
     assert_eq!(one.ask(2, "relayed").await, Ok("relayed".into()));
     assert_eq!(two.handler.callers.lock().last().map(|caller| caller.node_id), Some(1));
     sleep(TIMEOUT).await;
-    assert_eq!((one.peers.relay_to(2), one.peers.cannot_dial(2), one.peers.is_silent(2)), (Some(3), false, false));
+    assert_eq!(
+        (one.peers.relay_to(2), one.peers.cannot_dial(2), one.peers.is_silent(2)),
+        (Some(3), false, false)
+    );
 
     model.heal_both("n1", "n2");
     sleep(TIMEOUT).await;
     assert_eq!(one.ask(2, "direct").await, Ok("direct".into()));
-    assert_eq!((one.peers.relay_to(2), one.peers.has_direct_connection(2)), (None, true));
+    assert_eq!(
+        (one.peers.relay_to(2), one.peers.has_direct_connection(2)),
+        (None, true)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -60,7 +72,10 @@ async fn only_a_node_with_a_direct_connection_relays() {
 async fn a_relay_serves_only_members() {
     let model = Model::new(7);
     let [_one, _two, three] = triangle(&model, &[]).await;
-    let unjoined = Identity { cluster_id: String::new(), ..identity(0) };
+    let unjoined = Identity {
+        cluster_id: String::new(),
+        ..identity(0)
+    };
     let stranger = Node::start_as(&Net::Model(model), "n4", unjoined, None).await;
     let (address, path) = (three.address.as_str().into(), crate::handshake::Path::RelayTo(2));
     let any = crate::handshake::Expected::AnyNode;

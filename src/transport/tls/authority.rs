@@ -52,7 +52,9 @@ pub fn generate_key() -> anyhow::Result<Bytes> {
 /// # Errors
 /// The key is corrupt.
 pub fn key_digest(key: &[u8]) -> anyhow::Result<Bytes> {
-    Ok(Sha256::digest(KeyPair::try_from(key)?.subject_public_key_info()).to_vec().into())
+    Ok(Sha256::digest(KeyPair::try_from(key)?.subject_public_key_info())
+        .to_vec()
+        .into())
 }
 
 /// Creates a CA.
@@ -61,11 +63,18 @@ pub fn key_digest(key: &[u8]) -> anyhow::Result<Bytes> {
 /// The operating system provides no randomness.
 pub fn create() -> anyhow::Result<Authority> {
     let key = new_key()?;
-    let mut params = named(&format!("Bristlecone node CA {}", short_id(&Sha256::digest(key.public_key_raw()))));
+    let mut params = named(&format!(
+        "Bristlecone node CA {}",
+        short_id(&Sha256::digest(key.public_key_raw()))
+    ));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     let certificate = params.self_signed(&key)?.der().to_vec().into();
-    Ok(Authority { certificate, key: key.serialize_der().into(), token_secret: Bytes::new() })
+    Ok(Authority {
+        certificate,
+        key: key.serialize_der().into(),
+        token_secret: Bytes::new(),
+    })
 }
 
 /// Returns the id of the CA that has this certificate: the start of its SHA-256 fingerprint.
@@ -123,7 +132,11 @@ fn named(common_name: &str) -> CertificateParams {
 }
 
 fn certified(certificate: rcgen::Certificate, key: KeyPair) -> anyhow::Result<Arc<CertifiedKey>> {
-    Ok(Arc::new(CertifiedKey::from_der(vec![certificate.into()], key.into(), &provider())?))
+    Ok(Arc::new(CertifiedKey::from_der(
+        vec![certificate.into()],
+        key.into(),
+        &provider(),
+    )?))
 }
 
 #[cfg(test)]

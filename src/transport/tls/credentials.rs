@@ -86,7 +86,10 @@ impl Credentials {
     pub fn certificates(&self) -> (Vec<CertificateInfo>, Vec<CertificateInfo>) {
         let parse = |der: &CertificateDer<'static>| CertificateInfo::parse(der).ok();
         let authorities = self.trusted.iter().filter_map(|trust| parse(&trust.certificate));
-        (self.certificate.cert.iter().filter_map(parse).collect(), authorities.collect())
+        (
+            self.certificate.cert.iter().filter_map(parse).collect(),
+            authorities.collect(),
+        )
     }
 
     /// Verifies the chain that `side` of a connection presented, as of `now`.
@@ -98,47 +101,93 @@ impl Credentials {
         if let Some(name) = &self.required_name {
             // Compare literally. Matching wildcards would let in a company's `*.example.com` certificate.
             let has_name = info.dns_names.iter().any(|dns| dns.eq_ignore_ascii_case(name)) || info.uris.contains(name);
-            return if has_name { Ok(Names { node_id, cluster_digest: None }) } else { Err(Failure::WrongName) };
+            return if has_name {
+                Ok(Names {
+                    node_id,
+                    cluster_digest: None,
+                })
+            } else {
+                Err(Failure::WrongName)
+            };
         }
-        let cluster_digest = info.uris.iter().find_map(|uri| uri.strip_prefix(CLUSTER_URI)).map(str::to_string);
-        let member = node_id.filter(|_| cluster_digest.is_some()).ok_or(Failure::InvalidCertificate)?;
+        let cluster_digest = info
+            .uris
+            .iter()
+            .find_map(|uri| uri.strip_prefix(CLUSTER_URI))
+            .map(str::to_string);
+        let member = node_id
+            .filter(|_| cluster_digest.is_some())
+            .ok_or(Failure::InvalidCertificate)?;
         let has_registered_key = match self.member_keys.get(&member) {
             Some(key) => key.is_empty() || *key == key_digest(leaf),
             None => !issuer.is_limited_to_members,
         };
-        if has_registered_key { Ok(Names { node_id, cluster_digest }) } else { Err(Failure::WrongKey) }
+        if has_registered_key {
+            Ok(Names {
+                node_id,
+                cluster_digest,
+            })
+        } else {
+            Err(Failure::WrongKey)
+        }
     }
 
     /// Returns the tokens that have not expired at `now`.
     pub(super) fn valid_tokens(&self, now: i64) -> impl Iterator<Item = &JoinToken> {
-        self.tokens.iter().filter(move |token| !token::has_expired(token, now)).take(token::TOKENS_MAX)
+        self.tokens
+            .iter()
+            .filter(move |token| !token::has_expired(token, now))
+            .take(token::TOKENS_MAX)
     }
 
     /// Returns the TLS server name for each trusted CA. A dialler sends the first, to show that it knows that CA.
     pub(super) fn server_names(&self) -> impl Iterator<Item = String> {
-        self.trusted.iter().map(|trust| format!("ca-{}.invalid", authority::id(&trust.certificate)))
+        self.trusted
+            .iter()
+            .map(|trust| format!("ca-{}.invalid", authority::id(&trust.certificate)))
     }
 
     pub(super) fn same_as(&self, other: &Self) -> bool {
-        (&self.certificate.cert, &self.trusted, &self.required_name, &self.member_keys, &self.tokens)
-            == (&other.certificate.cert, &other.trusted, &other.required_name, &other.member_keys, &other.tokens)
-            && self.token_secret == other.token_secret
+        (
+            &self.certificate.cert,
+            &self.trusted,
+            &self.required_name,
+            &self.member_keys,
+            &self.tokens,
+        ) == (
+            &other.certificate.cert,
+            &other.trusted,
+            &other.required_name,
+            &other.member_keys,
+            &other.tokens,
+        ) && self.token_secret == other.token_secret
     }
 
     pub(super) fn status(&self, now: i64) -> PeerTlsStatus {
         let (mut chain, authorities) = self.certificates();
         // Other CAs do not affect this node's certificate. Of several versions of its own, one is enough.
-        let issuers = authorities.into_iter().filter(|ca| chain.iter().any(|info| info.issuer == ca.subject));
+        let issuers = authorities
+            .into_iter()
+            .filter(|ca| chain.iter().any(|info| info.issuer == ca.subject));
         let issuer = issuers.max_by_key(|ca| ca.not_after);
         chain.extend(issuer);
-        let most_urgent = chain.into_iter().min_by_key(|info| (!info.expires_soon(now), info.not_after));
+        let most_urgent = chain
+            .into_iter()
+            .min_by_key(|info| (!info.expires_soon(now), info.not_after));
         let info = most_urgent.filter(|_| !self.trusted.is_empty());
         let initial_token = self.tokens.iter().find(|token| !token::is_expiring(&token.id));
         PeerTlsStatus {
             is_external: self.required_name.is_some(),
-            authority_ids: self.trusted.iter().map(|trust| authority::id(&trust.certificate)).collect(),
+            authority_ids: self
+                .trusted
+                .iter()
+                .map(|trust| authority::id(&trust.certificate))
+                .collect(),
             certificate_expires_soon: info.as_ref().is_some_and(|info| info.expires_soon(now)),
-            certificate_expires: info.map(|info| Timestamp { seconds: info.not_after, nanos: 0 }),
+            certificate_expires: info.map(|info| Timestamp {
+                seconds: info.not_after,
+                nanos: 0,
+            }),
             token_id: initial_token.map(|token| token.id.clone()).unwrap_or_default(),
         }
     }
@@ -153,7 +202,10 @@ impl Credentials {
         let now = UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(now).unwrap_or_default()));
         let mut failure = Failure::UnknownCa;
         for trust in &self.trusted {
-            match trust.verify_chain(leaf, intermediates, side, now).map_err(|error| Failure::of_chain(&error)) {
+            match trust
+                .verify_chain(leaf, intermediates, side, now)
+                .map_err(|error| Failure::of_chain(&error))
+            {
                 Ok(()) => return Ok(trust),
                 Err(Failure::UnknownCa) => {}
                 Err(specific) => failure = specific,
@@ -175,8 +227,10 @@ impl Trust {
         roots.add(self.certificate.clone())?;
         match side {
             Side::Acceptor => {
-                let (leaf, algorithms) =
-                    (ParsedCertificate::try_from(leaf)?, provider().signature_verification_algorithms);
+                let (leaf, algorithms) = (
+                    ParsedCertificate::try_from(leaf)?,
+                    provider().signature_verification_algorithms,
+                );
                 verify_server_cert_signed_by_trust_anchor(&leaf, &roots, intermediates, now, algorithms.all)
             }
             Side::Dialler => {
@@ -202,5 +256,6 @@ pub fn named_node(certificate: &CertificateInfo) -> anyhow::Result<Option<u64>> 
 /// Returns the digest of a certificate's public key, or nothing if the certificate is malformed.
 pub(super) fn key_digest(certificate: &CertificateDer<'_>) -> Bytes {
     let key = ParsedCertificate::try_from(certificate).map(|parsed| parsed.subject_public_key_info());
-    key.map(|key| Sha256::digest(key.as_ref()).to_vec().into()).unwrap_or_default()
+    key.map(|key| Sha256::digest(key.as_ref()).to_vec().into())
+        .unwrap_or_default()
 }

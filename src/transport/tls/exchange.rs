@@ -32,7 +32,9 @@ pub(super) async fn as_dialler(tls: &Arc<PeerTls>, stream: Box<dyn ByteStream>) 
     let mut stream = session::connect(&credentials, stream).await?;
     let (chain, session) = presented(stream.get_ref().1)?;
     let basis = if is_anonymous(&chain) {
-        let proofs = credentials.valid_tokens(now).map(|token| token::prove(token, Side::Dialler, &session));
+        let proofs = credentials
+            .valid_tokens(now)
+            .map(|token| token::prove(token, Side::Dialler, &session));
         let proofs: Vec<Digest32> = proofs.collect();
         send(&mut stream, None, &proofs).await?;
         let proofs = receive(&mut stream).await?;
@@ -45,7 +47,13 @@ pub(super) async fn as_dialler(tls: &Arc<PeerTls>, stream: Box<dyn ByteStream>) 
         receive(&mut stream).await?;
         Basis::Certificate(names)
     };
-    let evidence = Evidence { tls: Arc::clone(tls), side: Side::Acceptor, chain, accepted_at: now, basis };
+    let evidence = Evidence {
+        tls: Arc::clone(tls),
+        side: Side::Acceptor,
+        chain,
+        accepted_at: now,
+        basis,
+    };
     Ok((Box::new(stream), Proof::Tls(Box::new(evidence))))
 }
 
@@ -56,10 +64,15 @@ pub(super) async fn as_acceptor(tls: &Arc<PeerTls>, stream: Box<dyn ByteStream>)
     let (chain, session) = presented(stream.get_ref().1)?;
     let proofs = receive(&mut stream).await?;
     let judged = if is_identified {
-        credentials.verify(&chain, Side::Dialler, now).map(|names| (Basis::Certificate(names), None))
+        credentials
+            .verify(&chain, Side::Dialler, now)
+            .map(|names| (Basis::Certificate(names), None))
     } else {
         match token::find_proved(credentials.valid_tokens(now), Side::Dialler, &session, &proofs) {
-            Some(token) => Ok((Basis::Token(token.id.clone()), Some(token::prove(token, Side::Acceptor, &session)))),
+            Some(token) => Ok((
+                Basis::Token(token.id.clone()),
+                Some(token::prove(token, Side::Acceptor, &session)),
+            )),
             None if proofs.is_empty() => Err(Failure::NoCredentials),
             None => Err(Failure::Token),
         }
@@ -68,7 +81,13 @@ pub(super) async fn as_acceptor(tls: &Arc<PeerTls>, stream: Box<dyn ByteStream>)
         Ok((_, own_proof)) => send(&mut stream, None, own_proof.as_slice()).await?,
         Err(failure) => send(&mut stream, Some(*failure), &[]).await?,
     }
-    let evidence = Evidence { tls: Arc::clone(tls), side: Side::Dialler, chain, accepted_at: now, basis: judged?.0 };
+    let evidence = Evidence {
+        tls: Arc::clone(tls),
+        side: Side::Dialler,
+        chain,
+        accepted_at: now,
+        basis: judged?.0,
+    };
     Ok((Box::new(stream), Proof::Tls(Box::new(evidence))))
 }
 
@@ -96,7 +115,10 @@ async fn receive(stream: &mut impl ByteStream) -> Result<Vec<Digest32>, TlsError
     let (objection, count) = (stream.read_u8().await?, usize::from(stream.read_u8().await?));
     if objection != 0 {
         let failure = Failure::from_number(objection);
-        return Err(TlsError::Rejected(Rejection { failure, is_remote: failure != Failure::Protocol }));
+        return Err(TlsError::Rejected(Rejection {
+            failure,
+            is_remote: failure != Failure::Protocol,
+        }));
     }
     if count > TOKENS_MAX {
         return Err(Failure::Protocol.into());

@@ -41,12 +41,16 @@ impl Failure {
             Self::WrongKey,
             Self::InvalidCertificate,
         ];
-        sent.into_iter().find(|failure| *failure as u8 == number).unwrap_or(Self::Protocol)
+        sent.into_iter()
+            .find(|failure| *failure as u8 == number)
+            .unwrap_or(Self::Protocol)
     }
 
     /// Classifies an error from verifying a certificate chain.
     pub(super) fn of_chain(error: &rustls::Error) -> Self {
-        let rustls::Error::InvalidCertificate(error) = error else { return Self::InvalidCertificate };
+        let rustls::Error::InvalidCertificate(error) = error else {
+            return Self::InvalidCertificate;
+        };
         match error {
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => Self::Expired,
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => Self::NotYetValid,
@@ -76,14 +80,21 @@ impl Failure {
 
 impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (who, judge) = if self.is_remote { ("this node", "the peer") } else { ("the peer", "this node") };
+        let (who, judge) = if self.is_remote {
+            ("this node", "the peer")
+        } else {
+            ("the peer", "this node")
+        };
         match self.failure {
             Failure::Plaintext => write!(
                 f,
                 "{who} does not use node TLS, but {judge} requires it; check that the address is an internal port, and \
                  start all nodes with --join-token, or all with --peer-cert"
             ),
-            Failure::Protocol => write!(f, "{who} does not speak the node protocol over TLS 1.3; check the address"),
+            Failure::Protocol => write!(
+                f,
+                "{who} does not speak the node protocol over TLS 1.3; check the address"
+            ),
             Failure::RateLimit => f.write_str("too many TLS handshakes per second"),
             Failure::NoCredentials => write!(
                 f,
@@ -99,10 +110,16 @@ impl fmt::Display for Rejection {
                 "the certificate of {who} is from a CA that {judge} does not trust; check --peer-ca, and that all \
                  nodes use the same kind of node TLS"
             ),
-            Failure::Expired => write!(f, "the certificate of {who} has expired; renew it, or check both clocks"),
+            Failure::Expired => write!(
+                f,
+                "the certificate of {who} has expired; renew it, or check both clocks"
+            ),
             Failure::NotYetValid => write!(f, "the certificate of {who} is not valid yet; check both clocks"),
             Failure::WrongName => {
-                write!(f, "the certificate of {who} lacks the name that {judge} requires; check --peer-name")
+                write!(
+                    f,
+                    "the certificate of {who} lacks the name that {judge} requires; check --peer-name"
+                )
             }
             Failure::WrongKey => write!(
                 f,

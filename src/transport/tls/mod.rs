@@ -132,24 +132,32 @@ pub(super) async fn connect(
     stream: Box<dyn ByteStream>,
     address: &str,
 ) -> Result<Secured, TlsError> {
-    let Some(tls) = context.tls.get() else { return Ok((stream, Proof::Plaintext)) };
+    let Some(tls) = context.tls.get() else {
+        return Ok((stream, Proof::Plaintext));
+    };
     let secured = bounded(exchange::as_dialler(tls, stream)).await;
     if let Err(TlsError::Rejected(rejection)) = &secured {
-        context.rejections.log(address, Refusal::Unspecified, &rejection.to_string());
+        context
+            .rejections
+            .log(address, Refusal::Unspecified, &rejection.to_string());
     }
     secured
 }
 
 /// Secures a connection that this node accepted. Without TLS, returns the stream as it is.
 pub(super) async fn accept(context: &Context, stream: Box<dyn ByteStream>) -> Result<Secured, TlsError> {
-    let Some(tls) = context.tls.get() else { return Ok((stream, Proof::Plaintext)) };
+    let Some(tls) = context.tls.get() else {
+        return Ok((stream, Proof::Plaintext));
+    };
     bounded(exchange::as_acceptor(tls, stream)).await
 }
 
 /// Applies the time limit to a handshake, and counts its failure.
 async fn bounded(handshake: impl Future<Output = Result<Secured, TlsError>>) -> Result<Secured, TlsError> {
     // Box the handshake, whose state would otherwise enlarge the task of every connection for its whole life.
-    let secured = timeout(HANDSHAKE_TIME_MAX, Box::pin(handshake)).await.unwrap_or(Err(TlsError::TimedOut));
+    let secured = timeout(HANDSHAKE_TIME_MAX, Box::pin(handshake))
+        .await
+        .unwrap_or(Err(TlsError::TimedOut));
     match &secured {
         Err(TlsError::Rejected(rejection)) => count_failure(rejection.failure.label()),
         Err(TlsError::TimedOut) => count_failure("timeout"),
@@ -165,13 +173,20 @@ fn count_failure(reason: &'static str) {
 
 impl From<Failure> for TlsError {
     fn from(failure: Failure) -> Self {
-        Self::Rejected(Rejection { failure, is_remote: false })
+        Self::Rejected(Rejection {
+            failure,
+            is_remote: false,
+        })
     }
 }
 
 impl From<io::Error> for TlsError {
     fn from(error: io::Error) -> Self {
-        if rustls_error(&error).is_some() { Failure::Protocol.into() } else { Self::Io(error) }
+        if rustls_error(&error).is_some() {
+            Failure::Protocol.into()
+        } else {
+            Self::Io(error)
+        }
     }
 }
 

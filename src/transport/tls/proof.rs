@@ -61,7 +61,11 @@ impl Proof {
 
     /// Checks that the Hello of the peer, which is the connection's `side`, claims only what its certificate says.
     pub(crate) fn check(&self, hello: &Hello, side: Side) -> Result<(), String> {
-        let Some(Basis::Certificate(Names { node_id: Some(node_id), cluster_digest: cluster })) = self.basis() else {
+        let Some(Basis::Certificate(Names {
+            node_id: Some(node_id),
+            cluster_digest: cluster,
+        })) = self.basis()
+        else {
             return Ok(());
         };
         // An acceptor claims no id while it starts, and a node with an external certificate has none before it joins.
@@ -69,8 +73,14 @@ impl Proof {
             return Ok(());
         }
         let problem = if hello.node_id != *node_id {
-            format!("a certificate for node {node_id} was used by node {}; each node needs its own", hello.node_id)
-        } else if cluster.as_ref().is_some_and(|digest| *digest != cluster_digest(&hello.cluster_id)) {
+            format!(
+                "a certificate for node {node_id} was used by node {}; each node needs its own",
+                hello.node_id
+            )
+        } else if cluster
+            .as_ref()
+            .is_some_and(|digest| *digest != cluster_digest(&hello.cluster_id))
+        {
             format!("the certificate of node {node_id} is for another cluster than the one that it claims")
         } else if cluster.is_some() && (hello.node_id == 0 || hello.cluster_id.is_empty()) {
             // A removed node has the CA's key. If it could pose as unjoined, it could join again without a token.
@@ -83,19 +93,33 @@ impl Proof {
     }
 
     pub(crate) fn credential(&self) -> Arc<PeerCredential> {
-        let Self::Tls(evidence) = self else { return Arc::default() };
+        let Self::Tls(evidence) = self else {
+            return Arc::default();
+        };
         let token_id = match &evidence.basis {
             Basis::Certificate(_) => String::new(),
             Basis::Token(id) => id.clone(),
         };
-        Arc::new(PeerCredential { key: evidence.chain.first().map(key_digest).unwrap_or_default(), token_id })
+        Arc::new(PeerCredential {
+            key: evidence.chain.first().map(key_digest).unwrap_or_default(),
+            token_id,
+        })
     }
 
     /// Waits until this node's credentials no longer accept the peer, and returns [`ConnectionError::Withdrawn`].
     pub(crate) async fn withdrawn(&self) -> ConnectionError {
-        let Self::Tls(evidence) = self else { return std::future::pending().await };
+        let Self::Tls(evidence) = self else {
+            return std::future::pending().await;
+        };
         // Cannot fail: the sender lives in `evidence`.
-        drop(evidence.tls.credentials.subscribe().wait_for(|credentials| !evidence.satisfies(credentials)).await);
+        drop(
+            evidence
+                .tls
+                .credentials
+                .subscribe()
+                .wait_for(|credentials| !evidence.satisfies(credentials))
+                .await,
+        );
         ConnectionError::Withdrawn
     }
 

@@ -43,16 +43,22 @@ pub(super) async fn connect(
         .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&credentials.certificate))));
     // A resumed session would present no certificates.
     config.resumption = Resumption::disabled();
-    let name = credentials.server_names().next().unwrap_or_else(|| ANONYMOUS_NAME.into());
+    let name = credentials
+        .server_names()
+        .next()
+        .unwrap_or_else(|| ANONYMOUS_NAME.into());
     let name = ServerName::try_from(name).map_err(io::Error::other)?;
     let socket = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
-    TlsConnector::from(Arc::new(config)).connect(name, socket).await.map_err(|error| {
-        // A node without TLS replies with a frame, which is not a TLS record.
-        match rustls_error(&error) {
-            Some(Error::InvalidMessage(_)) => Failure::Plaintext.into(),
-            _ => error.into(),
-        }
-    })
+    TlsConnector::from(Arc::new(config))
+        .connect(name, socket)
+        .await
+        .map_err(|error| {
+            // A node without TLS replies with a frame, which is not a TLS record.
+            match rustls_error(&error) {
+                Some(Error::InvalidMessage(_)) => Failure::Plaintext.into(),
+                _ => error.into(),
+            }
+        })
 }
 
 /// Performs the acceptor's side of the TLS handshake. Also returns whether this node presented its own certificate
@@ -68,12 +74,22 @@ pub(super) async fn accept(
         return Err(Failure::Plaintext.into());
     }
     let start = LazyConfigAcceptor::new(Acceptor::default(), socket).await?;
-    let knows_ca = credentials.server_names().any(|name| start.client_hello().server_name() == Some(&name));
-    let limiter = if knows_ca { &tls.member_handshakes } else { &tls.other_handshakes };
+    let knows_ca = credentials
+        .server_names()
+        .any(|name| start.client_hello().server_name() == Some(&name));
+    let limiter = if knows_ca {
+        &tls.member_handshakes
+    } else {
+        &tls.other_handshakes
+    };
     limiter.take(Instant::now()).map_err(|_| Failure::RateLimit)?;
     // Two nodes with external certificates may trust each other although their bundles start with different CAs.
     let is_identified = knows_ca || credentials.required_name.is_some();
-    let certificate = if is_identified { &credentials.certificate } else { &tls.anonymous };
+    let certificate = if is_identified {
+        &credentials.certificate
+    } else {
+        &tls.anonymous
+    };
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(Arc::new(KeyPossession))
@@ -87,7 +103,10 @@ pub(super) async fn accept(
 async fn refuse_plaintext(socket: Socket) {
     let (mut reader, mut writer) = split_stream(Box::new(socket));
     if handshake::receive(&mut reader).await.is_ok() {
-        let rejection = Rejection { failure: Failure::Plaintext, is_remote: true };
+        let rejection = Rejection {
+            failure: Failure::Plaintext,
+            is_remote: true,
+        };
         handshake::refuse_anonymously(&mut writer, Refusal::TlsRequired, &rejection.to_string()).await;
     }
 }
@@ -114,7 +133,12 @@ macro_rules! verify_signatures {
             certificate: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls13_signature(message, certificate, signature, &provider().signature_verification_algorithms)
+            verify_tls13_signature(
+                message,
+                certificate,
+                signature,
+                &provider().signature_verification_algorithms,
+            )
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

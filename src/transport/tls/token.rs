@@ -43,7 +43,10 @@ pub fn generate_initial() -> String {
 
 /// Returns the text of the token that is valid only while the metadata lists `nonce`.
 pub fn derive_expiring(secret: &[u8], nonce: &[u8]) -> String {
-    format!("{EXPIRING_PREFIX}{}", URL_SAFE_NO_PAD.encode(keyed(secret).chain_update(nonce).finalize().into_bytes()))
+    format!(
+        "{EXPIRING_PREFIX}{}",
+        URL_SAFE_NO_PAD.encode(keyed(secret).chain_update(nonce).finalize().into_bytes())
+    )
 }
 
 /// Returns the secret from which the expiring tokens of a CA are derived.
@@ -51,7 +54,12 @@ pub fn secret_of(authority: &Authority) -> Bytes {
     if !authority.token_secret.is_empty() {
         return authority.token_secret.clone();
     }
-    keyed(&authority.key).chain_update("bristlecone join tokens").finalize().into_bytes().to_vec().into()
+    keyed(&authority.key)
+        .chain_update("bristlecone join tokens")
+        .finalize()
+        .into_bytes()
+        .to_vec()
+        .into()
 }
 
 /// Derives the id and key of a token. Surrounding white space is ignored.
@@ -65,8 +73,16 @@ pub fn parse(text: &str) -> anyhow::Result<JoinToken> {
         "a join token must be one word of at least {CHARACTERS_MIN} random characters; create one with `bristlecone \
          cluster token generate`"
     );
-    let key = Sha256::new().chain_update("bristlecone join token").chain_update(text).finalize().to_vec();
-    let prefix = if text.starts_with(EXPIRING_PREFIX) { EXPIRING_ID_PREFIX } else { "ini-" };
+    let key = Sha256::new()
+        .chain_update("bristlecone join token")
+        .chain_update(text)
+        .finalize()
+        .to_vec();
+    let prefix = if text.starts_with(EXPIRING_PREFIX) {
+        EXPIRING_ID_PREFIX
+    } else {
+        "ini-"
+    };
     Ok(JoinToken {
         id: format!("{prefix}{}", short_id(&Sha256::digest(&key))),
         key: key.into(),
@@ -130,10 +146,17 @@ mod tests {
     #[test]
     fn parses_any_long_word_and_recognizes_expiring_tokens() {
         let word = "x".repeat(CHARACTERS_MIN);
-        assert_eq!(parse(&format!("{word}\r\n")).expect("trimmed"), parse(&word).expect("valid"));
+        assert_eq!(
+            parse(&format!("{word}\r\n")).expect("trimmed"),
+            parse(&word).expect("valid")
+        );
         assert!(parse(&"x".repeat(CHARACTERS_MIN - 1)).is_err());
         assert!(parse(&format!("{word}\n{word}")).is_err());
         assert!(!is_expiring(&parse(&generate_initial()).expect("valid").id));
-        assert!(is_expiring(&parse(&derive_expiring(b"secret", &rand::random::<[u8; 8]>())).expect("valid").id));
+        assert!(is_expiring(
+            &parse(&derive_expiring(b"secret", &rand::random::<[u8; 8]>()))
+                .expect("valid")
+                .id
+        ));
     }
 }

@@ -105,7 +105,10 @@ impl Batch {
         header.extend_from_slice(&u32::from(self.begins_segment).to_le_bytes());
         header.extend_from_slice(&[0; 4]);
         let dest = sector::position(0)..sector::position(0) + HEADER_BYTES;
-        self.sectors.get_mut(dest).expect("a started batch has a header").copy_from_slice(&header);
+        self.sectors
+            .get_mut(dest)
+            .expect("a started batch has a header")
+            .copy_from_slice(&header);
         sector::seal(&mut self.sectors, self.offset, session, self.number);
         hash_chain_after(hash_chain, &self.sectors)
     }

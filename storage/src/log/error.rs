@@ -40,7 +40,11 @@ impl LogError {
     /// Converts a failure to use the file at `path` while the log is opened.
     pub(super) fn opening(path: &Path, error: &io::Error) -> Self {
         let what = format!("{}: {error}", path.display()).into();
-        if crate::fatal::is_disk_full(error) { Self::Full(what) } else { Self::Open(what) }
+        if crate::fatal::is_disk_full(error) {
+            Self::Full(what)
+        } else {
+            Self::Open(what)
+        }
     }
 }
 

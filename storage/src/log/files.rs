@@ -53,7 +53,11 @@ impl SegmentFile {
     }
 
     pub(super) fn corruption(&self, offset: u64, what: &str) -> Corruption {
-        Corruption { file: self.path.clone(), offset, what: what.to_owned() }
+        Corruption {
+            file: self.path.clone(),
+            offset,
+            what: what.to_owned(),
+        }
     }
 
     pub(super) fn unreadable(&self, offset: u64, error: &io::Error) -> Corruption {
@@ -96,16 +100,33 @@ impl Files {
         let mut found = Vec::new();
         let (mut next_name, mut bytes) = (1, 0);
         for name in vfs.list(&dir)? {
-            let Some((number, SEGMENT_EXTENSION)) = parse_name(&name) else { continue };
+            let Some((number, SEGMENT_EXTENSION)) = parse_name(&name) else {
+                continue;
+            };
             next_name = next_name.max(number.saturating_add(1));
             let path = dir.join(&name);
             let file = vfs.open(&path, how)?;
             let whole = file.len()? / SECTOR as u64 * SECTOR as u64;
             bytes += whole;
-            found.push(Arc::new(SegmentFile { path, file, bytes: whole }));
+            found.push(Arc::new(SegmentFile {
+                path,
+                file,
+                bytes: whole,
+            }));
         }
-        let spares = Mutex::new(Spares { files: Vec::new(), next_name });
-        Ok((Self { vfs, dir, spares, bytes: AtomicU64::new(bytes) }, found))
+        let spares = Mutex::new(Spares {
+            files: Vec::new(),
+            next_name,
+        });
+        Ok((
+            Self {
+                vfs,
+                dir,
+                spares,
+                bytes: AtomicU64::new(bytes),
+            },
+            found,
+        ))
     }
 
     pub(super) fn bytes(&self) -> u64 {

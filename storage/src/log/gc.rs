@@ -49,7 +49,10 @@ pub(super) fn run_once(shared: &Shared) -> Result<(), LogError> {
     let is_short = is_disk_short(shared);
     shared.state.lock().segments.is_disk_short = is_short;
     let spares = if is_short { 1 } else { shared.options.spare_segments };
-    shared.files.trim(spares, shared.options.segment_bytes).map_err(|error| segment_file_error(shared, &error))?;
+    shared
+        .files
+        .trim(spares, shared.options.segment_bytes)
+        .map_err(|error| segment_file_error(shared, &error))?;
     while move_chunk(shared)? {}
     Ok(())
 }
@@ -78,8 +81,12 @@ fn move_chunk(shared: &Shared) -> Result<bool, LogError> {
     let (locations, file) = {
         let state = shared.state.lock();
         let locations = state.relocation_candidates(CHUNK);
-        let Some((_, _, first)) = locations.first() else { return Ok(false) };
-        let Some(file) = state.segments.file(first.segment) else { return Ok(false) };
+        let Some((_, _, first)) = locations.first() else {
+            return Ok(false);
+        };
+        let Some(file) = state.segments.file(first.segment) else {
+            return Ok(false);
+        };
         (locations, file)
     };
     let mut entries = Vec::with_capacity(locations.len());

@@ -36,7 +36,10 @@ impl Location {
     pub(super) fn new(segment: u64, at: u64, len: usize) -> Self {
         let at = u32::try_from(at).expect("a segment has at most 1 GiB");
         let len = u32::try_from(len).expect("a record is shorter than a segment");
-        Self { segment, span: Span { at, len } }
+        Self {
+            segment,
+            span: Span { at, len },
+        }
     }
 }
 
@@ -112,7 +115,12 @@ impl Group {
     pub(super) fn truncate(&mut self, last: Option<LogId>, on_removed: &mut dyn FnMut(Location)) {
         let end = last.map_or(0, |id| id.index + 1);
         self.index.remove_from(end, on_removed);
-        while self.tail.entries.back().is_some_and(|cached| cached.entry.id.index >= end) {
+        while self
+            .tail
+            .entries
+            .back()
+            .is_some_and(|cached| cached.entry.id.index >= end)
+        {
             self.tail.drop_back();
         }
         self.log.last = last.or(self.log.purged);

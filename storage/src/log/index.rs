@@ -46,7 +46,10 @@ impl Run {
 
     fn get(&self, index: u64) -> Option<Location> {
         let at = usize::try_from(index.checked_sub(self.first)?).ok()?;
-        self.spans.get(at).map(|span| Location { segment: self.segment, span: *span })
+        self.spans.get(at).map(|span| Location {
+            segment: self.segment,
+            span: *span,
+        })
     }
 }
 
@@ -59,7 +62,10 @@ impl Index {
     /// Returns the first missing index within [`Index::bounds`].
     pub(super) fn gap(&self) -> Option<u64> {
         let pairs = self.runs.iter().zip(self.runs.iter().skip(1));
-        pairs.filter(|(run, next)| run.end() != next.first).map(|(run, _)| run.end()).next()
+        pairs
+            .filter(|(run, next)| run.end() != next.first)
+            .map(|(run, _)| run.end())
+            .next()
     }
 
     pub(super) fn get(&self, index: u64) -> Option<Location> {
@@ -72,7 +78,12 @@ impl Index {
             Some(last) => total_len(run.spans.range(last + 1..)),
             None => run.bytes,
         };
-        self.runs.iter().rev().take_while(|run| run.end() > index).map(of_run).sum()
+        self.runs
+            .iter()
+            .rev()
+            .take_while(|run| run.end() > index)
+            .map(of_run)
+            .sum()
     }
 
     /// Appends an entry after all others.
@@ -107,7 +118,15 @@ impl Index {
                 run.bytes -= bytes;
                 run.pop_back();
                 if !later.is_empty() {
-                    self.runs.insert(next, Run { first: index + 1, segment, spans: later, bytes });
+                    self.runs.insert(
+                        next,
+                        Run {
+                            first: index + 1,
+                            segment,
+                            spans: later,
+                            bytes,
+                        },
+                    );
                 }
             }
         }
@@ -152,17 +171,26 @@ impl Index {
     /// Returns all indexes with their locations, in order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, Location)> {
         self.runs.iter().flat_map(|run| {
-            let locations = run.spans.iter().map(|span| Location { segment: run.segment, span: *span });
+            let locations = run.spans.iter().map(|span| Location {
+                segment: run.segment,
+                span: *span,
+            });
             (run.first..).zip(locations)
         })
     }
 
     /// Returns the entries that are stored in `segment`, in order.
     pub(super) fn in_segment(&self, segment: u64) -> impl Iterator<Item = (u64, Location)> {
-        self.runs.iter().filter(move |run| run.segment == segment).flat_map(|run| {
-            let locations = run.spans.iter().map(|span| Location { segment: run.segment, span: *span });
-            (run.first..).zip(locations)
-        })
+        self.runs
+            .iter()
+            .filter(move |run| run.segment == segment)
+            .flat_map(|run| {
+                let locations = run.spans.iter().map(|span| Location {
+                    segment: run.segment,
+                    span: *span,
+                });
+                (run.first..).zip(locations)
+            })
     }
 
     fn at_or_before(&self, index: u64) -> Option<usize> {
@@ -192,7 +220,10 @@ mod tests {
     use super::*;
 
     fn location(segment: u64, at: u32) -> Location {
-        Location { segment, span: Span { at, len: 1 } }
+        Location {
+            segment,
+            span: Span { at, len: 1 },
+        }
     }
 
     /// Compares random appends, relocations and removals with a `BTreeMap`.
@@ -200,7 +231,9 @@ mod tests {
     fn behaves_like_an_ordered_map() {
         let mut seed = 1u64;
         let mut random = move |end: u64| {
-            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            seed = seed
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             (seed >> 33) % end
         };
         let (mut index, mut model) = (Index::default(), BTreeMap::new());
@@ -210,7 +243,10 @@ mod tests {
                 (index, model) = (Index::default(), BTreeMap::new());
             }
             let bounds = index.bounds();
-            assert_eq!(bounds.clone().map(|bounds| bounds.end), model.keys().next_back().map(|last: &u64| last + 1));
+            assert_eq!(
+                bounds.clone().map(|bounds| bounds.end),
+                model.keys().next_back().map(|last: &u64| last + 1)
+            );
             let end = bounds.clone().map_or(10, |bounds| bounds.end);
             let start = bounds.map_or(10, |bounds| bounds.start);
             match random(12) {
@@ -220,7 +256,10 @@ mod tests {
                     index.remove_up_to(up_to, &mut |location| on_removed.push(location));
                     assert_eq!(
                         on_removed,
-                        model.extract_if(..=up_to, |_, _| true).map(|(_, location)| location).collect::<Vec<_>>()
+                        model
+                            .extract_if(..=up_to, |_, _| true)
+                            .map(|(_, location)| location)
+                            .collect::<Vec<_>>()
                     );
                 }
                 1 => {
@@ -244,7 +283,10 @@ mod tests {
             assert_eq!(index.gap(), None);
             assert!(index.iter().eq(model.iter().map(|(at, location)| (*at, *location))));
             let known = model.keys().nth(usize::try_from(random(8)).unwrap());
-            assert_eq!(known.and_then(|at| index.get(*at)), known.and_then(|at| model.get(at)).copied());
+            assert_eq!(
+                known.and_then(|at| index.get(*at)),
+                known.and_then(|at| model.get(at)).copied()
+            );
             assert_eq!(index.get(end + 9), None);
             let after = end.saturating_sub(random(12));
             assert_eq!(index.bytes_after(after), model.range(after + 1..).count() as u64);
@@ -259,6 +301,9 @@ mod tests {
         assert_eq!((index.bounds(), index.gap()), (Some(3..6), Some(4)));
         index.set(4, location(3, 1));
         assert_eq!((index.gap(), index.get(4)), (None, Some(location(3, 1))));
-        assert_eq!(index.in_segment(3).collect::<Vec<_>>(), [(3, location(3, 0)), (4, location(3, 1))]);
+        assert_eq!(
+            index.in_segment(3).collect::<Vec<_>>(),
+            [(3, location(3, 0)), (4, location(3, 1))]
+        );
     }
 }

@@ -165,7 +165,9 @@ impl Drop for Owner {
 
 impl fmt::Debug for Log {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Log").field("dir", &self.owner.shared.files.dir()).finish_non_exhaustive()
+        f.debug_struct("Log")
+            .field("dir", &self.owner.shared.files.dir())
+            .finish_non_exhaustive()
     }
 }
 
@@ -228,7 +230,13 @@ impl Log {
             state.head == 0
         };
         writer::start(&shared, tasks, session, position).map_err(|error| LogError::Open(error.to_string().into()))?;
-        let log = Self { owner: Arc::new(Owner { shared, tasks: tasks.clone(), created }) };
+        let log = Self {
+            owner: Arc::new(Owner {
+                shared,
+                tasks: tasks.clone(),
+                created,
+            }),
+        };
         if created {
             log.begin().await?;
         }
@@ -340,12 +348,25 @@ impl Log {
 
     /// Returns a group's metadata, including changes that are not yet durable. Never reads the disk.
     pub fn state(&self, group: u64) -> GroupLog {
-        self.owner.shared.state.lock().groups.get(&group).map(|group| group.log.clone()).unwrap_or_default()
+        self.owner
+            .shared
+            .state
+            .lock()
+            .groups
+            .get(&group)
+            .map(|group| group.log.clone())
+            .unwrap_or_default()
     }
 
     /// Returns the size on disk of a group's entries after `index`. Never reads the disk.
     pub fn bytes_after(&self, group: u64, index: u64) -> u64 {
-        self.owner.shared.state.lock().groups.get(&group).map_or(0, |group| group.index.bytes_after(index))
+        self.owner
+            .shared
+            .state
+            .lock()
+            .groups
+            .get(&group)
+            .map_or(0, |group| group.index.bytes_after(index))
     }
 
     /// Returns the ids of all groups in the log, sorted.
@@ -375,13 +396,24 @@ impl Log {
 
     /// Returns how long the current batch has been writing and syncing, or zero if the writer is idle.
     pub fn busy_for(&self) -> Duration {
-        self.owner.shared.busy_since.lock().map_or(Duration::ZERO, |since| since.elapsed())
+        self.owner
+            .shared
+            .busy_since
+            .lock()
+            .map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Returns the shortest time that one of the last three batches took to write and sync. If even that is long, the
     /// disk is slow, and has not just paused once.
     pub fn usual_sync_time(&self) -> Duration {
-        self.owner.shared.sync_times.lock().iter().copied().min().unwrap_or_default()
+        self.owner
+            .shared
+            .sync_times
+            .lock()
+            .iter()
+            .copied()
+            .min()
+            .unwrap_or_default()
     }
 
     /// Returns the paths of the segment files that are in use.

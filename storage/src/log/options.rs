@@ -28,7 +28,12 @@ pub struct LogOptions {
 
 impl Default for LogOptions {
     fn default() -> Self {
-        Self { segment_bytes: 64 * MIB, spare_segments: 2, tail_bytes: 64 << 20, queued_bytes: 64 << 20 }
+        Self {
+            segment_bytes: 64 * MIB,
+            spare_segments: 2,
+            tail_bytes: 64 << 20,
+            queued_bytes: 64 << 20,
+        }
     }
 }
 
@@ -36,7 +41,11 @@ impl LogOptions {
     /// Returns these options with every value clamped to its valid range.
     pub(super) fn bounded(self) -> Self {
         let segment_bytes = self.segment_bytes.clamp(64 * KIB, 1024 * MIB).next_multiple_of(4 * KIB);
-        Self { segment_bytes, spare_segments: self.spare_segments.max(1), ..self }
+        Self {
+            segment_bytes,
+            spare_segments: self.spare_segments.max(1),
+            ..self
+        }
     }
 
     /// Returns the maximum size of a batch, which is at most an eighth of a segment.

@@ -40,12 +40,22 @@ pub(super) fn plan(
     max_bytes: usize,
     dir: &Path,
 ) -> Result<Plan, LogError> {
-    let mut plan = Plan { parts: Vec::new(), cached: Vec::new() };
-    let Some(group) = state.groups.get(&group_id) else { return Ok(plan) };
+    let mut plan = Plan {
+        parts: Vec::new(),
+        cached: Vec::new(),
+    };
+    let Some(group) = state.groups.get(&group_id) else {
+        return Ok(plan);
+    };
     if group.log.purged.is_some_and(|purged| range.start <= purged.index) && range.start < range.end {
-        return Err(LogError::Purged { group: group_id, index: range.start });
+        return Err(LogError::Purged {
+            group: group_id,
+            index: range.start,
+        });
     }
-    let Some(bounds) = group.index.bounds() else { return Ok(plan) };
+    let Some(bounds) = group.index.bounds() else {
+        return Ok(plan);
+    };
     let (mut open, mut bytes) = (0, 0usize);
     for index in range.start.max(bounds.start)..range.end.min(bounds.end) {
         let missing = || Corruption {
@@ -66,7 +76,10 @@ pub(super) fn plan(
             part.entries.push((index, location.span));
         } else {
             let file = state.segments.file(location.segment).ok_or_else(missing)?;
-            plan.parts.push(Part { file, entries: vec![(index, location.span)] });
+            plan.parts.push(Part {
+                file,
+                entries: vec![(index, location.span)],
+            });
             open = location.segment;
         }
     }
@@ -149,18 +162,25 @@ fn entry(
     span: Span,
 ) -> Result<LogEntry, Corruption> {
     let (own, _) = extent(span);
-    let sectors = usize::try_from(own - start).ok().and_then(|skip| sectors.get(skip..)).unwrap_or_default();
+    let sectors = usize::try_from(own - start)
+        .ok()
+        .and_then(|skip| sectors.get(skip..))
+        .unwrap_or_default();
     let at = u64::from(span.at);
     let record = sector::extract(sectors, own, at, span.len as usize)
         .map_err(|bad| file.corruption(bad, &format!("a sector of entry {index} of group {group} is corrupt")))?;
     match Record::decode(&record) {
         Ok((owner, Record::Entry(id, bytes) | Record::Moved(id, bytes), _)) if owner == group && id.index == index => {
             let skip = record.len() - bytes.len();
-            Ok(LogEntry { id, bytes: Bytes::from(record).slice(skip..) })
+            Ok(LogEntry {
+                id,
+                bytes: Bytes::from(record).slice(skip..),
+            })
         }
-        Ok(_) => {
-            Err(file.corruption(at, &format!("expected entry {index} of group {group}, but found another record")))
-        }
+        Ok(_) => Err(file.corruption(
+            at,
+            &format!("expected entry {index} of group {group}, but found another record"),
+        )),
         Err(what) => Err(file.corruption(at, &format!("entry {index} of group {group}: {what}"))),
     }
 }

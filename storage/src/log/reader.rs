@@ -30,7 +30,11 @@ impl LogReader {
         let (files, found) = found.map_err(|error| LogError::Open(error.to_string().into()))?;
         let watermark = sync_watermark::read(&**vfs, &sync_watermark::sync_watermark_path(dir), Open::ReadOnly, false);
         let (state, lost_tail) = recover::inspect(&files, found, watermark.as_ref().ok().and_then(Option::as_ref))?;
-        Ok(Self { dir: dir.to_owned(), state, lost_tail: lost_tail.map(LogError::from).or(watermark.err()) })
+        Ok(Self {
+            dir: dir.to_owned(),
+            state,
+            lost_tail: lost_tail.map(LogError::from).or(watermark.err()),
+        })
     }
 
     /// Returns why the log may end before entries that it acknowledged, or `None` if it is complete.
@@ -40,7 +44,11 @@ impl LogReader {
 
     /// Returns a group's metadata.
     pub fn state(&self, group: u64) -> GroupLog {
-        self.state.groups.get(&group).map(|group| group.log.clone()).unwrap_or_default()
+        self.state
+            .groups
+            .get(&group)
+            .map(|group| group.log.clone())
+            .unwrap_or_default()
     }
 
     /// Like [`super::Log::read`].
@@ -54,6 +62,8 @@ impl LogReader {
 
 impl fmt::Debug for LogReader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LogReader").field("dir", &self.dir).finish_non_exhaustive()
+        f.debug_struct("LogReader")
+            .field("dir", &self.dir)
+            .finish_non_exhaustive()
     }
 }

@@ -146,9 +146,15 @@ impl<'a> Record<'a> {
             Record::FirstLive(segment) => frame.extend_from_slice(&segment.to_le_bytes()),
         }
         let body = u32::try_from(frame.len() - FRAME + tail.len()).expect("record size limits are below 4 GiB");
-        frame.get_mut(4..8).expect("the frame has 20 bytes").copy_from_slice(&body.to_le_bytes());
+        frame
+            .get_mut(4..8)
+            .expect("the frame has 20 bytes")
+            .copy_from_slice(&body.to_le_bytes());
         let crc = crc32c::crc32c_append(crc32c::crc32c(frame.get(4..).unwrap_or_default()), tail);
-        frame.get_mut(..4).expect("the frame has 20 bytes").copy_from_slice(&crc.to_le_bytes());
+        frame
+            .get_mut(..4)
+            .expect("the frame has 20 bytes")
+            .copy_from_slice(&crc.to_le_bytes());
         tail
     }
 
@@ -156,7 +162,9 @@ impl<'a> Record<'a> {
     pub(super) fn decode(bytes: &'a [u8]) -> Result<(u64, Self, usize), &'static str> {
         let mut frame = Reader(bytes);
         let (crc, body) = (frame.u32()?, frame.u32()?);
-        let len = FRAME.checked_add(usize::try_from(body).map_err(|_| TOO_SHORT)?).ok_or(TOO_SHORT)?;
+        let len = FRAME
+            .checked_add(usize::try_from(body).map_err(|_| TOO_SHORT)?)
+            .ok_or(TOO_SHORT)?;
         let whole = bytes.get(..len).ok_or(TOO_SHORT)?;
         if crc32c::crc32c(whole.get(4..).ok_or(TOO_SHORT)?) != crc {
             return Err("record checksum mismatch");
@@ -188,7 +196,11 @@ impl<'a> Record<'a> {
             11 => Record::FirstLive(body.u64()?),
             _ => return Err("unknown record kind"),
         };
-        if body.0.is_empty() { Ok((group, record, len)) } else { Err("record has trailing bytes") }
+        if body.0.is_empty() {
+            Ok((group, record, len))
+        } else {
+            Err("record has trailing bytes")
+        }
     }
 }
 
@@ -207,7 +219,11 @@ fn put_optional_id(id: Option<LogId>, to: &mut Vec<u8>) {
 
 fn put_optional_bytes(bytes: Option<&[u8]>, to: &mut Vec<u8>) {
     let count = bytes.map_or(0, |bytes| bytes.len() + 1);
-    to.extend_from_slice(&u16::try_from(count).expect("votes and commit markers are at most 256 bytes").to_le_bytes());
+    to.extend_from_slice(
+        &u16::try_from(count)
+            .expect("votes and commit markers are at most 256 bytes")
+            .to_le_bytes(),
+    );
     to.extend_from_slice(bytes.unwrap_or_default());
 }
 
@@ -229,7 +245,11 @@ impl<'a> Reader<'a> {
     }
 
     fn id(&mut self) -> Result<LogId, &'static str> {
-        Ok(LogId { term: self.u64()?, node_id: self.u64()?, index: self.u64()? })
+        Ok(LogId {
+            term: self.u64()?,
+            node_id: self.u64()?,
+            index: self.u64()?,
+        })
     }
 
     fn optional_id(&mut self) -> Result<Option<LogId>, &'static str> {
@@ -240,7 +260,9 @@ impl<'a> Reader<'a> {
 
     fn optional_bytes(&mut self) -> Result<Option<&'a [u8]>, &'static str> {
         let count = usize::from(u16::from_le_bytes(*self.array()?));
-        let Some(len) = count.checked_sub(1) else { return Ok(None) };
+        let Some(len) = count.checked_sub(1) else {
+            return Ok(None);
+        };
         let (found, rest) = self.0.split_at_checked(len).ok_or(TOO_SHORT)?;
         self.0 = rest;
         Ok(Some(found))
@@ -256,15 +278,34 @@ mod tests {
     use super::*;
 
     fn id(index: u64) -> LogId {
-        LogId { term: 3, node_id: 2, index }
+        LogId {
+            term: 3,
+            node_id: 2,
+            index,
+        }
     }
 
     #[test]
     fn every_record_kind_round_trips_and_detects_corruption() {
         let records = [
-            Record::Begin(Begin { format: FORMAT, first_live: 7, previous_end: 512, groups: 2 }),
-            Record::Checkpoint(Checkpoint { purged: None, last: Some(id(9)), vote: Some(b"v"), committed: Some(b"") }),
-            Record::Checkpoint(Checkpoint { purged: Some(id(1)), last: None, vote: None, committed: None }),
+            Record::Begin(Begin {
+                format: FORMAT,
+                first_live: 7,
+                previous_end: 512,
+                groups: 2,
+            }),
+            Record::Checkpoint(Checkpoint {
+                purged: None,
+                last: Some(id(9)),
+                vote: Some(b"v"),
+                committed: Some(b""),
+            }),
+            Record::Checkpoint(Checkpoint {
+                purged: Some(id(1)),
+                last: None,
+                vote: None,
+                committed: None,
+            }),
             Record::Entry(id(1), b"some bytes"),
             Record::Moved(id(1), b""),
             Record::Vote(b"vote"),

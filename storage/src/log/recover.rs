@@ -83,13 +83,19 @@ pub(super) fn recover(
     if let Some(torn) = &torn
         && torn.number != state.next_number
     {
-        return Err(torn.file.corruption(0, "the last segment does not follow the previous one").into());
+        return Err(torn
+            .file
+            .corruption(0, "the last segment does not follow the previous one")
+            .into());
     }
 
     let mut position = Position::default();
     if let Some(last) = &last {
         if last.torn || torn.is_some() {
-            tracing::info!(batch = state.next_number, "discarding a torn batch that was never acknowledged");
+            tracing::info!(
+                batch = state.next_number,
+                "discarding a torn batch that was never acknowledged"
+            );
         }
         rewrite_last_batch(last).map_err(|error| open_error(&last.scan.file, &error))?;
         (position.batch, position.hash_chain) = (state.synced, last.scan.hash_chain().unwrap_or(0));
@@ -121,8 +127,14 @@ pub(super) fn inspect(
     let (last, _) = last_segment(&mut claims)?;
     let last = last.ok_or_else(|| corruption_in(files, None, 0, "all segments are missing".to_owned()))?;
     let lost_tail = watermark
-        .map_or(Ok(()), |watermark| check_watermark(watermark, Some(&last), &claims, files))
-        .and_then(|()| spares.iter().try_for_each(|spare| check_spare(spare, last.scan.next_number())));
+        .map_or(Ok(()), |watermark| {
+            check_watermark(watermark, Some(&last), &claims, files)
+        })
+        .and_then(|()| {
+            spares
+                .iter()
+                .try_for_each(|spare| check_spare(spare, last.scan.next_number()))
+        });
     let mut state = read(&claims, &last, LogOptions::default(), files, watermark)?;
     attach(&mut state, claims.split_off(&last.first_live));
     Ok((state, lost_tail.err()))
@@ -134,7 +146,10 @@ fn attach(state: &mut State, live: Claims) {
         state.segments.insert(number, claim.file.bytes, Some(claim.file));
     }
     for group in state.groups.values() {
-        group.index.iter().for_each(|(_, location)| state.segments.add(location));
+        group
+            .index
+            .iter()
+            .for_each(|(_, location)| state.segments.add(location));
     }
 }
 
@@ -145,9 +160,12 @@ fn check_watermark(
     claims: &Claims,
     files: &Files,
 ) -> Result<(), Corruption> {
-    let (batch, hash_chain) =
-        last.map_or((0, 0), |last| (last.scan.next_number() - 1, last.scan.hash_chain().unwrap_or(0)));
-    let offset = last.filter(|last| last.segment == watermark.segment).map_or(0, |last| last.scan.end());
+    let (batch, hash_chain) = last.map_or((0, 0), |last| {
+        (last.scan.next_number() - 1, last.scan.hash_chain().unwrap_or(0))
+    });
+    let offset = last
+        .filter(|last| last.segment == watermark.segment)
+        .map_or(0, |last| last.scan.end());
     let corrupt = |what: String| Err(corruption_in(files, watermark.file_of(watermark.segment), offset, what));
     if batch < watermark.batch {
         return corrupt(format!(
@@ -162,10 +180,10 @@ fn check_watermark(
     // After a power loss the watermark may lag behind the log. A truncated file may therefore have lost synced batches
     // even if it still contains the recorded batch.
     match claims.get(&watermark.segment).map(|claim| &claim.file) {
-        Some(file) if file.bytes < watermark.segment_bytes => {
-            Err(file
-                .corruption(file.bytes, &format!("the file was truncated: it had {} bytes", watermark.segment_bytes)))
-        }
+        Some(file) if file.bytes < watermark.segment_bytes => Err(file.corruption(
+            file.bytes,
+            &format!("the file was truncated: it had {} bytes", watermark.segment_bytes),
+        )),
         Some(_) | None => Ok(()),
     }
 }
@@ -176,9 +194,15 @@ fn check_watermark(
 fn check_spare(file: &SegmentFile, next: u64) -> Result<(), Corruption> {
     let mut chunk = vec![0; usize::try_from(file.bytes).map_or(SPARE_CHUNK, |bytes| bytes.min(SPARE_CHUNK))];
     for offset in (0..file.bytes).step_by(SPARE_CHUNK) {
-        let read = file.file.read_at(&mut chunk, offset).map_err(|error| file.unreadable(offset, &error))?;
+        let read = file
+            .file
+            .read_at(&mut chunk, offset)
+            .map_err(|error| file.unreadable(offset, &error))?;
         if let Some(batch) = sector::newest(chunk.get(..read).unwrap_or_default(), offset, next + 1) {
-            return Err(file.corruption(0, &format!("the first sector is blank, but the file holds batch {batch}")));
+            return Err(file.corruption(
+                0,
+                &format!("the first sector is blank, but the file holds batch {batch}"),
+            ));
         }
     }
     Ok(())
@@ -195,7 +219,10 @@ fn classify_files(found: Vec<Arc<SegmentFile>>) -> Result<(Claims, Vec<Arc<Segme
     let (mut claims, mut blank) = (Claims::new(), Vec::new());
     for file in found {
         let mut first = [0; SECTOR];
-        let read = file.file.read_at(&mut first, 0).map_err(|error| file.unreadable(0, &error))?;
+        let read = file
+            .file
+            .read_at(&mut first, 0)
+            .map_err(|error| file.unreadable(0, &error))?;
         let first = first.get(..read).unwrap_or_default();
         let number = match sector::inspect(first, 0) {
             Sector::Blank => {
@@ -210,7 +237,9 @@ fn classify_files(found: Vec<Arc<SegmentFile>>) -> Result<(Claims, Vec<Arc<Segme
         };
         let claim = Claim { file, number };
         if let Some(duplicate) = claims.insert(header.segment, claim) {
-            return Err(duplicate.file.corruption(0, &format!("segment {} exists twice", header.segment)));
+            return Err(duplicate
+                .file
+                .corruption(0, &format!("segment {} exists twice", header.segment)));
         }
     }
     Ok((claims, blank))
@@ -230,7 +259,16 @@ fn last_segment(claims: &mut Claims) -> Result<(Option<LastSegment>, Option<Clai
         }
         let has_torn_end = scan.ends_here()?;
         if batch != (0, 0) {
-            return Ok((Some(LastSegment { segment, first_live, batch, torn: has_torn_end, scan }), torn));
+            return Ok((
+                Some(LastSegment {
+                    segment,
+                    first_live,
+                    batch,
+                    torn: has_torn_end,
+                    scan,
+                }),
+                torn,
+            ));
         }
         if let Some(torn) = &torn {
             return Err(torn.file.corruption(0, "more than one segment is torn"));
@@ -293,7 +331,10 @@ fn read(
 
     // New segments must be as large as existing ones, or segment GC might be unable to relocate a large entry.
     let segment_bytes = options.segment_bytes.max(longest);
-    let mut state = State::new(LogOptions { segment_bytes, ..options });
+    let mut state = State::new(LogOptions {
+        segment_bytes,
+        ..options
+    });
     let number = last.scan.next_number();
     state.groups = replay.groups;
     (state.head, state.head_bytes, state.end) = (last.segment, last.scan.file.bytes, last.scan.end());
@@ -304,7 +345,10 @@ fn read(
 /// Rewrites and syncs the last batch, which makes it durable even if its original sync failed or never ran.
 fn rewrite_last_batch(last: &LastSegment) -> io::Result<()> {
     let (offset, extent) = last.batch;
-    last.scan.file.file.write_at(last.scan.bytes(offset, extent), offset as u64)?;
+    last.scan
+        .file
+        .file
+        .write_at(last.scan.bytes(offset, extent), offset as u64)?;
     last.scan.file.file.sync_data()
 }
 

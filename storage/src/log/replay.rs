@@ -63,7 +63,11 @@ impl Replay {
         if first > start && group.log.purged.is_some() {
             return start;
         }
-        group.index.gap().or(group.index.bounds().map(|bounds| bounds.end)).unwrap_or(start)
+        group
+            .index
+            .gap()
+            .or(group.index.bounds().map(|bounds| bounds.end))
+            .unwrap_or(start)
     }
 
     fn batch(&mut self, segment: u64, scan: &Scan, found: &ScannedBatch) -> Result<(), Corruption> {
@@ -76,7 +80,8 @@ impl Replay {
             let (group, record, len) = Record::decode(rest).map_err(corruption)?;
             match record {
                 Record::Begin(begin) => {
-                    self.begin(begin, found.begins_segment && at == HEADER_BYTES).map_err(|what| corruption(&what))?;
+                    self.begin(begin, found.begins_segment && at == HEADER_BYTES)
+                        .map_err(|what| corruption(&what))?;
                 }
                 Record::Checkpoint(found) => {
                     checkpoints += 1;
@@ -90,7 +95,10 @@ impl Replay {
             at += len;
         }
         if found.begins_segment && self.group_count != Some(checkpoints) {
-            return Err(scan.corruption(found.offset, "the segment does not start with a checkpoint for every group"));
+            return Err(scan.corruption(
+                found.offset,
+                "the segment does not start with a checkpoint for every group",
+            ));
         }
         Ok(())
     }
@@ -105,7 +113,10 @@ impl Replay {
         if self.in_first {
             self.groups.clear();
         } else if begin.previous_end != self.previous_end {
-            return Err(format!("the previous segment ends at {}, expected {}", self.previous_end, begin.previous_end));
+            return Err(format!(
+                "the previous segment ends at {}, expected {}",
+                self.previous_end, begin.previous_end
+            ));
         } else if begin.groups as usize != self.groups.len() {
             return Err(format!("found {} groups, expected {}", self.groups.len(), begin.groups));
         }
@@ -120,7 +131,9 @@ impl Replay {
         }
         match self.groups.get(&id) {
             Some(group) if group.checkpoint() == *checkpoint => Ok(()),
-            Some(_) | None => Err(format!("the checkpoint of group {id} does not match the previous segment")),
+            Some(_) | None => Err(format!(
+                "the checkpoint of group {id} does not match the previous segment"
+            )),
         }
     }
 
@@ -137,7 +150,10 @@ impl Replay {
         match record {
             Record::Entry(entry, _) => {
                 if group.next_index().is_some_and(|next| next != entry.index) {
-                    return Err(format!("entry {} of group {id} does not follow the previous entry", entry.index));
+                    return Err(format!(
+                        "entry {} of group {id} does not follow the previous entry",
+                        entry.index
+                    ));
                 }
                 group.append(*entry, location);
             }

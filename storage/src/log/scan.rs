@@ -59,9 +59,19 @@ impl Scan {
         hash_chain: Option<u64>,
     ) -> Result<Self, Corruption> {
         let mut bytes = vec![0; usize::try_from(file.bytes).unwrap_or(usize::MAX)];
-        let read = file.file.read_at(&mut bytes, 0).map_err(|error| file.unreadable(0, &error))?;
+        let read = file
+            .file
+            .read_at(&mut bytes, 0)
+            .map_err(|error| file.unreadable(0, &error))?;
         bytes.truncate(read);
-        Ok(Self { file: Arc::clone(file), bytes, segment, at: 0, number, hash_chain })
+        Ok(Self {
+            file: Arc::clone(file),
+            bytes,
+            segment,
+            at: 0,
+            number,
+            hash_chain,
+        })
     }
 
     /// Returns the end offset of the batches read so far.
@@ -99,9 +109,15 @@ impl Scan {
             return Err(self.corruption(self.at, "the batch has no valid header"));
         };
         if header.segment != self.segment || header.begins_segment != (self.at == 0) {
-            return Err(self.corruption(self.at, &format!("found a misplaced batch from segment {}", header.segment)));
+            return Err(self.corruption(
+                self.at,
+                &format!("found a misplaced batch from segment {}", header.segment),
+            ));
         }
-        if self.hash_chain.is_some_and(|hash_chain| hash_chain != header.hash_chain) {
+        if self
+            .hash_chain
+            .is_some_and(|hash_chain| hash_chain != header.hash_chain)
+        {
             return Err(self.corruption(self.at, &format!("batch {number} does not follow the previous batch")));
         }
         if !self.is_complete(session, sector::count(header.len))? {
@@ -116,7 +132,12 @@ impl Scan {
         }
         stream.truncate(header.len);
         (self.at, self.number, self.hash_chain) = (offset + extent, number + 1, Some(hash_chain));
-        Ok(Some(ScannedBatch { offset, stream, extent, begins_segment: header.begins_segment }))
+        Ok(Some(ScannedBatch {
+            offset,
+            stream,
+            extent,
+            begins_segment: header.begins_segment,
+        }))
     }
 
     /// Confirms that the log ends here by checking that no batch after the expected one exists. Returns whether torn

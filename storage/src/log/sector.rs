@@ -41,11 +41,20 @@ pub(super) enum Sector {
 
 /// Classifies the sector read at `offset`, a multiple of [`SECTOR`]. `bytes` may be short at the end of a file.
 pub(super) fn inspect(bytes: &[u8], offset: u64) -> Sector {
-    let Some((header, payload)) = split_header(bytes) else { return Sector::Blank };
+    let Some((header, payload)) = split_header(bytes) else {
+        return Sector::Blank;
+    };
     if header.crc == checksum(offset, header.session, header.number, payload) {
-        return Sector::Written { session: header.session, number: header.number };
+        return Sector::Written {
+            session: header.session,
+            number: header.number,
+        };
     }
-    if bytes.iter().all(|byte| *byte == 0) { Sector::Blank } else { Sector::Corrupt }
+    if bytes.iter().all(|byte| *byte == 0) {
+        Sector::Blank
+    } else {
+        Sector::Corrupt
+    }
 }
 
 /// Returns the highest batch number `>= least` among the valid sectors in `bytes`, which were read at `offset`.
@@ -112,8 +121,14 @@ pub(super) fn seal(sectors: &mut Vec<u8>, offset: u64, session: u32, number: u64
         let (header, payload) = sector.split_at_mut(HEADER_BYTES);
         let crc = checksum(offset, session, number, payload);
         let fields = [crc.to_le_bytes(), session.to_le_bytes()];
-        header.get_mut(..8).expect("a header has 16 bytes").copy_from_slice(fields.as_flattened());
-        header.get_mut(8..).expect("a header has 16 bytes").copy_from_slice(&number.to_le_bytes());
+        header
+            .get_mut(..8)
+            .expect("a header has 16 bytes")
+            .copy_from_slice(fields.as_flattened());
+        header
+            .get_mut(8..)
+            .expect("a header has 16 bytes")
+            .copy_from_slice(&number.to_le_bytes());
         offset += SECTOR as u64;
     }
 }

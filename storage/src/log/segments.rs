@@ -30,7 +30,14 @@ struct Segment {
 impl Segments {
     /// Registers a segment as in use.
     pub(super) fn insert(&mut self, number: u64, bytes: u64, file: Option<Arc<SegmentFile>>) {
-        self.used.insert(number, Segment { file, bytes, live_entries: 0 });
+        self.used.insert(
+            number,
+            Segment {
+                file,
+                bytes,
+                live_entries: 0,
+            },
+        );
     }
 
     pub(super) fn set_file(&mut self, number: u64, file: Arc<SegmentFile>) {
@@ -44,7 +51,10 @@ impl Segments {
     }
 
     pub(super) fn paths(&self) -> Vec<PathBuf> {
-        self.used.values().filter_map(|segment| Some(segment.file.as_ref()?.path.clone())).collect()
+        self.used
+            .values()
+            .filter_map(|segment| Some(segment.file.as_ref()?.path.clone()))
+            .collect()
     }
 
     pub(super) fn first(&self) -> Option<u64> {

@@ -57,7 +57,10 @@ impl Shared {
             task_wakeup: Notify::new(),
             capacity_freed: Notify::new(),
             // Request a GC pass right away to create the first spare segment.
-            gc: Mutex::new(GcSignal { requested: true, stopped: false }),
+            gc: Mutex::new(GcSignal {
+                requested: true,
+                stopped: false,
+            }),
             gc_wakeup: Condvar::new(),
             ended: Notify::new(),
             busy_since: Mutex::default(),
@@ -137,7 +140,11 @@ impl Shared {
             for hook in std::mem::take(&mut *self.hooks.lock()) {
                 hook(error);
             }
-            if let Phase::Stopped(_) = state.phase { Vec::new() } else { state.stop(error.clone()) }
+            if let Phase::Stopped(_) = state.phase {
+                Vec::new()
+            } else {
+                state.stop(error.clone())
+            }
         };
         tracing::error!(%error, "stopped the log after an unrecoverable error");
         for done in first.into_iter().chain(waiting) {
@@ -174,7 +181,8 @@ impl Shared {
     /// Waits for a GC request or until `deadline`. Returns whether GC was requested, or `None` if the log has ended.
     pub(super) fn wait_for_gc_request(&self, deadline: std::time::Instant) -> Option<bool> {
         let mut gc = self.gc.lock();
-        self.gc_wakeup.wait_while_until(&mut gc, |gc| !gc.requested && !gc.stopped, deadline);
+        self.gc_wakeup
+            .wait_while_until(&mut gc, |gc| !gc.requested && !gc.stopped, deadline);
         let requested = std::mem::take(&mut gc.requested);
         (!gc.stopped).then_some(requested)
     }
@@ -190,13 +198,18 @@ struct WriterExitGuard(Arc<Shared>);
 impl Drop for WriterExitGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.stop(&LogError::Poisoned("the writer panicked".into()), Vec::new());
+            self.0
+                .stop(&LogError::Poisoned("the writer panicked".into()), Vec::new());
         }
         // Aborting the task simulates a crash, so pending callbacks are dropped without being called.
         let dropped = {
             let mut state = self.0.state.lock();
             state.ended = true;
-            if let Phase::Stopped(_) = state.phase { Vec::new() } else { state.stop(LogError::Closed) }
+            if let Phase::Stopped(_) = state.phase {
+                Vec::new()
+            } else {
+                state.stop(LogError::Closed)
+            }
         };
         drop(dropped);
         self.0.stop_gc();

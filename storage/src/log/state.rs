@@ -102,11 +102,17 @@ impl State {
         let mut next = self.groups.get(&group).and_then(Group::next_index);
         for LogEntry { id, bytes } in &entries {
             if next.is_some_and(|next| next != id.index) {
-                return Err(rejected(format!("group {group}: got entry {}, expected {}", id.index, next.unwrap_or(0))));
+                return Err(rejected(format!(
+                    "group {group}: got entry {}, expected {}",
+                    id.index,
+                    next.unwrap_or(0)
+                )));
             }
             let (index, length, max) = (id.index, bytes.len(), self.options.entry_bytes_max());
             if length > max {
-                return Err(rejected(format!("group {group}: entry {index} is too large ({length} of {max} bytes)")));
+                return Err(rejected(format!(
+                    "group {group}: entry {index} is too large ({length} of {max} bytes)"
+                )));
             }
             next = Some(id.index + 1);
         }
@@ -143,14 +149,18 @@ impl State {
     /// Removes a group's entries after `last`, or all of them if `last` is `None`. Rejects a `last` that precedes the
     /// last purged entry.
     pub(super) fn truncate_after(&mut self, group: u64, last: Option<LogId>) -> Result<(), LogError> {
-        let Some(log) = self.groups.get(&group).map(|group| &group.log) else { return Ok(()) };
+        let Some(log) = self.groups.get(&group).map(|group| &group.log) else {
+            return Ok(());
+        };
         let last = last.or(log.purged);
         let index = last.map(|last| last.index);
         if index >= log.last.map(|last| last.index) {
             return Ok(());
         }
         if index < log.purged.map(|purged| purged.index) {
-            return Err(rejected(format!("group {group}: cannot truncate before the last purged entry")));
+            return Err(rejected(format!(
+                "group {group}: cannot truncate before the last purged entry"
+            )));
         }
         self.put(group, &Record::Truncate(last));
         self.change(group, |group, on_removed| group.truncate(last, on_removed));
@@ -216,7 +226,10 @@ impl State {
         if self.groups.contains_key(&group) || self.groups.len() < self.options.groups_max() {
             return Ok(());
         }
-        Err(rejected(format!("group {group}: the log has reached its limit of {} groups", self.groups.len())))
+        Err(rejected(format!(
+            "group {group}: the log has reached its limit of {} groups",
+            self.groups.len()
+        )))
     }
 
     /// Applies a change to a group and updates the live-byte and cache accounting.
@@ -275,7 +288,15 @@ impl State {
         let groups = u32::try_from(self.groups.len()).expect("groups_max fits in a u32");
         let first_live = self.segments.first().unwrap_or(self.head);
         let before = self.open_batch.queued;
-        self.open_batch.put(0, &Record::Begin(Begin { format: FORMAT, first_live, previous_end, groups }));
+        self.open_batch.put(
+            0,
+            &Record::Begin(Begin {
+                format: FORMAT,
+                first_live,
+                previous_end,
+                groups,
+            }),
+        );
         for (id, group) in &self.groups {
             self.open_batch.put(*id, &Record::Checkpoint(group.checkpoint()));
         }
@@ -311,7 +332,10 @@ impl State {
     /// Handles a synced batch: applies its relocations, frees empty segments and evicts excess cached entries.
     pub(super) fn finish(&mut self, mut batch: Batch) -> Finished {
         self.writing = false;
-        let mut finished = Finished { callbacks: mem::take(&mut batch.callbacks), ..Finished::default() };
+        let mut finished = Finished {
+            callbacks: mem::take(&mut batch.callbacks),
+            ..Finished::default()
+        };
         if !batch.is_empty() {
             self.synced = batch.number;
             self.synced_segment = batch.segment;
@@ -330,7 +354,9 @@ impl State {
 
     fn moved(&mut self, moved: &Move) {
         self.moving -= 1;
-        let Some(group) = self.groups.get_mut(&moved.group) else { return };
+        let Some(group) = self.groups.get_mut(&moved.group) else {
+            return;
+        };
         if group.index.get(moved.index) == Some(moved.from) {
             group.index.set(moved.index, moved.to);
             self.segments.release(moved.from);
@@ -359,7 +385,9 @@ impl State {
         let synced = self.synced;
         while self.tail_bytes > self.options.tail_bytes {
             let largest = self.groups.iter().max_by_key(|(_, group)| group.tail_bytes());
-            let Some(largest) = largest.map(|(id, _)| *id) else { return };
+            let Some(largest) = largest.map(|(id, _)| *id) else {
+                return;
+            };
             let before = self.tail_bytes;
             self.change(largest, |group, _| group.evict_half(synced));
             if self.tail_bytes == before {
@@ -377,10 +405,12 @@ impl State {
             return Vec::new();
         };
         let mut taken = 0;
-        let entries = self
-            .groups
-            .iter()
-            .flat_map(|(id, group)| group.index.in_segment(oldest).map(|(index, location)| (*id, index, location)));
+        let entries = self.groups.iter().flat_map(|(id, group)| {
+            group
+                .index
+                .in_segment(oldest)
+                .map(|(index, location)| (*id, index, location))
+        });
         entries
             .take_while(|(_, _, location)| {
                 let more = taken < bytes;
@@ -413,7 +443,10 @@ fn check_marker_len(marker: &Bytes) -> Result<(), LogError> {
     if marker.len() <= MARKER_BYTES_MAX {
         return Ok(());
     }
-    Err(rejected(format!("vote or commit marker is too large ({} bytes)", marker.len())))
+    Err(rejected(format!(
+        "vote or commit marker is too large ({} bytes)",
+        marker.len()
+    )))
 }
 
 fn rejected(why: String) -> LogError {

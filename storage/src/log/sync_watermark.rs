@@ -107,7 +107,12 @@ impl Position {
             hash_chain: fields.next()?,
             segment: fields.next()?,
             segment_bytes: fields.next()?,
-            files: files.as_chunks::<4>().0.iter().map(|number| u32::from_le_bytes(*number)).collect(),
+            files: files
+                .as_chunks::<4>()
+                .0
+                .iter()
+                .map(|number| u32::from_le_bytes(*number))
+                .collect(),
         })
     }
 }
@@ -115,7 +120,13 @@ impl Position {
 /// Reads the watermark. Returns `None` if the file is missing and not `required`, or if the operator requested a
 /// rebuild.
 pub(super) fn read(vfs: &dyn Vfs, path: &Path, how: Open, required: bool) -> Result<Option<Position>, LogError> {
-    let corrupt = |what: String| LogError::from(Corruption { file: path.to_owned(), offset: 0, what });
+    let corrupt = |what: String| {
+        LogError::from(Corruption {
+            file: path.to_owned(),
+            offset: 0,
+            what,
+        })
+    };
     let unreadable = |error: io::Error| corrupt(format!("the sync watermark cannot be read: {error}"));
     let file = match vfs.open(path, how) {
         Ok(file) => file,
@@ -133,7 +144,9 @@ pub(super) fn read(vfs: &dyn Vfs, path: &Path, how: Open, required: bool) -> Res
     }
     let slots = bytes.chunks(PAGE).filter_map(Position::decode);
     let newest = slots.max_by_key(|position| position.batch);
-    newest.map(Some).ok_or_else(|| corrupt("the sync watermark is corrupt".to_owned()))
+    newest
+        .map(Some)
+        .ok_or_else(|| corrupt("the sync watermark is corrupt".to_owned()))
 }
 
 /// The open watermark file. One thread writes it; another may sync it.
@@ -168,12 +181,17 @@ impl SyncWatermark {
         }
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
         vfs.sync_dir(parent.unwrap_or(Path::new(".")))?;
-        Ok(Self { path, file, unsynced: Mutex::default() })
+        Ok(Self {
+            path,
+            file,
+            unsynced: Mutex::default(),
+        })
     }
 
     /// Records that a batch has been synced. Does not sync the watermark itself.
     pub(super) fn write(&self, position: &Position, begins_segment: bool) -> io::Result<()> {
-        self.file.write_at(&position.encode(), position.batch % 2 * PAGE as u64)?;
+        self.file
+            .write_at(&position.encode(), position.batch % 2 * PAGE as u64)?;
         let mut unsynced = self.unsynced.lock();
         unsynced.batch = true;
         unsynced.segment |= begins_segment;

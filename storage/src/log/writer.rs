@@ -49,7 +49,9 @@ pub(super) fn start(shared: &Arc<Shared>, tasks: &Tasks, session: u32, position:
         tasks.spawn(writer.run_as_task());
         return Ok(());
     }
-    thread::Builder::new().name("log-writer".to_owned()).spawn(move || writer.run_on_thread())?;
+    thread::Builder::new()
+        .name("log-writer".to_owned())
+        .spawn(move || writer.run_on_thread())?;
     let shared = Arc::clone(shared);
     thread::Builder::new().name("log-gc".to_owned()).spawn(move || {
         if catch_unwind(AssertUnwindSafe(|| gc::run(&shared))).is_err() {
@@ -115,7 +117,9 @@ impl Writer {
         self.position.batch = batch.number;
         self.position.hash_chain = batch.seal(self.session, self.position.hash_chain);
         self.written_bytes.increment(batch.sealed().len() as u64);
-        file.file.write_at(batch.sealed(), batch.offset).map_err(|error| io_failure("write", &file.path, &error))
+        file.file
+            .write_at(batch.sealed(), batch.offset)
+            .map_err(|error| io_failure("write", &file.path, &error))
     }
 
     fn sync(&self, batch: &Batch) -> Result<(), LogError> {
@@ -149,7 +153,12 @@ impl Writer {
 
     /// Waits for the simulated duration of a sync, letting other tasks run.
     async fn simulate_sync_delay(&self) {
-        let delay = || self.current.as_ref().map(|(_, file)| file.file.sync_delay()).unwrap_or_default();
+        let delay = || {
+            self.current
+                .as_ref()
+                .map(|(_, file)| file.file.sync_delay())
+                .unwrap_or_default()
+        };
         while delay() == std::time::Duration::MAX {
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         }
@@ -179,7 +188,11 @@ impl Writer {
 
     fn new_file(&self, segment: u64) -> Result<Arc<SegmentFile>, LogError> {
         let bytes = self.shared.options.segment_bytes;
-        let file = self.shared.files.take(bytes).map_err(|error| segment_file_error(&self.shared, &error))?;
+        let file = self
+            .shared
+            .files
+            .take(bytes)
+            .map_err(|error| segment_file_error(&self.shared, &error))?;
         self.shared.state.lock().segments.set_file(segment, Arc::clone(&file));
         Ok(file)
     }
@@ -187,7 +200,10 @@ impl Writer {
 
 /// Makes the sync watermark durable.
 pub(super) fn flush_watermark(shared: &Shared) -> Result<(), LogError> {
-    shared.watermark.sync().map_err(|error| io_failure("sync", &shared.watermark.path, &error))
+    shared
+        .watermark
+        .sync()
+        .map_err(|error| io_failure("sync", &shared.watermark.path, &error))
 }
 
 fn io_failure(what: &str, path: &Path, error: &io::Error) -> LogError {
@@ -196,9 +212,19 @@ fn io_failure(what: &str, path: &Path, error: &io::Error) -> LogError {
 
 /// Converts an error from creating or deleting a segment file.
 pub(super) fn segment_file_error(shared: &Shared, error: &io::Error) -> LogError {
-    classify(format!("failed to prepare a segment in {}: {error}", shared.files.dir().display()), error)
+    classify(
+        format!(
+            "failed to prepare a segment in {}: {error}",
+            shared.files.dir().display()
+        ),
+        error,
+    )
 }
 
 fn classify(what: String, error: &io::Error) -> LogError {
-    if crate::fatal::is_disk_full(error) { LogError::Full(what.into()) } else { LogError::Poisoned(what.into()) }
+    if crate::fatal::is_disk_full(error) {
+        LogError::Full(what.into())
+    } else {
+        LogError::Poisoned(what.into())
+    }
 }

@@ -220,7 +220,11 @@ impl BatchBuilder {
 
     /// Returns a savepoint for [`BatchBuilder::roll_back`].
     pub fn savepoint(&self) -> Savepoint {
-        Savepoint { bytes: self.bytes.len(), ops: self.ops, error: self.error }
+        Savepoint {
+            bytes: self.bytes.len(),
+            ops: self.ops,
+            error: self.error,
+        }
     }
 
     /// Removes the operations added since `savepoint`, along with any validation error that they caused.
@@ -321,9 +325,14 @@ impl BatchBuilder {
             return Err(error);
         }
         if self.bytes.len() > BATCH_BYTES_MAX {
-            return Err(Malformed::TooLong { bytes: self.bytes.len() });
+            return Err(Malformed::TooLong {
+                bytes: self.bytes.len(),
+            });
         }
-        Ok(Batch { bytes: Bytes::from(self.bytes), ops: self.ops })
+        Ok(Batch {
+            bytes: Bytes::from(self.bytes),
+            ops: self.ops,
+        })
     }
 
     fn push_op(&mut self, kind: u8, key: &[u8]) {
@@ -365,7 +374,11 @@ fn check(op: Op<'_>) -> Result<(), Malformed> {
         Op::DeleteRange { start, end } => {
             check_key(start)?;
             check_key(end)?;
-            if start < end { Ok(()) } else { Err(Malformed::EmptyRange) }
+            if start < end {
+                Ok(())
+            } else {
+                Err(Malformed::EmptyRange)
+            }
         }
     }
 }
@@ -383,14 +396,23 @@ pub(super) fn take_op<'a>(rest: &mut &'a [u8]) -> Option<Op<'a>> {
     *rest = after;
     let first = take_bytes(rest)?;
     match *kind {
-        PUT => Some(Op::Put { key: first, value: take_bytes(rest)? }),
+        PUT => Some(Op::Put {
+            key: first,
+            value: take_bytes(rest)?,
+        }),
         DELETE => Some(Op::Delete { key: first }),
         SINGLE_DELETE => Some(Op::SingleDelete { key: first }),
-        DELETE_RANGE => Some(Op::DeleteRange { start: first, end: take_bytes(rest)? }),
+        DELETE_RANGE => Some(Op::DeleteRange {
+            start: first,
+            end: take_bytes(rest)?,
+        }),
         ADD => {
             let (amount, after) = rest.split_first_chunk()?;
             *rest = after;
-            Some(Op::Add { key: first, amount: i64::from_le_bytes(*amount) })
+            Some(Op::Add {
+                key: first,
+                amount: i64::from_le_bytes(*amount),
+            })
         }
         _ => None,
     }

@@ -55,7 +55,11 @@ enum Removal {
 impl Buffer {
     /// Creates an empty buffer with room for `bytes` of batches.
     pub fn with_capacity(bytes: usize) -> Self {
-        Self { bytes: Vec::with_capacity(bytes), buckets: vec![Vec::new(); LAST_BUCKET + 1], slot_ops_max: 0 }
+        Self {
+            bytes: Vec::with_capacity(bytes),
+            buckets: vec![Vec::new(); LAST_BUCKET + 1],
+            slot_ops_max: 0,
+        }
     }
 
     /// Returns whether `batch` can be buffered.
@@ -92,12 +96,19 @@ impl Buffer {
 
     /// Returns the fewest operations that have the same effect as the buffered ones, in key order.
     pub fn coalesced(&self) -> impl Iterator<Item = Op<'_>> {
-        (0..=LAST_BUCKET).flat_map(|bucket| changes(self.ops(bucket, usize::MAX))).flat_map(Change::ops)
+        (0..=LAST_BUCKET)
+            .flat_map(|bucket| changes(self.ops(bucket, usize::MAX)))
+            .flat_map(Change::ops)
     }
 
     /// Returns the operations of a bucket that were buffered when the buffer had `length` bytes.
     fn ops(&self, bucket: usize, length: usize) -> impl Iterator<Item = Op<'_>> {
-        let offsets = self.buckets.get(bucket).into_iter().flatten().take_while(move |offset| **offset < length);
+        let offsets = self
+            .buckets
+            .get(bucket)
+            .into_iter()
+            .flatten()
+            .take_while(move |offset| **offset < length);
         offsets.filter_map(|offset| batch::take_op(&mut self.bytes.get(*offset..)?))
     }
 }
@@ -128,7 +139,9 @@ impl<'a> Change<&'a [u8]> {
             Some(Removal::Plain) | None => None,
         };
         let put = self.put.map(|value| Op::Put { key, value });
-        [removal, put, self.added.map(|amount| Op::Add { key, amount })].into_iter().flatten()
+        [removal, put, self.added.map(|amount| Op::Add { key, amount })]
+            .into_iter()
+            .flatten()
     }
 }
 
@@ -141,7 +154,12 @@ fn changes<'a>(ops: impl Iterator<Item = Op<'a>>) -> Vec<Change<&'a [u8]>> {
     for op in ops {
         let key = op.first_key();
         if changes.last().is_none_or(|last| last.key != key) {
-            changes.push(Change { key, removal: None, put: None, added: None });
+            changes.push(Change {
+                key,
+                removal: None,
+                put: None,
+                added: None,
+            });
         }
         if let Some(change) = changes.last_mut() {
             change.fold(op);

@@ -97,7 +97,12 @@ fn all_rows(rows: &dyn Read) -> Map {
 
 fn map(rows: &[(&str, &str)]) -> Map {
     rows.iter()
-        .map(|(key, value)| (Bytes::copy_from_slice(key.as_bytes()), Bytes::copy_from_slice(value.as_bytes())))
+        .map(|(key, value)| {
+            (
+                Bytes::copy_from_slice(key.as_bytes()),
+                Bytes::copy_from_slice(value.as_bytes()),
+            )
+        })
         .collect()
 }
 
@@ -110,16 +115,26 @@ fn writes_are_read_back(subject: &mut dyn Subject) {
     let store = subject.store();
     assert_eq!(get(store, "a"), None);
     write(store, &[("a", "1"), ("b", "2"), ("empty", "")]);
-    assert_eq!((get(store, "a"), get(store, "empty"), get(store, "c")), (Some("1".into()), Some(String::new()), None));
+    assert_eq!(
+        (get(store, "a"), get(store, "empty"), get(store, "c")),
+        (Some("1".into()), Some(String::new()), None)
+    );
     let found = store.multi_get(&[b"c", b"b", b"a"]).expect("the read succeeds");
-    assert_eq!(found, [None, Some(Bytes::from_static(b"2")), Some(Bytes::from_static(b"1"))]);
+    assert_eq!(
+        found,
+        [None, Some(Bytes::from_static(b"2")), Some(Bytes::from_static(b"1"))]
+    );
     assert_eq!(store.multi_get(&[]), Ok(vec![]));
 
     let large = "x".repeat(300_000);
     write(store, &[("a", "3"), ("large", &large)]);
-    store.write(&[batch(|batch| batch.delete(b"b"))]).expect("the write succeeds");
+    store
+        .write(&[batch(|batch| batch.delete(b"b"))])
+        .expect("the write succeeds");
     store.write(&[]).expect("writing no batches succeeds");
-    store.write(&[Batch::default()]).expect("writing an empty batch succeeds");
+    store
+        .write(&[Batch::default()])
+        .expect("writing an empty batch succeeds");
     assert_eq!(all_rows(store), map(&[("a", "3"), ("empty", ""), ("large", &large)]));
     store.flush().expect("the flush succeeds");
     assert_eq!(all_rows(store), map(&[("a", "3"), ("empty", ""), ("large", &large)]));
@@ -135,7 +150,11 @@ fn scans_respect_their_range(subject: &mut dyn Subject) {
         let mut keys = Vec::new();
         let visited = store.scan(range, direction, &mut |key, _| {
             keys.push(String::from_utf8(key.to_vec()).expect("tests write text"));
-            if keys.len() == stop { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            if keys.len() == stop {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
         });
         visited.expect("the scan succeeds");
         keys
@@ -144,7 +163,11 @@ fn scans_respect_their_range(subject: &mut dyn Subject) {
     assert_eq!(scan(&range("b", "d"), Direction::Reverse, 9), ["c", "b\0", "b"]);
     assert_eq!(scan(&range("b", "d"), Direction::Reverse, 1), ["c"]);
     assert_eq!(scan(&range("aa", "b"), Direction::Forward, 9), [""; 0]);
-    assert_eq!(scan(&range("d", "a"), Direction::Forward, 9), [""; 0], "an empty range has no rows");
+    assert_eq!(
+        scan(&range("d", "a"), Direction::Forward, 9),
+        [""; 0],
+        "an empty range has no rows"
+    );
     assert_eq!(scan(&KeyRange::one(&b"b"[..]), Direction::Forward, 9), ["b"]);
 }
 
@@ -158,17 +181,28 @@ fn probe_has_no_false_negatives(subject: &mut dyn Subject) {
         for number in (2 * part..2_000).step_by(8) {
             rows.put(&[&entity(number).start[..], b"row"].concat(), &[7; 100]);
         }
-        store.write(&[rows.finish().expect("the batch is well-formed")]).expect("the write succeeds");
+        store
+            .write(&[rows.finish().expect("the batch is well-formed")])
+            .expect("the write succeeds");
     }
     // Probe twice: with a cold cache and with a warm one.
     for _ in 0..2 {
         let mut is_empty = store.probe();
         let empty: Vec<u16> = (0..2_000).filter(|number| is_empty(&entity(*number))).collect();
         assert!(empty.iter().all(|number| number % 2 == 1), "{empty:?}");
-        assert!(empty.len() > 900, "only {} of 1,000 missing entities were ruled out", empty.len());
-        assert!(!is_empty(&KeyRange::new(entity(3).start, entity(2).end)), "the range spans several owners");
+        assert!(
+            empty.len() > 900,
+            "only {} of 1,000 missing entities were ruled out",
+            empty.len()
+        );
+        assert!(
+            !is_empty(&KeyRange::new(entity(3).start, entity(2).end)),
+            "the range spans several owners"
+        );
         store
-            .scan(&KeyRange::all(), Direction::Forward, &mut |_, _| ControlFlow::Continue(()))
+            .scan(&KeyRange::all(), Direction::Forward, &mut |_, _| {
+                ControlFlow::Continue(())
+            })
             .expect("the scan succeeds");
     }
 }
@@ -185,25 +219,51 @@ fn cursors_are_bounded_and_isolated(subject: &mut dyn Subject) {
             let mut shown = String::new();
             let mut rows = 0;
             let visited = cursor.scan(range, direction, &mut |key, value| {
-                shown.push_str(&format!("{}={} ", String::from_utf8_lossy(key), String::from_utf8_lossy(value)));
+                shown.push_str(&format!(
+                    "{}={} ",
+                    String::from_utf8_lossy(key),
+                    String::from_utf8_lossy(value)
+                ));
                 rows += 1;
-                if rows == stop { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                if rows == stop {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
             });
             visited.expect("the scan succeeds");
             shown.replace('\0', "0").trim_end().to_owned()
         };
-        assert_eq!(scan(&range("a", "z"), Direction::Forward, 9), "b=2 b0=4 c=3 d=5", "limited to the bounds");
+        assert_eq!(
+            scan(&range("a", "z"), Direction::Forward, 9),
+            "b=2 b0=4 c=3 d=5",
+            "limited to the bounds"
+        );
         assert_eq!(scan(&range("a", "z"), Direction::Reverse, 9), "d=5 c=3 b0=4 b=2");
-        assert_eq!(scan(&range("b", "d"), Direction::Reverse, 9), "c=3 b0=4 b=2", "the end is exclusive");
-        assert_eq!(scan(&range("c", "cc"), Direction::Reverse, 9), "c=3", "the end key does not exist");
-        assert_eq!(scan(&range("b", "d"), Direction::Forward, 1), "b=2", "stops when the visitor breaks");
+        assert_eq!(
+            scan(&range("b", "d"), Direction::Reverse, 9),
+            "c=3 b0=4 b=2",
+            "the end is exclusive"
+        );
+        assert_eq!(
+            scan(&range("c", "cc"), Direction::Reverse, 9),
+            "c=3",
+            "the end key does not exist"
+        );
+        assert_eq!(
+            scan(&range("b", "d"), Direction::Forward, 1),
+            "b=2",
+            "stops when the visitor breaks"
+        );
         assert_eq!(scan(&range("b\0", "d"), Direction::Forward, 9), "b0=4 c=3");
         assert_eq!(scan(&range("d", "b"), Direction::Forward, 9), "");
         assert_eq!(scan(&range("e", "f"), Direction::Forward, 9), "", "outside the bounds");
         write(store, &[("c", "3")]);
     };
     check(store);
-    store.write(&[batch(|batch| batch.delete(b"c\0"))]).expect("the write succeeds");
+    store
+        .write(&[batch(|batch| batch.delete(b"c\0"))])
+        .expect("the write succeeds");
     check(&*store.view());
 }
 
@@ -211,14 +271,20 @@ fn pages_respect_their_limits(subject: &mut dyn Subject) {
     let store = subject.store();
     write(store, &[("a", "11"), ("b", "22"), ("c", "33")]);
     let page = |rows, bytes, direction| {
-        let page = store.page(&KeyRange::all(), direction, Limit { rows, bytes }).expect("the scan succeeds");
+        let page = store
+            .page(&KeyRange::all(), direction, Limit { rows, bytes })
+            .expect("the scan succeeds");
         let keys: Vec<Bytes> = page.rows.into_iter().map(|(key, _)| key).collect();
         (keys.concat(), page.more)
     };
     assert_eq!(page(2, 100, Direction::Forward), (b"ab".to_vec(), true));
     assert_eq!(page(3, 100, Direction::Forward), (b"abc".to_vec(), false));
     assert_eq!(page(9, 4, Direction::Reverse), (b"cb".to_vec(), true));
-    assert_eq!(page(9, 0, Direction::Forward), (b"a".to_vec(), true), "one row always fits");
+    assert_eq!(
+        page(9, 0, Direction::Forward),
+        (b"a".to_vec(), true),
+        "one row always fits"
+    );
     assert_eq!(page(0, 9, Direction::Forward), (vec![], true));
 }
 
@@ -227,12 +293,20 @@ fn views_are_isolated(subject: &mut dyn Subject) {
     write(store, &[("a", "1"), ("b", "2")]);
     let view = store.view();
     write(store, &[("a", "9"), ("c", "9")]);
-    store.write(&[batch(|batch| batch.delete_range(&range("b", "c")))]).expect("the write succeeds");
+    store
+        .write(&[batch(|batch| batch.delete_range(&range("b", "c")))])
+        .expect("the write succeeds");
     store.flush().expect("the flush succeeds");
     let before = map(&[("a", "1"), ("b", "2")]);
     assert_eq!(all_rows(&*view), before);
-    assert_eq!((get(&*view, "a"), get(&*view, "b"), get(&*view, "c")), (Some("1".into()), Some("2".into()), None));
-    assert_eq!(view.multi_get(&[b"c", b"b"]), Ok(vec![None, Some(Bytes::from_static(b"2"))]));
+    assert_eq!(
+        (get(&*view, "a"), get(&*view, "b"), get(&*view, "c")),
+        (Some("1".into()), Some("2".into()), None)
+    );
+    assert_eq!(
+        view.multi_get(&[b"c", b"b"]),
+        Ok(vec![None, Some(Bytes::from_static(b"2"))])
+    );
     assert_eq!(all_rows(store), map(&[("a", "9"), ("c", "9")]));
     assert_eq!(all_rows(&*store.view()), all_rows(store));
 }
@@ -249,9 +323,13 @@ fn writes_apply_in_order(subject: &mut dyn Subject) {
         batch.delete_range(&range("b", "c"));
         batch.put(b"c", b"1");
     });
-    store.write(&[first, second, put("b", "3")]).expect("the write succeeds");
+    store
+        .write(&[first, second, put("b", "3")])
+        .expect("the write succeeds");
     assert_eq!(all_rows(store), map(&[("a", "2"), ("b", "3"), ("c", "1")]));
-    store.write(&[batch(|batch| batch.single_delete(b"c"))]).expect("the write succeeds");
+    store
+        .write(&[batch(|batch| batch.single_delete(b"c"))])
+        .expect("the write succeeds");
     assert_eq!(all_rows(store), map(&[("a", "2"), ("b", "3")]));
 }
 
@@ -264,7 +342,9 @@ fn counters_accumulate(subject: &mut dyn Subject) {
             .map(|bytes| i64::from_le_bytes(bytes[..].try_into().expect("8 bytes")))
     };
     let add = |store: &dyn StateStore, key: &[u8], amount: i64| {
-        store.write(&[batch(|batch| batch.add(key, amount))]).expect("the write succeeds");
+        store
+            .write(&[batch(|batch| batch.add(key, amount))])
+            .expect("the write succeeds");
     };
     for amount in 1..=10 {
         add(subject.store(), b"n", amount);
@@ -274,10 +354,16 @@ fn counters_accumulate(subject: &mut dyn Subject) {
     }
     add(subject.store(), b"n", -5);
     assert_eq!(number(subject.store(), b"n"), Some(50));
-    subject.store().write(&[batch(|batch| batch.put(b"n", &7_i64.to_le_bytes()))]).expect("the write succeeds");
+    subject
+        .store()
+        .write(&[batch(|batch| batch.put(b"n", &7_i64.to_le_bytes()))])
+        .expect("the write succeeds");
     add(subject.store(), b"n", 1);
     assert_eq!(number(subject.store(), b"n"), Some(8));
-    subject.store().write(&[batch(|batch| batch.delete_range(&range("n", "o")))]).expect("the write succeeds");
+    subject
+        .store()
+        .write(&[batch(|batch| batch.delete_range(&range("n", "o")))])
+        .expect("the write succeeds");
     assert_eq!(number(subject.store(), b"n"), None);
     add(subject.store(), b"n", 3);
     add(subject.store(), b"n", -3);
@@ -291,7 +377,10 @@ fn only_flushed_writes_survive_a_crash(subject: &mut dyn Subject) {
     write(subject.store(), &[("a", "1"), ("b", "1")]);
     subject.store().flush().expect("the flush succeeds");
     write(subject.store(), &[("a", "2"), ("c", "2")]);
-    subject.store().write(&[batch(|batch| batch.delete(b"b"))]).expect("the write succeeds");
+    subject
+        .store()
+        .write(&[batch(|batch| batch.delete(b"b"))])
+        .expect("the write succeeds");
     if !subject.crash() {
         return;
     }
@@ -317,7 +406,9 @@ fn persisted_returns_flushed_rows(subject: &mut dyn Subject) {
     assert_eq!(persisted("a"), Some("1".into()));
     write(store, &[("a", "2")]);
     assert_eq!((persisted("a"), get(store, "a")), (Some("1".into()), Some("2".into())));
-    store.write(&[batch(|batch| batch.delete(b"a"))]).expect("the write succeeds");
+    store
+        .write(&[batch(|batch| batch.delete(b"a"))])
+        .expect("the write succeeds");
     assert_eq!((persisted("a"), get(store, "a")), (Some("1".into()), None));
     store.flush().expect("the flush succeeds");
     assert_eq!(persisted("a"), None);
@@ -326,17 +417,44 @@ fn persisted_returns_flushed_rows(subject: &mut dyn Subject) {
 fn snapshot_replaces_its_whole_span(subject: &mut dyn Subject) {
     let Some(directory) = subject.scratch() else { return };
     let store = subject.store();
-    write(store, &[("b1", "1"), ("b2", "1"), ("b3", "1"), ("g7", "state 1"), ("a", "low"), ("c", "high")]);
+    write(
+        store,
+        &[
+            ("b1", "1"),
+            ("b2", "1"),
+            ("b3", "1"),
+            ("g7", "state 1"),
+            ("a", "low"),
+            ("c", "high"),
+        ],
+    );
     let view = store.view();
-    let files = view.export(&[range("b", "c"), range("g7", "g8")], &directory).expect("the export succeeds");
+    let files = view
+        .export(&[range("b", "c"), range("g7", "g8")], &directory)
+        .expect("the export succeeds");
     drop(view);
-    assert!(files.iter().all(|file| file.path.starts_with(&directory) && file.bytes > 0));
+    assert!(
+        files
+            .iter()
+            .all(|file| file.path.starts_with(&directory) && file.bytes > 0)
+    );
 
     // Add rows that the snapshot lacks: flushed, unflushed, and at both ends of its span.
     write(store, &[("b", "new"), ("b2", "2"), ("b4", "2"), ("g7x", "new")]);
     store.flush().expect("the flush succeeds");
-    write(store, &[("b2", "3"), ("b9", "3"), ("a", "low 2"), ("g7", "state 2"), ("g8", "other")]);
-    store.write(&[batch(|batch| batch.delete(b"b1"))]).expect("the write succeeds");
+    write(
+        store,
+        &[
+            ("b2", "3"),
+            ("b9", "3"),
+            ("a", "low 2"),
+            ("g7", "state 2"),
+            ("g8", "other"),
+        ],
+    );
+    store
+        .write(&[batch(|batch| batch.delete(b"b1"))])
+        .expect("the write succeeds");
     let view = store.view();
     let before = all_rows(store);
     store.ingest(&files, &put("n", "extra")).expect("the ingest succeeds");
@@ -356,12 +474,16 @@ fn snapshot_replaces_its_whole_span(subject: &mut dyn Subject) {
     assert!(store.ingest(&files, &Batch::default()).is_err(), "the files are gone");
     write(store, &[("b4", "5")]);
     assert_eq!(get(store, "b4"), Some("5".into()));
-    store.write(&[batch(|batch| batch.delete(b"b2"))]).expect("the write succeeds");
+    store
+        .write(&[batch(|batch| batch.delete(b"b2"))])
+        .expect("the write succeeds");
     assert_eq!(get(store, "b2"), None);
 }
 
 fn spans_partition_the_ranges(subject: &mut dyn Subject) {
-    let (Some(directory), Some(empty)) = (subject.scratch(), subject.scratch()) else { return };
+    let (Some(directory), Some(empty)) = (subject.scratch(), subject.scratch()) else {
+        return;
+    };
     let store = subject.store();
     // Use incompressible values so that the snapshot needs several files.
     let value = |number: u32| {
@@ -375,16 +497,27 @@ fn spans_partition_the_ranges(subject: &mut dyn Subject) {
     }
     let before = all_rows(store);
     let whole = range("k", "l");
-    let files = store.view().export(std::slice::from_ref(&whole), &directory).expect("the export succeeds");
+    let files = store
+        .view()
+        .export(std::slice::from_ref(&whole), &directory)
+        .expect("the export succeeds");
     assert!(files.len() > 2, "expected more than {} files", files.len());
     let strays = (0..2000).map(|number| batch(|batch| batch.put(format!("k{number:04}x").as_bytes(), b"stray")));
     store.write(&strays.collect::<Vec<_>>()).expect("the write succeeds");
     store.ingest(&files, &Batch::default()).expect("the ingest succeeds");
     assert_eq!(rows_in(store, &whole), before);
 
-    let files = store.view().export(&[range("l", "m"), range("o", "p")], &empty).expect("the export succeeds");
-    write(store, &[("l", "stray"), ("lz", "stray"), ("m", "not in it"), ("o", "stray")]);
-    store.ingest(&files, &Batch::default()).expect("a snapshot without rows can be ingested");
+    let files = store
+        .view()
+        .export(&[range("l", "m"), range("o", "p")], &empty)
+        .expect("the export succeeds");
+    write(
+        store,
+        &[("l", "stray"), ("lz", "stray"), ("m", "not in it"), ("o", "stray")],
+    );
+    store
+        .ingest(&files, &Batch::default())
+        .expect("a snapshot without rows can be ingested");
     assert_eq!(rows_in(store, &range("l", "z")), map(&[("m", "not in it")]));
 }
 
@@ -395,12 +528,18 @@ fn parts_of_a_snapshot_are_from_one_moment(subject: &mut dyn Subject) {
     let (view, before) = (store.view(), all_rows(store));
     let (mut rest, mut files) = (range("b", "c"), Vec::new());
     while !rest.is_empty() {
-        let part = SnapshotPart { directory: &directory, number: files.len(), bytes: 0 };
+        let part = SnapshotPart {
+            directory: &directory,
+            number: files.len(),
+            bytes: 0,
+        };
         let (file, next) = view.export_part(&rest, part).expect("the export succeeds");
         files.push(file);
         rest = next;
         write(store, &[("b0", "2"), ("b1", "2"), ("b3", "2")]);
-        store.write(&[batch(|batch| batch.delete(b"b2"))]).expect("the write succeeds");
+        store
+            .write(&[batch(|batch| batch.delete(b"b2"))])
+            .expect("the write succeeds");
         store.flush().expect("the flush succeeds");
     }
     assert_eq!(files.len(), 3);
@@ -411,26 +550,43 @@ fn parts_of_a_snapshot_are_from_one_moment(subject: &mut dyn Subject) {
 fn ingest_persists_itself_and_earlier_writes(subject: &mut dyn Subject) {
     let Some(directory) = subject.scratch() else { return };
     write(subject.store(), &[("b1", "1")]);
-    let files = subject.store().view().export(&[range("b", "c")], &directory).expect("the export succeeds");
+    let files = subject
+        .store()
+        .view()
+        .export(&[range("b", "c")], &directory)
+        .expect("the export succeeds");
     write(subject.store(), &[("b1", "2")]);
     subject.store().flush().expect("the flush succeeds");
     // The unflushed write does not overlap the snapshot, so only the ingest's own flush makes it durable.
     write(subject.store(), &[("other", "before")]);
-    subject.store().ingest(&files, &put("b2", "on top")).expect("the ingest succeeds");
+    subject
+        .store()
+        .ingest(&files, &put("b2", "on top"))
+        .expect("the ingest succeeds");
     write(subject.store(), &[("other", "after")]);
     let persisted = subject.store().persisted(b"b1").expect("the read succeeds");
     assert_eq!(persisted, Some(Bytes::from_static(b"1")));
     assert!(subject.crash());
-    assert_eq!(all_rows(subject.store()), map(&[("b1", "1"), ("b2", "on top"), ("other", "before")]));
+    assert_eq!(
+        all_rows(subject.store()),
+        map(&[("b1", "1"), ("b2", "on top"), ("other", "before")])
+    );
 
     let Some(directory) = subject.scratch() else { return };
-    let files = subject.store().view().export(&[range("b", "c")], &directory).expect("the export succeeds");
+    let files = subject
+        .store()
+        .view()
+        .export(&[range("b", "c")], &directory)
+        .expect("the export succeeds");
     let clear = batch(|batch| batch.delete_range(&range("c", "p")));
     subject.store().ingest(&files, &clear).expect("the ingest succeeds");
     assert!(subject.crash());
     assert_eq!(all_rows(subject.store()), map(&[("b1", "1"), ("b2", "on top")]));
 
-    subject.store().ingest(&[], &put("x", "alone")).expect("a batch alone can be ingested");
+    subject
+        .store()
+        .ingest(&[], &put("x", "alone"))
+        .expect("a batch alone can be ingested");
     assert!(subject.crash());
     assert_eq!(get(subject.store(), "x"), Some("alone".into()));
 }
@@ -438,7 +594,11 @@ fn ingest_persists_itself_and_earlier_writes(subject: &mut dyn Subject) {
 fn rejects_corrupt_snapshots(subject: &mut dyn Subject) {
     let Some(first) = subject.scratch() else { return };
     write(subject.store(), &[("a", "1"), ("b1", "1"), ("b2", "some longer value")]);
-    let files = subject.store().view().export(&[range("b", "c")], &first).expect("the export succeeds");
+    let files = subject
+        .store()
+        .view()
+        .export(&[range("b", "c")], &first)
+        .expect("the export succeeds");
     write(subject.store(), &[("b1", "2")]);
     let before = all_rows(subject.store());
     for bit in (0..files[0].bytes * 8).step_by(61) {
@@ -450,11 +610,23 @@ fn rejects_corrupt_snapshots(subject: &mut dyn Subject) {
         assert_eq!(file, files[0].path.display().to_string());
         subject.flip_bit(&files[0], bit);
     }
-    let missing = SnapshotFile { path: first.join("missing"), ..files[0].clone() };
-    assert!(matches!(subject.store().ingest(&[missing], &Batch::default()), Err(Error::Corrupt { .. })));
+    let missing = SnapshotFile {
+        path: first.join("missing"),
+        ..files[0].clone()
+    };
+    assert!(matches!(
+        subject.store().ingest(&[missing], &Batch::default()),
+        Err(Error::Corrupt { .. })
+    ));
     assert_eq!(all_rows(subject.store()), before);
-    subject.store().ingest(&files, &Batch::default()).expect("the file is intact again");
-    assert_eq!(all_rows(subject.store()), map(&[("a", "1"), ("b1", "1"), ("b2", "some longer value")]));
+    subject
+        .store()
+        .ingest(&files, &Batch::default())
+        .expect("the file is intact again");
+    assert_eq!(
+        all_rows(subject.store()),
+        map(&[("a", "1"), ("b1", "1"), ("b2", "some longer value")])
+    );
 }
 
 fn rejects_invalid_calls(subject: &mut dyn Subject) {
@@ -463,12 +635,18 @@ fn rejects_invalid_calls(subject: &mut dyn Subject) {
     write(store, &[("a", "1")]);
     let rejected = |result: super::Result<()>| assert!(matches!(result, Err(Error::Invalid(_))), "{result:?}");
     rejected(store.ingest(&[], &batch(|batch| batch.delete(b"a"))));
-    rejected(store.ingest(&[], &batch(|batch| [b"k", b"k"].iter().for_each(|key| batch.put(*key, b"v")))));
+    rejected(store.ingest(
+        &[],
+        &batch(|batch| [b"k", b"k"].iter().for_each(|key| batch.put(*key, b"v"))),
+    ));
     rejected(store.reclaim(&range("b", "a")));
     if let Some(directory) = scratch {
         let view = store.view();
-        for ranges in [&[range("b", "c"), range("a", "b")][..], &[range("a", "c"), range("b", "d")], &[range("a", "a")]]
-        {
+        for ranges in [
+            &[range("b", "c"), range("a", "b")][..],
+            &[range("a", "c"), range("b", "d")],
+            &[range("a", "a")],
+        ] {
             rejected(view.export(ranges, &directory).map(drop));
         }
         assert_eq!(view.export(&[], &directory), Ok(vec![]));
@@ -483,7 +661,10 @@ fn reclaim_preserves_adjacent_ranges(subject: &mut dyn Subject) {
         let rows = ('a'..='e').flat_map(|first| (0..50).map(move |number| format!("{first}{number:02}")));
         let batches: Vec<Batch> = rows.map(|key| put(&key, &format!("{round}{value}"))).collect();
         subject.store().write(&batches).expect("the write succeeds");
-        write(subject.store(), &[("c", "first of its range"), ("d", "first of the next")]);
+        write(
+            subject.store(),
+            &[("c", "first of its range"), ("d", "first of the next")],
+        );
         subject.store().flush().expect("the flush succeeds");
     }
     let store = subject.store();
@@ -492,15 +673,24 @@ fn reclaim_preserves_adjacent_ranges(subject: &mut dyn Subject) {
         batch.put(b"record", b"removed");
         batch.delete_range(&range("c", "d"));
     });
-    assert!(matches!(store.reclaim(&range("c", "d")), Err(Error::Invalid(_))), "the range still contains rows");
+    assert!(
+        matches!(store.reclaim(&range("c", "d")), Err(Error::Invalid(_))),
+        "the range still contains rows"
+    );
     store.write(&[removed]).expect("the write succeeds");
     store.reclaim(&range("c", "d")).expect("the range is empty");
     assert_eq!(rows_in(store, &range("c", "d")), Map::new());
-    assert_eq!([range("a", "c"), range("d", "f")].map(|range| rows_in(store, &range)), others);
+    assert_eq!(
+        [range("a", "c"), range("d", "f")].map(|range| rows_in(store, &range)),
+        others
+    );
     if subject.crash() {
         let store = subject.store();
         assert_eq!(rows_in(store, &range("c", "d")), Map::new());
-        assert_eq!([range("a", "c"), range("d", "f")].map(|range| rows_in(store, &range)), others);
+        assert_eq!(
+            [range("a", "c"), range("d", "f")].map(|range| rows_in(store, &range)),
+            others
+        );
         assert_eq!(get(store, "record"), Some("removed".into()));
         write(store, &[("c05", "again")]);
         assert_eq!(rows_in(store, &range("c", "d")), map(&[("c05", "again")]));
@@ -521,9 +711,16 @@ fn poisoned_store_rejects_all_calls(subject: &mut dyn Subject) {
     poisoned(store.get(b"a").map(drop));
     poisoned(store.multi_get(&[b"a"]).map(drop));
     poisoned(store.persisted(b"a").map(drop));
-    poisoned(store.scan(&KeyRange::all(), Direction::Forward, &mut |_, _| ControlFlow::Continue(())));
+    poisoned(store.scan(&KeyRange::all(), Direction::Forward, &mut |_, _| {
+        ControlFlow::Continue(())
+    }));
     poisoned(store.view().get(b"a").map(drop));
-    poisoned(store.view().export(&[range("a", "b")], std::path::Path::new("unused")).map(drop));
+    poisoned(
+        store
+            .view()
+            .export(&[range("a", "b")], std::path::Path::new("unused"))
+            .map(drop),
+    );
     poisoned(store.ingest(&[], &put("a", "2")));
     poisoned(store.reclaim(&range("x", "y")));
     poisoned(store.verify());
@@ -537,7 +734,10 @@ fn equal_rows_have_equal_hashes(subject: &mut dyn Subject) {
     write(store, &[("a", "1"), ("b", "2")]);
     let first = hash(&KeyRange::all());
     assert_ne!(first, nothing);
-    assert_eq!(first, 0x1888_2485_0e79_1874, "the hash is stable across implementations and versions");
+    assert_eq!(
+        first, 0x1888_2485_0e79_1874,
+        "the hash is stable across implementations and versions"
+    );
     store.flush().expect("the flush succeeds");
     assert_eq!(hash(&KeyRange::all()), first);
     for other in [("a", "2"), ("b", ""), ("c", "3")] {

@@ -292,8 +292,12 @@ impl IndexValue<'_> {
             Self::Int { value } => IndexValue::Int { value },
             Self::Double { value } => IndexValue::Double { value },
             Self::Datetime { value } => IndexValue::Datetime { value },
-            Self::Keyword { value } => IndexValue::Keyword { value: value.into_owned().into() },
-            Self::Word { value } => IndexValue::Word { value: value.into_owned().into() },
+            Self::Keyword { value } => IndexValue::Keyword {
+                value: value.into_owned().into(),
+            },
+            Self::Word { value } => IndexValue::Word {
+                value: value.into_owned().into(),
+            },
         }
     }
 }
@@ -332,26 +336,44 @@ impl<'a> Key<'a> {
 
     /// Builds a [`Key::Run`].
     pub fn run(run_id: &'a str, row: RunRow<'a>) -> Self {
-        Self::Run { run: Id::new(run_id), row }
+        Self::Run {
+            run: Id::new(run_id),
+            row,
+        }
     }
 
     /// Builds a [`Key::Entity`].
     pub fn entity(namespace_id: &'a str, workflow_id: &'a str, row: EntityRow<'a>) -> Self {
-        Self::Entity { namespace: Id::new(namespace_id), workflow: workflow_id.into(), row }
+        Self::Entity {
+            namespace: Id::new(namespace_id),
+            workflow: workflow_id.into(),
+            row,
+        }
     }
 
     /// Builds the [`Key::History`] for the event batch that starts with `first_event`.
     pub fn history(run_id: &'a str, first_event: i64) -> Self {
-        Self::History { run: Id::new(run_id), first_event }
+        Self::History {
+            run: Id::new(run_id),
+            first_event,
+        }
     }
 }
 
 /// Returns the key of a group's applied state (`GroupState`).
 pub fn group_state(group: u64) -> Vec<u8> {
-    Key::Group { group, row: GroupRow::State }.encode(GROUP_SLOT)
+    Key::Group {
+        group,
+        row: GroupRow::State,
+    }
+    .encode(GROUP_SLOT)
 }
 
 /// Returns the key of a group's extent on this node (`Extent`).
 pub fn group_extent(group: u64) -> Vec<u8> {
-    Key::Group { group, row: GroupRow::Extent }.encode(GROUP_SLOT)
+    Key::Group {
+        group,
+        row: GroupRow::Extent,
+    }
+    .encode(GROUP_SLOT)
 }

@@ -39,7 +39,10 @@ pub struct ModelOptions {
 
 impl Default for ModelOptions {
     fn default() -> Self {
-        Self { unflushed_bytes_max: 16 << 20, snapshot_file_bytes: 256 << 10 }
+        Self {
+            unflushed_bytes_max: 16 << 20,
+            snapshot_file_bytes: 256 << 10,
+        }
     }
 }
 
@@ -88,7 +91,12 @@ struct Row {
 impl ModelStore {
     /// Creates an empty store. `files` is used only for snapshots.
     pub fn new(files: Arc<dyn Vfs>, options: ModelOptions) -> Self {
-        Self { files, options, state: RwLock::default(), corruption: OnceLock::new() }
+        Self {
+            files,
+            options,
+            state: RwLock::default(),
+            corruption: OnceLock::new(),
+        }
     }
 
     /// Simulates a crash: poisons this store and returns a reopened one that contains only the durable rows.
@@ -103,13 +111,24 @@ impl ModelStore {
     pub fn durable_copy(&self) -> Self {
         let state = self.state.read();
         let durable = state.durable.clone();
-        let reopened = State { visible: durable.clone(), durable, full: state.full, ..State::default() };
-        Self { state: RwLock::new(reopened), ..Self::new(self.files.clone(), self.options) }
+        let reopened = State {
+            visible: durable.clone(),
+            durable,
+            full: state.full,
+            ..State::default()
+        };
+        Self {
+            state: RwLock::new(reopened),
+            ..Self::new(self.files.clone(), self.options)
+        }
     }
 
     /// Like [`ModelStore::durable_copy`], but the copy uses the file system of another machine.
     pub fn durable_copy_on(&self, files: Arc<dyn Vfs>) -> Self {
-        Self { files, ..self.durable_copy() }
+        Self {
+            files,
+            ..self.durable_copy()
+        }
     }
 
     /// Makes the oldest `writes` pending writes durable, as a background flush would.
@@ -176,7 +195,10 @@ impl Tables {
         let keys: BTreeSet<&[u8]> = batches.iter().flatten().map(|op| op.first_key()).collect();
         let touched = keys.iter().filter_map(|key| self.rows.get_key_value(*key));
         let rows = Arc::new(touched.map(|(key, row)| (key.clone(), row.clone())).collect());
-        let mut expected = Self { rows, deleted: BTreeSet::new() };
+        let mut expected = Self {
+            rows,
+            deleted: BTreeSet::new(),
+        };
         expected.apply_all(batches)?;
         let mut buffer = Buffer::with_capacity(0);
         for batch in batches {
@@ -184,7 +206,10 @@ impl Tables {
         }
         self.apply(buffer.coalesced())?;
         let value = |tables: &Self, key: &[u8]| tables.rows.get(key).map(|row| row.value.clone());
-        Ok(keys.into_iter().find(|key| value(self, key) != value(&expected, key)).map(Bytes::copy_from_slice))
+        Ok(keys
+            .into_iter()
+            .find(|key| value(self, key) != value(&expected, key))
+            .map(Bytes::copy_from_slice))
     }
 
     fn apply<'a>(&mut self, ops: impl Iterator<Item = Op<'a>>) -> Result<()> {
@@ -193,7 +218,10 @@ impl Tables {
             match op {
                 Op::Put { key, value } => {
                     let puts = rows.get(key).map_or(0, |row| row.puts);
-                    rows.insert(Bytes::copy_from_slice(key), Row::new(key, value, puts.saturating_add(1)));
+                    rows.insert(
+                        Bytes::copy_from_slice(key),
+                        Row::new(key, value, puts.saturating_add(1)),
+                    );
                 }
                 Op::Delete { key } => {
                     rows.remove(key);
@@ -211,7 +239,9 @@ impl Tables {
                 Op::Add { key, amount } => {
                     let row = rows.get(key);
                     let Some(sum) = super::batch::sum(row.map(|row| &row.value[..]), [amount]) else {
-                        return Err(Error::Invalid(format!("cannot add to {key:02x?}: the row is not a counter")));
+                        return Err(Error::Invalid(format!(
+                            "cannot add to {key:02x?}: the row is not a counter"
+                        )));
                     };
                     let puts = row.map_or(0, |row| row.puts);
                     let row = Row::new(key, &sum.to_le_bytes(), puts.saturating_add(1));
@@ -219,7 +249,9 @@ impl Tables {
                 }
                 Op::DeleteRange { start, end } => {
                     let (start, end) = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
-                    self.deleted.extract_if(start.clone()..end.clone(), |_| true).for_each(drop);
+                    self.deleted
+                        .extract_if(start.clone()..end.clone(), |_| true)
+                        .for_each(drop);
                     rows.extract_if(start..end, |_, _| true).for_each(drop);
                 }
             }
@@ -237,7 +269,11 @@ impl State {
     }
 
     fn check_space(&self) -> Result<()> {
-        if self.full { Err(Error::Full("the simulated disk is full".into())) } else { Ok(()) }
+        if self.full {
+            Err(Error::Full("the simulated disk is full".into()))
+        } else {
+            Ok(())
+        }
     }
 
     fn flush(&mut self, writes: usize) -> Result<()> {
@@ -269,7 +305,10 @@ impl StateStore for ModelStore {
     }
 
     fn probe(&self) -> Probe<'_> {
-        Box::new(|range| self.page(range, Direction::Forward, Limit { rows: 0, bytes: 0 }).is_ok_and(|page| !page.more))
+        Box::new(|range| {
+            self.page(range, Direction::Forward, Limit { rows: 0, bytes: 0 })
+                .is_ok_and(|page| !page.more)
+        })
     }
 
     fn try_write(&self, batches: &[Batch]) -> Result<bool> {
@@ -301,7 +340,12 @@ impl StateStore for ModelStore {
     fn persisted(&self, key: &[u8]) -> Result<Option<Bytes>> {
         let state = self.state.read();
         state.check_running()?;
-        state.durable.rows.get(key).map(|row| self.read_row(key, row)).transpose()
+        state
+            .durable
+            .rows
+            .get(key)
+            .map(|row| self.read_row(key, row))
+            .transpose()
     }
 
     fn ingest(&self, files: &[SnapshotFile], extra: &Batch) -> Result<()> {
@@ -310,7 +354,11 @@ impl StateStore for ModelStore {
         let mut batches = Vec::with_capacity(files.len() + 1);
         for file in files {
             let rows = load(&*self.files, file)?;
-            batches.push(if planted!(IngestOverOld) { puts_only(&rows)? } else { rows });
+            batches.push(if planted!(IngestOverOld) {
+                puts_only(&rows)?
+            } else {
+                rows
+            });
         }
         batches.push(extra.clone());
         let mut state = self.state.write();
@@ -322,7 +370,9 @@ impl StateStore for ModelStore {
             .and_then(|()| state.durable.apply_all(&batches))
             .map_err(|error| self.poison(&mut state, error))?;
         for file in files {
-            self.files.remove(&file.path).map_err(|error| self.poison(&mut state, Error::Io(error.to_string())))?;
+            self.files
+                .remove(&file.path)
+                .map_err(|error| self.poison(&mut state, Error::Io(error.to_string())))?;
         }
         Ok(())
     }
@@ -331,7 +381,11 @@ impl StateStore for ModelStore {
         if range.is_empty() {
             return Err(Error::Invalid("cannot reclaim an empty range".into()));
         }
-        if !self.page(range, Direction::Forward, Limit { rows: 1, bytes: 1 })?.rows.is_empty() {
+        if !self
+            .page(range, Direction::Forward, Limit { rows: 1, bytes: 1 })?
+            .rows
+            .is_empty()
+        {
             return Err(Error::Invalid("cannot reclaim a range that contains rows".into()));
         }
         self.flush()
@@ -340,7 +394,11 @@ impl StateStore for ModelStore {
     fn verify(&self) -> Result<()> {
         let state = self.state.read();
         state.check_running()?;
-        state.durable.rows.iter().try_for_each(|(key, row)| self.read_row(key, row).map(drop))
+        state
+            .durable
+            .rows
+            .iter()
+            .try_for_each(|(key, row)| self.read_row(key, row).map(drop))
     }
 
     fn corruption(&self) -> Option<&Error> {
@@ -350,15 +408,27 @@ impl StateStore for ModelStore {
     fn usage(&self) -> Result<Usage> {
         let state = self.state.read();
         state.check_running()?;
-        let disk = state.durable.rows.iter().map(|(key, row)| key.len() + row.value.len()).sum::<usize>();
-        Ok(Usage { disk: disk as u64, unflushed: state.unflushed_bytes as u64, ..Usage::default() })
+        let disk = state
+            .durable
+            .rows
+            .iter()
+            .map(|(key, row)| key.len() + row.value.len())
+            .sum::<usize>();
+        Ok(Usage {
+            disk: disk as u64,
+            unflushed: state.unflushed_bytes as u64,
+            ..Usage::default()
+        })
     }
 }
 
 impl ModelStore {
     fn model_view(&self) -> ModelView<'_> {
         let state = self.state.read();
-        ModelView { store: self, rows: state.check_running().map(|()| state.visible.rows.clone()) }
+        ModelView {
+            store: self,
+            rows: state.check_running().map(|()| state.visible.rows.clone()),
+        }
     }
 }
 
@@ -376,7 +446,10 @@ impl Read for ModelStore {
     }
 
     fn cursor(&self, bounds: &KeyRange) -> Result<Box<dyn Cursor + '_>> {
-        Ok(Box::new(ModelCursor { view: self.model_view(), bounds: bounds.clone() }))
+        Ok(Box::new(ModelCursor {
+            view: self.model_view(),
+            bounds: bounds.clone(),
+        }))
     }
 }
 
@@ -397,7 +470,10 @@ impl ModelView<'_> {
 
 impl Read for ModelView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        self.rows()?.get(key).map(|row| self.store.read_row(key, row)).transpose()
+        self.rows()?
+            .get(key)
+            .map(|row| self.store.read_row(key, row))
+            .transpose()
     }
 
     fn multi_get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>> {
@@ -426,8 +502,14 @@ impl Read for ModelView<'_> {
     }
 
     fn cursor(&self, bounds: &KeyRange) -> Result<Box<dyn Cursor + '_>> {
-        let view = ModelView { store: self.store, rows: self.rows.clone() };
-        Ok(Box::new(ModelCursor { view, bounds: bounds.clone() }))
+        let view = ModelView {
+            store: self.store,
+            rows: self.rows.clone(),
+        };
+        Ok(Box::new(ModelCursor {
+            view,
+            bounds: bounds.clone(),
+        }))
     }
 }
 
@@ -447,9 +529,21 @@ impl View for ModelView<'_> {
     fn export_part(&self, range: &KeyRange, part: SnapshotPart<'_>) -> Result<(SnapshotFile, KeyRange)> {
         self.store.state.read().check_running()?;
         self.store.state.read().check_space()?;
-        self.store.files.create_dir_all(part.directory).map_err(|error| Error::Io(error.to_string()))?;
-        let sink = ModelSink { files: &*self.store.files, part, rows: BatchBuilder::new() };
-        snapshot::export_part(self, range, part.bytes.min(self.store.options.snapshot_file_bytes), sink)
+        self.store
+            .files
+            .create_dir_all(part.directory)
+            .map_err(|error| Error::Io(error.to_string()))?;
+        let sink = ModelSink {
+            files: &*self.store.files,
+            part,
+            rows: BatchBuilder::new(),
+        };
+        snapshot::export_part(
+            self,
+            range,
+            part.bytes.min(self.store.options.snapshot_file_bytes),
+            sink,
+        )
     }
 }
 
@@ -490,14 +584,22 @@ impl Sink for ModelSink<'_> {
         let path = self.part.directory.join(format!("{:06}.rows", self.part.number));
         write_file(self.files, self.part.directory, &path, file.bytes())
             .map_err(|error| Error::Io(format!("{}: {error}", path.display())))?;
-        Ok(SnapshotFile { path, bytes: file.bytes().len() as u64, crc: crc32c::crc32c(file.bytes()) })
+        Ok(SnapshotFile {
+            path,
+            bytes: file.bytes().len() as u64,
+            crc: crc32c::crc32c(file.bytes()),
+        })
     }
 }
 
 impl Row {
     fn new(key: &[u8], value: &[u8], puts: u32) -> Self {
         let crc = crc32c::crc32c_append(crc32c::crc32c(key), value);
-        Self { value: Bytes::copy_from_slice(value), crc, puts }
+        Self {
+            value: Bytes::copy_from_slice(value),
+            crc,
+            puts,
+        }
     }
 
     fn read(&self, key: &[u8]) -> Result<Bytes> {

@@ -14,7 +14,10 @@ pub struct KeyRange {
 impl KeyRange {
     /// Creates the range `start..end`.
     pub fn new(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
-        Self { start: start.into(), end: end.into() }
+        Self {
+            start: start.into(),
+            end: end.into(),
+        }
     }
 
     /// Returns the range of all keys with this prefix, which must contain a byte other than 0xFF.
@@ -33,7 +36,10 @@ impl KeyRange {
 
     /// Returns a range that contains every valid key.
     pub fn all() -> Self {
-        Self { start: Bytes::from_static(&[0]), end: Bytes::from_static(&[0xFF, 0xFF, 0xFF]) }
+        Self {
+            start: Bytes::from_static(&[0]),
+            end: Bytes::from_static(&[0xFF, 0xFF, 0xFF]),
+        }
     }
 
     /// Returns whether the range contains no keys.

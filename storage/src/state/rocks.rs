@@ -103,7 +103,9 @@ impl RocksStore {
     /// - [`Error::Full`]: the disk is full.
     pub fn open(directory: &Path, options: RocksOptions) -> Result<Self> {
         // RocksDB syncs its own directory but not the parent, so create the directory durably here.
-        RealVfs.create_dir_all(directory).map_err(|error| io_error(directory, &error))?;
+        RealVfs
+            .create_dir_all(directory)
+            .map_err(|error| io_error(directory, &error))?;
         integrity::check_foreign_files(directory)?;
         let is_new = !integrity::check(directory)?;
         let store = Self::open_in(directory, Mode::ReadWrite { is_new }, options)
@@ -217,15 +219,23 @@ impl RocksStore {
 
     fn get_with(&self, key: &[u8], options: &ReadOptions) -> Result<Option<Bytes>> {
         self.check_running()?;
-        let value = self.db.get_pinned_opt(key, options).map_err(|error| self.read_failed(error))?;
+        let value = self
+            .db
+            .get_pinned_opt(key, options)
+            .map_err(|error| self.read_failed(error))?;
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
     fn multi_get_with(&self, keys: &[&[u8]], options: &ReadOptions) -> Result<Vec<Option<Bytes>>> {
         self.check_running()?;
-        let family = self.db.cf_handle(FAMILY).expect("the column family was opened with the store");
+        let family = self
+            .db
+            .cf_handle(FAMILY)
+            .expect("the column family was opened with the store");
         let sorted = keys.is_sorted();
-        let values = self.db.batched_multi_get_cf_opt(family, keys.iter().copied(), sorted, options);
+        let values = self
+            .db
+            .batched_multi_get_cf_opt(family, keys.iter().copied(), sorted, options);
         let mut rows = Vec::with_capacity(keys.len());
         for value in values {
             let value = value.map_err(|error| self.read_failed(error))?;
@@ -256,7 +266,11 @@ impl RocksStore {
 
     fn current_view(&self) -> RocksView<'_> {
         let (snapshot, overlay) = self.writer.snapshot();
-        RocksView { store: self, snapshot: Arc::new(snapshot), overlay }
+        RocksView {
+            store: self,
+            snapshot: Arc::new(snapshot),
+            overlay,
+        }
     }
 
     fn flush_now(&self) -> Result<()> {
@@ -272,7 +286,10 @@ impl RocksStore {
     }
 
     fn property(&self, name: &properties::PropName) -> Result<u64> {
-        let value = self.db.property_int_value(name).map_err(|error| self.read_failed(error))?;
+        let value = self
+            .db
+            .property_int_value(name)
+            .map_err(|error| self.read_failed(error))?;
         Ok(value.unwrap_or(0))
     }
 
@@ -281,7 +298,9 @@ impl RocksStore {
     }
 
     fn try_append(&self, batches: &[Batch]) -> Result<bool> {
-        self.writer.try_append(batches).map_err(|error| self.write_failed(error))
+        self.writer
+            .try_append(batches)
+            .map_err(|error| self.write_failed(error))
     }
 
     fn write_blocking(&self, batches: &[Batch]) -> Result<()> {
@@ -300,13 +319,18 @@ impl RocksStore {
 
     /// Bypasses the write buffer. The caller holds `order` exclusively.
     fn write_now(&self, batches: &[Batch]) -> Result<()> {
-        self.writer.write_through(batches).map_err(|error| self.write_failed(error))
+        self.writer
+            .write_through(batches)
+            .map_err(|error| self.write_failed(error))
     }
 }
 
 impl fmt::Debug for RocksStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RocksStore").field("directory", &self.directory).field("options", &self.options).finish()
+        f.debug_struct("RocksStore")
+            .field("directory", &self.directory)
+            .field("options", &self.options)
+            .finish()
     }
 }
 
@@ -368,7 +392,9 @@ impl StateStore for RocksStore {
 
     fn try_write(&self, batches: &[Batch]) -> Result<bool> {
         self.check_running()?;
-        let Some(_shared) = self.order.try_read() else { return Ok(false) };
+        let Some(_shared) = self.order.try_read() else {
+            return Ok(false);
+        };
         Ok(self.writer.accepts(batches) && self.try_append(batches)?)
     }
 
@@ -404,8 +430,9 @@ impl StateStore for RocksStore {
             return self.flush_now();
         }
         self.flush_now()?;
-        let ingested =
-            self.throttle.exempting(&self.db, paths.len(), || self.db.ingest_external_file_opts(&how, paths));
+        let ingested = self
+            .throttle
+            .exempting(&self.db, paths.len(), || self.db.ingest_external_file_opts(&how, paths));
         ingested.map_err(|error| self.write_failed(error))
     }
 
@@ -428,7 +455,8 @@ impl StateStore for RocksStore {
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Skip);
         // The next write or flush reports a failure.
-        self.db.compact_range_opt(Some(&range.start), Some(&range.end), &options);
+        self.db
+            .compact_range_opt(Some(&range.start), Some(&range.end), &options);
         Ok(())
     }
 
@@ -442,7 +470,9 @@ impl StateStore for RocksStore {
         how.set_move_files(true);
         let _exclusive = self.order.write();
         self.flush_now()?;
-        self.db.ingest_external_file_opts(&how, vec![staging]).map_err(|error| self.write_failed(error))
+        self.db
+            .ingest_external_file_opts(&how, vec![staging])
+            .map_err(|error| self.write_failed(error))
     }
 
     fn reclaim(&self, range: &KeyRange) -> Result<()> {
@@ -453,7 +483,9 @@ impl StateStore for RocksStore {
             ControlFlow::Break(())
         })?;
         if has_rows || range.is_empty() {
-            return Err(Error::Invalid("cannot reclaim a range that contains rows or spans no keys".into()));
+            return Err(Error::Invalid(
+                "cannot reclaim a range that contains rows or spans no keys".into(),
+            ));
         }
         self.flush_now()?;
         self.reclaimer.request(range.clone());
@@ -491,7 +523,10 @@ impl StateStore for RocksStore {
     }
 
     fn blocked_for(&self) -> Duration {
-        self.blocked_writes.lock().first().map_or(Duration::ZERO, Instant::elapsed)
+        self.blocked_writes
+            .lock()
+            .first()
+            .map_or(Duration::ZERO, Instant::elapsed)
     }
 
     fn pressure(&self) -> u8 {
@@ -520,10 +555,14 @@ impl StateStore for RocksStore {
             cache_hits: total(Ticker::BlockCacheHit),
             cache_misses: total(Ticker::BlockCacheMiss),
             read_rows: rows.into_iter().map(total).sum(),
-            read_bytes: [Ticker::BytesRead, Ticker::NumberMultigetBytesRead, Ticker::IterBytesRead]
-                .map(total)
-                .iter()
-                .sum(),
+            read_bytes: [
+                Ticker::BytesRead,
+                Ticker::NumberMultigetBytesRead,
+                Ticker::IterBytesRead,
+            ]
+            .map(total)
+            .iter()
+            .sum(),
         })
     }
 }
@@ -554,13 +593,20 @@ impl<'s> RocksView<'s> {
         options.set_total_order_seek(true);
         options.set_max_skippable_internal_keys(CURSOR_SKIPS_MAX);
         let rows = store.db.raw_iterator_opt(options);
-        Ok(Box::new(RocksCursor { rows, view: self.clone(), bounds: bounds.clone(), last: Vec::new() }))
+        Ok(Box::new(RocksCursor {
+            rows,
+            view: self.clone(),
+            bounds: bounds.clone(),
+            last: Vec::new(),
+        }))
     }
 }
 
 impl fmt::Debug for RocksView<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RocksView").field("sequence", &self.snapshot.sequence_number()).finish()
+        f.debug_struct("RocksView")
+            .field("sequence", &self.snapshot.sequence_number())
+            .finish()
     }
 }
 
@@ -572,19 +618,25 @@ impl Read for RocksView<'_> {
 
     fn multi_get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>> {
         let stored = self.store.multi_get_with(keys, &self.options())?;
-        keys.iter().zip(stored).map(|(key, stored)| self.overlay.get(key, || Ok(stored))).collect()
+        keys.iter()
+            .zip(stored)
+            .map(|(key, stored)| self.overlay.get(key, || Ok(stored)))
+            .collect()
     }
 
     fn scan(&self, range: &KeyRange, direction: Direction, visit: &mut Visitor<'_>) -> Result<()> {
-        self.overlay
-            .scan(range, direction, visit, |visit| self.store.scan_with(self.options(), range, direction, visit))
+        self.overlay.scan(range, direction, visit, |visit| {
+            self.store.scan_with(self.options(), range, direction, visit)
+        })
     }
 
     fn scan_uncached(&self, range: &KeyRange, visit: &mut Visitor<'_>) -> Result<()> {
         let (mut options, direction) = (self.options(), Direction::Forward);
         options.fill_cache(false);
         options.set_readahead_size(BULK_READ_BYTES);
-        self.overlay.scan(range, direction, visit, |visit| self.store.scan_with(options, range, direction, visit))
+        self.overlay.scan(range, direction, visit, |visit| {
+            self.store.scan_with(options, range, direction, visit)
+        })
     }
 
     fn cursor(&self, bounds: &KeyRange) -> Result<Box<dyn Cursor + '_>> {
@@ -680,7 +732,11 @@ impl Cursor for RocksCursor<'_> {
             self.last.clear();
             let mut visit_within = |key: &[u8], value: &[u8]| {
                 key.clone_into(&mut self.last);
-                if range.contains(key) { visit(key, value) } else { ControlFlow::Break(()) }
+                if range.contains(key) {
+                    visit(key, value)
+                } else {
+                    ControlFlow::Break(())
+                }
             };
             match walk(&mut self.rows, direction, &mut visit_within) {
                 Err(error) if error.kind() == rocksdb::ErrorKind::Incomplete => {}
@@ -692,12 +748,20 @@ impl Cursor for RocksCursor<'_> {
                 Direction::Forward => rest.start = KeyRange::one(self.last.clone()).end,
                 Direction::Reverse => rest.end = self.last.clone().into(),
             }
-            if rest.is_empty() { Ok(()) } else { store.scan_with(self.view.options(), &rest, direction, visit) }
+            if rest.is_empty() {
+                Ok(())
+            } else {
+                store.scan_with(self.view.options(), &rest, direction, visit)
+            }
         })
     }
 }
 
 fn io_error(path: &Path, error: &io::Error) -> Error {
     let text = format!("{}: {error}", path.display());
-    if is_disk_full(error) { Error::Full(text) } else { Error::Io(text) }
+    if is_disk_full(error) {
+        Error::Full(text)
+    } else {
+        Error::Io(text)
+    }
 }

@@ -33,8 +33,14 @@ pub(super) fn export(view: &(impl View + ?Sized), ranges: &[KeyRange], directory
     for range in ranges {
         let mut rest = range.clone();
         while !rest.is_empty() {
-            let (file, next) =
-                view.export_part(&rest, SnapshotPart { directory, number: files.len(), bytes: u64::MAX })?;
+            let (file, next) = view.export_part(
+                &rest,
+                SnapshotPart {
+                    directory,
+                    number: files.len(),
+                    bytes: u64::MAX,
+                },
+            )?;
             files.push(file);
             rest = next;
         }
@@ -58,7 +64,11 @@ pub(super) fn export_part(
             return ControlFlow::Break(());
         }
         written = sink.put(key, value);
-        if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if written.is_ok() {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
     })?;
     written?;
     let file = sink.end(&KeyRange::new(range.start.clone(), end.clone()))?;
@@ -74,26 +84,35 @@ pub(super) fn puts_in_order(extra: &Batch) -> Result<Vec<(&[u8], &[u8])>> {
             Op::Put { key, value } => puts.push((key, value)),
             Op::DeleteRange { .. } if puts.is_empty() => {}
             Op::Delete { .. } | Op::SingleDelete { .. } | Op::DeleteRange { .. } | Op::Add { .. } => {
-                return Err(Error::Invalid("the extra batch of an ingest may only delete ranges, then put".into()));
+                return Err(Error::Invalid(
+                    "the extra batch of an ingest may only delete ranges, then put".into(),
+                ));
             }
         }
     }
     puts.sort_unstable_by_key(|(key, _)| *key);
     if puts.windows(2).any(|pair| matches!(pair, [a, b] if a.0 == b.0)) {
-        return Err(Error::Invalid("the extra batch of an ingest contains a duplicate key".into()));
+        return Err(Error::Invalid(
+            "the extra batch of an ingest contains a duplicate key".into(),
+        ));
     }
     Ok(puts)
 }
 
 /// Builds the error for a corrupt snapshot file.
 pub(super) fn corrupt_file(file: &SnapshotFile, detail: impl Into<String>) -> Error {
-    Error::Corrupt { file: file.path.display().to_string(), detail: detail.into() }
+    Error::Corrupt {
+        file: file.path.display().to_string(),
+        detail: detail.into(),
+    }
 }
 
 fn check_ranges(ranges: &[KeyRange]) -> Result<()> {
     let sorted = ranges.windows(2).all(|pair| matches!(pair, [a, b] if a.end <= b.start));
     if !sorted || ranges.iter().any(KeyRange::is_empty) {
-        return Err(Error::Invalid("snapshot ranges must be sorted, disjoint and non-empty".into()));
+        return Err(Error::Invalid(
+            "snapshot ranges must be sorted, disjoint and non-empty".into(),
+        ));
     }
     Ok(())
 }

@@ -72,7 +72,8 @@ pub trait Read: Debug + Send {
                 return ControlFlow::Break(());
             }
             bytes += key.len() + value.len();
-            page.rows.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+            page.rows
+                .push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
             ControlFlow::Continue(())
         })?;
         Ok(page)

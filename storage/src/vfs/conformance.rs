@@ -71,11 +71,17 @@ fn open_respects_its_mode(vfs: &dyn Vfs, dir: &Path) {
     assert!(file.is_empty().unwrap());
     file.write_at(b"bytes", 0).unwrap();
     assert!(vfs.exists(&path).unwrap());
-    assert_eq!(vfs.open(&path, Open::CreateNew).unwrap_err().kind(), ErrorKind::AlreadyExists);
+    assert_eq!(
+        vfs.open(&path, Open::CreateNew).unwrap_err().kind(),
+        ErrorKind::AlreadyExists
+    );
     assert_eq!(contents(&*vfs.open(&path, Open::Create).unwrap()), b"bytes");
     assert_eq!(contents(&*vfs.open(&path, Open::Existing).unwrap()), b"bytes");
     let nowhere = dir.join("absent").join("file");
-    assert_eq!(vfs.open(&nowhere, Open::Create).unwrap_err().kind(), ErrorKind::NotFound);
+    assert_eq!(
+        vfs.open(&nowhere, Open::Create).unwrap_err().kind(),
+        ErrorKind::NotFound
+    );
 }
 
 fn reads_and_writes_at_any_offset(vfs: &dyn Vfs, dir: &Path) {
@@ -90,7 +96,10 @@ fn reads_and_writes_at_any_offset(vfs: &dyn Vfs, dir: &Path) {
     assert_eq!(&buffer, b"\0\0far\x09\x09\x09");
     assert_eq!(file.read_at(&mut buffer, 2_003).unwrap(), 0);
     assert_eq!(file.read_at(&mut buffer, 9_999).unwrap(), 0);
-    assert_eq!(read_exact_at(&*file, &mut buffer, 1_998).unwrap_err().kind(), ErrorKind::UnexpectedEof);
+    assert_eq!(
+        read_exact_at(&*file, &mut buffer, 1_998).unwrap_err().kind(),
+        ErrorKind::UnexpectedEof
+    );
     file.sync_data().unwrap();
     file.sync_all().unwrap();
 }
@@ -129,7 +138,10 @@ fn renaming_replaces(vfs: &dyn Vfs, dir: &Path) {
     assert_eq!(vfs.rename(&old, &new).unwrap_err().kind(), ErrorKind::NotFound);
     vfs.create_dir_all(&dir.join("other")).unwrap();
     let elsewhere = dir.join("other").join("new");
-    assert_eq!(vfs.rename(&new, &elsewhere).unwrap_err().kind(), ErrorKind::InvalidInput);
+    assert_eq!(
+        vfs.rename(&new, &elsewhere).unwrap_err().kind(),
+        ErrorKind::InvalidInput
+    );
 }
 
 fn removed_files_stay_readable(vfs: &dyn Vfs, dir: &Path) {

@@ -57,7 +57,9 @@ impl CorruptionKind {
         match self {
             Self::Remove => remove(vfs, path),
             Self::OlderCopy => older.restore(vfs, path),
-            _ => files_below(vfs, path).iter().try_for_each(|file| self.change(&*vfs.open(file, Open::Existing)?)),
+            _ => files_below(vfs, path)
+                .iter()
+                .try_for_each(|file| self.change(&*vfs.open(file, Open::Existing)?)),
         }
     }
 
@@ -65,7 +67,11 @@ impl CorruptionKind {
         let Content { len, written } = Content::read(file)?;
         let used = written.len();
         // Use whole sectors, unless the file is so small that its start, middle and end could share one.
-        let unit = if len >= 8 * SECTOR as u64 { SECTOR } else { used.div_ceil(3).max(1) };
+        let unit = if len >= 8 * SECTOR as u64 {
+            SECTOR
+        } else {
+            used.div_ceil(3).max(1)
+        };
         let (middle, last) = (used / 2 / unit * unit, used.saturating_sub(1) / unit * unit);
         let zero = |range: Range<usize>| file.write_at(&vec![0; range.end.min(used) - range.start], range.start as u64);
         match self {
@@ -117,7 +123,10 @@ impl Image {
 
     /// Returns the paths of the files that have been added or changed since `older`.
     pub fn changed_since(&self, older: &Self) -> Vec<PathBuf> {
-        let changed = self.files.iter().filter(|(path, content)| older.files.get(*path) != Some(content));
+        let changed = self
+            .files
+            .iter()
+            .filter(|(path, content)| older.files.get(*path) != Some(content));
         changed.map(|(path, _)| path.clone()).collect()
     }
 
@@ -158,7 +167,10 @@ impl Content {
 /// Returns all files below `path`, or `path` itself if it is not a directory.
 fn files_below(vfs: &dyn Vfs, path: &Path) -> Vec<PathBuf> {
     match vfs.list(path) {
-        Ok(names) => names.iter().flat_map(|name| files_below(vfs, &path.join(name))).collect(),
+        Ok(names) => names
+            .iter()
+            .flat_map(|name| files_below(vfs, &path.join(name)))
+            .collect(),
         Err(_) => vec![path.to_owned()],
     }
 }

@@ -267,7 +267,10 @@ pub fn create_temporary(
 /// Fails if the file cannot be opened or read. The error names the file.
 pub fn read_head(vfs: &dyn Vfs, path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; bytes_max];
-    let read = vfs.open(path, Open::ReadOnly)?.read_at(&mut bytes, 0).map_err(failed("read", path))?;
+    let read = vfs
+        .open(path, Open::ReadOnly)?
+        .read_at(&mut bytes, 0)
+        .map_err(failed("read", path))?;
     bytes.truncate(read);
     Ok(bytes)
 }
@@ -287,5 +290,8 @@ pub fn read_exact_at(file: &dyn VfsFile, buffer: &mut [u8], offset: u64) -> io::
     if read == wanted {
         return Ok(());
     }
-    Err(io::Error::new(io::ErrorKind::UnexpectedEof, format!("read only {read} of {wanted} bytes at offset {offset}")))
+    Err(io::Error::new(
+        io::ErrorKind::UnexpectedEof,
+        format!("read only {read} of {wanted} bytes at offset {offset}"),
+    ))
 }

@@ -102,7 +102,9 @@ impl ModelVfs {
             last: ("nothing", PathBuf::new()),
             last_file: None,
         };
-        Self { disk: Arc::new(Mutex::new(disk)) }
+        Self {
+            disk: Arc::new(Mutex::new(disk)),
+        }
     }
 
     /// Creates an empty disk for data that need not outlive the process. It stores each file only once, so it must not
@@ -117,7 +119,9 @@ impl ModelVfs {
     pub fn fork(&self, seed: u64) -> Self {
         let mut disk = self.disk.lock().clone();
         disk.rng = Rng(seed);
-        Self { disk: Arc::new(Mutex::new(disk)) }
+        Self {
+            disk: Arc::new(Mutex::new(disk)),
+        }
     }
 
     /// Simulates a power loss and restart. The seed determines which unsynced changes survive. Invalidates all handles
@@ -198,7 +202,9 @@ impl ModelVfs {
     /// Flips one bit (0..8) in both the cached and the durable copy of a file. Returns whether the byte exists.
     pub fn flip(&self, path: &Path, offset: u64, bit: u8) -> bool {
         let disk = &mut *self.disk.lock();
-        let Some(content) = disk.names.get(path).and_then(|file| disk.files.get_mut(&file)) else { return false };
+        let Some(content) = disk.names.get(path).and_then(|file| disk.files.get_mut(&file)) else {
+            return false;
+        };
         let offset = to_usize(offset);
         content.flip(offset, bit);
         offset < content.len()
@@ -214,7 +220,11 @@ impl ModelVfs {
         let disk = self.disk.lock();
         let (what, path) = disk.last.clone();
         // A handle remembers its original name, but log segments are renamed after creation. Use the current name.
-        let current = disk.names.current().iter().find(|(_, file)| Some(**file) == disk.last_file);
+        let current = disk
+            .names
+            .current()
+            .iter()
+            .find(|(_, file)| Some(**file) == disk.last_file);
         (what, current.map_or(path, |(name, _)| name.clone()))
     }
 }
@@ -232,11 +242,16 @@ impl Disk {
 
     fn drop_unreachable(&mut self) {
         let names = &self.names;
-        self.files.retain(|file, content| content.handles > 0 || names.is_reachable(*file));
+        self.files
+            .retain(|file, content| content.handles > 0 || names.is_reachable(*file));
     }
 
     fn powered(&self) -> Result<()> {
-        if self.faults.power == Some(0) { Err(Error::other("the power is off")) } else { Ok(()) }
+        if self.faults.power == Some(0) {
+            Err(Error::other("the power is off"))
+        } else {
+            Ok(())
+        }
     }
 
     /// Records a modifying call and advances any scheduled power cut.
@@ -319,7 +334,10 @@ impl Vfs for ModelVfs {
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
         let disk = &mut *self.disk.lock();
         if from.parent() != to.parent() {
-            return Err(Error::new(ErrorKind::InvalidInput, "cannot rename a file into another directory"));
+            return Err(Error::new(
+                ErrorKind::InvalidInput,
+                "cannot rename a file into another directory",
+            ));
         }
         if disk.names.get(from).is_none() {
             return Err(not_found(from));
@@ -343,7 +361,13 @@ impl Vfs for ModelVfs {
     fn remove_dir_all(&self, dir: &Path) -> Result<()> {
         let disk = &mut *self.disk.lock();
         disk.change("remove", dir)?;
-        let below: Vec<_> = disk.names.current().keys().filter(|path| path.starts_with(dir)).cloned().collect();
+        let below: Vec<_> = disk
+            .names
+            .current()
+            .keys()
+            .filter(|path| path.starts_with(dir))
+            .cloned()
+            .collect();
         for path in &below {
             disk.names.unlink(path);
         }
@@ -360,9 +384,16 @@ impl Vfs for ModelVfs {
         if !disk.has_dir(dir) {
             return Err(not_found(dir));
         }
-        let known = disk.names.current().keys().chain(&disk.dirs).filter(|path| path.parent() == Some(dir));
-        let mut names: Vec<_> =
-            known.filter_map(|path| path.file_name()).map(|name| name.to_string_lossy().into_owned()).collect();
+        let known = disk
+            .names
+            .current()
+            .keys()
+            .chain(&disk.dirs)
+            .filter(|path| path.parent() == Some(dir));
+        let mut names: Vec<_> = known
+            .filter_map(|path| path.file_name())
+            .map(|name| name.to_string_lossy().into_owned())
+            .collect();
         names.sort_unstable();
         Ok(names)
     }
@@ -387,7 +418,11 @@ impl Vfs for ModelVfs {
         if dir.ancestors().any(|path| disk.names.get(path).is_some()) {
             return Err(Error::new(ErrorKind::AlreadyExists, dir.display().to_string()));
         }
-        disk.dirs.extend(dir.ancestors().filter(|path| !path.as_os_str().is_empty()).map(Path::to_owned));
+        disk.dirs.extend(
+            dir.ancestors()
+                .filter(|path| !path.as_os_str().is_empty())
+                .map(Path::to_owned),
+        );
         Ok(())
     }
 
@@ -409,7 +444,10 @@ impl Vfs for ModelVfs {
             return Err(not_found(dir));
         }
         Ok(Space {
-            free: disk.faults.capacity.saturating_sub(disk.used() + disk.faults.foreign_bytes),
+            free: disk
+                .faults
+                .capacity
+                .saturating_sub(disk.used() + disk.faults.foreign_bytes),
             total: disk.faults.capacity,
         })
     }
@@ -421,9 +459,16 @@ impl Vfs for ModelVfs {
             return Err(not_found(dir));
         }
         if !disk.locks.insert(dir.to_owned()) {
-            return Err(Error::new(ErrorKind::WouldBlock, format!("{} is in use", dir.display())));
+            return Err(Error::new(
+                ErrorKind::WouldBlock,
+                format!("{} is in use", dir.display()),
+            ));
         }
-        Ok(Box::new(ModelLock { disk: Arc::clone(&self.disk), dir: dir.to_owned(), generation: disk.generation }))
+        Ok(Box::new(ModelLock {
+            disk: Arc::clone(&self.disk),
+            dir: dir.to_owned(),
+            generation: disk.generation,
+        }))
     }
 }
 
@@ -458,7 +503,9 @@ impl ModelFile {
             self.change(disk, "sync")?;
             disk.counts.syncs += 1;
             let fails = std::mem::take(&mut disk.faults.fail_next_sync);
-            let Some(content) = disk.files.get_mut(&self.file) else { return Err(not_found(&self.path)) };
+            let Some(content) = disk.files.get_mut(&self.file) else {
+                return Err(not_found(&self.path));
+            };
             if fails {
                 content.fail_sync(&mut disk.rng);
                 return Err(Error::other("the sync failed"));
@@ -495,7 +542,9 @@ impl VfsFile for ModelFile {
             let reserved = self.content(disk)?.reserved();
             disk.fits(reserved, offset + bytes.len())?;
             let fails = std::mem::take(&mut disk.faults.fail_next_write);
-            let Some(content) = disk.files.get_mut(&self.file) else { return Err(not_found(&self.path)) };
+            let Some(content) = disk.files.get_mut(&self.file) else {
+                return Err(not_found(&self.path));
+            };
             if fails {
                 content.write_partially(bytes, offset, &mut disk.rng);
                 return Err(Error::other("the write failed"));

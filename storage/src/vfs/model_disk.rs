@@ -25,7 +25,9 @@ impl Rng {
     /// Returns a number in `0..end`, or 0 if `end` is 0.
     pub(super) fn below(&mut self, end: usize) -> usize {
         let end = end as u64;
-        self.next().checked_rem(end).map_or(0, |rest| usize::try_from(rest).expect("the remainder fits in a usize"))
+        self.next()
+            .checked_rem(end)
+            .map_or(0, |rest| usize::try_from(rest).expect("the remainder fits in a usize"))
     }
 
     pub(super) fn coin(&mut self) -> bool {
@@ -80,7 +82,10 @@ pub(super) struct Content {
 
 impl Content {
     pub(super) fn new(volatile: bool) -> Self {
-        Self { volatile, ..Self::default() }
+        Self {
+            volatile,
+            ..Self::default()
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -106,7 +111,10 @@ impl Content {
         if self.volatile {
             put(&mut self.current, offset, bytes);
         } else {
-            self.change(Change::Write { offset, bytes: bytes.to_vec() });
+            self.change(Change::Write {
+                offset,
+                bytes: bytes.to_vec(),
+            });
         }
         self.reserved = self.reserved.max(offset + bytes.len());
     }
@@ -278,7 +286,10 @@ impl Names {
     }
 
     pub(super) fn rename(&mut self, from: &Path, to: &Path) {
-        self.change(NameChange::Rename { from: from.to_owned(), to: to.to_owned() });
+        self.change(NameChange::Rename {
+            from: from.to_owned(),
+            to: to.to_owned(),
+        });
     }
 
     fn change(&mut self, change: NameChange) {
@@ -318,7 +329,10 @@ impl Names {
     /// Returns whether any path refers to `file`, either now or possibly after a power loss.
     pub(super) fn is_reachable(&self, file: u64) -> bool {
         let linked = |change: &NameChange| matches!(change, NameChange::Link(_, linked) if *linked == file);
-        self.current.values().chain(self.durable.values()).any(|known| *known == file)
+        self.current
+            .values()
+            .chain(self.durable.values())
+            .any(|known| *known == file)
             || self.pending.iter().any(linked)
     }
 }

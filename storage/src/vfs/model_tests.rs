@@ -43,14 +43,20 @@ fn synced_data_survives_and_unsynced_data_tears_at_sector_boundaries() {
         assert!(file.len().is_err(), "a crash invalidates handles");
         let bytes = contents(&vfs, &path);
         assert_eq!(bytes[..SECTOR], [2; SECTOR]);
-        let sectors: Vec<_> =
-            bytes.chunks(SECTOR).map(|sector| (sector[0], sector.iter().all(|byte| *byte == sector[0]))).collect();
+        let sectors: Vec<_> = bytes
+            .chunks(SECTOR)
+            .map(|sector| (sector[0], sector.iter().all(|byte| *byte == sector[0])))
+            .collect();
         assert!(sectors.iter().all(|(_, whole)| *whole), "no sector is torn");
         assert!(sectors[1..4].iter().all(|(byte, _)| [1, 3].contains(byte)));
         torn += usize::from(sectors[1..4].iter().any(|(byte, _)| *byte != sectors[1].0));
         outcomes.insert(sectors);
     }
-    assert!(outcomes.len() > 15 && torn > 50, "{} outcomes, {torn} torn", outcomes.len());
+    assert!(
+        outcomes.len() > 15 && torn > 50,
+        "{} outcomes, {torn} torn",
+        outcomes.len()
+    );
 }
 
 #[test]
@@ -81,7 +87,13 @@ fn names_are_durable_after_the_directory_is_synced() {
         outcomes.insert(vfs.list(dir).unwrap());
     }
     let steps: [&[&str]; 4] = [&["file"], &["renamed"], &["new", "renamed"], &["new"]];
-    assert_eq!(outcomes, steps.iter().map(|names| names.iter().map(ToString::to_string).collect()).collect());
+    assert_eq!(
+        outcomes,
+        steps
+            .iter()
+            .map(|names| names.iter().map(ToString::to_string).collect())
+            .collect()
+    );
 }
 
 #[test]
@@ -143,7 +155,10 @@ fn cuts_power_at_a_path() {
     vfs.crash();
     vfs.cut_power_at(Some(("/third", 0)));
     vfs.cut_power_at(None);
-    vfs.open(&path.with_file_name("third"), Open::Create).unwrap().sync_all().unwrap();
+    vfs.open(&path.with_file_name("third"), Open::Create)
+        .unwrap()
+        .sync_all()
+        .unwrap();
 }
 
 #[test]
@@ -190,7 +205,10 @@ fn enforces_capacity() {
     file.allocate(8_000).unwrap();
     assert_eq!(vfs.space(path.parent().unwrap()).unwrap().free, 2_000);
     file.write_at(&[1; 8_000], 0).unwrap();
-    assert_eq!(file.write_at(&[1; 3_000], 8_000).unwrap_err().kind(), ErrorKind::StorageFull);
+    assert_eq!(
+        file.write_at(&[1; 3_000], 8_000).unwrap_err().kind(),
+        ErrorKind::StorageFull
+    );
     assert_eq!(file.allocate(10_001).unwrap_err().kind(), ErrorKind::StorageFull);
     file.write_at(&[1; 2_000], 8_000).unwrap();
     assert_eq!(vfs.space(path.parent().unwrap()).unwrap().free, 0);

@@ -37,12 +37,17 @@ impl Vfs for RealVfs {
                 options.create_new(true);
             }
         }
-        Ok(Arc::new(RealFile(open_regular(&options, path).map_err(failed("open", path))?)))
+        Ok(Arc::new(RealFile(
+            open_regular(&options, path).map_err(failed("open", path))?,
+        )))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         if from.parent() != to.parent() {
-            return Err(io::Error::new(InvalidInput, "cannot rename a file into another directory"));
+            return Err(io::Error::new(
+                InvalidInput,
+                "cannot rename a file into another directory",
+            ));
         }
         fs::rename(from, to).map_err(failed("replace", to))
     }
@@ -65,7 +70,13 @@ impl Vfs for RealVfs {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(dir).map_err(failed("list", dir))? {
-            names.push(entry.map_err(failed("list", dir))?.file_name().to_string_lossy().into_owned());
+            names.push(
+                entry
+                    .map_err(failed("list", dir))?
+                    .file_name()
+                    .to_string_lossy()
+                    .into_owned(),
+            );
         }
         names.sort_unstable();
         Ok(names)
@@ -97,7 +108,9 @@ impl Vfs for RealVfs {
                 // The path is a file, or a symbolic link whose target is missing or inaccessible.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                     let cause = dir.metadata().err().unwrap_or_else(|| Errno::NOTDIR.into());
-                    return Err(failed(if dir.is_symlink() { "follow the link" } else { "use" }, dir)(cause));
+                    return Err(failed(if dir.is_symlink() { "follow the link" } else { "use" }, dir)(
+                        cause,
+                    ));
                 }
                 other => other.map_err(failed("create", dir))?,
             }
@@ -113,22 +126,36 @@ impl Vfs for RealVfs {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync", dir))
+        File::open(dir)
+            .and_then(|dir| dir.sync_all())
+            .map_err(failed("sync", dir))
     }
 
     fn space(&self, dir: &Path) -> io::Result<Space> {
-        let stat = rustix::fs::statvfs(dir).map_err(io::Error::from).map_err(failed("get the free space of", dir))?;
+        let stat = rustix::fs::statvfs(dir)
+            .map_err(io::Error::from)
+            .map_err(failed("get the free space of", dir))?;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
         // A disk without inodes is full too. Some file systems have no such limit, and report none at all.
-        let by_inodes = if stat.f_files > 0 && stat.f_favail < 4_096 { stat.f_favail << 20 } else { u64::MAX };
-        Ok(Space { free: bytes(stat.f_bavail).min(by_inodes), total: bytes(stat.f_blocks) })
+        let by_inodes = if stat.f_files > 0 && stat.f_favail < 4_096 {
+            stat.f_favail << 20
+        } else {
+            u64::MAX
+        };
+        Ok(Space {
+            free: bytes(stat.f_bavail).min(by_inodes),
+            total: bytes(stat.f_blocks),
+        })
     }
 
     fn lock(&self, dir: &Path) -> io::Result<Box<dyn DirLock>> {
         let path = dir.join(LOCK_FILE);
         // Create the file only if no entry exists, so that it is never created through a symbolic link.
         let is_new = self.file_type(&path)?.is_none();
-        let file = open_regular(OpenOptions::new().read(true).write(true).create(is_new).truncate(false), &path);
+        let file = open_regular(
+            OpenOptions::new().read(true).write(true).create(is_new).truncate(false),
+            &path,
+        );
         let file = file.map_err(failed("open", &path))?;
         locked(file.try_lock(), file, dir)
     }
@@ -148,9 +175,10 @@ impl Vfs for RealVfs {
 fn locked(outcome: Result<(), TryLockError>, file: File, dir: &Path) -> io::Result<Box<dyn DirLock>> {
     match outcome {
         Ok(()) => Ok(Box::new(RealLock { _file: file })),
-        Err(TryLockError::WouldBlock) => {
-            Err(io::Error::new(io::ErrorKind::WouldBlock, format!("another process uses {}", dir.display())))
-        }
+        Err(TryLockError::WouldBlock) => Err(io::Error::new(
+            io::ErrorKind::WouldBlock,
+            format!("another process uses {}", dir.display()),
+        )),
         Err(TryLockError::Error(error)) => Err(failed("lock", &dir.join(LOCK_FILE))(error)),
     }
 }
@@ -165,7 +193,11 @@ fn read_only() -> OpenOptions {
 /// non-blocking, so that opening a named pipe does not block.
 fn open_regular(options: &OpenOptions, path: &Path) -> io::Result<File> {
     let file = options.open(path)?;
-    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("not a regular file")) }
+    if file.metadata()?.is_file() {
+        Ok(file)
+    } else {
+        Err(io::Error::other("not a regular file"))
+    }
 }
 
 #[derive(Debug)]

@@ -22,7 +22,10 @@ pub async fn client(address: &str) -> Client {
 
 async fn try_client(address: &str) -> anyhow::Result<Client> {
     let options = ConnectionOptions::new(Url::from_str(&format!("http://{address}"))?).build();
-    Ok(Client::new(Connection::connect(options).await?, ClientOptions::new("default").build())?)
+    Ok(Client::new(
+        Connection::connect(options).await?,
+        ClientOptions::new("default").build(),
+    )?)
 }
 
 /// A Rust SDK worker on a dedicated thread, with all workflows and activities of [`work`] registered.
@@ -44,8 +47,13 @@ impl Worker {
         let (ready, started) = oneshot::channel();
         let (address, queue) = (address.to_string(), queue.to_string());
         let thread = std::thread::spawn(move || run(&address, &queue, cached, ready, stopped));
-        let worker = Self { stop: Some(stop), thread: Some(thread) };
-        within("worker startup", START_TIMEOUT, started).await.expect("the worker starts");
+        let worker = Self {
+            stop: Some(stop),
+            thread: Some(thread),
+        };
+        within("worker startup", START_TIMEOUT, started)
+            .await
+            .expect("the worker starts");
         worker
     }
 
@@ -54,8 +62,12 @@ impl Worker {
         drop(self.stop.take());
         let thread = self.thread.take().expect("worker is running");
         let ended = tokio::task::spawn_blocking(move || thread.join());
-        let outcome = within("worker shutdown", STOP_TIMEOUT, ended).await.expect("join the worker thread");
-        outcome.expect("the worker does not panic").expect("the worker exits without error");
+        let outcome = within("worker shutdown", STOP_TIMEOUT, ended)
+            .await
+            .expect("join the worker thread");
+        outcome
+            .expect("the worker does not panic")
+            .expect("the worker exits without error");
     }
 }
 
@@ -66,7 +78,10 @@ fn run(
     ready: oneshot::Sender<()>,
     stopped: oneshot::Receiver<()>,
 ) -> anyhow::Result<()> {
-    let tokio = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let tokio = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()?;
     tokio.block_on(async {
         let runtime = Runtime::from_current_tokio(Default::default())?;
         let options = work::options(queue, cached)?;

@@ -71,7 +71,12 @@ enum Completion {
 impl Bank {
     pub fn new(world: &Arc<World>) -> Arc<Self> {
         let rng = Mutex::new(Rng::of(world.options.seed, "bank"));
-        Arc::new(Self { world: Arc::clone(world), rng, writes: Mutex::default(), completions: Mutex::default() })
+        Arc::new(Self {
+            world: Arc::clone(world),
+            rng,
+            writes: Mutex::default(),
+            completions: Mutex::default(),
+        })
     }
 
     /// Starts a workflow for each account.
@@ -93,7 +98,10 @@ impl Bank {
             workflow_task_timeout: task_timeout.try_into().ok(),
             ..Default::default()
         };
-        self.retry(request, |mut api, call| async move { api.start_workflow_execution(call).await }).await?;
+        self.retry(request, |mut api, call| async move {
+            api.start_workflow_execution(call).await
+        })
+        .await?;
         Ok(())
     }
 
@@ -104,7 +112,11 @@ impl Bank {
             let bank = Arc::clone(self);
             tasks.spawn(async move {
                 loop {
-                    let done = if is_activity { bank.activity_task().await } else { bank.workflow_task().await };
+                    let done = if is_activity {
+                        bank.activity_task().await
+                    } else {
+                        bank.workflow_task().await
+                    };
                     if done.is_err() {
                         bank.pause().await;
                     }
@@ -165,7 +177,10 @@ impl Bank {
             self.signal(&workflows::account(number), workflows::CLOSE).await?;
         }
         let query = "ExecutionStatus = 'Running'".into();
-        let open = CountWorkflowExecutionsRequest { namespace: NAMESPACE.into(), query };
+        let open = CountWorkflowExecutionsRequest {
+            namespace: NAMESPACE.into(),
+            query,
+        };
         let count = |mut api: Service, call| async move { api.count_workflow_executions(call).await };
         while let left @ 1.. = self.retry(open.clone(), count).await?.count {
             ensure!(Instant::now() < end, "{left} workflows do not finish");
@@ -179,7 +194,10 @@ impl Bank {
         let mut books = BTreeMap::new();
         for number in 0..ACCOUNTS {
             let events = self.history(&workflows::account(number), Bytes::new()).await;
-            books.insert(number, Books::of(&events.with_context(|| format!("cannot read account {number}"))?));
+            books.insert(
+                number,
+                Books::of(&events.with_context(|| format!("cannot read account {number}"))?),
+            );
         }
         Ok(books)
     }
@@ -216,7 +234,11 @@ impl Bank {
     async fn record(&self, message: &str, send: impl Future<Output = Result<(), Status>>) -> Result<(), Status> {
         let clock = SimClock::new(self.world.started_at);
         let number = self.writes.lock().len();
-        self.writes.lock().push(Write { message: message.into(), begun: clock.wall(), acknowledged: None });
+        self.writes.lock().push(Write {
+            message: message.into(),
+            begun: clock.wall(),
+            acknowledged: None,
+        });
         send.await?;
         self.writes.lock()[number].acknowledged = Some(clock.wall());
         Ok(())
@@ -228,16 +250,30 @@ impl Bank {
     }
 
     async fn update(&self, workflow_id: &str, id: &str) -> Result<(), Status> {
-        let meta = Some(Meta { update_id: id.into(), identity: "client".into() });
-        let input = Some(update::Input { name: "transfer".into(), ..Default::default() });
+        let meta = Some(Meta {
+            update_id: id.into(),
+            identity: "client".into(),
+        });
+        let input = Some(update::Input {
+            name: "transfer".into(),
+            ..Default::default()
+        });
         let request = UpdateWorkflowExecutionRequest {
             namespace: NAMESPACE.into(),
             workflow_execution: execution(workflow_id, ""),
-            wait_policy: Some(WaitPolicy { lifecycle_stage: UpdateWorkflowExecutionLifecycleStage::Completed.into() }),
-            request: Some(update::Request { meta, input, ..Default::default() }),
+            wait_policy: Some(WaitPolicy {
+                lifecycle_stage: UpdateWorkflowExecutionLifecycleStage::Completed.into(),
+            }),
+            request: Some(update::Request {
+                meta,
+                input,
+                ..Default::default()
+            }),
             ..Default::default()
         };
-        let response = self.retry(request, |mut api, call| async move { api.update_workflow_execution(call).await });
+        let response = self.retry(request, |mut api, call| async move {
+            api.update_workflow_execution(call).await
+        });
         match response.await?.outcome.and_then(|outcome| outcome.value) {
             Some(outcome::Value::Success(_)) => Ok(()),
             Some(outcome::Value::Failure(_)) | None => Err(Status::aborted("the update was rejected or is pending")),
@@ -246,9 +282,15 @@ impl Bank {
 
     async fn workflow_task(&self) -> Result<(), Status> {
         let (namespace, task_queue) = (NAMESPACE.to_string(), Some(script::queue()));
-        let poll = PollWorkflowTaskQueueRequest { namespace, task_queue, ..Default::default() };
+        let poll = PollWorkflowTaskQueueRequest {
+            namespace,
+            task_queue,
+            ..Default::default()
+        };
         let task = self.api().poll_workflow_task_queue(timed(poll)).await?.into_inner();
-        let Some(execution) = task.workflow_execution else { return Ok(()) };
+        let Some(execution) = task.workflow_execution else {
+            return Ok(());
+        };
         let mut events = task.history.unwrap_or_default().events;
         if !task.next_page_token.is_empty() {
             events.extend(self.history(&execution.workflow_id, task.next_page_token).await?);
@@ -268,13 +310,26 @@ impl Bank {
 
     async fn activity_task(&self) -> Result<(), Status> {
         let (namespace, task_queue) = (NAMESPACE.to_string(), Some(script::queue()));
-        let poll = PollActivityTaskQueueRequest { namespace: namespace.clone(), task_queue, ..Default::default() };
-        let task_token = self.api().poll_activity_task_queue(timed(poll)).await?.into_inner().task_token;
+        let poll = PollActivityTaskQueueRequest {
+            namespace: namespace.clone(),
+            task_queue,
+            ..Default::default()
+        };
+        let task_token = self
+            .api()
+            .poll_activity_task_queue(timed(poll))
+            .await?
+            .into_inner()
+            .task_token;
         if task_token.is_empty() {
             return Ok(());
         }
         self.pause().await;
-        let request = RespondActivityTaskCompletedRequest { namespace, task_token, ..Default::default() };
+        let request = RespondActivityTaskCompletedRequest {
+            namespace,
+            task_token,
+            ..Default::default()
+        };
         self.complete(Completion::Activity(Box::new(request))).await
     }
 

@@ -50,13 +50,26 @@ pub struct Books {
 impl Transfer {
     pub fn draw(number: u64, accounts: u64, rng: &mut Rng) -> Self {
         let from = rng.below(accounts);
-        Self { number, from, to: (from + rng.between(1..=accounts - 1)) % accounts, amount: rng.between(1..=100) }
+        Self {
+            number,
+            from,
+            to: (from + rng.between(1..=accounts - 1)) % accounts,
+            amount: rng.between(1..=100),
+        }
     }
 
     fn parse(text: &str) -> Option<Self> {
-        let mut numbers = text.strip_prefix("transfer-")?.split('-').map(|number| number.parse::<u64>().ok());
+        let mut numbers = text
+            .strip_prefix("transfer-")?
+            .split('-')
+            .map(|number| number.parse::<u64>().ok());
         let mut next = || numbers.next().flatten();
-        Some(Self { number: next()?, from: next()?, to: next()?, amount: next()? })
+        Some(Self {
+            number: next()?,
+            from: next()?,
+            to: next()?,
+            amount: next()?,
+        })
     }
 
     fn parse_deposit(text: &str) -> Option<Self> {
@@ -104,12 +117,18 @@ impl Books {
                 _ => {}
             }
         }
-        Self { sent: initiated.into_values().collect(), ..books }
+        Self {
+            sent: initiated.into_values().collect(),
+            ..books
+        }
     }
 
     /// Returns a requested transfer that has not ended.
     pub fn unfinished(&self) -> Option<Transfer> {
-        self.requested.iter().copied().find(|transfer| !self.finished.contains(transfer))
+        self.requested
+            .iter()
+            .copied()
+            .find(|transfer| !self.finished.contains(transfer))
     }
 
     fn balance(&self) -> i64 {
@@ -141,8 +160,19 @@ pub fn decide(workflow_id: &str, events: &[HistoryEvent]) -> Vec<Command> {
     if books.is_closing && books.unfinished().is_none() {
         return vec![script::complete(&books.balance().to_string())];
     }
-    let send = |it: &Transfer| if it.number.is_multiple_of(2) { it.deposit() } else { script::child(&it.to_string()) };
-    books.requested.iter().filter(|transfer| !books.sent.contains(transfer)).map(send).collect()
+    let send = |it: &Transfer| {
+        if it.number.is_multiple_of(2) {
+            it.deposit()
+        } else {
+            script::child(&it.to_string())
+        }
+    };
+    books
+        .requested
+        .iter()
+        .filter(|transfer| !books.sent.contains(transfer))
+        .map(send)
+        .collect()
 }
 
 fn decide_child(transfer: Transfer, books: &Books) -> Option<Command> {

@@ -39,9 +39,16 @@ struct Load {
 pub async fn run(world: &Arc<World>) -> Option<()> {
     let mut rng = Rng::of(world.options.seed, "absences");
     wait_formed(world).await?;
-    let mut client = Client { world: Arc::clone(world), rng: Rng::of(world.options.seed, "absence load") };
+    let mut client = Client {
+        world: Arc::clone(world),
+        rng: Rng::of(world.options.seed, "absence load"),
+    };
     let tenant = tenants::register(&mut client, "absence".into()).await?;
-    let mut load = Load { client, tenant, started: 0 };
+    let mut load = Load {
+        client,
+        tenant,
+        started: 0,
+    };
     load.write(STORED_BYTES, Duration::ZERO).await?;
 
     let has_spare_nodes = world.nodes().len() > 3;
@@ -50,7 +57,11 @@ pub async fn run(world: &Arc<World>) -> Option<()> {
     be_absent(&mut load, &absent, (FEW_BYTES, length), has_spare_nodes.into()).await?;
 
     let (absent, free) = (rng.pick(&world.nodes())?.clone(), rng.between(8..=11) << 20);
-    for node in world.nodes().iter().filter(|node| node.number != absent.number && !has_spare_nodes) {
+    for node in world
+        .nodes()
+        .iter()
+        .filter(|node| node.number != absent.number && !has_spare_nodes)
+    {
         node.disk.set_capacity(space(node)?.total - space(node)?.free + free);
     }
     be_absent(&mut load, &absent, (free / 4 * 5, rng.millis(60_000..=90_000)), 1).await?;
@@ -136,7 +147,11 @@ fn installed_snapshots(world: &World) -> BTreeMap<(u64, u64), u64> {
     let mut counts = BTreeMap::new();
     for node in world.nodes() {
         let groups = node.up().map(|up| up.internals.groups.list()).unwrap_or_default();
-        counts.extend(groups.iter().map(|group| ((node.number, group.id()), group.snapshots_installed())));
+        counts.extend(
+            groups
+                .iter()
+                .map(|group| ((node.number, group.id()), group.snapshots_installed())),
+        );
     }
     counts
 }

@@ -34,7 +34,9 @@ pub struct ClosedRun {
 pub async fn check(world: &World, uri: &str, namespace_id: &str, runs: &[ClosedRun]) -> anyhow::Result<usize> {
     let mut purged = Vec::new();
     for run in runs {
-        let Visibility { workflow_id, run_id, .. } = &run.record;
+        let Visibility {
+            workflow_id, run_id, ..
+        } = &run.record;
         let stores = |node: &Arc<SimNode>| {
             ClosedRun::read(node, namespace_id, workflow_id, run_id).is_ok_and(|found| found.as_ref() == Some(run))
         };
@@ -47,14 +49,24 @@ pub async fn check(world: &World, uri: &str, namespace_id: &str, runs: &[ClosedR
     for (name, body) in world.blobs.objects() {
         copy.insert(&name, body);
     }
-    let archive = Archive::new(Stores::model(copy).open(&uri.parse()?)?, Tasks::single_threaded(), namespace_id);
+    let archive = Archive::new(
+        Stores::model(copy).open(&uri.parse()?)?,
+        Tasks::single_threaded(),
+        namespace_id,
+    );
     let records = records(&archive).await?;
     for run in &purged {
         let id = &run.record.workflow_id;
         let batches = history(&archive, &run.record).await;
         let batches = batches.with_context(|| format!("violated: archival: the history of {id} is lost"))?;
-        ensure!(batches == run.batches, "violated: archival: the archived history of {id} differs");
-        ensure!(records.contains(&run.record), "violated: archival: the visibility record of {id} is lost");
+        ensure!(
+            batches == run.batches,
+            "violated: archival: the archived history of {id} differs"
+        );
+        ensure!(
+            records.contains(&run.record),
+            "violated: archival: the visibility record of {id} is lost"
+        );
     }
     Ok(runs.len() - purged.len())
 }
@@ -63,17 +75,30 @@ impl ClosedRun {
     /// Reads a run from a node's replica. Returns `None` unless it is stored there, and closed.
     pub fn read(node: &SimNode, namespace_id: &str, workflow_id: &str, run_id: &str) -> anyhow::Result<Option<Self>> {
         let (store, slot) = (node.store(), slot_of(namespace_id, workflow_id));
-        let key = Key::Visibility { namespace: Id::new(namespace_id), run: Id::new(run_id) };
-        let Some(record) = store.get(&key.encode(slot))?.map(Visibility::decode).transpose()? else { return Ok(None) };
-        let all = Limit { rows: usize::MAX, bytes: usize::MAX };
-        let rows = store.page(&keys::history_rows(slot, run_id), Direction::Forward, all)?.rows;
+        let key = Key::Visibility {
+            namespace: Id::new(namespace_id),
+            run: Id::new(run_id),
+        };
+        let Some(record) = store.get(&key.encode(slot))?.map(Visibility::decode).transpose()? else {
+            return Ok(None);
+        };
+        let all = Limit {
+            rows: usize::MAX,
+            bytes: usize::MAX,
+        };
+        let rows = store
+            .page(&keys::history_rows(slot, run_id), Direction::Forward, all)?
+            .rows;
         let batches = rows.into_iter().map(|(_, batch)| batch).collect();
         Ok(record.close_time.is_some().then_some(Self { record, batches }))
     }
 }
 
 async fn history(archive: &Archive, record: &Visibility) -> anyhow::Result<Vec<Bytes>> {
-    let run = archive.find_run(&record.workflow_id, &record.run_id).await?.context("no such run")?;
+    let run = archive
+        .find_run(&record.workflow_id, &record.run_id)
+        .await?
+        .context("no such run")?;
     let history = archive.open_history(&run).await?.context("no such object")?;
     let mut batches = Vec::new();
     for block in 0..history.blocks() {
@@ -85,6 +110,13 @@ async fn history(archive: &Archive, record: &Visibility) -> anyhow::Result<Vec<B
 async fn records(archive: &Archive) -> anyhow::Result<Vec<Visibility>> {
     let filter = Arc::new(Filter::parse("", &BTreeMap::new())?);
     let until = Instant::now() + Duration::from_secs(60);
-    let page = archive.search(Search { filter, after: None, rows_max: 1_000, until }).await?;
+    let page = archive
+        .search(Search {
+            filter,
+            after: None,
+            rows_max: 1_000,
+            until,
+        })
+        .await?;
     Ok(page.hits.into_iter().filter_map(|hit| hit.record.visibility).collect())
 }

@@ -19,13 +19,24 @@ pub async fn wait_until_finished(node: &SimNode, seconds: u32) -> anyhow::Result
             Key::parse(key),
             Ok((
                 _,
-                Key::Call { .. } | Key::CallbackResult { .. } | Key::Entity { row: EntityRow::DueCallback { .. }, .. }
+                Key::Call { .. }
+                    | Key::CallbackResult { .. }
+                    | Key::Entity {
+                        row: EntityRow::DueCallback { .. },
+                        ..
+                    }
             ))
         )
     };
-    let all = Limit { rows: usize::MAX, bytes: usize::MAX };
+    let all = Limit {
+        rows: usize::MAX,
+        bytes: usize::MAX,
+    };
     for _ in 0..seconds {
-        let rows = node.store().page(&keys::slot_range(0, SLOTS), Direction::Forward, all)?.rows;
+        let rows = node
+            .store()
+            .page(&keys::slot_range(0, SLOTS), Direction::Forward, all)?
+            .rows;
         if !rows.iter().any(|(key, _)| is_pending(key)) {
             return Ok(());
         }

@@ -41,8 +41,14 @@ pub async fn begin(world: &World) -> Option<u32> {
         return None;
     }
     let max = u32::try_from(rng.between(2..=4)).ok()?;
-    let set = SetConcurrencyLimitRequest { queue_max: Some(max), ..request() };
-    retry(world, async |node| Ok(admin(world, node).set_concurrency_limit(set.clone()).await.map(drop)?)).await;
+    let set = SetConcurrencyLimitRequest {
+        queue_max: Some(max),
+        ..request()
+    };
+    retry(world, async |node| {
+        Ok(admin(world, node).set_concurrency_limit(set.clone()).await.map(drop)?)
+    })
+    .await;
     world.counters.count("run with a concurrency limit");
     Some(max)
 }
@@ -51,10 +57,13 @@ pub async fn begin(world: &World) -> Option<u32> {
 pub async fn watch(world: Arc<World>, max: u32) {
     loop {
         let running = running(&world);
-        world.counters.add("sample at the concurrency limit", u64::from(running == u64::from(max)));
+        world
+            .counters
+            .add("sample at the concurrency limit", u64::from(running == u64::from(max)));
         if running > u64::from(max) {
-            return world
-                .report_violation(format!("concurrency: {running} attempts are running under a limit of {max}"));
+            return world.report_violation(format!(
+                "concurrency: {running} attempts are running under a limit of {max}"
+            ));
         }
         sleep(SAMPLE_INTERVAL).await;
     }
@@ -73,25 +82,53 @@ pub async fn finish(world: &World) {
     })
     .await;
     let (namespace, task_queue) = (NAMESPACE.to_owned(), QUEUE.to_owned());
-    let unset = UnsetConcurrencyLimitRequest { namespace, task_queue, all: true, ..Default::default() };
-    retry(world, async |node| Ok(admin(world, node).unset_concurrency_limit(unset.clone()).await.map(drop)?)).await;
+    let unset = UnsetConcurrencyLimitRequest {
+        namespace,
+        task_queue,
+        all: true,
+        ..Default::default()
+    };
+    retry(world, async |node| {
+        Ok(admin(world, node)
+            .unset_concurrency_limit(unset.clone())
+            .await
+            .map(drop)?)
+    })
+    .await;
 }
 
 /// Returns a request for the workload's queue that sets no limit yet.
 pub fn request() -> SetConcurrencyLimitRequest {
-    SetConcurrencyLimitRequest { namespace: NAMESPACE.into(), task_queue: QUEUE.into(), ..Default::default() }
+    SetConcurrencyLimitRequest {
+        namespace: NAMESPACE.into(),
+        task_queue: QUEUE.into(),
+        ..Default::default()
+    }
 }
 
 pub fn admin(world: &World, node: &Arc<SimNode>) -> AdminServiceClient<Wire> {
-    AdminServiceClient::new(Wire { node: Arc::clone(node), call_faults: Arc::clone(&world.call_faults) })
+    AdminServiceClient::new(Wire {
+        node: Arc::clone(node),
+        call_faults: Arc::clone(&world.call_faults),
+    })
 }
 
 /// Describes the workload's queue through `node`.
 pub async fn status(world: &World, node: &Arc<SimNode>) -> anyhow::Result<LimitStatus> {
-    let request =
-        DescribeConcurrencyLimitRequest { namespace: NAMESPACE.into(), task_queue: QUEUE.into(), ..Default::default() };
-    let described = admin(world, node).describe_concurrency_limit(request).await?.into_inner();
-    described.queue.context("the queue has no limit")?.status.context("the broker did not respond")
+    let request = DescribeConcurrencyLimitRequest {
+        namespace: NAMESPACE.into(),
+        task_queue: QUEUE.into(),
+        ..Default::default()
+    };
+    let described = admin(world, node)
+        .describe_concurrency_limit(request)
+        .await?
+        .into_inner();
+    described
+        .queue
+        .context("the queue has no limit")?
+        .status
+        .context("the broker did not respond")
 }
 
 /// Repeats `attempt` on one node after another until it succeeds, and reports a violation if it never does.
@@ -123,28 +160,46 @@ pub fn of_certain_shards<T>(world: &World, read: fn(&SimNode, &GroupStatus, &str
         }
         // A child runs attempts before the map has it.
         for status in statuses(&up).into_iter().filter(|status| status.group_id != META_GROUP) {
-            replicas.entry(status.group_id).or_default().push((Arc::clone(&node), status));
+            replicas
+                .entry(status.group_id)
+                .or_default()
+                .push((Arc::clone(&node), status));
         }
     }
     let current = replicas.values().filter_map(|replicas| {
         replicas.iter().find(|(_, leader)| {
             let is_voter = |node: &SimNode| node.id().is_some_and(|id| leader.voters.contains(&id));
-            let followers = replicas.iter().filter(|(node, other)| other.term == leader.term && is_voter(node)).count();
+            let followers = replicas
+                .iter()
+                .filter(|(node, other)| other.term == leader.term && is_voter(node))
+                .count();
             leader.role == "leader" && leader.applied_index == leader.last_index && 2 * followers > leader.voters.len()
         })
     });
-    current.filter_map(|(node, status)| read(node, status, &namespace_id)).collect()
+    current
+        .filter_map(|(node, status)| read(node, status, &namespace_id))
+        .collect()
 }
 
 /// Returns `None` if the disk has failed.
 fn running_on(node: &SimNode, shard: &GroupStatus, namespace_id: &str) -> Option<u64> {
-    let range = keys::slot_range(Slot::try_from(shard.first_slot).ok()?, Slot::try_from(shard.end_slot).ok()?);
+    let range = keys::slot_range(
+        Slot::try_from(shard.first_slot).ok()?,
+        Slot::try_from(shard.end_slot).ok()?,
+    );
     let (mut running, mut is_open, mut quarantined) = (0, false, Vec::new());
     // An entity's record precedes its runs, and a run's head precedes its activities.
     let scanned = node.store().scan(&range, Direction::Forward, &mut |key, value| {
         match Key::parse(key) {
-            Ok((_, Key::Entity { row: EntityRow::Record, .. })) => {
-                let record = Entity::decode(value).ok().filter(|record| !record.quarantined.is_empty());
+            Ok((
+                _,
+                Key::Entity {
+                    row: EntityRow::Record, ..
+                },
+            )) => {
+                let record = Entity::decode(value)
+                    .ok()
+                    .filter(|record| !record.quarantined.is_empty());
                 quarantined.extend(record.map(|record| record.current_run_id));
             }
             Ok((_, Key::Run { row: RunRow::Head, .. })) => {
@@ -152,9 +207,13 @@ fn running_on(node: &SimNode, shard: &GroupStatus, namespace_id: &str) -> Option
                     head.status() == WorkflowExecutionStatus::Running && head.namespace_id == namespace_id
                 });
             }
-            Ok((_, Key::Run { run, row: RunRow::Activity { .. } }))
-                if is_open && !quarantined.contains(&run.to_string()) =>
-            {
+            Ok((
+                _,
+                Key::Run {
+                    run,
+                    row: RunRow::Activity { .. },
+                },
+            )) if is_open && !quarantined.contains(&run.to_string()) => {
                 let is_running = |activity: Activity| activity.started_time.is_some() && activity.task_queue == QUEUE;
                 running += u64::from(Activity::decode(value).is_ok_and(is_running));
             }

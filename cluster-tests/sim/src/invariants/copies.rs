@@ -20,7 +20,10 @@ pub fn check_exit(world: &World, copy: &DiskCopy, why: &str) -> bool {
         return false;
     }
     world.counters.count("copy exited");
-    if ![&copy.machine, &copy.original].iter().all(|machine| why.contains(&format!("{}:7234", machine.host))) {
+    if ![&copy.machine, &copy.original]
+        .iter()
+        .all(|machine| why.contains(&format!("{}:7234", machine.host)))
+    {
         world.report_violation(format!("copies: a copy exited without naming both addresses: {why}"));
     }
     true
@@ -32,8 +35,10 @@ pub fn check_addresses(world: &World) {
         for member in up.internals.meta.view().present_members() {
             let dialled = up.internals.peers.address(member.node_id);
             if is_copy(&member.internal_address) || dialled.is_some_and(|address| is_copy(&address)) {
-                world
-                    .report_violation(format!("copies: an original uses a copy's address for node {}", member.node_id));
+                world.report_violation(format!(
+                    "copies: an original uses a copy's address for node {}",
+                    member.node_id
+                ));
             }
         }
     }
@@ -47,7 +52,9 @@ fn is_copy(address: &str) -> bool {
 pub fn wiretap(world: &Arc<World>) -> Wiretap {
     let world = Arc::downgrade(world);
     Wiretap::new(move |other_end, kind| {
-        let Some(world) = world.upgrade().filter(|_| !is_copy(other_end)) else { return };
+        let Some(world) = world.upgrade().filter(|_| !is_copy(other_end)) else {
+            return;
+        };
         match kind {
             Kind::Hello => world.counters.count("handshake frame between a copy and an original"),
             kind => world.report_violation(format!("copies: a copy and an original exchanged a {kind:?} frame")),

@@ -22,7 +22,11 @@ pub fn check(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent>>) {
     // Occurrences of each (workflow id, signal name) across all runs. Request ids are only deduplicated within a run.
     let mut signals: BTreeMap<(String, String), u64> = BTreeMap::new();
     for (run_id, events) in histories {
-        let workflow_id = known.runs.get(run_id).map(|run| run.workflow_id.clone()).unwrap_or_default();
+        let workflow_id = known
+            .runs
+            .get(run_id)
+            .map(|run| run.workflow_id.clone())
+            .unwrap_or_default();
         let mut here = BTreeSet::new();
         exactly_once::updates(world, run_id, events);
         if !known.reset.contains(&workflow_id) {
@@ -49,7 +53,12 @@ pub fn check(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent>>) {
         }
     }
     for ((workflow_id, update_id), outcome) in &known.updates {
-        let of = |run_id: &String| known.runs.get(run_id).is_some_and(|run| run.workflow_id == *workflow_id);
+        let of = |run_id: &String| {
+            known
+                .runs
+                .get(run_id)
+                .is_some_and(|run| run.workflow_id == *workflow_id)
+        };
         let mut runs = histories.iter().filter(|(run_id, _)| of(run_id));
         if !runs.any(|(_, events)| completes_update(events, update_id, outcome)) {
             world.report_violation(format!(
@@ -63,7 +72,9 @@ pub fn check(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent>>) {
             world.report_violation(format!("durability: signal {name} to {workflow_id} was lost"));
         }
         if times > 1 && known.single_run.contains(workflow_id) {
-            world.report_violation(format!("exactly-once: signal {name} to {workflow_id} was recorded {times} times"));
+            world.report_violation(format!(
+                "exactly-once: signal {name} to {workflow_id} was recorded {times} times"
+            ));
         }
     }
     for ((run_id, started), accepted) in &known.tasks {

@@ -16,20 +16,29 @@ pub fn started(world: &World, workflow_id: &str, request_id: &str, run_id: &str)
     known.runs.entry(run_id.to_string()).or_default().workflow_id = workflow_id.to_string();
     let key = (workflow_id.to_string(), request_id.to_string());
     let first = known.starts.entry(key).or_insert_with(|| run_id.to_string()).clone();
-    let reused = known.starts.iter().any(|((_, request), run)| run == run_id && request != request_id);
+    let reused = known
+        .starts
+        .iter()
+        .any(|((_, request), run)| run == run_id && request != request_id);
     drop(known);
     if first != run_id {
-        world.report_violation(format!("exactly-once: {request_id} of {workflow_id} started {first} and {run_id}"));
+        world.report_violation(format!(
+            "exactly-once: {request_id} of {workflow_id} started {first} and {run_id}"
+        ));
     }
     if reused {
-        world.report_violation(format!("exactly-once: run {run_id} of {workflow_id} was returned for two requests"));
+        world.report_violation(format!(
+            "exactly-once: run {run_id} of {workflow_id} was returned for two requests"
+        ));
     }
 }
 
 /// Checks a start that was rejected because a run is open. This must not happen for an id that only one client uses.
 pub fn start_rejected(world: &World, workflow_id: &str) {
     if world.ledger.known.lock().single_run.contains(workflow_id) {
-        world.report_violation(format!("exactly-once: {workflow_id} already exists, but no other request started it"));
+        world.report_violation(format!(
+            "exactly-once: {workflow_id} already exists, but no other request started it"
+        ));
     }
 }
 
@@ -52,7 +61,10 @@ pub fn task_accepted(world: &World, run_id: &str, started: i64, events: &[Histor
 /// Records an accepted activity completion, and checks that it is the first.
 pub fn activity_accepted(world: &World, run_id: &str, activity: &str, attempt: i32) {
     let mut known = world.ledger.known.lock();
-    let attempts = known.activities.entry((run_id.to_string(), activity.to_string())).or_default();
+    let attempts = known
+        .activities
+        .entry((run_id.to_string(), activity.to_string()))
+        .or_default();
     attempts.push(attempt);
     let attempts = attempts.clone();
     drop(known);
@@ -66,7 +78,14 @@ pub fn activity_accepted(world: &World, run_id: &str, activity: &str, attempt: i
 /// Records an update's outcome, and checks that it matches any earlier one.
 pub fn updated(world: &World, workflow_id: &str, update_id: &str, outcome: &str) {
     let key = (workflow_id.to_string(), update_id.to_string());
-    let first = world.ledger.known.lock().updates.entry(key).or_insert_with(|| outcome.to_string()).clone();
+    let first = world
+        .ledger
+        .known
+        .lock()
+        .updates
+        .entry(key)
+        .or_insert_with(|| outcome.to_string())
+        .clone();
     if first != outcome {
         world.report_violation(format!(
             "exactly-once: {update_id} of {workflow_id} returned both {first:?} and {outcome:?}"
@@ -80,11 +99,16 @@ pub fn reset(world: &World, workflow_id: &str, request_id: &str, run_id: &str) {
     known.workflows.insert(workflow_id.to_string());
     known.runs.entry(run_id.to_string()).or_default().workflow_id = workflow_id.to_string();
     let key = (workflow_id.to_string(), request_id.to_string());
-    let first = known.reset_runs.entry(key).or_insert_with(|| run_id.to_string()).clone();
+    let first = known
+        .reset_runs
+        .entry(key)
+        .or_insert_with(|| run_id.to_string())
+        .clone();
     drop(known);
     if first != run_id {
-        world
-            .report_violation(format!("exactly-once: {request_id} of {workflow_id} created both {first} and {run_id}"));
+        world.report_violation(format!(
+            "exactly-once: {request_id} of {workflow_id} created both {first} and {run_id}"
+        ));
     }
 }
 
@@ -93,9 +117,10 @@ pub fn updates(world: &World, run_id: &str, events: &[HistoryEvent]) {
     let mut seen = BTreeMap::<(bool, String), u64>::new();
     for event in events {
         let (accepted, meta) = match &event.attributes {
-            Some(Attributes::WorkflowExecutionUpdateAcceptedEventAttributes(a)) => {
-                (true, a.accepted_request.as_ref().and_then(|request| request.meta.as_ref()))
-            }
+            Some(Attributes::WorkflowExecutionUpdateAcceptedEventAttributes(a)) => (
+                true,
+                a.accepted_request.as_ref().and_then(|request| request.meta.as_ref()),
+            ),
             Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(a)) => (false, a.meta.as_ref()),
             _ => continue,
         };
@@ -104,7 +129,9 @@ pub fn updates(world: &World, run_id: &str, events: &[HistoryEvent]) {
     }
     for ((accepted, id), times) in seen.into_iter().filter(|(_, times)| *times > 1) {
         let what = if accepted { "accepted" } else { "completed" };
-        world.report_violation(format!("exactly-once: update {id} of {run_id} was {what} {times} times"));
+        world.report_violation(format!(
+            "exactly-once: update {id} of {run_id} was {what} {times} times"
+        ));
     }
 }
 
@@ -117,13 +144,20 @@ pub fn one_open_run(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent
             let time = event.and_then(|event| event.event_time).unwrap_or_default();
             i128::from(time.seconds) * 1_000_000_000 + i128::from(time.nanos)
         };
-        let workflow_id = known.runs.get(run_id).map(|run| run.workflow_id.clone()).unwrap_or_default();
+        let workflow_id = known
+            .runs
+            .get(run_id)
+            .map(|run| run.workflow_id.clone())
+            .unwrap_or_default();
         // Skip workflows that were reset. A reset copies earlier events with their timestamps, so the runs seem to
         // overlap.
         if known.reset.contains(&workflow_id) {
             continue;
         }
-        spans.entry(workflow_id).or_default().push((time(events.first()), time(events.last()), run_id.clone()));
+        spans
+            .entry(workflow_id)
+            .or_default()
+            .push((time(events.first()), time(events.last()), run_id.clone()));
     }
     drop(known);
     for (workflow_id, mut runs) in spans {
@@ -132,7 +166,9 @@ pub fn one_open_run(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent
             if let [(_, ended, first), (begun, _, second)] = pair
                 && begun < ended
             {
-                world.report_violation(format!("exactly-once: {workflow_id} has two open runs, {first} and {second}"));
+                world.report_violation(format!(
+                    "exactly-once: {workflow_id} has two open runs, {first} and {second}"
+                ));
             }
         }
     }
@@ -150,7 +186,10 @@ pub fn children(world: &World, run_id: &str, events: &[HistoryEvent]) {
             )
         );
         if odd {
-            world.report_violation(format!("exactly-once: {run_id} has event {} but was never reset", name(event)));
+            world.report_violation(format!(
+                "exactly-once: {run_id} has event {} but was never reset",
+                name(event)
+            ));
         }
     }
 }

@@ -12,7 +12,12 @@ pub fn sample(world: &World) {
         let Some(up) = node.up() else { continue };
         let levels = &up.internals.control.node().levels;
         let (number, locked) = (node.number, levels.locked());
-        let replicas = up.internals.groups.list().into_iter().map(|group| group.cursor().feature_level);
+        let replicas = up
+            .internals
+            .groups
+            .list()
+            .into_iter()
+            .map(|group| group.cursor().feature_level);
         let applied = replicas.fold(up.internals.meta.view().cluster.feature_level, u32::max);
         if applied > locked || !levels.supported().contains(locked) {
             world.report_violation(format!(

@@ -12,8 +12,9 @@ pub fn contiguous(world: &World, workflow_id: &str, run_id: &str, events: &[Hist
     for (event, expected) in events.iter().zip(1..) {
         if event.event_id != expected {
             let ids: Vec<i64> = events.iter().map(|event| event.event_id).collect();
-            return world
-                .report_violation(format!("consistency: {workflow_id} {run_id} has non-contiguous events {ids:?}"));
+            return world.report_violation(format!(
+                "consistency: {workflow_id} {run_id} has non-contiguous events {ids:?}"
+            ));
         }
     }
 }

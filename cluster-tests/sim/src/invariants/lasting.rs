@@ -76,10 +76,16 @@ async fn check(
     workload: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
     let rng = &mut Rng::of(world.options.seed, &format!("lasting {fault:?}"));
-    let has_replicas =
-        |node: &Arc<SimNode>| world.shards().iter().any(|it| it.replicas.contains(&node.id().unwrap_or(0)));
-    let victim =
-        rng.pick(&Vec::from_iter(world.nodes().into_iter().filter(has_replicas))).cloned().context("no node")?;
+    let has_replicas = |node: &Arc<SimNode>| {
+        world
+            .shards()
+            .iter()
+            .any(|it| it.replicas.contains(&node.id().unwrap_or(0)))
+    };
+    let victim = rng
+        .pick(&Vec::from_iter(world.nodes().into_iter().filter(has_replicas)))
+        .cloned()
+        .context("no node")?;
     let began = Instant::now();
     faults.spawn(fault.apply(Arc::clone(world), Arc::clone(&victim)));
     drop(run_workflows(world, rng).await?);
@@ -93,10 +99,19 @@ async fn check(
     let factor = newest_factor(world);
     if fault.needs_rebuild() && world.nodes().len() > factor && rng.per_mille(700) {
         set_rebuild_delay(world, rng, REBUILD_AFTER).await?;
-        let is_rebuilt = async |_| if has_replicas(&victim) { Err(anyhow!("the node keeps replicas")) } else { Ok(()) };
+        let is_rebuilt = async |_| {
+            if has_replicas(&victim) {
+                Err(anyhow!("the node keeps replicas"))
+            } else {
+                Ok(())
+            }
+        };
         retry(world, rng, "the rebuild", is_rebuilt).await?;
         retry(world, rng, "the return of redundancy", async |node| {
-            let status = admin(world, &node).cluster_status(timed(ClusterStatusRequest::default())).await?.into_inner();
+            let status = admin(world, &node)
+                .cluster_status(timed(ClusterStatusRequest::default()))
+                .await?
+                .into_inner();
             ensure!(status.survives != NO_CLAIM, "{:?}", status.problems);
             Ok(())
         })
@@ -118,12 +133,22 @@ async fn check_claim(
     faults: &mut JoinSet<()>,
 ) -> anyhow::Result<()> {
     let status = retry(world, rng, "the status", async |node| {
-        let status = admin(world, &node).cluster_status(timed(ClusterStatusRequest::default())).await?.into_inner();
-        ensure!(status.shards.iter().all(|shard| shard.current_move.is_none()), "a shard is moving");
+        let status = admin(world, &node)
+            .cluster_status(timed(ClusterStatusRequest::default()))
+            .await?
+            .into_inner();
+        ensure!(
+            status.shards.iter().all(|shard| shard.current_move.is_none()),
+            "a shard is moving"
+        );
         Ok(status)
     });
     let claim = status.await?.survives;
-    let others: Vec<_> = world.nodes().into_iter().filter(|node| node.number != victim.number).collect();
+    let others: Vec<_> = world
+        .nodes()
+        .into_iter()
+        .filter(|node| node.number != victim.number)
+        .collect();
     let node = rng.pick(&others).context("no other node")?;
     let failing = match claim.as_str() {
         NO_CLAIM => return Ok(()),
@@ -134,16 +159,28 @@ async fn check_claim(
         faults.spawn(LastingFault::Dead.apply(Arc::clone(world), node));
     }
     world.counters.count("claim of survival checked");
-    run_workflows(world, rng).await.map(drop).with_context(|| format!("the status said that it survives {claim}"))
+    run_workflows(world, rng)
+        .await
+        .map(drop)
+        .with_context(|| format!("the status said that it survives {claim}"))
 }
 
 /// Runs workflows with one activity on several queues of a new namespace, until a list shows all as completed.
 pub async fn run_workflows(world: &Arc<World>, rng: &mut Rng) -> anyhow::Result<Tenant> {
-    let (began, name) = (Instant::now(), format!("lasting-{}", world.counters.get("lasting probe")));
+    let (began, name) = (
+        Instant::now(),
+        format!("lasting-{}", world.counters.get("lasting probe")),
+    );
     world.counters.count("lasting probe");
-    let mut client = Client { world: Arc::clone(world), rng: Rng::of(world.options.seed, &name) };
+    let mut client = Client {
+        world: Arc::clone(world),
+        rng: Rng::of(world.options.seed, &name),
+    };
     let tenant = tenants::register(&mut client, name).await.context("no namespace")?;
-    let queue = |number: u64| TaskQueue { name: format!("queue-{}", number % QUEUES), ..TaskQueue::default() };
+    let queue = |number: u64| TaskQueue {
+        name: format!("queue-{}", number % QUEUES),
+        ..TaskQueue::default()
+    };
     let mut workers = JoinSet::new();
     for number in 0..QUEUES {
         let rng = Rng::of(world.options.seed, &format!("{} worker {number}", tenant.name));
@@ -151,17 +188,39 @@ pub async fn run_workflows(world: &Arc<World>, rng: &mut Rng) -> anyhow::Result<
     }
     let starts = (0..WORKFLOWS).map(async |number| {
         let (task_queue, workflow_task_timeout) = (Some(queue(number)), script::millis(3_000));
-        let start =
-            StartWorkflowExecutionRequest { task_queue, workflow_task_timeout, ..tenant.start(&number.to_string()) };
+        let start = StartWorkflowExecutionRequest {
+            task_queue,
+            workflow_task_timeout,
+            ..tenant.start(&number.to_string())
+        };
         let rng = &mut Rng::of(world.options.seed, &format!("{} start {number}", tenant.name));
-        let send = async |node| Ok(world.service_of(node).start_workflow_execution(timed(start.clone())).await?);
+        let send = async |node| {
+            Ok(world
+                .service_of(node)
+                .start_workflow_execution(timed(start.clone()))
+                .await?)
+        };
         retry(world, rng, "a start", send).await
     });
-    join_all(starts).await.into_iter().try_for_each(|started| started.map(drop))?;
+    join_all(starts)
+        .await
+        .into_iter()
+        .try_for_each(|started| started.map(drop))?;
     retry(world, rng, "the workflows", async |node| {
-        let list = ListWorkflowExecutionsRequest { namespace: tenant.name.clone(), ..Default::default() };
-        let runs = world.service_of(node).list_workflow_executions(timed(list)).await?.into_inner().executions;
-        let completed = runs.iter().filter(|run| run.status() == WorkflowExecutionStatus::Completed).count() as u64;
+        let list = ListWorkflowExecutionsRequest {
+            namespace: tenant.name.clone(),
+            ..Default::default()
+        };
+        let runs = world
+            .service_of(node)
+            .list_workflow_executions(timed(list))
+            .await?
+            .into_inner()
+            .executions;
+        let completed = runs
+            .iter()
+            .filter(|run| run.status() == WorkflowExecutionStatus::Completed)
+            .count() as u64;
         ensure!(completed == WORKFLOWS, "{completed} of {WORKFLOWS} have completed");
         Ok(())
     })
@@ -195,41 +254,75 @@ async fn work(world: Arc<World>, mut rng: Rng, namespace: String, queue: TaskQue
 
 async fn workflow_tasks(mut api: Service, namespace: &str, queue: &TaskQueue) -> Result<(), Status> {
     let (namespace, task_queue) = (namespace.to_string(), Some(queue.clone()));
-    let poll = PollWorkflowTaskQueueRequest { namespace, task_queue, ..Default::default() };
+    let poll = PollWorkflowTaskQueueRequest {
+        namespace,
+        task_queue,
+        ..Default::default()
+    };
     loop {
         let task = api.poll_workflow_task_queue(timed(poll.clone())).await?.into_inner();
         let Some(history) = task.history else { continue };
         let mut command = script::activity("only", "");
-        if history.events.iter().any(|event| event.event_type() == EventType::ActivityTaskCompleted) {
+        if history
+            .events
+            .iter()
+            .any(|event| event.event_type() == EventType::ActivityTaskCompleted)
+        {
             command = script::complete("");
         } else if let Some(Attributes::ScheduleActivityTaskCommandAttributes(activity)) = &mut command.attributes {
             activity.task_queue = Some(queue.clone());
         }
         let (task_token, commands) = (task.task_token, vec![command]);
-        let done = RespondWorkflowTaskCompletedRequest { task_token, commands, ..Default::default() };
+        let done = RespondWorkflowTaskCompletedRequest {
+            task_token,
+            commands,
+            ..Default::default()
+        };
         api.respond_workflow_task_completed(timed(done)).await?;
     }
 }
 
 async fn activity_tasks(mut api: Service, namespace: &str, queue: &TaskQueue) -> Result<(), Status> {
     let (namespace, task_queue) = (namespace.to_string(), Some(queue.clone()));
-    let poll = PollActivityTaskQueueRequest { namespace, task_queue, ..Default::default() };
+    let poll = PollActivityTaskQueueRequest {
+        namespace,
+        task_queue,
+        ..Default::default()
+    };
     loop {
-        let task_token = api.poll_activity_task_queue(timed(poll.clone())).await?.into_inner().task_token;
+        let task_token = api
+            .poll_activity_task_queue(timed(poll.clone()))
+            .await?
+            .into_inner()
+            .task_token;
         if !task_token.is_empty() {
-            let done = RespondActivityTaskCompletedRequest { task_token, ..Default::default() };
+            let done = RespondActivityTaskCompletedRequest {
+                task_token,
+                ..Default::default()
+            };
             api.respond_activity_task_completed(timed(done)).await?;
         }
     }
 }
 
 async fn back_up(world: &World, rng: &mut Rng) -> anyhow::Result<()> {
-    let request = RunBackupRequest { destination: backups::URI.into(), full: false };
-    let run = retry(world, rng, "a backup", async |node| Ok(admin(world, &node).run_backup(request.clone()).await?));
+    let request = RunBackupRequest {
+        destination: backups::URI.into(),
+        full: false,
+    };
+    let run = retry(world, rng, "a backup", async |node| {
+        Ok(admin(world, &node).run_backup(request.clone()).await?)
+    });
     let run = run.await?.into_inner().run;
     retry(world, rng, "the backup", async |node| {
-        let status = admin(world, &node).backup_status(timed(BackupStatusRequest {})).await?.into_inner();
-        let finished = status.state.and_then(|state| state.progress).map_or(0, |progress| progress.finished_run);
+        let status = admin(world, &node)
+            .backup_status(timed(BackupStatusRequest {}))
+            .await?
+            .into_inner();
+        let finished = status
+            .state
+            .and_then(|state| state.progress)
+            .map_or(0, |progress| progress.finished_run);
         ensure!(finished >= run, "{:?}", status.warnings);
         Ok(())
     })
@@ -239,20 +332,40 @@ async fn back_up(world: &World, rng: &mut Rng) -> anyhow::Result<()> {
 /// Deletes a namespace, and waits until the job has removed its data.
 async fn delete(world: &World, rng: &mut Rng, tenant: &Tenant) -> anyhow::Result<()> {
     retry(world, rng, "the deletion of a namespace", async |node| {
-        let wire = Wire { node, call_faults: Arc::clone(&world.call_faults) };
-        let request = DeleteNamespaceRequest { namespace: tenant.name.clone(), ..Default::default() };
-        let deleted = OperatorServiceClient::new(wire.clone()).delete_namespace(timed(request)).await;
-        let request = DescribeNamespaceRequest { id: tenant.id.clone(), ..Default::default() };
+        let wire = Wire {
+            node,
+            call_faults: Arc::clone(&world.call_faults),
+        };
+        let request = DeleteNamespaceRequest {
+            namespace: tenant.name.clone(),
+            ..Default::default()
+        };
+        let deleted = OperatorServiceClient::new(wire.clone())
+            .delete_namespace(timed(request))
+            .await;
+        let request = DescribeNamespaceRequest {
+            id: tenant.id.clone(),
+            ..Default::default()
+        };
         let described = Service::new(wire).describe_namespace(timed(request)).await;
-        ensure!(described.is_err_and(|status| status.code() == Code::NotFound), "it still exists: {deleted:?}");
+        ensure!(
+            described.is_err_and(|status| status.code() == Code::NotFound),
+            "it still exists: {deleted:?}"
+        );
         Ok(())
     })
     .await
 }
 
 async fn set_rebuild_delay(world: &World, rng: &mut Rng, delay: Duration) -> anyhow::Result<()> {
-    let change = ConfigurePlacement { rebuild_after: delay.try_into().ok(), ..Default::default() };
-    retry(world, rng, "a setting", async |node| Ok(zones::configure(world, &node, change.clone()).await?)).await
+    let change = ConfigurePlacement {
+        rebuild_after: delay.try_into().ok(),
+        ..Default::default()
+    };
+    retry(world, rng, "a setting", async |node| {
+        Ok(zones::configure(world, &node, change.clone()).await?)
+    })
+    .await
 }
 
 /// Repeats `step` on random ready nodes until it succeeds.
@@ -265,7 +378,11 @@ async fn retry<T>(
     let began = Instant::now();
     loop {
         let node = world.pick_node(rng);
-        let outcome = if node.is_ready() { step(node).await } else { Err(anyhow!("no node is ready")) };
+        let outcome = if node.is_ready() {
+            step(node).await
+        } else {
+            Err(anyhow!("no node is ready"))
+        };
         if outcome.is_ok() || began.elapsed() > STEP_TIMEOUT || world.ledger.has_failed() {
             return outcome.with_context(|| format!("{what} did not finish"));
         }
@@ -274,15 +391,24 @@ async fn retry<T>(
 }
 
 fn newest_factor(world: &World) -> usize {
-    let views = world.nodes().into_iter().filter_map(|node| Some(node.up()?.internals.meta.view()));
-    views.max_by_key(|view| view.index).map_or(0, |view| view.cluster.replication_factor as usize)
+    let views = world
+        .nodes()
+        .into_iter()
+        .filter_map(|node| Some(node.up()?.internals.meta.view()));
+    views
+        .max_by_key(|view| view.index)
+        .map_or(0, |view| view.cluster.replication_factor as usize)
 }
 
 /// Returns whether every group can do without any one machine. Some may be down, and replicas may be moving.
 fn has_settled_members(world: &Arc<World>) -> bool {
     nemesis::restore_power(world);
     let nodes = world.nodes();
-    let Some(up) = nodes.iter().filter_map(|node| node.up()).max_by_key(|up| up.internals.meta.view().index) else {
+    let Some(up) = nodes
+        .iter()
+        .filter_map(|node| node.up())
+        .max_by_key(|up| up.internals.meta.view().index)
+    else {
         return false;
     };
     let (view, meta) = (up.internals.meta.view(), up.internals.meta.group().status());

@@ -73,7 +73,12 @@ impl Runs {
         let mut next = BTreeMap::new();
         let mut all = BTreeSet::new();
         let known = world.ledger.known.lock();
-        let of = |run: &String| known.runs.get(run).is_some_and(|known| known.workflow_id == workflow_id);
+        let of = |run: &String| {
+            known
+                .runs
+                .get(run)
+                .is_some_and(|known| known.workflow_id == workflow_id)
+        };
         for (run, events) in histories.iter().filter(|(run, _)| of(run)) {
             all.insert(run.clone());
             if let Some(Attributes::WorkflowExecutionContinuedAsNewEventAttributes(a)) =
@@ -110,11 +115,16 @@ pub fn find_order<'a>(ops: &'a [Op], runs: &Runs) -> Result<bool, &'a Op> {
         if begins {
             if op.returned.is_some() || can_affect_results(op, ops) {
                 in_flight.insert(index);
-                orders = orders.into_iter().map(|order| place_no_ops(order, ops, runs, &in_flight)).collect();
+                orders = orders
+                    .into_iter()
+                    .map(|order| place_no_ops(order, ops, runs, &in_flight))
+                    .collect();
             }
             continue;
         }
-        let Some(placed) = place(index, ops, runs, &in_flight, orders) else { return Ok(false) };
+        let Some(placed) = place(index, ops, runs, &in_flight, orders) else {
+            return Ok(false);
+        };
         orders = placed;
         in_flight.remove(&index);
         if orders.is_empty() {
@@ -142,7 +152,12 @@ fn can_affect_results(op: &Op, ops: &[Op]) -> bool {
 /// search does not need to try placing such a call later, because that would never make another order possible.
 fn place_no_ops((state, mut done): Order, ops: &[Op], runs: &Runs, in_flight: &BTreeSet<usize>) -> Order {
     for next in in_flight {
-        let Some(op) = ops.get(*next).filter(|op| op.returned.is_some() && !done.contains(next)) else { continue };
+        let Some(op) = ops
+            .get(*next)
+            .filter(|op| op.returned.is_some() && !done.contains(next))
+        else {
+            continue;
+        };
         if next_states(&state, op, runs).first() == Some(&state) {
             done.insert(*next);
         }
@@ -207,7 +222,12 @@ fn next_states(state: &State, op: &Op, runs: &Runs) -> Vec<State> {
     let begun = |run: &String| {
         let mut seen = state.seen.clone();
         let accepted_signals = BTreeSet::new();
-        seen.insert(run.clone()).then(|| State { current: Some(run.clone()), open: true, accepted_signals, seen })
+        seen.insert(run.clone()).then(|| State {
+            current: Some(run.clone()),
+            open: true,
+            accepted_signals,
+            seen,
+        })
     };
     let valid_if = |valid: bool| if valid { vec![state.clone()] } else { Vec::new() };
     match (&op.call, result) {
@@ -228,12 +248,19 @@ fn next_states(state: &State, op: &Op, runs: &Runs) -> Vec<State> {
         (Call::Close { run }, Some(CallResult::Done) | None) if state.open && state.current.as_ref() == Some(run) => {
             match runs.next.get(run) {
                 Some(next) => begun(next).into_iter().collect(),
-                None => vec![State { open: false, ..state.clone() }],
+                None => vec![State {
+                    open: false,
+                    ..state.clone()
+                }],
             }
         }
         (Call::Describe { run: requested_run }, Some(CallResult::Described { run, running })) => {
             let current = state.current.as_ref() == Some(run);
-            let there = if requested_run.is_some() { state.seen.contains(run) } else { current };
+            let there = if requested_run.is_some() {
+                state.seen.contains(run)
+            } else {
+                current
+            };
             valid_if(there && *running == (current && state.open))
         }
         (Call::Describe { run: None }, Some(CallResult::NotFound)) => valid_if(state.current.is_none()),

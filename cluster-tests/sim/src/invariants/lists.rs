@@ -37,21 +37,41 @@ pub async fn watch(world: Arc<World>, mut rng: Rng) {
 pub async fn check(world: &World, rng: &mut Rng, node: Option<&Arc<SimNode>>) -> Result<(), Status> {
     let api = |rng: &mut Rng| node.map_or_else(|| world.service(rng), |node| world.service_of(Arc::clone(node)));
     let known: BTreeSet<String> = world.ledger.known.lock().runs.keys().cloned().collect();
-    let request = CountWorkflowExecutionsRequest { namespace: NAMESPACE.into(), query: String::new() };
-    let count = api(rng).count_workflow_executions(timed(request)).await?.into_inner().count;
+    let request = CountWorkflowExecutionsRequest {
+        namespace: NAMESPACE.into(),
+        query: String::new(),
+    };
+    let count = api(rng)
+        .count_workflow_executions(timed(request))
+        .await?
+        .into_inner()
+        .count;
     if count < known.len() as i64 {
-        world.report_violation(format!("lists: {count} runs were counted, but {} were known before", known.len()));
+        world.report_violation(format!(
+            "lists: {count} runs were counted, but {} were known before",
+            known.len()
+        ));
     }
 
     let is_paged = rng.per_mille(500);
-    let mut request = ListWorkflowExecutionsRequest { namespace: NAMESPACE.into(), ..Default::default() };
+    let mut request = ListWorkflowExecutionsRequest {
+        namespace: NAMESPACE.into(),
+        ..Default::default()
+    };
     if is_paged {
         (request.query, request.page_size) = (STABLE_ORDER.into(), i32::try_from(known.len() / 3 + 1).unwrap_or(1));
     }
     let (mut listed, mut page_end) = (BTreeSet::new(), None);
     loop {
-        let page = api(rng).list_workflow_executions(timed(request.clone())).await?.into_inner();
-        let runs = Vec::from_iter(page.executions.into_iter().filter_map(|it| Some((it.start_time, it.execution?))));
+        let page = api(rng)
+            .list_workflow_executions(timed(request.clone()))
+            .await?
+            .into_inner();
+        let runs = Vec::from_iter(
+            page.executions
+                .into_iter()
+                .filter_map(|it| Some((it.start_time, it.execution?))),
+        );
         for (start, run) in &runs {
             // Runs that started at the same instant are in the default order, so one that closes can cross a page's end.
             let is_tied = page_end.as_ref().is_some_and(|(at, last)| at == start && last != run);
@@ -67,11 +87,16 @@ pub async fn check(world: &World, rng: &mut Rng, node: Option<&Arc<SimNode>>) ->
         }
     }
     if let Some(run_id) = known.difference(&listed).next() {
-        world
-            .report_violation(format!("lists: a list of {} runs lacks {run_id}, which was known before", listed.len()));
+        world.report_violation(format!(
+            "lists: a list of {} runs lacks {run_id}, which was known before",
+            listed.len()
+        ));
     }
     if count > listed.len() as i64 {
-        world.report_violation(format!("lists: {count} runs were counted, but only {} are listed", listed.len()));
+        world.report_violation(format!(
+            "lists: {count} runs were counted, but only {} are listed",
+            listed.len()
+        ));
     }
     world.counters.count("list checked");
     Ok(())

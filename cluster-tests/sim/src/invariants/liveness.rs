@@ -22,7 +22,12 @@ pub async fn wait(world: &Arc<World>) {
     loop {
         let known: BTreeSet<String> = {
             let known = world.ledger.known.lock();
-            known.runs.values().map(|run| run.workflow_id.clone()).chain(known.workflows.iter().cloned()).collect()
+            known
+                .runs
+                .values()
+                .map(|run| run.workflow_id.clone())
+                .chain(known.workflows.iter().cloned())
+                .collect()
         };
         let started = world.counters.get("workflow started");
         // Workflows that share an id run one after another, so restart the timeout whenever a workflow starts. This
@@ -42,8 +47,9 @@ pub async fn wait(world: &Arc<World>) {
             for workflow_id in &open {
                 trace_stuck_workflow(world, rng, workflow_id).await;
             }
-            return world
-                .report_violation(format!("liveness: {open:?} did not finish, and {missing} were never started"));
+            return world.report_violation(format!(
+                "liveness: {open:?} did not finish, and {missing} were never started"
+            ));
         }
         for workflow_id in open {
             let ended = clients::is_closed(world, rng, &workflow_id).await == Some(true);
@@ -62,11 +68,28 @@ pub async fn wait(world: &Arc<World>) {
 
 /// Writes the history and pending work of a stuck workflow to the trace.
 async fn trace_stuck_workflow(world: &World, rng: &mut Rng, workflow_id: &str) {
-    let Ok(description) = clients::describe(world, rng, workflow_id, "").await else { return };
-    let execution = description.workflow_execution_info.and_then(|info| info.execution).unwrap_or_default();
-    let events = clients::history(world, rng, workflow_id, &execution.run_id).await.unwrap_or_default();
+    let Ok(description) = clients::describe(world, rng, workflow_id, "").await else {
+        return;
+    };
+    let execution = description
+        .workflow_execution_info
+        .and_then(|info| info.execution)
+        .unwrap_or_default();
+    let events = clients::history(world, rng, workflow_id, &execution.run_id)
+        .await
+        .unwrap_or_default();
     let names: Vec<String> = events.iter().map(name).collect();
-    world.trace.line(&format!("{workflow_id} {} is stuck after {}", execution.run_id, names.join(", ")));
-    let pending = (description.pending_workflow_task, description.pending_activities, description.pending_children);
-    world.trace.line(&format!("{workflow_id} {} has pending {pending:?}", execution.run_id));
+    world.trace.line(&format!(
+        "{workflow_id} {} is stuck after {}",
+        execution.run_id,
+        names.join(", ")
+    ));
+    let pending = (
+        description.pending_workflow_task,
+        description.pending_activities,
+        description.pending_children,
+    );
+    world
+        .trace
+        .line(&format!("{workflow_id} {} has pending {pending:?}", execution.run_id));
 }

@@ -51,7 +51,9 @@ pub async fn settle(world: &Arc<World>) -> anyhow::Result<()> {
             down_at = Instant::now();
         }
         let leaders = leaders(world);
-        if leaders.iter().any(|(group, (_, now))| seen.get(group).is_none_or(|(before, _)| before.voters != now.voters))
+        if leaders
+            .iter()
+            .any(|(group, (_, now))| seen.get(group).is_none_or(|(before, _)| before.voters != now.voters))
         {
             // After a split or a move, the leaders of the shards that are not moving are balanced anew.
             for (_, changes) in seen.values_mut().filter(|(before, _)| before.learners.is_empty()) {
@@ -60,7 +62,11 @@ pub async fn settle(world: &Arc<World>) -> anyhow::Result<()> {
             moved_at = Instant::now();
         }
         for (group, (_, now)) in &leaders {
-            let voters_max = if world.counters.get(FIVE_REPLICAS_COUNTER) > 0 { 5 } else { 3 };
+            let voters_max = if world.counters.get(FIVE_REPLICAS_COUNTER) > 0 {
+                5
+            } else {
+                3
+            };
             let has_extra_voter = *group != META_GROUP && now.joint_configs.is_empty() && now.voters.len() > voters_max;
             ensure!(!has_extra_voter, "shard {group} has the voters {:?}", now.voters);
             let (before, changes) = seen.entry(*group).or_insert_with(|| (now.clone(), 0));
@@ -69,7 +75,10 @@ pub async fn settle(world: &Arc<World>) -> anyhow::Result<()> {
             } else if before.term != now.term {
                 (*changes, unsettled_at) = (*changes + u32::from(down_at.elapsed() > AFTERMATH), Instant::now());
             }
-            ensure!(*changes <= LEADER_CHANGES_MAX, "group {group} keeps changing its leader: {now:?}");
+            ensure!(
+                *changes <= LEADER_CHANGES_MAX,
+                "group {group} keeps changing its leader: {now:?}"
+            );
             *before = now.clone();
         }
         if let Err(why) = check_settled(world, &leaders) {
@@ -84,7 +93,12 @@ pub async fn settle(world: &Arc<World>) -> anyhow::Result<()> {
 fn leaders(world: &World) -> Leaders {
     let mut found = Vec::new();
     for up in world.nodes().iter().filter_map(|node| node.up()) {
-        let led = up.internals.groups.list().into_iter().filter(|group| group.leadership().borrow().is_local);
+        let led = up
+            .internals
+            .groups
+            .list()
+            .into_iter()
+            .filter(|group| group.leadership().borrow().is_local);
         found.extend(led.map(|group| (group.id(), (up.internals.clone(), group.status()))));
     }
     found.sort_by_key(|(_, (_, status))| status.term);
@@ -96,25 +110,42 @@ fn check_settled(world: &World, leaders: &Leaders) -> anyhow::Result<()> {
     let view = node.meta.view();
     let mut held: BTreeMap<u64, usize> = view.present_members().map(|member| (member.node_id, 0)).collect();
     ensure!(held.len() == world.nodes().len(), "a node is joining or being removed");
-    ensure!(held.keys().all(|node| view.state_of(*node) == State::Active), "a node is drained or leaving");
+    ensure!(
+        held.keys().all(|node| view.state_of(*node) == State::Active),
+        "a node is drained or leaving"
+    );
     // Five voters may be unable to survive the loss of a zone.
     let prefers_three = world.options.topology != Topology::Flat && meta.voters.len() == 3;
     let has_voters = meta.voters.len() == meta_voter_count(held.len()) || prefers_three;
     ensure!(has_voters, "the meta group has the voters {:?}", meta.voters);
     let factor = held.len().min(view.cluster.replication_factor as usize);
     for shard in view.shards() {
-        let (node, led) = leaders.get(&shard.group_id).with_context(|| format!("{shard:?} has no leader"))?;
+        let (node, led) = leaders
+            .get(&shard.group_id)
+            .with_context(|| format!("{shard:?} has no leader"))?;
         let is_placed = shard.current_move.is_none() && led.voters == shard.replicas && led.voters.len() == factor;
         ensure!(shard.current_split.is_none(), "{shard:?} is being split");
-        ensure!(is_placed && led.learners.is_empty() && led.snapshots.is_empty(), "{shard:?} is at {led:?}");
+        ensure!(
+            is_placed && led.learners.is_empty() && led.snapshots.is_empty(),
+            "{shard:?} is at {led:?}"
+        );
         // Both outlast a slow disk, by up to several minutes.
         let is_cautious = node.clocks.is_starved() || node.clocks.declines_leadership(shard.preferred_leader);
-        ensure!(led.leader == shard.preferred_leader || is_cautious, "{shard:?} is led by {}", led.leader);
+        ensure!(
+            led.leader == shard.preferred_leader || is_cautious,
+            "{shard:?} is led by {}",
+            led.leader
+        );
         for voter in &led.voters {
             *held.get_mut(voter).context("a removed node votes")? += weight(&view, shard);
         }
     }
-    if view.cluster.placement.as_ref().is_some_and(|placement| placement.is_frozen) {
+    if view
+        .cluster
+        .placement
+        .as_ref()
+        .is_some_and(|placement| placement.is_frozen)
+    {
         return Ok(());
     }
     // The splits for a single new node wait for minutes, in case it replaces another.
@@ -129,10 +160,19 @@ fn check_balanced(view: &MetaView, shard: &Shard, held: &BTreeMap<u64, usize>) -
     let voters_beside = |node: &u64| shard.replicas.iter().filter(|voter| zone(voter) == zone(node)).count();
     for source in &shard.replicas {
         for target in held.keys().filter(|node| !shard.replicas.contains(node)) {
-            ensure!(voters_beside(source) <= voters_beside(target) + 1, "{shard:?} crowds the zone of node {source}");
+            ensure!(
+                voters_beside(source) <= voters_beside(target) + 1,
+                "{shard:?} crowds the zone of node {source}"
+            );
             let is_even = held[source] <= held[target] + weight(view, shard);
-            let was_moved_by_hand = shard.pinned_moves.iter().any(|pin| pin.target == *source || pin.source == *target);
-            ensure!(is_even || was_moved_by_hand || zone(source) != zone(target), "uneven replicas: {held:?}");
+            let was_moved_by_hand = shard
+                .pinned_moves
+                .iter()
+                .any(|pin| pin.target == *source || pin.source == *target);
+            ensure!(
+                is_even || was_moved_by_hand || zone(source) != zone(target),
+                "uneven replicas: {held:?}"
+            );
         }
     }
     Ok(())

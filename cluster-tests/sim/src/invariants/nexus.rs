@@ -15,7 +15,12 @@ pub fn open_operations(events: &[HistoryEvent]) -> anyhow::Result<Vec<String>> {
     // The name of each open operation, and whether it has started.
     let mut open = BTreeMap::new();
     for event in events {
-        let stray = || format!("violated: nexus: event {} belongs to no open operation: {event:?}", event.event_id);
+        let stray = || {
+            format!(
+                "violated: nexus: event {} belongs to no open operation: {event:?}",
+                event.event_id
+            )
+        };
         let closed = match &event.attributes {
             Some(A::NexusOperationScheduledEventAttributes(a)) => {
                 open.insert(event.event_id, (a.operation.clone(), false));
@@ -23,7 +28,10 @@ pub fn open_operations(events: &[HistoryEvent]) -> anyhow::Result<Vec<String>> {
             }
             Some(A::NexusOperationStartedEventAttributes(a)) => {
                 let (name, has_started) = open.get_mut(&a.scheduled_event_id).with_context(stray)?;
-                ensure!(!std::mem::replace(has_started, true), "violated: nexus: operation {name} started twice");
+                ensure!(
+                    !std::mem::replace(has_started, true),
+                    "violated: nexus: operation {name} started twice"
+                );
                 continue;
             }
             Some(A::NexusOperationCompletedEventAttributes(a)) => a.scheduled_event_id,

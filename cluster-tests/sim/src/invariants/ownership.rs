@@ -25,21 +25,41 @@ pub fn sample(world: &World) {
     let mut claims: BTreeMap<Claim, BTreeSet<u64>> = BTreeMap::new();
     for node in world.nodes() {
         let Some(up) = node.up() else { continue };
-        let shards = up.internals.groups.list().into_iter().filter(|group| group.id() != META_GROUP);
+        let shards = up
+            .internals
+            .groups
+            .list()
+            .into_iter()
+            .filter(|group| group.id() != META_GROUP);
         for it in shards.filter_map(|group| group.extent()) {
-            let claim = Claim { group: it.group_id, generation: it.generation, first: it.first_slot, end: it.end_slot };
+            let claim = Claim {
+                group: it.group_id,
+                generation: it.generation,
+                first: it.first_slot,
+                end: it.end_slot,
+            };
             claims.entry(claim).or_default().insert(node.number);
         }
         let mut ranges = Vec::new();
         for it in up.internals.meta.view().shards() {
-            let claim = Claim { group: it.group_id, generation: it.generation, first: it.first_slot, end: it.end_slot };
+            let claim = Claim {
+                group: it.group_id,
+                generation: it.generation,
+                first: it.first_slot,
+                end: it.end_slot,
+            };
             ranges.push((claim.first, claim.end));
             claims.entry(claim).or_default();
         }
         ranges.sort_unstable();
-        let end = ranges.iter().try_fold(0, |next, (first, end)| (*first == next).then_some(*end));
+        let end = ranges
+            .iter()
+            .try_fold(0, |next, (first, end)| (*first == next).then_some(*end));
         if !ranges.is_empty() && end != Some(u32::from(SLOTS)) {
-            world.report_violation(format!("ownership: the map of node {} has the slots {ranges:?}", node.number));
+            world.report_violation(format!(
+                "ownership: the map of node {} has the slots {ranges:?}",
+                node.number
+            ));
         }
     }
     for (position, (older, nodes)) in claims.iter().enumerate() {
@@ -51,8 +71,9 @@ pub fn sample(world: &World) {
                 older.end <= newer.first || newer.end <= older.first || (is_later && nodes.is_disjoint(others))
             };
             if !is_valid {
-                world
-                    .report_violation(format!("ownership: {older:?} on {nodes:?} contradicts {newer:?} on {others:?}"));
+                world.report_violation(format!(
+                    "ownership: {older:?} on {nodes:?} contradicts {newer:?} on {others:?}"
+                ));
             }
         }
     }

@@ -31,7 +31,10 @@ pub async fn run(world: &World) {
         heal(world, &node);
     }
     // A disk fault that was armed earlier may only trigger now.
-    if let Some(violation) = outcome.err().filter(|_| crashes(world) == crashes_before && !world.ledger.has_failed()) {
+    if let Some(violation) = outcome
+        .err()
+        .filter(|_| crashes(world) == crashes_before && !world.ledger.has_failed())
+    {
         world.report_violation(format!("readiness: {violation}"));
     }
     world.counters.count("idle period");
@@ -62,7 +65,10 @@ async fn idle_period(world: &World, rng: &mut Rng) -> Result<(), String> {
     for node in &nodes {
         heal(world, node);
     }
-    until(world, || is_formed(world)).await.then_some(()).ok_or("the nodes did not become ready again".into())
+    until(world, || is_formed(world))
+        .await
+        .then_some(())
+        .ok_or("the nodes did not become ready again".into())
 }
 
 /// Restarts a node whose links then work in one direction for a while. Returns as soon as it is ready.
@@ -74,13 +80,19 @@ async fn restart(world: &World, rng: &mut Rng, node: &Arc<SimNode>) -> Result<()
     }
     world.crash(node, false);
     let peers = peers_of(world, node);
-    let affected = if rng.per_mille(500) { peers.clone() } else { Vec::from_iter(rng.pick(&peers).cloned()) };
+    let affected = if rng.per_mille(500) {
+        peers.clone()
+    } else {
+        Vec::from_iter(rng.pick(&peers).cloned())
+    };
     drop_dials(world, rng, node, &affected);
     world.start(node);
     let heals_at = Instant::now() + rng.millis(0..=10_000);
     while Instant::now() < heals_at {
         if node.is_ready() {
-            return Err(format!("node {number} is ready, although a link works in only one direction"));
+            return Err(format!(
+                "node {number} is ready, although a link works in only one direction"
+            ));
         }
         if !peers.iter().any(|peer| peer.is_ready()) {
             return Err(format!("the restart of node {number} has left no node ready"));
@@ -88,14 +100,21 @@ async fn restart(world: &World, rng: &mut Rng, node: &Arc<SimNode>) -> Result<()
         sleep(Duration::from_millis(50)).await;
     }
     heal(world, node);
-    until(world, || node.is_ready()).await.then_some(()).ok_or(format!("node {number} did not become ready"))
+    until(world, || node.is_ready())
+        .await
+        .then_some(())
+        .ok_or(format!("node {number} did not become ready"))
 }
 
 /// Stops either the node from connecting to the peers, or the peers from connecting to it.
 fn drop_dials(world: &World, rng: &mut Rng, node: &SimNode, peers: &[Arc<SimNode>]) {
     let is_inbound = rng.per_mille(700);
     for peer in peers {
-        let (from, to) = if is_inbound { (&peer.host, &node.host) } else { (&node.host, &peer.host) };
+        let (from, to) = if is_inbound {
+            (&peer.host, &node.host)
+        } else {
+            (&node.host, &peer.host)
+        };
         world.trace.line(&format!("{from} cannot connect to {to}"));
         world.network.drop_dials(from, to);
         world.network.reset(from, to);
@@ -109,5 +128,9 @@ fn heal(world: &World, node: &SimNode) {
 }
 
 fn peers_of(world: &World, node: &SimNode) -> Vec<Arc<SimNode>> {
-    world.nodes().into_iter().filter(|other| other.number != node.number).collect()
+    world
+        .nodes()
+        .into_iter()
+        .filter(|other| other.number != node.number)
+        .collect()
 }

@@ -25,8 +25,10 @@ pub fn expectations(world: &World, workflow_id: &str, run_id: &str) -> Expectati
     let known = world.ledger.known.lock();
     let run = known.runs.get(run_id);
     let single_run = known.single_run.contains(workflow_id);
-    let signals =
-        known.signals.iter().filter(|((of, _), acknowledged)| of == workflow_id && **acknowledged && single_run);
+    let signals = known
+        .signals
+        .iter()
+        .filter(|((of, _), acknowledged)| of == workflow_id && **acknowledged && single_run);
     let updates = known.updates.keys().filter(|(of, _)| of == workflow_id && single_run);
     Expectations {
         updates: updates.map(|(_, id)| id.clone()).collect(),
@@ -39,7 +41,9 @@ pub fn expectations(world: &World, workflow_id: &str, run_id: &str) -> Expectati
 /// Checks a failed read: a run that was already observed must not be reported as not found.
 pub fn failed(world: &World, run_id: &str, status: &Status) {
     if status.code() == Code::NotFound && !run_id.is_empty() {
-        world.report_violation(format!("linearizability: acknowledged run {run_id} was not found: {status}"));
+        world.report_violation(format!(
+            "linearizability: acknowledged run {run_id} was not found: {status}"
+        ));
     }
 }
 
@@ -82,7 +86,9 @@ pub fn history(world: &World, run_id: &str, expectations: &Expectations, events:
 /// Returns whether the history ends with no workflow task in flight.
 fn no_task_in_flight(events: &[HistoryEvent]) -> bool {
     use bristlecone_proto::temporal::api::enums::v1::EventType;
-    events.last().is_none_or(|event| event.event_type() != EventType::WorkflowTaskStarted)
+    events
+        .last()
+        .is_none_or(|event| event.event_type() != EventType::WorkflowTaskStarted)
 }
 
 /// Checks a describe response against the expectations, and records whether the run has closed.
@@ -99,7 +105,9 @@ pub fn described(world: &World, run_id: &str, expectations: &Expectations, info:
     }
     let running = info.status() == WorkflowExecutionStatus::Running;
     if expectations.closed && running {
-        world.report_violation(format!("linearizability: {run_id} was closed and is described as running"));
+        world.report_violation(format!(
+            "linearizability: {run_id} was closed and is described as running"
+        ));
     }
     if !running && let Some(run) = world.ledger.known.lock().runs.get_mut(run_id) {
         run.closed = true;

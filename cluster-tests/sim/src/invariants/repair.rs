@@ -13,7 +13,14 @@ use crate::world::World;
 
 /// Returns the term and the candidate of a running node's stored vote.
 pub fn vote(node: &SimNode, group: u64) -> anyhow::Result<(u64, u64)> {
-    let stored = node.up().context("the node is down")?.internals.groups.log().state(group).vote;
+    let stored = node
+        .up()
+        .context("the node is down")?
+        .internals
+        .groups
+        .log()
+        .state(group)
+        .vote;
     let vote = Vote::decode(stored.context("the node has no vote")?)?;
     Ok((vote.term, vote.node_id))
 }
@@ -21,13 +28,20 @@ pub fn vote(node: &SimNode, group: u64) -> anyhow::Result<(u64, u64)> {
 /// Checks that a running node's vote is not below the one that it had `before` its repair.
 pub fn check_vote(node: &SimNode, group: u64, before: (u64, u64)) -> anyhow::Result<()> {
     let after = vote(node, group)?;
-    ensure!(after >= before, "violated: repair: the repair lowered a vote from {before:?} to {after:?}");
+    ensure!(
+        after >= before,
+        "violated: repair: the repair lowered a vote from {before:?} to {after:?}"
+    );
     Ok(())
 }
 
 /// Checks that replicas at the same index have the same rows.
 pub fn check_rows(world: &World) -> anyhow::Result<()> {
     replicas::rows(world);
-    ensure!(!world.ledger.has_failed(), "violated: repair: after the repair, {:?}", world.ledger.violations());
+    ensure!(
+        !world.ledger.has_failed(),
+        "violated: repair: after the repair, {:?}",
+        world.ledger.violations()
+    );
     Ok(())
 }

@@ -73,15 +73,28 @@ pub fn rows(world: &World) {
 
 /// Returns the status of each replica on a node that has rows. One that waits for a snapshot or a split has none.
 pub fn statuses(up: &Running) -> Vec<GroupStatus> {
-    up.internals.groups.list().iter().filter(|group| group.extent().is_some()).map(Group::status).collect()
+    up.internals
+        .groups
+        .list()
+        .iter()
+        .filter(|group| group.extent().is_some())
+        .map(Group::status)
+        .collect()
 }
 
 fn rows_hash(store: &ModelStore, status: &GroupStatus) -> u64 {
     let mut hash = Xxh3::new();
     let slot = |slot: u32| u16::try_from(slot).unwrap_or(u16::MAX);
     let range = keys::slot_range(slot(status.first_slot), slot(status.end_slot));
-    let limit = Limit { rows: usize::MAX, bytes: usize::MAX };
-    for (key, value) in store.page(&range, Direction::Forward, limit).map(|page| page.rows).unwrap_or_default() {
+    let limit = Limit {
+        rows: usize::MAX,
+        bytes: usize::MAX,
+    };
+    for (key, value) in store
+        .page(&range, Direction::Forward, limit)
+        .map(|page| page.rows)
+        .unwrap_or_default()
+    {
         hash.update(&(key.len() as u64).to_le_bytes());
         hash.update(&key);
         hash.update(&(value.len() as u64).to_le_bytes());

@@ -31,14 +31,22 @@ pub async fn check_points(repository: &Repository, writes: &[Write]) -> anyhow::
         checked.with_context(|| format!("violated: restore: point {}", point.id))?;
     }
     let verified = repository.verify(&points, no_progress(), no_progress()).await?;
-    ensure!(verified.fault_count == 0 && verified.restorable.len() == points.len(), "violated: restore: {verified:?}");
+    ensure!(
+        verified.fault_count == 0 && verified.restorable.len() == points.len(),
+        "violated: restore: {verified:?}"
+    );
     Ok(points)
 }
 
 /// Checks that pruning has left a point that can be restored.
 pub async fn check_any_restorable(repository: &Repository) -> anyhow::Result<()> {
-    let verified = repository.verify(&repository.all_points().await?, no_progress(), no_progress()).await?;
-    ensure!(!verified.restorable.is_empty(), "violated: restore: pruning left nothing to restore: {verified:?}");
+    let verified = repository
+        .verify(&repository.all_points().await?, no_progress(), no_progress())
+        .await?;
+    ensure!(
+        !verified.restorable.is_empty(),
+        "violated: restore: pruning left nothing to restore: {verified:?}"
+    );
     Ok(())
 }
 
@@ -52,8 +60,14 @@ pub fn check_books(books: &BTreeMap<u64, Books>, point: &PointRef, writes: &[Wri
 
 /// Checks the closed accounts after a planned move, which loses no acknowledged write.
 pub fn check_nothing_lost(books: &BTreeMap<u64, Books>, writes: &[Write]) -> anyhow::Result<()> {
-    let moved: BTreeSet<String> = books.values().flat_map(|books| &books.requested).map(Transfer::to_string).collect();
-    let lost = writes.iter().find(|write| write.acknowledged.is_some() && !moved.contains(&write.message));
+    let moved: BTreeSet<String> = books
+        .values()
+        .flat_map(|books| &books.requested)
+        .map(Transfer::to_string)
+        .collect();
+    let lost = writes
+        .iter()
+        .find(|write| write.acknowledged.is_some() && !moved.contains(&write.message));
     ensure!(lost.is_none() && !moved.is_empty(), "the move lost {lost:?}");
     check_transfers(books)
 }
@@ -73,7 +87,10 @@ pub fn check_transfers(books: &BTreeMap<u64, Books>) -> anyhow::Result<()> {
         bail!("{transfer} was requested {requested} times and deposited {deposited} times");
     }
     let total: Option<i64> = books.values().map(|books| books.closing_balance).sum();
-    ensure!(total == Some(OPENING_BALANCE * ACCOUNTS as i64), "the accounts closed with a total of {total:?}");
+    ensure!(
+        total == Some(OPENING_BALANCE * ACCOUNTS as i64),
+        "the accounts closed with a total of {total:?}"
+    );
     Ok(())
 }
 
@@ -81,22 +98,42 @@ async fn check_point(repository: &Repository, point: &PointRef, writes: &[Write]
     let rows = read_rows(repository, point).await?;
     check_counters(&rows)?;
     let histories = histories(&rows)?;
-    let messages = histories.values().flatten().filter_map(message_of).map(str::to_owned).collect();
+    let messages = histories
+        .values()
+        .flatten()
+        .filter_map(message_of)
+        .map(str::to_owned)
+        .collect();
     check_writes(&messages, point, writes)?;
     let books: Vec<Books> = histories.values().map(|events| Books::of(events)).collect();
     let sent: BTreeSet<Transfer> = books.iter().flat_map(|books| books.sent.clone()).collect();
     let deposited: BTreeSet<Transfer> = books.iter().flat_map(|books| books.deposited.clone()).collect();
-    ensure!(deposited.is_subset(&sent), "it has deposits that were not sent: {:?}", &deposited - &sent);
+    ensure!(
+        deposited.is_subset(&sent),
+        "it has deposits that were not sent: {:?}",
+        &deposited - &sent
+    );
     let lost = books.iter().flat_map(|books| &books.finished - &deposited).next();
-    ensure!(lost.is_none(), "it lacks a deposit that its sender saw delivered: {lost:?}");
+    ensure!(
+        lost.is_none(),
+        "it lacks a deposit that its sender saw delivered: {lost:?}"
+    );
     Ok(())
 }
 
 /// Checks that `messages` are the writes that had taken effect at the time of `point`.
 fn check_writes(messages: &BTreeSet<String>, point: &PointRef, writes: &[Write]) -> anyhow::Result<()> {
-    for Write { message, begun, acknowledged } in writes {
+    for Write {
+        message,
+        begun,
+        acknowledged,
+    } in writes
+    {
         if messages.contains(message) {
-            ensure!(*begun <= point.time + PRECISION, "it has {message}, which began after the point");
+            ensure!(
+                *begun <= point.time + PRECISION,
+                "it has {message}, which began after the point"
+            );
         } else {
             let is_due = acknowledged.is_some_and(|acknowledged| acknowledged < point.time);
             ensure!(!is_due, "it lacks {message}, which was acknowledged before the point");
@@ -115,16 +152,30 @@ fn check_counters(rows: &[(Bytes, Bytes)]) -> anyhow::Result<()> {
             Key::Visibility { .. } => runs += 1,
             Key::RunCount { .. } => counted += amount()?.abs(),
             Key::Run { row: RunRow::Head, .. } => used += Usage::of_run(&Message::decode(&value[..])?),
-            Key::Entity { row: EntityRow::ScheduleHead, .. } => {
+            Key::Entity {
+                row: EntityRow::ScheduleHead,
+                ..
+            } => {
                 used += Usage::of_schedule(&Message::decode(&value[..])?);
             }
-            Key::Entity { row: EntityRow::Record, .. } => used += Usage::of_entity(&Message::decode(&value[..])?),
-            Key::Usage { row: UsageRow::StoredBytes, .. } => usage.stored_bytes += amount()?,
-            Key::Usage { row: UsageRow::OpenRuns, .. } => usage.open_runs += amount()?,
+            Key::Entity {
+                row: EntityRow::Record, ..
+            } => used += Usage::of_entity(&Message::decode(&value[..])?),
+            Key::Usage {
+                row: UsageRow::StoredBytes,
+                ..
+            } => usage.stored_bytes += amount()?,
+            Key::Usage {
+                row: UsageRow::OpenRuns,
+                ..
+            } => usage.open_runs += amount()?,
             _ => {}
         }
     }
-    ensure!(runs == counted, "it has {runs} runs, but its counters add up to {counted}");
+    ensure!(
+        runs == counted,
+        "it has {runs} runs, but its counters add up to {counted}"
+    );
     ensure!(used == usage, "it uses {used:?}, but its counters add up to {usage:?}");
     Ok(())
 }
@@ -136,9 +187,15 @@ fn histories(rows: &[(Bytes, Bytes)]) -> anyhow::Result<BTreeMap<String, Vec<His
     for (key, value) in rows {
         match Key::parse(key)?.1 {
             Key::History { run, .. } => {
-                histories.entry(run.to_string()).or_default().extend(History::decode(value.clone())?.events);
+                histories
+                    .entry(run.to_string())
+                    .or_default()
+                    .extend(History::decode(value.clone())?.events);
             }
-            Key::Run { run, row: RunRow::Buffered { .. } } => {
+            Key::Run {
+                run,
+                row: RunRow::Buffered { .. },
+            } => {
                 buffered.push((run.to_string(), HistoryEvent::decode(value.clone())?));
             }
             _ => {}
@@ -162,6 +219,9 @@ pub async fn read_rows(repository: &Repository, point: &PointRef) -> anyhow::Res
             }
         }
     }
-    let all = Limit { rows: usize::MAX, bytes: usize::MAX };
+    let all = Limit {
+        rows: usize::MAX,
+        bytes: usize::MAX,
+    };
     Ok(store.page(&keys::slot_range(0, SLOTS), Direction::Forward, all)?.rows)
 }

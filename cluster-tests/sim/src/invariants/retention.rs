@@ -56,7 +56,11 @@ impl Retention {
 
     /// Records a run that has just closed.
     pub fn closed(&mut self, execution: WorkflowExecution, outcome: &'static str) {
-        self.runs.push(ClosedRun { execution, outcome, closed: Instant::now() });
+        self.runs.push(ClosedRun {
+            execution,
+            outcome,
+            closed: Instant::now(),
+        });
     }
 
     /// Records a new retention. No stored run may expire under the former one before the grace period ends.
@@ -78,11 +82,17 @@ impl Retention {
             let (expires, began) = (grace_ends.max(run.closed + period), Instant::now());
             if self.is_stored(api, &run).await? {
                 let is_in_time = began < expires.max(self.changed) + PURGE_TIME;
-                ensure!(is_in_time, "violated: retention: {run:?} has outlived its retention of {period:?}");
+                ensure!(
+                    is_in_time,
+                    "violated: retention: {run:?} has outlived its retention of {period:?}"
+                );
                 self.runs.push(run);
             } else {
                 let has_expired = Instant::now() + CLOSE_TOLERANCE >= expires;
-                ensure!(has_expired, "violated: retention: {run:?} was purged within its retention of {period:?}");
+                ensure!(
+                    has_expired,
+                    "violated: retention: {run:?} was purged within its retention of {period:?}"
+                );
             }
         }
         Ok(self.runs.iter().map(|run| run.outcome).collect())

@@ -27,7 +27,11 @@ pub fn check(world: &World) {
     for node in world.nodes() {
         let Some(up) = node.up() else { continue };
         let groups = up.internals.groups.list();
-        for status in groups.iter().map(Group::status).filter(|status| status.role == "leader") {
+        for status in groups
+            .iter()
+            .map(Group::status)
+            .filter(|status| status.role == "leader")
+        {
             match compare(&node.store(), status.first_slot..status.end_slot) {
                 Ok(wakes) => world.counters.add("deadline or task row checked", wakes as u64),
                 Err(error) => world.report_violation(format!("liveness of rows: group {}: {error:#}", status.group_id)),
@@ -40,17 +44,37 @@ pub fn check(world: &World) {
 fn compare(store: &ModelStore, slots: Range<u32>) -> anyhow::Result<usize> {
     let range = keys::slot_range(Slot::try_from(slots.start)?, Slot::try_from(slots.end)?);
     // A read error means that the disk has failed and the node is about to exit.
-    let Ok(page) = store.page(&range, Direction::Forward, Limit { rows: usize::MAX, bytes: usize::MAX }) else {
+    let Ok(page) = store.page(
+        &range,
+        Direction::Forward,
+        Limit {
+            rows: usize::MAX,
+            bytes: usize::MAX,
+        },
+    ) else {
         return Ok(0);
     };
     let (mut found, mut wanted) = (Vec::new(), Vec::new());
     for (key, _) in &page.rows {
         match Key::parse(key)? {
             (_, Key::Deadline { due, workflow, .. }) => {
-                found.push(Wake::Deadline { workflow_id: workflow.into(), due });
+                found.push(Wake::Deadline {
+                    workflow_id: workflow.into(),
+                    due,
+                });
             }
-            (_, Key::Task { run, event, .. }) => found.push(Wake::Task { run_id: run.to_string(), event }),
-            (slot, Key::Entity { namespace, workflow, row: EntityRow::Record }) => {
+            (_, Key::Task { run, event, .. }) => found.push(Wake::Task {
+                run_id: run.to_string(),
+                event,
+            }),
+            (
+                slot,
+                Key::Entity {
+                    namespace,
+                    workflow,
+                    row: EntityRow::Record,
+                },
+            ) => {
                 let id = EntityId {
                     namespace_id: namespace.to_string(),
                     encoded_id: workflow.into(),
@@ -72,21 +96,36 @@ fn expected_rows(store: &ModelStore, slot: Slot, id: &EntityId) -> anyhow::Resul
     let record = entity.record.clone().unwrap_or_default();
     let mut wakes = Vec::new();
     if let Some((run, _)) = loader::run(store, slot, id, &record.current_run_id)? {
-        wakes.extend(waiting_tasks(&run).map(|event| Wake::Task { run_id: run.id.clone(), event }));
+        wakes.extend(waiting_tasks(&run).map(|event| Wake::Task {
+            run_id: run.id.clone(),
+            event,
+        }));
         entity.runs.insert(run.id.clone(), Arc::new(run));
     }
     // This also checks that nothing is due before the deadline row, and that children and signals are in the outbox.
     bristlecone_machine::check(&entity).map_err(|violation| anyhow!(violation.0))?;
     if record.deadline_row != 0 {
-        wakes.push(Wake::Deadline { workflow_id: id.encoded_id.clone(), due: record.deadline_row });
+        wakes.push(Wake::Deadline {
+            workflow_id: id.encoded_id.clone(),
+            due: record.deadline_row,
+        });
     }
     Ok(wakes)
 }
 
 /// Returns the scheduled event ids of the tasks that are not recorded as started.
 fn waiting_tasks(run: &Run) -> impl Iterator<Item = i64> {
-    let workflow = run.head.workflow_task.iter().filter(|task| run.is_running() && task.started_event_id == 0);
+    let workflow = run
+        .head
+        .workflow_task
+        .iter()
+        .filter(|task| run.is_running() && task.started_event_id == 0);
     let is_held = run.is_changing_version() || run.waits_for_limit();
-    let activities = run.activities.iter().filter(move |(_, activity)| activity.offered && !is_held);
-    workflow.map(|task| task.scheduled_event_id).chain(activities.map(|(event, _)| *event))
+    let activities = run
+        .activities
+        .iter()
+        .filter(move |(_, activity)| activity.offered && !is_held);
+    workflow
+        .map(|task| task.scheduled_event_id)
+        .chain(activities.map(|(event, _)| *event))
 }

@@ -39,7 +39,11 @@ pub fn check(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent>>) {
 fn runs_by_time<'a>(known: &Observed, id: &str, all: impl Iterator<Item = &'a String>) -> BTreeMap<i64, Vec<&'a str>> {
     let mut runs: BTreeMap<i64, Vec<&str>> = BTreeMap::new();
     for run_id in all {
-        let workflow_id = known.runs.get(run_id).map(|run| run.workflow_id.as_str()).unwrap_or_default();
+        let workflow_id = known
+            .runs
+            .get(run_id)
+            .map(|run| run.workflow_id.as_str())
+            .unwrap_or_default();
         let time = workflow_id.strip_prefix(id).and_then(|rest| rest.strip_prefix('-'));
         if let Some(time) = time.and_then(|time| Timestamp::from_str(time).ok()) {
             runs.entry(time.seconds).or_default().push(run_id);
@@ -60,7 +64,10 @@ fn must_cover(span: &Span, second: i64) -> bool {
 
 /// Returns whether the schedule's spec allows an action at `second`.
 fn is_due(requests: &ScheduleRequests, second: i64) -> bool {
-    let life = Span { from: requests.created.from, to: requests.deleted.map_or(i64::MAX, |deleted| deleted.to) };
+    let life = Span {
+        from: requests.created.from,
+        to: requests.deleted.map_or(i64::MAX, |deleted| deleted.to),
+    };
     let paused = requests.paused.iter().any(|span| must_cover(span, second));
     second % requests.every_s == 0 && may_cover(&life, second) && !paused
 }
@@ -68,7 +75,10 @@ fn is_due(requests: &ScheduleRequests, second: i64) -> bool {
 fn counts(id: &str, requests: &ScheduleRequests, runs: &BTreeMap<i64, Vec<&str>>, wrong: &mut Vec<String>) {
     for (second, runs) in runs {
         let triggers = requests.triggers.iter().filter(|span| may_cover(span, *second)).count();
-        let backfill = requests.backfill.as_ref().is_some_and(|(times, _)| times.contains(second));
+        let backfill = requests
+            .backfill
+            .as_ref()
+            .is_some_and(|(times, _)| times.contains(second));
         let most = triggers + usize::from(is_due(requests, *second)) + usize::from(backfill);
         if runs.len() > most {
             wrong.push(format!(
@@ -90,7 +100,9 @@ fn missing(id: &str, requests: &ScheduleRequests, runs: &BTreeMap<i64, Vec<&str>
     };
     if runs_every_action && let Some(decided) = requests.decided {
         let first = (requests.created.to.saturating_add(SLACK_MS) / 1_000) / requests.every_s + 1;
-        let times = (first..).map(|number| number * requests.every_s).take_while(|second| *second < decided);
+        let times = (first..)
+            .map(|number| number * requests.every_s)
+            .take_while(|second| *second < decided);
         let paused = |second: &i64| requests.possibly_paused.iter().any(|span| may_cover(span, *second));
         for second in times.filter(|second| !paused(second) && !runs.contains_key(second)) {
             report_missed(second, "the time");
@@ -121,13 +133,20 @@ fn order(
     let own = runs.iter().filter(|(second, _)| {
         is_due(requests, **second) && !requests.triggers.iter().any(|span| may_cover(span, **second))
     });
-    let own: Vec<(&i64, &str)> = own.filter_map(|(second, runs)| Some((second, *runs.first()?))).collect();
+    let own: Vec<(&i64, &str)> = own
+        .filter_map(|(second, runs)| Some((second, *runs.first()?)))
+        .collect();
     for pair in own.windows(2) {
-        let [(first, one), (second, other)] = pair else { continue };
+        let [(first, one), (second, other)] = pair else {
+            continue;
+        };
         // It is an overlap if the later run was observed before the earlier run's final completion was sent.
         let begun = known.runs.get(*other).and_then(|run| run.observed.get(&1));
         let last = histories.get(*one).and_then(|events| {
-            let started = events.iter().rev().find(|event| event.event_type() == EventType::WorkflowTaskStarted);
+            let started = events
+                .iter()
+                .rev()
+                .find(|event| event.event_type() == EventType::WorkflowTaskStarted);
             started.map(|event| event.event_id)
         });
         let ended = last.and_then(|last| known.sent.get(&(one.to_string(), last)));

@@ -52,7 +52,9 @@ pub async fn run(world: &Arc<World>) {
     let (nodes, crashes_before) = (world.nodes(), crashes(world));
     for from in &nodes {
         for to in nodes.iter().filter(|to| to.number != from.number) {
-            world.network.set_latency(&from.host, &to.host, Duration::ZERO..=rng.millis(1..=40));
+            world
+                .network
+                .set_latency(&from.host, &to.host, Duration::ZERO..=rng.millis(1..=40));
         }
     }
     let activities = Arc::new(Mutex::new(Activities::default()));
@@ -65,7 +67,12 @@ pub async fn run(world: &Arc<World>) {
         let is_done = Arc::new(AtomicBool::new(false));
         let mut starters = JoinSet::new();
         for queue in 0..QUEUES {
-            starters.spawn(start(Arc::clone(world), (round, queue), Arc::clone(&activities), Arc::clone(&is_done)));
+            starters.spawn(start(
+                Arc::clone(world),
+                (round, queue),
+                Arc::clone(&activities),
+                Arc::clone(&is_done),
+            ));
         }
         sleep(rng.millis(200..=500)).await;
         let has_stopped = stop(world, stopped, rng.per_mille(500)).await;
@@ -75,7 +82,9 @@ pub async fn run(world: &Arc<World>) {
             return;
         }
         if !has_stopped {
-            return world.report_violation(format!("shutdown: a graceful shutdown took more than {STOP_TIME_MAX:?}"));
+            return world.report_violation(format!(
+                "shutdown: a graceful shutdown took more than {STOP_TIME_MAX:?}"
+            ));
         }
         for node in stopped {
             world.crash(node, false);
@@ -84,26 +93,38 @@ pub async fn run(world: &Arc<World>) {
         if !until(world, || is_formed(world)).await {
             let reason = |node: &Arc<SimNode>| Some((node.number, node.up()?.internals.health.unready_reason()?));
             let unready: Vec<_> = world.nodes().iter().filter_map(reason).collect();
-            return world
-                .report_violation(format!("shutdown: no recovery from a graceful shutdown; unready: {unready:?}"));
+            return world.report_violation(format!(
+                "shutdown: no recovery from a graceful shutdown; unready: {unready:?}"
+            ));
         }
     }
     let stranded = || {
         let activities = activities.lock();
-        activities.acknowledged.iter().find(|id| !activities.received.contains_key(*id)).cloned()
+        activities
+            .acknowledged
+            .iter()
+            .find(|id| !activities.received.contains_key(*id))
+            .cloned()
     };
     until(world, || stranded().is_none()).await;
     if crashes(world) != crashes_before {
         return;
     }
     if let Some(id) = stranded() {
-        world.report_violation(format!("shutdown: no worker received activity {id} after a graceful shutdown"));
+        world.report_violation(format!(
+            "shutdown: no worker received activity {id} after a graceful shutdown"
+        ));
     }
     let activities = activities.lock();
     if let Some((id, times)) = activities.received.iter().find(|(_, times)| **times > 1) {
-        world.report_violation(format!("shutdown: workers received the only attempt of activity {id} {times} times"));
+        world.report_violation(format!(
+            "shutdown: workers received the only attempt of activity {id} {times} times"
+        ));
     }
-    world.counters.add("activity received across graceful shutdowns", activities.received.len() as u64);
+    world.counters.add(
+        "activity received across graceful shutdowns",
+        activities.received.len() as u64,
+    );
 }
 
 /// Returns whether all of the nodes stopped in time.
@@ -137,7 +158,10 @@ async fn start(world: Arc<World>, of: (usize, u64), activities: Arc<Mutex<Activi
             activity_type: Some(ActivityType { name: "A".to_string() }),
             task_queue: Some(task_queue(queue)),
             start_to_close_timeout: script::millis(3_600_000),
-            retry_policy: Some(RetryPolicy { maximum_attempts: 1, ..RetryPolicy::default() }),
+            retry_policy: Some(RetryPolicy {
+                maximum_attempts: 1,
+                ..RetryPolicy::default()
+            }),
             ..StartActivityExecutionRequest::default()
         };
         let (mut service, activities) = (world.service(&mut rng), Arc::clone(&activities));
@@ -160,7 +184,12 @@ async fn poll(world: Arc<World>, poller: u64, activities: Arc<Mutex<Activities>>
             ..PollActivityTaskQueueRequest::default()
         });
         request.set_timeout(Duration::from_secs(70));
-        match world.service(&mut rng).poll_activity_task_queue(request).await.map(tonic::Response::into_inner) {
+        match world
+            .service(&mut rng)
+            .poll_activity_task_queue(request)
+            .await
+            .map(tonic::Response::into_inner)
+        {
             Ok(task) if task.task_token.is_empty() => {}
             Ok(task) => *activities.lock().received.entry(task.activity_id).or_default() += 1,
             Err(_) => sleep(Duration::from_millis(100)).await,
@@ -169,7 +198,10 @@ async fn poll(world: Arc<World>, poller: u64, activities: Arc<Mutex<Activities>>
 }
 
 fn task_queue(number: u64) -> TaskQueue {
-    TaskQueue { name: format!("stops-{number}"), ..TaskQueue::default() }
+    TaskQueue {
+        name: format!("stops-{number}"),
+        ..TaskQueue::default()
+    }
 }
 
 /// Counts the processes that ended without a graceful shutdown.

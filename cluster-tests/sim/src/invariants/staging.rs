@@ -16,7 +16,14 @@ pub fn check(world: &World) -> Vec<record::Staging> {
     let mut all = Vec::new();
     for node in world.nodes() {
         let Some(up) = node.up() else { continue };
-        for status in up.internals.groups.list().iter().map(Group::status).filter(|status| status.role == "leader") {
+        for status in up
+            .internals
+            .groups
+            .list()
+            .iter()
+            .map(Group::status)
+            .filter(|status| status.role == "leader")
+        {
             match compare(&node.store(), status.first_slot, status.end_slot) {
                 Ok(stagings) => all.extend(stagings),
                 Err(error) => world.report_violation(format!("staging: group {}: {error:#}", status.group_id)),
@@ -29,14 +36,23 @@ pub fn check(world: &World) -> Vec<record::Staging> {
 fn compare(store: &ModelStore, first_slot: u32, end_slot: u32) -> anyhow::Result<Vec<record::Staging>> {
     let range = keys::slot_range(Slot::try_from(first_slot)?, Slot::try_from(end_slot)?);
     // A read error means that the disk has failed and the node is about to exit.
-    let Ok(page) = store.page(&range, Direction::Forward, Limit { rows: usize::MAX, bytes: usize::MAX }) else {
+    let Ok(page) = store.page(
+        &range,
+        Direction::Forward,
+        Limit {
+            rows: usize::MAX,
+            bytes: usize::MAX,
+        },
+    ) else {
         return Ok(Vec::new());
     };
     let [mut stored, mut staged, mut visible] = [(); 3].map(|()| BTreeSet::<String>::new());
     let mut stagings: Vec<record::Staging> = Vec::new();
     for (key, value) in &page.rows {
         match Key::parse(key)?.1 {
-            Key::Entity { row: EntityRow::Record, .. } => {
+            Key::Entity {
+                row: EntityRow::Record, ..
+            } => {
                 let record = record::Entity::decode(&value[..])?;
                 visible.insert(record.current_run_id);
                 stagings.extend(record.staging.map(|staging| *staging));
@@ -51,10 +67,23 @@ fn compare(store: &ModelStore, first_slot: u32, end_slot: u32) -> anyhow::Result
             _ => {}
         }
     }
-    let named: BTreeSet<String> = stagings.iter().filter(|it| it.chunks > 0).map(|it| it.run_id.clone()).collect();
-    ensure!(staged == named, "the runs {staged:?} are staged, but the entities name {named:?}");
-    ensure!(staged.is_disjoint(&visible), "one of the staged runs {staged:?} is visible");
-    let leaked: Vec<_> = stored.iter().filter(|run| !staged.contains(*run) && !visible.contains(*run)).collect();
+    let named: BTreeSet<String> = stagings
+        .iter()
+        .filter(|it| it.chunks > 0)
+        .map(|it| it.run_id.clone())
+        .collect();
+    ensure!(
+        staged == named,
+        "the runs {staged:?} are staged, but the entities name {named:?}"
+    );
+    ensure!(
+        staged.is_disjoint(&visible),
+        "one of the staged runs {staged:?} is visible"
+    );
+    let leaked: Vec<_> = stored
+        .iter()
+        .filter(|run| !staged.contains(*run) && !visible.contains(*run))
+        .collect();
     ensure!(leaked.is_empty(), "rows of {leaked:?} have leaked");
     Ok(stagings)
 }

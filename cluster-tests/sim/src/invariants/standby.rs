@@ -28,16 +28,40 @@ pub fn point_of(node: &SimNode) -> Option<PointRef> {
 pub async fn check_follower(node: &SimNode, repository: &Repository) -> anyhow::Result<()> {
     let Some(point) = point_of(node) else { return Ok(()) };
     let rows = rows_of(node)?;
-    compare(&rows, &read_rows(repository, &point).await?.into_iter().collect(), &point)
+    compare(
+        &rows,
+        &read_rows(repository, &point).await?.into_iter().collect(),
+        &point,
+    )
 }
 
 /// Checks the promoted cluster, which must still be held, and returns its point.
 pub async fn check_promoted(world: &World, repository: &Repository) -> anyhow::Result<PointRef> {
-    let views = Vec::from_iter(world.nodes().iter().filter_map(|node| Some(node.up()?.internals.meta.view())));
-    let ids = BTreeSet::from_iter(views.iter().map(|view| &view.cluster.cluster_id).filter(|id| !id.is_empty()));
-    ensure!(ids.len() == 1, "violated: standby: the promotion created the clusters {ids:?}");
-    let restore = views.iter().find_map(|view| view.cluster.restore.as_ref()).context("nothing was restored")?;
-    let point = repository.all_points().await?.into_iter().find(|point| point.id == restore.point_id);
+    let views = Vec::from_iter(
+        world
+            .nodes()
+            .iter()
+            .filter_map(|node| Some(node.up()?.internals.meta.view())),
+    );
+    let ids = BTreeSet::from_iter(
+        views
+            .iter()
+            .map(|view| &view.cluster.cluster_id)
+            .filter(|id| !id.is_empty()),
+    );
+    ensure!(
+        ids.len() == 1,
+        "violated: standby: the promotion created the clusters {ids:?}"
+    );
+    let restore = views
+        .iter()
+        .find_map(|view| view.cluster.restore.as_ref())
+        .context("nothing was restored")?;
+    let point = repository
+        .all_points()
+        .await?
+        .into_iter()
+        .find(|point| point.id == restore.point_id);
     let point = point.context("violated: standby: the promoted point is not in the backup")?;
     let cold = SimNode::new(0, 0, CAPACITY, SimClock::new(world.started_at));
     restore_machine(&cold, repository, &repository.open_point(&point).await?, no_progress()).await?;
@@ -50,12 +74,28 @@ pub async fn check_promoted(world: &World, repository: &Repository) -> anyhow::R
 }
 
 fn compare(rows: &Rows, restored: &Rows, point: &PointRef) -> anyhow::Result<()> {
-    let keys = Vec::from_iter(rows.symmetric_difference(restored).take(5).map(|(key, _)| Key::parse(key)));
-    ensure!(keys.is_empty(), "violated: standby: the rows differ from those of point {}: {keys:?}", point.id);
+    let keys = Vec::from_iter(
+        rows.symmetric_difference(restored)
+            .take(5)
+            .map(|(key, _)| Key::parse(key)),
+    );
+    ensure!(
+        keys.is_empty(),
+        "violated: standby: the rows differ from those of point {}: {keys:?}",
+        point.id
+    );
     Ok(())
 }
 
 fn rows_of(node: &SimNode) -> anyhow::Result<Rows> {
-    let all = Limit { rows: usize::MAX, bytes: usize::MAX };
-    Ok(node.store().page(&keys::slot_range(0, SLOTS), Direction::Forward, all)?.rows.into_iter().collect())
+    let all = Limit {
+        rows: usize::MAX,
+        bytes: usize::MAX,
+    };
+    Ok(node
+        .store()
+        .page(&keys::slot_range(0, SLOTS), Direction::Forward, all)?
+        .rows
+        .into_iter()
+        .collect())
 }

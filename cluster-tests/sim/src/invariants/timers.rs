@@ -22,7 +22,10 @@ const LATE_MAX: Duration = Duration::from_secs(1);
 /// can continue after the fault phase has ended.
 pub fn track_readiness(world: &World) {
     if let Some(since) = &mut world.ledger.known.lock().healed_since
-        && !world.nodes().iter().all(|node| node.up().is_some_and(|up| up.internals.health.is_ready()))
+        && !world
+            .nodes()
+            .iter()
+            .all(|node| node.up().is_some_and(|up| up.internals.health.is_ready()))
     {
         *since = Instant::now();
     }
@@ -36,7 +39,10 @@ pub fn check(world: &World, run_id: &str, events: &[HistoryEvent]) {
     for event in events {
         match &event.attributes {
             Some(Attributes::TimerStartedEventAttributes(a)) => {
-                let length = a.start_to_fire_timeout.and_then(|time| Duration::try_from(time).ok()).unwrap_or_default();
+                let length = a
+                    .start_to_fire_timeout
+                    .and_then(|time| Duration::try_from(time).ok())
+                    .unwrap_or_default();
                 let completed = usize::try_from(a.workflow_task_completed_event_id - 1).unwrap_or(usize::MAX);
                 let task = events.get(completed).and_then(|event| match &event.attributes {
                     Some(Attributes::WorkflowTaskCompletedEventAttributes(a)) => Some(a.started_event_id),
@@ -45,16 +51,28 @@ pub fn check(world: &World, run_id: &str, events: &[HistoryEvent]) {
                 timers.insert(a.timer_id.clone(), (nanos(event), length, task));
             }
             Some(Attributes::TimerFiredEventAttributes(a)) => {
-                let Some((began, length, task)) = timers.get(&a.timer_id) else { continue };
+                let Some((began, length, task)) = timers.get(&a.timer_id) else {
+                    continue;
+                };
                 let late = nanos(event) - began - length.as_nanos().cast_signed();
                 if late < 0 {
-                    wrong.push(format!("timers: timer {} of {run_id} fired early by event time", a.timer_id));
+                    wrong.push(format!(
+                        "timers: timer {} of {run_id} fired early by event time",
+                        a.timer_id
+                    ));
                 }
                 let sent = task.and_then(|task| known.sent.get(&(run_id.to_string(), task)));
-                if sent.zip(known.healed_since).is_some_and(|(sent, healed)| *sent > healed + SETTLE_TIME) {
+                if sent
+                    .zip(known.healed_since)
+                    .is_some_and(|(sent, healed)| *sent > healed + SETTLE_TIME)
+                {
                     world.counters.count("timer checked in a healed cluster");
                     if late >= LATE_MAX.as_nanos().cast_signed() {
-                        wrong.push(format!("timers: timer {} of {run_id} is {} ms late", a.timer_id, late / 1_000_000));
+                        wrong.push(format!(
+                            "timers: timer {} of {run_id} is {} ms late",
+                            a.timer_id,
+                            late / 1_000_000
+                        ));
                     }
                 }
                 let observed = known.runs.get(run_id).and_then(|run| run.observed.get(&event.event_id));
@@ -62,7 +80,10 @@ pub fn check(world: &World, run_id: &str, events: &[HistoryEvent]) {
                     && observed.duration_since(*sent) + CLOCK_SKEW_MAX < *length
                 {
                     let after = observed.duration_since(*sent);
-                    wrong.push(format!("timers: timer {} of {run_id}, {length:?}, fired after {after:?}", a.timer_id));
+                    wrong.push(format!(
+                        "timers: timer {} of {run_id}, {length:?}, fired after {after:?}",
+                        a.timer_id
+                    ));
                 }
             }
             _ => {}

@@ -45,7 +45,10 @@ pub struct Waiters {
 
 /// Creates the executions, and starts to wait for them.
 pub async fn begin(world: &Arc<World>) -> Waiters {
-    let mut waiters = Waiters { results: JoinSet::new(), endless: JoinSet::new() };
+    let mut waiters = Waiters {
+        results: JoinSet::new(),
+        endless: JoinSet::new(),
+    };
     if !world.options.waiters {
         return waiters;
     }
@@ -54,7 +57,11 @@ pub async fn begin(world: &Arc<World>) -> Waiters {
         world.report_violation(format!("the awaited executions cannot be created: {status}"));
     }
     for client in ["temporal-go", "temporal-python"] {
-        for kind in [Kind::History(Filter::CloseEvent), Kind::History(Filter::AllEvent), Kind::Activity] {
+        for kind in [
+            Kind::History(Filter::CloseEvent),
+            Kind::History(Filter::AllEvent),
+            Kind::Activity,
+        ] {
             waiters.results.spawn(wait(Arc::clone(world), kind, client));
         }
         for kind in [Kind::Update, Kind::Task] {
@@ -74,7 +81,9 @@ impl Waiters {
         let rng = &mut Rng::of(world.options.seed, "awaited results");
         let terminated = retry_until_ok(async || terminate(connect(world, rng)).await).await;
         if timeout(RECOVERY_TIMEOUT, self.results.join_all()).await.is_err() {
-            world.report_violation(format!("waiters: a client still waits after the termination: {terminated:?}"));
+            world.report_violation(format!(
+                "waiters: a client still waits after the termination: {terminated:?}"
+            ));
         }
     }
 }
@@ -110,7 +119,10 @@ async fn poll(mut service: Service, kind: Kind, client: &'static str, token: &mu
                 next_page_token: token.clone(),
                 ..Default::default()
             };
-            let page = service.get_workflow_execution_history(sent_by(client, request)).await?.into_inner();
+            let page = service
+                .get_workflow_execution_history(sent_by(client, request))
+                .await?
+                .into_inner();
             *token = page.next_page_token;
             let last = page.history.unwrap_or_default().events.pop().unwrap_or_default();
             if token.is_empty() && last.event_type() != EventType::WorkflowExecutionTerminated {
@@ -119,24 +131,56 @@ async fn poll(mut service: Service, kind: Kind, client: &'static str, token: &mu
             Ok(token.is_empty())
         }
         Kind::Update => {
-            let meta = Some(update::Meta { update_id: client.into(), ..Default::default() });
-            let input = Some(update::Input { name: ID.into(), ..Default::default() });
+            let meta = Some(update::Meta {
+                update_id: client.into(),
+                ..Default::default()
+            });
+            let input = Some(update::Input {
+                name: ID.into(),
+                ..Default::default()
+            });
             let request = api::UpdateWorkflowExecutionRequest {
                 namespace,
                 workflow_execution: execution(ID, ""),
-                request: Some(update::Request { meta, input, ..Default::default() }),
+                request: Some(update::Request {
+                    meta,
+                    input,
+                    ..Default::default()
+                }),
                 ..Default::default()
             };
-            service.update_workflow_execution(sent_by(client, request)).await.map(|_| false)
+            service
+                .update_workflow_execution(sent_by(client, request))
+                .await
+                .map(|_| false)
         }
         Kind::Activity => {
-            let request = api::PollActivityExecutionRequest { namespace, activity_id: ID.into(), ..Default::default() };
-            Ok(service.poll_activity_execution(sent_by(client, request)).await?.into_inner().outcome.is_some())
+            let request = api::PollActivityExecutionRequest {
+                namespace,
+                activity_id: ID.into(),
+                ..Default::default()
+            };
+            Ok(service
+                .poll_activity_execution(sent_by(client, request))
+                .await?
+                .into_inner()
+                .outcome
+                .is_some())
         }
         Kind::Task => {
-            let task_queue = Some(TaskQueue { name: "empty".into(), ..Default::default() });
-            let request = api::PollActivityTaskQueueRequest { namespace, task_queue, ..Default::default() };
-            service.poll_activity_task_queue(sent_by(client, request)).await.map(|_| false)
+            let task_queue = Some(TaskQueue {
+                name: "empty".into(),
+                ..Default::default()
+            });
+            let request = api::PollActivityTaskQueueRequest {
+                namespace,
+                task_queue,
+                ..Default::default()
+            };
+            service
+                .poll_activity_task_queue(sent_by(client, request))
+                .await
+                .map(|_| false)
         }
     }
 }
@@ -173,10 +217,19 @@ async fn create(mut service: Service) -> Result<(), Status> {
 
 async fn terminate(mut service: Service) -> Result<(), Status> {
     let (namespace, activity_id, request_id) = (NAMESPACE.into(), ID.into(), ID.into());
-    let activity = api::TerminateActivityExecutionRequest { namespace, activity_id, request_id, ..Default::default() };
+    let activity = api::TerminateActivityExecutionRequest {
+        namespace,
+        activity_id,
+        request_id,
+        ..Default::default()
+    };
     service.terminate_activity_execution(activity).await?;
     let (namespace, workflow_execution) = (NAMESPACE.into(), execution(ID, ""));
-    let workflow = api::TerminateWorkflowExecutionRequest { namespace, workflow_execution, ..Default::default() };
+    let workflow = api::TerminateWorkflowExecutionRequest {
+        namespace,
+        workflow_execution,
+        ..Default::default()
+    };
     service.terminate_workflow_execution(workflow).await.map(drop)
 }
 
@@ -184,12 +237,17 @@ async fn terminate(mut service: Service) -> Result<(), Status> {
 fn connect(world: &World, rng: &mut Rng) -> Service {
     let call_faults = Arc::new(CallFaults::new(&world.options, Arc::clone(&world.counters)));
     call_faults.heal();
-    Service::new(Wire { node: rng.pick(&world.nodes()).cloned().expect("a cluster has machines"), call_faults })
+    Service::new(Wire {
+        node: rng.pick(&world.nodes()).cloned().expect("a cluster has machines"),
+        call_faults,
+    })
 }
 
 fn sent_by<Q>(client: &'static str, message: Q) -> Request<Q> {
     let mut request = Request::new(message);
     request.set_timeout(Duration::from_secs(70));
-    request.metadata_mut().insert("client-name", tonic::metadata::MetadataValue::from_static(client));
+    request
+        .metadata_mut()
+        .insert("client-name", tonic::metadata::MetadataValue::from_static(client));
     request
 }

@@ -36,8 +36,16 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Sets the limit.
 pub async fn set(world: &World, max: u32) {
     let (namespace, workflow_type) = (NAMESPACE.to_owned(), Some(TYPE.to_owned()));
-    let set = SetConcurrencyLimitRequest { namespace, workflow_type, queue_max: Some(max), ..Default::default() };
-    retry(world, async |node| Ok(admin(world, node).set_concurrency_limit(set.clone()).await.map(drop)?)).await;
+    let set = SetConcurrencyLimitRequest {
+        namespace,
+        workflow_type,
+        queue_max: Some(max),
+        ..Default::default()
+    };
+    retry(world, async |node| {
+        Ok(admin(world, node).set_concurrency_limit(set.clone()).await.map(drop)?)
+    })
+    .await;
 }
 
 /// Runs until more than `max` top-level workflows are running, and then reports a violation.
@@ -45,10 +53,15 @@ pub async fn watch(world: Arc<World>, max: usize) {
     loop {
         let has_begun = |run: &&Run| run.head.previous_started_event_id != 0 || run.has_started_task();
         let runs = open_runs(&world);
-        let running =
-            runs.iter().filter(|run| run.started.parent_workflow_execution.is_none()).filter(has_begun).count();
+        let running = runs
+            .iter()
+            .filter(|run| run.started.parent_workflow_execution.is_none())
+            .filter(has_begun)
+            .count();
         if running > max {
-            return world.report_violation(format!("workflow-limits: {running} workflows run under a limit of {max}"));
+            return world.report_violation(format!(
+                "workflow-limits: {running} workflows run under a limit of {max}"
+            ));
         }
         sleep(SAMPLE_INTERVAL).await;
     }
@@ -60,45 +73,90 @@ pub async fn finish(world: &World) {
         let status = status(world, node).await?;
         let running = open_runs(world).iter().filter(|run| !run.waits_for_limit()).count() as u64;
         let is_counted = status.throttle() != Throttle::Counting && status.uncounted_shards.is_empty();
-        ensure!(is_counted && status.running == running, "{running} runs do not wait, but the broker has {status:?}");
+        ensure!(
+            is_counted && status.running == running,
+            "{running} runs do not wait, but the broker has {status:?}"
+        );
         Ok(())
     })
     .await;
     let (namespace, workflow_type) = (NAMESPACE.to_owned(), Some(TYPE.to_owned()));
-    let unset = UnsetConcurrencyLimitRequest { namespace, workflow_type, all: true, ..Default::default() };
-    retry(world, async |node| Ok(admin(world, node).unset_concurrency_limit(unset.clone()).await.map(drop)?)).await;
+    let unset = UnsetConcurrencyLimitRequest {
+        namespace,
+        workflow_type,
+        all: true,
+        ..Default::default()
+    };
+    retry(world, async |node| {
+        Ok(admin(world, node)
+            .unset_concurrency_limit(unset.clone())
+            .await
+            .map(drop)?)
+    })
+    .await;
 }
 
 /// Describes the limit through `node`.
 pub async fn status(world: &World, node: &Arc<SimNode>) -> anyhow::Result<LimitStatus> {
     let (namespace, workflow_type) = (NAMESPACE.to_owned(), Some(TYPE.to_owned()));
-    let request = DescribeConcurrencyLimitRequest { namespace, workflow_type, ..Default::default() };
-    let described = admin(world, node).describe_concurrency_limit(request).await?.into_inner();
-    described.queue.context("the type has no limit")?.status.context("the broker did not respond")
+    let request = DescribeConcurrencyLimitRequest {
+        namespace,
+        workflow_type,
+        ..Default::default()
+    };
+    let described = admin(world, node)
+        .describe_concurrency_limit(request)
+        .await?
+        .into_inner();
+    described
+        .queue
+        .context("the type has no limit")?
+        .status
+        .context("the broker did not respond")
 }
 
 /// Returns the open runs of the limited type.
 pub fn open_runs(world: &World) -> Vec<Run> {
     let is_limited = |run: &Run| run.started.workflow_type.as_ref().is_some_and(|it| it.name == TYPE);
-    of_certain_shards(world, open_runs_on).into_iter().flatten().filter(is_limited).collect()
+    of_certain_shards(world, open_runs_on)
+        .into_iter()
+        .flatten()
+        .filter(is_limited)
+        .collect()
 }
 
 /// Returns `None` if the disk has failed.
 fn open_runs_on(node: &SimNode, shard: &GroupStatus, namespace_id: &str) -> Option<Vec<Run>> {
-    let range = keys::slot_range(Slot::try_from(shard.first_slot).ok()?, Slot::try_from(shard.end_slot).ok()?);
+    let range = keys::slot_range(
+        Slot::try_from(shard.first_slot).ok()?,
+        Slot::try_from(shard.end_slot).ok()?,
+    );
     let (store, mut open) = (node.store(), Vec::new());
     let scanned = store.scan(&range, Direction::Forward, &mut |key, value| {
-        if let Ok((slot, Key::Entity { namespace, workflow, row: EntityRow::Record })) = Key::parse(key)
+        if let Ok((
+            slot,
+            Key::Entity {
+                namespace,
+                workflow,
+                row: EntityRow::Record,
+            },
+        )) = Key::parse(key)
             && let Ok(record) = Entity::decode(value)
             && record.current_status() == WorkflowExecutionStatus::Running
             && record.quarantined.is_empty()
             && namespace.to_string() == namespace_id
         {
-            let id = EntityId { namespace_id: namespace_id.into(), encoded_id: workflow.into(), ..EntityId::default() };
+            let id = EntityId {
+                namespace_id: namespace_id.into(),
+                encoded_id: workflow.into(),
+                ..EntityId::default()
+            };
             open.push((slot, id, record.current_run_id));
         }
         ControlFlow::Continue(())
     });
     scanned.ok()?;
-    open.iter().map(|(slot, id, run_id)| Some(loader::run(&*store, *slot, id, run_id).ok()??.0)).collect()
+    open.iter()
+        .map(|(slot, id, run_id)| Some(loader::run(&*store, *slot, id, run_id).ok()??.0))
+        .collect()
 }

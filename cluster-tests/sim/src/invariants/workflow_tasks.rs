@@ -40,10 +40,17 @@ pub async fn check_during(
     tenant: &Tenant,
     disturbance: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<()> {
-    let client = |name: String| Client { world: Arc::clone(world), rng: Rng::of(world.options.seed, &name) };
+    let client = |name: String| Client {
+        world: Arc::clone(world),
+        rng: Rng::of(world.options.seed, &name),
+    };
     let (received, mut workers, mut senders) = (Received::default(), JoinSet::new(), JoinSet::new());
     for number in 0..WORKFLOWS {
-        workers.spawn(work(client(format!("worker {number}")), tenant.name.clone(), Arc::clone(&received)));
+        workers.spawn(work(
+            client(format!("worker {number}")),
+            tenant.name.clone(),
+            Arc::clone(&received),
+        ));
         senders.spawn(send(client(format!("sender {number}")), tenant.clone(), number));
     }
     sleep(Duration::from_secs(1)).await;
@@ -58,11 +65,20 @@ pub async fn check_during(
         let lost = pairs.find(|(before, end)| {
             before.event_type() == EventType::WorkflowTaskStarted && ends.contains(&end.event_type())
         });
-        ensure!(lost.is_none(), "violated: workflow-tasks: a task of workflow {id} did not complete: {lost:?}");
+        ensure!(
+            lost.is_none(),
+            "violated: workflow-tasks: a task of workflow {id} did not complete: {lost:?}"
+        );
         let last = events.last().map(HistoryEvent::event_type);
-        let is_done =
-            matches!(last, Some(EventType::WorkflowTaskCompleted | EventType::WorkflowExecutionUpdateCompleted));
-        ensure!(is_done, "violated: workflow-tasks: workflow {id} still waits after {:?}", events.last());
+        let is_done = matches!(
+            last,
+            Some(EventType::WorkflowTaskCompleted | EventType::WorkflowExecutionUpdateCompleted)
+        );
+        ensure!(
+            is_done,
+            "violated: workflow-tasks: workflow {id} still waits after {:?}",
+            events.last()
+        );
         for (_, started) in received.iter().filter(|(of, _)| *of == id) {
             ensure!(
                 events.contains(started),
@@ -76,7 +92,10 @@ pub async fn check_during(
 /// Starts a workflow, and keeps sending it signals if `number` is even, and otherwise updates.
 async fn send(mut client: Client, tenant: Tenant, number: u64) {
     let id = number.to_string();
-    let start = StartWorkflowExecutionRequest { workflow_task_timeout: script::millis(120_000), ..tenant.start(&id) };
+    let start = StartWorkflowExecutionRequest {
+        workflow_task_timeout: script::millis(120_000),
+        ..tenant.start(&id)
+    };
     drop(call!(client, "workflow-tasks", start_workflow_execution, start));
     loop {
         sleep(client.rng.millis(0..=1_200)).await;
@@ -92,10 +111,22 @@ async fn send(mut client: Client, tenant: Tenant, number: u64) {
             };
             drop(call!(client, "workflow-tasks", signal_workflow_execution, signal));
         } else {
-            let meta = Some(update::Meta { update_id: request_id, ..Default::default() });
-            let input = Some(update::Input { name, ..Default::default() });
-            let request = Some(update::Request { meta, input, ..Default::default() });
-            let wait_policy = Some(update::WaitPolicy { lifecycle_stage: Stage::Completed.into() });
+            let meta = Some(update::Meta {
+                update_id: request_id,
+                ..Default::default()
+            });
+            let input = Some(update::Input {
+                name,
+                ..Default::default()
+            });
+            let request = Some(update::Request {
+                meta,
+                input,
+                ..Default::default()
+            });
+            let wait_policy = Some(update::WaitPolicy {
+                lifecycle_stage: Stage::Completed.into(),
+            });
             let update = UpdateWorkflowExecutionRequest {
                 namespace,
                 workflow_execution,
@@ -110,13 +141,23 @@ async fn send(mut client: Client, tenant: Tenant, number: u64) {
 
 /// Polls through any node, and keeps each task for a while, as a local activity does.
 async fn work(mut client: Client, namespace: String, received: Received) {
-    let poll = PollWorkflowTaskQueueRequest { namespace, task_queue: Some(script::queue()), ..Default::default() };
+    let poll = PollWorkflowTaskQueueRequest {
+        namespace,
+        task_queue: Some(script::queue()),
+        ..Default::default()
+    };
     loop {
-        let Some(Ok(task)) = call!(client, "workflow-tasks", poll_workflow_task_queue, poll.clone()) else { return };
-        let Some((execution, mut history)) = task.workflow_execution.zip(task.history) else { continue };
+        let Some(Ok(task)) = call!(client, "workflow-tasks", poll_workflow_task_queue, poll.clone()) else {
+            return;
+        };
+        let Some((execution, mut history)) = task.workflow_execution.zip(task.history) else {
+            continue;
+        };
         let updates::UpdateResponses { messages, commands } = updates::respond(&task.messages, &mut client.rng);
         if task.next_page_token.is_empty() && (messages.is_empty() || !commands.is_empty()) {
-            received.lock().extend(history.events.pop().map(|started| (execution.workflow_id, started)));
+            received
+                .lock()
+                .extend(history.events.pop().map(|started| (execution.workflow_id, started)));
         }
         sleep(client.rng.millis(0..=900)).await;
         let completion = RespondWorkflowTaskCompletedRequest {
@@ -125,17 +166,31 @@ async fn work(mut client: Client, namespace: String, received: Received) {
             commands,
             ..Default::default()
         };
-        drop(call!(client, "workflow-tasks", respond_workflow_task_completed, completion));
+        drop(call!(
+            client,
+            "workflow-tasks",
+            respond_workflow_task_completed,
+            completion
+        ));
     }
 }
 
 async fn history(mut client: Client, tenant: &Tenant, workflow_id: &str) -> anyhow::Result<Vec<HistoryEvent>> {
     let (namespace, execution) = (tenant.name.clone(), execution(workflow_id, ""));
-    let mut request = GetWorkflowExecutionHistoryRequest { namespace, execution, ..Default::default() };
+    let mut request = GetWorkflowExecutionHistoryRequest {
+        namespace,
+        execution,
+        ..Default::default()
+    };
     let mut events = Vec::new();
     loop {
-        let page = call!(client, "workflow-tasks", get_workflow_execution_history, request.clone())
-            .context("no response")??;
+        let page = call!(
+            client,
+            "workflow-tasks",
+            get_workflow_execution_history,
+            request.clone()
+        )
+        .context("no response")??;
         events.extend(page.history.unwrap_or_default().events);
         if page.next_page_token.is_empty() {
             return Ok(events);

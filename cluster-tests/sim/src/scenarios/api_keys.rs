@@ -29,7 +29,10 @@ pub(super) async fn created_behind_a_partition(cluster: &TestCluster) -> anyhow:
     create(cluster, &other).await?;
     cluster.world.crash(&leader, true);
     let outcome = check(&mapper).await;
-    ensure!(matches!(outcome, Err(AuthError::Unavailable(_))), "violated: a lagging node returned {outcome:?}");
+    ensure!(
+        matches!(outcome, Err(AuthError::Unavailable(_))),
+        "violated: a lagging node returned {outcome:?}"
+    );
 
     partition(cluster, &lagging, false);
     settles_on(&mapper, true).await?;
@@ -47,12 +50,18 @@ pub(super) async fn revoked_behind_a_partition(cluster: &TestCluster) -> anyhow:
     partition(cluster, &lagging, true);
     revoke(cluster, &other).await?;
     sleep(STALENESS_MAX).await;
-    ensure!(check(&mapper).await.is_err(), "violated: a partitioned node still accepts a revoked key");
+    ensure!(
+        check(&mapper).await.is_err(),
+        "violated: a partitioned node still accepts a revoked key"
+    );
 
     cluster.world.crash(&lagging, false);
     cluster.world.start(&lagging);
     let mapper = mapper_on(&lagging).await?;
-    ensure!(check(&mapper).await.is_err(), "violated: a restarted node accepts a revoked key");
+    ensure!(
+        check(&mapper).await.is_err(),
+        "violated: a restarted node accepts a revoked key"
+    );
 
     let (ahead, behind) = (internals(&leader)?.meta, internals(&lagging)?.meta);
     until("the purge of the revocation", async || {
@@ -87,7 +96,10 @@ fn key() -> String {
 }
 
 fn admin(cluster: &TestCluster, node: &Arc<SimNode>) -> AdminServiceClient<Wire> {
-    AdminServiceClient::new(Wire { node: Arc::clone(node), call_faults: Arc::clone(&cluster.world.call_faults) })
+    AdminServiceClient::new(Wire {
+        node: Arc::clone(node),
+        call_faults: Arc::clone(&cluster.world.call_faults),
+    })
 }
 
 async fn create(cluster: &TestCluster, node: &Arc<SimNode>) -> anyhow::Result<()> {
@@ -99,12 +111,18 @@ async fn create(cluster: &TestCluster, node: &Arc<SimNode>) -> anyhow::Result<()
         cluster_wide: true,
         ..Default::default()
     };
-    until("the creation", async || admin(cluster, node).create_api_key(request.clone()).await.is_ok()).await
+    until("the creation", async || {
+        admin(cluster, node).create_api_key(request.clone()).await.is_ok()
+    })
+    .await
 }
 
 async fn revoke(cluster: &TestCluster, node: &Arc<SimNode>) -> anyhow::Result<()> {
     let request = RevokeApiKeyRequest { id: KEY_ID.into() };
-    until("the revocation", async || admin(cluster, node).revoke_api_key(request.clone()).await.is_ok()).await
+    until("the revocation", async || {
+        admin(cluster, node).revoke_api_key(request.clone()).await.is_ok()
+    })
+    .await
 }
 
 /// Cuts or heals all of a node's links.
@@ -128,7 +146,13 @@ async fn mapper_on(node: &SimNode) -> anyhow::Result<Arc<BuiltinClaimMapper>> {
 
 async fn check(mapper: &BuiltinClaimMapper) -> Result<(), AuthError> {
     let header = format!("Bearer {}", key());
-    mapper.claims(Credentials { authorization: Some(&header), ..Credentials::default() }).await.map(drop)
+    mapper
+        .claims(Credentials {
+            authorization: Some(&header),
+            ..Credentials::default()
+        })
+        .await
+        .map(drop)
 }
 
 /// Retries while the node is unavailable, and checks its first final decision.

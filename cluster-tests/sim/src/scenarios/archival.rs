@@ -44,7 +44,10 @@ pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
     close_runs(cluster, &node, &tenant, "deleted", RUNS).await?;
     for number in 0..RUNS {
         let (namespace, workflow_execution) = (tenant.name.clone(), execution(&format!("deleted {number}"), ""));
-        let delete = DeleteWorkflowExecutionRequest { namespace, workflow_execution };
+        let delete = DeleteWorkflowExecutionRequest {
+            namespace,
+            workflow_execution,
+        };
         cluster.api(&node).delete_workflow_execution(delete).await?;
     }
     set_retention(&node, 1_000).await?;
@@ -61,8 +64,19 @@ pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
     archival::check(world, URI, &tenant.id, &runs).await?;
 
     let mut rng = Rng::of(world.options.seed, "archive");
-    let faults = [Fault::Fail, Fault::Deny, Fault::Hang, Fault::LandLate(Duration::from_secs(20))];
-    world.blobs.set_faults(move |_| if rng.per_mille(400) { rng.pick(&faults).copied() } else { None });
+    let faults = [
+        Fault::Fail,
+        Fault::Deny,
+        Fault::Hang,
+        Fault::LandLate(Duration::from_secs(20)),
+    ];
+    world.blobs.set_faults(move |_| {
+        if rng.per_mille(400) {
+            rng.pick(&faults).copied()
+        } else {
+            None
+        }
+    });
     sleep(SWEEP).await;
     archival::check(world, URI, &tenant.id, &runs).await?;
 
@@ -84,12 +98,20 @@ pub(super) async fn lost_objects(cluster: &TestCluster) -> anyhow::Result<()> {
     let tenant = register(cluster, &node).await?;
     enable(cluster, &node, &tenant).await?;
     let mut runs = Vec::new();
-    for (suffix, is_truncated) in [(".history", false), (".history", true), (".records", false), (".records", true)] {
+    for (suffix, is_truncated) in [
+        (".history", false),
+        (".history", true),
+        (".records", false),
+        (".records", true),
+    ] {
         let earlier = world.blobs.objects();
         runs.extend(close_runs(cluster, &node, &tenant, &format!("{suffix} {is_truncated}"), 2).await?);
         until("an empty backlog", async || matches!(has_due_rows(&node), Ok(false))).await?;
-        for (name, body) in
-            world.blobs.objects().iter().filter(|(name, _)| name.ends_with(suffix) && !earlier.contains_key(*name))
+        for (name, body) in world
+            .blobs
+            .objects()
+            .iter()
+            .filter(|(name, _)| name.ends_with(suffix) && !earlier.contains_key(*name))
         {
             if is_truncated {
                 world.blobs.insert(name, body.slice(..body.len() - 1));
@@ -108,7 +130,10 @@ pub(super) async fn lost_objects(cluster: &TestCluster) -> anyhow::Result<()> {
             store.delete(&object.key).await?;
         }
     }
-    ensure!(archival::check(world, URI, &tenant.id, &runs).await? == 0, "the runs were not purged");
+    ensure!(
+        archival::check(world, URI, &tenant.id, &runs).await? == 0,
+        "the runs were not purged"
+    );
     Ok(())
 }
 
@@ -127,7 +152,10 @@ pub(super) async fn extended_retention(cluster: &TestCluster) -> anyhow::Result<
     world.blobs.set_faults(move |_| {
         (counter.fetch_add(1, Ordering::Relaxed) == 0).then_some(Fault::Delay(Duration::from_secs(3)))
     });
-    until("the archiver's first request", async || requests.load(Ordering::Relaxed) > 0).await?;
+    until("the archiver's first request", async || {
+        requests.load(Ordering::Relaxed) > 0
+    })
+    .await?;
     world.network.cut_both(&leader.host, &meta_leader.host);
     set_retention(&meta_leader, 3_600_000).await?;
     sleep(Duration::from_secs(20)).await;
@@ -163,13 +191,25 @@ pub(super) async fn rate(cluster: &TestCluster) -> anyhow::Result<()> {
 
     blobs.set_fault(Some(Fault::Delay(Duration::from_millis(50))));
     let control = internals(&leader)?.control;
-    let backlogs = || control.local_status().shards.into_iter().flat_map(|shard| shard.archive_backlogs);
-    until("the end of the outage", async || backlogs().all(|backlog| backlog.error.is_empty())).await?;
+    let backlogs = || {
+        control
+            .local_status()
+            .shards
+            .into_iter()
+            .flat_map(|shard| shard.archive_backlogs)
+    };
+    until("the end of the outage", async || {
+        backlogs().all(|backlog| backlog.error.is_empty())
+    })
+    .await?;
     let began = Instant::now();
     until("an empty backlog", async || backlogs().next().is_none()).await?;
     let histories = blobs.objects().keys().filter(|name| name.ends_with(".history")).count();
     let took = began.elapsed();
-    ensure!(histories == BACKLOG && took <= Duration::from_secs(1), "violated: {histories} runs took {took:?}");
+    ensure!(
+        histories == BACKLOG && took <= Duration::from_secs(1),
+        "violated: {histories} runs took {took:?}"
+    );
     Ok(())
 }
 
@@ -183,7 +223,12 @@ async fn close_runs(
 ) -> anyhow::Result<Vec<ClosedRun>> {
     let mut runs = Vec::new();
     for workflow_id in (0..count).map(|number| format!("{prefix} {number}")) {
-        let run_id = cluster.api(node).start_workflow_execution(tenant.start(&workflow_id)).await?.into_inner().run_id;
+        let run_id = cluster
+            .api(node)
+            .start_workflow_execution(tenant.start(&workflow_id))
+            .await?
+            .into_inner()
+            .run_id;
         let terminate = TerminateWorkflowExecutionRequest {
             namespace: tenant.name.clone(),
             workflow_execution: execution(&workflow_id, ""),
@@ -205,7 +250,11 @@ async fn enable(cluster: &TestCluster, node: &Arc<SimNode>, tenant: &Tenant) -> 
         visibility_archival_uri: URI.into(),
         ..Default::default()
     };
-    let request = UpdateNamespaceRequest { namespace: tenant.name.clone(), config: Some(config), ..Default::default() };
+    let request = UpdateNamespaceRequest {
+        namespace: tenant.name.clone(),
+        config: Some(config),
+        ..Default::default()
+    };
     cluster.api(node).update_namespace(request).await?;
     Ok(())
 }
@@ -219,7 +268,15 @@ fn fail_puts(cluster: &TestCluster, suffix: &'static str, fault: Fault) {
 fn has_due_rows(node: &SimNode) -> anyhow::Result<bool> {
     let store = node.store();
     for slot in 0..SLOTS {
-        if !store.page(&keys::archive_due(slot), Direction::Forward, Limit { rows: 1, bytes: 1 })?.rows.is_empty() {
+        if !store
+            .page(
+                &keys::archive_due(slot),
+                Direction::Forward,
+                Limit { rows: 1, bytes: 1 },
+            )?
+            .rows
+            .is_empty()
+        {
             return Ok(true);
         }
     }

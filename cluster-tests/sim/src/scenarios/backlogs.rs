@@ -37,7 +37,9 @@ pub(super) async fn long_queue(cluster: &TestCluster) -> anyhow::Result<()> {
     let (shard, [leader, next, _]) = cluster.roles().await?;
     let (mut api, tenant) = (cluster.api(&next), register(cluster, &next).await?);
     api.start_workflow_execution(tenant.start("w")).await?;
-    let activities = (0..ACTIVITIES).map(|number| script::activity(&number.to_string(), "")).collect();
+    let activities = (0..ACTIVITIES)
+        .map(|number| script::activity(&number.to_string(), ""))
+        .collect();
     complete_task(&api, &tenant.name, activities).await?;
     // Restart the other nodes too, so that no broker remembers an offer.
     for node in cluster.world.nodes() {
@@ -51,10 +53,19 @@ pub(super) async fn long_queue(cluster: &TestCluster) -> anyhow::Result<()> {
     let mut completed = BTreeSet::new();
     let drained = until("all activities", async || {
         let (namespace, task_queue) = (tenant.name.clone(), Some(script::queue()));
-        let request = PollActivityTaskQueueRequest { namespace, task_queue, ..Default::default() };
-        let Ok(task) = api.poll_activity_task_queue(timed(request)).await else { return false };
+        let request = PollActivityTaskQueueRequest {
+            namespace,
+            task_queue,
+            ..Default::default()
+        };
+        let Ok(task) = api.poll_activity_task_queue(timed(request)).await else {
+            return false;
+        };
         let task = task.into_inner();
-        let request = RespondActivityTaskCompletedRequest { task_token: task.task_token, ..Default::default() };
+        let request = RespondActivityTaskCompletedRequest {
+            task_token: task.task_token,
+            ..Default::default()
+        };
         if api.respond_activity_task_completed(timed(request)).await.is_ok() {
             completed.insert(task.activity_id);
         }
@@ -71,7 +82,9 @@ pub(super) async fn long_outbox(cluster: &TestCluster) -> anyhow::Result<()> {
     let entity = |id| EntityId::new(&tenant.id, &tenant.name, EntityKind::Workflow, id);
     for id in ["receiver", "dead end"] {
         api.start_workflow_execution(tenant.start(id)).await?;
-        let quarantine = input::Kind::Quarantine(Quarantine { reason: "injected".into() });
+        let quarantine = input::Kind::Quarantine(Quarantine {
+            reason: "injected".into(),
+        });
         send_to_leader(cluster, shard, entity(id), quarantine).await?;
     }
     let mut fillers: Vec<String> = (0..=FILLERS).map(|number| number.to_string()).collect();
@@ -79,7 +92,12 @@ pub(super) async fn long_outbox(cluster: &TestCluster) -> anyhow::Result<()> {
     let sender = fillers.pop().context("there is no sender")?;
     for id in &fillers {
         api.start_workflow_execution(tenant.start(id)).await?;
-        complete_task(&api, &tenant.name, vec![script::signal("dead end", "filler"); FILLER_MESSAGES]).await?;
+        complete_task(
+            &api,
+            &tenant.name,
+            vec![script::signal("dead end", "filler"); FILLER_MESSAGES],
+        )
+        .await?;
     }
     api.start_workflow_execution(tenant.start(&sender)).await?;
     complete_task(&api, &tenant.name, vec![script::signal("receiver", "first")]).await?;
@@ -96,19 +114,39 @@ pub(super) async fn long_outbox(cluster: &TestCluster) -> anyhow::Result<()> {
     let task_token = poll(&api, &tenant.name).await?.task_token;
 
     // Through the API, so that leadership stays there. Another leader would find both messages in order.
-    let transfer = TransferLeaderRequest { group_id: shard, node_id: next.id().context("the node has no id")? };
+    let transfer = TransferLeaderRequest {
+        group_id: shard,
+        node_id: next.id().context("the node has no id")?,
+    };
     admin(&cluster.world, &next).transfer_leader(transfer).await?;
     // This waits until the new leader serves.
     let (namespace, execution) = (tenant.name.clone(), execution(&sender, ""));
-    api.describe_workflow_execution(timed(DescribeWorkflowExecutionRequest { namespace, execution })).await?;
+    api.describe_workflow_execution(timed(DescribeWorkflowExecutionRequest { namespace, execution }))
+        .await?;
     // From now on the receiver takes whichever message comes first, and the new leader has not read the older one yet.
-    send_to_leader(cluster, shard, entity("receiver"), input::Kind::Release(Default::default())).await?;
+    send_to_leader(
+        cluster,
+        shard,
+        entity("receiver"),
+        input::Kind::Release(Default::default()),
+    )
+    .await?;
     let commands = vec![script::signal("receiver", "second")];
-    let completion = RespondWorkflowTaskCompletedRequest { task_token, commands, ..Default::default() };
+    let completion = RespondWorkflowTaskCompletedRequest {
+        task_token,
+        commands,
+        ..Default::default()
+    };
     api.respond_workflow_task_completed(completion).await?;
-    until("both signals", async || received(&api, &tenant).await.is_ok_and(|names| names.len() >= 2)).await?;
+    until("both signals", async || {
+        received(&api, &tenant).await.is_ok_and(|names| names.len() >= 2)
+    })
+    .await?;
     let names = received(&api, &tenant).await?;
-    ensure!(names == ["first", "second"], "violated: backlogs: the signals arrived as {names:?}");
+    ensure!(
+        names == ["first", "second"],
+        "violated: backlogs: the signals arrived as {names:?}"
+    );
     Ok(())
 }
 
@@ -118,12 +156,21 @@ pub(super) async fn shared_slot(cluster: &TestCluster) -> anyhow::Result<()> {
     let (mut api, mut runs) = (cluster.api(&node), Vec::new());
     for name in ["one", "two", "three"] {
         let tenant = register_with_short_retention(cluster.api(&node), &node, name).await?;
-        let id = (0..100_000).map(|number| number.to_string()).find(|id| slot_of(&tenant.id, id) == 0);
+        let id = (0..100_000)
+            .map(|number| number.to_string())
+            .find(|id| slot_of(&tenant.id, id) == 0);
         let id = id.context("no id hashes to the slot")?;
         api.start_workflow_execution(tenant.start(&id)).await?;
         let (namespace, workflow_execution) = (tenant.name, execution(&id, ""));
-        runs.push(DescribeWorkflowExecutionRequest { namespace: name.into(), execution: workflow_execution.clone() });
-        let terminate = TerminateWorkflowExecutionRequest { namespace, workflow_execution, ..Default::default() };
+        runs.push(DescribeWorkflowExecutionRequest {
+            namespace: name.into(),
+            execution: workflow_execution.clone(),
+        });
+        let terminate = TerminateWorkflowExecutionRequest {
+            namespace,
+            workflow_execution,
+            ..Default::default()
+        };
         api.terminate_workflow_execution(terminate).await?;
     }
     // Long enough for one sweep after the retention period, but not for one per namespace.
@@ -131,7 +178,11 @@ pub(super) async fn shared_slot(cluster: &TestCluster) -> anyhow::Result<()> {
     for run in runs {
         let described = api.describe_workflow_execution(run.clone()).await;
         let is_purged = described.is_err_and(|status| status.code() == Code::NotFound);
-        ensure!(is_purged, "violated: backlogs: the run of namespace {} was not purged", run.namespace);
+        ensure!(
+            is_purged,
+            "violated: backlogs: the run of namespace {} was not purged",
+            run.namespace
+        );
     }
     Ok(())
 }
@@ -139,12 +190,25 @@ pub(super) async fn shared_slot(cluster: &TestCluster) -> anyhow::Result<()> {
 /// Returns the names of the signals in the receiver's history.
 async fn received(api: &Service, tenant: &Tenant) -> anyhow::Result<Vec<String>> {
     let (namespace, execution) = (tenant.name.clone(), execution("receiver", ""));
-    let request = GetWorkflowExecutionHistoryRequest { namespace, execution, ..Default::default() };
-    let history = api.clone().get_workflow_execution_history(timed(request)).await?.into_inner().history;
-    let names = history.unwrap_or_default().events.into_iter().filter_map(|event| match event.attributes {
-        Some(Attributes::WorkflowExecutionSignaledEventAttributes(signaled)) => Some(signaled.signal_name),
-        _ => None,
-    });
+    let request = GetWorkflowExecutionHistoryRequest {
+        namespace,
+        execution,
+        ..Default::default()
+    };
+    let history = api
+        .clone()
+        .get_workflow_execution_history(timed(request))
+        .await?
+        .into_inner()
+        .history;
+    let names = history
+        .unwrap_or_default()
+        .events
+        .into_iter()
+        .filter_map(|event| match event.attributes {
+            Some(Attributes::WorkflowExecutionSignaledEventAttributes(signaled)) => Some(signaled.signal_name),
+            _ => None,
+        });
     Ok(names.collect())
 }
 
@@ -158,8 +222,23 @@ async fn register_with_short_retention(mut api: Service, node: &SimNode, name: &
     })
     .await?;
     let meta = internals(node)?.meta;
-    let known = meta.view().namespace(name).context("the namespace is unknown")?.record.clone();
-    let tenant = Tenant { name: name.into(), id: known.id.clone() };
-    super::metadata::put_without_grace(node, record::Namespace { retention: script::millis(1_000), ..known }).await?;
+    let known = meta
+        .view()
+        .namespace(name)
+        .context("the namespace is unknown")?
+        .record
+        .clone();
+    let tenant = Tenant {
+        name: name.into(),
+        id: known.id.clone(),
+    };
+    super::metadata::put_without_grace(
+        node,
+        record::Namespace {
+            retention: script::millis(1_000),
+            ..known
+        },
+    )
+    .await?;
     Ok(tenant)
 }

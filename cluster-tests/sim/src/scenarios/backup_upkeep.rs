@@ -24,19 +24,30 @@ pub(super) async fn corrupting_store(cluster: &TestCluster) -> anyhow::Result<()
     bank.start("journal", TASK_TIMEOUT).await?;
     let repository = backups::schedule(world).await?;
     let first = first_point(&repository).await?;
-    let request = ScheduleBackupRequest { continuous: true, keep_seconds: 15, ..Default::default() };
+    let request = ScheduleBackupRequest {
+        continuous: true,
+        keep_seconds: 15,
+        ..Default::default()
+    };
     admin(world, &node).schedule_backup(request).await?;
     let corruption = tokio::spawn(corrupt_new_objects(world.blobs.clone()));
     for number in 0..15 {
-        bank.signal_through(cluster.api(&node), "journal", &format!("note-{number}")).await?;
+        bank.signal_through(cluster.api(&node), "journal", &format!("note-{number}"))
+            .await?;
         sleep(Duration::from_secs(4)).await;
         check_any_restorable(&repository).await?;
     }
     let warnings = status(cluster).await?.warnings;
-    ensure!(warnings.iter().any(|it| it.starts_with("backup damaged")), "the damage is not reported: {warnings:?}");
+    ensure!(
+        warnings.iter().any(|it| it.starts_with("backup damaged")),
+        "the damage is not reported: {warnings:?}"
+    );
     corruption.abort();
     until("pruning to resume", async || {
-        repository.all_points().await.is_ok_and(|all| all.iter().all(|point| point.base_id != first.base_id))
+        repository
+            .all_points()
+            .await
+            .is_ok_and(|all| all.iter().all(|point| point.base_id != first.base_id))
     })
     .await?;
     backups::destroy_cluster(world).await;
@@ -48,10 +59,20 @@ pub(super) async fn restricted_store(cluster: &TestCluster) -> anyhow::Result<()
     let (world, node) = (&cluster.world, cluster.other(&[])?);
     restrict(&world.blobs, Fault::Deny);
     let repository = backups::schedule(world).await?;
-    let pruning = ScheduleBackupRequest { continuous: true, keep_seconds: 3_600, ..Default::default() };
-    let refusal = admin(world, &node).schedule_backup(pruning.clone()).await.err().context("--keep was accepted")?;
+    let pruning = ScheduleBackupRequest {
+        continuous: true,
+        keep_seconds: 3_600,
+        ..Default::default()
+    };
+    let refusal = admin(world, &node)
+        .schedule_backup(pruning.clone())
+        .await
+        .err()
+        .context("--keep was accepted")?;
     ensure!(refusal.message().contains("permission to delete"), "{refusal}");
-    admin(world, &node).schedule_backup(ScheduleBackupRequest { force: true, ..pruning }).await?;
+    admin(world, &node)
+        .schedule_backup(ScheduleBackupRequest { force: true, ..pruning })
+        .await?;
     first_point(&repository).await?;
 
     for (fault, full, is_turned_off) in [
@@ -62,11 +83,22 @@ pub(super) async fn restricted_store(cluster: &TestCluster) -> anyhow::Result<()
     ] {
         restrict(&world.blobs, fault);
         if is_turned_off {
-            admin(world, &node).schedule_backup(ScheduleBackupRequest { off: true, ..Default::default() }).await?;
+            admin(world, &node)
+                .schedule_backup(ScheduleBackupRequest {
+                    off: true,
+                    ..Default::default()
+                })
+                .await?;
         }
-        let request = RunBackupRequest { destination: backups::URI.into(), full };
+        let request = RunBackupRequest {
+            destination: backups::URI.into(),
+            full,
+        };
         let started = admin(world, &node).run_backup(request).await?.into_inner();
-        ensure!(started.notes.iter().any(|note| note.contains("may not delete")), "{started:?}");
+        ensure!(
+            started.notes.iter().any(|note| note.contains("may not delete")),
+            "{started:?}"
+        );
         until("the backup", async || {
             let progress = status(cluster).await.ok().and_then(|status| status.state?.progress);
             progress.is_some_and(|progress| progress.finished_run >= started.run)
@@ -88,16 +120,24 @@ pub(super) async fn distant_nodes(cluster: &TestCluster) -> anyhow::Result<()> {
     }
     let repository = backups::schedule(world).await?;
     for number in 0..70 {
-        bank.signal_through(cluster.api(&cluster.other(&[])?), "journal", &format!("note-{number}")).await?;
+        bank.signal_through(cluster.api(&cluster.other(&[])?), "journal", &format!("note-{number}"))
+            .await?;
         check_no_failure(cluster).await?;
     }
-    ensure!(repository.all_points().await?.len() >= 3, "there are too few restore points");
+    ensure!(
+        repository.all_points().await?.len() >= 3,
+        "there are too few restore points"
+    );
     Ok(())
 }
 
 /// Checks that the latest attempt of each of the coordinator's steps succeeded.
 pub(super) async fn check_no_failure(cluster: &TestCluster) -> anyhow::Result<()> {
-    let reports = status(cluster).await?.nodes.into_values().filter_map(|report| report.coordinator);
+    let reports = status(cluster)
+        .await?
+        .nodes
+        .into_values()
+        .filter_map(|report| report.coordinator);
     let failures: Vec<_> = reports.flat_map(|report| report.failures).collect();
     ensure!(failures.is_empty(), "a step failed: {failures:?}");
     Ok(())
@@ -128,10 +168,16 @@ fn restrict(blobs: &ModelBlobs, fault: Fault) {
 async fn check_newest(repository: &Repository) -> anyhow::Result<()> {
     let newest = [repository.find_point(&PointSelector::Latest).await?];
     let verified = repository.verify(&newest, no_progress(), no_progress()).await?;
-    ensure!(verified.restorable.len() == 1, "violated: restore: a finished backup cannot be restored: {verified:?}");
+    ensure!(
+        verified.restorable.len() == 1,
+        "violated: restore: a finished backup cannot be restored: {verified:?}"
+    );
     Ok(())
 }
 
 async fn status(cluster: &TestCluster) -> anyhow::Result<BackupStatusResponse> {
-    Ok(admin(&cluster.world, &cluster.other(&[])?).backup_status(BackupStatusRequest {}).await?.into_inner())
+    Ok(admin(&cluster.world, &cluster.other(&[])?)
+        .backup_status(BackupStatusRequest {})
+        .await?
+        .into_inner())
 }

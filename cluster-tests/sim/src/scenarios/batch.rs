@@ -28,21 +28,48 @@ const NAMESPACE: &str = "default";
 #[allow(deprecated, reason = "tools still send the reset type")]
 pub(super) async fn runner_killed(cluster: &TestCluster) -> anyhow::Result<()> {
     let any = internals(&*cluster.other(&[])?)?;
-    let id = any.meta.view().namespace(NAMESPACE).context("the namespace is unknown")?.record.id.clone();
-    let queue = QueueKey { namespace_id: id.clone(), name: TASK_QUEUE.into(), kind: TaskKind::Activity.into() };
-    let brokers = [TaskKind::Activity, TaskKind::Workflow]
-        .map(|kind| any.queues.broker_of(&QueueKey { kind: kind.into(), ..queue.clone() }));
+    let id = any
+        .meta
+        .view()
+        .namespace(NAMESPACE)
+        .context("the namespace is unknown")?
+        .record
+        .id
+        .clone();
+    let queue = QueueKey {
+        namespace_id: id.clone(),
+        name: TASK_QUEUE.into(),
+        kind: TaskKind::Activity.into(),
+    };
+    let brokers = [TaskKind::Activity, TaskKind::Workflow].map(|kind| {
+        any.queues.broker_of(&QueueKey {
+            kind: kind.into(),
+            ..queue.clone()
+        })
+    });
     // Each of the job's task queues is polled by the node that hosts its broker, so one of those nodes runs the job.
     // Send requests through a different node, which will not be killed.
-    let survivor = cluster.world.nodes().into_iter().find(|node| node.id().is_some_and(|id| !brokers.contains(&id)));
+    let survivor = cluster
+        .world
+        .nodes()
+        .into_iter()
+        .find(|node| node.id().is_some_and(|id| !brokers.contains(&id)));
     let api = cluster.api(&survivor.context("all nodes are brokers")?);
 
-    let tenant = Tenant { name: NAMESPACE.into(), id };
+    let tenant = Tenant {
+        name: NAMESPACE.into(),
+        id,
+    };
     for number in 0..WORKFLOWS {
-        api.clone().start_workflow_execution(tenant.start(&format!("w-{number}"))).await?;
+        api.clone()
+            .start_workflow_execution(tenant.start(&format!("w-{number}")))
+            .await?;
         complete_task(&api, NAMESPACE, Vec::new()).await?;
     }
-    let reset = BatchOperationReset { reset_type: ResetType::FirstWorkflowTask.into(), ..Default::default() };
+    let reset = BatchOperationReset {
+        reset_type: ResetType::FirstWorkflowTask.into(),
+        ..Default::default()
+    };
     let job = StartBatchOperationRequest {
         namespace: NAMESPACE.into(),
         job_id: "job".into(),
@@ -56,22 +83,47 @@ pub(super) async fn runner_killed(cluster: &TestCluster) -> anyhow::Result<()> {
 
     let count = async |status: &str| {
         let query = format!("WorkflowType = 'idle' AND ExecutionStatus = '{status}'");
-        let request = CountWorkflowExecutionsRequest { namespace: NAMESPACE.into(), query };
-        api.clone().count_workflow_executions(request).await.map_or(0, |counted| counted.into_inner().count)
+        let request = CountWorkflowExecutionsRequest {
+            namespace: NAMESPACE.into(),
+            query,
+        };
+        api.clone()
+            .count_workflow_executions(request)
+            .await
+            .map_or(0, |counted| counted.into_inner().count)
     };
     let describe = async || {
-        let request = DescribeBatchOperationRequest { namespace: NAMESPACE.into(), job_id: "job".into() };
-        api.clone().describe_batch_operation(request).await.map(tonic::Response::into_inner).unwrap_or_default()
+        let request = DescribeBatchOperationRequest {
+            namespace: NAMESPACE.into(),
+            job_id: "job".into(),
+        };
+        api.clone()
+            .describe_batch_operation(request)
+            .await
+            .map(tonic::Response::into_inner)
+            .unwrap_or_default()
     };
     let attempt = async || {
-        let request = DescribeWorkflowExecutionRequest { namespace: NAMESPACE.into(), execution: execution("job", "") };
-        let described = api.clone().describe_workflow_execution(request).await.ok()?.into_inner();
+        let request = DescribeWorkflowExecutionRequest {
+            namespace: NAMESPACE.into(),
+            execution: execution("job", ""),
+        };
+        let described = api
+            .clone()
+            .describe_workflow_execution(request)
+            .await
+            .ok()?
+            .into_inner();
         described.pending_activities.first().map(|activity| activity.attempt)
     };
     let is_ahead = async || count("Terminated").await > describe().await.complete_operation_count.max(20) + 3;
     until("resets that the job has not recorded", is_ahead).await?;
-    let killed: Vec<_> =
-        cluster.world.nodes().into_iter().filter(|node| node.id().is_some_and(|id| brokers.contains(&id))).collect();
+    let killed: Vec<_> = cluster
+        .world
+        .nodes()
+        .into_iter()
+        .filter(|node| node.id().is_some_and(|id| brokers.contains(&id)))
+        .collect();
     for node in &killed {
         cluster.world.crash(node, false);
     }
@@ -80,10 +132,17 @@ pub(super) async fn runner_killed(cluster: &TestCluster) -> anyhow::Result<()> {
         cluster.world.start(node);
     }
     until("the job's second attempt", async || attempt().await > Some(1)).await?;
-    until("the end of the job", async || describe().await.state() == BatchOperationState::Completed).await?;
+    until("the end of the job", async || {
+        describe().await.state() == BatchOperationState::Completed
+    })
+    .await?;
 
     let job = describe().await;
-    let counts = [job.complete_operation_count, count("Terminated").await, count("Running").await];
+    let counts = [
+        job.complete_operation_count,
+        count("Terminated").await,
+        count("Running").await,
+    ];
     ensure!(
         counts == [WORKFLOWS; 3] && job.failure_operation_count == 0,
         "violated: expected one reset each: {counts:?}"
@@ -96,15 +155,28 @@ pub(super) async fn bound_to_large_preview(cluster: &TestCluster) -> anyhow::Res
     const SHOWN: i64 = 1_050;
     const LATER: i64 = 50;
     let node = cluster.other(&[])?;
-    let (api, tenant) = (cluster.api(&node), Tenant { name: NAMESPACE.into(), id: String::new() });
+    let (api, tenant) = (
+        cluster.api(&node),
+        Tenant {
+            name: NAMESPACE.into(),
+            id: String::new(),
+        },
+    );
     let start = async |id: String| api.clone().start_workflow_execution(tenant.start(&id)).await;
     let terminate = async |id: String| {
         let (namespace, workflow_execution) = (NAMESPACE.into(), execution(&id, ""));
-        let request = TerminateWorkflowExecutionRequest { namespace, workflow_execution, ..Default::default() };
+        let request = TerminateWorkflowExecutionRequest {
+            namespace,
+            workflow_execution,
+            ..Default::default()
+        };
         api.clone().terminate_workflow_execution(request).await
     };
     let count = async |query: &str| {
-        let request = CountWorkflowExecutionsRequest { namespace: NAMESPACE.into(), query: query.into() };
+        let request = CountWorkflowExecutionsRequest {
+            namespace: NAMESPACE.into(),
+            query: query.into(),
+        };
         let counted =
             retry_until_ok(async || api.clone().count_workflow_executions(timed(request.clone())).await).await;
         counted.map(|counted| counted.into_inner().count)
@@ -121,8 +193,15 @@ pub(super) async fn bound_to_large_preview(cluster: &TestCluster) -> anyhow::Res
         operation: BatchOperationType::DeleteWorkflow.into(),
         ..Default::default()
     };
-    let preview = admin(&cluster.world, &node).preview_batch(timed(preview)).await?.into_inner();
-    ensure!(preview.count == SHOWN, "violated: batch: the preview shows {} runs", preview.count);
+    let preview = admin(&cluster.world, &node)
+        .preview_batch(timed(preview))
+        .await?
+        .into_inner();
+    ensure!(
+        preview.count == SHOWN,
+        "violated: batch: the preview shows {} runs",
+        preview.count
+    );
     try_join_all((0..LATER).map(|number| terminate(format!("later-{number}")))).await?;
 
     let plan = proto_json::to_value(&preview.plan.context("there is no plan")?).map_err(anyhow::Error::msg)?;
@@ -135,18 +214,27 @@ pub(super) async fn bound_to_large_preview(cluster: &TestCluster) -> anyhow::Res
         ..Default::default()
     };
     api.clone().start_batch_operation(job).await?;
-    until("half of the job", async || count("").await.is_ok_and(|left| left < SHOWN / 2)).await?;
+    until("half of the job", async || {
+        count("").await.is_ok_and(|left| left < SHOWN / 2)
+    })
+    .await?;
     for node in cluster.world.nodes() {
         cluster.world.crash(&node, true);
         cluster.world.start(&node);
     }
     let is_completed = async || {
-        let request = DescribeBatchOperationRequest { namespace: NAMESPACE.into(), job_id: "job".into() };
+        let request = DescribeBatchOperationRequest {
+            namespace: NAMESPACE.into(),
+            job_id: "job".into(),
+        };
         let described = api.clone().describe_batch_operation(timed(request)).await;
         described.is_ok_and(|job| job.get_ref().state() == BatchOperationState::Completed)
     };
     until("the end of the job", is_completed).await?;
     let left = [count("").await?, count("WorkflowId STARTS_WITH 'later'").await?];
-    ensure!(left == [LATER; 2], "violated: batch: {left:?} runs are left, in all and of those that were not shown");
+    ensure!(
+        left == [LATER; 2],
+        "violated: batch: {left:?} runs are left, in all and of those that were not shown"
+    );
     Ok(())
 }

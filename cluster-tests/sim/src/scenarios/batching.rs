@@ -41,7 +41,10 @@ pub(super) async fn one_at_a_time(seed: u64) -> anyhow::Result<()> {
         run_workflow(Arc::clone(&bench.cluster.world), bench.api.clone()).await?;
     }
     let cost = bench.cost_since(&before)?;
-    ensure!(cost.entries == 2.0 && cost.delayed_commits == 0.0, "violated: batching: {cost:.2?}");
+    ensure!(
+        cost.entries == 2.0 && cost.delayed_commits == 0.0,
+        "violated: batching: {cost:.2?}"
+    );
     Ok(())
 }
 
@@ -51,7 +54,10 @@ pub(super) async fn steady(seed: u64) -> anyhow::Result<()> {
     for _ in 0..2 {
         bench.start_steadily();
         let cost = bench.measure().await?;
-        ensure!(cost.per_second > 350.0 && cost.entries <= 1.25, "violated: batching: {cost:.2?}");
+        ensure!(
+            cost.per_second > 350.0 && cost.entries <= 1.25,
+            "violated: batching: {cost:.2?}"
+        );
         sleep(Duration::from_secs(5)).await;
     }
     Ok(())
@@ -62,7 +68,10 @@ pub(super) async fn with_backlog(seed: u64) -> anyhow::Result<()> {
     let mut bench = Bench::new(seed, 1.0, SLOTS_PLENTY, STEADY_PERIOD).await?;
     bench.keep_in_flight(256);
     let cost = bench.measure().await?;
-    ensure!(cost.per_second > 350.0 && cost.entries <= 0.4 && cost.syncs <= 1.1, "violated: batching: {cost:.2?}");
+    ensure!(
+        cost.per_second > 350.0 && cost.entries <= 0.4 && cost.syncs <= 1.1,
+        "violated: batching: {cost:.2?}"
+    );
     // A broker on another node costs one more, for the poll.
     let writes_max = if bench.has_local_broker()? { 4.4 } else { 5.4 };
     ensure!(cost.peer_writes <= writes_max, "violated: batching: {cost:.2?}");
@@ -74,7 +83,10 @@ pub(super) async fn with_slow_polls(seed: u64) -> anyhow::Result<()> {
     let mut bench = Bench::new(seed, 1.0, SLOTS_PLENTY, Duration::from_millis(5)).await?;
     bench.keep_in_flight(64);
     let cost = bench.measure().await?;
-    ensure!(cost.per_second > 190.0 && cost.entries <= 1.25, "violated: batching: {cost:.2?}");
+    ensure!(
+        cost.per_second > 190.0 && cost.entries <= 1.25,
+        "violated: batching: {cost:.2?}"
+    );
     Ok(())
 }
 
@@ -86,7 +98,10 @@ pub(super) async fn with_few_slots(seed: u64, slots: usize) -> anyhow::Result<()
         bench.measure().await.map(|cost| cost.per_second)
     };
     let (prompt, delayed) = (rate(0.0).await?, rate(1.0).await?);
-    ensure!(delayed >= 0.9 * prompt, "violated: batching: {delayed:.0} workflows a second instead of {prompt:.0}");
+    ensure!(
+        delayed >= 0.9 * prompt,
+        "violated: batching: {delayed:.0} workflows a second instead of {prompt:.0}"
+    );
     Ok(())
 }
 
@@ -123,23 +138,56 @@ impl Bench {
         let metrics = METRICS.clone().context("the process has a recorder already")?;
         // The tiny segments and frequent flushes of other runs would add syncs.
         let (segment_kib, flush_log_kib, flush_interval) = (4 << 10, 16 << 10, Duration::from_secs(15));
-        let options = Options { segment_kib, flush_log_kib, flush_interval, ..Options::draw(seed) };
-        let options = Options { nodes: 3, shards: 3, mixed: false, small_caches: false, ..options };
-        let cluster = TestCluster::unstarted(Options { cpu_pressure: Some(cpu_pressure), ..options })?.form().await?;
+        let options = Options {
+            segment_kib,
+            flush_log_kib,
+            flush_interval,
+            ..Options::draw(seed)
+        };
+        let options = Options {
+            nodes: 3,
+            shards: 3,
+            mixed: false,
+            small_caches: false,
+            ..options
+        };
+        let cluster = TestCluster::unstarted(Options {
+            cpu_pressure: Some(cpu_pressure),
+            ..options
+        })?
+        .form()
+        .await?;
         cluster.recovered().await?;
         let api = cluster.api(&cluster.other(&[])?);
         let mut turns = interval(poll_period);
         turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (slots, turns) = (Arc::new(Semaphore::new(slots)), Arc::new(Mutex::new(turns)));
-        let tasks = (0..POLLERS).map(|_| work(api.clone(), Arc::clone(&slots), Arc::clone(&turns))).collect();
-        Ok(Self { cluster, api, metrics, tasks })
+        let tasks = (0..POLLERS)
+            .map(|_| work(api.clone(), Arc::clone(&slots), Arc::clone(&turns)))
+            .collect();
+        Ok(Self {
+            cluster,
+            api,
+            metrics,
+            tasks,
+        })
     }
 
     fn has_local_broker(&self) -> anyhow::Result<bool> {
         let node = self.cluster.other(&[])?;
         let Internals { meta, queues, .. } = internals(&node)?;
-        let namespace_id = meta.view().namespace(NAMESPACE).context("there is no namespace")?.record.id.clone();
-        let queue = QueueKey { namespace_id, name: script::QUEUE.into(), kind: TaskKind::Workflow.into() };
+        let namespace_id = meta
+            .view()
+            .namespace(NAMESPACE)
+            .context("there is no namespace")?
+            .record
+            .id
+            .clone();
+        let queue = QueueKey {
+            namespace_id,
+            name: script::QUEUE.into(),
+            kind: TaskKind::Workflow.into(),
+        };
         Ok(Some(queues.broker_of(&queue)) == node.id())
     }
 
@@ -200,12 +248,16 @@ impl Bench {
     fn totals(&self) -> anyhow::Result<Totals> {
         let (world, metrics) = (&self.cluster.world, self.metrics.render());
         let metric = |name: &str| -> anyhow::Result<u64> {
-            let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+            let value = metrics
+                .lines()
+                .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
             Ok(value.with_context(|| format!("there is no metric {name}"))?.parse()?)
         };
         let mut entries = 0;
         for shard in world.shards() {
-            let group = internals(&*self.cluster.leader(shard.group_id)?)?.groups.group(shard.group_id);
+            let group = internals(&*self.cluster.leader(shard.group_id)?)?
+                .groups
+                .group(shard.group_id);
             entries += group.context("the leader has no replica")?.applied();
         }
         Ok(Totals {
@@ -233,7 +285,11 @@ async fn work(api: Service, slots: Arc<Semaphore>, turns: Arc<Mutex<Interval>>) 
         let slot = Arc::clone(&slots).acquire_owned().await?;
         turns.lock().await.tick().await;
         let (task_token, commands) = (poll(&api, NAMESPACE).await?.task_token, vec![script::complete("")]);
-        let request = RespondWorkflowTaskCompletedRequest { task_token, commands, ..Default::default() };
+        let request = RespondWorkflowTaskCompletedRequest {
+            task_token,
+            commands,
+            ..Default::default()
+        };
         let mut api = api.clone();
         completions.spawn(async move { api.respond_workflow_task_completed(request).await.map(|_| drop(slot)) });
         while let Some(completed) = completions.try_join_next() {

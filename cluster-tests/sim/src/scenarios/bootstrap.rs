@@ -50,7 +50,10 @@ pub(super) async fn run(seed: u64) -> anyhow::Result<()> {
         if number < SHAPES.len() as u64 {
             trial.start_all_in_a_partition().await;
         }
-        trial.run().await.with_context(|| format!("violated in trial {number} of seed {seed}, {shape:?}"))?;
+        trial
+            .run()
+            .await
+            .with_context(|| format!("violated in trial {number} of seed {seed}, {shape:?}"))?;
     }
     Ok(())
 }
@@ -71,12 +74,30 @@ struct Trial {
 
 impl Trial {
     fn new(mut rng: Rng, (machines, expect, seeds): (u64, u32, Seeds)) -> anyhow::Result<Self> {
-        let options = Options { shards: 2, faults: Vec::new(), call_ms_max: 3, ..Options::draw(rng.next()) };
+        let options = Options {
+            shards: 2,
+            faults: Vec::new(),
+            call_ms_max: 3,
+            ..Options::draw(rng.next())
+        };
         let (world, events) = World::new(options, None)?;
         world.call_faults.heal();
-        let nodes = (1..=machines).map(|number| machine(&world, number, rng.next())).collect();
+        let nodes = (1..=machines)
+            .map(|number| machine(&world, number, rng.next()))
+            .collect();
         let (writes, doomed) = (Writes::default(), Vec::new());
-        Ok(Self { world, events, rng, nodes, expect, seeds, writes, attempts: 0, has_wiped: false, doomed })
+        Ok(Self {
+            world,
+            events,
+            rng,
+            nodes,
+            expect,
+            seeds,
+            writes,
+            attempts: 0,
+            has_wiped: false,
+            doomed,
+        })
     }
 
     async fn start_all_in_a_partition(&mut self) {
@@ -122,13 +143,18 @@ impl Trial {
         let wait = self.rng.millis(0..=1_500);
         let progressed = self.next_progress(wait).await;
         let is_aimed = progressed.is_some();
-        let Some(node) = progressed.or_else(|| self.rng.pick(&self.nodes).cloned()) else { return };
+        let Some(node) = progressed.or_else(|| self.rng.pick(&self.nodes).cloned()) else {
+            return;
+        };
         sleep(self.rng.millis(0..=if is_aimed { 60 } else { 0 })).await;
         match self.rng.below(if is_aimed { 8 } else { 20 }) {
             0 | 1 => self.wipe(&node),
             2 => node.crash(self.rng.per_mille(500)),
             3 => self.partition(),
-            4 => self.world.network.clog(&node.host, &host(self.rng.between(1..=self.nodes.len() as u64))),
+            4 => self
+                .world
+                .network
+                .clog(&node.host, &host(self.rng.between(1..=self.nodes.len() as u64))),
             8..=10 => self.heal_network(),
             _ => {}
         }
@@ -137,10 +163,18 @@ impl Trial {
     /// Waits at most `time` for a machine to store a promise or an identity, and returns that machine.
     async fn next_progress(&self, time: Duration) -> Option<Arc<SimNode>> {
         let files = |node: &SimNode| ["promised", "identity"].map(|name| node.has_file(name));
-        let (before, end) = (self.nodes.iter().map(|node| files(node)).collect::<Vec<_>>(), Instant::now() + time);
+        let (before, end) = (
+            self.nodes.iter().map(|node| files(node)).collect::<Vec<_>>(),
+            Instant::now() + time,
+        );
         while Instant::now() < end {
             sleep(Duration::from_millis(2)).await;
-            if let Some((node, _)) = self.nodes.iter().zip(&before).find(|(node, before)| files(node) != **before) {
+            if let Some((node, _)) = self
+                .nodes
+                .iter()
+                .zip(&before)
+                .find(|(node, before)| files(node) != **before)
+            {
                 return Some(Arc::clone(node));
             }
         }
@@ -156,9 +190,17 @@ impl Trial {
         let mut seeds: Vec<String> = listed.map(|number| format!("{}:7234", host(number))).collect();
         seeds.sort_by_cached_key(|_| self.rng.next());
         let shards = self.world.options.shards;
-        *node.role.lock() = Some(Role::JoinOrBootstrap { seeds, expect: self.expect, shards, replication_factor: 3 });
+        *node.role.lock() = Some(Role::JoinOrBootstrap {
+            seeds,
+            expect: self.expect,
+            shards,
+            replication_factor: 3,
+        });
         // The seed determines the process's random numbers, and a wiped machine must not draw its old key again.
-        let options = Options { seed: self.rng.next(), ..self.world.options.clone() };
+        let options = Options {
+            seed: self.rng.next(),
+            ..self.world.options.clone()
+        };
         node.start(&options, Vec::new(), &self.world, self.world.event_sender.clone());
     }
 
@@ -185,7 +227,11 @@ impl Trial {
     }
 
     fn heal_network(&self) {
-        for (one, other) in self.nodes.iter().flat_map(|one| self.nodes.iter().map(move |other| (one, other))) {
+        for (one, other) in self
+            .nodes
+            .iter()
+            .flat_map(|one| self.nodes.iter().map(move |other| (one, other)))
+        {
             self.world.network.heal(&one.host, &other.host);
         }
     }
@@ -225,7 +271,9 @@ impl Trial {
     fn write(&mut self, node: &Arc<SimNode>) -> impl Future<Output = bool> + use<> {
         self.attempts += 1;
         let api = self.world.service_of(Arc::clone(node));
-        self.writes.clone().write(Arc::clone(node), api, format!("w-{}", self.attempts))
+        self.writes
+            .clone()
+            .write(Arc::clone(node), api, format!("w-{}", self.attempts))
     }
 
     async fn converge(&mut self) -> anyhow::Result<()> {
@@ -248,7 +296,10 @@ impl Trial {
         if !self.write(&node).await {
             return Some(format!("machine {} rejects writes", node.number));
         }
-        self.writes.missing(self.world.service_of(node)).await.map(|id| format!("the write {id} is lost"))
+        self.writes
+            .missing(self.world.service_of(node))
+            .await
+            .map(|id| format!("the write {id} is lost"))
     }
 }
 

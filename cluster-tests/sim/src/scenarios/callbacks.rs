@@ -42,7 +42,9 @@ pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
         Fate::Rejected(StatusCode::SERVICE_UNAVAILABLE),
         Fate::Rejected(StatusCode::BAD_REQUEST),
     ];
-    world.internet.serve("flaky.test", move || rng.pick(&fates).copied().unwrap_or(Fate::Accepted));
+    world.internet.serve("flaky.test", move || {
+        rng.pick(&fates).copied().unwrap_or(Fate::Accepted)
+    });
     let ids: Vec<String> = (0..12).map(|number| number.to_string()).collect();
     for id in &ids {
         close(cluster, &node, &tenant, id, &urls("flaky.test", id, 3)).await?;
@@ -56,10 +58,19 @@ pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
     world.internet.serve("flaky.test", || Fate::Accepted);
     callbacks::wait_until_finished(&node, 20).await?;
     for id in &ids {
-        for (url, info) in urls("flaky.test", id, 3).iter().zip(describe(cluster, &node, &tenant, id).await?) {
+        for (url, info) in urls("flaky.test", id, 3)
+            .iter()
+            .zip(describe(cluster, &node, &tenant, id).await?)
+        {
             callbacks::check(world, url, Some(info.state()), TERMINATED)?;
-            let message = info.last_attempt_failure.as_ref().map_or("", |failure| &failure.message);
-            ensure!(info.state() != CallbackState::Failed || message.contains("BAD_REQUEST"), "violated: {info:?}");
+            let message = info
+                .last_attempt_failure
+                .as_ref()
+                .map_or("", |failure| &failure.message);
+            ensure!(
+                info.state() != CallbackState::Failed || message.contains("BAD_REQUEST"),
+                "violated: {info:?}"
+            );
         }
     }
     Ok(())
@@ -80,10 +91,20 @@ pub(super) async fn beside_dead_destination(cluster: &TestCluster) -> anyhow::Re
     close(cluster, &node, &tenant, "alive", &urls("alive.test", "alive", 1)).await?;
     let closed = Instant::now();
     sleep(Duration::from_millis(100)).await;
-    let took = world.internet.arrivals("http://alive.test/alive/0").first().map(|arrival| arrival.at - closed);
-    ensure!(took.is_some_and(|took| took < Duration::from_millis(20)), "violated: a callback took {took:?}");
+    let took = world
+        .internet
+        .arrivals("http://alive.test/alive/0")
+        .first()
+        .map(|arrival| arrival.at - closed);
+    ensure!(
+        took.is_some_and(|took| took < Duration::from_millis(20)),
+        "violated: a callback took {took:?}"
+    );
     let in_flight = world.internet.requests("dead.test");
-    ensure!(in_flight == 100, "violated: {in_flight} concurrent requests to one destination");
+    ensure!(
+        in_flight == 100,
+        "violated: {in_flight} concurrent requests to one destination"
+    );
 
     sleep(Duration::from_secs(4)).await;
     let described = describe(cluster, &node, &tenant, "a").await?;
@@ -94,9 +115,15 @@ pub(super) async fn beside_dead_destination(cluster: &TestCluster) -> anyhow::Re
     }
     set_retention(&node, 1_000).await?;
     let before = world.internet.requests("dead.test");
-    until("retention", async || matches!(exists(cluster, &node, "a").await, Ok(false))).await?;
+    until("retention", async || {
+        matches!(exists(cluster, &node, "a").await, Ok(false))
+    })
+    .await?;
     let trials = world.internet.requests("dead.test") - before;
-    ensure!(trials <= 15, "violated: {trials} requests passed an open circuit breaker");
+    ensure!(
+        trials <= 15,
+        "violated: {trials} requests passed an open circuit breaker"
+    );
 
     world.internet.serve("dead.test", || Fate::Accepted);
     callbacks::wait_until_finished(&node, 150).await?;
@@ -116,14 +143,19 @@ pub(super) async fn after_restore(cluster: &TestCluster) -> anyhow::Result<()> {
     let before = world.internet.requests("later.test");
     backups::restore_cluster(world, &repository, &point).await?;
     sleep(Duration::from_secs(10)).await;
-    ensure!(world.internet.requests("later.test") == before, "violated: a held cluster made a call");
+    ensure!(
+        world.internet.requests("later.test") == before,
+        "violated: a held cluster made a call"
+    );
     backups::resume(world).await?;
     callbacks::wait_until_finished(&*cluster.other(&[])?, 10).await?;
     callbacks::check(world, "http://later.test/w/0", None, TERMINATED)
 }
 
 fn urls(host: &str, workflow_id: &str, count: usize) -> Vec<String> {
-    (0..count).map(|number| format!("http://{host}/{workflow_id}/{number}")).collect()
+    (0..count)
+        .map(|number| format!("http://{host}/{workflow_id}/{number}"))
+        .collect()
 }
 
 /// Starts a workflow with a callback to each URL, and terminates it.
@@ -135,14 +167,27 @@ async fn close(
     urls: &[String],
 ) -> anyhow::Result<()> {
     let to_callback = |url: &String| {
-        let nexus = callback::Nexus { url: url.clone(), ..Default::default() };
-        Callback { variant: Some(callback::Variant::Nexus(nexus)), links: Vec::new() }
+        let nexus = callback::Nexus {
+            url: url.clone(),
+            ..Default::default()
+        };
+        Callback {
+            variant: Some(callback::Variant::Nexus(nexus)),
+            links: Vec::new(),
+        }
     };
     let completion_callbacks = urls.iter().map(to_callback).collect();
-    let start = StartWorkflowExecutionRequest { completion_callbacks, ..tenant.start(id) };
+    let start = StartWorkflowExecutionRequest {
+        completion_callbacks,
+        ..tenant.start(id)
+    };
     cluster.api(node).start_workflow_execution(start).await?;
     let (namespace, workflow_execution) = (tenant.name.clone(), execution(id, ""));
-    let terminate = TerminateWorkflowExecutionRequest { namespace, workflow_execution, ..Default::default() };
+    let terminate = TerminateWorkflowExecutionRequest {
+        namespace,
+        workflow_execution,
+        ..Default::default()
+    };
     cluster.api(node).terminate_workflow_execution(terminate).await?;
     Ok(())
 }
@@ -153,8 +198,19 @@ async fn describe(
     tenant: &Tenant,
     id: &str,
 ) -> anyhow::Result<Vec<CallbackInfo>> {
-    let request = DescribeWorkflowExecutionRequest { namespace: tenant.name.clone(), execution: execution(id, "") };
-    let callbacks = cluster.api(node).describe_workflow_execution(request).await?.into_inner().callbacks;
-    ensure!(!callbacks.is_empty(), "violated: callbacks: workflow {id} has lost its callbacks");
+    let request = DescribeWorkflowExecutionRequest {
+        namespace: tenant.name.clone(),
+        execution: execution(id, ""),
+    };
+    let callbacks = cluster
+        .api(node)
+        .describe_workflow_execution(request)
+        .await?
+        .into_inner()
+        .callbacks;
+    ensure!(
+        !callbacks.is_empty(),
+        "violated: callbacks: workflow {id} has lost its callbacks"
+    );
     Ok(callbacks)
 }

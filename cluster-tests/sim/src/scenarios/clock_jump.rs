@@ -20,15 +20,28 @@ pub(super) async fn fires_no_timeout(cluster: &TestCluster) -> anyhow::Result<()
     let (_, [leader, other, _]) = cluster.roles().await?;
     let tenant = register(cluster, &leader).await?;
     let workflow_run_timeout = script::millis(RUN_TIMEOUT_MS);
-    let start = StartWorkflowExecutionRequest { workflow_run_timeout, ..tenant.start("waiting") };
+    let start = StartWorkflowExecutionRequest {
+        workflow_run_timeout,
+        ..tenant.start("waiting")
+    };
     cluster.api(&leader).start_workflow_execution(start).await?;
 
     leader.clock.set_offset_ms(JUMP_MS);
     // Make the shard read the clock before its leader notices the skew and steps down.
-    cluster.api(&leader).start_workflow_execution(tenant.start("after the jump")).await?;
+    cluster
+        .api(&leader)
+        .start_workflow_execution(tenant.start("after the jump"))
+        .await?;
     sleep(Duration::from_secs(30)).await;
 
-    let timed_out = has_event(cluster, &other, &tenant, "waiting", EventType::WorkflowExecutionTimedOut).await?;
+    let timed_out = has_event(
+        cluster,
+        &other,
+        &tenant,
+        "waiting",
+        EventType::WorkflowExecutionTimedOut,
+    )
+    .await?;
     ensure!(!timed_out, "violated: timers: a workflow timed out early");
     Ok(())
 }

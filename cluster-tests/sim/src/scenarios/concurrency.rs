@@ -55,7 +55,11 @@ pub(super) async fn across_failovers(cluster: &TestCluster) -> anyhow::Result<()
     let began = Instant::now();
     complete_all(cluster, &survivor, &held).await;
     until("the next attempts", async || held.lock().len() >= MAX as usize).await?;
-    ensure!(began.elapsed() < Duration::from_secs(1), "violated: free permits were unused for {:?}", began.elapsed());
+    ensure!(
+        began.elapsed() < Duration::from_secs(1),
+        "violated: free permits were unused for {:?}",
+        began.elapsed()
+    );
 
     // The node that returns is the broker again. The one that cannot reach it then considers itself the broker too.
     let second = broker(cluster, &survivor).await?;
@@ -74,7 +78,10 @@ pub(super) async fn across_failovers(cluster: &TestCluster) -> anyhow::Result<()
         }
         let queue = LimitedQueue::new(&namespace_id(&third)?, script::QUEUE).key();
         let is_second_a_broker = Some(internals(&second)?.queues.broker_of(&queue)) == second.id();
-        ensure!(is_second_a_broker == is_cut, "there should be two brokers exactly during the partition");
+        ensure!(
+            is_second_a_broker == is_cut,
+            "there should be two brokers exactly during the partition"
+        );
     }
     // An attempt whose delivery was lost holds its permit until it times out.
     until("all permits", async || held.lock().len() >= MAX as usize).await?;
@@ -102,9 +109,15 @@ pub(super) async fn across_splits(cluster: &TestCluster) -> anyhow::Result<()> {
     }
     schedule(cluster, &leader, true, 30).await?;
     for _ in 0..5 {
-        until("all permits", async || held.lock().len() >= MAX as usize).await.context("violated: concurrency")?;
+        until("all permits", async || held.lock().len() >= MAX as usize)
+            .await
+            .context("violated: concurrency")?;
         let group_id = group_of(&leader, &held.lock()[0].activity_id)?;
-        let parent = world.shards().into_iter().find(|shard| shard.group_id == group_id).context("no such shard")?;
+        let parent = world
+            .shards()
+            .into_iter()
+            .find(|shard| shard.group_id == group_id)
+            .context("no such shard")?;
         split(cluster, &parent).await?;
         expect(&held, MAX, "a split").await?;
         complete_all(cluster, &leader, &held).await;
@@ -125,7 +138,9 @@ async fn changes_apply(cluster: &TestCluster, node: &Arc<SimNode>, held: &Held) 
 async fn quarantine(cluster: &TestCluster, held: &Held) -> anyhow::Result<()> {
     let (task, any) = (held.lock().pop().context("no attempt is running")?, cluster.other(&[])?);
     let entity = EntityId::new(&namespace_id(&any)?, NAMESPACE, EntityKind::Activity, &task.activity_id);
-    let kind = input::Kind::Quarantine(Quarantine { reason: "injected".into() });
+    let kind = input::Kind::Quarantine(Quarantine {
+        reason: "injected".into(),
+    });
     send_to_leader(cluster, group_of(&any, &task.activity_id)?, entity, kind).await
 }
 
@@ -136,17 +151,39 @@ pub(super) async fn send_to_leader(
     entity: EntityId,
     kind: input::Kind,
 ) -> anyhow::Result<()> {
-    let (leader, input) = (cluster.leader(group_id)?, Input { kind: Some(kind), origin: None });
-    let call = EntityCall { entity: Some(entity), input: Some(input), group_id, generation: 0 };
-    let (peers, id) = (internals(&*cluster.other(&[&leader])?)?.peers, leader.id().context("the node has no id")?);
-    peers.ask(id, request::Kind::Entity(call.into()), Instant::now() + QUIET_TIME).await?;
+    let (leader, input) = (
+        cluster.leader(group_id)?,
+        Input {
+            kind: Some(kind),
+            origin: None,
+        },
+    );
+    let call = EntityCall {
+        entity: Some(entity),
+        input: Some(input),
+        group_id,
+        generation: 0,
+    };
+    let (peers, id) = (
+        internals(&*cluster.other(&[&leader])?)?.peers,
+        leader.id().context("the node has no id")?,
+    );
+    peers
+        .ask(id, request::Kind::Entity(call.into()), Instant::now() + QUIET_TIME)
+        .await?;
     Ok(())
 }
 
 fn has_owner_rows(node: &SimNode) -> bool {
     let has_row = |slot| {
-        let page =
-            node.store().page(&keys::limit_owners(slot), Direction::Forward, Limit { rows: 1, bytes: usize::MAX });
+        let page = node.store().page(
+            &keys::limit_owners(slot),
+            Direction::Forward,
+            Limit {
+                rows: 1,
+                bytes: usize::MAX,
+            },
+        );
         page.is_ok_and(|page| !page.rows.is_empty())
     };
     (0..keys::SLOTS).any(has_row)
@@ -164,13 +201,24 @@ async fn expect(held: &Held, count: u32, after: &str) -> anyhow::Result<()> {
 }
 
 async fn set(cluster: &TestCluster, node: &Arc<SimNode>, max: u32) -> anyhow::Result<()> {
-    let request = SetConcurrencyLimitRequest { queue_max: Some(max), ..invariant::request() };
-    Ok(admin(&cluster.world, node).set_concurrency_limit(request).await.map(drop)?)
+    let request = SetConcurrencyLimitRequest {
+        queue_max: Some(max),
+        ..invariant::request()
+    };
+    Ok(admin(&cluster.world, node)
+        .set_concurrency_limit(request)
+        .await
+        .map(drop)?)
 }
 
 pub(super) async fn broker(cluster: &TestCluster, asked: &Arc<SimNode>) -> anyhow::Result<Arc<SimNode>> {
     let id = status(&cluster.world, asked).await?.broker;
-    cluster.world.nodes().into_iter().find(|node| node.id() == Some(id)).context("the broker is unknown")
+    cluster
+        .world
+        .nodes()
+        .into_iter()
+        .find(|node| node.id() == Some(id))
+        .context("the broker is unknown")
 }
 
 /// Starts `count` standalone activities, either in shards that `node` leads or in the others.
@@ -192,21 +240,41 @@ async fn schedule(cluster: &TestCluster, node: &Arc<SimNode>, is_led: bool, coun
 }
 
 pub(super) fn namespace_id(node: &SimNode) -> anyhow::Result<String> {
-    Ok(internals(node)?.meta.view().namespace(NAMESPACE).context("there is no namespace")?.record.id.clone())
+    Ok(internals(node)?
+        .meta
+        .view()
+        .namespace(NAMESPACE)
+        .context("there is no namespace")?
+        .record
+        .id
+        .clone())
 }
 
 /// Returns the shard of a standalone activity.
 fn group_of(node: &SimNode, activity_id: &str) -> anyhow::Result<u64> {
     let slot = keys::slot_of(&namespace_id(node)?, &EntityKind::Activity.encode(activity_id));
-    Ok(internals(node)?.meta.view().shard_of(slot).context("there is no shard")?.group_id)
+    Ok(internals(node)?
+        .meta
+        .view()
+        .shard_of(slot)
+        .context("there is no shard")?
+        .group_id)
 }
 
 /// Takes every task that it is given.
 pub(super) async fn work(mut api: Service, held: Held) {
     let task_queue = Some(script::queue());
-    let request = PollActivityTaskQueueRequest { namespace: NAMESPACE.into(), task_queue, ..Default::default() };
+    let request = PollActivityTaskQueueRequest {
+        namespace: NAMESPACE.into(),
+        task_queue,
+        ..Default::default()
+    };
     loop {
-        match api.poll_activity_task_queue(timed(request.clone())).await.map(tonic::Response::into_inner) {
+        match api
+            .poll_activity_task_queue(timed(request.clone()))
+            .await
+            .map(tonic::Response::into_inner)
+        {
             Ok(task) if !task.task_token.is_empty() => held.lock().push(task),
             _ => sleep(Duration::from_millis(50)).await,
         }
@@ -216,7 +284,10 @@ pub(super) async fn work(mut api: Service, held: Held) {
 pub(super) async fn complete_all(cluster: &TestCluster, node: &Arc<SimNode>, held: &Held) {
     let tasks = std::mem::take(&mut *held.lock());
     for task in tasks {
-        let request = RespondActivityTaskCompletedRequest { task_token: task.task_token.clone(), ..Default::default() };
+        let request = RespondActivityTaskCompletedRequest {
+            task_token: task.task_token.clone(),
+            ..Default::default()
+        };
         let completed = cluster.api(node).respond_activity_task_completed(timed(request)).await;
         if completed.is_err_and(|status| crate::worker::is_retryable(&status)) {
             held.lock().push(task);

@@ -37,10 +37,23 @@ pub(super) async fn deferred_follower(cluster: &TestCluster) -> anyhow::Result<(
     let tenant = register(cluster, &leader).await?;
     for (follower, millis) in [(&fast, 1), (&slow, 5)] {
         let latency = Duration::from_millis(millis);
-        cluster.world.network.set_latency(&leader.host, &follower.host, latency..=latency);
-        cluster.world.network.set_latency(&follower.host, &leader.host, latency..=latency);
+        cluster
+            .world
+            .network
+            .set_latency(&leader.host, &follower.host, latency..=latency);
+        cluster
+            .world
+            .network
+            .set_latency(&follower.host, &leader.host, latency..=latency);
     }
-    let shard = Shard { cluster, id, leader, fast, slow, tenant };
+    let shard = Shard {
+        cluster,
+        id,
+        leader,
+        fast,
+        slow,
+        tenant,
+    };
     for round in 0..ROUNDS {
         for write in 0..4 + round {
             shard.write(&format!("busy-{round}-{write}")).await?;
@@ -61,7 +74,11 @@ impl Shard<'_> {
     /// Starts a workflow, and checks that this is quick and that a follower has the entry.
     async fn write(&self, workflow_id: &str) -> anyhow::Result<()> {
         let (before, began) = (self.applied(&self.leader)?, Instant::now());
-        let started = self.cluster.api(&self.leader).start_workflow_execution(self.tenant.start(workflow_id)).await;
+        let started = self
+            .cluster
+            .api(&self.leader)
+            .start_workflow_execution(self.tenant.start(workflow_id))
+            .await;
         let took = began.elapsed();
         ensure!(
             started.is_ok() && took < DELAY_MAX,
@@ -99,6 +116,10 @@ impl Shard<'_> {
     }
 
     fn applied(&self, node: &SimNode) -> anyhow::Result<u64> {
-        Ok(internals(node)?.groups.group(self.id).context("the node has no replica")?.applied())
+        Ok(internals(node)?
+            .groups
+            .group(self.id)
+            .context("the node has no replica")?
+            .applied())
     }
 }

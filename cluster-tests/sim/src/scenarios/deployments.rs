@@ -34,8 +34,13 @@ pub(super) async fn stale_leader(cluster: &TestCluster) -> anyhow::Result<()> {
         let described = describe(cluster, &current, &tenant.name).await?;
         let is_propagated = described.routing_config_update_state() == RoutingConfigUpdateState::Completed;
         let view = internals(&*cluster.leader(shard)?)?.meta.view();
-        let used = view.deployment(&tenant.id, DEPLOYMENT).and_then(|entry| entry.record.routing.as_ref());
-        let (used, latest) = (used.map(|it| it.revision_number), described.routing_config.map(|it| it.revision_number));
+        let used = view
+            .deployment(&tenant.id, DEPLOYMENT)
+            .and_then(|entry| entry.record.routing.as_ref());
+        let (used, latest) = (
+            used.map(|it| it.revision_number),
+            described.routing_config.map(|it| it.revision_number),
+        );
         ensure!(
             !is_propagated || used == latest,
             "violated: deployments: {latest:?} is propagated, but a shard uses {used:?}"
@@ -43,17 +48,26 @@ pub(super) async fn stale_leader(cluster: &TestCluster) -> anyhow::Result<()> {
         anyhow::Ok(is_propagated)
     };
     set_current(cluster, &current, &tenant.name, OLD).await?;
-    ensure!(is_propagated().await?, "a healthy cluster did not propagate the change before it responded");
+    ensure!(
+        is_propagated().await?,
+        "a healthy cluster did not propagate the change before it responded"
+    );
 
     cluster.world.network.cut_both(&stale.host, &meta_leader.host);
     set_current(cluster, &current, &tenant.name, "2").await?;
-    ensure!(!is_propagated().await? && leads(&stale, shard), "the leader is not stale");
+    ensure!(
+        !is_propagated().await? && leads(&stale, shard),
+        "the leader is not stale"
+    );
 
     cluster.world.network.heal_both(&stale.host, &meta_leader.host);
     until("the propagation", async || matches!(is_propagated().await, Ok(true))).await?;
     delete(cluster, &current).await?;
     until_removed(&current, &tenant).await?;
-    ensure!(internals(&current)?.meta.view().all_deployments().next().is_none(), "violated: a deployment is left");
+    ensure!(
+        internals(&current)?.meta.view().all_deployments().next().is_none(),
+        "violated: a deployment is left"
+    );
     Ok(())
 }
 
@@ -75,8 +89,16 @@ pub(super) async fn late_pin(cluster: &TestCluster) -> anyhow::Result<()> {
         deployment_options: options.clone(),
         ..Default::default()
     };
-    let task_token = cluster.api(&node).poll_workflow_task_queue(timed(poll)).await?.into_inner().task_token;
-    ensure!(!task_token.is_empty(), "the first poll of the current version did not get the waiting task");
+    let task_token = cluster
+        .api(&node)
+        .poll_workflow_task_queue(timed(poll))
+        .await?
+        .into_inner()
+        .task_token;
+    ensure!(
+        !task_token.is_empty(),
+        "the first poll of the current version did not get the waiting task"
+    );
 
     set_current(cluster, &node, &tenant.name, "2").await?;
     sleep(Duration::from_secs(2)).await;
@@ -95,7 +117,10 @@ pub(super) async fn late_pin(cluster: &TestCluster) -> anyhow::Result<()> {
     cluster.transfer(META_GROUP, &next_leader).await?;
     sleep(Duration::from_secs(8)).await;
     let seen = status().await?;
-    ensure!(seen == Status::Draining, "violated: deployments: a version with an open pinned workflow is {seen:?}");
+    ensure!(
+        seen == Status::Draining,
+        "violated: deployments: a version with an open pinned workflow is {seen:?}"
+    );
 
     let terminate = TerminateWorkflowExecutionRequest {
         namespace: tenant.name.clone(),
@@ -103,7 +128,10 @@ pub(super) async fn late_pin(cluster: &TestCluster) -> anyhow::Result<()> {
         ..Default::default()
     };
     cluster.api(&node).terminate_workflow_execution(terminate).await?;
-    until("the version to drain", async || matches!(status().await, Ok(Status::Drained))).await
+    until("the version to drain", async || {
+        matches!(status().await, Ok(Status::Drained))
+    })
+    .await
 }
 
 pub(super) async fn set_current(
@@ -129,7 +157,16 @@ pub(super) async fn describe(
     node: &Arc<SimNode>,
     namespace: &str,
 ) -> anyhow::Result<WorkerDeploymentInfo> {
-    let request = DescribeWorkerDeploymentRequest { namespace: namespace.into(), deployment_name: DEPLOYMENT.into() };
-    let response = cluster.api(node).describe_worker_deployment(request).await?.into_inner();
-    response.worker_deployment_info.context("the response has no deployment")
+    let request = DescribeWorkerDeploymentRequest {
+        namespace: namespace.into(),
+        deployment_name: DEPLOYMENT.into(),
+    };
+    let response = cluster
+        .api(node)
+        .describe_worker_deployment(request)
+        .await?
+        .into_inner();
+    response
+        .worker_deployment_info
+        .context("the response has no deployment")
 }

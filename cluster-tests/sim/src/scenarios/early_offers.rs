@@ -41,16 +41,30 @@ pub(super) async fn from_failed_batch(cluster: &TestCluster) -> anyhow::Result<(
     };
 
     // An epoch that the actor knows nothing of makes its next batch fail.
-    internals(&leader)?.groups.group(shard).context("no replica")?.begin().await?;
+    internals(&leader)?
+        .groups
+        .group(shard)
+        .context("no replica")?
+        .begin()
+        .await?;
     let mut failing = Request::new(completion("first"));
     failing.set_timeout(ONE_ATTEMPT);
-    ensure!(api.respond_workflow_task_completed(failing).await.is_err(), "the batch did not fail");
+    ensure!(
+        api.respond_workflow_task_completed(failing).await.is_err(),
+        "the batch did not fail"
+    );
     sleep(DELIVERY).await;
     api.respond_workflow_task_completed(timed(completion("second"))).await?;
 
     let is_misdelivered = gets_activity(&api, &tenant, "first", PROMPTLY).await?;
-    ensure!(!is_misdelivered, "violated: early-offers: an activity went to a worker of another queue");
-    ensure!(gets_activity(&api, &tenant, "second", PROMPTLY).await?, "violated: early-offers: an activity is stuck");
+    ensure!(
+        !is_misdelivered,
+        "violated: early-offers: an activity went to a worker of another queue"
+    );
+    ensure!(
+        gets_activity(&api, &tenant, "second", PROMPTLY).await?,
+        "violated: early-offers: an activity is stuck"
+    );
     Ok(())
 }
 
@@ -59,29 +73,50 @@ pub(super) async fn during_slow_commit(cluster: &TestCluster) -> anyhow::Result<
     let (shard, [leader, ..]) = cluster.roles().await?;
     let (api, tenant) = (cluster.api(&leader), register(cluster, &leader).await?);
     let view = internals(&leader)?.meta.view();
-    let is_slow = |id: &String| view.shard_of(slot_of(&tenant.id, id)).is_some_and(|owner| owner.group_id == shard);
+    let is_slow = |id: &String| {
+        view.shard_of(slot_of(&tenant.id, id))
+            .is_some_and(|owner| owner.group_id == shard)
+    };
     let ids = || (0..100).map(|number| format!("w-{number}"));
-    let (slow, quick) = ids().find(is_slow).zip(ids().find(|id| !is_slow(id))).context("one shard has all")?;
+    let (slow, quick) = ids()
+        .find(is_slow)
+        .zip(ids().find(|id| !is_slow(id)))
+        .context("one shard has all")?;
     let start = async |id: &str, after: Duration| {
         sleep(after).await;
-        api.clone().start_workflow_execution(timed(tenant.start(id))).await.map(drop)
+        api.clone()
+            .start_workflow_execution(timed(tenant.start(id)))
+            .await
+            .map(drop)
     };
 
-    internals(&leader)?.groups.group(shard).context("no replica")?.pause_proposals(SLOW_COMMIT);
+    internals(&leader)?
+        .groups
+        .group(shard)
+        .context("no replica")?
+        .pause_proposals(SLOW_COMMIT);
     let (first, slow_start, quick_start) =
         tokio::join!(biased; poll(&api, &tenant.name), start(&slow, DELIVERY), start(&quick, 2 * DELIVERY));
     slow_start.and(quick_start)?;
     let first = first?.workflow_execution.unwrap_or_default().workflow_id;
-    ensure!(first == quick, "violated: early-offers: a poll waited for a slow commit although another task was ready");
+    ensure!(
+        first == quick,
+        "violated: early-offers: a poll waited for a slow commit although another task was ready"
+    );
     let second = timeout(PROMPTLY, poll(&api, &tenant.name)).await;
-    second.context("violated: early-offers: a released task was not offered again")?.map(drop)
+    second
+        .context("violated: early-offers: a released task was not offered again")?
+        .map(drop)
 }
 
 /// Returns a command that schedules an activity on `queue`, with that name as its id.
 pub(super) fn activity_on(queue: &str) -> Command {
     let mut command = script::activity(queue, "");
     if let Some(Attributes::ScheduleActivityTaskCommandAttributes(activity)) = &mut command.attributes {
-        activity.task_queue = Some(TaskQueue { name: queue.into(), ..script::queue() });
+        activity.task_queue = Some(TaskQueue {
+            name: queue.into(),
+            ..script::queue()
+        });
     }
     command
 }
@@ -93,9 +128,18 @@ pub(super) async fn gets_activity(
     queue: &str,
     within: Duration,
 ) -> anyhow::Result<bool> {
-    let task_queue = Some(TaskQueue { name: queue.into(), ..script::queue() });
-    let request = PollActivityTaskQueueRequest { namespace: tenant.name.clone(), task_queue, ..Default::default() };
+    let task_queue = Some(TaskQueue {
+        name: queue.into(),
+        ..script::queue()
+    });
+    let request = PollActivityTaskQueueRequest {
+        namespace: tenant.name.clone(),
+        task_queue,
+        ..Default::default()
+    };
     let mut api = api.clone();
-    let Ok(task) = timeout(within, api.poll_activity_task_queue(timed(request))).await else { return Ok(false) };
+    let Ok(task) = timeout(within, api.poll_activity_task_queue(timed(request))).await else {
+        return Ok(false);
+    };
     Ok(!task?.get_ref().task_token.is_empty())
 }

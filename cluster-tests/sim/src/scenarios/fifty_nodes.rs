@@ -25,7 +25,12 @@ const WORKFLOWS_PER_NODE: u64 = 20;
 const IDLE_TIME: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(seed: u64) -> anyhow::Result<()> {
-    let options = Options { topology: Topology::Zones, mixed: false, small_caches: false, ..Options::draw(seed) };
+    let options = Options {
+        topology: Topology::Zones,
+        mixed: false,
+        small_caches: false,
+        ..Options::draw(seed)
+    };
     // No node starts yet, because each needs its wiretap first.
     let mut cluster = TestCluster::unstarted(Options { shards: 3, ..options })?;
     cluster.supervise();
@@ -34,13 +39,17 @@ pub(super) async fn run(seed: u64) -> anyhow::Result<()> {
         while world.machines() < count {
             let node = world.add_machine();
             let (frames, host) = (Arc::clone(&frames), node.host.clone());
-            node.wiretap.get_or_init(|| Wiretap::new(move |_, _| frames.count(&host)));
+            node.wiretap
+                .get_or_init(|| Wiretap::new(move |_, _| frames.count(&host)));
             world.start(&node);
         }
         cluster.settle().await?;
     }
     let (nodes, shards) = (world.nodes(), world.shards().len());
-    println!("{NODES} nodes settled with {shards} shards after {:.0?}", world.started_at.elapsed());
+    println!(
+        "{NODES} nodes settled with {shards} shards after {:.0?}",
+        world.started_at.elapsed()
+    );
     ensure!(shards >= nodes.len(), "violated: moves: some nodes lead no shard");
 
     sleep(IDLE_TIME).await;
@@ -52,10 +61,16 @@ pub(super) async fn run(seed: u64) -> anyhow::Result<()> {
     println!("idle: {:.0} messages per node and second", idle_rate / NODES as f64);
 
     let began = Instant::now();
-    let workers: Vec<_> = nodes.iter().map(|node| tokio::spawn(one_activity::work(cluster.api(node)))).collect();
+    let workers: Vec<_> = nodes
+        .iter()
+        .map(|node| tokio::spawn(one_activity::work(cluster.api(node))))
+        .collect();
     let clients = try_join_all(nodes.iter().map(|node| run_workflows(&cluster, node)));
     let busy = count(&frames, async { clients.await.map(drop) }).await?;
-    ensure!(workers.iter().all(|worker| !worker.is_finished()), "violated: a worker failed");
+    ensure!(
+        workers.iter().all(|worker| !worker.is_finished()),
+        "violated: a worker failed"
+    );
     let total = busy.values().sum::<u64>() as f64 / 2.0;
     let each = (total - idle_rate * began.elapsed().as_secs_f64()) / (NODES * WORKFLOWS_PER_NODE) as f64;
     println!("{each:.1} messages per workflow with one activity, beyond those of an idle cluster");
@@ -64,7 +79,11 @@ pub(super) async fn run(seed: u64) -> anyhow::Result<()> {
     busiest.sort_by_key(|node| Reverse(frames_of(node)));
     for node in busiest.iter().take(3).chain(busiest.get(busiest.len() / 2)) {
         let share = 100.0 * frames_of(node) as f64 / total;
-        println!("node {} sends or receives {share:.1} % of them: {}", node.number, roles(&cluster, node)?);
+        println!(
+            "node {} sends or receives {share:.1} % of them: {}",
+            node.number,
+            roles(&cluster, node)?
+        );
     }
     cluster.check()
 }
@@ -92,12 +111,28 @@ async fn count(
 
 fn roles(cluster: &TestCluster, node: &SimNode) -> anyhow::Result<String> {
     let internals = internals(node)?;
-    let namespace_id = internals.meta.view().namespace(NAMESPACE).context("there is no namespace")?.record.id.clone();
-    let led = cluster.world.shards().iter().filter(|shard| leads(node, shard.group_id)).count();
+    let namespace_id = internals
+        .meta
+        .view()
+        .namespace(NAMESPACE)
+        .context("there is no namespace")?
+        .record
+        .id
+        .clone();
+    let led = cluster
+        .world
+        .shards()
+        .iter()
+        .filter(|shard| leads(node, shard.group_id))
+        .count();
     let mut roles = vec![format!("leader of {led} shards")];
     roles.extend(leads(node, META_GROUP).then(|| "leader of the meta group".to_string()));
     for kind in [TaskKind::Workflow, TaskKind::Activity] {
-        let queue = QueueKey { namespace_id: namespace_id.clone(), name: QUEUE.into(), kind: kind.into() };
+        let queue = QueueKey {
+            namespace_id: namespace_id.clone(),
+            name: QUEUE.into(),
+            kind: kind.into(),
+        };
         let is_broker = Some(internals.queues.broker_of(&queue)) == node.id();
         roles.extend(is_broker.then(|| format!("broker of the {kind:?} queue")));
     }

@@ -31,7 +31,11 @@ pub(super) async fn check(
 pub(super) async fn transfers(cluster: &TestCluster) -> anyhow::Result<()> {
     for shard in shards(cluster)?.repeat(ROUNDS) {
         // The reconciler may be transferring the shard too.
-        let transfer = async || cluster.transfer(shard, &cluster.other(&[&cluster.leader(shard)?])?).await;
+        let transfer = async || {
+            cluster
+                .transfer(shard, &cluster.other(&[&cluster.leader(shard)?])?)
+                .await
+        };
         until("a transfer", async || transfer().await.is_ok()).await?;
         sleep(PAUSE).await;
     }
@@ -50,7 +54,12 @@ pub(super) async fn splits(cluster: &TestCluster) -> anyhow::Result<()> {
 /// Opens an epoch behind each actor's back, so that its next batch fails although its node still leads.
 pub(super) async fn epoch_restarts(cluster: &TestCluster) -> anyhow::Result<()> {
     for shard in shards(cluster)?.repeat(ROUNDS) {
-        internals(&*cluster.leader(shard)?)?.groups.group(shard).context("no replica")?.begin().await?;
+        internals(&*cluster.leader(shard)?)?
+            .groups
+            .group(shard)
+            .context("no replica")?
+            .begin()
+            .await?;
         sleep(PAUSE).await;
     }
     Ok(())
@@ -86,15 +95,27 @@ pub(super) async fn replica_moves(cluster: &TestCluster) -> anyhow::Result<()> {
     let (world, (_, [leader, other, _])) = (&cluster.world, cluster.roles().await?);
     world.add_node();
     until("the new node", async || is_formed(world)).await?;
-    let request =
-        LeaveNodeRequest { node_id: leader.id().context("the node has no id")?, force: true, ..Default::default() };
-    let has_left =
-        async || admin(world, &other).leave_node(request).await.is_ok_and(|it| it.get_ref().replicas_left == 0);
+    let request = LeaveNodeRequest {
+        node_id: leader.id().context("the node has no id")?,
+        force: true,
+        ..Default::default()
+    };
+    let has_left = async || {
+        admin(world, &other)
+            .leave_node(request)
+            .await
+            .is_ok_and(|it| it.get_ref().replicas_left == 0)
+    };
     until("the node to leave", has_left).await?;
     world.drop_node(leader.number);
     Ok(())
 }
 
 fn shards(cluster: &TestCluster) -> anyhow::Result<Vec<u64>> {
-    Ok(internals(&*cluster.other(&[])?)?.meta.view().shards().map(|shard| shard.group_id).collect())
+    Ok(internals(&*cluster.other(&[])?)?
+        .meta
+        .view()
+        .shards()
+        .map(|shard| shard.group_id)
+        .collect())
 }

@@ -78,11 +78,17 @@ pub(super) async fn move_under_load(cluster: &TestCluster) -> anyhow::Result<()>
 
 /// Returns whether the hold was acknowledged.
 async fn hold(cluster: &TestCluster, node: &Arc<SimNode>, read_only: bool) -> bool {
-    admin(&cluster.world, node).hold_cluster(HoldClusterRequest { read_only }).await.is_ok()
+    admin(&cluster.world, node)
+        .hold_cluster(HoldClusterRequest { read_only })
+        .await
+        .is_ok()
 }
 
 async fn check_rejects(cluster: &TestCluster, bank: &Bank, node: &Arc<SimNode>) -> anyhow::Result<()> {
     let sent = bank.signal_through(cluster.api(node), "journal", "note").await;
-    ensure!(sent.is_err(), "violated: holds: a signal was acknowledged after the hold");
+    ensure!(
+        sent.is_err(),
+        "violated: holds: a signal was acknowledged after the hold"
+    );
     Ok(())
 }

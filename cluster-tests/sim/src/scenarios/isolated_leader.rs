@@ -20,9 +20,19 @@ pub(super) async fn serves_no_read(cluster: &TestCluster) -> anyhow::Result<()> 
 /// Checks that the leader acknowledges no write that is then lost.
 pub(super) async fn acknowledges_no_write(cluster: &TestCluster) -> anyhow::Result<()> {
     let (leader, follower, tenant) = isolate(cluster).await?;
-    let is_acknowledged = cluster.api(&leader).start_workflow_execution(tenant.start("during")).await.is_ok();
-    until("a new leader", async || exists(cluster, &follower, "during").await.is_ok()).await?;
-    ensure!(!is_acknowledged || exists(cluster, &follower, "during").await?, "violated: an acknowledged start is lost");
+    let is_acknowledged = cluster
+        .api(&leader)
+        .start_workflow_execution(tenant.start("during"))
+        .await
+        .is_ok();
+    until("a new leader", async || {
+        exists(cluster, &follower, "during").await.is_ok()
+    })
+    .await?;
+    ensure!(
+        !is_acknowledged || exists(cluster, &follower, "during").await?,
+        "violated: an acknowledged start is lost"
+    );
     Ok(())
 }
 
@@ -30,7 +40,10 @@ pub(super) async fn acknowledges_no_write(cluster: &TestCluster) -> anyhow::Resu
 async fn isolate(cluster: &TestCluster) -> anyhow::Result<(Arc<SimNode>, Arc<SimNode>, Tenant)> {
     let (_, [leader, meta_leader, follower]) = cluster.roles().await?;
     let tenant = register(cluster, &leader).await?;
-    cluster.api(&leader).start_workflow_execution(tenant.start("before")).await?;
+    cluster
+        .api(&leader)
+        .start_workflow_execution(tenant.start("before"))
+        .await?;
     for other in [&meta_leader, &follower] {
         cluster.world.network.cut_both(&leader.host, &other.host);
     }

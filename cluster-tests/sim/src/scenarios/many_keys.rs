@@ -38,7 +38,10 @@ const QUIET_TIME: Duration = Duration::from_secs(45);
 /// Fills a limit of one per key, and then frees some keys: at first, after the loss of the broker, and after a split.
 pub(super) async fn at_their_limit(cluster: &TestCluster) -> anyhow::Result<()> {
     let (world, held, any) = (&cluster.world, Held::default(), cluster.other(&[])?);
-    let per_key = |max| SetConcurrencyLimitRequest { key_default_max: Some(max), ..request() };
+    let per_key = |max| SetConcurrencyLimitRequest {
+        key_default_max: Some(max),
+        ..request()
+    };
     admin(world, &any).set_concurrency_limit(per_key(1)).await?;
     let first_broker = broker(cluster, &any).await?;
     let node = cluster.other(&[&first_broker])?;
@@ -61,7 +64,9 @@ pub(super) async fn at_their_limit(cluster: &TestCluster) -> anyhow::Result<()> 
 
     admin(world, &node).set_concurrency_limit(per_key(2)).await?;
     let running = 2 * KEYS + NEW_KEYS.len();
-    until("a second task of each key", async || held.lock().len() == running).await.context("violated: concurrency")?;
+    until("a second task of each key", async || held.lock().len() == running)
+        .await
+        .context("violated: concurrency")?;
     cluster.check()
 }
 
@@ -77,10 +82,16 @@ async fn advance(
     let status = status(&cluster.world, node).await?;
     let found = (status.waiting as usize, status.keys_at_limit as usize);
     let wanted = ((ROUNDS - 1) * KEYS - (round - 1) * FREED.len(), NEW_KEYS.end);
-    ensure!(found == wanted, "violated: concurrency: the status has {found:?} instead of {wanted:?} after {after}");
+    ensure!(
+        found == wanted,
+        "violated: concurrency: the status has {found:?} instead of {wanted:?} after {after}"
+    );
 
     let freed = Held::default();
-    freed.lock().extend(held.lock().extract_if(.., |task| FREED.contains(&parse(&task.activity_id).0)));
+    freed.lock().extend(
+        held.lock()
+            .extract_if(.., |task| FREED.contains(&parse(&task.activity_id).0)),
+    );
     complete_all(cluster, node, &freed).await;
     expect(held, round, after).await
 }
@@ -88,37 +99,66 @@ async fn advance(
 /// Checks that each key soon has one attempt: of `round` if it is among [`FREED`], and otherwise of the first round.
 async fn expect(held: &Held, round: usize, after: &str) -> anyhow::Result<()> {
     let began = Instant::now();
-    until("a task of each key", async || held.lock().len() >= NEW_KEYS.end).await.context("violated: concurrency")?;
+    until("a task of each key", async || held.lock().len() >= NEW_KEYS.end)
+        .await
+        .context("violated: concurrency")?;
     let waited = began.elapsed();
-    ensure!(waited < Duration::from_secs(1), "violated: concurrency: keys with room waited {waited:?} after {after}");
+    ensure!(
+        waited < Duration::from_secs(1),
+        "violated: concurrency: keys with room waited {waited:?} after {after}"
+    );
     let rounds: BTreeMap<usize, usize> = held.lock().iter().map(|task| parse(&task.activity_id)).collect();
-    ensure!(rounds.len() == held.lock().len(), "violated: concurrency: a key exceeds its limit after {after}");
-    let wrong = rounds.iter().find(|(key, found)| **found != if FREED.contains(key) { round } else { 0 });
-    ensure!(wrong.is_none(), "violated: concurrency: the task {wrong:?} overtook an older one after {after}");
+    ensure!(
+        rounds.len() == held.lock().len(),
+        "violated: concurrency: a key exceeds its limit after {after}"
+    );
+    let wrong = rounds
+        .iter()
+        .find(|(key, found)| **found != if FREED.contains(key) { round } else { 0 });
+    ensure!(
+        wrong.is_none(),
+        "violated: concurrency: the task {wrong:?} overtook an older one after {after}"
+    );
     Ok(())
 }
 
 /// Schedules an activity for each of `keys`, in the shard of `round`.
 async fn schedule(cluster: &TestCluster, node: &Arc<SimNode>, round: usize, keys: Range<usize>) -> anyhow::Result<()> {
     let (view, mut api) = (internals(node)?.meta.view(), cluster.api(node));
-    let tenant = Tenant { name: NAMESPACE.into(), id: namespace_id(node)? };
-    let group_id = view.shards().nth(round % view.shards().count()).map(|shard| shard.group_id);
+    let tenant = Tenant {
+        name: NAMESPACE.into(),
+        id: namespace_id(node)?,
+    };
+    let group_id = view
+        .shards()
+        .nth(round % view.shards().count())
+        .map(|shard| shard.group_id);
     let ids = (0..).map(|number| format!("{round}-{}-{number}", keys.start));
     let ids = ids.filter(|id| view.shard_of(slot_of(&tenant.id, id)).map(|shard| shard.group_id) == group_id);
     for (keys, id) in Vec::from_iter(keys.clone()).chunks(KEYS_PER_WORKFLOW).zip(ids) {
         api.start_workflow_execution(timed(tenant.start(&id))).await?;
         let task_queue = Some(script::queue());
-        let poll = PollWorkflowTaskQueueRequest { namespace: NAMESPACE.into(), task_queue, ..Default::default() };
+        let poll = PollWorkflowTaskQueueRequest {
+            namespace: NAMESPACE.into(),
+            task_queue,
+            ..Default::default()
+        };
         let task_token = api.poll_workflow_task_queue(timed(poll)).await?.into_inner().task_token;
         let commands = keys.iter().map(|key| {
             let mut command = script::activity_within(&format!("{key}/{round}"), "", 3_600_000);
             if let Some(Attributes::ScheduleActivityTaskCommandAttributes(activity)) = &mut command.attributes {
-                activity.priority = Some(Priority { fairness_key: key.to_string(), ..Priority::default() });
+                activity.priority = Some(Priority {
+                    fairness_key: key.to_string(),
+                    ..Priority::default()
+                });
             }
             command
         });
-        let done =
-            RespondWorkflowTaskCompletedRequest { task_token, commands: commands.collect(), ..Default::default() };
+        let done = RespondWorkflowTaskCompletedRequest {
+            task_token,
+            commands: commands.collect(),
+            ..Default::default()
+        };
         api.respond_workflow_task_completed(timed(done)).await?;
     }
     // The order of tasks in different shards is that of their clocks.

@@ -36,11 +36,20 @@ pub(super) async fn stale_receiver(cluster: &TestCluster) -> anyhow::Result<()> 
     let tenant = register(cluster, &current).await?;
     let view = internals(&current)?.meta.view();
     let id_in = |is_wanted: &dyn Fn(u64) -> bool| {
-        let fits = |id: &String| view.shard_of(slot_of(&tenant.id, id)).is_some_and(|shard| is_wanted(shard.group_id));
-        (0..1_000).map(|number| number.to_string()).find(fits).context("no such shard")
+        let fits = |id: &String| {
+            view.shard_of(slot_of(&tenant.id, id))
+                .is_some_and(|shard| is_wanted(shard.group_id))
+        };
+        (0..1_000)
+            .map(|number| number.to_string())
+            .find(fits)
+            .context("no such shard")
     };
     let (parent, child) = (id_in(&|group| leads(&current, group))?, id_in(&|group| group == shard)?);
-    cluster.api(&current).start_workflow_execution(tenant.start(&parent)).await?;
+    cluster
+        .api(&current)
+        .start_workflow_execution(tenant.start(&parent))
+        .await?;
     complete_task(&cluster.api(&current), NAMESPACE, vec![script::child(&child)]).await?;
     sleep(Duration::from_secs(10)).await;
     ensure!(
@@ -51,12 +60,25 @@ pub(super) async fn stale_receiver(cluster: &TestCluster) -> anyhow::Result<()> 
     cluster.world.network.heal_both(&stale.host, &meta_leader.host);
     let task = loop {
         let task = poll(&cluster.api(&current), NAMESPACE).await?;
-        if task.workflow_execution.as_ref().is_some_and(|execution| execution.workflow_id == parent) {
+        if task
+            .workflow_execution
+            .as_ref()
+            .is_some_and(|execution| execution.workflow_id == parent)
+        {
             break task;
         }
     };
-    let types: Vec<EventType> = task.history.unwrap_or_default().events.iter().map(HistoryEvent::event_type).collect();
-    ensure!(types.contains(&EventType::ChildWorkflowExecutionStarted), "violated: the child did not start: {types:?}");
+    let types: Vec<EventType> = task
+        .history
+        .unwrap_or_default()
+        .events
+        .iter()
+        .map(HistoryEvent::event_type)
+        .collect();
+    ensure!(
+        types.contains(&EventType::ChildWorkflowExecutionStarted),
+        "violated: the child did not start: {types:?}"
+    );
     Ok(())
 }
 
@@ -66,7 +88,10 @@ pub(super) async fn stale_retention(cluster: &TestCluster) -> anyhow::Result<()>
     let (shard, [stale, meta_leader, current]) = cluster.roles().await?;
     let tenant = register(cluster, &current).await?;
     set_retention(&current, 20_000).await?;
-    cluster.api(&current).start_workflow_execution(tenant.start("w")).await?;
+    cluster
+        .api(&current)
+        .start_workflow_execution(tenant.start("w"))
+        .await?;
     let terminate = TerminateWorkflowExecutionRequest {
         namespace: NAMESPACE.into(),
         workflow_execution: execution("w", ""),
@@ -78,11 +103,17 @@ pub(super) async fn stale_retention(cluster: &TestCluster) -> anyhow::Result<()>
     // Wait longer than both the old retention period and the interval between sweeps.
     sleep(Duration::from_secs(90)).await;
     ensure!(leads(&stale, shard), "the leader is not stale");
-    ensure!(exists(cluster, &current, "w").await?, "violated: the run was purged by its former retention");
+    ensure!(
+        exists(cluster, &current, "w").await?,
+        "violated: the run was purged by its former retention"
+    );
 
     cluster.world.network.heal_both(&stale.host, &meta_leader.host);
     set_retention(&current, 20_000).await?;
-    until("sweeps to resume", async || matches!(exists(cluster, &current, "w").await, Ok(false))).await
+    until("sweeps to resume", async || {
+        matches!(exists(cluster, &current, "w").await, Ok(false))
+    })
+    .await
 }
 
 /// Checks that a deleted namespace's name cannot be reused while a stale shard leader would still accept writes to the
@@ -93,10 +124,16 @@ pub(super) async fn deletion_with_stale_leader(cluster: &TestCluster) -> anyhow:
     cluster.world.network.cut_both(&stale.host, &meta_leader.host);
     match delete(cluster, &current).await {
         Ok(()) => return start_is_not_lost(cluster, [&stale, &meta_leader, &current]).await,
-        Err(status) => ensure!(status.code() == Code::Unavailable, "the deletion cannot be retried: {status}"),
+        Err(status) => ensure!(
+            status.code() == Code::Unavailable,
+            "the deletion cannot be retried: {status}"
+        ),
     }
     // The deletion has not been acknowledged, so this start is accepted and later deleted with the namespace.
-    cluster.api(&stale).start_workflow_execution(former.start("during")).await?;
+    cluster
+        .api(&stale)
+        .start_workflow_execution(former.start("during"))
+        .await?;
 
     cluster.world.network.heal_both(&stale.host, &meta_leader.host);
     until_removed(&current, &former).await
@@ -110,8 +147,15 @@ pub(super) async fn removal_with_stale_leader(cluster: &TestCluster) -> anyhow::
     delete_without_fence(&current, record(&stale)?).await?;
     sleep(Duration::from_secs(20)).await;
     let is_removed = internals(&current)?.meta.view().namespace_by_id(&former.id).is_none();
-    let is_acknowledged = cluster.api(&stale).start_workflow_execution(former.start("orphan")).await.is_ok();
-    ensure!(!(is_removed && is_acknowledged), "violated: a start in a removed namespace was acknowledged");
+    let is_acknowledged = cluster
+        .api(&stale)
+        .start_workflow_execution(former.start("orphan"))
+        .await
+        .is_ok();
+    ensure!(
+        !(is_removed && is_acknowledged),
+        "violated: a start in a removed namespace was acknowledged"
+    );
     Ok(())
 }
 
@@ -123,16 +167,29 @@ pub(super) async fn removal_before_stale_leader(cluster: &TestCluster) -> anyhow
     delete_without_fence(&current, record(&stale)?).await?;
     until_removed(&current, &former).await?;
     cluster.transfer(shard, &stale).await?;
-    let attempt = cluster.api(&stale).start_workflow_execution(former.start("orphan")).await;
-    ensure!(attempt.is_err(), "violated: a start in a removed namespace was acknowledged");
+    let attempt = cluster
+        .api(&stale)
+        .start_workflow_execution(former.start("orphan"))
+        .await;
+    ensure!(
+        attempt.is_err(),
+        "violated: a start in a removed namespace was acknowledged"
+    );
     Ok(())
 }
 
 /// Leaves what a node leaves that dies during `DeleteNamespace`, before it has fenced the shards.
 async fn delete_without_fence(node: &SimNode, namespace: record::Namespace) -> anyhow::Result<()> {
     let (state, deleted) = (NamespaceState::Deleted.into(), Some(Default::default()));
-    let put = meta_call::Kind::PutNamespace(record::Namespace { state, deleted, ..namespace });
-    let changed = internals(node)?.meta.call(put, Instant::now() + super::WAIT_TIMEOUT).await;
+    let put = meta_call::Kind::PutNamespace(record::Namespace {
+        state,
+        deleted,
+        ..namespace
+    });
+    let changed = internals(node)?
+        .meta
+        .call(put, Instant::now() + super::WAIT_TIMEOUT)
+        .await;
     changed.map_err(|rejection| anyhow!(rejection.message))?;
     Ok(())
 }
@@ -145,8 +202,14 @@ pub(super) async fn deletion_before_stale_leader(cluster: &TestCluster) -> anyho
     delete(cluster, &current).await?;
     until_removed(&current, &former).await?;
     cluster.transfer(shard, &stale).await?;
-    let attempt = cluster.api(&stale).start_workflow_execution(former.start("orphan")).await;
-    ensure!(attempt.is_err(), "violated: a start in a removed namespace was acknowledged");
+    let attempt = cluster
+        .api(&stale)
+        .start_workflow_execution(former.start("orphan"))
+        .await;
+    ensure!(
+        attempt.is_err(),
+        "violated: a start in a removed namespace was acknowledged"
+    );
     until("a leader that is current", async || leads(&current, shard)).await?;
     start_is_not_lost(cluster, [&stale, &meta_leader, &current]).await
 }
@@ -157,19 +220,35 @@ async fn start_is_not_lost(
     [stale, meta_leader, current]: [&Arc<SimNode>; 3],
 ) -> anyhow::Result<()> {
     let tenant = register(cluster, current).await?;
-    let is_acknowledged = cluster.api(stale).start_workflow_execution(tenant.start("w")).await.is_ok();
+    let is_acknowledged = cluster
+        .api(stale)
+        .start_workflow_execution(tenant.start("w"))
+        .await
+        .is_ok();
     cluster.world.network.heal_both(&stale.host, &meta_leader.host);
     until("a response", async || exists(cluster, current, "w").await.is_ok()).await?;
-    ensure!(is_acknowledged == exists(cluster, current, "w").await?, "violated: an acknowledged start is lost");
+    ensure!(
+        is_acknowledged == exists(cluster, current, "w").await?,
+        "violated: an acknowledged start is lost"
+    );
     Ok(())
 }
 
 pub(super) async fn until_removed(node: &SimNode, tenant: &Tenant) -> anyhow::Result<()> {
     let internals = internals(node)?;
-    until("the removal", async || internals.meta.view().namespace_by_id(&tenant.id).is_none()).await?;
+    until("the removal", async || {
+        internals.meta.view().namespace_by_id(&tenant.id).is_none()
+    })
+    .await?;
     for table in [Table::Runs, Table::Entities] {
-        let is_empty = internals.namespace_data.is_empty(&tenant.id, table, Instant::now() + super::WAIT_TIMEOUT).await;
-        ensure!(matches!(is_empty, Ok(true)), "violated: rows are left: {table:?}, {is_empty:?}");
+        let is_empty = internals
+            .namespace_data
+            .is_empty(&tenant.id, table, Instant::now() + super::WAIT_TIMEOUT)
+            .await;
+        ensure!(
+            matches!(is_empty, Ok(true)),
+            "violated: rows are left: {table:?}, {is_empty:?}"
+        );
     }
     Ok(())
 }
@@ -181,25 +260,47 @@ pub(super) async fn register(cluster: &TestCluster, node: &Arc<SimNode>) -> anyh
         ..Default::default()
     };
     cluster.api(node).register_namespace(request).await?;
-    Ok(Tenant { name: NAMESPACE.into(), id: record(node)?.id })
+    Ok(Tenant {
+        name: NAMESPACE.into(),
+        id: record(node)?.id,
+    })
 }
 
 pub(super) async fn delete(cluster: &TestCluster, node: &Arc<SimNode>) -> Result<(), Status> {
-    let wire = Wire { node: Arc::clone(node), call_faults: Arc::clone(&cluster.world.call_faults) };
-    let request = DeleteNamespaceRequest { namespace: NAMESPACE.into(), ..Default::default() };
-    OperatorServiceClient::new(wire).delete_namespace(request).await.map(drop)
+    let wire = Wire {
+        node: Arc::clone(node),
+        call_faults: Arc::clone(&cluster.world.call_faults),
+    };
+    let request = DeleteNamespaceRequest {
+        namespace: NAMESPACE.into(),
+        ..Default::default()
+    };
+    OperatorServiceClient::new(wire)
+        .delete_namespace(request)
+        .await
+        .map(drop)
 }
 
 /// Sets the retention directly, because the API's minimum is much longer than a scenario.
 pub(super) async fn set_retention(node: &SimNode, millis: u64) -> anyhow::Result<()> {
-    put_without_grace(node, record::Namespace { retention: script::millis(millis), ..record(node)? }).await
+    put_without_grace(
+        node,
+        record::Namespace {
+            retention: script::millis(millis),
+            ..record(node)?
+        },
+    )
+    .await
 }
 
 /// Replaces a namespace's record, and ends the grace period if that has shortened its retention.
 pub(super) async fn put_without_grace(node: &SimNode, namespace: record::Namespace) -> anyhow::Result<()> {
     let (meta, mut next) = (internals(node)?.meta, Some(namespace));
     while let Some(namespace) = next {
-        let put = meta_call::Kind::PutNamespace(record::Namespace { retention_grace: None, ..namespace });
+        let put = meta_call::Kind::PutNamespace(record::Namespace {
+            retention_grace: None,
+            ..namespace
+        });
         let changed = meta.call(put, Instant::now() + super::WAIT_TIMEOUT).await;
         next = changed
             .map_err(|rejection| anyhow!(rejection.message))?
@@ -210,12 +311,20 @@ pub(super) async fn put_without_grace(node: &SimNode, namespace: record::Namespa
 }
 
 pub(super) fn record(node: &SimNode) -> anyhow::Result<record::Namespace> {
-    Ok(internals(node)?.meta.view().namespace(NAMESPACE).context("the namespace is unknown")?.record.clone())
+    Ok(internals(node)?
+        .meta
+        .view()
+        .namespace(NAMESPACE)
+        .context("the namespace is unknown")?
+        .record
+        .clone())
 }
 
 pub(super) async fn exists(cluster: &TestCluster, node: &Arc<SimNode>, workflow_id: &str) -> Result<bool, Status> {
-    let request =
-        DescribeWorkflowExecutionRequest { namespace: NAMESPACE.into(), execution: execution(workflow_id, "") };
+    let request = DescribeWorkflowExecutionRequest {
+        namespace: NAMESPACE.into(),
+        execution: execution(workflow_id, ""),
+    };
     match cluster.api(node).describe_workflow_execution(request).await {
         Err(status) if status.code() == Code::NotFound => Ok(false),
         described => described.map(|_| true),

@@ -68,8 +68,14 @@ struct Application {
 /// the cutover still forwards calls, but must not acknowledge them.
 pub(super) async fn with_stale_proxy(seed: u64) -> anyhow::Result<()> {
     let (temporal, cluster) = clusters(seed).await?;
-    let long = StartWorkflowExecutionRequest { workflow_task_timeout: script::millis(120_000), ..start(RECEIVER, "") };
-    temporal.api(&temporal.other(&[])?).start_workflow_execution(long).await?;
+    let long = StartWorkflowExecutionRequest {
+        workflow_task_timeout: script::millis(120_000),
+        ..start(RECEIVER, "")
+    };
+    temporal
+        .api(&temporal.other(&[])?)
+        .start_workflow_execution(long)
+        .await?;
     begin(&cluster).await?;
     let (_, [leader, meta_leader, stale]) = cluster.roles().await?;
     let mut api = cluster.api(&leader);
@@ -81,23 +87,47 @@ pub(super) async fn with_stale_proxy(seed: u64) -> anyhow::Result<()> {
 
     cluster.world.network.cut_both(&stale.host, &meta_leader.host);
     reach(&cluster, Phase::Watching, 0).await?;
-    until("the commit on the shard's leader", async || phase_at(&leader) >= Phase::Watching).await?;
+    until("the commit on the shard's leader", async || {
+        phase_at(&leader) >= Phase::Watching
+    })
+    .await?;
     ensure!(phase_at(&stale) == Phase::Copying, "the proxy is not stale");
-    let is_acknowledged = cluster.api(&stale).signal_workflow_execution(timed(signal("late"))).await.is_ok();
+    let is_acknowledged = cluster
+        .api(&stale)
+        .signal_workflow_execution(timed(signal("late")))
+        .await
+        .is_ok();
     cluster.world.network.heal_both(&stale.host, &meta_leader.host);
     for name in ["first", "late"].into_iter().take(if is_acknowledged { 1 } else { 2 }) {
         api.signal_workflow_execution(signal(name)).await?;
     }
     let result = Some(script::payload("done"));
-    let report = RespondActivityTaskCompletedRequest { task_token: activity.task_token, result, ..Default::default() };
-    api.respond_activity_task_completed(report).await.context("violated: migration: an activity was lost")?;
-    let report = RespondWorkflowTaskCompletedRequest { task_token: task.task_token, ..Default::default() };
-    api.respond_workflow_task_completed(report).await.context("violated: migration: a workflow task was lost")?;
+    let report = RespondActivityTaskCompletedRequest {
+        task_token: activity.task_token,
+        result,
+        ..Default::default()
+    };
+    api.respond_activity_task_completed(report)
+        .await
+        .context("violated: migration: an activity was lost")?;
+    let report = RespondWorkflowTaskCompletedRequest {
+        task_token: task.task_token,
+        ..Default::default()
+    };
+    api.respond_workflow_task_completed(report)
+        .await
+        .context("violated: migration: a workflow task was lost")?;
 
     let application = Application::new(&cluster);
     let signals = ["first", "buffered", "late"].map(|name| Effect::Signal(name.into()));
-    let tasks = [Effect::Activity("done".into()), Effect::WorkflowTask(task.started_event_id)];
-    application.acknowledged.lock().extend(signals.into_iter().chain(tasks).map(|effect| (RECEIVER.into(), effect)));
+    let tasks = [
+        Effect::Activity("done".into()),
+        Effect::WorkflowTask(task.started_event_id),
+    ];
+    application
+        .acknowledged
+        .lock()
+        .extend(signals.into_iter().chain(tasks).map(|effect| (RECEIVER.into(), effect)));
     application.check().await?;
     cluster.check()
 }
@@ -107,16 +137,29 @@ pub(super) async fn with_stale_leader(seed: u64) -> anyhow::Result<()> {
     let (_temporal, cluster) = clusters(seed).await?;
     begin(&cluster).await?;
     let (_, [stale, meta_leader, _]) = cluster.roles().await?;
-    cluster.api(&stale).start_workflow_execution(start(RECEIVER, "")).await?;
+    cluster
+        .api(&stale)
+        .start_workflow_execution(start(RECEIVER, ""))
+        .await?;
     super::freeze_metadata(&stale)?;
     drop(timeout(WAIT_TIMEOUT / 3, reach(&cluster, Phase::Watching, 0)).await);
     let has_moved = phase_at(&meta_leader) >= Phase::Watching;
-    let is_acknowledged = cluster.api(&stale).signal_workflow_execution(timed(signal("late"))).await.is_ok();
+    let is_acknowledged = cluster
+        .api(&stale)
+        .signal_workflow_execution(timed(signal("late")))
+        .await
+        .is_ok();
     if has_moved && is_acknowledged {
         // The node may have caught up through a snapshot, and served the signal here.
-        ensure!(phase_at(&stale) >= Phase::Watching, "violated: migration: Temporal took a signal after the cutover");
+        ensure!(
+            phase_at(&stale) >= Phase::Watching,
+            "violated: migration: Temporal took a signal after the cutover"
+        );
         let application = Application::new(&cluster);
-        application.acknowledged.lock().push((RECEIVER.into(), Effect::Signal("late".into())));
+        application
+            .acknowledged
+            .lock()
+            .push((RECEIVER.into(), Effect::Signal("late".into())));
         application.check().await?;
     }
     Ok(())
@@ -130,9 +173,16 @@ pub(super) async fn over_late_start(seed: u64) -> anyhow::Result<()> {
     until("current metadata", async || stale_meta.catch_up().await.is_ok()).await?;
     super::freeze_metadata(&stale)?;
     let start_late = async {
-        until("the deletion", async || meta.view().namespace(NAMESPACE).is_some_and(|it| it.is_deleted())).await?;
+        until("the deletion", async || {
+            meta.view().namespace(NAMESPACE).is_some_and(|it| it.is_deleted())
+        })
+        .await?;
         cluster.start_workflow_at(&stale).await?;
-        internals(&stale)?.groups.group(META_GROUP).context("the node has no metadata")?.refuse_entries(false);
+        internals(&stale)?
+            .groups
+            .group(META_GROUP)
+            .context("the node has no metadata")?
+            .refuse_entries(false);
         anyhow::Ok(())
     };
     let mut client = admin(&cluster.world, &meta_leader);
@@ -153,8 +203,16 @@ pub(super) async fn under_signals(seed: u64) -> anyhow::Result<()> {
         if phase_at(&node) >= Phase::Watching {
             break;
         }
-        if cluster.api(&node).signal_workflow_execution(timed(signal(&name))).await.is_ok() {
-            application.acknowledged.lock().push((RECEIVER.into(), Effect::Signal(name)));
+        if cluster
+            .api(&node)
+            .signal_workflow_execution(timed(signal(&name)))
+            .await
+            .is_ok()
+        {
+            application
+                .acknowledged
+                .lock()
+                .push((RECEIVER.into(), Effect::Signal(name)));
         }
     }
     reach(&cluster, Phase::Completed, 0).await?;
@@ -184,15 +242,36 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
     let client = tokio::spawn(Arc::clone(&application).run_client(stopped));
 
     sleep(rng.millis(0..=1_000)).await;
-    let abort = AbortMigrationRequest { namespace: NAMESPACE.into(), stop_forwarding: false };
-    admin(&cluster.world, &cluster.other(&[])?).abort_migration(abort).await?;
-    until("the abort", async || cluster.world.nodes().iter().all(|node| phase_at(node) == Phase::Forwarding)).await?;
+    let abort = AbortMigrationRequest {
+        namespace: NAMESPACE.into(),
+        stop_forwarding: false,
+    };
+    admin(&cluster.world, &cluster.other(&[])?)
+        .abort_migration(abort)
+        .await?;
+    until("the abort", async || {
+        cluster
+            .world
+            .nodes()
+            .iter()
+            .all(|node| phase_at(node) == Phase::Forwarding)
+    })
+    .await?;
     begin(&cluster).await?;
     split(&cluster, &widest(&cluster)?).await?;
     for is_importer in [true, false] {
         sleep(rng.millis(1_000..=2_000)).await;
         let importer = meta_leader(&cluster).await?;
-        restart(&cluster, &if is_importer { importer } else { cluster.other(&[&importer])? }, &mut rng).await?;
+        restart(
+            &cluster,
+            &if is_importer {
+                importer
+            } else {
+                cluster.other(&[&importer])?
+            },
+            &mut rng,
+        )
+        .await?;
     }
     let mut attempt = 0;
     for phase in CUTOVER {
@@ -214,13 +293,19 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
     stop.send_replace(true);
     client.await?;
     let is_done = async || application.count_open().await == Some(1);
-    until("the workflows to close", is_done).await.context("violated: migration")?;
+    until("the workflows to close", is_done)
+        .await
+        .context("violated: migration")?;
     // Signals are buffered until the receiver's last task ends, which may take a timeout.
     let is_at_rest = async || {
         let events = application.history(RECEIVER).await.unwrap_or_default();
-        events.last().is_some_and(|last| last.event_type() == EventType::WorkflowTaskCompleted)
+        events
+            .last()
+            .is_some_and(|last| last.event_type() == EventType::WorkflowTaskCompleted)
     };
-    until("the receiver's last task", is_at_rest).await.context("violated: migration")?;
+    until("the receiver's last task", is_at_rest)
+        .await
+        .context("violated: migration")?;
     workers.shutdown().await;
     application.check().await?;
     cluster.recovered().await?;
@@ -231,27 +316,64 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
 
 /// Returns Temporal, and a cluster that can reach it.
 async fn clusters(seed: u64) -> anyhow::Result<(TestCluster, TestCluster)> {
-    let plain = |seed| Options { small_caches: false, mixed: false, ..Options::draw(seed) };
+    let plain = |seed| Options {
+        small_caches: false,
+        mixed: false,
+        ..Options::draw(seed)
+    };
     // With the same seed, both would generate the same ids.
-    let temporal = TestCluster::unstarted(Options { nodes: 1, durable_starts: true, ..plain(!seed) })?;
+    let temporal = TestCluster::unstarted(Options {
+        nodes: 1,
+        durable_starts: true,
+        ..plain(!seed)
+    })?;
     let node = temporal.world.add_machine();
-    *node.role.lock() = Some(Role::Bootstrap { shards: 1, replication_factor: 1 });
+    *node.role.lock() = Some(Role::Bootstrap {
+        shards: 1,
+        replication_factor: 1,
+    });
     temporal.world.start(&node);
-    let wire = Wire { node, call_faults: Arc::clone(&temporal.world.call_faults) };
-    let cluster = TestCluster::unstarted(Options { nodes: 3, shards: 1, ..plain(seed) })?;
-    cluster.world.temporal.get_or_init(|| Arc::new(SimTemporal::new(wire)) as Arc<dyn Dialer>);
+    let wire = Wire {
+        node,
+        call_faults: Arc::clone(&temporal.world.call_faults),
+    };
+    let cluster = TestCluster::unstarted(Options {
+        nodes: 3,
+        shards: 1,
+        ..plain(seed)
+    })?;
+    cluster
+        .world
+        .temporal
+        .get_or_init(|| Arc::new(SimTemporal::new(wire)) as Arc<dyn Dialer>);
     Ok((temporal, cluster.form().await?))
 }
 
 /// Starts the migration, and waits until every node forwards calls.
 async fn begin(cluster: &TestCluster) -> anyhow::Result<()> {
-    admin(&cluster.world, &cluster.other(&[])?).start_migration(start_request()).await?;
-    until("the migration", async || cluster.world.nodes().iter().all(|node| phase_at(node) == Phase::Copying)).await
+    admin(&cluster.world, &cluster.other(&[])?)
+        .start_migration(start_request())
+        .await?;
+    until("the migration", async || {
+        cluster
+            .world
+            .nodes()
+            .iter()
+            .all(|node| phase_at(node) == Phase::Copying)
+    })
+    .await
 }
 
 fn start_request() -> StartMigrationRequest {
-    let source = Some(TemporalEndpoint { address: "temporal.test:7233".into(), ..Default::default() });
-    StartMigrationRequest { namespace: NAMESPACE.into(), source, ..Default::default() }
+    let source = Some(TemporalEndpoint {
+        address: "temporal.test:7233".into(),
+        ..Default::default()
+    });
+    StartMigrationRequest {
+        namespace: NAMESPACE.into(),
+        source,
+        ..Default::default()
+    }
 }
 
 /// Requests cutovers until the importer has just entered `phase` or a later one, in that attempt or a later one.
@@ -264,12 +386,17 @@ async fn reach(cluster: &TestCluster, phase: Phase, attempt: u64) -> anyhow::Res
     loop {
         let importer = meta_leader(cluster).await?;
         let mut views = internals(&importer)?.meta.watch();
-        let has_arrived = timeout(Duration::from_millis(200), views.wait_for(has_reached)).await.is_ok();
+        let has_arrived = timeout(Duration::from_millis(200), views.wait_for(has_reached))
+            .await
+            .is_ok();
         let migration = migration_of(&views.borrow());
         if has_arrived {
             return Ok((importer, migration));
         }
-        ensure!(Instant::now() < end, "violated: migration: it does not reach {phase:?}: {migration:?}");
+        ensure!(
+            Instant::now() < end,
+            "violated: migration: it does not reach {phase:?}: {migration:?}"
+        );
         if migration.phase() == Phase::Copying && migration.cutover.is_none_or(|it| it.finished.is_some()) {
             let (pause_max, watch, quiet) = (script::millis(20_000), script::millis(4_000), script::millis(0));
             let request = CutOverMigrationRequest {
@@ -281,7 +408,11 @@ async fn reach(cluster: &TestCluster, phase: Phase, attempt: u64) -> anyhow::Res
                 ..Default::default()
             };
             // It is requested again if this fails.
-            drop(admin(&cluster.world, &importer).cut_over_migration(timed(request)).await);
+            drop(
+                admin(&cluster.world, &importer)
+                    .cut_over_migration(timed(request))
+                    .await,
+            );
         }
     }
 }
@@ -300,7 +431,9 @@ async fn restart(cluster: &TestCluster, node: &Arc<SimNode>, rng: &mut Rng) -> a
 }
 
 fn migration_of(view: &MetaView) -> Migration {
-    view.namespace(NAMESPACE).and_then(|entry| entry.record.migration.as_deref().cloned()).unwrap_or_default()
+    view.namespace(NAMESPACE)
+        .and_then(|entry| entry.record.migration.as_deref().cloned())
+        .unwrap_or_default()
 }
 
 fn phase_at(node: &SimNode) -> Phase {
@@ -308,9 +441,17 @@ fn phase_at(node: &SimNode) -> Phase {
 }
 
 fn start(workflow_id: &str, script: &str) -> StartWorkflowExecutionRequest {
-    let request = Tenant { name: NAMESPACE.into(), id: String::new() }.start(workflow_id);
+    let request = Tenant {
+        name: NAMESPACE.into(),
+        id: String::new(),
+    }
+    .start(workflow_id);
     let (input, workflow_task_timeout) = (Some(script::payload(script)), script::millis(3_000));
-    StartWorkflowExecutionRequest { input, workflow_task_timeout, ..request }
+    StartWorkflowExecutionRequest {
+        input,
+        workflow_task_timeout,
+        ..request
+    }
 }
 
 fn signal(name: &str) -> SignalWorkflowExecutionRequest {
@@ -334,11 +475,18 @@ fn activity_poll() -> PollActivityTaskQueueRequest {
 impl Application {
     fn new(cluster: &TestCluster) -> Arc<Self> {
         let world = Arc::clone(&cluster.world);
-        Arc::new(Self { world, workflows: Mutex::default(), acknowledged: Mutex::default() })
+        Arc::new(Self {
+            world,
+            workflows: Mutex::default(),
+            acknowledged: Mutex::default(),
+        })
     }
 
     fn client(&self, name: &str) -> Client {
-        Client { world: Arc::clone(&self.world), rng: Rng::of(self.world.options.seed, name) }
+        Client {
+            world: Arc::clone(&self.world),
+            rng: Rng::of(self.world.options.seed, name),
+        }
     }
 
     /// Starts workflows and signals the receiver, in turns. Ends early on a violation.
@@ -362,19 +510,38 @@ impl Application {
     async fn run_workflow_tasks(self: Arc<Self>, number: u64) {
         let mut client = self.client(&format!("workflow worker {number}"));
         let (namespace, task_queue) = (NAMESPACE.to_string(), Some(script::queue()));
-        let request = PollWorkflowTaskQueueRequest { namespace, task_queue, ..Default::default() };
+        let request = PollWorkflowTaskQueueRequest {
+            namespace,
+            task_queue,
+            ..Default::default()
+        };
         while let Some(polled) = call!(client, INVARIANT, poll_workflow_task_queue, request.clone()) {
-            let Some(task) = client.succeeded(INVARIANT, "a poll", Some(polled)) else { return };
-            let Some(workflow_id) = task.workflow_execution.map(|it| it.workflow_id) else { continue };
+            let Some(task) = client.succeeded(INVARIANT, "a poll", Some(polled)) else {
+                return;
+            };
+            let Some(workflow_id) = task.workflow_execution.map(|it| it.workflow_id) else {
+                continue;
+            };
             let (commands, millis) = match workflow_id.as_str() {
                 RECEIVER => (Vec::new(), 1_500),
-                _ => (script::decide(&workflow_id, &task.history.unwrap_or_default().events), 100),
+                _ => (
+                    script::decide(&workflow_id, &task.history.unwrap_or_default().events),
+                    100,
+                ),
             };
             sleep(client.rng.millis(0..=millis)).await;
-            let report =
-                RespondWorkflowTaskCompletedRequest { task_token: task.task_token, commands, ..Default::default() };
-            if matches!(call!(client, INVARIANT, respond_workflow_task_completed, report), Some(Ok(_))) {
-                self.acknowledged.lock().push((workflow_id, Effect::WorkflowTask(task.started_event_id)));
+            let report = RespondWorkflowTaskCompletedRequest {
+                task_token: task.task_token,
+                commands,
+                ..Default::default()
+            };
+            if matches!(
+                call!(client, INVARIANT, respond_workflow_task_completed, report),
+                Some(Ok(_))
+            ) {
+                self.acknowledged
+                    .lock()
+                    .push((workflow_id, Effect::WorkflowTask(task.started_event_id)));
             }
         }
     }
@@ -382,53 +549,97 @@ impl Application {
     async fn run_activities(self: Arc<Self>, number: u64) {
         let mut client = self.client(&format!("activity worker {number}"));
         while let Some(polled) = call!(client, INVARIANT, poll_activity_task_queue, activity_poll()) {
-            let Some(task) = client.succeeded(INVARIANT, "a poll", Some(polled)) else { return };
-            let Some(workflow_id) = task.workflow_execution.map(|it| it.workflow_id) else { continue };
+            let Some(task) = client.succeeded(INVARIANT, "a poll", Some(polled)) else {
+                return;
+            };
+            let Some(workflow_id) = task.workflow_execution.map(|it| it.workflow_id) else {
+                continue;
+            };
             sleep(client.rng.millis(0..=700)).await;
             let text = format!("{} {:x}", task.activity_id, client.rng.next());
             let (task_token, result) = (task.task_token, Some(script::payload(&text)));
-            let report = RespondActivityTaskCompletedRequest { task_token, result, ..Default::default() };
-            if matches!(call!(client, INVARIANT, respond_activity_task_completed, report), Some(Ok(_))) {
+            let report = RespondActivityTaskCompletedRequest {
+                task_token,
+                result,
+                ..Default::default()
+            };
+            if matches!(
+                call!(client, INVARIANT, respond_activity_task_completed, report),
+                Some(Ok(_))
+            ) {
                 self.acknowledged.lock().push((workflow_id, Effect::Activity(text)));
             }
         }
     }
 
     async fn count_open(&self) -> Option<i64> {
-        let request = CountWorkflowExecutionsRequest { namespace: NAMESPACE.into(), query: "CloseTime IS NULL".into() };
-        Some(call!(self.client("count"), INVARIANT, count_workflow_executions, request)?.ok()?.count)
+        let request = CountWorkflowExecutionsRequest {
+            namespace: NAMESPACE.into(),
+            query: "CloseTime IS NULL".into(),
+        };
+        Some(
+            call!(self.client("count"), INVARIANT, count_workflow_executions, request)?
+                .ok()?
+                .count,
+        )
     }
 
     /// Checks that each acknowledged effect is in its history, that no effect is there twice, and that each started
     /// workflow has completed after signaling the receiver.
     async fn check(&self) -> anyhow::Result<()> {
-        let (workflows, acknowledged) = (self.workflows.lock().clone(), std::mem::take(&mut *self.acknowledged.lock()));
+        let (workflows, acknowledged) = (
+            self.workflows.lock().clone(),
+            std::mem::take(&mut *self.acknowledged.lock()),
+        );
         let ids: BTreeSet<&String> = workflows.iter().chain(acknowledged.iter().map(|(id, _)| id)).collect();
         let mut recorded = BTreeSet::new();
         for id in ids {
-            let events = self.history(id).await.with_context(|| format!("violated: migration: {id} is lost"))?;
+            let events = self
+                .history(id)
+                .await
+                .with_context(|| format!("violated: migration: {id} is lost"))?;
             histories::contiguous(&self.world, id, "", &events);
             let last = events.last().map(HistoryEvent::event_type);
             let is_completed = last == Some(EventType::WorkflowExecutionCompleted);
-            ensure!(is_completed || id == RECEIVER, "violated: migration: {id} ends with {last:?}");
+            ensure!(
+                is_completed || id == RECEIVER,
+                "violated: migration: {id} ends with {last:?}"
+            );
             for effect in events.into_iter().filter_map(Effect::of) {
                 if let Some(twice) = recorded.replace((id.clone(), effect)) {
                     bail!("violated: migration: {twice:?} has happened twice");
                 }
             }
         }
-        let lost: Vec<_> = acknowledged.iter().filter(|effect| !recorded.contains(*effect)).collect();
-        ensure!(lost.is_empty(), "violated: migration: {lost:?} were acknowledged, and are lost");
+        let lost: Vec<_> = acknowledged
+            .iter()
+            .filter(|effect| !recorded.contains(*effect))
+            .collect();
+        ensure!(
+            lost.is_empty(),
+            "violated: migration: {lost:?} were acknowledged, and are lost"
+        );
         let is_sent = |name: &str| name.starts_with(script::EXTERNAL_SIGNAL_PREFIX);
-        let sent = recorded.iter().filter(|(_, it)| matches!(it, Effect::Signal(name) if is_sent(name))).count();
-        ensure!(sent == workflows.len(), "violated: migration: {sent} signals came from {} workflows", workflows.len());
+        let sent = recorded
+            .iter()
+            .filter(|(_, it)| matches!(it, Effect::Signal(name) if is_sent(name)))
+            .count();
+        ensure!(
+            sent == workflows.len(),
+            "violated: migration: {sent} signals came from {} workflows",
+            workflows.len()
+        );
         Ok(())
     }
 
     async fn history(&self, workflow_id: &str) -> anyhow::Result<Vec<HistoryEvent>> {
         let (mut client, mut events) = (self.client("history"), Vec::new());
         let (namespace, execution) = (NAMESPACE.to_string(), execution(workflow_id, ""));
-        let mut request = GetWorkflowExecutionHistoryRequest { namespace, execution, ..Default::default() };
+        let mut request = GetWorkflowExecutionHistoryRequest {
+            namespace,
+            execution,
+            ..Default::default()
+        };
         loop {
             let page =
                 call!(client, INVARIANT, get_workflow_execution_history, request.clone()).context("no reply")??;

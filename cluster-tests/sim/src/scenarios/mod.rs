@@ -262,7 +262,10 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
     if name == "upgrade-under-faults" {
         return upgrade::under_faults(seed);
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()?;
     runtime.block_on(async {
         match name {
             "redelivery-after-new-run" => redelivery::after_new_run(&TestCluster::new(seed, 3).await?).await,
@@ -343,7 +346,11 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             }
             "key-created-again" => api_keys::created_again_after_revocation(&TestCluster::new(seed, 1).await?).await,
             "upgrade-with-absent-member" => {
-                let options = Options { upgrade: true, shards: 1, ..Options::draw(seed) };
+                let options = Options {
+                    upgrade: true,
+                    shards: 1,
+                    ..Options::draw(seed)
+                };
                 upgrade::absent_member(&TestCluster::with_options(options).await?).await
             }
             "restore-under-faults" => restore::under_faults(seed, 0).await,
@@ -472,12 +479,21 @@ struct TestCluster {
 
 impl TestCluster {
     async fn new(seed: u64, shards: u32) -> anyhow::Result<Self> {
-        Self::with_options(Options { shards, ..Options::draw(seed) }).await
+        Self::with_options(Options {
+            shards,
+            ..Options::draw(seed)
+        })
+        .await
     }
 
     /// For scenarios that depend on when a task is offered. With small caches, offers are dropped and repeated later.
     async fn with_full_caches(seed: u64, shards: u32) -> anyhow::Result<Self> {
-        Self::with_options(Options { shards, small_caches: false, ..Options::draw(seed) }).await
+        Self::with_options(Options {
+            shards,
+            small_caches: false,
+            ..Options::draw(seed)
+        })
+        .await
     }
 
     async fn with_options(options: Options) -> anyhow::Result<Self> {
@@ -500,7 +516,14 @@ impl TestCluster {
     }
 
     fn unstarted(options: Options) -> anyhow::Result<Self> {
-        let (world, node_events) = World::new(Options { faults: Vec::new(), call_ms_max: 3, ..options }, None)?;
+        let (world, node_events) = World::new(
+            Options {
+                faults: Vec::new(),
+                call_ms_max: 3,
+                ..options
+            },
+            None,
+        )?;
         world.call_faults.heal();
         Ok(Self { world, node_events })
     }
@@ -514,7 +537,10 @@ impl TestCluster {
     /// Adds a node, and waits until it is ready.
     async fn join(&self) -> anyhow::Result<Arc<SimNode>> {
         let node = self.world.add_node();
-        until("a ready node", async || internals(&node).is_ok_and(|node| node.health.is_ready())).await?;
+        until("a ready node", async || {
+            internals(&node).is_ok_and(|node| node.health.is_ready())
+        })
+        .await?;
         Ok(node)
     }
 
@@ -524,12 +550,18 @@ impl TestCluster {
 
     /// A frozen cluster keeps its shards and their replicas when nodes join.
     async fn freeze(&self, is_frozen: bool) -> anyhow::Result<()> {
-        self.configure(ConfigurePlacement { is_frozen: Some(is_frozen), ..Default::default() }).await
+        self.configure(ConfigurePlacement {
+            is_frozen: Some(is_frozen),
+            ..Default::default()
+        })
+        .await
     }
 
     /// Waits until no split, move or change of leader is left.
     async fn settle(&self) -> anyhow::Result<()> {
-        crate::invariants::moves::settle(&self.world).await.context("violated: moves")?;
+        crate::invariants::moves::settle(&self.world)
+            .await
+            .context("violated: moves")?;
         self.check()
     }
 
@@ -537,10 +569,18 @@ impl TestCluster {
     async fn start_workflows(&self, count: usize) -> anyhow::Result<()> {
         for _ in 0..count {
             let start = self.next_start();
-            let (id, rng) = (start.workflow_id.clone(), Rng::of(self.world.options.seed, &start.workflow_id));
-            let mut client = Client { world: Arc::clone(&self.world), rng };
+            let (id, rng) = (
+                start.workflow_id.clone(),
+                Rng::of(self.world.options.seed, &start.workflow_id),
+            );
+            let mut client = Client {
+                world: Arc::clone(&self.world),
+                rng,
+            };
             let outcome = call!(client, "liveness", start_workflow_execution, start);
-            let Some(started) = client.succeeded("liveness", "a start", outcome) else { break };
+            let Some(started) = client.succeeded("liveness", "a start", outcome) else {
+                break;
+            };
             exactly_once::started(&self.world, &id, &id, &started.run_id);
         }
         self.check()
@@ -558,7 +598,11 @@ impl TestCluster {
     fn next_start(&self) -> StartWorkflowExecutionRequest {
         self.world.counters.count("workflow to start");
         let id = format!("listed-{}", self.world.counters.get("workflow to start"));
-        Tenant { name: NAMESPACE.into(), id: String::new() }.start(&id)
+        Tenant {
+            name: NAMESPACE.into(),
+            id: String::new(),
+        }
+        .start(&id)
     }
 
     /// Checks the `lists` invariant through every running node.
@@ -571,13 +615,19 @@ impl TestCluster {
 
     async fn check_lists_at(&self, node: &Arc<SimNode>) -> anyhow::Result<()> {
         let rng = &mut Rng::of(self.world.counters.get("list checked"), "lists");
-        retry_until_ok(async || lists::check(&self.world, rng, Some(node)).await).await.context("violated: lists")?;
+        retry_until_ok(async || lists::check(&self.world, rng, Some(node)).await)
+            .await
+            .context("violated: lists")?;
         self.check()
     }
 
     /// Fails if an invariant has reported a violation.
     fn check(&self) -> anyhow::Result<()> {
-        ensure!(!self.world.ledger.has_failed(), "violated: {:?}", self.world.ledger.violations());
+        ensure!(
+            !self.world.ledger.has_failed(),
+            "violated: {:?}",
+            self.world.ledger.violations()
+        );
         Ok(())
     }
 
@@ -586,19 +636,33 @@ impl TestCluster {
     }
 
     fn leader(&self, group: u64) -> anyhow::Result<Arc<SimNode>> {
-        self.world.nodes().into_iter().find(|node| leads(node, group)).context("the group has no leader")
+        self.world
+            .nodes()
+            .into_iter()
+            .find(|node| leads(node, group))
+            .context("the group has no leader")
     }
 
     /// Returns a node that is not in `than`.
     fn other(&self, than: &[&Arc<SimNode>]) -> anyhow::Result<Arc<SimNode>> {
         let is_other = |node: &Arc<SimNode>| than.iter().all(|known| known.number != node.number);
-        self.world.nodes().into_iter().find(is_other).context("there is no other node")
+        self.world
+            .nodes()
+            .into_iter()
+            .find(is_other)
+            .context("there is no other node")
     }
 
     /// Returns the first shard and three distinct nodes: its leader, the meta group's leader, and the remaining node.
     async fn roles(&self) -> anyhow::Result<(u64, [Arc<SimNode>; 3])> {
         let meta_leader = self.leader(META_GROUP)?;
-        let shard = internals(&meta_leader)?.meta.view().shards().next().context("there is no shard")?.group_id;
+        let shard = internals(&meta_leader)?
+            .meta
+            .view()
+            .shards()
+            .next()
+            .context("there is no shard")?
+            .group_id;
         let leader = self.leader(shard)?;
         if leader.number == meta_leader.number {
             self.transfer(META_GROUP, &self.other(&[&leader])?).await?;
@@ -609,8 +673,14 @@ impl TestCluster {
     }
 
     async fn transfer(&self, group: u64, to: &Arc<SimNode>) -> anyhow::Result<()> {
-        let (from, id) = (internals(&*self.leader(group)?)?, to.id().context("the node has no id")?);
-        from.control.transfer_local_leader(group, id).await.map_err(|rejection| anyhow::anyhow!(rejection.message))?;
+        let (from, id) = (
+            internals(&*self.leader(group)?)?,
+            to.id().context("the node has no id")?,
+        );
+        from.control
+            .transfer_local_leader(group, id)
+            .await
+            .map_err(|rejection| anyhow::anyhow!(rejection.message))?;
         until("the new leader", async || leads(to, group)).await
     }
 
@@ -618,14 +688,19 @@ impl TestCluster {
     async fn recovered(&self) -> anyhow::Result<()> {
         let nodes = self.world.nodes();
         let has_recovered = |node: &Arc<SimNode>| {
-            let (Some(id), Ok(internals)) = (node.id(), internals(node)) else { return false };
+            let (Some(id), Ok(internals)) = (node.id(), internals(node)) else {
+                return false;
+            };
             let mut others = nodes.iter().filter_map(|other| other.id()).filter(|other| *other != id);
             let view = internals.meta.view();
             let mut preferred = view.shards().filter(|shard| shard.preferred_leader == id);
             others.all(|other| internals.peers.heard_lately(other))
                 && preferred.all(|shard| leads(node, shard.group_id))
         };
-        until("the recovered cluster", async || is_formed(&self.world) && nodes.iter().all(has_recovered)).await
+        until("the recovered cluster", async || {
+            is_formed(&self.world) && nodes.iter().all(has_recovered)
+        })
+        .await
     }
 }
 
@@ -635,7 +710,11 @@ fn internals(node: &SimNode) -> anyhow::Result<Internals> {
 
 /// Keeps a node's metadata as it is, although all of its links work.
 fn freeze_metadata(node: &SimNode) -> anyhow::Result<()> {
-    internals(node)?.groups.group(META_GROUP).context("the node has no metadata")?.refuse_entries(true);
+    internals(node)?
+        .groups
+        .group(META_GROUP)
+        .context("the node has no metadata")?
+        .refuse_entries(true);
     Ok(())
 }
 
@@ -655,10 +734,18 @@ async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) -> anyhow::Resu
 
 async fn poll(api: &Service, namespace: &str) -> anyhow::Result<PollWorkflowTaskQueueResponse> {
     let task_queue = Some(script::queue());
-    let request = PollWorkflowTaskQueueRequest { namespace: namespace.into(), task_queue, ..Default::default() };
+    let request = PollWorkflowTaskQueueRequest {
+        namespace: namespace.into(),
+        task_queue,
+        ..Default::default()
+    };
     let end = Instant::now() + WAIT_TIMEOUT;
     loop {
-        let task = api.clone().poll_workflow_task_queue(timed(request.clone())).await?.into_inner();
+        let task = api
+            .clone()
+            .poll_workflow_task_queue(timed(request.clone()))
+            .await?
+            .into_inner();
         if !task.task_token.is_empty() {
             return Ok(task);
         }
@@ -668,7 +755,11 @@ async fn poll(api: &Service, namespace: &str) -> anyhow::Result<PollWorkflowTask
 
 async fn complete_task(api: &Service, namespace: &str, commands: Vec<Command>) -> anyhow::Result<()> {
     let task_token = poll(api, namespace).await?.task_token;
-    let request = RespondWorkflowTaskCompletedRequest { task_token, commands, ..Default::default() };
+    let request = RespondWorkflowTaskCompletedRequest {
+        task_token,
+        commands,
+        ..Default::default()
+    };
     api.clone().respond_workflow_task_completed(request).await?;
     Ok(())
 }

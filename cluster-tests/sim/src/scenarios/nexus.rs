@@ -65,7 +65,12 @@ pub(super) async fn one_outcome(cluster: &TestCluster) -> anyhow::Result<()> {
                 operation: operation.into(),
                 ..Default::default()
             };
-            let is_started = async || api.clone().start_nexus_operation_execution(timed(start.clone())).await.is_ok();
+            let is_started = async || {
+                api.clone()
+                    .start_nexus_operation_execution(timed(start.clone()))
+                    .await
+                    .is_ok()
+            };
             until("a standalone operation to start", is_started).await?;
         }
         let is_done = async || still_open(&api, &tenant).await.is_ok_and(|open| open.is_empty());
@@ -74,10 +79,17 @@ pub(super) async fn one_outcome(cluster: &TestCluster) -> anyhow::Result<()> {
         // Leave time for late calls and completions to add events.
         sleep(Duration::from_secs(12)).await;
         let open = still_open(&api, &tenant).await?;
-        ensure!(open.is_empty(), "violated: nexus: these operations never closed: {open:?}");
+        ensure!(
+            open.is_empty(),
+            "violated: nexus: these operations never closed: {open:?}"
+        );
         anyhow::Ok(())
     };
-    let mut handler = Handler { api: api.clone(), tenant: &tenant, seen: BTreeSet::new() };
+    let mut handler = Handler {
+        api: api.clone(),
+        tenant: &tenant,
+        seen: BTreeSet::new(),
+    };
     tokio::select! {
         biased;
         outcome = callers => outcome,
@@ -96,24 +108,50 @@ pub(super) async fn completion_outlasts_quarantine(cluster: &TestCluster) -> any
     sleep(PAUSE).await;
 
     let caller = EntityId::new(&tenant.id, &tenant.name, EntityKind::Workflow, CALLER);
-    let quarantine = input::Kind::Quarantine(Quarantine { reason: "injected".into() });
+    let quarantine = input::Kind::Quarantine(Quarantine {
+        reason: "injected".into(),
+    });
     send_to_leader(cluster, shard, caller.clone(), quarantine).await?;
-    Handler { api: api.clone(), tenant: &tenant, seen: BTreeSet::new() }.end_workflow("work").await?;
+    Handler {
+        api: api.clone(),
+        tenant: &tenant,
+        seen: BTreeSet::new(),
+    }
+    .end_workflow("work")
+    .await?;
     sleep(Duration::from_secs(2)).await;
-    ensure!(open_in_caller(&api, &tenant).await.ok().is_none_or(|open| !open.is_empty()), "there was no quarantine");
+    ensure!(
+        open_in_caller(&api, &tenant)
+            .await
+            .ok()
+            .is_none_or(|open| !open.is_empty()),
+        "there was no quarantine"
+    );
     send_to_leader(cluster, shard, caller, input::Kind::Release(Default::default())).await?;
     let is_done = async || open_in_caller(&api, &tenant).await.is_ok_and(|open| open.is_empty());
-    until("the operation to close", is_done).await.context("violated: nexus")
+    until("the operation to close", is_done)
+        .await
+        .context("violated: nexus")
 }
 
 /// Answers the next start request asynchronously. The workflow `workflow_id`, if there is one, gets the callback.
 pub(super) async fn start_next(api: &Service, tenant: &Tenant, workflow_id: Option<&str>) -> anyhow::Result<()> {
-    let mut handler = Handler { api: api.clone(), tenant, seen: BTreeSet::new() };
+    let mut handler = Handler {
+        api: api.clone(),
+        tenant,
+        seen: BTreeSet::new(),
+    };
     let (task_token, start) = handler.next_start().await;
     if let Some(workflow_id) = workflow_id {
-        ensure!(handler.start_workflow(workflow_id, &start).await, "the handler's workflow did not start");
+        ensure!(
+            handler.start_workflow(workflow_id, &start).await,
+            "the handler's workflow did not start"
+        );
     }
-    let started = Async { operation_token: start.request_id, ..Async::default() };
+    let started = Async {
+        operation_token: start.request_id,
+        ..Async::default()
+    };
     handler.respond(task_token, Started::AsyncSuccess(started)).await;
     Ok(())
 }
@@ -135,11 +173,25 @@ pub(super) fn schedule(operation: &str) -> Command {
 
 /// Creates the endpoint, which targets a task queue of `tenant`.
 pub(super) async fn create_endpoint(cluster: &TestCluster, node: &Arc<SimNode>, tenant: &Tenant) -> anyhow::Result<()> {
-    let wire = Wire { node: Arc::clone(node), call_faults: Arc::clone(&cluster.world.call_faults) };
-    let worker = endpoint_target::Worker { namespace: tenant.name.clone(), task_queue: ENDPOINT.into() };
-    let target = EndpointTarget { variant: Some(endpoint_target::Variant::Worker(worker)) };
-    let spec = EndpointSpec { name: ENDPOINT.into(), target: Some(target), description: None };
-    OperatorServiceClient::new(wire).create_nexus_endpoint(CreateNexusEndpointRequest { spec: Some(spec) }).await?;
+    let wire = Wire {
+        node: Arc::clone(node),
+        call_faults: Arc::clone(&cluster.world.call_faults),
+    };
+    let worker = endpoint_target::Worker {
+        namespace: tenant.name.clone(),
+        task_queue: ENDPOINT.into(),
+    };
+    let target = EndpointTarget {
+        variant: Some(endpoint_target::Variant::Worker(worker)),
+    };
+    let spec = EndpointSpec {
+        name: ENDPOINT.into(),
+        target: Some(target),
+        description: None,
+    };
+    OperatorServiceClient::new(wire)
+        .create_nexus_endpoint(CreateNexusEndpointRequest { spec: Some(spec) })
+        .await?;
     Ok(())
 }
 
@@ -152,8 +204,17 @@ async fn start_caller(api: &Service, tenant: &Tenant) -> anyhow::Result<()> {
 /// Checks the caller's history, and returns its open operations.
 async fn open_in_caller(api: &Service, tenant: &Tenant) -> anyhow::Result<Vec<String>> {
     let (namespace, execution) = (tenant.name.clone(), execution(CALLER, ""));
-    let request = GetWorkflowExecutionHistoryRequest { namespace, execution, ..Default::default() };
-    let history = api.clone().get_workflow_execution_history(timed(request)).await?.into_inner().history;
+    let request = GetWorkflowExecutionHistoryRequest {
+        namespace,
+        execution,
+        ..Default::default()
+    };
+    let history = api
+        .clone()
+        .get_workflow_execution_history(timed(request))
+        .await?
+        .into_inner()
+        .history;
     open_operations(&history.context("there is no history")?.events)
 }
 
@@ -165,8 +226,17 @@ async fn still_open(api: &Service, tenant: &Tenant) -> anyhow::Result<Vec<String
             break;
         }
         let (namespace, operation_id) = (tenant.name.clone(), operation.into());
-        let request = DescribeNexusOperationExecutionRequest { namespace, operation_id, ..Default::default() };
-        let info = api.clone().describe_nexus_operation_execution(timed(request)).await?.into_inner().info;
+        let request = DescribeNexusOperationExecutionRequest {
+            namespace,
+            operation_id,
+            ..Default::default()
+        };
+        let info = api
+            .clone()
+            .describe_nexus_operation_execution(timed(request))
+            .await?
+            .into_inner()
+            .info;
         if info.is_none_or(|info| info.close_time.is_none()) {
             open.push(format!("standalone {operation}"));
         }
@@ -197,7 +267,11 @@ impl Handler<'_> {
             ..Default::default()
         };
         loop {
-            let task = self.api.poll_nexus_task_queue(timed(poll.clone())).await.map(tonic::Response::into_inner);
+            let task = self
+                .api
+                .poll_nexus_task_queue(timed(poll.clone()))
+                .await
+                .map(tonic::Response::into_inner);
             let task = task.unwrap_or_default();
             match task.request.and_then(|request| request.variant) {
                 Some(request::Variant::StartOperation(start)) => return (task.task_token, start),
@@ -208,7 +282,10 @@ impl Handler<'_> {
 
     async fn handle(&mut self, task_token: Bytes, start: StartOperationRequest) -> anyhow::Result<()> {
         let is_first = self.seen.insert(start.request_id.clone());
-        let started = Started::AsyncSuccess(Async { operation_token: start.request_id.clone(), ..Async::default() });
+        let started = Started::AsyncSuccess(Async {
+            operation_token: start.request_id.clone(),
+            ..Async::default()
+        });
         match start.operation.as_str() {
             "call-lost" if is_first => {}
             "sync" | "call-lost" => self.respond(task_token, Started::SyncSuccess(Sync::default())).await,
@@ -230,8 +307,14 @@ impl Handler<'_> {
 
     /// Starts the operation's workflow with two copies of the callback, so that its completion is repeated.
     async fn start_workflow(&mut self, workflow_id: &str, start: &StartOperationRequest) -> bool {
-        let nexus = callback::Nexus { url: start.callback.clone(), header: start.callback_header.clone() };
-        let callback = Callback { variant: Some(callback::Variant::Nexus(nexus)), ..Callback::default() };
+        let nexus = callback::Nexus {
+            url: start.callback.clone(),
+            header: start.callback_header.clone(),
+        };
+        let callback = Callback {
+            variant: Some(callback::Variant::Nexus(nexus)),
+            ..Callback::default()
+        };
         let request = StartWorkflowExecutionRequest {
             request_id: start.request_id.clone(),
             task_queue: queue(),
@@ -248,7 +331,11 @@ impl Handler<'_> {
             ..Default::default()
         };
         until("the handler's workflow to end", async || {
-            let outcome = self.api.clone().terminate_workflow_execution(timed(request.clone())).await;
+            let outcome = self
+                .api
+                .clone()
+                .terminate_workflow_execution(timed(request.clone()))
+                .await;
             outcome.err().is_none_or(|status| status.code() == Code::NotFound)
         })
         .await
@@ -268,5 +355,8 @@ impl Handler<'_> {
 }
 
 fn queue() -> Option<TaskQueue> {
-    Some(TaskQueue { name: ENDPOINT.into(), ..TaskQueue::default() })
+    Some(TaskQueue {
+        name: ENDPOINT.into(),
+        ..TaskQueue::default()
+    })
 }

@@ -17,8 +17,17 @@ use crate::wire::Service;
 
 /// Runs a workflow, and returns the time until its result arrived.
 pub(super) async fn run(mut api: Service, workflow_id: &str) -> anyhow::Result<Duration> {
-    let (began, tenant) = (Instant::now(), Tenant { name: NAMESPACE.into(), id: String::new() });
-    let start = StartWorkflowExecutionRequest { input: Some(script::payload("A")), ..tenant.start(workflow_id) };
+    let (began, tenant) = (
+        Instant::now(),
+        Tenant {
+            name: NAMESPACE.into(),
+            id: String::new(),
+        },
+    );
+    let start = StartWorkflowExecutionRequest {
+        input: Some(script::payload("A")),
+        ..tenant.start(workflow_id)
+    };
     let run_id = api.start_workflow_execution(start).await?.into_inner().run_id;
     let request = GetWorkflowExecutionHistoryRequest {
         namespace: NAMESPACE.into(),
@@ -28,7 +37,11 @@ pub(super) async fn run(mut api: Service, workflow_id: &str) -> anyhow::Result<D
         ..Default::default()
     };
     while began.elapsed() < WAIT_TIMEOUT {
-        let history = api.get_workflow_execution_history(request.clone()).await?.into_inner().history;
+        let history = api
+            .get_workflow_execution_history(request.clone())
+            .await?
+            .into_inner()
+            .history;
         if history.is_some_and(|history| !history.events.is_empty()) {
             return Ok(began.elapsed());
         }
@@ -47,18 +60,33 @@ async fn workflow_tasks(mut api: Service) -> anyhow::Result<()> {
         let workflow_id = task.workflow_execution.unwrap_or_default().workflow_id;
         let (task_token, events) = (task.task_token, task.history.unwrap_or_default().events);
         let commands = script::decide(&workflow_id, &events);
-        let request = RespondWorkflowTaskCompletedRequest { task_token, commands, ..Default::default() };
+        let request = RespondWorkflowTaskCompletedRequest {
+            task_token,
+            commands,
+            ..Default::default()
+        };
         api.respond_workflow_task_completed(request).await?;
     }
 }
 
 async fn activity_tasks(mut api: Service) -> anyhow::Result<()> {
     let task_queue = Some(script::queue());
-    let request = PollActivityTaskQueueRequest { namespace: NAMESPACE.into(), task_queue, ..Default::default() };
+    let request = PollActivityTaskQueueRequest {
+        namespace: NAMESPACE.into(),
+        task_queue,
+        ..Default::default()
+    };
     loop {
-        let task_token = api.poll_activity_task_queue(timed(request.clone())).await?.into_inner().task_token;
+        let task_token = api
+            .poll_activity_task_queue(timed(request.clone()))
+            .await?
+            .into_inner()
+            .task_token;
         if !task_token.is_empty() {
-            let request = RespondActivityTaskCompletedRequest { task_token, ..Default::default() };
+            let request = RespondActivityTaskCompletedRequest {
+                task_token,
+                ..Default::default()
+            };
             api.respond_activity_task_completed(request).await?;
         }
     }

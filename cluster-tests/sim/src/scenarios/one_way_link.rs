@@ -23,8 +23,14 @@ pub(super) async fn preferred_leader_restarts(cluster: &TestCluster) -> anyhow::
     for _ in 0..80 {
         sleep(Duration::from_millis(250)).await;
         let is_ready = |node| internals(node).is_ok_and(|node| node.health.is_ready());
-        ensure!(!is_ready(&preferred), "violated: readiness: a node is ready although a peer cannot reach it");
-        ensure!(is_ready(&third), "violated: readiness: the restart of another node has made a node unready");
+        ensure!(
+            !is_ready(&preferred),
+            "violated: readiness: a node is ready although a peer cannot reach it"
+        );
+        ensure!(
+            is_ready(&third),
+            "violated: readiness: the restart of another node has made a node unready"
+        );
     }
     world.network.heal_both(&third.host, &preferred.host);
     cluster.recovered().await
@@ -34,7 +40,9 @@ pub(super) async fn preferred_leader_restarts(cluster: &TestCluster) -> anyhow::
 pub(super) async fn drained_peer(cluster: &TestCluster) -> anyhow::Result<()> {
     let (world, (_, [restarted, meta_leader, drained])) = (&cluster.world, cluster.roles().await?);
     let node_id = drained.id().context("the node has no id")?;
-    admin(world, &meta_leader).drain_node(DrainNodeRequest { node_id }).await?;
+    admin(world, &meta_leader)
+        .drain_node(DrainNodeRequest { node_id })
+        .await?;
     restarted.request_shutdown();
     until("the stop", async || restarted.has_stopped()).await?;
     world.crash(&restarted, false);
@@ -43,7 +51,10 @@ pub(super) async fn drained_peer(cluster: &TestCluster) -> anyhow::Result<()> {
     let is_ready = || internals(&restarted).is_ok_and(|node| node.health.is_ready());
     for _ in 0..60 {
         sleep(Duration::from_millis(250)).await;
-        ensure!(!is_ready(), "violated: readiness: a node is ready although it cannot reach a drained voter");
+        ensure!(
+            !is_ready(),
+            "violated: readiness: a node is ready although it cannot reach a drained voter"
+        );
     }
     world.network.heal_both(&restarted.host, &drained.host);
     until("readiness", async || is_ready()).await

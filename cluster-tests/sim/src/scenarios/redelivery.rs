@@ -23,14 +23,24 @@ pub(super) async fn after_new_run(cluster: &TestCluster) -> anyhow::Result<()> {
     let (_, [from, to, _]) = cluster.roles().await?;
     let tenant = register(cluster, &from).await?;
     let (sender, receiver) = (id_led_by(&from, &tenant)?, id_led_by(&to, &tenant)?);
-    cluster.api(&from).start_workflow_execution(tenant.start(&sender)).await?;
+    cluster
+        .api(&from)
+        .start_workflow_execution(tenant.start(&sender))
+        .await?;
     let task_token = poll(&cluster.api(&from), &tenant.name).await?.task_token;
-    cluster.api(&to).start_workflow_execution(tenant.start(&receiver)).await?;
+    cluster
+        .api(&to)
+        .start_workflow_execution(tenant.start(&receiver))
+        .await?;
 
     // The signal still arrives, but its reply does not.
     cluster.world.network.cut(&to.host, &from.host);
     let commands = vec![script::signal(&receiver, "once")];
-    let completion = RespondWorkflowTaskCompletedRequest { task_token, commands, ..Default::default() };
+    let completion = RespondWorkflowTaskCompletedRequest {
+        task_token,
+        commands,
+        ..Default::default()
+    };
     cluster.api(&from).respond_workflow_task_completed(completion).await?;
     let is_signaled = async || has_event(cluster, &to, &tenant, &receiver, EventType::WorkflowExecutionSignaled).await;
     until("the signal", async || matches!(is_signaled().await, Ok(true))).await?;
@@ -40,14 +50,20 @@ pub(super) async fn after_new_run(cluster: &TestCluster) -> anyhow::Result<()> {
         ..Default::default()
     };
     cluster.api(&to).terminate_workflow_execution(terminate).await?;
-    let restart = StartWorkflowExecutionRequest { request_id: "second run".into(), ..tenant.start(&receiver) };
+    let restart = StartWorkflowExecutionRequest {
+        request_id: "second run".into(),
+        ..tenant.start(&receiver)
+    };
     cluster.api(&to).start_workflow_execution(restart).await?;
     // Wait until the connection that holds the reply has timed out.
     sleep(Duration::from_secs(10)).await;
     cluster.world.network.heal(&to.host, &from.host);
 
     let replied = EventType::ExternalWorkflowExecutionSignaled;
-    until("the reply", async || matches!(has_event(cluster, &to, &tenant, &sender, replied).await, Ok(true))).await?;
+    until("the reply", async || {
+        matches!(has_event(cluster, &to, &tenant, &sender, replied).await, Ok(true))
+    })
+    .await?;
     ensure!(!is_signaled().await?, "violated: one signal reached two runs");
     Ok(())
 }
@@ -55,8 +71,14 @@ pub(super) async fn after_new_run(cluster: &TestCluster) -> anyhow::Result<()> {
 /// Returns a workflow id in a shard that `node` leads.
 pub(super) fn id_led_by(node: &SimNode, tenant: &Tenant) -> anyhow::Result<String> {
     let view = internals(node)?.meta.view();
-    let is_led = |id: &String| view.shard_of(slot_of(&tenant.id, id)).is_some_and(|shard| leads(node, shard.group_id));
-    (0..1_000).map(|number| number.to_string()).find(is_led).context("the node leads no shard")
+    let is_led = |id: &String| {
+        view.shard_of(slot_of(&tenant.id, id))
+            .is_some_and(|shard| leads(node, shard.group_id))
+    };
+    (0..1_000)
+        .map(|number| number.to_string())
+        .find(is_led)
+        .context("the node leads no shard")
 }
 
 /// Returns whether the history of the current run of a workflow has an event of this type.
@@ -68,7 +90,20 @@ pub(super) async fn has_event(
     event_type: EventType,
 ) -> anyhow::Result<bool> {
     let (namespace, execution) = (tenant.name.clone(), execution(workflow_id, ""));
-    let request = GetWorkflowExecutionHistoryRequest { namespace, execution, ..Default::default() };
-    let history = cluster.api(node).get_workflow_execution_history(timed(request)).await?.into_inner().history;
-    Ok(history.unwrap_or_default().events.iter().any(|event| event.event_type() == event_type))
+    let request = GetWorkflowExecutionHistoryRequest {
+        namespace,
+        execution,
+        ..Default::default()
+    };
+    let history = cluster
+        .api(node)
+        .get_workflow_execution_history(timed(request))
+        .await?
+        .into_inner()
+        .history;
+    Ok(history
+        .unwrap_or_default()
+        .events
+        .iter()
+        .any(|event| event.event_type() == event_type))
 }

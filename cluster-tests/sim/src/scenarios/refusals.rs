@@ -39,13 +39,28 @@ pub(super) async fn of_membership_changes(cluster: &TestCluster) -> anyhow::Resu
     let [Some(leader_id), Some(third_id), Some(spare_id)] = [&leader, &third, &spare].map(|node| node.id()) else {
         anyhow::bail!("a node has no id");
     };
-    let remove = |node_id, force| RemoveNodeRequest { node_id, force, accept_data_loss: force };
-    let leave = |node_id| LeaveNodeRequest { node_id, ..Default::default() };
+    let remove = |node_id, force| RemoveNodeRequest {
+        node_id,
+        force,
+        accept_data_loss: force,
+    };
+    let leave = |node_id| LeaveNodeRequest {
+        node_id,
+        ..Default::default()
+    };
     let transfer = |node_id| TransferLeaderRequest { group_id, node_id };
 
     refused(client.remove_node(remove(third_id, false)).await, "still running")?;
     refused(client.transfer_leader(transfer(spare_id)).await, "has no replica")?;
-    refused(client.leave_node(LeaveNodeRequest { step: Step::Wait.into(), ..leave(spare_id) }).await, "cancelled")?;
+    refused(
+        client
+            .leave_node(LeaveNodeRequest {
+                step: Step::Wait.into(),
+                ..leave(spare_id)
+            })
+            .await,
+        "cancelled",
+    )?;
     client.drain_node(DrainNodeRequest { node_id: third_id }).await?;
     refused(client.transfer_leader(transfer(third_id)).await, "is not active")?;
 
@@ -66,13 +81,40 @@ pub(super) async fn of_the_loss_of_a_shard(cluster: &TestCluster) -> anyhow::Res
     cluster.settle().await?;
     let (group_id, [_, meta_leader, third]) = cluster.roles().await?;
     let (source, mut client) = (third.id().context("no id")?, admin(&cluster.world, &meta_leader));
-    client.move_shard(MoveShardRequest { group_id, source, target }).await?;
-    refused(client.transfer_leader(TransferLeaderRequest { group_id, node_id: source }).await, "moving away")?;
+    client
+        .move_shard(MoveShardRequest {
+            group_id,
+            source,
+            target,
+        })
+        .await?;
+    refused(
+        client
+            .transfer_leader(TransferLeaderRequest {
+                group_id,
+                node_id: source,
+            })
+            .await,
+        "moving away",
+    )?;
 
-    cluster.configure(ConfigurePlacement { replication_factor: Some(1), force: true, ..Default::default() }).await?;
-    until("a single replica", async || cluster.world.shards().iter().all(|shard| shard.replicas.len() == 1)).await?;
+    cluster
+        .configure(ConfigurePlacement {
+            replication_factor: Some(1),
+            force: true,
+            ..Default::default()
+        })
+        .await?;
+    until("a single replica", async || {
+        cluster.world.shards().iter().all(|shard| shard.replicas.len() == 1)
+    })
+    .await?;
     let only = cluster.leader(group_id)?;
-    let remove = RemoveNodeRequest { node_id: only.id().context("no id")?, force: true, accept_data_loss: false };
+    let remove = RemoveNodeRequest {
+        node_id: only.id().context("no id")?,
+        force: true,
+        accept_data_loss: false,
+    };
     let mut client = admin(&cluster.world, &cluster.other(&[&only])?);
     cluster.world.crash(&only, false);
     sleep(NOTICE_TIME).await;
@@ -87,9 +129,20 @@ pub(super) async fn of_a_leave_with_a_stale_voter(cluster: &TestCluster) -> anyh
     let meta_leader = cluster.leader(META_GROUP)?;
     let leaving = cluster.other(&[&meta_leader, &spare])?;
     let stale = cluster.other(&[&meta_leader, &spare, &leaving])?;
-    let replica_on = |node| internals(node)?.groups.group(META_GROUP).context("the node has no metadata");
+    let replica_on = |node| {
+        internals(node)?
+            .groups
+            .group(META_GROUP)
+            .context("the node has no metadata")
+    };
     let (node_id, mut client) = (leaving.id().context("no id")?, admin(&cluster.world, &meta_leader));
-    let (led, leave) = (replica_on(&meta_leader)?, LeaveNodeRequest { node_id, ..Default::default() });
+    let (led, leave) = (
+        replica_on(&meta_leader)?,
+        LeaveNodeRequest {
+            node_id,
+            ..Default::default()
+        },
+    );
     replica_on(&stale)?.refuse_entries(true);
     let mut view = internals(&meta_leader)?.meta.watch();
     // A snapshot would update the stale voter. The backup agent releases the log at each change of the metadata.
@@ -101,16 +154,29 @@ pub(super) async fn of_a_leave_with_a_stale_voter(cluster: &TestCluster) -> anyh
         }
     };
     let try_to_leave = async {
-        client.leave_node(LeaveNodeRequest { step: Step::Begin.into(), ..leave }).await?;
+        client
+            .leave_node(LeaveNodeRequest {
+                step: Step::Begin.into(),
+                ..leave
+            })
+            .await?;
         until("the change of voters", async || !led.status().voters.contains(&node_id)).await?;
         sleep(NOTICE_TIME).await;
         anyhow::Ok(client.leave_node(timed(leave)).await?.into_inner().replicas_left)
     };
     let replicas_left = tokio::select! { biased; failed = keep_log => failed, left = try_to_leave => left }?;
-    ensure!(replicas_left == 1, "violated: moves: the leave left {replicas_left} replicas, instead of waiting for one");
+    ensure!(
+        replicas_left == 1,
+        "violated: moves: the leave left {replicas_left} replicas, instead of waiting for one"
+    );
 
     replica_on(&stale)?.refuse_entries(false);
-    let has_left = async || client.leave_node(timed(leave)).await.is_ok_and(|it| it.get_ref().replicas_left == 0);
+    let has_left = async || {
+        client
+            .leave_node(timed(leave))
+            .await
+            .is_ok_and(|it| it.get_ref().replicas_left == 0)
+    };
     until("the node to leave", has_left).await.context("violated: moves")
 }
 
@@ -124,18 +190,48 @@ pub(super) async fn for_lack_of_space(cluster: &TestCluster) -> anyhow::Result<(
         fill(&*cluster.join().await?, 90);
     }
     sleep(NOTICE_TIME).await;
-    let change = Some(ConfigurePlacement { replication_factor: Some(5), ..Default::default() });
-    refused(client.configure_cluster(ConfigureClusterRequest { change }).await, "do not fit")?;
-    refused(client.leave_node(LeaveNodeRequest { node_id, ..Default::default() }).await, "do not fit")?;
+    let change = Some(ConfigurePlacement {
+        replication_factor: Some(5),
+        ..Default::default()
+    });
+    refused(
+        client.configure_cluster(ConfigureClusterRequest { change }).await,
+        "do not fit",
+    )?;
+    refused(
+        client
+            .leave_node(LeaveNodeRequest {
+                node_id,
+                ..Default::default()
+            })
+            .await,
+        "do not fit",
+    )?;
     cluster.world.drop_node(third.number);
     sleep(REMOVABLE_AFTER + NOTICE_TIME).await;
-    refused(client.remove_node(RemoveNodeRequest { node_id, ..Default::default() }).await, "do not fit")?;
+    refused(
+        client
+            .remove_node(RemoveNodeRequest {
+                node_id,
+                ..Default::default()
+            })
+            .await,
+        "do not fit",
+    )?;
 
     for node in [&leader, &meta_leader] {
         fill(node, 90);
     }
     sleep(NOTICE_TIME).await;
-    refused(client.split_shard(SplitShardRequest { group_id, generation: None }).await, "nearly full")
+    refused(
+        client
+            .split_shard(SplitShardRequest {
+                group_id,
+                generation: None,
+            })
+            .await,
+        "nearly full",
+    )
 }
 
 /// A deleted namespace keeps its runs for its delay, even if the metadata leader's clock jumps past that. The system
@@ -143,20 +239,37 @@ pub(super) async fn for_lack_of_space(cluster: &TestCluster) -> anyhow::Result<(
 pub(super) async fn of_deletions_and_takeovers(cluster: &TestCluster) -> anyhow::Result<()> {
     let (_, [.., node]) = cluster.roles().await?;
     let (tenant, mut client) = (register(cluster, &node).await?, admin(&cluster.world, &node));
-    cluster.api(&node).start_workflow_execution(tenant.start("kept")).await?;
-    let wire = Wire { node: Arc::clone(&node), call_faults: Arc::clone(&cluster.world.call_faults) };
+    cluster
+        .api(&node)
+        .start_workflow_execution(tenant.start("kept"))
+        .await?;
+    let wire = Wire {
+        node: Arc::clone(&node),
+        call_faults: Arc::clone(&cluster.world.call_faults),
+    };
     let mut operator = OperatorServiceClient::new(wire);
     let delete = |name: &str| DeleteNamespaceRequest {
         namespace: name.into(),
         namespace_delete_delay: script::millis(HOUR_MS.unsigned_abs()),
         ..Default::default()
     };
-    refused(operator.delete_namespace(delete("temporal-system")).await, "system namespace")?;
+    refused(
+        operator.delete_namespace(delete("temporal-system")).await,
+        "system namespace",
+    )?;
     let periods = [("completed".to_owned(), 1)].into();
-    let outdated = ConfirmRetentionRequest { namespace: tenant.name.clone(), periods, without_archival: false };
+    let outdated = ConfirmRetentionRequest {
+        namespace: tenant.name.clone(),
+        periods,
+        without_archival: false,
+    };
     refused(client.confirm_retention(outdated).await, "changed since the preview")?;
 
-    let namespace = operator.delete_namespace(delete(&tenant.name)).await?.into_inner().deleted_namespace;
+    let namespace = operator
+        .delete_namespace(delete(&tenant.name))
+        .await?
+        .into_inner()
+        .deleted_namespace;
     sleep(NOTICE_TIME).await;
     // No two clocks agree, so the metadata leader cannot hand over. Then all are corrected.
     for step_ms in [2 * HOUR_MS, 0] {
@@ -174,11 +287,20 @@ pub(super) async fn of_deletions_and_takeovers(cluster: &TestCluster) -> anyhow:
         }
         sleep(NOTICE_TIME * 2).await;
     }
-    client.undelete_namespace(UndeleteNamespaceRequest { namespace }).await.context("violated: an early removal")?;
-    ensure!(exists(cluster, &node, "kept").await?, "violated: a run was deleted during the delay");
+    client
+        .undelete_namespace(UndeleteNamespaceRequest { namespace })
+        .await
+        .context("violated: an early removal")?;
+    ensure!(
+        exists(cluster, &node, "kept").await?,
+        "violated: a run was deleted during the delay"
+    );
 
     client.hold_cluster(HoldClusterRequest { read_only: true }).await?;
-    refused(client.resume_cluster(ResumeClusterRequest::default()).await, "may have taken over")
+    refused(
+        client.resume_cluster(ResumeClusterRequest::default()).await,
+        "may have taken over",
+    )
 }
 
 pub(super) fn refused(outcome: Result<impl Debug, Status>, reason: &str) -> anyhow::Result<()> {

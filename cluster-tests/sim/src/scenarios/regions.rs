@@ -34,8 +34,15 @@ pub(super) async fn lose_one(seed: u64) -> anyhow::Result<()> {
     watch_backups(&cluster).await?;
     drop(clients);
     watch_backups(&cluster).await?;
-    ensure!(terms(&cluster) == before, "violated: regions: the terms went from {before:?} to {:?}", terms(&cluster));
-    ensure!(repository.all_points().await?.len() >= 4, "violated: regions: there are too few restore points");
+    ensure!(
+        terms(&cluster) == before,
+        "violated: regions: the terms went from {before:?} to {:?}",
+        terms(&cluster)
+    );
+    ensure!(
+        repository.all_points().await?.len() >= 4,
+        "violated: regions: there are too few restore points"
+    );
 
     let (clients, lost) = (bank.spawn_clients(), cluster.roles().await?.1[0].clone());
     sleep(Duration::from_secs(3)).await;
@@ -47,9 +54,15 @@ pub(super) async fn lose_one(seed: u64) -> anyhow::Result<()> {
     sleep(Duration::from_secs(6)).await;
     let books = bank.close().await.context("violated: regions")?;
     check_transfers(&books).context("violated: regions")?;
-    let kept: BTreeSet<String> = books.values().flat_map(|books| &books.requested).map(Transfer::to_string).collect();
-    let missing =
-        bank.writes().into_iter().find(|write| write.acknowledged.is_some() && !kept.contains(&write.message));
+    let kept: BTreeSet<String> = books
+        .values()
+        .flat_map(|books| &books.requested)
+        .map(Transfer::to_string)
+        .collect();
+    let missing = bank
+        .writes()
+        .into_iter()
+        .find(|write| write.acknowledged.is_some() && !kept.contains(&write.message));
     ensure!(missing.is_none(), "violated: regions: {missing:?} was lost");
     check_points(&repository, &bank.writes()).await.map(drop)
 }
@@ -59,10 +72,21 @@ pub(super) async fn round_trips(seed: u64) -> anyhow::Result<()> {
     let cluster = cluster(seed, 3).await?;
     let home = cluster.world.nodes().pop().context("there is no node")?;
     let view = internals(&home)?.meta.view();
-    let region = locality::region(home.id().and_then(|id| view.member(id)).context("the node is no member")?);
-    cluster.configure(ConfigurePlacement { preferred_region: Some(region.into()), ..Default::default() }).await?;
+    let region = locality::region(
+        home.id()
+            .and_then(|id| view.member(id))
+            .context("the node is no member")?,
+    );
+    cluster
+        .configure(ConfigurePlacement {
+            preferred_region: Some(region.into()),
+            ..Default::default()
+        })
+        .await?;
     let leads_all = async || cluster.world.shards().iter().all(|shard| leads(&home, shard.group_id));
-    until("leaders in the preferred region", leads_all).await.context("violated: regions")?;
+    until("leaders in the preferred region", leads_all)
+        .await
+        .context("violated: regions")?;
     cluster.settle().await?;
 
     let worker = tokio::spawn(one_activity::work(cluster.api(&home)));
@@ -70,11 +94,18 @@ pub(super) async fn round_trips(seed: u64) -> anyhow::Result<()> {
     for number in 0..21 {
         times.push(one_activity::run(cluster.api(&home), &format!("w{number}")).await?);
     }
-    ensure!(!worker.is_finished(), "violated: regions: the worker failed: {:?}", worker.await);
+    ensure!(
+        !worker.is_finished(),
+        "violated: regions: the worker failed: {:?}",
+        worker.await
+    );
     times.sort();
     let round_trips = times[times.len() / 2].div_duration_f64(ROUND_TRIP);
     println!("a workflow with one activity takes {round_trips:.1} round trips");
-    ensure!(round_trips <= ROUND_TRIPS_MAX, "violated: regions: {round_trips:.1} round trips: {times:?}");
+    ensure!(
+        round_trips <= ROUND_TRIPS_MAX,
+        "violated: regions: {round_trips:.1} round trips: {times:?}"
+    );
     Ok(())
 }
 
@@ -88,10 +119,16 @@ pub(super) async fn failover(seed: u64) -> anyhow::Result<()> {
         lose(&cluster, &leader);
         let began = Instant::now();
         // The survivor forwards this call to the lost leader, and must not wait for the link to time out.
-        cluster.start_workflow_at(&survivor).await.context("violated: regions")?;
+        cluster
+            .start_workflow_at(&survivor)
+            .await
+            .context("violated: regions")?;
         let took = began.elapsed();
         println!("the failover of a {state} shard takes {took:?}");
-        ensure!(took < FAILOVER_MAX, "violated: regions: the failover of a {state} shard took {took:?}");
+        ensure!(
+            took < FAILOVER_MAX,
+            "violated: regions: the failover of a {state} shard took {took:?}"
+        );
         for other in cluster.world.nodes() {
             cluster.world.network.heal_both(&leader.host, &other.host);
         }
@@ -102,7 +139,12 @@ pub(super) async fn failover(seed: u64) -> anyhow::Result<()> {
 }
 
 async fn cluster(seed: u64, shards: u32) -> anyhow::Result<TestCluster> {
-    let options = Options { topology: Topology::Regions, mixed: false, small_caches: false, ..Options::draw(seed) };
+    let options = Options {
+        topology: Topology::Regions,
+        mixed: false,
+        small_caches: false,
+        ..Options::draw(seed)
+    };
     let cluster = TestCluster::with_options(Options { shards, ..options }).await?;
     cluster.settle().await?;
     Ok(cluster)
@@ -130,7 +172,11 @@ fn terms(cluster: &TestCluster) -> BTreeMap<(u64, u64), u64> {
     let mut terms = BTreeMap::new();
     for node in cluster.world.nodes() {
         let replicas = node.up().map(|up| statuses(&up)).unwrap_or_default();
-        terms.extend(replicas.iter().map(|status| ((node.number, status.group_id), status.term)));
+        terms.extend(
+            replicas
+                .iter()
+                .map(|status| ((node.number, status.group_id), status.term)),
+        );
     }
     terms
 }

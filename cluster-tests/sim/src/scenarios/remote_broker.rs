@@ -25,7 +25,10 @@ pub(super) async fn costs_no_round_trip(cluster: &TestCluster) -> anyhow::Result
     let (nodes, latency) = (cluster.world.nodes(), ROUND_TRIP / 2);
     for from in &nodes {
         for to in nodes.iter().filter(|to| to.number != from.number) {
-            cluster.world.network.set_latency(&from.host, &to.host, latency..=latency);
+            cluster
+                .world
+                .network
+                .set_latency(&from.host, &to.host, latency..=latency);
         }
     }
     let mut fastest = Duration::MAX;
@@ -34,7 +37,10 @@ pub(super) async fn costs_no_round_trip(cluster: &TestCluster) -> anyhow::Result
         run_workflow(&cluster.api(&leader), &tenant, &format!("w-{number}")).await?;
         fastest = fastest.min(began.elapsed());
     }
-    ensure!(fastest < ROUND_TRIP * (COMMITS + 1), "a workflow took {fastest:?}, with round trips of {ROUND_TRIP:?}");
+    ensure!(
+        fastest < ROUND_TRIP * (COMMITS + 1),
+        "a workflow took {fastest:?}, with round trips of {ROUND_TRIP:?}"
+    );
     Ok(())
 }
 
@@ -46,21 +52,35 @@ async fn run_workflow(api: &Service, tenant: &Tenant, id: &str) -> anyhow::Resul
         commands: vec![command],
         ..Default::default()
     };
-    let (task, started) = tokio::join!(poll(api, &tenant.name), caller.start_workflow_execution(tenant.start(id)));
+    let (task, started) = tokio::join!(
+        poll(api, &tenant.name),
+        caller.start_workflow_execution(tenant.start(id))
+    );
     started?;
 
     let schedule = completion(task?.task_token, script::activity("a", ""));
     let (namespace, task_queue) = (tenant.name.clone(), Some(script::queue()));
-    let request = timed(PollActivityTaskQueueRequest { namespace, task_queue, ..Default::default() });
-    let (activity, scheduled) =
-        tokio::join!(poller.poll_activity_task_queue(request), caller.respond_workflow_task_completed(schedule));
+    let request = timed(PollActivityTaskQueueRequest {
+        namespace,
+        task_queue,
+        ..Default::default()
+    });
+    let (activity, scheduled) = tokio::join!(
+        poller.poll_activity_task_queue(request),
+        caller.respond_workflow_task_completed(schedule)
+    );
     scheduled?;
 
     let task_token = activity?.into_inner().task_token;
-    let result = RespondActivityTaskCompletedRequest { task_token, ..Default::default() };
+    let result = RespondActivityTaskCompletedRequest {
+        task_token,
+        ..Default::default()
+    };
     let (task, completed) = tokio::join!(poll(api, &tenant.name), caller.respond_activity_task_completed(result));
     completed?;
 
-    caller.respond_workflow_task_completed(completion(task?.task_token, script::complete(""))).await?;
+    caller
+        .respond_workflow_task_completed(completion(task?.task_token, script::complete("")))
+        .await?;
     Ok(())
 }

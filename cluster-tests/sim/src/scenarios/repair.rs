@@ -27,7 +27,13 @@ const CHANGES_MAX: u64 = 500;
 /// Returns a cluster that purges no log entries and compares replicas only on request.
 pub(super) async fn cluster(seed: u64, shards: u32) -> anyhow::Result<TestCluster> {
     let flush_interval = Duration::from_secs(3_600);
-    let options = Options { shards, mixed: false, flush_interval, keep_log_kib: 4_096, ..Options::draw(seed) };
+    let options = Options {
+        shards,
+        mixed: false,
+        flush_interval,
+        keep_log_kib: 4_096,
+        ..Options::draw(seed)
+    };
     TestCluster::with_options(options).await
 }
 
@@ -42,7 +48,10 @@ pub(super) async fn from_stale_replica(cluster: &TestCluster, has_power_cuts: bo
     for to in [&victim, &leader, &victim, &leader] {
         cluster.transfer(shard, to).await?;
     }
-    cluster.api(&leader).start_workflow_execution(tenant.start("last")).await?;
+    cluster
+        .api(&leader)
+        .start_workflow_execution(tenant.start("last"))
+        .await?;
     let vote = repair::vote(&victim, shard)?;
     world.crash(&leader, false);
     corrupt_at_rest(cluster, &victim, &row).await?;
@@ -50,7 +59,10 @@ pub(super) async fn from_stale_replica(cluster: &TestCluster, has_power_cuts: bo
     repair(cluster, &victim, has_power_cuts).await?;
     repair::check_vote(&victim, shard, vote)?;
     until("a new leader", async || exists(cluster, &stale, "last").await.is_ok()).await?;
-    ensure!(exists(cluster, &stale, "last").await?, "violated: repair: an acknowledged start is lost");
+    ensure!(
+        exists(cluster, &stale, "last").await?,
+        "violated: repair: an acknowledged start is lost"
+    );
     world.start(&leader);
     check_rows(cluster).await
 }
@@ -90,7 +102,10 @@ pub(super) async fn diverged_leader(cluster: &mut TestCluster) -> anyhow::Result
     for round in 0..4 {
         alter(&victim, &row, b"altered")?;
         let report = check(cluster, &other, shard).await?;
-        ensure!(report.diverged == Vec::from_iter(victim.id()), "violated: repair: the check found {report:?}");
+        ensure!(
+            report.diverged == Vec::from_iter(victim.id()),
+            "violated: repair: the check found {report:?}"
+        );
         until("the node to end", async || victim.wants_restart()).await?;
         if round < 3 {
             repair(cluster, &victim, round == 0).await?;
@@ -104,7 +119,10 @@ pub(super) async fn diverged_leader(cluster: &mut TestCluster) -> anyhow::Result
         cluster.world.start(&victim);
         let event = cluster.node_events.recv().await;
         let has_given_up = matches!(&event, Some(NodeEvent::Ended(_, why)) if why.contains("was repaired 3 times"));
-        ensure!(has_given_up, "violated: repair: the fourth repair in a day led to {event:?}");
+        ensure!(
+            has_given_up,
+            "violated: repair: the fourth repair in a day led to {event:?}"
+        );
     }
     Ok(())
 }
@@ -116,16 +134,25 @@ pub(super) async fn beside_diverged_replica(cluster: &TestCluster) -> anyhow::Re
     // Sources are asked in the order of their ids.
     let mut nodes = cluster.world.nodes();
     nodes.sort_by_key(|node| node.id());
-    let [unaware, _, victim] = nodes.as_slice() else { anyhow::bail!("the cluster does not have three nodes") };
+    let [unaware, _, victim] = nodes.as_slice() else {
+        anyhow::bail!("the cluster does not have three nodes")
+    };
     let row = history_row(victim, group_id)?;
     let original = victim.store().get(&row)?;
     alter(unaware, &row, b"altered")?;
     alter(victim, &row, b"altered")?;
     let node_ids = [unaware, victim].into_iter().filter_map(|node| node.id()).collect();
-    internals(victim)?.health.repair.report_divergence(Divergence { group_id, index: 1, node_ids });
+    internals(victim)?.health.repair.report_divergence(Divergence {
+        group_id,
+        index: 1,
+        node_ids,
+    });
     until("the node to end", async || victim.wants_restart()).await?;
     repair(cluster, victim, false).await?;
-    ensure!(victim.store().get(&row)? == original, "violated: repair: the rows came from a diverged replica");
+    ensure!(
+        victim.store().get(&row)? == original,
+        "violated: repair: the rows came from a diverged replica"
+    );
     Ok(())
 }
 
@@ -156,9 +183,15 @@ pub(super) async fn two_nodes(cluster: &TestCluster) -> anyhow::Result<()> {
     let report = check(cluster, &absent, shard).await?;
     sleep(Duration::from_secs(2)).await;
     let is_only_reported = report.is_disputed && world.nodes().iter().all(|node| !node.wants_restart());
-    ensure!(is_only_reported, "violated: repair: without a majority, the check found {report:?}");
+    ensure!(
+        is_only_reported,
+        "violated: repair: without a majority, the check found {report:?}"
+    );
     let health = internals(&absent)?.health;
-    ensure!(health.repair.status().disputed_groups == [shard], "violated: repair: the dispute is not reported");
+    ensure!(
+        health.repair.status().disputed_groups == [shard],
+        "violated: repair: the dispute is not reported"
+    );
     alter(&first, &row, &original)?;
     alter(&second, &row, &original)?;
     until("the end of the dispute", async || health.repair.disputes().is_empty()).await
@@ -168,7 +201,10 @@ pub(super) async fn two_nodes(cluster: &TestCluster) -> anyhow::Result<()> {
 async fn populate(cluster: &TestCluster, node: &Arc<SimNode>) -> anyhow::Result<Tenant> {
     let tenant = register(cluster, node).await?;
     for number in 0..16 {
-        cluster.api(node).start_workflow_execution(tenant.start(&format!("w{number}"))).await?;
+        cluster
+            .api(node)
+            .start_workflow_execution(tenant.start(&format!("w{number}")))
+            .await?;
     }
     sleep(Duration::from_secs(1)).await;
     for node in cluster.world.nodes() {
@@ -179,7 +215,10 @@ async fn populate(cluster: &TestCluster, node: &Arc<SimNode>) -> anyhow::Result<
 
 /// Restarts a node that has found damage until it is repaired and running.
 async fn repair(cluster: &TestCluster, node: &Arc<SimNode>, has_power_cuts: bool) -> anyhow::Result<()> {
-    let is_repaired = || node.up().is_some_and(|up| up.internals.health.repair.status().recent_repairs > 0);
+    let is_repaired = || {
+        node.up()
+            .is_some_and(|up| up.internals.health.repair.status().recent_repairs > 0)
+    };
     let mut changes = 0;
     while changes < CHANGES_MAX {
         cluster.world.crash(node, true);
@@ -187,7 +226,10 @@ async fn repair(cluster: &TestCluster, node: &Arc<SimNode>, has_power_cuts: bool
             node.disk.cut_power_after(changes);
         }
         cluster.world.start(node);
-        let ended = until("the repair", async || is_repaired() || node.wants_restart() || !node.has_power()).await;
+        let ended = until("the repair", async || {
+            is_repaired() || node.wants_restart() || !node.has_power()
+        })
+        .await;
         ended.context("violated: repair")?;
         if is_repaired() && node.has_power() {
             node.disk.cut_power_after(u64::MAX / 2);
@@ -199,7 +241,10 @@ async fn repair(cluster: &TestCluster, node: &Arc<SimNode>, has_power_cuts: bool
 }
 
 async fn check(cluster: &TestCluster, node: &Arc<SimNode>, group_id: u64) -> anyhow::Result<CheckReplicasResponse> {
-    let request = CheckReplicasRequest { group_id, start: Bytes::new() };
+    let request = CheckReplicasRequest {
+        group_id,
+        start: Bytes::new(),
+    };
     Ok(admin(&cluster.world, node).check_replicas(request).await?.into_inner())
 }
 
@@ -212,11 +257,26 @@ async fn check_rows(cluster: &TestCluster) -> anyhow::Result<()> {
 
 /// Returns the key of a batch of history events in the shard. Nothing changes such a row.
 fn history_row(node: &SimNode, shard: u64) -> anyhow::Result<Bytes> {
-    let extent = internals(node)?.groups.group(shard).and_then(|group| group.extent()).context("no replica")?;
+    let extent = internals(node)?
+        .groups
+        .group(shard)
+        .and_then(|group| group.extent())
+        .context("no replica")?;
     let range = keys::slot_range(extent.first_slot.try_into()?, extent.end_slot.try_into()?);
-    let rows = node.store().page(&range, Direction::Forward, Limit { rows: usize::MAX, bytes: usize::MAX })?.rows;
+    let rows = node
+        .store()
+        .page(
+            &range,
+            Direction::Forward,
+            Limit {
+                rows: usize::MAX,
+                bytes: usize::MAX,
+            },
+        )?
+        .rows;
     let mut keys = rows.into_iter().map(|(key, _)| key);
-    keys.find(|key| matches!(Key::parse(key), Ok((_, Key::History { .. })))).context("the shard has no history")
+    keys.find(|key| matches!(Key::parse(key), Ok((_, Key::History { .. }))))
+        .context("the shard has no history")
 }
 
 /// Changes a row on one node, with a valid checksum.

@@ -43,9 +43,27 @@ const TASK_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 /// Moves money under faults of the nodes and the store, destroys all disks, restores a random point, and lets the
 /// transfers finish. Some of the faults are aimed at the `splits`.
 pub(super) async fn under_faults(seed: u64, splits: u64) -> anyhow::Result<()> {
-    let options = Options { nodes: 3, shards: 3, call_ms_max: 3, fault_pause_ms: 9_000, ..Options::draw(seed) };
-    let options = Options { faults: FAULTS.into(), targeted_power_cuts: false, copies_after: None, ..options };
-    let (world, node_events) = World::new(Options { external_signals: false, splits, ..options }, None)?;
+    let options = Options {
+        nodes: 3,
+        shards: 3,
+        call_ms_max: 3,
+        fault_pause_ms: 9_000,
+        ..Options::draw(seed)
+    };
+    let options = Options {
+        faults: FAULTS.into(),
+        targeted_power_cuts: false,
+        copies_after: None,
+        ..options
+    };
+    let (world, node_events) = World::new(
+        Options {
+            external_signals: false,
+            splits,
+            ..options
+        },
+        None,
+    )?;
     world.call_faults.heal();
     tokio::spawn(nemesis::supervise(Arc::clone(&world), node_events));
     for _ in 0..world.options.nodes {
@@ -60,11 +78,16 @@ pub(super) async fn under_faults(seed: u64, splits: u64) -> anyhow::Result<()> {
     world.blobs.set_fault(None);
 
     let points = check_points(&repository, &bank.writes()).await?;
-    let point = Rng::of(seed, "point").pick(&points).context("there is no restore point")?;
+    let point = Rng::of(seed, "point")
+        .pick(&points)
+        .context("there is no restore point")?;
     backups::restore_cluster(&world, &repository, point).await?;
     backups::resume(&world).await?;
     let accepted = bank.replay_completions().await;
-    ensure!(accepted == 0, "violated: restore: {accepted} workflow tasks of the lost cluster were accepted");
+    ensure!(
+        accepted == 0,
+        "violated: restore: {accepted} workflow tasks of the lost cluster were accepted"
+    );
     let _workers = bank.spawn_workers();
     check_books(&bank.close().await.context("violated: restore")?, point, &bank.writes())?;
     let violations = [world.ledger.violations(), crate::panics()].concat();
@@ -85,15 +108,27 @@ pub(super) async fn across_splits(cluster: &TestCluster) -> anyhow::Result<()> {
         split(cluster, &newest).await?;
         let wanted = repository.all_points().await?.len() + 2;
         let has_more = async || repository.all_points().await.is_ok_and(|all| all.len() >= wanted);
-        until("points after the split", has_more).await.context("violated: restore")?;
+        until("points after the split", has_more)
+            .await
+            .context("violated: restore")?;
     }
     drop(workload);
     backups::destroy_cluster(world).await;
-    let after = check_points(&repository, &bank.writes()).await?.pop().context("there is no restore point")?;
-    ensure!(after.base_id == before.base_id, "violated: restore: a split ended the chain of points");
+    let after = check_points(&repository, &bank.writes())
+        .await?
+        .pop()
+        .context("there is no restore point")?;
+    ensure!(
+        after.base_id == before.base_id,
+        "violated: restore: a split ended the chain of points"
+    );
     for (point, shards) in [(&before, 1), (&after, 3)] {
         backups::restore_cluster(world, &repository, point).await?;
-        ensure!(world.shards().len() == shards, "violated: restore: {point:?} has {:?}", world.shards());
+        ensure!(
+            world.shards().len() == shards,
+            "violated: restore: {point:?} has {:?}",
+            world.shards()
+        );
         backups::resume(world).await?;
         let _workers = bank.spawn_workers();
         check_books(&bank.close().await.context("violated: restore")?, point, &bank.writes())?;
@@ -111,8 +146,16 @@ pub(super) async fn point_across_slow_link(cluster: &TestCluster) -> anyhow::Res
     let far = cluster.other(&[&coordinator])?;
     let near = cluster.other(&[&coordinator, &far])?;
     let view = internals(&coordinator)?.meta.view();
-    let id = view.namespace(NAMESPACE).context("there is no namespace")?.record.id.clone();
-    let tenant = Tenant { name: NAMESPACE.into(), id };
+    let id = view
+        .namespace(NAMESPACE)
+        .context("there is no namespace")?
+        .record
+        .id
+        .clone();
+    let tenant = Tenant {
+        name: NAMESPACE.into(),
+        id,
+    };
     let targets = [(&near, id_led_by(&near, &tenant)?), (&far, id_led_by(&far, &tenant)?)];
     for (_, workflow_id) in &targets {
         bank.start(workflow_id, TASK_TIMEOUT_MAX).await?;
@@ -121,15 +164,21 @@ pub(super) async fn point_across_slow_link(cluster: &TestCluster) -> anyhow::Res
     first_point(&repository).await?;
 
     let latency = Duration::from_millis(30);
-    world.network.set_latency(&coordinator.host, &far.host, latency..=latency);
+    world
+        .network
+        .set_latency(&coordinator.host, &far.host, latency..=latency);
     let (wanted, end) = (repository.all_points().await?.len() + 1, Instant::now() + WAIT_TIMEOUT);
     for (number, (node, workflow_id)) in targets.iter().cycle().enumerate() {
-        bank.signal_through(cluster.api(node), workflow_id, &format!("note-{number}")).await?;
+        bank.signal_through(cluster.api(node), workflow_id, &format!("note-{number}"))
+            .await?;
         sleep(Duration::from_millis(8)).await;
         if repository.all_points().await?.len() >= wanted {
             break;
         }
-        ensure!(Instant::now() < end, "timed out waiting for a point across the slow link");
+        ensure!(
+            Instant::now() < end,
+            "timed out waiting for a point across the slow link"
+        );
     }
     check_points(&repository, &bank.writes()).await.map(drop)
 }
@@ -140,8 +189,11 @@ pub(super) async fn point_while_log_fails(cluster: &TestCluster) -> anyhow::Resu
     bank.start("journal", TASK_TIMEOUT_MAX).await?;
     let repository = backups::schedule(world).await?;
     first_point(&repository).await?;
-    world.blobs.set_faults(|call| call.name.ends_with(".log").then_some(StoreFault::Fail));
-    bank.signal_through(cluster.api(&cluster.other(&[])?), "journal", "note").await?;
+    world
+        .blobs
+        .set_faults(|call| call.name.ends_with(".log").then_some(StoreFault::Fail));
+    bank.signal_through(cluster.api(&cluster.other(&[])?), "journal", "note")
+        .await?;
     sleep(Duration::from_secs(12)).await;
     backups::destroy_cluster(world).await;
     world.blobs.set_fault(None);
@@ -163,20 +215,42 @@ pub(super) async fn token_from_lost_timeline(cluster: &TestCluster) -> anyhow::R
     backups::resume(world).await?;
 
     let commands = vec![script::complete("lost")];
-    let request = RespondWorkflowTaskCompletedRequest { task_token, commands, ..Default::default() };
-    let completed = bank.retry(request, |mut api, call| async move { api.respond_workflow_task_completed(call).await });
-    ensure!(completed.await.is_err(), "violated: restore: a workflow task of the lost cluster was accepted");
+    let request = RespondWorkflowTaskCompletedRequest {
+        task_token,
+        commands,
+        ..Default::default()
+    };
+    let completed = bank.retry(request, |mut api, call| async move {
+        api.respond_workflow_task_completed(call).await
+    });
+    ensure!(
+        completed.await.is_err(),
+        "violated: restore: a workflow task of the lost cluster was accepted"
+    );
     let restored = deployments::describe(cluster, &cluster.other(&[])?, NAMESPACE).await?;
-    ensure!(restored == deployment, "violated: restore: a deployment was restored as {restored:?}");
-    complete_task(&cluster.api(&cluster.other(&[])?), NAMESPACE, vec![script::complete("restored")]).await
+    ensure!(
+        restored == deployment,
+        "violated: restore: a deployment was restored as {restored:?}"
+    );
+    complete_task(
+        &cluster.api(&cluster.other(&[])?),
+        NAMESPACE,
+        vec![script::complete("restored")],
+    )
+    .await
 }
 
 /// Runs the workload and continuous backup. Returns in the middle of both, once there are several points.
 async fn back_up_under_faults(world: &Arc<World>, bank: &Arc<Bank>) -> anyhow::Result<Repository> {
     let _workload = (bank.spawn_workers(), bank.spawn_clients());
-    world.blobs.set_faults(|call| call.name.ends_with(".chunk").then_some(StoreFault::Fail));
+    world
+        .blobs
+        .set_faults(|call| call.name.ends_with(".chunk").then_some(StoreFault::Fail));
     let repository = backups::schedule(world).await?;
-    let (mut rng, chunks_from) = (Rng::of(world.options.seed, "store faults"), Instant::now() + Duration::from_secs(5));
+    let (mut rng, chunks_from) = (
+        Rng::of(world.options.seed, "store faults"),
+        Instant::now() + Duration::from_secs(5),
+    );
     world.blobs.set_faults(move |call| match rng.below(100) {
         _ if call.operation != Operation::Put => None,
         // The chunks are then read again, so they reflect entries that the log has too.
@@ -187,12 +261,18 @@ async fn back_up_under_faults(world: &Arc<World>, bank: &Arc<Bank>) -> anyhow::R
     });
     let nemesis = tokio::spawn(nemesis::run(Arc::clone(world)));
     sleep(FAULT_PHASE).await;
-    let taken = until("several points", async || repository.all_points().await.is_ok_and(|all| all.len() >= 3)).await;
+    let taken = until("several points", async || {
+        repository.all_points().await.is_ok_and(|all| all.len() >= 3)
+    })
+    .await;
     nemesis.abort();
     taken.map(|()| repository)
 }
 
 pub(super) async fn first_point(repository: &Repository) -> anyhow::Result<PointRef> {
-    until("a restore point", async || repository.find_point(&PointSelector::Latest).await.is_ok()).await?;
+    until("a restore point", async || {
+        repository.find_point(&PointSelector::Latest).await.is_ok()
+    })
+    .await?;
     Ok(repository.find_point(&PointSelector::Latest).await?)
 }

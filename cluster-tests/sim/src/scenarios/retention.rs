@@ -35,10 +35,18 @@ pub(super) async fn by_outcome(cluster: &TestCluster) -> anyhow::Result<()> {
         set(&node, &mut retention, outcome, period).await?;
     }
     for number in 0..2 * WORKFLOWS {
-        api.clone().start_workflow_execution(tenant.start(&number.to_string())).await?;
-        retention.closed(close(&api, &tenant.name, script::continue_as_new("", 0)).await?, "continued-as-new");
-        let (command, outcome) =
-            if number < WORKFLOWS { (fail(), "failed") } else { (script::complete(""), "completed") };
+        api.clone()
+            .start_workflow_execution(tenant.start(&number.to_string()))
+            .await?;
+        retention.closed(
+            close(&api, &tenant.name, script::continue_as_new("", 0)).await?,
+            "continued-as-new",
+        );
+        let (command, outcome) = if number < WORKFLOWS {
+            (fail(), "failed")
+        } else {
+            (script::complete(""), "completed")
+        };
         retention.closed(close(&api, &tenant.name, command).await?, outcome);
         if number + 1 == WORKFLOWS {
             set(&node, &mut retention, "failed", LONG).await?;
@@ -66,7 +74,9 @@ async fn until_purged(retention: &mut Retention, api: &Service, outcome: &'stati
 /// Sets a retention directly, because the API's minimum is much longer than a scenario.
 async fn set(node: &SimNode, retention: &mut Retention, outcome: &'static str, period: Duration) -> anyhow::Result<()> {
     let mut namespace = record(node)?;
-    namespace.data.insert(format!("{KEY_PREFIX}{outcome}"), format!("{}s", period.as_secs()));
+    namespace
+        .data
+        .insert(format!("{KEY_PREFIX}{outcome}"), format!("{}s", period.as_secs()));
     retention.set(outcome, period);
     let put = meta_call::Kind::PutNamespace(namespace);
     let changed = internals(node)?.meta.call(put, Instant::now() + WAIT_TIMEOUT).await;
@@ -77,13 +87,23 @@ async fn set(node: &SimNode, retention: &mut Retention, outcome: &'static str, p
 async fn close(api: &Service, namespace: &str, command: Command) -> anyhow::Result<WorkflowExecution> {
     let task = poll(api, namespace).await?;
     let (task_token, commands) = (task.task_token, vec![command]);
-    let request = RespondWorkflowTaskCompletedRequest { task_token, commands, ..Default::default() };
+    let request = RespondWorkflowTaskCompletedRequest {
+        task_token,
+        commands,
+        ..Default::default()
+    };
     api.clone().respond_workflow_task_completed(request).await?;
     task.workflow_execution.context("the task names no run")
 }
 
 fn fail() -> Command {
-    let attributes = FailWorkflowExecutionCommandAttributes { failure: Some(Default::default()) };
+    let attributes = FailWorkflowExecutionCommandAttributes {
+        failure: Some(Default::default()),
+    };
     let attributes = Some(Attributes::FailWorkflowExecutionCommandAttributes(attributes));
-    Command { command_type: CommandType::FailWorkflowExecution.into(), attributes, ..Command::default() }
+    Command {
+        command_type: CommandType::FailWorkflowExecution.into(),
+        attributes,
+        ..Command::default()
+    }
 }

@@ -36,22 +36,40 @@ const AFTER_LEASE: Duration = Duration::from_millis(440);
 pub(super) async fn delivers_only_settled_tasks(cluster: &TestCluster) -> anyhow::Result<()> {
     let (api, tenant) = connect(cluster).await?;
     for id in ["queried", "updated", "signaled", "late", "quiet"] {
-        let start = StartWorkflowExecutionRequest { task_queue: queue(id), ..tenant.start(id) };
+        let start = StartWorkflowExecutionRequest {
+            task_queue: queue(id),
+            ..tenant.start(id)
+        };
         api.clone().start_workflow_execution(start).await?;
     }
     let query = QueryWorkflowRequest {
         namespace: tenant.name.clone(),
         execution: execution("queried", ""),
-        query: Some(WorkflowQuery { query_type: "state".into(), ..Default::default() }),
+        query: Some(WorkflowQuery {
+            query_type: "state".into(),
+            ..Default::default()
+        }),
         ..Default::default()
     };
-    let meta = Some(Meta { update_id: "slow".into(), ..Default::default() });
-    let input = Some(update::Input { name: "note".into(), ..Default::default() });
+    let meta = Some(Meta {
+        update_id: "slow".into(),
+        ..Default::default()
+    });
+    let input = Some(update::Input {
+        name: "note".into(),
+        ..Default::default()
+    });
     let update = UpdateWorkflowExecutionRequest {
         namespace: tenant.name.clone(),
         workflow_execution: execution("updated", ""),
-        wait_policy: Some(WaitPolicy { lifecycle_stage: UpdateWorkflowExecutionLifecycleStage::Completed.into() }),
-        request: Some(update::Request { meta, input, ..Default::default() }),
+        wait_policy: Some(WaitPolicy {
+            lifecycle_stage: UpdateWorkflowExecutionLifecycleStage::Completed.into(),
+        }),
+        request: Some(update::Request {
+            meta,
+            input,
+            ..Default::default()
+        }),
         ..Default::default()
     };
     let signal = SignalWorkflowExecutionRequest {
@@ -68,7 +86,9 @@ pub(super) async fn delivers_only_settled_tasks(cluster: &TestCluster) -> anyhow
     };
     let (_, _, _, quiet, signaled, queried, updated, late) = tokio::join!(
         timeout(2 * SYNC, async { api.clone().query_workflow(timed(query)).await }),
-        timeout(2 * SYNC, async { api.clone().update_workflow_execution(timed(update)).await }),
+        timeout(2 * SYNC, async {
+            api.clone().update_workflow_execution(timed(update)).await
+        }),
         async {
             sleep(DELIVERY).await;
             api.clone().signal_workflow_execution(timed(signal)).await
@@ -79,18 +99,38 @@ pub(super) async fn delivers_only_settled_tasks(cluster: &TestCluster) -> anyhow
         task("updated", 2 * DELIVERY),
         task("late", AFTER_LEASE),
     );
-    ensure!(signaled? >= SYNC, "violated: soft-starts: a worker saw a signal that was not committed");
-    ensure!(queried? >= SYNC, "violated: soft-starts: a query reached a worker without a barrier");
-    ensure!(updated? >= SYNC, "violated: soft-starts: an update reached a worker without a barrier");
-    ensure!(late? >= SYNC, "violated: soft-starts: a leader without a lease delivered a task at once");
-    ensure!(quiet? < SYNC, "a task waited for a batch that does not change its workflow");
+    ensure!(
+        signaled? >= SYNC,
+        "violated: soft-starts: a worker saw a signal that was not committed"
+    );
+    ensure!(
+        queried? >= SYNC,
+        "violated: soft-starts: a query reached a worker without a barrier"
+    );
+    ensure!(
+        updated? >= SYNC,
+        "violated: soft-starts: an update reached a worker without a barrier"
+    );
+    ensure!(
+        late? >= SYNC,
+        "violated: soft-starts: a leader without a lease delivered a task at once"
+    );
+    ensure!(
+        quiet? < SYNC,
+        "a task waited for a batch that does not change its workflow"
+    );
     Ok(())
 }
 
 /// Checks that a long poll gets a run's result when the batch that closes the run is committed, and no sooner.
 pub(super) async fn withholds_result(cluster: &TestCluster) -> anyhow::Result<()> {
     let (api, tenant) = connect(cluster).await?;
-    let run_id = api.clone().start_workflow_execution(tenant.start("w")).await?.into_inner().run_id;
+    let run_id = api
+        .clone()
+        .start_workflow_execution(tenant.start("w"))
+        .await?
+        .into_inner()
+        .run_id;
     let read = GetWorkflowExecutionHistoryRequest {
         namespace: tenant.name.clone(),
         execution: execution("w", &run_id),
@@ -104,14 +144,28 @@ pub(super) async fn withholds_result(cluster: &TestCluster) -> anyhow::Result<()
         ..Default::default()
     };
     let began = slow_down(cluster);
-    let ((result, took), _) =
-        tokio::join!(async { (api.clone().get_workflow_execution_history(read).await, began.elapsed()) }, async {
+    let ((result, took), _) = tokio::join!(
+        async { (api.clone().get_workflow_execution_history(read).await, began.elapsed()) },
+        async {
             sleep(DELIVERY).await;
             api.clone().terminate_workflow_execution(timed(terminate)).await
-        });
-    let event = result?.into_inner().history.unwrap_or_default().events.pop().context("the long poll got no event")?;
-    ensure!(event.event_type() == EventType::WorkflowExecutionTerminated, "unexpected close event {event:?}");
-    ensure!(took >= SYNC, "violated: soft-starts: a client saw a result that was not committed");
+        }
+    );
+    let event = result?
+        .into_inner()
+        .history
+        .unwrap_or_default()
+        .events
+        .pop()
+        .context("the long poll got no event")?;
+    ensure!(
+        event.event_type() == EventType::WorkflowExecutionTerminated,
+        "unexpected close event {event:?}"
+    );
+    ensure!(
+        took >= SYNC,
+        "violated: soft-starts: a client saw a result that was not committed"
+    );
     Ok(())
 }
 
@@ -138,12 +192,18 @@ fn slow_down(cluster: &TestCluster) -> Instant {
 }
 
 fn queue(name: &str) -> Option<TaskQueue> {
-    Some(TaskQueue { name: name.into(), ..script::queue() })
+    Some(TaskQueue {
+        name: name.into(),
+        ..script::queue()
+    })
 }
 
 async fn poll(api: &Service, tenant: &Tenant, name: &str) -> anyhow::Result<()> {
-    let request =
-        PollWorkflowTaskQueueRequest { namespace: tenant.name.clone(), task_queue: queue(name), ..Default::default() };
+    let request = PollWorkflowTaskQueueRequest {
+        namespace: tenant.name.clone(),
+        task_queue: queue(name),
+        ..Default::default()
+    };
     let task = api.clone().poll_workflow_task_queue(timed(request)).await?.into_inner();
     ensure!(!task.task_token.is_empty(), "the queue {name} delivered no task");
     Ok(())

@@ -46,35 +46,69 @@ pub(super) async fn stops_and_resumes(cluster: &TestCluster) -> anyhow::Result<(
     .await?;
 
     let workflow_run_timeout = script::millis(20_000);
-    api.start_workflow_execution(StartWorkflowExecutionRequest { workflow_run_timeout, ..tenant.start("late") })
-        .await?;
+    api.start_workflow_execution(StartWorkflowExecutionRequest {
+        workflow_run_timeout,
+        ..tenant.start("late")
+    })
+    .await?;
 
-    let wire = Wire { node: Arc::clone(&node), call_faults: Arc::clone(&cluster.world.call_faults) };
+    let wire = Wire {
+        node: Arc::clone(&node),
+        call_faults: Arc::clone(&cluster.world.call_faults),
+    };
     let mut operator = OperatorServiceClient::new(wire);
-    operator.soft_delete_namespace(SoftDeleteNamespaceRequest { namespace: namespace(), ..Default::default() }).await?;
+    operator
+        .soft_delete_namespace(SoftDeleteNamespaceRequest {
+            namespace: namespace(),
+            ..Default::default()
+        })
+        .await?;
     set_retention(&node, 1_000).await?;
     sleep(Duration::from_secs(100)).await;
-    cluster.transfer(shard, &cluster.other(&[&cluster.leader(shard)?])?).await?;
+    cluster
+        .transfer(shard, &cluster.other(&[&cluster.leader(shard)?])?)
+        .await?;
     sleep(Duration::from_secs(100)).await;
     set_retention(&node, HOUR_MS).await?;
 
     let restored = node.clock.wall() / 1_000_000_000;
-    operator.restore_namespace(RestoreNamespaceRequest { namespace: namespace(), ..Default::default() }).await?;
-    ensure!(exists(cluster, &node, "closed").await?, "violated: soft-deletion: retention removed a run");
+    operator
+        .restore_namespace(RestoreNamespaceRequest {
+            namespace: namespace(),
+            ..Default::default()
+        })
+        .await?;
+    ensure!(
+        exists(cluster, &node, "closed").await?,
+        "violated: soft-deletion: retention removed a run"
+    );
     sleep(Duration::from_secs(5)).await;
-    cluster.transfer(shard, &cluster.other(&[&cluster.leader(shard)?])?).await?;
+    cluster
+        .transfer(shard, &cluster.other(&[&cluster.leader(shard)?])?)
+        .await?;
     sleep(Duration::from_secs(35)).await;
     let timers = TIMERS.map(|(id, _)| (id, EventType::TimerFired, restored));
     for (id, expected, due) in
-        timers.into_iter().chain([("late", EventType::WorkflowExecutionTimedOut, restored + GRACE)])
+        timers
+            .into_iter()
+            .chain([("late", EventType::WorkflowExecutionTimedOut, restored + GRACE)])
     {
         let read = GetWorkflowExecutionHistoryRequest {
             namespace: namespace(),
             execution: execution(id, ""),
             ..Default::default()
         };
-        let events = api.get_workflow_execution_history(read).await?.into_inner().history.unwrap_or_default().events;
-        let fired = events.iter().find(|event| event.event_type() == expected).and_then(|it| it.event_time);
+        let events = api
+            .get_workflow_execution_history(read)
+            .await?
+            .into_inner()
+            .history
+            .unwrap_or_default()
+            .events;
+        let fired = events
+            .iter()
+            .find(|event| event.event_type() == expected)
+            .and_then(|it| it.event_time);
         ensure!(
             fired.is_some_and(|fired| (due - CLOCK_SKEW_MAX..due + 5).contains(&fired.seconds)),
             "violated: soft-deletion: {id} has {expected:?} at {fired:?}, and the restore was at {restored}"

@@ -43,10 +43,16 @@ pub(super) async fn with_stale_map(cluster: &TestCluster) -> anyhow::Result<()> 
     cluster.start_workflows(WORKFLOWS).await?;
     cluster.world.network.cut_both(&stale.host, &meta_leader.host);
     split(cluster, &widest(cluster)?).await?;
-    ensure!(internals(&stale)?.meta.view().shards().count() == 1, "the map is not stale");
+    ensure!(
+        internals(&stale)?.meta.view().shards().count() == 1,
+        "the map is not stale"
+    );
     cluster.check_lists_at(&stale).await?;
     for _ in 0..WORKFLOWS {
-        cluster.start_workflow_at(&stale).await.context("violated: a start with a stale map")?;
+        cluster
+            .start_workflow_at(&stale)
+            .await
+            .context("violated: a start with a stale map")?;
     }
     cluster.check_lists_at(&stale).await
 }
@@ -75,11 +81,17 @@ pub(super) async fn with_crashes(mut cluster: TestCluster) -> anyhow::Result<()>
             };
             let outcome = tokio::try_join!(biased; split(&cluster, &parent), crash);
             outcome.with_context(|| format!("violated: case {case} when {step:?}"))?;
-            until("a formed cluster", async || is_formed(world)).await.context("violated")?;
+            until("a formed cluster", async || is_formed(world))
+                .await
+                .context("violated")?;
             cluster.check_lists().await?;
         }
     }
-    ensure!(world.shards().len() == 1 + 3 * Step::ALL.len(), "violated: a retry split again: {:?}", world.shards());
+    ensure!(
+        world.shards().len() == 1 + 3 * Step::ALL.len(),
+        "violated: a retry split again: {:?}",
+        world.shards()
+    );
     check_rows(&cluster).await
 }
 
@@ -88,7 +100,9 @@ pub(super) async fn with_waiting_calls(cluster: &TestCluster) -> anyhow::Result<
     let (_, [_, _, follower]) = cluster.roles().await?;
     let (api, tenant) = (cluster.api(&follower), register(cluster, &follower).await?);
     for number in 0..WORKFLOWS {
-        api.clone().start_workflow_execution(tenant.start(&number.to_string())).await?;
+        api.clone()
+            .start_workflow_execution(tenant.start(&number.to_string()))
+            .await?;
         complete_task(&api, &tenant.name, Vec::new()).await?;
     }
     let calls = try_join_all((0..WORKFLOWS).map(|number| query_or_update(api.clone(), &tenant, number)));
@@ -119,11 +133,20 @@ pub(super) async fn without_actor(cluster: &TestCluster) -> anyhow::Result<()> {
     let begin = async || {
         let meta = internals(&*cluster.leader(META_GROUP)?)?.meta;
         let call = meta_call::Kind::BeginSplit(Shard::clone(&*widest(cluster)?));
-        meta.call(call, Instant::now() + Duration::from_secs(5)).await.map_err(|rejection| anyhow!(rejection.message))
+        meta.call(call, Instant::now() + Duration::from_secs(5))
+            .await
+            .map_err(|rejection| anyhow!(rejection.message))
     };
     until("the intent", async || world.shards().len() > 1 || begin().await.is_ok()).await?;
-    until("both halves", async || world.shards().len() > 1).await.context("violated")?;
-    ensure!(!nodes.iter().any(|node| internals(node).is_ok_and(|node| node.clocks.is_trusted())), "an actor could run");
+    until("both halves", async || world.shards().len() > 1)
+        .await
+        .context("violated")?;
+    ensure!(
+        !nodes
+            .iter()
+            .any(|node| internals(node).is_ok_and(|node| node.clocks.is_trusted())),
+        "an actor could run"
+    );
 
     for node in &nodes {
         node.clock.set_offset_ms(0);
@@ -153,7 +176,9 @@ pub(super) async fn without_meta_group(cluster: &TestCluster) -> anyhow::Result<
     for node in &lost {
         world.start(node);
     }
-    until("both halves", async || world.shards().len() == 2).await.context("violated")?;
+    until("both halves", async || world.shards().len() == 2)
+        .await
+        .context("violated")?;
     check_rows(cluster).await
 }
 
@@ -162,10 +187,21 @@ pub(super) async fn during_check(cluster: &TestCluster) -> anyhow::Result<()> {
     let (world, parent, node) = (&cluster.world, widest(cluster)?, cluster.leader(META_GROUP)?);
     tokio::spawn(request(Arc::clone(world), Arc::clone(&parent)));
     ensure!(Step::Applied.wait(world, &parent).await, "the shard did not split");
-    internals(&node)?.groups.group(META_GROUP).context("no replica")?.pause_proposals(Duration::from_secs(1));
-    let mut check = CheckReplicasRequest { group_id: parent.group_id, ..Default::default() };
+    internals(&node)?
+        .groups
+        .group(META_GROUP)
+        .context("no replica")?
+        .pause_proposals(Duration::from_secs(1));
+    let mut check = CheckReplicasRequest {
+        group_id: parent.group_id,
+        ..Default::default()
+    };
     for _ in 0..2 {
-        let report = admin(world, &node).check_replicas(check.clone()).await.context("violated")?.into_inner();
+        let report = admin(world, &node)
+            .check_replicas(check.clone())
+            .await
+            .context("violated")?
+            .into_inner();
         if report.next.is_empty() {
             return Ok(());
         }
@@ -177,7 +213,13 @@ pub(super) async fn during_check(cluster: &TestCluster) -> anyhow::Result<()> {
 /// A replica misses two splits and the log that has them. It gets snapshots of all three shards, and then leads them.
 pub(super) async fn behind_snapshots(seed: u64) -> anyhow::Result<()> {
     let flush_interval = Duration::from_secs(1);
-    let options = Options { shards: 1, mixed: false, flush_interval, keep_log_kib: 0, ..Options::draw(seed) };
+    let options = Options {
+        shards: 1,
+        mixed: false,
+        flush_interval,
+        keep_log_kib: 0,
+        ..Options::draw(seed)
+    };
     let cluster = TestCluster::with_options(options).await?;
     let (world, (shard, [leader, _, lagging])) = (&cluster.world, cluster.roles().await?);
     cluster.start_workflows(WORKFLOWS).await?;
@@ -186,7 +228,10 @@ pub(super) async fn behind_snapshots(seed: u64) -> anyhow::Result<()> {
     for _ in 0..2 {
         split(&cluster, &widest(&cluster)?).await?;
     }
-    let parent = internals(&leader)?.groups.group(shard).context("the leader has no replica")?;
+    let parent = internals(&leader)?
+        .groups
+        .group(shard)
+        .context("the leader has no replica")?;
     let missed = parent.applied();
     cluster.start_workflows(4 * WORKFLOWS).await?;
     until("the log to be purged", async || parent.status().purged_index >= missed).await?;
@@ -195,7 +240,10 @@ pub(super) async fn behind_snapshots(seed: u64) -> anyhow::Result<()> {
     check_rows(&cluster).await?;
     for shard in world.shards() {
         let is_led = || super::leads(&lagging, shard.group_id);
-        until("a transfer", async || is_led() || cluster.transfer(shard.group_id, &lagging).await.is_ok()).await?;
+        until("a transfer", async || {
+            is_led() || cluster.transfer(shard.group_id, &lagging).await.is_ok()
+        })
+        .await?;
         cluster.check_lists_at(&lagging).await?;
     }
     Ok(())
@@ -205,17 +253,31 @@ pub(super) async fn behind_snapshots(seed: u64) -> anyhow::Result<()> {
 /// while the replacement gets its snapshot. Both halves end with three running voters, and the lost node with nothing.
 pub(super) async fn during_rebuilds(seed: u64) -> anyhow::Result<()> {
     let snapshot_pause_per_kib = Duration::from_millis(200);
-    let options = Options { shards: 1, mixed: false, snapshot_pause_per_kib, ..Options::draw(seed) };
+    let options = Options {
+        shards: 1,
+        mixed: false,
+        snapshot_pause_per_kib,
+        ..Options::draw(seed)
+    };
     let cluster = TestCluster::with_options(options).await?;
     let (world, rebuild_after) = (&cluster.world, REBUILD_AFTER_MIN.try_into().ok());
-    cluster.configure(ConfigurePlacement { is_frozen: Some(true), rebuild_after, ..Default::default() }).await?;
+    cluster
+        .configure(ConfigurePlacement {
+            is_frozen: Some(true),
+            rebuild_after,
+            ..Default::default()
+        })
+        .await?;
     cluster.join().await?;
     cluster.start_workflows(WORKFLOWS).await?;
     cluster.settle().await?;
     for overtakes in [false, true] {
         let parent = widest(&cluster)?;
         let leader = cluster.leader(parent.group_id)?;
-        let replica = internals(&leader)?.groups.group(parent.group_id).context("the leader has no replica")?;
+        let replica = internals(&leader)?
+            .groups
+            .group(parent.group_id)
+            .context("the leader has no replica")?;
         let mut followers = world.nodes().into_iter().filter(|node| node.number != leader.number);
         let lost = followers.find(|node| node.id().is_some_and(|id| parent.replicas.contains(&id)));
         let lost = lost.context("there is no follower")?;
@@ -227,21 +289,32 @@ pub(super) async fn during_rebuilds(seed: u64) -> anyhow::Result<()> {
         world.crash(&lost, true);
         let is_due = async || {
             let members = replica.members();
-            if overtakes { members.len() > 3 } else { !members.contains_key(&lost_id) }
+            if overtakes {
+                members.len() > 3
+            } else {
+                !members.contains_key(&lost_id)
+            }
         };
         until("the rebuild", is_due).await.context("violated")?;
-        ensure!(replica.status().generation == parent.generation, "the split was not held up");
+        ensure!(
+            replica.status().generation == parent.generation,
+            "the split was not held up"
+        );
         replica.pause_proposals(Duration::ZERO);
 
         let is_rebuilt = |shard: &Arc<Shard>| {
-            let group = world.leader(shard.group_id).and_then(|node| node.up()?.internals.groups.group(shard.group_id));
+            let group = world
+                .leader(shard.group_id)
+                .and_then(|node| node.up()?.internals.groups.group(shard.group_id));
             let has_voters = group.is_some_and(|group| group.status().voters == shard.replicas);
             has_voters
                 && shard.current_split.is_none()
                 && shard.replicas.len() == 3
                 && !shard.replicas.contains(&lost_id)
         };
-        until("two rebuilt halves", async || world.shards().iter().all(is_rebuilt)).await.context("violated")?;
+        until("two rebuilt halves", async || world.shards().iter().all(is_rebuilt))
+            .await
+            .context("violated")?;
         world.start(&lost);
         let is_empty =
             async || internals(&lost).is_ok_and(|node| node.health.is_ready() && node.groups.list().len() == 1);
@@ -255,7 +328,12 @@ pub(super) async fn during_rebuilds(seed: u64) -> anyhow::Result<()> {
 
 /// A node leaves while a split is stuck. The split then ends with both halves on the other nodes.
 pub(super) async fn during_leave(seed: u64) -> anyhow::Result<()> {
-    let mut cluster = TestCluster::with_options(Options { shards: 1, mixed: false, ..Options::draw(seed) }).await?;
+    let mut cluster = TestCluster::with_options(Options {
+        shards: 1,
+        mixed: false,
+        ..Options::draw(seed)
+    })
+    .await?;
     cluster.supervise();
     cluster.freeze(true).await?;
     let (world, (shard, [leader, _, leaving])) = (&cluster.world, cluster.roles().await?);
@@ -269,8 +347,14 @@ pub(super) async fn during_leave(seed: u64) -> anyhow::Result<()> {
     tokio::spawn(crate::resize::leave(Arc::clone(world), leaving));
     let has_left = async || node.meta.view().present_nodes().all(|id| id != leaving_id);
     until("the node to leave", has_left).await.context("violated: moves")?;
-    ensure!(replica.status().generation == parent.generation, "the split was not held up");
-    ensure!(world.shards().len() == 1, "violated: the split was published before it was applied");
+    ensure!(
+        replica.status().generation == parent.generation,
+        "the split was not held up"
+    );
+    ensure!(
+        world.shards().len() == 1,
+        "violated: the split was published before it was applied"
+    );
     replica.pause_proposals(Duration::ZERO);
     cluster.settle().await?;
     ensure!(world.shards().len() == 2, "violated: {:?}", world.shards());
@@ -294,12 +378,16 @@ pub(super) async fn split(cluster: &TestCluster, parent: &Arc<Shard>) -> anyhow:
 /// Returns the shard with the most slots.
 pub(super) fn widest(cluster: &TestCluster) -> anyhow::Result<Arc<Shard>> {
     let shards = cluster.world.shards().into_iter();
-    shards.max_by_key(|shard| shard.end_slot - shard.first_slot).context("there is no shard")
+    shards
+        .max_by_key(|shard| shard.end_slot - shard.first_slot)
+        .context("there is no shard")
 }
 
 /// Waits until all replicas have caught up, and compares them.
 async fn check_rows(cluster: &TestCluster) -> anyhow::Result<()> {
-    until("all replicas to catch up", async || is_formed(&cluster.world)).await.context("violated")?;
+    until("all replicas to catch up", async || is_formed(&cluster.world))
+        .await
+        .context("violated")?;
     // The followers apply the last entry shortly after they have stored it.
     sleep(Duration::from_secs(1)).await;
     replicas::rows(&cluster.world);
@@ -311,21 +399,45 @@ async fn check_rows(cluster: &TestCluster) -> anyhow::Result<()> {
 async fn query_or_update(mut api: Service, tenant: &Tenant, number: usize) -> anyhow::Result<()> {
     let (namespace, execution) = (tenant.name.clone(), execution(&number.to_string(), ""));
     if number.is_multiple_of(2) {
-        let query = Some(WorkflowQuery { query_type: "state".into(), ..Default::default() });
-        api.query_workflow(QueryWorkflowRequest { namespace, execution, query, ..Default::default() }).await?;
+        let query = Some(WorkflowQuery {
+            query_type: "state".into(),
+            ..Default::default()
+        });
+        api.query_workflow(QueryWorkflowRequest {
+            namespace,
+            execution,
+            query,
+            ..Default::default()
+        })
+        .await?;
         return Ok(());
     }
-    let meta = Some(update::Meta { update_id: "waiting".into(), ..Default::default() });
-    let input = Some(update::Input { name: "note".into(), ..Default::default() });
+    let meta = Some(update::Meta {
+        update_id: "waiting".into(),
+        ..Default::default()
+    });
+    let input = Some(update::Input {
+        name: "note".into(),
+        ..Default::default()
+    });
     let request = UpdateWorkflowExecutionRequest {
         namespace,
         workflow_execution: execution,
-        request: Some(update::Request { meta, input, ..Default::default() }),
-        wait_policy: Some(update::WaitPolicy { lifecycle_stage: Stage::Completed.into() }),
+        request: Some(update::Request {
+            meta,
+            input,
+            ..Default::default()
+        }),
+        wait_policy: Some(update::WaitPolicy {
+            lifecycle_stage: Stage::Completed.into(),
+        }),
         ..Default::default()
     };
     let response = api.update_workflow_execution(request).await?;
-    ensure!(response.get_ref().outcome.is_some(), "the update of workflow {number} has no outcome");
+    ensure!(
+        response.get_ref().outcome.is_some(),
+        "the update of workflow {number} has no outcome"
+    );
     Ok(())
 }
 
@@ -344,7 +456,12 @@ async fn answer_task(mut api: Service, tenant: &Tenant, rng: &mut Rng) -> anyhow
         api.respond_query_task_completed(answer).await?;
     } else {
         let updates::UpdateResponses { messages, commands } = updates::respond(&task.messages, rng);
-        let completion = RespondWorkflowTaskCompletedRequest { task_token, messages, commands, ..Default::default() };
+        let completion = RespondWorkflowTaskCompletedRequest {
+            task_token,
+            messages,
+            commands,
+            ..Default::default()
+        };
         api.respond_workflow_task_completed(completion).await?;
     }
     Ok(())

@@ -36,7 +36,9 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
     let (mut client, mut sender) = (client(&cluster, "reset"), client(&cluster, "signals"));
     let resetting = async {
         let outcome = call!(client, "staging", reset_workflow_execution, reset.clone());
-        client.succeeded("staging", "the reset", outcome).context("violated: staging: the reset failed")
+        client
+            .succeeded("staging", "the reset", outcome)
+            .context("violated: staging: the reset failed")
     };
     let mut sent = 2 * SIGNALS;
     let faults = async {
@@ -67,14 +69,23 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
     };
     let (new, ..) = tokio::try_join!(biased; resetting, faults, signals)?;
     until("a formed cluster", async || is_formed(world)).await?;
-    ensure!(world.counters.get("staged reset interrupted") >= 2, "the reset was hardly interrupted");
+    ensure!(
+        world.counters.get("staged reset interrupted") >= 2,
+        "the reset was hardly interrupted"
+    );
 
     // Repeated requests have no effect, also those whose ids are in cold rows.
     let again = call!(client, "staging", reset_workflow_execution, reset);
-    ensure!(client.succeeded("staging", "a retry", again) == Some(new.clone()), "violated: staging: a second reset");
+    ensure!(
+        client.succeeded("staging", "a retry", again) == Some(new.clone()),
+        "violated: staging: a second reset"
+    );
     let is_whole = async |client: &mut Client| {
         let names = signal_names(client, &tenant, &new.run_id).await?;
-        ensure!(names.iter().cloned().eq((0..sent).map(|it| it.to_string())), "violated: staging: signals {names:?}");
+        ensure!(
+            names.iter().cloned().eq((0..sent).map(|it| it.to_string())),
+            "violated: staging: signals {names:?}"
+        );
         Ok(())
     };
     is_whole(&mut client).await?;
@@ -82,9 +93,17 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
         signal(&mut client, &tenant, "long", number).await?;
     }
     is_whole(&mut client).await?;
-    let all = CountWorkflowExecutionsRequest { namespace: tenant.name.clone(), query: String::new() };
-    let runs = call!(client, "staging", count_workflow_executions, all).transpose()?.map(|counted| counted.count);
-    ensure!(runs == Some(2) && staging::check(world).is_empty(), "violated: staging: {runs:?} runs, or a staged one");
+    let all = CountWorkflowExecutionsRequest {
+        namespace: tenant.name.clone(),
+        query: String::new(),
+    };
+    let runs = call!(client, "staging", count_workflow_executions, all)
+        .transpose()?
+        .map(|counted| counted.count);
+    ensure!(
+        runs == Some(2) && staging::check(world).is_empty(),
+        "violated: staging: {runs:?} runs, or a staged one"
+    );
     rows::check(world);
     cluster.check()
 }
@@ -95,23 +114,38 @@ pub(super) async fn abandoned(seed: u64) -> anyhow::Result<()> {
     let (cluster, tenant) = begin(seed).await?;
     let (world, mut client) = (&cluster.world, client(&cluster, "reset"));
     let is_gone = async |what: &str| {
-        until(what, async || staging::check(world).is_empty()).await.context("violated: staging")?;
+        until(what, async || staging::check(world).is_empty())
+            .await
+            .context("violated: staging")?;
         cluster.check()
     };
     let reset = long_run(&cluster, &tenant, "long").await?;
     abandon(&cluster, &reset).await?;
-    let other = ResetWorkflowExecutionRequest { reason: "another".into(), request_id: "other".into(), ..reset.clone() };
+    let other = ResetWorkflowExecutionRequest {
+        reason: "another".into(),
+        request_id: "other".into(),
+        ..reset.clone()
+    };
     let outcome = call!(client, "staging", reset_workflow_execution, other);
     client.succeeded("staging", "another reset", outcome);
     is_gone("the replacement").await?;
 
     abandon(&cluster, &reset).await?;
     let (namespace, workflow_execution) = (tenant.name.clone(), reset.workflow_execution);
-    let deletion = DeleteWorkflowExecutionRequest { namespace, workflow_execution };
-    cluster.api(&cluster.other(&[])?).delete_workflow_execution(deletion).await?;
+    let deletion = DeleteWorkflowExecutionRequest {
+        namespace,
+        workflow_execution,
+    };
+    cluster
+        .api(&cluster.other(&[])?)
+        .delete_workflow_execution(deletion)
+        .await?;
     is_gone("the deletion of the base run").await?;
 
-    let reset = ResetWorkflowExecutionRequest { workflow_execution: execution("long", ""), ..reset };
+    let reset = ResetWorkflowExecutionRequest {
+        workflow_execution: execution("long", ""),
+        ..reset
+    };
     abandon(&cluster, &reset).await?;
     sleep(Duration::from_secs(590)).await;
     is_gone("the expiry").await?;
@@ -122,19 +156,31 @@ pub(super) async fn abandoned(seed: u64) -> anyhow::Result<()> {
 }
 
 async fn begin(seed: u64) -> anyhow::Result<(TestCluster, Tenant)> {
-    let cluster = TestCluster::with_options(Options { shards: 1, tiny_runs: true, ..Options::draw(seed) }).await?;
+    let cluster = TestCluster::with_options(Options {
+        shards: 1,
+        tiny_runs: true,
+        ..Options::draw(seed)
+    })
+    .await?;
     let tenant = register(&cluster, &cluster.other(&[])?).await?;
     Ok((cluster, tenant))
 }
 
 fn client(cluster: &TestCluster, name: &str) -> Client {
-    Client { world: Arc::clone(&cluster.world), rng: Rng::of(cluster.world.options.seed, name) }
+    Client {
+        world: Arc::clone(&cluster.world),
+        rng: Rng::of(cluster.world.options.seed, name),
+    }
 }
 
 /// Creates a run with a pending activity and many signals, and returns a request that resets it to its middle.
 async fn long_run(cluster: &TestCluster, tenant: &Tenant, id: &str) -> anyhow::Result<ResetWorkflowExecutionRequest> {
     let (mut api, mut client) = (cluster.api(&cluster.other(&[])?), client(cluster, "history"));
-    let run_id = api.start_workflow_execution(tenant.start(id)).await?.into_inner().run_id;
+    let run_id = api
+        .start_workflow_execution(tenant.start(id))
+        .await?
+        .into_inner()
+        .run_id;
     complete_task(&api, &tenant.name, vec![script::activity("pending", "")]).await?;
     for number in 0..2 * SIGNALS {
         signal(&mut client, tenant, id, number).await?;
@@ -160,18 +206,31 @@ async fn signal(client: &mut Client, tenant: &Tenant, id: &str, number: usize) -
         ..Default::default()
     };
     let outcome = call!(client, "staging", signal_workflow_execution, request);
-    client.succeeded("staging", "a signal", outcome).map(drop).context("violated: staging: a signal failed")
+    client
+        .succeeded("staging", "a signal", outcome)
+        .map(drop)
+        .context("violated: staging: a signal failed")
 }
 
 async fn signal_names(client: &mut Client, tenant: &Tenant, run_id: &str) -> anyhow::Result<Vec<String>> {
     let (namespace, execution) = (tenant.name.clone(), execution("long", run_id));
-    let request = GetWorkflowExecutionHistoryRequest { namespace, execution, ..Default::default() };
+    let request = GetWorkflowExecutionHistoryRequest {
+        namespace,
+        execution,
+        ..Default::default()
+    };
     let page = call!(client, "staging", get_workflow_execution_history, request).context("no history")??;
     let name = |attributes| match attributes {
         Attributes::WorkflowExecutionSignaledEventAttributes(signaled) => Some(signaled.signal_name),
         _ => None,
     };
-    Ok(page.history.unwrap_or_default().events.into_iter().filter_map(|event| name(event.attributes?)).collect())
+    Ok(page
+        .history
+        .unwrap_or_default()
+        .events
+        .into_iter()
+        .filter_map(|event| name(event.attributes?))
+        .collect())
 }
 
 /// Sends a reset, and cancels the call once a few chunks are staged.
@@ -186,7 +245,10 @@ async fn abandon(cluster: &TestCluster, reset: &ResetWorkflowExecutionRequest) -
     cluster.world.crash(&node, false);
     cluster.world.start(&node);
     cluster.recovered().await?;
-    ensure!(!staging::check(&cluster.world).is_empty(), "the reset was not abandoned");
+    ensure!(
+        !staging::check(&cluster.world).is_empty(),
+        "the reset was not abandoned"
+    );
     Ok(())
 }
 

@@ -23,7 +23,11 @@ const SCHEDULE_TO_CLOSE_MS: u64 = 150_000;
 pub(super) async fn commands_across_transfers(cluster: &TestCluster) -> anyhow::Result<()> {
     let (shard, [_, _, node]) = cluster.roles().await?;
     let api = cluster.api(&node);
-    let transfer = async || cluster.transfer(shard, &cluster.other(&[&cluster.leader(shard)?])?).await;
+    let transfer = async || {
+        cluster
+            .transfer(shard, &cluster.other(&[&cluster.leader(shard)?])?)
+            .await
+    };
     let (namespace, activity_id) = (|| NAMESPACE.to_owned(), || ID.to_owned());
     let status = async || {
         let request = DescribeActivityExecutionRequest {
@@ -36,14 +40,24 @@ pub(super) async fn commands_across_transfers(cluster: &TestCluster) -> anyhow::
     };
     let poll = async || {
         let task_queue = Some(script::queue());
-        let request = PollActivityTaskQueueRequest { namespace: namespace(), task_queue, ..Default::default() };
+        let request = PollActivityTaskQueueRequest {
+            namespace: namespace(),
+            task_queue,
+            ..Default::default()
+        };
         anyhow::Ok(api.clone().poll_activity_task_queue(timed(request)).await?.into_inner())
     };
     let pause = async |request_id: &str| {
-        let ids =
-            PauseActivityExecutionRequest { namespace: namespace(), activity_id: activity_id(), ..Default::default() };
+        let ids = PauseActivityExecutionRequest {
+            namespace: namespace(),
+            activity_id: activity_id(),
+            ..Default::default()
+        };
         api.clone()
-            .pause_activity_execution(PauseActivityExecutionRequest { request_id: request_id.into(), ..ids })
+            .pause_activity_execution(PauseActivityExecutionRequest {
+                request_id: request_id.into(),
+                ..ids
+            })
             .await?;
         transfer().await
     };
@@ -54,17 +68,26 @@ pub(super) async fn commands_across_transfers(cluster: &TestCluster) -> anyhow::
         activity_type: Some(ActivityType { name: "work".into() }),
         task_queue: Some(script::queue()),
         schedule_to_close_timeout: script::millis(SCHEDULE_TO_CLOSE_MS),
-        retry_policy: Some(RetryPolicy { maximum_attempts: 1, ..RetryPolicy::default() }),
+        retry_policy: Some(RetryPolicy {
+            maximum_attempts: 1,
+            ..RetryPolicy::default()
+        }),
         ..Default::default()
     };
     api.clone().start_activity_execution(start).await?;
     pause("first").await?;
-    let unpause =
-        UnpauseActivityExecutionRequest { namespace: namespace(), activity_id: activity_id(), ..Default::default() };
+    let unpause = UnpauseActivityExecutionRequest {
+        namespace: namespace(),
+        activity_id: activity_id(),
+        ..Default::default()
+    };
     api.clone().unpause_activity_execution(unpause).await?;
     transfer().await?;
     pause("first").await?;
-    ensure!(status().await? == Status::Running, "violated: exactly-once: a retried pause has undone an unpause");
+    ensure!(
+        status().await? == Status::Running,
+        "violated: exactly-once: a retried pause has undone an unpause"
+    );
 
     let mut task_token = bytes::Bytes::new();
     let has_task = async || {
@@ -82,10 +105,22 @@ pub(super) async fn commands_across_transfers(cluster: &TestCluster) -> anyhow::
     api.clone().reset_activity_execution(reset).await?;
     transfer().await?;
     api.clone()
-        .respond_activity_task_failed(RespondActivityTaskFailedRequest { task_token, ..Default::default() })
+        .respond_activity_task_failed(RespondActivityTaskFailedRequest {
+            task_token,
+            ..Default::default()
+        })
         .await?;
     transfer().await?;
-    ensure!(poll().await?.task_token.is_empty(), "violated: durability: a paused activity was dispatched");
-    ensure!(status().await? == Status::Paused, "violated: durability: the reset or the pause was lost");
-    until("the timeout", async || status().await.is_ok_and(|status| status == Status::TimedOut)).await
+    ensure!(
+        poll().await?.task_token.is_empty(),
+        "violated: durability: a paused activity was dispatched"
+    );
+    ensure!(
+        status().await? == Status::Paused,
+        "violated: durability: the reset or the pause was lost"
+    );
+    until("the timeout", async || {
+        status().await.is_ok_and(|status| status == Status::TimedOut)
+    })
+    .await
 }

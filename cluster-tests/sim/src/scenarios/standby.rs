@@ -42,9 +42,20 @@ struct Primary {
 /// while an operator at each node promotes the standby.
 pub(super) async fn under_faults(seed: u64) -> anyhow::Result<()> {
     let primary = Primary::new(seed, 1).await?;
-    let (Primary { cluster, bank, repository }, world) = (&primary, &primary.cluster.world);
+    let (
+        Primary {
+            cluster,
+            bank,
+            repository,
+        },
+        world,
+    ) = (&primary, &primary.cluster.world);
     let workload = (bank.spawn_workers(), bank.spawn_clients());
-    let site = Site::start(world, repository.cluster_id(), if seed.is_multiple_of(3) { 5 } else { 3 })?;
+    let site = Site::start(
+        world,
+        repository.cluster_id(),
+        if seed.is_multiple_of(3) { 5 } else { 3 },
+    )?;
     let power_cuts = site.spawn_power_cuts();
     primary.await_followers(&site.nodes).await?;
     split(cluster, &widest(cluster)?).await?;
@@ -66,7 +77,9 @@ pub(super) async fn under_faults(seed: u64) -> anyhow::Result<()> {
     world.blobs.set_fault(Some(Fault::Fail));
     site.replace_primary().await;
     try_join_all(site.nodes.iter().map(|node| site.promote(node, false))).await?;
-    site.nodes.iter().for_each(|node| node.disk.cut_power_after(u64::from(u32::MAX)));
+    site.nodes
+        .iter()
+        .for_each(|node| node.disk.cut_power_after(u64::from(u32::MAX)));
     world.blobs.set_fault(None);
     until("all members", async || site.nodes.iter().all(|node| node.is_ready())).await?;
     primary.finish(&site.nodes[0]).await
@@ -75,14 +88,28 @@ pub(super) async fn under_faults(seed: u64) -> anyhow::Result<()> {
 /// One node is down until its log has been pruned, and the store of another is corrupt.
 pub(super) async fn after_gap_and_corruption(seed: u64) -> anyhow::Result<()> {
     let primary = Primary::new(seed, 1).await?;
-    let (Primary { cluster, repository, .. }, world) = (&primary, &primary.cluster.world);
+    let (
+        Primary {
+            cluster, repository, ..
+        },
+        world,
+    ) = (&primary, &primary.cluster.world);
     let (site, node) = (primary.standby(3).await?, cluster.other(&[])?);
     let (absent, old) = (&site.nodes[0], point_of(&site.nodes[0]).context("there is no point")?);
     world.crash(absent, true);
     primary.move_money().await?;
-    let keep = |keep_seconds| ScheduleBackupRequest { continuous: true, keep_seconds, ..Default::default() };
+    let keep = |keep_seconds| ScheduleBackupRequest {
+        continuous: true,
+        keep_seconds,
+        ..Default::default()
+    };
     admin(world, &node).schedule_backup(keep(15)).await?;
-    let is_pruned = async || repository.all_points().await.is_ok_and(|all| all[0].base_id != old.base_id);
+    let is_pruned = async || {
+        repository
+            .all_points()
+            .await
+            .is_ok_and(|all| all[0].base_id != old.base_id)
+    };
     until("pruning", is_pruned).await?;
     admin(world, &node).schedule_backup(keep(3_600)).await?;
 
@@ -91,7 +118,10 @@ pub(super) async fn after_gap_and_corruption(seed: u64) -> anyhow::Result<()> {
         .set_faults(|call| (call.operation == Operation::Get && call.name.ends_with(".chunk")).then_some(Fault::Deny));
     site.start_node(absent);
     sleep(Duration::from_secs(20)).await;
-    ensure!(point_of(absent) == Some(old), "violated: standby: an unfinished load replaced the last good point");
+    ensure!(
+        point_of(absent) == Some(old),
+        "violated: standby: an unfinished load replaced the last good point"
+    );
     absent.disk.cut_power_at(Some(("repair", seed % 16)));
     world.blobs.set_fault(None);
     site.nodes[1].flip_row(&mut Rng::of(seed, "row"));
@@ -108,17 +138,24 @@ pub(super) async fn after_gap_and_corruption(seed: u64) -> anyhow::Result<()> {
 pub(super) async fn promotion_with_power_cuts(seed: u64) -> anyhow::Result<()> {
     let (primary, mut rng) = (Primary::new(seed, 1).await?, Rng::of(seed, "victims"));
     primary.move_money().await?;
-    for writes in (0..PROMOTION_WRITES).skip(seed as usize % SEEDS_FOR_ALL).step_by(SEEDS_FOR_ALL) {
+    for writes in (0..PROMOTION_WRITES)
+        .skip(seed as usize % SEEDS_FOR_ALL)
+        .step_by(SEEDS_FOR_ALL)
+    {
         let site = primary.standby(3).await?;
         site.replace_primary().await;
         let victims = [0..1, 1..2, 0..3][rng.below(3) as usize].clone();
-        site.nodes[victims.clone()].iter().for_each(|node| node.disk.cut_power_after(writes));
+        site.nodes[victims.clone()]
+            .iter()
+            .for_each(|node| node.disk.cut_power_after(writes));
         let promoted = async {
             site.promote(&site.nodes[rng.below(3) as usize], false).await?;
             until("all members", async || site.nodes.iter().all(|node| node.is_ready())).await?;
             check_promoted(&primary.cluster.world, &primary.repository).await
         };
-        promoted.await.with_context(|| format!("violated: standby: nodes {victims:?} after {writes} writes"))?;
+        promoted
+            .await
+            .with_context(|| format!("violated: standby: nodes {victims:?} after {writes} writes"))?;
     }
     primary.cluster.check()
 }
@@ -127,8 +164,15 @@ pub(super) async fn promotion_with_power_cuts(seed: u64) -> anyhow::Result<()> {
 pub(super) async fn promotion_with_lasting_faults(seed: u64) -> anyhow::Result<()> {
     let (primary, mut rng) = (Primary::new(seed, 1).await?, Rng::of(seed, "victims"));
     primary.move_money().await?;
-    for fault in LastingFault::ALL.into_iter().skip(seed as usize % SEEDS_FOR_ALL).step_by(SEEDS_FOR_ALL) {
-        let (victim, delay) = (rng.below(3) as usize, rng.millis(0..=1_000) * u32::from(rng.per_mille(500)));
+    for fault in LastingFault::ALL
+        .into_iter()
+        .skip(seed as usize % SEEDS_FOR_ALL)
+        .step_by(SEEDS_FOR_ALL)
+    {
+        let (victim, delay) = (
+            rng.below(3) as usize,
+            rng.millis(0..=1_000) * u32::from(rng.per_mille(500)),
+        );
         let finished = primary.fail_over_with(fault, victim, move |_| sleep(delay)).await;
         finished.with_context(|| format!("violated: standby: {fault:?} at node {victim} after {delay:?}"))?;
     }
@@ -144,7 +188,9 @@ pub(super) async fn unreachable_first_member(seed: u64) -> anyhow::Result<()> {
                 sleep(Duration::from_millis(1)).await;
             }
         };
-        let finished = primary.fail_over_with(LastingFault::NoInbound, victim, has_identity).await;
+        let finished = primary
+            .fail_over_with(LastingFault::NoInbound, victim, has_identity)
+            .await;
         finished.with_context(|| format!("violated: standby: node {victim} is unreachable"))?;
     }
     Ok(())
@@ -157,11 +203,19 @@ pub(super) async fn switchover(seed: u64) -> anyhow::Result<()> {
     let workload = (bank.spawn_workers(), bank.spawn_clients());
     let hold = async {
         sleep(Rng::of(seed, "hold").millis(5_000..=10_000)).await;
-        Ok(admin(&cluster.world, &cluster.other(&[])?).hold_cluster(HoldClusterRequest { read_only: true }).await?)
+        Ok(admin(&cluster.world, &cluster.other(&[])?)
+            .hold_cluster(HoldClusterRequest { read_only: true })
+            .await?)
     };
     futures::try_join!(site.promote(&site.nodes[1], true), hold)?;
-    ensure!(site.take_over(false).await?.is_takeover_recorded, "the takeover is not recorded");
-    ensure!(backups::resume(&cluster.world).await.is_err(), "violated: takeover: both clusters were resumed");
+    ensure!(
+        site.take_over(false).await?.is_takeover_recorded,
+        "the takeover is not recorded"
+    );
+    ensure!(
+        backups::resume(&cluster.world).await.is_err(),
+        "violated: takeover: both clusters were resumed"
+    );
     drop(workload);
     site.replace_primary().await;
     let _workers = bank.spawn_workers();
@@ -183,16 +237,28 @@ pub(super) async fn returning_primary(seed: u64) -> anyhow::Result<()> {
     };
     stop().await;
     start(Fault::Delay(Duration::from_secs(3_600)));
-    ensure!(primary.runs_within(30).await, "violated: takeover: an outage of the store stopped the cluster");
+    ensure!(
+        primary.runs_within(30).await,
+        "violated: takeover: an outage of the store stopped the cluster"
+    );
     stop().await;
     site.promote(&site.nodes[0], false).await?;
     world.blobs.set_fault(Some(Fault::Fail));
-    ensure!(!site.take_over(true).await?.is_takeover_recorded, "the record cannot have been stored");
+    ensure!(
+        !site.take_over(true).await?.is_takeover_recorded,
+        "the record cannot have been stored"
+    );
     world.blobs.set_fault(None);
-    until("the record", async || primary.repository.takeovers().await.is_ok_and(|all| all.len() == 1)).await?;
+    until("the record", async || {
+        primary.repository.takeovers().await.is_ok_and(|all| all.len() == 1)
+    })
+    .await?;
     for store in [Fault::Delay(Duration::from_secs(4)), Fault::Fail] {
         start(store);
-        ensure!(!primary.runs_within(25).await, "violated: takeover: the replaced cluster ran after its start");
+        ensure!(
+            !primary.runs_within(25).await,
+            "violated: takeover: the replaced cluster ran after its start"
+        );
         stop().await;
     }
     Ok(())
@@ -205,18 +271,37 @@ pub(super) async fn running_primary(seed: u64) -> anyhow::Result<()> {
     let site = primary.standby(1).await?;
     site.promote(&site.nodes[0], false).await?;
     let (world, destination) = (&primary.cluster.world, format!("{}/hung", backups::URI));
-    let moved = ScheduleBackupRequest { destination, continuous: true, ..Default::default() };
-    admin(world, &primary.cluster.other(&[])?).schedule_backup(moved).await?;
-    world.blobs.set_faults(|call| call.name.contains("hung/").then_some(Fault::Delay(Duration::from_secs(3_600))));
-    let off = ScheduleBackupRequest { off: true, ..Default::default() };
+    let moved = ScheduleBackupRequest {
+        destination,
+        continuous: true,
+        ..Default::default()
+    };
+    admin(world, &primary.cluster.other(&[])?)
+        .schedule_backup(moved)
+        .await?;
+    world.blobs.set_faults(|call| {
+        call.name
+            .contains("hung/")
+            .then_some(Fault::Delay(Duration::from_secs(3_600)))
+    });
+    let off = ScheduleBackupRequest {
+        off: true,
+        ..Default::default()
+    };
     for node in world.nodes() {
         admin(world, &node).schedule_backup(off.clone()).await?;
     }
     // The record arrives just after the first checks have begun, and long before that of the hung store times out.
     sleep(Duration::from_millis(500)).await;
     world.nodes().iter().try_for_each(|node| freeze_metadata(node))?;
-    ensure!(primary.runs_within(10).await, "violated: takeover: a promotion alone stopped the primary");
-    ensure!(site.take_over(true).await?.is_takeover_recorded, "the takeover is not recorded");
+    ensure!(
+        primary.runs_within(10).await,
+        "violated: takeover: a promotion alone stopped the primary"
+    );
+    ensure!(
+        site.take_over(true).await?.is_takeover_recorded,
+        "the takeover is not recorded"
+    );
     ensure!(!primary.runs_within(10).await, "violated: takeover: both clusters run");
     Ok(())
 }
@@ -227,11 +312,21 @@ pub(super) async fn concurrent_takeovers(seed: u64) -> anyhow::Result<()> {
     let sites = [primary.standby(1).await?, primary.standby(1).await?];
     backups::destroy_cluster(&primary.cluster.world).await;
     try_join_all(sites.iter().map(|site| site.promote(&site.nodes[0], false))).await?;
-    primary.cluster.world.blobs.set_fault(Some(Fault::Delay(Duration::from_millis(100))));
+    primary
+        .cluster
+        .world
+        .blobs
+        .set_fault(Some(Fault::Delay(Duration::from_millis(100))));
     let outcomes = join_all(sites.iter().map(|site| site.take_over(seed.is_multiple_of(2)))).await;
-    ensure!(outcomes.iter().any(|it| it.as_ref().is_err_and(names_a_successor)), "violated: takeover: {outcomes:?}");
+    ensure!(
+        outcomes.iter().any(|it| it.as_ref().is_err_and(names_a_successor)),
+        "violated: takeover: {outcomes:?}"
+    );
     let records = primary.repository.takeovers().await?;
-    ensure!(records.len() == outcomes.iter().flatten().count(), "violated: takeover: a refusal left {records:?}");
+    ensure!(
+        records.len() == outcomes.iter().flatten().count(),
+        "violated: takeover: a refusal left {records:?}"
+    );
     Ok(())
 }
 
@@ -275,13 +370,19 @@ pub(super) async fn slow_store(seed: u64) -> anyhow::Result<()> {
 
     delay_listings(8);
     let outcome = sites[1].take_over(true).await;
-    ensure!(outcome.as_ref().is_err_and(names_a_successor), "violated: takeover: {outcome:?}");
+    ensure!(
+        outcome.as_ref().is_err_and(names_a_successor),
+        "violated: takeover: {outcome:?}"
+    );
     delay_listings(3_600);
     check_warning(&sites[1].take_over(true).await?.notes)
 }
 
 fn check_warning(notes: &[String]) -> anyhow::Result<()> {
-    ensure!(notes.iter().any(|it| it.contains("another successor")), "violated: takeover: no warning in {notes:?}");
+    ensure!(
+        notes.iter().any(|it| it.contains("another successor")),
+        "violated: takeover: no warning in {notes:?}"
+    );
     Ok(())
 }
 
@@ -291,12 +392,21 @@ fn names_a_successor(error: &anyhow::Error) -> bool {
 
 impl Primary {
     async fn new(seed: u64, shards: u32) -> anyhow::Result<Self> {
-        let cluster = TestCluster::with_options(Options { shards, uses_relays: true, ..Options::draw(seed) }).await?;
+        let cluster = TestCluster::with_options(Options {
+            shards,
+            uses_relays: true,
+            ..Options::draw(seed)
+        })
+        .await?;
         let bank = Bank::new(&cluster.world);
         bank.open_accounts().await?;
         let repository = backups::schedule(&cluster.world).await?;
         first_point(&repository).await?;
-        Ok(Self { cluster, bank, repository })
+        Ok(Self {
+            cluster,
+            bank,
+            repository,
+        })
     }
 
     async fn standby(&self, size: u32) -> anyhow::Result<Site> {
@@ -309,8 +419,13 @@ impl Primary {
         let _workload = (self.bank.spawn_workers(), self.bank.spawn_clients());
         sleep(Duration::from_secs(1)).await;
         let before = first_point(&self.repository).await?;
-        until("a point", async || self.repository.find_point(&PointSelector::Latest).await.is_ok_and(|it| it != before))
-            .await
+        until("a point", async || {
+            self.repository
+                .find_point(&PointSelector::Latest)
+                .await
+                .is_ok_and(|it| it != before)
+        })
+        .await
     }
 
     /// The first uploads fail, so that the chunks reflect entries that the log has too.
@@ -320,16 +435,27 @@ impl Primary {
         world
             .blobs
             .set_faults(move |call| (call.name.ends_with(".chunk") && Instant::now() < end).then_some(Fault::Fail));
-        let request = RunBackupRequest { destination: backups::URI.into(), full: true };
+        let request = RunBackupRequest {
+            destination: backups::URI.into(),
+            full: true,
+        };
         admin(world, &self.cluster.other(&[])?).run_backup(request).await?;
-        until("a base", async || first_point(&self.repository).await.is_ok_and(|it| it.base_id != before.base_id)).await
+        until("a base", async || {
+            first_point(&self.repository)
+                .await
+                .is_ok_and(|it| it.base_id != before.base_id)
+        })
+        .await
     }
 
     /// Waits until these nodes have the point that is the newest now, and checks their rows.
     async fn await_followers(&self, nodes: &[Arc<SimNode>]) -> anyhow::Result<()> {
         let newest = first_point(&self.repository).await?;
         for node in nodes {
-            let followed = until("a follower", async || point_of(node).is_some_and(|it| it.id >= newest.id)).await;
+            let followed = until("a follower", async || {
+                point_of(node).is_some_and(|it| it.id >= newest.id)
+            })
+            .await;
             self.cluster.check().and(followed).context("violated: standby")?;
             check_follower(node, &self.repository).await?;
         }
@@ -360,10 +486,20 @@ impl Primary {
     async fn finish(&self, node: &Arc<SimNode>) -> anyhow::Result<()> {
         let world = &self.cluster.world;
         let point = check_promoted(world, &self.repository).await?;
-        let request = ResumeClusterRequest { force: true, ..Default::default() };
-        until("the resume", async || admin(world, node).resume_cluster(request.clone()).await.is_ok()).await?;
+        let request = ResumeClusterRequest {
+            force: true,
+            ..Default::default()
+        };
+        until("the resume", async || {
+            admin(world, node).resume_cluster(request.clone()).await.is_ok()
+        })
+        .await?;
         let _workers = self.bank.spawn_workers();
-        check_books(&self.bank.close().await.context("violated: standby")?, &point, &self.bank.writes())?;
+        check_books(
+            &self.bank.close().await.context("violated: standby")?,
+            &point,
+            &self.bank.writes(),
+        )?;
         self.cluster.check()
     }
 
@@ -373,7 +509,10 @@ impl Primary {
             for (number, node) in self.cluster.world.nodes().iter().cycle().enumerate() {
                 let (api, name) = (self.cluster.api(node), format!("note-{number}"));
                 if self.bank.signal_through(api.clone(), "account-0", &name).await.is_ok()
-                    || matches!(timeout(Duration::from_millis(200), poll(&api, NAMESPACE)).await, Ok(Ok(_)))
+                    || matches!(
+                        timeout(Duration::from_millis(200), poll(&api, NAMESPACE)).await,
+                        Ok(Ok(_))
+                    )
                 {
                     return;
                 }

@@ -27,13 +27,24 @@ const QUEUES: u64 = 20;
 
 /// Every list must have each queue once and in order, with exactly its tasks.
 pub(super) async fn list(seed: u64, small_caches: bool) -> anyhow::Result<()> {
-    let cluster = &TestCluster::with_options(Options { shards: 1, small_caches, ..Options::draw(seed) }).await?;
+    let cluster = &TestCluster::with_options(Options {
+        shards: 1,
+        small_caches,
+        ..Options::draw(seed)
+    })
+    .await?;
     let (shard, [_, _, node]) = cluster.roles().await?;
     let tenant = register(cluster, &node).await?;
     for (name, tasks) in expected() {
         for number in 0..tasks {
-            let task_queue = Some(TaskQueue { name: name.clone(), ..TaskQueue::default() });
-            let start = StartWorkflowExecutionRequest { task_queue, ..tenant.start(&format!("{name}-{number}")) };
+            let task_queue = Some(TaskQueue {
+                name: name.clone(),
+                ..TaskQueue::default()
+            });
+            let start = StartWorkflowExecutionRequest {
+                task_queue,
+                ..tenant.start(&format!("{name}-{number}"))
+            };
             cluster.api(&node).start_workflow_execution(start).await?;
         }
     }
@@ -59,44 +70,89 @@ pub(super) async fn busy_worker_without_heartbeats(cluster: &TestCluster) -> any
     complete_task(&api, &tenant.name, lost.chain(others).collect()).await?;
     for worker in std::iter::repeat_n("dead", LOST_ATTEMPTS).chain(["busy"]) {
         let (namespace, task_queue, identity) = (tenant.name.clone(), Some(script::queue()), worker.into());
-        let poll = PollActivityTaskQueueRequest { namespace, task_queue, identity, ..Default::default() };
-        let id = api.poll_activity_task_queue(timed(poll)).await?.into_inner().activity_id;
-        ensure!((worker == "busy") == (id == "running"), "the {worker} worker got the activity {id:?}");
+        let poll = PollActivityTaskQueueRequest {
+            namespace,
+            task_queue,
+            identity,
+            ..Default::default()
+        };
+        let id = api
+            .poll_activity_task_queue(timed(poll))
+            .await?
+            .into_inner()
+            .activity_id;
+        ensure!(
+            (worker == "busy") == (id == "running"),
+            "the {worker} worker got the activity {id:?}"
+        );
     }
     let state = async || {
-        let request = ListTaskQueuesRequest { namespace: tenant.name.clone(), ..Default::default() };
-        let queues = admin(&cluster.world, &node).list_task_queues(timed(request)).await.ok()?.into_inner().queues;
-        queues.iter().find(|queue| queue.kind() == TaskKind::Activity).map(ListedQueue::state)
+        let request = ListTaskQueuesRequest {
+            namespace: tenant.name.clone(),
+            ..Default::default()
+        };
+        let queues = admin(&cluster.world, &node)
+            .list_task_queues(timed(request))
+            .await
+            .ok()?
+            .into_inner()
+            .queues;
+        queues
+            .iter()
+            .find(|queue| queue.kind() == TaskKind::Activity)
+            .map(ListedQueue::state)
     };
     for when in ["before a failover", "after a failover"] {
         sleep(FORGETTING_TIME).await;
         let found = state().await;
-        ensure!(found == Some(State::Unknown), "violated: lists: {when}, a busy worker's queue is {found:?}");
+        ensure!(
+            found == Some(State::Unknown),
+            "violated: lists: {when}, a busy worker's queue is {found:?}"
+        );
         cluster.world.crash(&leader, true);
         cluster.world.start(&leader);
     }
-    until("the attempt's timeout", async || state().await == Some(State::NoWorker)).await.context("violated: lists")
+    until("the attempt's timeout", async || state().await == Some(State::NoWorker))
+        .await
+        .context("violated: lists")
 }
 
 /// Returns the name of each queue and the number of its tasks.
 fn expected() -> Vec<(String, u64)> {
-    (0..QUEUES).map(|number| (format!("queue-{number:02}"), 1 + number % 3)).collect()
+    (0..QUEUES)
+        .map(|number| (format!("queue-{number:02}"), 1 + number % 3))
+        .collect()
 }
 
 async fn check(cluster: &TestCluster, node: &Arc<SimNode>, namespace: &str) -> anyhow::Result<()> {
     for page_size in [1, 7, 100] {
-        let mut request = ListTaskQueuesRequest { namespace: namespace.into(), page_size, ..Default::default() };
+        let mut request = ListTaskQueuesRequest {
+            namespace: namespace.into(),
+            page_size,
+            ..Default::default()
+        };
         let mut listed = Vec::new();
         loop {
-            let call = async || admin(&cluster.world, node).list_task_queues(timed(request.clone())).await;
+            let call = async || {
+                admin(&cluster.world, node)
+                    .list_task_queues(timed(request.clone()))
+                    .await
+            };
             let page = retry_until_ok(call).await?.into_inner();
-            listed.extend(page.queues.into_iter().map(|it| (it.name, it.total.unwrap_or_default().backlog_count)));
+            listed.extend(
+                page.queues
+                    .into_iter()
+                    .map(|it| (it.name, it.total.unwrap_or_default().backlog_count)),
+            );
             request.next_page_token = page.next_page_token;
             if request.next_page_token.is_empty() {
                 break;
             }
         }
-        ensure!(listed == expected(), "violated: lists: the task queues in pages of {page_size} are {listed:?}");
+        ensure!(
+            listed == expected(),
+            "violated: lists: the task queues in pages of {page_size} are {listed:?}"
+        );
     }
     Ok(())
 }

@@ -28,26 +28,47 @@ const CLOCK_SKEW_MAX: i64 = 1_100_000_000;
 pub(super) async fn beside_a_bystander(cluster: &TestCluster) -> anyhow::Result<()> {
     let (shard, [_, _, node]) = cluster.roles().await?;
     let (tenant, mut api) = (register(cluster, &node).await?, cluster.api(&node));
-    let skips = TimeSkippingConfig { enabled: true, ..TimeSkippingConfig::default() };
+    let skips = TimeSkippingConfig {
+        enabled: true,
+        ..TimeSkippingConfig::default()
+    };
     for ((id, steps), time_skipping_config) in [(BYSTANDER, None), (SKIPPER, Some(skips))] {
         let input = Some(script::payload(steps));
-        let start = StartWorkflowExecutionRequest { input, time_skipping_config, ..tenant.start(id) };
+        let start = StartWorkflowExecutionRequest {
+            input,
+            time_skipping_config,
+            ..tenant.start(id)
+        };
         api.start_workflow_execution(start).await?;
     }
     let mut open = 2;
     while open > 0 {
         let task = poll(&api, &tenant.name).await?;
-        let id = task.workflow_execution.context("the task has no execution")?.workflow_id;
+        let id = task
+            .workflow_execution
+            .context("the task has no execution")?
+            .workflow_id;
         let events = task.history.unwrap_or_default().events;
         let skipped = check_history(&id, &events, node.clock.wall())?;
-        ensure!(id == SKIPPER.0 || skipped == 0, "violated: time-skipping: {id} has skipped time");
+        ensure!(
+            id == SKIPPER.0 || skipped == 0,
+            "violated: time-skipping: {id} has skipped time"
+        );
         let commands = script::decide(&id, &events);
-        open -= commands.iter().filter(|it| it.command_type() == CommandType::CompleteWorkflowExecution).count();
-        let completion =
-            RespondWorkflowTaskCompletedRequest { task_token: task.task_token, commands, ..Default::default() };
+        open -= commands
+            .iter()
+            .filter(|it| it.command_type() == CommandType::CompleteWorkflowExecution)
+            .count();
+        let completion = RespondWorkflowTaskCompletedRequest {
+            task_token: task.task_token,
+            commands,
+            ..Default::default()
+        };
         api.respond_workflow_task_completed(completion).await?;
         if id == SKIPPER.0 {
-            cluster.transfer(shard, &cluster.other(&[&cluster.leader(shard)?])?).await?;
+            cluster
+                .transfer(shard, &cluster.other(&[&cluster.leader(shard)?])?)
+                .await?;
         }
     }
     Ok(())
@@ -60,7 +81,10 @@ fn check_history(id: &str, events: &[HistoryEvent], now: i64) -> anyhow::Result<
     for event in events {
         let (at, event_id) = (nanos(event.event_time), event.event_id);
         if let Some(Attributes::WorkflowExecutionStartedEventAttributes(a)) = &event.attributes {
-            skipped = length(a.time_skipping_state_propagation.and_then(|state| state.initial_skipped_duration));
+            skipped = length(
+                a.time_skipping_state_propagation
+                    .and_then(|state| state.initial_skipped_duration),
+            );
         }
         ensure!(
             at - skipped <= now + CLOCK_SKEW_MAX,
@@ -75,7 +99,11 @@ fn check_history(id: &str, events: &[HistoryEvent], now: i64) -> anyhow::Result<
             }
             Some(Attributes::TimerFiredEventAttributes(a)) => {
                 let is_due = due.get(&a.started_event_id).is_some_and(|due| *due <= at);
-                ensure!(is_due, "violated: time-skipping: timer {} of {id} fired early", a.timer_id);
+                ensure!(
+                    is_due,
+                    "violated: time-skipping: timer {} of {id} fired early",
+                    a.timer_id
+                );
             }
             _ => {}
         }
@@ -88,5 +116,7 @@ fn nanos(time: Option<Timestamp>) -> i64 {
 }
 
 fn length(duration: Option<prost_types::Duration>) -> i64 {
-    duration.map_or(0, |duration| duration.seconds * 1_000_000_000 + i64::from(duration.nanos))
+    duration.map_or(0, |duration| {
+        duration.seconds * 1_000_000_000 + i64::from(duration.nanos)
+    })
 }

@@ -37,7 +37,9 @@ pub(super) async fn across_a_split(seed: u64) -> anyhow::Result<()> {
 
 async fn restore_across_split(mut cluster: TestCluster, delay: Duration) -> anyhow::Result<()> {
     let world = &Arc::clone(&cluster.world);
-    let (originals, copy) = (world.nodes(), |node: &SimNode| node.copy(node.number + COPY_OFFSET, world.started_at));
+    let (originals, copy) = (world.nodes(), |node: &SimNode| {
+        node.copy(node.number + COPY_OFFSET, world.started_at)
+    });
     write(&cluster, &originals[0], "before", 3).await?;
     let mut copies = vec![Arc::new(copy(&originals[0])), Arc::new(copy(&originals[1]))];
     splits::split(&cluster, &splits::widest(&cluster)?).await?;
@@ -59,19 +61,29 @@ async fn restore_across_split(mut cluster: TestCluster, delay: Duration) -> anyh
     write(&cluster, &copies[0], "after", 12).await?;
     let node = internals(&copies[0])?;
     let (mapped, stored) = (node.meta.view().shards().count(), node.groups.list().len() - 1);
-    ensure!(mapped == stored, "the map has {mapped} shards, and the store has {stored}");
-    ensure!(mapped == 2 || !delay.is_zero(), "the newest copy has lost, although it started with the others");
+    ensure!(
+        mapped == stored,
+        "the map has {mapped} shards, and the store has {stored}"
+    );
+    ensure!(
+        mapped == 2 || !delay.is_zero(),
+        "the newest copy has lost, although it started with the others"
+    );
     backups::destroy_cluster(world).await;
     cluster.check()
 }
 
 async fn restore(mut cluster: TestCluster, last: usize, elections: usize) -> anyhow::Result<()> {
     let (world, (shard, _)) = (&Arc::clone(&cluster.world), cluster.roles().await?);
-    let (originals, copy) = (world.nodes(), |node: &SimNode| node.copy(node.number + COPY_OFFSET, world.started_at));
+    let (originals, copy) = (world.nodes(), |node: &SimNode| {
+        node.copy(node.number + COPY_OFFSET, world.started_at)
+    });
     write(&cluster, &originals[0], "before", 3).await?;
     let mut copies = vec![Arc::new(copy(&originals[0])), Arc::new(copy(&originals[1]))];
     for _ in 0..elections {
-        cluster.transfer(shard, &cluster.other(&[&cluster.leader(shard)?])?).await?;
+        cluster
+            .transfer(shard, &cluster.other(&[&cluster.leader(shard)?])?)
+            .await?;
     }
     write(&cluster, &originals[2], "only-in-the-newest", 30).await?;
     sleep(Duration::from_millis(200)).await;
@@ -99,15 +111,27 @@ async fn restore(mut cluster: TestCluster, last: usize, elections: usize) -> any
     invariants::replicas::rows(world);
     cluster.transfer(shard, &late).await?;
     for id in (0..10).map(|number| format!("after-{number}")) {
-        let describe = DescribeWorkflowExecutionRequest { namespace: NAMESPACE.into(), execution: execution(&id, "") };
-        retry_until_ok(async || cluster.api(&late).describe_workflow_execution(timed(describe.clone())).await).await?;
+        let describe = DescribeWorkflowExecutionRequest {
+            namespace: NAMESPACE.into(),
+            execution: execution(&id, ""),
+        };
+        retry_until_ok(async || {
+            cluster
+                .api(&late)
+                .describe_workflow_execution(timed(describe.clone()))
+                .await
+        })
+        .await?;
     }
     backups::destroy_cluster(world).await;
     cluster.check()
 }
 
 async fn write(cluster: &TestCluster, node: &Arc<SimNode>, prefix: &str, count: usize) -> anyhow::Result<()> {
-    let tenant = Tenant { name: NAMESPACE.into(), id: String::new() };
+    let tenant = Tenant {
+        name: NAMESPACE.into(),
+        id: String::new(),
+    };
     for start in (0..count).map(|number| tenant.start(&format!("{prefix}-{number}"))) {
         retry_until_ok(async || cluster.api(node).start_workflow_execution(timed(start.clone())).await).await?;
     }

@@ -20,10 +20,20 @@ pub(super) fn under_faults(first_seed: u64) -> anyhow::Result<()> {
     for seed in first_seed..first_seed + SEEDS {
         let fault_phase = Duration::from_secs(60);
         let outcome = run::run(
-            Options { upgrade: true, splits: 3, fault_phase, copies_after: None, ..Options::draw(seed) },
+            Options {
+                upgrade: true,
+                splits: 3,
+                fault_phase,
+                copies_after: None,
+                ..Options::draw(seed)
+            },
             None,
         )?;
-        ensure!(outcome.violations.is_empty(), "violated in seed {seed}: {}", outcome.violations.join("; "));
+        ensure!(
+            outcome.violations.is_empty(),
+            "violated in seed {seed}: {}",
+            outcome.violations.join("; ")
+        );
     }
     Ok(())
 }
@@ -37,13 +47,20 @@ pub(super) async fn absent_member(cluster: &TestCluster) -> anyhow::Result<()> {
     until("a formed cluster", async || is_formed(world)).await?;
     let asked = cluster.leader(META_GROUP)?;
     let (absent, meta) = (cluster.other(&[&asked])?, internals(&asked)?.meta);
-    until("the reports", async || meta.view().members().all(|member| member.feature_level_max == NEW)).await?;
+    until("the reports", async || {
+        meta.view().members().all(|member| member.feature_level_max == NEW)
+    })
+    .await?;
     let name = format!("node {}", absent.id().context("the node has no id")?);
     let expect_refusal = async |reason: &str| {
         let outcome = finalize(world, &asked).await;
-        let is_refused =
-            outcome.as_ref().is_err_and(|status| [&name, reason].iter().all(|part| status.message().contains(part)));
-        ensure!(is_refused, "violated: feature-levels: {name} is rolled back, but finalizing returned {outcome:?}");
+        let is_refused = outcome
+            .as_ref()
+            .is_err_and(|status| [&name, reason].iter().all(|part| status.message().contains(part)));
+        ensure!(
+            is_refused,
+            "violated: feature-levels: {name} is rolled back, but finalizing returned {outcome:?}"
+        );
         Ok(())
     };
 
@@ -55,5 +72,8 @@ pub(super) async fn absent_member(cluster: &TestCluster) -> anyhow::Result<()> {
     expect_refusal(&format!("supports only feature level {OLD}")).await?;
 
     install(world, &absent, NEW).await;
-    until("the end of the upgrade", async || finalize(world, &asked).await.is_ok_and(|level| level == NEW)).await
+    until("the end of the upgrade", async || {
+        finalize(world, &asked).await.is_ok_and(|level| level == NEW)
+    })
+    .await
 }

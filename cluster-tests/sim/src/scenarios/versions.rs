@@ -25,10 +25,31 @@ const DEPLOYMENT: &str = "shop";
 /// workers hold back no others.
 pub(super) async fn rollout(cluster: &TestCluster) -> anyhow::Result<()> {
     let node = cluster.other(&[])?;
-    let id = internals(&node)?.meta.view().namespace(NAMESPACE).context("the namespace is unknown")?.record.id.clone();
-    let queue = QueueKey { namespace_id: id.clone(), name: script::queue().name, kind: TaskKind::Workflow.into() };
-    let (api, tenant) = (cluster.api(&node), Tenant { name: NAMESPACE.into(), id });
-    let ids = |prefix: &str| (0..6).map(|number| format!("{prefix}-{number}")).collect::<BTreeSet<_>>();
+    let id = internals(&node)?
+        .meta
+        .view()
+        .namespace(NAMESPACE)
+        .context("the namespace is unknown")?
+        .record
+        .id
+        .clone();
+    let queue = QueueKey {
+        namespace_id: id.clone(),
+        name: script::queue().name,
+        kind: TaskKind::Workflow.into(),
+    };
+    let (api, tenant) = (
+        cluster.api(&node),
+        Tenant {
+            name: NAMESPACE.into(),
+            id,
+        },
+    );
+    let ids = |prefix: &str| {
+        (0..6)
+            .map(|number| format!("{prefix}-{number}"))
+            .collect::<BTreeSet<_>>()
+    };
     let (pinned, upgrading) = (ids("pinned"), ids("upgrading"));
     let all: BTreeSet<String> = pinned.union(&upgrading).cloned().collect();
 
@@ -58,7 +79,10 @@ pub(super) async fn rollout(cluster: &TestCluster) -> anyhow::Result<()> {
             work(&api, "1", &all).await?;
         }
         let before = std::mem::replace(&mut revision, revision_of(&api, "upgrading-0").await?);
-        ensure!(revision > before, "violated: versioning: the revision went from {before} to {revision}");
+        ensure!(
+            revision > before,
+            "violated: versioning: the revision went from {before} to {revision}"
+        );
     }
     Ok(())
 }
@@ -78,17 +102,31 @@ async fn work(api: &Service, build_id: &str, expected: &BTreeSet<String>) -> any
     };
     let (mut left, end) = (expected.clone(), Instant::now() + WAIT_TIMEOUT);
     loop {
-        let task = api.clone().poll_workflow_task_queue(timed(poll.clone())).await?.into_inner();
+        let task = api
+            .clone()
+            .poll_workflow_task_queue(timed(poll.clone()))
+            .await?
+            .into_inner();
         let Some(workflow_id) = task.workflow_execution.map(|execution| execution.workflow_id) else {
             if left.is_empty() {
                 return Ok(());
             }
-            ensure!(Instant::now() < end, "violated: versioning: version {build_id} never got the tasks of {left:?}");
+            ensure!(
+                Instant::now() < end,
+                "violated: versioning: version {build_id} never got the tasks of {left:?}"
+            );
             continue;
         };
-        ensure!(left.remove(&workflow_id), "violated: versioning: version {build_id} got a task of {workflow_id}");
+        ensure!(
+            left.remove(&workflow_id),
+            "violated: versioning: version {build_id} got a task of {workflow_id}"
+        );
         let is_pinned = workflow_id.starts_with("pinned");
-        let behavior = if is_pinned { VersioningBehavior::Pinned } else { VersioningBehavior::AutoUpgrade };
+        let behavior = if is_pinned {
+            VersioningBehavior::Pinned
+        } else {
+            VersioningBehavior::AutoUpgrade
+        };
         let complete = RespondWorkflowTaskCompletedRequest {
             task_token: task.task_token,
             deployment_options: Some(options.clone()),
@@ -123,10 +161,20 @@ async fn signal(api: &Service, workflow_id: &str) -> anyhow::Result<()> {
 }
 
 async fn revision_of(api: &Service, workflow_id: &str) -> anyhow::Result<i64> {
-    let request =
-        DescribeWorkflowExecutionRequest { namespace: NAMESPACE.into(), execution: execution(workflow_id, "") };
-    let info = api.clone().describe_workflow_execution(request).await?.into_inner().workflow_execution_info;
-    Ok(info.and_then(|info| info.versioning_info).context("the workflow is unversioned")?.revision_number)
+    let request = DescribeWorkflowExecutionRequest {
+        namespace: NAMESPACE.into(),
+        execution: execution(workflow_id, ""),
+    };
+    let info = api
+        .clone()
+        .describe_workflow_execution(request)
+        .await?
+        .into_inner()
+        .workflow_execution_info;
+    Ok(info
+        .and_then(|info| info.versioning_info)
+        .context("the workflow is unversioned")?
+        .revision_number)
 }
 
 /// Crashes and restarts the queue's broker, and then the leader of a shard.
@@ -135,7 +183,12 @@ async fn crash_broker_and_leader(cluster: &TestCluster, queue: &QueueKey) -> any
     let broker = any.queues.broker_of(queue);
     let shard = any.meta.view().shards().next().context("there is no shard")?.group_id;
     drop(any);
-    let broker = cluster.world.nodes().into_iter().find(|node| node.id() == Some(broker)).context("no broker")?;
+    let broker = cluster
+        .world
+        .nodes()
+        .into_iter()
+        .find(|node| node.id() == Some(broker))
+        .context("no broker")?;
     for node in [broker, cluster.leader(shard)?] {
         cluster.world.crash(&node, false);
         cluster.world.start(&node);

@@ -59,7 +59,11 @@ pub(super) async fn across_changes(cluster: &TestCluster) -> anyhow::Result<()> 
     advance(cluster, &running, 1, "the end of the earlier runs").await?;
 
     let id = invariant::status(world, &cluster.other(&[])?).await?.broker;
-    let broker = world.nodes().into_iter().find(|node| node.id() == Some(id)).context("the broker is unknown")?;
+    let broker = world
+        .nodes()
+        .into_iter()
+        .find(|node| node.id() == Some(id))
+        .context("the broker is unknown")?;
     world.crash(&broker, true);
     expect(&running, 1, "the loss of the broker").await?;
     advance(cluster, &running, 2, "the loss of the broker").await?;
@@ -84,20 +88,43 @@ pub(super) async fn across_changes(cluster: &TestCluster) -> anyhow::Result<()> 
     watch.abort();
     quarantine_and_release(cluster, &running).await?;
     invariant::finish(world).await;
-    until("the runs that the limit held back", async || running.lock().len() == 4 * MAX).await?;
+    until("the runs that the limit held back", async || {
+        running.lock().len() == 4 * MAX
+    })
+    .await?;
     cluster.check()
 }
 
 /// Quarantines a running workflow, which lets another begin, and then releases it.
 async fn quarantine_and_release(cluster: &TestCluster, running: &Running) -> anyhow::Result<()> {
-    let (node, workflow_id) = (cluster.other(&[])?, running.lock().first().context("nothing runs")?.clone());
+    let (node, workflow_id) = (
+        cluster.other(&[])?,
+        running.lock().first().context("nothing runs")?.clone(),
+    );
     let entity = EntityId::new(&namespace_id(&node)?, NAMESPACE, EntityKind::Workflow, &workflow_id);
     let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
-    let group_id = internals(&node)?.meta.view().shard_of(slot).context("there is no shard")?.group_id;
-    send_to_leader(cluster, group_id, entity, input::Kind::Quarantine(Quarantine { reason: "injected".into() }))
-        .await?;
-    until("another workflow", async || running.lock().len() > MAX).await.context("violated: workflow-limits")?;
-    let release = ReleaseWorkflowRequest { namespace: NAMESPACE.into(), workflow_id };
+    let group_id = internals(&node)?
+        .meta
+        .view()
+        .shard_of(slot)
+        .context("there is no shard")?
+        .group_id;
+    send_to_leader(
+        cluster,
+        group_id,
+        entity,
+        input::Kind::Quarantine(Quarantine {
+            reason: "injected".into(),
+        }),
+    )
+    .await?;
+    until("another workflow", async || running.lock().len() > MAX)
+        .await
+        .context("violated: workflow-limits")?;
+    let release = ReleaseWorkflowRequest {
+        namespace: NAMESPACE.into(),
+        workflow_id,
+    };
     Ok(admin(&cluster.world, &node).release_workflow(release).await.map(drop)?)
 }
 
@@ -106,36 +133,68 @@ pub(super) async fn many_at_once(cluster: &TestCluster) -> anyhow::Result<()> {
     const LIMITS: u32 = 60;
     const LATENCY: Duration = Duration::from_millis(100);
     let (world, node) = (&cluster.world, cluster.leader(META_GROUP)?);
-    let mut client = Client { world: Arc::clone(world), rng: Rng::of(world.options.seed, "tenants") };
+    let mut client = Client {
+        world: Arc::clone(world),
+        rng: Rng::of(world.options.seed, "tenants"),
+    };
     for number in 0..LIMITS {
-        tenants::register(&mut client, format!("tenant-{number}")).await.context("no namespace")?;
+        tenants::register(&mut client, format!("tenant-{number}"))
+            .await
+            .context("no namespace")?;
     }
     // Every node leads a shard. The metadata commits through the third.
-    world.network.set_latency(&node.host, &cluster.other(&[&node])?.host, LATENCY..=LATENCY);
+    world
+        .network
+        .set_latency(&node.host, &cluster.other(&[&node])?.host, LATENCY..=LATENCY);
     let sets = (0..LIMITS).map(async |number| {
         let (namespace, workflow_type) = (format!("tenant-{number}"), Some(invariant::TYPE.to_owned()));
-        let set = SetConcurrencyLimitRequest { namespace, workflow_type, queue_max: Some(1), ..Default::default() };
+        let set = SetConcurrencyLimitRequest {
+            namespace,
+            workflow_type,
+            queue_max: Some(1),
+            ..Default::default()
+        };
         admin(world, &node).set_concurrency_limit(set).await
     });
     try_join_all(sets).await?;
     let (began, meta) = (Instant::now(), internals(&node)?.meta);
     let is_counted = async || {
-        meta.view().concurrency_limits().iter().all(|(_, _, it)| it.workflow_types.values().all(|it| !it.is_counting))
+        meta.view()
+            .concurrency_limits()
+            .iter()
+            .all(|(_, _, it)| it.workflow_types.values().all(|it| !it.is_counting))
     };
     until("the counts", is_counted).await?;
     let took = began.elapsed();
     // Each count calls the distant shard.
-    ensure!(took < LATENCY * LIMITS / 2, "violated: workflow-limits: counted one at a time, in {took:?}");
+    ensure!(
+        took < LATENCY * LIMITS / 2,
+        "violated: workflow-limits: counted one at a time, in {took:?}"
+    );
     Ok(())
 }
 
 /// Works off a queue of parents that continue as new, under random faults and splits.
 pub(super) async fn under_faults(seed: u64) -> anyhow::Result<()> {
-    let options =
-        Options { nodes: 3, shards: 3, splits: 2, call_ms_max: 3, fault_pause_ms: 5_000, ..Options::draw(seed) };
-    let options = Options { faults: FAULTS.into(), targeted_power_cuts: false, copies_after: None, ..options };
+    let options = Options {
+        nodes: 3,
+        shards: 3,
+        splits: 2,
+        call_ms_max: 3,
+        fault_pause_ms: 5_000,
+        ..Options::draw(seed)
+    };
+    let options = Options {
+        faults: FAULTS.into(),
+        targeted_power_cuts: false,
+        copies_after: None,
+        ..options
+    };
     let (world, node_events) = World::new(options, None)?;
-    let mut cluster = TestCluster { world: Arc::clone(&world), node_events };
+    let mut cluster = TestCluster {
+        world: Arc::clone(&world),
+        node_events,
+    };
     world.call_faults.heal();
     cluster.supervise();
     for _ in 0..world.options.nodes {
@@ -151,16 +210,23 @@ pub(super) async fn under_faults(seed: u64) -> anyhow::Result<()> {
     faults.abort();
     nemesis::heal(&world);
     until("a formed cluster", async || is_formed(&world)).await?;
-    until("the end of all workflows", async || invariant::open_runs(&world).is_empty())
-        .await
-        .context("violated: workflow-limits")?;
+    until("the end of all workflows", async || {
+        invariant::open_runs(&world).is_empty()
+    })
+    .await
+    .context("violated: workflow-limits")?;
     invariant::finish(&world).await;
     cluster.check()
 }
 
 /// Lets the running workflows finish, for which each needs a child of the same type, and expects those of `round`.
 async fn advance(cluster: &TestCluster, running: &Running, round: usize, after: &str) -> anyhow::Result<()> {
-    let node = cluster.world.nodes().into_iter().find(|node| node.up().is_some()).context("no node is up")?;
+    let node = cluster
+        .world
+        .nodes()
+        .into_iter()
+        .find(|node| node.up().is_some())
+        .context("no node is up")?;
     let ids = running.lock().clone();
     for id in ids {
         let request = SignalWorkflowExecutionRequest {
@@ -185,7 +251,11 @@ async fn expect(running: &Running, round: usize, after: &str) -> anyhow::Result<
     // A failure shows below.
     drop(until("the round's workflows", async || found() == wanted).await);
     sleep(QUIET_TIME).await;
-    ensure!(found() == wanted, "violated: workflow-limits: {:?} run instead of {wanted:?} after {after}", found());
+    ensure!(
+        found() == wanted,
+        "violated: workflow-limits: {:?} run instead of {wanted:?} after {after}",
+        found()
+    );
     Ok(())
 }
 
@@ -195,13 +265,18 @@ async fn start(cluster: &TestCluster, numbers: Range<usize>, program: &str) -> a
             namespace: NAMESPACE.into(),
             request_id: id.clone(),
             workflow_id: id,
-            workflow_type: Some(WorkflowType { name: invariant::TYPE.into() }),
+            workflow_type: Some(WorkflowType {
+                name: invariant::TYPE.into(),
+            }),
             task_queue: Some(script::queue()),
             workflow_task_timeout: script::millis(3_000),
             input: Some(script::payload(program)),
             ..Default::default()
         };
-        cluster.api(&cluster.other(&[])?).start_workflow_execution(timed(request)).await?;
+        cluster
+            .api(&cluster.other(&[])?)
+            .start_workflow_execution(timed(request))
+            .await?;
         // The order of starts in different shards is that of their clocks.
         sleep(CLOCK_OFFSET_MAX).await;
     }
@@ -213,15 +288,27 @@ fn id_of(number: usize) -> String {
 }
 
 fn spawn_workers(cluster: &TestCluster, running: &Running) -> JoinSet<()> {
-    cluster.world.nodes().iter().map(|node| work(cluster.api(node), Arc::clone(running))).collect()
+    cluster
+        .world
+        .nodes()
+        .iter()
+        .map(|node| work(cluster.api(node), Arc::clone(running)))
+        .collect()
 }
 
 /// Runs the scripts of top-level workflows, and completes children at once.
 async fn work(mut api: Service, running: Running) {
     let task_queue = Some(script::queue());
-    let request = PollWorkflowTaskQueueRequest { namespace: NAMESPACE.into(), task_queue, ..Default::default() };
+    let request = PollWorkflowTaskQueueRequest {
+        namespace: NAMESPACE.into(),
+        task_queue,
+        ..Default::default()
+    };
     loop {
-        let polled = api.poll_workflow_task_queue(timed(request.clone())).await.map(tonic::Response::into_inner);
+        let polled = api
+            .poll_workflow_task_queue(timed(request.clone()))
+            .await
+            .map(tonic::Response::into_inner);
         let Some(task) = polled.ok().filter(|task| !task.task_token.is_empty()) else {
             sleep(Duration::from_millis(50)).await;
             continue;
@@ -232,12 +319,20 @@ async fn work(mut api: Service, running: Running) {
             events.first().and_then(|event| event.attributes.as_ref()),
             Some(Attributes::WorkflowExecutionStartedEventAttributes(it)) if it.parent_workflow_execution.is_some()
         );
-        let commands = if is_child { vec![script::complete("")] } else { script::decide(&id, &events) };
+        let commands = if is_child {
+            vec![script::complete("")]
+        } else {
+            script::decide(&id, &events)
+        };
         running.lock().retain(|known| *known != id);
         if !script::closes(&commands) {
             running.lock().push(id);
         }
-        let done = RespondWorkflowTaskCompletedRequest { task_token: task.task_token, commands, ..Default::default() };
+        let done = RespondWorkflowTaskCompletedRequest {
+            task_token: task.task_token,
+            commands,
+            ..Default::default()
+        };
         // If this fails, the task is retried.
         drop(api.respond_workflow_task_completed(timed(done)).await);
     }

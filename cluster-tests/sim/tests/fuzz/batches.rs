@@ -14,12 +14,20 @@ fn corpus() -> Vec<Vec<u8>> {
     all.add(b"count", -5);
     let mut one = BatchBuilder::new();
     one.put(b"k", b"");
-    [all, one, BatchBuilder::new()].map(|batch| batch.finish().expect("small").bytes().to_vec()).into()
+    [all, one, BatchBuilder::new()]
+        .map(|batch| batch.finish().expect("small").bytes().to_vec())
+        .into()
 }
 
 #[test]
 fn batches() {
-    let target = Target { name: "batches", corpus: corpus(), dictionary: &[], inputs: 100_000, bytes: 4 << 10 };
+    let target = Target {
+        name: "batches",
+        corpus: corpus(),
+        dictionary: &[],
+        inputs: 100_000,
+        bytes: 4 << 10,
+    };
     target.run(|input| {
         let batch = match Batch::decode(Bytes::copy_from_slice(input)) {
             Ok(batch) => batch,

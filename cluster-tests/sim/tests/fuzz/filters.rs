@@ -83,13 +83,26 @@ fn corpus() -> Vec<Vec<u8>> {
 }
 
 fn execution() -> Visibility {
-    let fields = [("Amount", "17.5"), ("Note", "\"Some words\""), ("Tags", "[\"a\",\"c\"]")];
-    let payload = |json: &str| Payload { data: json.to_string().into(), ..Payload::default() };
+    let fields = [
+        ("Amount", "17.5"),
+        ("Note", "\"Some words\""),
+        ("Tags", "[\"a\",\"c\"]"),
+    ];
+    let payload = |json: &str| Payload {
+        data: json.to_string().into(),
+        ..Payload::default()
+    };
     Visibility {
         workflow_id: "it's".into(),
         workflow_type: "Order".into(),
-        start_time: Some(Timestamp { seconds: 1_767_225_600, nanos: 0 }),
-        close_time: Some(Timestamp { seconds: 1_767_225_700, nanos: 0 }),
+        start_time: Some(Timestamp {
+            seconds: 1_767_225_600,
+            nanos: 0,
+        }),
+        close_time: Some(Timestamp {
+            seconds: 1_767_225_700,
+            nanos: 0,
+        }),
         search_attributes: Some(SearchAttributes {
             indexed_fields: fields.map(|(name, json)| (name.to_string(), payload(json))).into(),
         }),
@@ -99,9 +112,17 @@ fn execution() -> Visibility {
 
 #[test]
 fn filters() {
-    let custom: BTreeMap<String, i32> = [("Amount", 4), ("Note", 1), ("Tags", 7)].map(|(n, t)| (n.into(), t)).into();
+    let custom: BTreeMap<String, i32> = [("Amount", 4), ("Note", 1), ("Tags", 7)]
+        .map(|(n, t)| (n.into(), t))
+        .into();
     let execution = execution();
-    let target = Target { name: "filters", corpus: corpus(), dictionary: DICTIONARY, inputs: 60_000, bytes: 256 << 10 };
+    let target = Target {
+        name: "filters",
+        corpus: corpus(),
+        dictionary: DICTIONARY,
+        inputs: 60_000,
+        bytes: 256 << 10,
+    };
     target.run(|input| {
         let text = String::from_utf8_lossy(input);
         let mut verdict = Verdict::Rejected(String::new());
@@ -137,16 +158,30 @@ fn predicates() {
         "WorkflowType STARTS_WITH 'Order' AND ExecutionStatus != 'Paused'",
     ];
     let corpus = corpus.map(|text| text.as_bytes().to_vec()).into();
-    let target = Target { name: "predicates", corpus, dictionary: DICTIONARY, inputs: 50_000, bytes: 256 << 10 };
+    let target = Target {
+        name: "predicates",
+        corpus,
+        dictionary: DICTIONARY,
+        inputs: 50_000,
+        bytes: 256 << 10,
+    };
     target.run(|input| {
         let text = String::from_utf8_lossy(input).into_owned();
         let spec = WorkflowRuleSpec {
-            trigger: Some(Trigger::ActivityStart(ActivityStartingTrigger { predicate: text.clone() })),
+            trigger: Some(Trigger::ActivityStart(ActivityStartingTrigger {
+                predicate: text.clone(),
+            })),
             visibility_query: text,
             ..WorkflowRuleSpec::default()
         };
-        let rule = WorkflowRule { spec: Some(spec), ..WorkflowRule::default() };
-        let read = rules::read(&record::WorkflowRule { rule: Some(rule), request_id: String::new() });
+        let rule = WorkflowRule {
+            spec: Some(spec),
+            ..WorkflowRule::default()
+        };
+        let read = rules::read(&record::WorkflowRule {
+            rule: Some(rule),
+            request_id: String::new(),
+        });
         let read = read.expect("a rule with an invalid predicate still loads");
         match (&read.activity, &read.workflow) {
             (Condition::Invalid, None | Some(Condition::Invalid)) => Verdict::Rejected(String::new()),

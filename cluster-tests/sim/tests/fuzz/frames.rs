@@ -21,38 +21,90 @@ use bytes::BufMut;
 use crate::target::{Target, Verdict};
 
 fn hello() -> Hello {
-    Hello { protocol: 3, cluster_id: "blue".into(), node_id: 9, boot: 7, version: "1".into(), ..Hello::default() }
+    Hello {
+        protocol: 3,
+        cluster_id: "blue".into(),
+        node_id: 9,
+        boot: 7,
+        version: "1".into(),
+        ..Hello::default()
+    }
 }
 
 fn request() -> Request {
-    let start = StartWorkflowExecutionRequest { workflow_id: "order".into(), ..Default::default() };
+    let start = StartWorkflowExecutionRequest {
+        workflow_id: "order".into(),
+        ..Default::default()
+    };
     let call = EntityCall {
-        entity: Some(EntityId { namespace_id: "n".into(), encoded_id: "order".into(), namespace: "default".into() }),
-        input: Some(Input { kind: Some(input::Kind::Start(start.into())), origin: None }),
+        entity: Some(EntityId {
+            namespace_id: "n".into(),
+            encoded_id: "order".into(),
+            namespace: "default".into(),
+        }),
+        input: Some(Input {
+            kind: Some(input::Kind::Start(start.into())),
+            origin: None,
+        }),
         group_id: 2,
         generation: 1,
     };
-    Request { timeout_ms: 5_000, trace: None, kind: Some(request::Kind::Entity(call.into())) }
+    Request {
+        timeout_ms: 5_000,
+        trace: None,
+        kind: Some(request::Kind::Entity(call.into())),
+    }
 }
 
 fn response() -> Response {
-    Response { kind: Some(response::Kind::Reply(Reply { kind: Some(reply::Kind::Done(Default::default())) })) }
+    Response {
+        kind: Some(response::Kind::Reply(Reply {
+            kind: Some(reply::Kind::Done(Default::default())),
+        })),
+    }
 }
 
 fn notice() -> Notice {
-    let queue = Some(QueueKey { namespace_id: "n".into(), name: "queue".into(), kind: 1 });
-    let offer = Offer { queue, group_id: 2, tasks: vec![OfferedTask::default(); 3], ..Offer::default() };
-    Notice { kind: Some(notice::Kind::Offer(offer)) }
+    let queue = Some(QueueKey {
+        namespace_id: "n".into(),
+        name: "queue".into(),
+        kind: 1,
+    });
+    let offer = Offer {
+        queue,
+        group_id: 2,
+        tasks: vec![OfferedTask::default(); 3],
+        ..Offer::default()
+    };
+    Notice {
+        kind: Some(notice::Kind::Offer(offer)),
+    }
 }
 
 /// Returns valid frame sequences, one per connection.
 fn corpus() -> Vec<Vec<Frame>> {
-    let frame = |kind, call, payload: Vec<u8>| Frame { kind, call, payload: payload.into() };
+    let frame = |kind, call, payload: Vec<u8>| Frame {
+        kind,
+        call,
+        payload: payload.into(),
+    };
     let hello = frame(Kind::Hello, 0, hello().encode_to_vec());
     vec![
-        vec![hello.clone(), frame(Kind::Request, 1, request().encode_to_vec()), frame(Kind::Cancel, 1, Vec::new())],
-        vec![hello.clone(), frame(Kind::Response, 7, response().encode_to_vec()), frame(Kind::Ping, 0, Vec::new())],
-        vec![hello, frame(Kind::Notice, 2, notice().encode_to_vec()), frame(Kind::Error, 3, b"\x01busy".to_vec())],
+        vec![
+            hello.clone(),
+            frame(Kind::Request, 1, request().encode_to_vec()),
+            frame(Kind::Cancel, 1, Vec::new()),
+        ],
+        vec![
+            hello.clone(),
+            frame(Kind::Response, 7, response().encode_to_vec()),
+            frame(Kind::Ping, 0, Vec::new()),
+        ],
+        vec![
+            hello,
+            frame(Kind::Notice, 2, notice().encode_to_vec()),
+            frame(Kind::Error, 3, b"\x01busy".to_vec()),
+        ],
     ]
 }
 
@@ -71,8 +123,13 @@ fn frames() {
         }
         stream.to_vec()
     });
-    let target =
-        Target { name: "frames", corpus: encoded.collect(), dictionary: &[], inputs: 100_000, bytes: 512 << 10 };
+    let target = Target {
+        name: "frames",
+        corpus: encoded.collect(),
+        dictionary: &[],
+        inputs: 100_000,
+        bytes: 512 << 10,
+    };
     target.run(|input| {
         let mut decoder = Decoder::default();
         let mut found = String::new();
@@ -108,16 +165,25 @@ fn read<M: Message + Default>(input: &[u8]) -> Result<usize, String> {
 
 /// Builds a failure with `causes` nested causes.
 fn deep(causes: usize) -> Failure {
-    let mut failure = Failure { message: "the first".into(), ..Failure::default() };
+    let mut failure = Failure {
+        message: "the first".into(),
+        ..Failure::default()
+    };
     for _ in 0..causes {
-        failure = Failure { cause: Some(Box::new(failure)), ..Failure::default() };
+        failure = Failure {
+            cause: Some(Box::new(failure)),
+            ..Failure::default()
+        };
     }
     failure
 }
 
 #[test]
 fn messages() {
-    let failed = RespondActivityTaskFailedRequest { failure: Some(deep(40)), ..Default::default() };
+    let failed = RespondActivityTaskFailedRequest {
+        failure: Some(deep(40)),
+        ..Default::default()
+    };
     let corpus = vec![
         hello().encode_to_vec(),
         request().encode_to_vec(),
@@ -127,7 +193,13 @@ fn messages() {
     ];
     // The allocation limit is generous because an empty message in a repeated field takes two bytes on the wire, but
     // hundreds in memory.
-    let target = Target { name: "messages", corpus, dictionary: &[], inputs: 50_000, bytes: 64 << 10 };
+    let target = Target {
+        name: "messages",
+        corpus,
+        dictionary: &[],
+        inputs: 50_000,
+        bytes: 64 << 10,
+    };
     target.run(|input| {
         let read = [
             read::<Hello>(input),
@@ -136,9 +208,15 @@ fn messages() {
             read::<Notice>(input),
             read::<RespondActivityTaskFailedRequest>(input),
         ];
-        let results: Vec<&str> =
-            read.iter().map(|read| read.as_ref().map_or_else(String::as_str, |_| "taken")).collect();
+        let results: Vec<&str> = read
+            .iter()
+            .map(|read| read.as_ref().map_or_else(String::as_str, |_| "taken"))
+            .collect();
         let results = results.join(", ");
-        if read.iter().any(Result::is_ok) { Verdict::Accepted(results) } else { Verdict::Rejected(results) }
+        if read.iter().any(Result::is_ok) {
+            Verdict::Accepted(results)
+        } else {
+            Verdict::Rejected(results)
+        }
     });
 }

@@ -17,8 +17,12 @@ use tokio::runtime::Runtime;
 
 use crate::target::{Target, Verdict};
 
-const OPTIONS: LogOptions =
-    LogOptions { segment_bytes: 64 << 10, spare_segments: 1, tail_bytes: 1 << 10, queued_bytes: 1 << 20 };
+const OPTIONS: LogOptions = LogOptions {
+    segment_bytes: 64 << 10,
+    spare_segments: 1,
+    tail_bytes: 1 << 10,
+    queued_bytes: 1 << 20,
+};
 /// Header sizes of a sector, a batch and a record, in bytes.
 const SECTOR_HEAD: usize = 16;
 const BATCH_HEAD: usize = 32;
@@ -48,18 +52,35 @@ struct Sample {
 
 fn entry(index: u64) -> LogEntry {
     let bytes = format!("entry {index} ").repeat(usize::try_from(index * 3).unwrap_or(1));
-    LogEntry { id: LogId { term: 2, node_id: 1, index }, bytes: bytes.into() }
+    LogEntry {
+        id: LogId {
+            term: 2,
+            node_id: 1,
+            index,
+        },
+        bytes: bytes.into(),
+    }
 }
 
 async fn open(disk: &ModelVfs) -> Result<Log, LogError> {
     let tasks = Tasks::single_threaded();
-    Log::open(Arc::new(disk.clone()), Path::new("/log").to_owned(), OPTIONS, &tasks, &FixedEntropy).await
+    Log::open(
+        Arc::new(disk.clone()),
+        Path::new("/log").to_owned(),
+        OPTIONS,
+        &tasks,
+        &FixedEntropy,
+    )
+    .await
 }
 
 fn entries(log: &Log) -> Result<Entries, LogError> {
     let mut found = Entries::new();
     for group in log.groups() {
-        let first = log.state(group).purged.map_or(0, |purged| purged.index.saturating_add(1));
+        let first = log
+            .state(group)
+            .purged
+            .map_or(0, |purged| purged.index.saturating_add(1));
         let read = log.read(group, first..u64::MAX, usize::MAX)?;
         found.extend(read.into_iter().map(|entry| ((group, entry.id.index), entry)));
     }
@@ -69,7 +90,10 @@ fn entries(log: &Log) -> Result<Entries, LogError> {
 impl Sample {
     /// Writes every kind of record in a single batch, which follows the segment's opening batch.
     fn new() -> Self {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build()
+            .expect("a runtime");
         let disk = ModelVfs::new(1);
         let entries = runtime.block_on(async {
             let log = open(&disk).await.expect("an empty disk");
@@ -90,19 +114,34 @@ impl Sample {
         });
         // Remove the log's sync watermark file. Otherwise, opening the log would reject every modified batch before
         // decoding its records.
-        disk.remove(&sync_watermark_path(Path::new("/log"))).expect("the log has a watermark");
+        disk.remove(&sync_watermark_path(Path::new("/log")))
+            .expect("the log has a watermark");
         let content = |path: &PathBuf| {
             let mut bytes = vec![0; 64 << 10];
-            disk.open(path, Open::Existing).and_then(|file| file.read_at(&mut bytes, 0)).expect("a file");
+            disk.open(path, Open::Existing)
+                .and_then(|file| file.read_at(&mut bytes, 0))
+                .expect("a file");
             bytes
         };
-        let paths =
-            disk.list(Path::new("/log")).expect("a directory").into_iter().map(|name| Path::new("/log").join(name));
-        let path = paths.into_iter().find(|path| content(path).first() != Some(&0)).expect("a segment");
+        let paths = disk
+            .list(Path::new("/log"))
+            .expect("a directory")
+            .into_iter()
+            .map(|name| Path::new("/log").join(name));
+        let path = paths
+            .into_iter()
+            .find(|path| content(path).first() != Some(&0))
+            .expect("a segment");
         let mut bytes = content(&path);
         let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
         bytes.truncate(end.next_multiple_of(SECTOR));
-        Self { runtime, disk, path, bytes, entries }
+        Self {
+            runtime,
+            disk,
+            path,
+            bytes,
+            entries,
+        }
     }
 
     /// Opens the log with its segment replaced by `segment`, padded with zeros, and returns the entries.
@@ -118,7 +157,10 @@ impl Sample {
     /// Returns the segment with the last batch's records replaced and all checksums recomputed.
     fn with_records(&self, records: &[u8]) -> Vec<u8> {
         let (first, last) = self.bytes.split_at(self.last_batch());
-        let mut stream = last.get(SECTOR_HEAD..SECTOR_HEAD + BATCH_HEAD).expect("a head").to_vec();
+        let mut stream = last
+            .get(SECTOR_HEAD..SECTOR_HEAD + BATCH_HEAD)
+            .expect("a head")
+            .to_vec();
         stream.extend_from_slice(records);
         fix_checksums(&mut stream);
         let heads = last.get(4..SECTOR_HEAD).expect("a sector");
@@ -144,7 +186,9 @@ impl Sample {
 
     fn records(&self) -> Vec<u8> {
         let sectors = self.bytes.get(self.last_batch()..).unwrap_or_default().chunks(SECTOR);
-        let stream: Vec<u8> = sectors.flat_map(|sector| sector.iter().skip(SECTOR_HEAD).copied()).collect();
+        let stream: Vec<u8> = sectors
+            .flat_map(|sector| sector.iter().skip(SECTOR_HEAD).copied())
+            .collect();
         let len = u32::from_le_bytes(*stream[4..].first_chunk().expect("a head"));
         stream[BATCH_HEAD..BATCH_HEAD + len as usize].to_vec()
     }
@@ -157,7 +201,9 @@ fn fix_checksums(stream: &mut [u8]) {
     head[4..8].copy_from_slice(&len.to_le_bytes());
     while let Some(body) = rest.get(4..8).and_then(|len| len.first_chunk()) {
         let len = RECORD_HEAD.saturating_add(u32::from_le_bytes(*body) as usize);
-        let Some((record, after)) = std::mem::take(&mut rest).split_at_mut_checked(len) else { return };
+        let Some((record, after)) = std::mem::take(&mut rest).split_at_mut_checked(len) else {
+            return;
+        };
         let (crc, checked) = record.split_at_mut(4);
         crc.copy_from_slice(&crc32c::crc32c(checked).to_le_bytes());
         rest = after;
@@ -176,11 +222,21 @@ fn verdict(found: Result<Entries, LogError>) -> Verdict {
 fn segments() {
     let sample = Sample::new();
     let corpus = vec![sample.bytes.clone()];
-    let target = Target { name: "segments", corpus, dictionary: &[], inputs: 10_000, bytes: 8 << 20 };
+    let target = Target {
+        name: "segments",
+        corpus,
+        dictionary: &[],
+        inputs: 10_000,
+        bytes: 8 << 20,
+    };
     target.run(|input| {
         let found = sample.read(input);
         for (key, entry) in found.iter().flatten() {
-            assert_eq!(sample.entries.get(key), Some(entry), "{key:?} differs from what was written");
+            assert_eq!(
+                sample.entries.get(key),
+                Some(entry),
+                "{key:?} differs from what was written"
+            );
         }
         verdict(found)
     });
@@ -190,8 +246,18 @@ fn segments() {
 fn records() {
     let sample = Sample::new();
     let corpus = vec![sample.records()];
-    assert_eq!(sample.with_records(&sample.records()), sample.bytes, "the same checksums");
-    let target = Target { name: "records", corpus, dictionary: &[], inputs: 10_000, bytes: 8 << 20 };
+    assert_eq!(
+        sample.with_records(&sample.records()),
+        sample.bytes,
+        "the same checksums"
+    );
+    let target = Target {
+        name: "records",
+        corpus,
+        dictionary: &[],
+        inputs: 10_000,
+        bytes: 8 << 20,
+    };
     target.run(|input| {
         let segment = sample.with_records(input);
         if segment.len() > 64 << 10 {

@@ -37,7 +37,10 @@ fn mutate(bytes: &mut Vec<u8>, rng: &mut Rng, of: &[Vec<u8>], dictionary: &[&str
     let end = (at + place(rng, 32)).min(bytes.len());
     if rng.per_mille(15) {
         // Repeat a fragment many times, to produce deep nesting or long lists.
-        let word = rng.pick(dictionary).filter(|_| at.is_multiple_of(2)).map(|word| word.as_bytes().to_vec());
+        let word = rng
+            .pick(dictionary)
+            .filter(|_| at.is_multiple_of(2))
+            .map(|word| word.as_bytes().to_vec());
         let piece = word.unwrap_or_else(|| bytes.iter().skip(at).take(1 + at % 5).copied().collect());
         let times = 1 << rng.between(3..=12);
         bytes.splice(at..at, piece.repeat(times));
@@ -60,7 +63,11 @@ fn mutate(bytes: &mut Vec<u8>, rng: &mut Rng, of: &[Vec<u8>], dictionary: &[&str
             // Splice in the tail or a fragment of another input.
             let other = rng.pick(of).cloned().unwrap_or_default();
             let from = place(rng, other.len() + 1);
-            let to = if rng.per_mille(500) { other.len() } else { (from + place(rng, 64)).min(other.len()) };
+            let to = if rng.per_mille(500) {
+                other.len()
+            } else {
+                (from + place(rng, 64)).min(other.len())
+            };
             bytes.splice(at..end, other.get(from..to).unwrap_or_default().to_vec());
         }
         6 => {
@@ -82,7 +89,11 @@ fn mutate(bytes: &mut Vec<u8>, rng: &mut Rng, of: &[Vec<u8>], dictionary: &[&str
         }
         _ => {
             let word = rng.pick(dictionary).copied().unwrap_or_default();
-            let word = if rng.per_mille(700) { format!(" {word} ") } else { word.to_string() };
+            let word = if rng.per_mille(700) {
+                format!(" {word} ")
+            } else {
+                word.to_string()
+            };
             bytes.splice(at..if rng.per_mille(500) { at } else { end }, word.bytes());
         }
     }

@@ -40,7 +40,13 @@ const DICTIONARY: &[&str] = &[
 #[test]
 fn nexus_messages() {
     let tokens = Tokens::new(b"a cluster's key");
-    let sealed = token::seal(&tokens, &CompletionToken { request_id: "r".into(), ..CompletionToken::default() });
+    let sealed = token::seal(
+        &tokens,
+        &CompletionToken {
+            request_id: "r".into(),
+            ..CompletionToken::default()
+        },
+    );
     let corpus = [
         format!("/s/o?callback=http%3A%2F%2Fa\n{JSON}\n{LINK}\nrequest-timeout: 1.5s\nnexus-callback-a: b\n\n1"),
         "/s/o/cancel\nnexus-operation-token: t\n\n".to_owned(),
@@ -57,7 +63,13 @@ fn nexus_messages() {
     // The descriptors are decoded on first use, which must not count as an input's allocation.
     failure::from_temporal(&Failure::default()).expect("an empty failure converts");
     let corpus = corpus.map(String::into_bytes).into();
-    let target = Target { name: "nexus", corpus, dictionary: DICTIONARY, inputs: 10_000, bytes: 256 << 10 };
+    let target = Target {
+        name: "nexus",
+        corpus,
+        dictionary: DICTIONARY,
+        inputs: 10_000,
+        bytes: 256 << 10,
+    };
     target.run(|input| match decode(input, &tokens) {
         Some(kind) => Verdict::Accepted(kind.into()),
         None => Verdict::Rejected(String::new()),
@@ -67,27 +79,45 @@ fn nexus_messages() {
 /// Decodes a response if the first line is a status, a request if it is a path, and otherwise a completion.
 fn decode(input: &[u8], tokens: &Tokens) -> Option<&'static str> {
     let end = input.windows(2).position(|pair| pair == b"\n\n")?;
-    let (mut lines, body) = (input[..end].split(|byte| *byte == b'\n'), Bytes::copy_from_slice(&input[end + 2..]));
+    let (mut lines, body) = (
+        input[..end].split(|byte| *byte == b'\n'),
+        Bytes::copy_from_slice(&input[end + 2..]),
+    );
     let first = lines.next()?;
     let headers: HeaderMap = lines.filter_map(header).collect();
     if let Ok(status) = StatusCode::from_bytes(first) {
         return response(status, headers, body);
     }
     if first.starts_with(b"/") {
-        let (mut head, ()) = http::Request::builder().method(Method::POST).uri(first).body(()).ok()?.into_parts();
+        let (mut head, ()) = http::Request::builder()
+            .method(Method::POST)
+            .uri(first)
+            .body(())
+            .ok()?
+            .into_parts();
         head.headers = headers;
         server::request_timeout(&head.headers).ok()?;
         payload::from_content(&head.headers, body).ok()?;
-        return server::request(&head, head.uri.path().strip_prefix('/')?).ok().map(|_| "request");
+        return server::request(&head, head.uri.path().strip_prefix('/')?)
+            .ok()
+            .map(|_| "request");
     }
-    let is_sealed =
-        token::open(tokens, &bristlecone_engine::nexus::header::text(&headers, "temporal-callback-token")).is_ok();
-    Completion::from_request(&headers, body).ok().map(|_| if is_sealed { "completion" } else { "forged completion" })
+    let is_sealed = token::open(
+        tokens,
+        &bristlecone_engine::nexus::header::text(&headers, "temporal-callback-token"),
+    )
+    .is_ok();
+    Completion::from_request(&headers, body)
+        .ok()
+        .map(|_| if is_sealed { "completion" } else { "forged completion" })
 }
 
 fn header(line: &[u8]) -> Option<(HeaderName, HeaderValue)> {
     let colon = line.iter().position(|byte| *byte == b':')?;
-    Some((HeaderName::from_bytes(&line[..colon]).ok()?, HeaderValue::from_bytes(line[colon + 1..].trim_ascii()).ok()?))
+    Some((
+        HeaderName::from_bytes(&line[..colon]).ok()?,
+        HeaderValue::from_bytes(line[colon + 1..].trim_ascii()).ok()?,
+    ))
 }
 
 fn response(status: StatusCode, headers: HeaderMap, body: Bytes) -> Option<&'static str> {

@@ -35,7 +35,10 @@ fn id() -> EntityId {
 /// Returns the rows of an entity whose only run has pending work of every kind.
 fn stored() -> Vec<Row> {
     let run_id = RUN.to_string();
-    let at = Some(Timestamp { seconds: 1_767_225_600, nanos: 5 });
+    let at = Some(Timestamp {
+        seconds: 1_767_225_600,
+        nanos: 5,
+    });
     let attributes = Attributes::WorkflowExecutionStartedEventAttributes(WorkflowExecutionStartedEventAttributes {
         workflow_id: "order-1".into(),
         workflow_type: Some(WorkflowType { name: "Order".into() }),
@@ -49,26 +52,100 @@ fn stored() -> Vec<Row> {
         attributes: Some(attributes),
         ..HistoryEvent::default()
     };
-    let entity = record::Entity { current_run_id: run_id.clone(), ..record::Entity::default() };
-    let receipt = ReceiptKey { namespace_id: id().namespace_id, workflow_id: "other".into(), sequence: 3 };
-    let activity = record::Activity { activity_id: "a".into(), scheduled_time: at, ..record::Activity::default() };
-    let timer = record::Timer { timer_id: "t".into(), due: at, ..record::Timer::default() };
+    let entity = record::Entity {
+        current_run_id: run_id.clone(),
+        ..record::Entity::default()
+    };
+    let receipt = ReceiptKey {
+        namespace_id: id().namespace_id,
+        workflow_id: "other".into(),
+        sequence: 3,
+    };
+    let activity = record::Activity {
+        activity_id: "a".into(),
+        scheduled_time: at,
+        ..record::Activity::default()
+    };
+    let timer = record::Timer {
+        timer_id: "t".into(),
+        due: at,
+        ..record::Timer::default()
+    };
     vec![
         Row::Entity(Some(entity)),
-        Row::Receipt { key: receipt, receipt: Some(record::Receipt { reply: Bytes::from_static(b"x") }.into()) },
-        Row::Send { sequence: 1, send: Some(Send { run_id: run_id.clone(), ..Send::default() }.into()) },
-        Row::History { run_id: run_id.clone(), first_event_id: 1, events: vec![started] },
+        Row::Receipt {
+            key: receipt,
+            receipt: Some(
+                record::Receipt {
+                    reply: Bytes::from_static(b"x"),
+                }
+                .into(),
+            ),
+        },
+        Row::Send {
+            sequence: 1,
+            send: Some(
+                Send {
+                    run_id: run_id.clone(),
+                    ..Send::default()
+                }
+                .into(),
+            ),
+        },
+        Row::History {
+            run_id: run_id.clone(),
+            first_event_id: 1,
+            events: vec![started],
+        },
         Row::Head {
             run_id: run_id.clone(),
-            head: Some(record::Head { namespace_id: id().namespace_id, next_event_id: 9, ..Default::default() }.into()),
+            head: Some(
+                record::Head {
+                    namespace_id: id().namespace_id,
+                    next_event_id: 9,
+                    ..Default::default()
+                }
+                .into(),
+            ),
         },
-        Row::Fields { run_id: run_id.clone(), fields: Some(record::Fields::default().into()) },
-        Row::Activity { run_id: run_id.clone(), scheduled_event_id: 5, activity: Some(activity.into()) },
-        Row::Timer { run_id: run_id.clone(), started_event_id: 6, timer: Some(timer.into()) },
-        Row::Child { run_id: run_id.clone(), initiated_event_id: 7, child: Some(record::Child::default().into()) },
-        Row::Update { run_id, update_id: "u".into(), update: Some(record::Update::default().into()) },
-        Row::Schedule(Some(record::Schedule { schedule_id: "s".into(), ..Default::default() }.into())),
-        Row::ScheduleHead(Some(record::ScheduleHead { wake: at, ..Default::default() }.into())),
+        Row::Fields {
+            run_id: run_id.clone(),
+            fields: Some(record::Fields::default().into()),
+        },
+        Row::Activity {
+            run_id: run_id.clone(),
+            scheduled_event_id: 5,
+            activity: Some(activity.into()),
+        },
+        Row::Timer {
+            run_id: run_id.clone(),
+            started_event_id: 6,
+            timer: Some(timer.into()),
+        },
+        Row::Child {
+            run_id: run_id.clone(),
+            initiated_event_id: 7,
+            child: Some(record::Child::default().into()),
+        },
+        Row::Update {
+            run_id,
+            update_id: "u".into(),
+            update: Some(record::Update::default().into()),
+        },
+        Row::Schedule(Some(
+            record::Schedule {
+                schedule_id: "s".into(),
+                ..Default::default()
+            }
+            .into(),
+        )),
+        Row::ScheduleHead(Some(
+            record::ScheduleHead {
+                wake: at,
+                ..Default::default()
+            }
+            .into(),
+        )),
     ]
 }
 
@@ -79,7 +156,13 @@ fn rows() {
         write(SLOT, &id(), &row, &mut batch);
     }
     let corpus = vec![batch.finish().expect("small").bytes().to_vec()];
-    let target = Target { name: "rows", corpus, dictionary: &[], inputs: 40_000, bytes: 1 << 20 };
+    let target = Target {
+        name: "rows",
+        corpus,
+        dictionary: &[],
+        inputs: 40_000,
+        bytes: 1 << 20,
+    };
     target.run(|input| {
         let batch = match Batch::decode(Bytes::copy_from_slice(input)) {
             Ok(batch) if batch.iter().all(|op| matches!(op, Op::Put { .. })) => batch,

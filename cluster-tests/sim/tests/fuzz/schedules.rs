@@ -33,7 +33,13 @@ impl NamespaceLookup for NoNamespaces {
 
 /// Takes a step at a time in Unix nanoseconds, with the default settings.
 pub fn step_at(entity: &Entity, kind: input::Kind, now: i64) -> Step {
-    let (limits, namespace) = (Limits::default(), Namespace { name: "default".into(), ..Namespace::default() });
+    let (limits, namespace) = (
+        Limits::default(),
+        Namespace {
+            name: "default".into(),
+            ..Namespace::default()
+        },
+    );
     let at = StepContext {
         now: bristlecone_machine::time::RealTime(now),
         seed: now.unsigned_abs().into(),
@@ -45,7 +51,14 @@ pub fn step_at(entity: &Entity, kind: input::Kind, now: i64) -> Step {
         feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
         request_id_version: 0,
     };
-    step(entity, &Input { kind: Some(kind), origin: None }, &at)
+    step(
+        entity,
+        &Input {
+            kind: Some(kind),
+            origin: None,
+        },
+        &at,
+    )
 }
 
 /// Applies an input, and returns the new entity and the reply, or the rejection.
@@ -58,11 +71,18 @@ fn apply(entity: &Entity, kind: input::Kind) -> Result<(Entity, reply::Kind), Re
 }
 
 fn entity(workflow_id: String) -> Entity {
-    Entity::new(EntityId { namespace_id: "n".into(), encoded_id: workflow_id, namespace: "default".into() })
+    Entity::new(EntityId {
+        namespace_id: "n".into(),
+        encoded_id: workflow_id,
+        namespace: "default".into(),
+    })
 }
 
 fn queue() -> Option<TaskQueue> {
-    Some(TaskQueue { name: "queue".into(), ..TaskQueue::default() })
+    Some(TaskQueue {
+        name: "queue".into(),
+        ..TaskQueue::default()
+    })
 }
 
 fn workflow_type() -> Option<WorkflowType> {
@@ -76,19 +96,36 @@ fn seconds(seconds: i64) -> Option<Duration> {
 fn spec_corpus() -> Vec<Vec<u8>> {
     let range = |start, end, step| vec![Range { start, end, step }];
     let specs = [
-        ScheduleSpec { cron_string: vec!["TZ=Europe/Berlin 0 8 * * MON-FRI # mornings".into()], ..Default::default() },
+        ScheduleSpec {
+            cron_string: vec!["TZ=Europe/Berlin 0 8 * * MON-FRI # mornings".into()],
+            ..Default::default()
+        },
         ScheduleSpec {
             cron_string: vec!["@every 36h/12h".into()],
-            interval: vec![IntervalSpec { interval: seconds(3_600), phase: seconds(600) }],
+            interval: vec![IntervalSpec {
+                interval: seconds(3_600),
+                phase: seconds(600),
+            }],
             jitter: seconds(30),
             ..ScheduleSpec::default()
         },
         ScheduleSpec {
-            calendar: vec![CalendarSpec { hour: "9-17/2".into(), month: "jan,dec".into(), ..Default::default() }],
-            exclude_calendar: vec![CalendarSpec { day_of_month: "1-7".into(), hour: "*".into(), ..Default::default() }],
+            calendar: vec![CalendarSpec {
+                hour: "9-17/2".into(),
+                month: "jan,dec".into(),
+                ..Default::default()
+            }],
+            exclude_calendar: vec![CalendarSpec {
+                day_of_month: "1-7".into(),
+                hour: "*".into(),
+                ..Default::default()
+            }],
             timezone_name: "America/New_York".into(),
             start_time: Some(Timestamp { seconds: NOW, nanos: 0 }),
-            end_time: Some(Timestamp { seconds: NOW + 40_000_000, nanos: 0 }),
+            end_time: Some(Timestamp {
+                seconds: NOW + 40_000_000,
+                nanos: 0,
+            }),
             ..ScheduleSpec::default()
         },
         ScheduleSpec {
@@ -119,10 +156,17 @@ fn times(spec: ScheduleSpec) -> Verdict {
     let action = Some(schedule_action::Action::StartWorkflow(workflow));
     let create = CreateScheduleRequest {
         schedule_id: "nightly".into(),
-        schedule: Some(Schedule { spec: Some(spec), action: Some(ScheduleAction { action }), ..Schedule::default() }),
+        schedule: Some(Schedule {
+            spec: Some(spec),
+            action: Some(ScheduleAction { action }),
+            ..Schedule::default()
+        }),
         ..CreateScheduleRequest::default()
     };
-    let created = apply(&entity(EntityKind::Schedule.encode("nightly")), input::Kind::CreateSchedule(create.into()));
+    let created = apply(
+        &entity(EntityKind::Schedule.encode("nightly")),
+        input::Kind::CreateSchedule(create.into()),
+    );
     let created = match created {
         Ok((created, _)) => created,
         Err(rejection) => return Verdict::Rejected(rejection.message),
@@ -130,7 +174,10 @@ fn times(spec: ScheduleSpec) -> Verdict {
     deadline(&created);
     let times = ListScheduleMatchingTimesRequest {
         start_time: Some(Timestamp { seconds: NOW, nanos: 0 }),
-        end_time: Some(Timestamp { seconds: NOW + 100_000_000, nanos: 0 }),
+        end_time: Some(Timestamp {
+            seconds: NOW + 100_000_000,
+            nanos: 0,
+        }),
         ..ListScheduleMatchingTimesRequest::default()
     };
     match apply(&created, input::Kind::ScheduleMatchingTimes(times)) {
@@ -147,7 +194,13 @@ fn times(spec: ScheduleSpec) -> Verdict {
 
 #[test]
 fn specs() {
-    let target = Target { name: "specs", corpus: spec_corpus(), dictionary: &[], inputs: 60_000, bytes: 1 << 20 };
+    let target = Target {
+        name: "specs",
+        corpus: spec_corpus(),
+        dictionary: &[],
+        inputs: 60_000,
+        bytes: 1 << 20,
+    };
     target.run(|input| match ScheduleSpec::decode(input) {
         Ok(spec) => times(spec),
         Err(error) => Verdict::Rejected(error.to_string()),
@@ -189,7 +242,13 @@ fn calendars() {
         "*/20 30 9 * * * 2027\n0\n*/15\n9-17/2\n1-7,15\njan-mar,DECEMBER\nmo,Thurs\n2026-2030/2",
     ];
     let corpus = corpus.map(|text| text.as_bytes().to_vec()).into();
-    let target = Target { name: "calendars", corpus, dictionary: DICTIONARY, inputs: 60_000, bytes: 1 << 20 };
+    let target = Target {
+        name: "calendars",
+        corpus,
+        dictionary: DICTIONARY,
+        inputs: 60_000,
+        bytes: 1 << 20,
+    };
     target.run(|input| {
         let text = String::from_utf8_lossy(input);
         let mut lines = text.split('\n').map(str::to_string);
@@ -197,18 +256,42 @@ fn calendars() {
         let rest: Vec<String> = lines.collect();
         let [second, minute, hour, day_of_month, month, day_of_week, year] =
             [0, 1, 2, 3, 4, 5, 6].map(|line| rest.get(line).cloned().unwrap_or_default());
-        let calendar =
-            CalendarSpec { second, minute, hour, day_of_month, month, day_of_week, year, ..CalendarSpec::default() };
+        let calendar = CalendarSpec {
+            second,
+            minute,
+            hour,
+            day_of_month,
+            month,
+            day_of_week,
+            year,
+            ..CalendarSpec::default()
+        };
         let calendar = if rest.is_empty() { Vec::new() } else { vec![calendar] };
-        times(ScheduleSpec { cron_string, calendar, ..ScheduleSpec::default() })
+        times(ScheduleSpec {
+            cron_string,
+            calendar,
+            ..ScheduleSpec::default()
+        })
     });
 }
 
 #[test]
 fn crons() {
-    let corpus = ["*/15 9-17 * * mon-fri", "CRON_TZ=America/New_York 30 2 29 2 *", "@every 1m30s", "@daily", ""];
+    let corpus = [
+        "*/15 9-17 * * mon-fri",
+        "CRON_TZ=America/New_York 30 2 29 2 *",
+        "@every 1m30s",
+        "@daily",
+        "",
+    ];
     let corpus = corpus.map(|text| text.as_bytes().to_vec()).into();
-    let target = Target { name: "crons", corpus, dictionary: DICTIONARY, inputs: 30_000, bytes: 256 << 10 };
+    let target = Target {
+        name: "crons",
+        corpus,
+        dictionary: DICTIONARY,
+        inputs: 30_000,
+        bytes: 256 << 10,
+    };
     target.run(|input| {
         let start = StartWorkflowExecutionRequest {
             workflow_id: "order".into(),

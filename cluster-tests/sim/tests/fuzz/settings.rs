@@ -63,7 +63,13 @@ fn corpus() -> Vec<Vec<u8>> {
 #[test]
 fn settings() {
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join("dynamic.yaml");
-    let target = Target { name: "settings", corpus: corpus(), dictionary: DICTIONARY, inputs: 2_000, bytes: 1 << 20 };
+    let target = Target {
+        name: "settings",
+        corpus: corpus(),
+        dictionary: DICTIONARY,
+        inputs: 2_000,
+        bytes: 1 << 20,
+    };
     target.run(|input| {
         std::fs::write(&path, input).expect("written");
         match DynamicConfig::from_file(Settings::default(), path.clone()) {

@@ -57,14 +57,23 @@ impl Target {
     pub fn run(self, mut decode: impl FnMut(&[u8]) -> Verdict) {
         let _exclusive = EXCLUSIVE.lock();
         let seed = number("BRISTLECONE_FUZZ_SEED").unwrap_or(1);
-        let usual = if std::env::var_os("BRISTLECONE_FULL").is_some() { self.inputs } else { self.inputs / 4 };
+        let usual = if std::env::var_os("BRISTLECONE_FULL").is_some() {
+            self.inputs
+        } else {
+            self.inputs / 4
+        };
         let inputs = number("BRISTLECONE_FUZZ_INPUTS").unwrap_or(usual);
         let trial = Trial::new(&self, seed);
         let mut kept = self.corpus.clone();
         let mut verdicts = BTreeSet::new();
         for corpus in &self.corpus {
             let verdict = trial.one(corpus, &mut decode);
-            assert!(matches!(verdict, Verdict::Accepted(_)), "{}: {verdict:?} to {}", self.name, corpus.escape_ascii());
+            assert!(
+                matches!(verdict, Verdict::Accepted(_)),
+                "{}: {verdict:?} to {}",
+                self.name,
+                corpus.escape_ascii()
+            );
             verdicts.insert(kind(&verdict));
         }
         let mut rng = Rng::of(seed, self.name);
@@ -118,18 +127,34 @@ impl Trial {
         let file = File::create(&path).expect("the target directory is writable");
         let tried = Arc::default();
         let _watched = watch(target.name, Arc::clone(&tried), path.clone());
-        Self { name: target.name, seed, bytes: target.bytes, path, file, tried, _watched, slowest: Cell::default() }
+        Self {
+            name: target.name,
+            seed,
+            bytes: target.bytes,
+            path,
+            file,
+            tried,
+            _watched,
+            slowest: Cell::default(),
+        }
     }
 
     fn one(&self, input: &[u8], decode: &mut impl FnMut(&[u8]) -> Verdict) -> Verdict {
         self.tried.fetch_add(1, Ordering::Relaxed);
-        self.file.set_len(0).and_then(|()| self.file.write_all_at(input, 0)).expect("a file can be written");
+        self.file
+            .set_len(0)
+            .and_then(|()| self.file.write_all_at(input, 0))
+            .expect("a file can be written");
         let reporter = PanicReporter { trial: self, input };
         let (started_at, memory) = (Instant::now(), Region::new(ALLOCATOR));
         let verdict = decode(input);
         let (allocated, took) = (memory.change().bytes_allocated, started_at.elapsed());
         let most = self.bytes + input.len() * ALLOCATION_PER_BYTE;
-        assert!(allocated <= most, "{allocated} bytes were allocated for an input of {}", input.len());
+        assert!(
+            allocated <= most,
+            "{allocated} bytes were allocated for an input of {}",
+            input.len()
+        );
         assert!(took <= TIME_MAX, "an input of {} bytes took {took:?}", input.len());
         self.slowest.set(self.slowest.get().max(took));
         drop(reporter);
@@ -155,7 +180,11 @@ impl Drop for PanicReporter<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let Trial { name, seed, path, .. } = self.trial;
-            eprintln!("{name}, seed {seed}, in {}: {}", path.display(), self.input.escape_ascii());
+            eprintln!(
+                "{name}, seed {seed}, in {}: {}",
+                path.display(),
+                self.input.escape_ascii()
+            );
         }
     }
 }

@@ -10,8 +10,15 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use crate::target::{Target, Verdict};
 
 fn corpus(tokens: &Tokens) -> Vec<Vec<u8>> {
-    let (namespace_id, run_id) = ("32049b68-7872-4094-8e63-d0dd59896a83", "01a2ce8b-f245-7d1c-a1a2-96b94cd5b853");
-    let started = HistoryEvent { event_id: 3, task_id: 9, ..HistoryEvent::default() };
+    let (namespace_id, run_id) = (
+        "32049b68-7872-4094-8e63-d0dd59896a83",
+        "01a2ce8b-f245-7d1c-a1a2-96b94cd5b853",
+    );
+    let started = HistoryEvent {
+        event_id: 3,
+        task_id: 9,
+        ..HistoryEvent::default()
+    };
     let sealed = [
         tokens.seal(&WorkflowTaskToken {
             namespace_id: namespace_id.into(),
@@ -20,17 +27,31 @@ fn corpus(tokens: &Tokens) -> Vec<Vec<u8>> {
             started_event: Some(started),
             ..WorkflowTaskToken::default()
         }),
-        tokens.seal(&ActivityTaskToken { workflow_id: "order".into(), attempt: 2, ..ActivityTaskToken::default() }),
+        tokens.seal(&ActivityTaskToken {
+            workflow_id: "order".into(),
+            attempt: 2,
+            ..ActivityTaskToken::default()
+        }),
         tokens.seal(&QueryTaskToken::default()),
-        tokens.seal(&HistoryPageToken { run_id: run_id.into(), ..HistoryPageToken::default() }),
+        tokens.seal(&HistoryPageToken {
+            run_id: run_id.into(),
+            ..HistoryPageToken::default()
+        }),
         tokens.seal(&ListPageToken {
             after: vec![1, 2, 3].into(),
             namespace_id: namespace_id.into(),
             query_hash: u64::MAX,
             now: Some(1),
         }),
-        tokens.seal(&NamePageToken { after: "default".into(), namespace_id: String::new() }),
-        tokens.seal(&ActivityChangeToken { activity_id: "a".into(), transitions: 7, ..ActivityChangeToken::default() }),
+        tokens.seal(&NamePageToken {
+            after: "default".into(),
+            namespace_id: String::new(),
+        }),
+        tokens.seal(&ActivityChangeToken {
+            activity_id: "a".into(),
+            transitions: 7,
+            ..ActivityChangeToken::default()
+        }),
     ];
     sealed.iter().map(|token| token.to_vec()).collect()
 }
@@ -50,7 +71,13 @@ fn tokens() {
     let tokens = Tokens::new(b"a cluster's key");
     let corpus = corpus(&tokens);
     let known: BTreeSet<Vec<u8>> = corpus.iter().cloned().collect();
-    let target = Target { name: "tokens", corpus, dictionary: &[], inputs: 30_000, bytes: 64 << 10 };
+    let target = Target {
+        name: "tokens",
+        corpus,
+        dictionary: &[],
+        inputs: 30_000,
+        bytes: 64 << 10,
+    };
     target.run(|input| {
         let kinds = [
             opened::<WorkflowTaskToken>(&tokens, input),

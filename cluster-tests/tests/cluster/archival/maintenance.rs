@@ -20,11 +20,16 @@ use super::{DAY, Directory, archived_history, archived_run_ids, count_histories,
 #[tier(ci)]
 async fn the_runs_of_a_lost_archive_are_kept_and_archived_again() {
     let (cluster, api, root) = start("archive-lost").await;
-    let (store, runs) =
-        (Directory::new(format!("{root}/east/team")), archive_runs(&cluster, &api, &["a", "b", "c"]).await);
+    let (store, runs) = (
+        Directory::new(format!("{root}/east/team")),
+        archive_runs(&cluster, &api, &["a", "b", "c"]).await,
+    );
     fs::remove_dir_all(&store.path).expect("lose the archive");
     archival::set_retention(&api, SHORT_RETENTION).await;
-    let status = wait_status(&cluster, 1, "the failure", |status| status["backlog"] == 3 && is_failing(status)).await;
+    let status = wait_status(&cluster, 1, "the failure", |status| {
+        status["backlog"] == 3 && is_failing(status)
+    })
+    .await;
     assert!(is_stored(&api, "a", &runs[0].1).await);
 
     let remedy = format!("relocate --from {0} --to {0} --allow-empty", store.uri);
@@ -40,7 +45,14 @@ async fn a_relocated_archive_is_read_and_gets_the_runs_that_its_copy_lacks() {
     let mut runs = archive_runs(&cluster, &api, &["copied"]).await;
     assert_only_archived(&api, &Directory::new(format!("{root}/east/team")), &runs).await;
     archival::set_retention(&api, DAY).await;
-    assert!(Command::new("cp").arg("-r").args([&east.path, &west.path]).status().expect("run cp").success());
+    assert!(
+        Command::new("cp")
+            .arg("-r")
+            .args([&east.path, &west.path])
+            .status()
+            .expect("run cp")
+            .success()
+    );
     runs.extend(archive_runs(&cluster, &api, &["not copied"]).await);
     east.stop();
 
@@ -75,7 +87,11 @@ async fn a_deleted_run_is_not_listed_and_not_archived_again() {
         (&format!("-w b -r {}", runs[1].1), true, 4),
     ] {
         let output = offline(&store, &format!("delete {arguments}"));
-        assert_eq!((output.status.success(), count_histories(&store.path)), (succeeds, histories), "{output:?}");
+        assert_eq!(
+            (output.status.success(), count_histories(&store.path)),
+            (succeeds, histories),
+            "{output:?}"
+        );
     }
     assert_eq!(archived_run_ids(&api).await.len(), kept.len());
     archival::set_retention(&api, SHORT_RETENTION).await;
@@ -89,14 +105,27 @@ async fn a_restored_cluster_does_not_upload_a_deleted_run_again() {
     let store = Directory::new(format!("{root}/east/team"));
     let mut runs = archive_runs(&cluster, &api, &["first"]).await;
     store.stop();
-    runs.extend([("deleted", close_run(&api, "deleted", &()).await), ("kept", close_run(&api, "kept", &()).await)]);
-    wait_status(&cluster, 1, "the backlog", |status| status["backlog"] == 2 && is_failing(status)).await;
-    let backups = Backups { uri: format!("{root}-backups"), key_file: None, environment: Vec::new() };
+    runs.extend([
+        ("deleted", close_run(&api, "deleted", &()).await),
+        ("kept", close_run(&api, "kept", &()).await),
+    ]);
+    wait_status(&cluster, 1, "the backlog", |status| {
+        status["backlog"] == 2 && is_failing(status)
+    })
+    .await;
+    let backups = Backups {
+        uri: format!("{root}-backups"),
+        key_file: None,
+        environment: Vec::new(),
+    };
     backups.run(&cluster, &[]).await;
     store.start();
     wait_archived(&cluster, 1).await;
     cluster.kill_all();
-    let unmounted = offline(&store, &format!("delete -w deleted --all-runs -y --visibility-from {root}/unmounted"));
+    let unmounted = offline(
+        &store,
+        &format!("delete -w deleted --all-runs -y --visibility-from {root}/unmounted"),
+    );
     crate::assert_error(&unmounted, "there is no archive at");
     crate::assert_success(&offline(&store, "delete -w deleted --all-runs --yes"));
 
@@ -127,7 +156,11 @@ async fn archive_runs(cluster: &Cluster, api: &Api, ids: &[&'static str]) -> Vec
     let runs = join_all(ids.iter().map(async |id| (*id, close_run(api, id, &()).await))).await;
     until("the records", RECOVERY_TIMEOUT, || async {
         let listed = archived_run_ids(api).await;
-        if runs.iter().all(|(_, run_id)| listed.contains(run_id)) { Ok(()) } else { Err(listed) }
+        if runs.iter().all(|(_, run_id)| listed.contains(run_id)) {
+            Ok(())
+        } else {
+            Err(listed)
+        }
     })
     .await;
     wait_archived(cluster, 1).await;
@@ -141,17 +174,27 @@ async fn assert_only_archived(api: &Api, store: &Directory, runs: &[(&str, Strin
         wait_purged(api, id, run_id).await;
         assert_eq!(archived_history(api, id, run_id).await.len(), 3);
     }
-    assert_eq!(archived_run_ids(api).await, runs.iter().map(|(_, run_id)| run_id.clone()).collect::<BTreeSet<_>>());
+    assert_eq!(
+        archived_run_ids(api).await,
+        runs.iter().map(|(_, run_id)| run_id.clone()).collect::<BTreeSet<_>>()
+    );
     assert_eq!(count_histories(&store.path), runs.len());
     let verified = offline(store, "verify");
-    assert!(verified.status.success() && !stdout(&verified).contains("ignored"), "{verified:?}");
+    assert!(
+        verified.status.success() && !stdout(&verified).contains("ignored"),
+        "{verified:?}"
+    );
 }
 
 /// Repeats an `archive` command until it prints `message`. A stall can make it fail in other ways.
 async fn wait_output(cluster: &Cluster, arguments: &str, message: &str) {
     until(message, RECOVERY_TIMEOUT, || async {
         let output = cluster.command(1, "archive", &Vec::from_iter(arguments.split(' ')));
-        if (stdout(&output) + &stderr(&output)).contains(message) { Ok(()) } else { Err(output) }
+        if (stdout(&output) + &stderr(&output)).contains(message) {
+            Ok(())
+        } else {
+            Err(output)
+        }
     })
     .await;
 }
@@ -159,6 +202,9 @@ async fn wait_output(cluster: &Cluster, arguments: &str, message: &str) {
 /// Runs an `archive` command that needs no cluster.
 fn offline(store: &Directory, arguments: &str) -> Output {
     let mut command = Command::new(server_binary());
-    command.arg("archive").args(arguments.split(' ')).args(["--from", &store.uri, "-n", "default"]);
+    command
+        .arg("archive")
+        .args(arguments.split(' '))
+        .args(["--from", &store.uri, "-n", "default"]);
     command.output().expect("run the command")
 }

@@ -17,11 +17,21 @@ use crate::assert_error;
 async fn a_uri_is_checked_before_it_is_set_and_never_changes() {
     let mut cluster = Cluster::unstarted("archival-settings", 1);
     let root = Directory::new(archival::shared_directory(&mut cluster));
-    let (default, node_dir) = (format!("{}/default", root.uri), format!("file://{}", cluster.node(1).dir.display()));
+    let (default, node_dir) = (
+        format!("{}/default", root.uri),
+        format!("file://{}", cluster.node(1).dir.display()),
+    );
     let in_data_dir = format!("file://{}/archive", cluster.node(1).data_dir().display());
-    for (uri, message) in [("ftp://host/path", "--archival-uri: invalid"), (&in_data_dir, "inside the data directory")]
-    {
-        let output = cluster.node(1).command().args(["--archival-uri", uri]).stdin(Stdio::null()).output();
+    for (uri, message) in [
+        ("ftp://host/path", "--archival-uri: invalid"),
+        (&in_data_dir, "inside the data directory"),
+    ] {
+        let output = cluster
+            .node(1)
+            .command()
+            .args(["--archival-uri", uri])
+            .stdin(Stdio::null())
+            .output();
         assert_error(&output.expect("run the server"), message);
     }
 
@@ -36,7 +46,12 @@ async fn a_uri_is_checked_before_it_is_set_and_never_changes() {
     let (api, address) = (Api::new(&cluster.addresses()), cluster.address(1));
     let update = |arguments: &str| format!("operator namespace update -n default {arguments}");
     wait_temporal_success(&address, &update("--history-archival-state disabled")).await;
-    wait_temporal_error(&address, &update("--history-archival-state enabled"), "cannot use the archival URI").await;
+    wait_temporal_error(
+        &address,
+        &update("--history-archival-state enabled"),
+        "cannot use the archival URI",
+    )
+    .await;
     std::fs::remove_file(&root.path).expect("remove the file");
     let in_other_archive = format!("{default}/{}", api.namespace_id().await.expect("the namespace"));
     for (uri, message) in [
@@ -50,20 +65,40 @@ async fn a_uri_is_checked_before_it_is_set_and_never_changes() {
         let error = wait_temporal_error(&address, &update(&format!("--history-uri {uri}")), message).await;
         assert!(!error.contains("hunter2"));
     }
-    assert_eq!(settings(&api, "default").await, [(Disabled, String::new()), (Disabled, String::new())]);
+    assert_eq!(
+        settings(&api, "default").await,
+        [(Disabled, String::new()), (Disabled, String::new())]
+    );
 
     let own = format!("{node_dir}/own");
-    wait_temporal_success(&address, &update(&format!("--history-archival-state enabled --visibility-uri {own}"))).await;
-    assert_eq!(settings(&api, "default").await, [(Enabled, default.clone()), (Disabled, own.clone())]);
-    wait_temporal_error(&address, &update(&format!("--history-uri {own}")), "Cannot update existing archival URI")
-        .await;
+    wait_temporal_success(
+        &address,
+        &update(&format!("--history-archival-state enabled --visibility-uri {own}")),
+    )
+    .await;
+    assert_eq!(
+        settings(&api, "default").await,
+        [(Enabled, default.clone()), (Disabled, own.clone())]
+    );
+    wait_temporal_error(
+        &address,
+        &update(&format!("--history-uri {own}")),
+        "Cannot update existing archival URI",
+    )
+    .await;
     let switch = update("--history-archival-state disabled --visibility-archival-state enabled");
     wait_temporal_success(&address, &switch).await;
-    assert_eq!(settings(&api, "default").await, [(Disabled, default.clone()), (Enabled, own)]);
+    assert_eq!(
+        settings(&api, "default").await,
+        [(Disabled, default.clone()), (Enabled, own)]
+    );
 
     // The CLI always sets a state, so only other clients get the cluster's default.
     wait_temporal_done(&address, "operator namespace create -n by-cli", "already exists").await;
-    assert_eq!(settings(&api, "by-cli").await, [(Disabled, String::new()), (Disabled, String::new())]);
+    assert_eq!(
+        settings(&api, "by-cli").await,
+        [(Disabled, String::new()), (Disabled, String::new())]
+    );
     let register = RegisterNamespaceRequest {
         namespace: "by-api".into(),
         workflow_execution_retention_period: DAY.try_into().ok(),
@@ -71,26 +106,44 @@ async fn a_uri_is_checked_before_it_is_set_and_never_changes() {
     };
     // A retry finds the namespace registered.
     drop(call!(api, register_namespace, register));
-    assert_eq!(settings(&api, "by-api").await, [(Enabled, default), (Disabled, String::new())]);
+    assert_eq!(
+        settings(&api, "by-api").await,
+        [(Enabled, default), (Disabled, String::new())]
+    );
 }
 
 #[tier(ci)]
 async fn a_development_server_allows_any_directory() {
     let mut cluster = Cluster::unstarted("archival-dev", 1);
     let (uri, command) = (archival::shared_directory(&mut cluster), cluster.node(1).dev_command());
-    cluster.node(1).start_command(command, |_| {}).expect("start the server");
+    cluster
+        .node(1)
+        .start_command(command, |_| {})
+        .expect("start the server");
     until("the server", RECOVERY_TIMEOUT, || cluster.status()).await;
     let api = Api::new(&cluster.addresses());
     archival::enable(&api, &uri, DAY).await;
-    assert_eq!(settings(&api, "default").await, [(Enabled, uri.clone()), (Enabled, uri)]);
+    assert_eq!(
+        settings(&api, "default").await,
+        [(Enabled, uri.clone()), (Enabled, uri)]
+    );
 }
 
 /// Returns the state and URI of a namespace's history archival and of its visibility archival.
 async fn settings(api: &Api, namespace: &str) -> [(ArchivalState, String); 2] {
-    let request = DescribeNamespaceRequest { namespace: namespace.into(), ..Default::default() };
-    let config = call!(api, describe_namespace, request).expect("describe the namespace").config.unwrap_or_default();
+    let request = DescribeNamespaceRequest {
+        namespace: namespace.into(),
+        ..Default::default()
+    };
+    let config = call!(api, describe_namespace, request)
+        .expect("describe the namespace")
+        .config
+        .unwrap_or_default();
     [
         (config.history_archival_state(), config.history_archival_uri.clone()),
-        (config.visibility_archival_state(), config.visibility_archival_uri.clone()),
+        (
+            config.visibility_archival_state(),
+            config.visibility_archival_uri.clone(),
+        ),
     ]
 }

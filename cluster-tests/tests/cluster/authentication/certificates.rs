@@ -39,18 +39,40 @@ async fn certificates_get_the_roles_of_exact_matches_unless_there_is_a_token() {
         ["ca.crt", "server.pem", "auth.toml", "admin.key", "client.pem"].map(|name| server.path(name));
     let issue = |path: &str, params: CertificateParams| {
         let key = KeyPair::generate().expect("a key");
-        write(path, &(params.signed_by(&key, &ca).expect("signed").pem() + &key.serialize_pem()));
+        write(
+            path,
+            &(params.signed_by(&key, &ca).expect("signed").pem() + &key.serialize_pem()),
+        );
     };
     let key = random_key();
     write(&ca_file, &ca.pem());
     write(&config, CONFIG);
     write(&keys, &key);
-    issue(&identity, CertificateParams::new(["127.0.0.1".to_string()]).expect("an address"));
-    let tls = ["--tls-cert", &identity, "--tls-key", &identity, "--tls-client-ca", &ca_file];
+    issue(
+        &identity,
+        CertificateParams::new(["127.0.0.1".to_string()]).expect("an address"),
+    );
+    let tls = [
+        "--tls-cert",
+        &identity,
+        "--tls-key",
+        &identity,
+        "--tls-client-ca",
+        &ca_file,
+    ];
     server.start(&[&tls[..], &["--auth-config", &config, "--admin-key-file", &keys]].concat());
     let whoami = |more: &[&str]| -> Output {
-        let flags = ["--tls-ca-path", &ca_file, "--tls-cert-path", &client, "--tls-key-path", &client];
-        server.cluster.command(1, "auth", &[&["whoami", "-o", "json"], &flags[..], more].concat())
+        let flags = [
+            "--tls-ca-path",
+            &ca_file,
+            "--tls-cert-path",
+            &client,
+            "--tls-key-path",
+            &client,
+        ];
+        server
+            .cluster
+            .command(1, "auth", &[&["whoami", "-o", "json"], &flags[..], more].concat())
     };
 
     let dns = |name: &str| SanType::DnsName(name.try_into().expect("ASCII"));
@@ -58,10 +80,25 @@ async fn certificates_get_the_roles_of_exact_matches_unless_there_is_a_token() {
     let common_name = |name| (DnType::CommonName, name);
     let worker = [common_name("worker"), (DnType::OrganizationName, "Example")];
     for (params, permissions) in [
-        (named(&[common_name("Worker")], vec![dns("*.example"), dns("b.a.example"), dns("worker")]), json!([])),
+        (
+            named(
+                &[common_name("Worker")],
+                vec![dns("*.example"), dns("b.a.example"), dns("worker")],
+            ),
+            json!([]),
+        ),
         (named(&[common_name("worker, O=Example")], Vec::new()), json!([])),
-        (named(&[common_name("a.example")], vec![uri("spiffe://example/admin")]), json!([])),
-        (named(&[common_name("x")], vec![dns("a.example"), uri("spiffe://example/admin/x")]), json!(["by-dns:read"])),
+        (
+            named(&[common_name("a.example")], vec![uri("spiffe://example/admin")]),
+            json!([]),
+        ),
+        (
+            named(
+                &[common_name("x")],
+                vec![dns("a.example"), uri("spiffe://example/admin/x")],
+            ),
+            json!(["by-dns:read"]),
+        ),
         (
             named(&[], vec![dns("a.example"), uri("spiffe://example/admin")]),
             json!(["temporal-system:admin", "by-dns:read"]),
@@ -71,7 +108,11 @@ async fn certificates_get_the_roles_of_exact_matches_unless_there_is_a_token() {
         issue(&client, params);
         let output = until("an identity", WAIT, || async {
             let output = whoami(&[]);
-            if output.status.success() { Ok(output) } else { Err(output) }
+            if output.status.success() {
+                Ok(output)
+            } else {
+                Err(output)
+            }
         });
         let identity = json(&output.await, 0);
         assert_eq!(
@@ -82,7 +123,10 @@ async fn certificates_get_the_roles_of_exact_matches_unless_there_is_a_token() {
     }
     assert_eq!(json(&whoami(&[]), 0)["subject"], "CN=worker, O=Example");
 
-    assert_eq!(json(&whoami(&["--api-key", &key]), 0)["permissions"], json!(["temporal-system:admin"]));
+    assert_eq!(
+        json(&whoami(&["--api-key", &key]), 0)["permissions"],
+        json!(["temporal-system:admin"])
+    );
     assert_error(&whoami(&["--api-key", "invalid"]), "the token is not a JWT");
 }
 

@@ -32,8 +32,13 @@ impl Provider {
         let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_string()]).expect("a certificate");
         let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
         let tls = rustls::ServerConfig::builder_with_provider(bristlecone_cluster_tests::secure::tls_provider());
-        let tls = tls.with_safe_default_protocol_versions().expect("supported").with_no_client_auth();
-        let tls = tls.with_single_cert(vec![identity.cert.der().clone()], key).expect("a matching key");
+        let tls = tls
+            .with_safe_default_protocol_versions()
+            .expect("supported")
+            .with_no_client_auth();
+        let tls = tls
+            .with_single_cert(vec![identity.cert.der().clone()], key)
+            .expect("a matching key");
         let (acceptor, state) = (TlsAcceptor::from(Arc::new(tls)), Arc::<Mutex<State>>::default());
         let shared = Arc::clone(&state);
         tokio::spawn(async move {
@@ -47,7 +52,11 @@ impl Provider {
                 });
             }
         });
-        Self { url, certificate: identity.cert.pem(), state }
+        Self {
+            url,
+            certificate: identity.cert.pem(),
+            state,
+        }
     }
 
     pub fn serve(&self, path: &str, body: &str) {
@@ -56,14 +65,20 @@ impl Provider {
 
     /// `head` is the status, optionally followed by header lines.
     pub fn serve_with(&self, path: &str, head: &str, body: &str) {
-        let response = format!("HTTP/1.1 {head}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+        let response = format!(
+            "HTTP/1.1 {head}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        );
         self.state.lock().responses.insert(path.to_string(), response);
     }
 
     /// Serves a discovery document under `prefix`.
     pub fn serve_discovery(&self, prefix: &str, issuer: &str, jwks_uri: &str) {
         let document = serde_json::json!({ "issuer": issuer, "jwks_uri": jwks_uri });
-        self.serve(&format!("{prefix}/.well-known/openid-configuration"), &document.to_string());
+        self.serve(
+            &format!("{prefix}/.well-known/openid-configuration"),
+            &document.to_string(),
+        );
     }
 
     /// Returns how often `path` has been requested.

@@ -16,12 +16,19 @@ const UNAVAILABLE: &str = "cannot be fetched now";
 #[tier(ci, idle)]
 async fn keys_follow_the_provider_and_survive_its_outages() {
     let mut server = Server::new("jwks");
-    let (secure, plain, public) =
-        tokio::join!(Provider::start("https"), Provider::start("http"), Provider::start("https"));
+    let (secure, plain, public) = tokio::join!(
+        Provider::start("https"),
+        Provider::start("http"),
+        Provider::start("https")
+    );
     write(server.path("ca.crt"), &secure.certificate);
     let system_roots = server.path("system.crt");
     write(&system_roots, &public.certificate);
-    server.cluster.node(1).environment.push(("SSL_CERT_FILE".into(), system_roots.into()));
+    server
+        .cluster
+        .node(1)
+        .environment
+        .push(("SSL_CERT_FILE".into(), system_roots.into()));
     let key = SigningKey::generate("a", Algorithm::ES256);
     plain.serve("/keys", &key_set(&[&key]));
     public.serve("/keys", &key_set(&[&key]));
@@ -30,13 +37,22 @@ async fn keys_follow_the_provider_and_survive_its_outages() {
     let rotating = format!("{}/tenant/", secure.url);
     let mut config = [
         entry(&rotating, "ca-file = 'ca.crt'"),
-        entry("periodic", &format!("jwks-uris = ['{0}/down', '{0}/periodic']\nrefresh-interval = '1s'", plain.url)),
+        entry(
+            "periodic",
+            &format!(
+                "jwks-uris = ['{0}/down', '{0}/periodic']\nrefresh-interval = '1s'",
+                plain.url
+            ),
+        ),
         entry("public", &format!("jwks-uris = ['{}/keys']", public.url)),
     ]
     .concat();
     let broken = broken_issuers(&secure, &plain);
     config.extend(broken.iter().map(|(issuer, _)| entry(issuer, "ca-file = 'ca.crt'")));
-    config += &entry("untrusted", &format!("jwks-uris = ['{}/keys']\nca-file = 'ca.crt'", public.url));
+    config += &entry(
+        "untrusted",
+        &format!("jwks-uris = ['{}/keys']\nca-file = 'ca.crt'", public.url),
+    );
     let path = server.path("auth.toml");
     write(&path, &config);
     let client = server.start(&["--auth-config", &path]);
@@ -52,17 +68,41 @@ async fn keys_follow_the_provider_and_survive_its_outages() {
         join_all(broken.iter().map(|(issuer, _)| rejected(issuer))),
         rejected("untrusted"),
     );
-    for expected in broken.iter().map(|(_, expected)| *expected).chain(["invalid peer certificate"]) {
+    for expected in broken
+        .iter()
+        .map(|(_, expected)| *expected)
+        .chain(["invalid peer certificate"])
+    {
         server.cluster.node(1).wait_for_log(expected).await;
     }
 
     // The last good keys outlive garbage from the provider, and a reload at the same time.
     secure.serve("/keys", "<html>maintenance</html>");
     write(&path, &entry(&rotating, "ca-file = 'ca.crt'"));
-    client.until_rejected(&key.sign(&claims("public", "me", &[])), Code::PermissionDenied, "is not trusted").await;
-    server.cluster.node(1).wait_for_log("/moved: it is not a JSON Web Key Set").await;
-    client.with_token(&current.sign(&claims(&rotating, "during the outage", &[]))).await.expect("accepted");
-    assert!(server.metric(&format!("auth_jwks_fetches{{issuer=\"{rotating}\",result=\"failure\"}}")).await > 0.0);
+    client
+        .until_rejected(
+            &key.sign(&claims("public", "me", &[])),
+            Code::PermissionDenied,
+            "is not trusted",
+        )
+        .await;
+    server
+        .cluster
+        .node(1)
+        .wait_for_log("/moved: it is not a JSON Web Key Set")
+        .await;
+    client
+        .with_token(&current.sign(&claims(&rotating, "during the outage", &[])))
+        .await
+        .expect("accepted");
+    assert!(
+        server
+            .metric(&format!(
+                "auth_jwks_fetches{{issuer=\"{rotating}\",result=\"failure\"}}"
+            ))
+            .await
+            > 0.0
+    );
 }
 
 fn entry(issuer: &str, settings: &str) -> String {
@@ -88,7 +128,10 @@ async fn rotate(client: &Client, provider: &Provider, issuer: &str) -> SigningKe
     tokio::join!(client.accepts(&new_token), unknown);
     let fetches = (provider.requests("/keys") - before) as u64;
     assert!(fetches <= 2 + begun.elapsed().as_secs() / 2, "{fetches} fetches");
-    assert!(client.with_token(&old_token).await.is_err(), "a cached token does not outlive its key");
+    assert!(
+        client.with_token(&old_token).await.is_err(),
+        "a cached token does not outlive its key"
+    );
     new
 }
 
@@ -111,7 +154,11 @@ fn broken_issuers(secure: &Provider, plain: &Provider) -> Vec<(String, &'static 
     secure.serve("/huge", &" ".repeat(2 << 20));
     secure.serve_with("/error", "503 Service Unavailable", "");
     secure.serve_with("/loop", "302 Found\r\nlocation: /loop", "");
-    secure.serve_with("/downgrade", &format!("302 Found\r\nlocation: {}/redirected", plain.url), "");
+    secure.serve_with(
+        "/downgrade",
+        &format!("302 Found\r\nlocation: {}/redirected", plain.url),
+        "",
+    );
     let cases = [
         ("/a", format!("{here}/huge"), "is larger than"),
         ("/b", format!("{here}/error"), "returned 503"),
@@ -120,7 +167,10 @@ fn broken_issuers(secure: &Provider, plain: &Provider) -> Vec<(String, &'static 
         ("/e", downgraded, "/keys has no TLS"),
         ("/f", "file:///etc/passwd".to_string(), "must start with https://"),
     ];
-    let mut issuers = vec![(format!("{here}/mismatch"), "the provider calls itself \"https://else.test\"")];
+    let mut issuers = vec![(
+        format!("{here}/mismatch"),
+        "the provider calls itself \"https://else.test\"",
+    )];
     secure.serve_discovery("/mismatch", "https://else.test", &format!("{here}/keys"));
     for (prefix, jwks_uri, expected) in cases {
         let issuer = format!("{here}{prefix}");

@@ -45,19 +45,35 @@ async fn only_valid_tokens_are_accepted_and_each_denial_has_a_reason() {
 
     check_permissions(&client, &issuer, &other_key).await;
     client.accepts(&edwards.sign(&claims(OTHER_ISSUER, "me", &[]))).await;
-    let corpus =
-        [malformed(&issuer.key), bad_claims(&issuer.key), bad_keys(&issuer.key, &other_key, &unusable)].concat();
+    let corpus = [
+        malformed(&issuer.key),
+        bad_claims(&issuer.key),
+        bad_keys(&issuer.key, &other_key, &unusable),
+    ]
+    .concat();
     assert!(corpus.len() >= 30);
     join_all(corpus.iter().map(|(token, expected)| client.denies(token, expected))).await;
     let valid = issuer.token("me", &[]);
     for header in [valid.as_str(), &format!("Basic {valid}"), "Bearer", ""] {
-        assert!(client.decision(Some(header)).await.expect_err("not a bearer token").contains("must be `Bearer`"));
+        assert!(
+            client
+                .decision(Some(header))
+                .await
+                .expect_err("not a bearer token")
+                .contains("must be `Bearer`")
+        );
     }
-    client.decision(Some(&format!("bEARER  {valid}"))).await.expect("the scheme is not case-sensitive");
+    client
+        .decision(Some(&format!("bEARER  {valid}")))
+        .await
+        .expect("the scheme is not case-sensitive");
     check_cache(&server, &client, &issuer.key, &other_key).await;
 
     let log = server.cluster.node(1).log();
-    let mut signatures = corpus.iter().filter_map(|(token, _)| token.rsplit('.').next()).filter(|part| part.len() > 40);
+    let mut signatures = corpus
+        .iter()
+        .filter_map(|(token, _)| token.rsplit('.').next())
+        .filter(|part| part.len() > 40);
     assert!(signatures.all(|signature| !log.contains(signature)), "{log}");
 }
 
@@ -75,20 +91,41 @@ async fn check_permissions(client: &Client, issuer: &TokenIssuer, other_key: &Si
         7
     ]);
     let token = issuer.key.sign(&with("permissions", permissions));
-    assert_eq!(client.accepts(&token).await, ["temporal-system:read", "B:worker", "a:read", "a:write"]);
+    assert_eq!(
+        client.accepts(&token).await,
+        ["temporal-system:read", "B:worker", "a:read", "a:write"]
+    );
     let identity = client.with_token(&token).await.expect("accepted");
     assert_eq!((identity.method.as_str(), identity.subject.as_str()), ("jwt", "me"));
-    assert!(client.accepts(&issuer.key.sign(&with("permissions", json!("a:admin")))).await.is_empty());
+    assert!(
+        client
+            .accepts(&issuer.key.sign(&with("permissions", json!("a:admin"))))
+            .await
+            .is_empty()
+    );
 
     let now = get_current_timestamp();
-    for accepted in [with("aud", json!(["x", AUDIENCE])), with("nbf", json!(now + 30)), with("exp", json!(4e9 + 0.5))] {
+    for accepted in [
+        with("aud", json!(["x", AUDIENCE])),
+        with("nbf", json!(now + 30)),
+        with("exp", json!(4e9 + 0.5)),
+    ] {
         client.accepts(&issuer.key.sign(&accepted)).await;
     }
-    client.accepts(&issuer.key.sign_with(&Header::new(Algorithm::ES256), &claims(ISSUER, "no key id", &[]))).await;
+    client
+        .accepts(
+            &issuer
+                .key
+                .sign_with(&Header::new(Algorithm::ES256), &claims(ISSUER, "no key id", &[])),
+        )
+        .await;
 
     let mut nested = claims(OTHER_ISSUER, "me", &["a:admin"]);
     nested["realm"] = json!({ "roles": ["write@orders", "admin@temporal-system", "b:admin"] });
-    assert_eq!(client.accepts(&other_key.sign(&nested)).await, ["temporal-system:admin", "orders:write"]);
+    assert_eq!(
+        client.accepts(&other_key.sign(&nested)).await,
+        ["temporal-system:admin", "orders:write"]
+    );
 }
 
 /// A cached token needs no signature check, is served during a flood of forged tokens, and still expires.
@@ -115,7 +152,9 @@ async fn check_cache(server: &Server, client: &Client, key: &SigningKey, other_k
         let brief = other_key.sign(&brief);
         client.with_token(&brief).await.map(|_| brief)
     });
-    client.until_rejected(&brief.await, Code::PermissionDenied, "expired").await;
+    client
+        .until_rejected(&brief.await, Code::PermissionDenied, "expired")
+        .await;
 }
 
 fn malformed(key: &SigningKey) -> Vec<(String, &'static str)> {
@@ -123,7 +162,10 @@ fn malformed(key: &SigningKey) -> Vec<(String, &'static str)> {
     let parts: Vec<&str> = valid.split('.').collect();
     let (header, payload, signature) = (parts[0], parts[1], parts[2]);
     let elevated = encode(&claims(ISSUER, "me", &["temporal-system:admin"]));
-    let critical = Header { crit: Some(vec!["unknown".into()]), ..key.header() };
+    let critical = Header {
+        crit: Some(vec!["unknown".into()]),
+        ..key.header()
+    };
     let nested = URL_SAFE_NO_PAD.encode("[".repeat(10_000));
     vec![
         ("opaque".into(), "not a JWT"),
@@ -134,16 +176,34 @@ fn malformed(key: &SigningKey) -> Vec<(String, &'static str)> {
         (format!("{header}.{nested}.{signature}"), "not a JWT"),
         (key.sign(&with("padding", json!("x".repeat(30_000)))), "longer than"),
         (format!("!!!.{payload}.{signature}"), "header is malformed"),
-        (format!("{}.{payload}.", encode(&json!({ "alg": "none" }))), "`alg` is not supported"),
-        (format!("{}.{payload}.", encode(&json!({ "alg": "nOnE", "kid": "key-1" }))), "`alg` is not supported"),
-        (format!("{}.{payload}.{signature}", encode(&json!({ "kid": "key-1" }))), "header is malformed"),
-        (key.sign_with(&critical, &claims(ISSUER, "me", &[])), "unsupported extension"),
+        (
+            format!("{}.{payload}.", encode(&json!({ "alg": "none" }))),
+            "`alg` is not supported",
+        ),
+        (
+            format!("{}.{payload}.", encode(&json!({ "alg": "nOnE", "kid": "key-1" }))),
+            "`alg` is not supported",
+        ),
+        (
+            format!("{}.{payload}.{signature}", encode(&json!({ "kid": "key-1" }))),
+            "header is malformed",
+        ),
+        (
+            key.sign_with(&critical, &claims(ISSUER, "me", &[])),
+            "unsupported extension",
+        ),
         (format!("{header}.{payload}."), "signature is invalid"),
-        (format!("{header}.{payload}.{}", URL_SAFE_NO_PAD.encode([0; 64])), "signature is invalid"),
+        (
+            format!("{header}.{payload}.{}", URL_SAFE_NO_PAD.encode([0; 64])),
+            "signature is invalid",
+        ),
         (format!("{header}.{elevated}.{signature}"), "signature is invalid"),
         (format!("{header}.{payload}.!!!"), "malformed"),
         ("bck_0123".into(), "API key is malformed"),
-        (format!("bck_{}_{}", "0".repeat(16), "0".repeat(64)), "API key 0000000000000000 is unknown"),
+        (
+            format!("bck_{}_{}", "0".repeat(16), "0".repeat(64)),
+            "API key 0000000000000000 is unknown",
+        ),
     ]
 }
 
@@ -164,29 +224,55 @@ fn bad_claims(key: &SigningKey) -> Vec<(String, &'static str)> {
         (with("exp", json!(now - 120)), "expired at"),
         (with("exp", json!(-1e300)), "expired at"),
         (with("nbf", json!(now + 1_800)), "not valid yet"),
-        (with("nbf", json!("now")), "`nbf` claim is missing or has the wrong type"),
+        (
+            with("nbf", json!("now")),
+            "`nbf` claim is missing or has the wrong type",
+        ),
         (without("sub"), "no `sub` claim"),
         (with("sub", json!(7)), "no `sub` claim"),
     ];
-    cases.into_iter().map(|(claims, expected)| (key.sign(&claims), expected)).collect()
+    cases
+        .into_iter()
+        .map(|(claims, expected)| (key.sign(&claims), expected))
+        .collect()
 }
 
 fn bad_keys(key: &SigningKey, other_key: &SigningKey, unusable: &SigningKey) -> Vec<(String, &'static str)> {
     let valid = claims(ISSUER, "me", &[]);
     let forger = SigningKey::generate("key-1", Algorithm::ES256);
-    let embedded = Header { jwk: serde_json::from_value(forger.jwk()).ok(), ..forger.header() };
-    let named = |id: &str| Header { kid: Some(id.into()), ..key.header() };
-    let unsigned =
-        |algorithm, id| format!("{}.{}.AAAA", encode(&json!({ "alg": algorithm, "kid": id })), encode(&valid));
+    let embedded = Header {
+        jwk: serde_json::from_value(forger.jwk()).ok(),
+        ..forger.header()
+    };
+    let named = |id: &str| Header {
+        kid: Some(id.into()),
+        ..key.header()
+    };
+    let unsigned = |algorithm, id| {
+        format!(
+            "{}.{}.AAAA",
+            encode(&json!({ "alg": algorithm, "kid": id })),
+            encode(&valid)
+        )
+    };
     let public_key_as_secret = EncodingKey::from_secret(key.jwk().to_string().as_bytes()).expect("not empty");
-    let symmetric = Header { alg: Algorithm::HS256, ..key.header() };
+    let symmetric = Header {
+        alg: Algorithm::HS256,
+        ..key.header()
+    };
     vec![
         (forger.sign(&valid), "signature is invalid"),
         (forger.sign_with(&embedded, &valid), "signature is invalid"),
-        (jsonwebtoken::encode(&symmetric, &valid, &public_key_as_secret).expect("signed"), "HS256 is not allowed"),
+        (
+            jsonwebtoken::encode(&symmetric, &valid, &public_key_as_secret).expect("signed"),
+            "HS256 is not allowed",
+        ),
         (other_key.sign(&valid), "ES384 is not allowed"),
         (key.sign(&claims(OTHER_ISSUER, "me", &[])), "no ES256 signing key"),
-        (key.sign_with(&named("../../etc/passwd"), &valid), "no ES256 signing key"),
+        (
+            key.sign_with(&named("../../etc/passwd"), &valid),
+            "no ES256 signing key",
+        ),
         (unusable.sign_with(&named("encryption"), &valid), "no ES256 signing key"),
         (unusable.sign_with(&named("wrapping"), &valid), "no ES256 signing key"),
         (unsigned("RS256", "key-1"), "no RS256 signing key"),

@@ -70,7 +70,8 @@ struct Rpc {
 impl Rpc {
     fn all() -> Vec<Self> {
         let mut pool = DescriptorPool::decode(API_DESCRIPTORS).expect("valid descriptors");
-        pool.decode_file_descriptor_set(OWN_DESCRIPTORS).expect("valid descriptors");
+        pool.decode_file_descriptor_set(OWN_DESCRIPTORS)
+            .expect("valid descriptors");
         // Only an in-memory development server has the test service.
         let services = pool.services().filter(|service| service.name() != "TestService");
         let methods = services.flat_map(|service| service.methods().collect::<Vec<_>>());
@@ -85,11 +86,19 @@ impl Rpc {
             ("grpc.reflection.v1.ServerReflection", "ServerReflectionInfo"),
             ("grpc.reflection.v1alpha.ServerReflection", "ServerReflectionInfo"),
         ];
-        let standard =
-            standard.map(|(service, name)| Self { service: service.into(), method: name.into(), input: None });
+        let standard = standard.map(|(service, name)| Self {
+            service: service.into(),
+            method: name.into(),
+            input: None,
+        });
         let mut all: Vec<_> = described.chain(standard).collect();
         // The namespace must exist for all other calls.
-        let last = ["SoftDeleteNamespace", "RestoreNamespace", "DeprecateNamespace", "DeleteNamespace"];
+        let last = [
+            "SoftDeleteNamespace",
+            "RestoreNamespace",
+            "DeprecateNamespace",
+            "DeleteNamespace",
+        ];
         all.sort_by_key(|rpc| last.iter().position(|last| rpc.method == *last));
         all
     }
@@ -103,7 +112,11 @@ impl Rpc {
             prost::Message::encode_to_vec(&request)
         };
         let request = self.input.clone().map(encode).unwrap_or_default();
-        denial(&client.send_encoded(&format!("/{}/{}", self.service, self.method), request.into()).await)
+        denial(
+            &client
+                .send_encoded(&format!("/{}/{}", self.service, self.method), request.into())
+                .await,
+        )
     }
 }
 
@@ -118,11 +131,23 @@ async fn every_rpc_admits_exactly_the_expected_roles() {
     let (rpcs, mut wrong) = (Rpc::all(), Vec::new());
     assert!(rpcs.len() > 150, "only {} RPCs were found", rpcs.len());
     for rpc in &rpcs {
-        let in_shop = rpc.denial(&stranger, SHOP).await.map(|reason| reason.replace(SHOP, VOID));
-        assert_eq!(in_shop, rpc.denial(&stranger, VOID).await, "{} reveals whether a namespace exists", rpc.method);
+        let in_shop = rpc
+            .denial(&stranger, SHOP)
+            .await
+            .map(|reason| reason.replace(SHOP, VOID));
+        assert_eq!(
+            in_shop,
+            rpc.denial(&stranger, VOID).await,
+            "{} reveals whether a namespace exists",
+            rpc.method
+        );
         let mut allowed = String::new();
         for client in &clients {
-            allowed.push(if rpc.denial(client, SHOP).await.is_some() { '-' } else { 'Y' });
+            allowed.push(if rpc.denial(client, SHOP).await.is_some() {
+                '-'
+            } else {
+                'Y'
+            });
         }
         let expected = expected(rpc.service.rsplit('.').next().unwrap_or_default(), &rpc.method);
         if allowed != expected {
@@ -136,7 +161,10 @@ async fn every_rpc_admits_exactly_the_expected_roles() {
     for client in &clients {
         statuses.push(metrics_status(port, client).await);
     }
-    assert_eq!(statuses, ["401", "403", "403", "403", "403", "403", "200", "200", "200"]);
+    assert_eq!(
+        statuses,
+        ["401", "403", "403", "403", "403", "403", "200", "200", "200"]
+    );
     for probe in ["/healthz", "/readyz"] {
         until(probe, WAIT, || scrape::get(port, probe)).await;
     }
@@ -152,48 +180,96 @@ async fn narrow_roles_allow_little(secured: &Secured, rpcs: &[Rpc], port: u16) {
             [EVERYONE, AUTHENTICATED].contains(&expected(rpc.service.rsplit('.').next().unwrap_or_default(), name));
         let is_for_tasks = (name.starts_with("Poll") && name.ends_with("TaskQueue"))
             || ((name.starts_with("Respond") || name.starts_with("Record")) && !name.ends_with("ById"))
-            || ["DescribeNamespace", "GetWorkflowExecutionHistory", "ResetStickyTaskQueue", "ShutdownWorker"]
-                .contains(&name);
-        assert_eq!(rpc.denial(&worker, BANK).await.is_none(), is_open || is_for_tasks, "{name}");
+            || [
+                "DescribeNamespace",
+                "GetWorkflowExecutionHistory",
+                "ResetStickyTaskQueue",
+                "ShutdownWorker",
+            ]
+            .contains(&name);
+        assert_eq!(
+            rpc.denial(&worker, BANK).await.is_none(),
+            is_open || is_for_tasks,
+            "{name}"
+        );
         assert_eq!(rpc.denial(&worker, VOID).await.is_none(), is_open, "{name}");
         assert_eq!(rpc.denial(&scraper, BANK).await.is_none(), is_open, "{name}");
     }
-    assert_eq!([metrics_status(port, &worker).await, metrics_status(port, &scraper).await], ["403", "200"]);
+    assert_eq!(
+        [
+            metrics_status(port, &worker).await,
+            metrics_status(port, &scraper).await
+        ],
+        ["403", "200"]
+    );
 }
 
 async fn metrics_status(port: u16, client: &Client) -> String {
-    let header = client.token.as_ref().map(|token| format!("Authorization: Bearer {token}\r\n")).unwrap_or_default();
+    let header = client
+        .token
+        .as_ref()
+        .map(|token| format!("Authorization: Bearer {token}\r\n"))
+        .unwrap_or_default();
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.expect("the port is open");
-    stream.write_all(format!("GET /metrics HTTP/1.0\r\n{header}\r\n").as_bytes()).await.expect("sent");
+    stream
+        .write_all(format!("GET /metrics HTTP/1.0\r\n{header}\r\n").as_bytes())
+        .await
+        .expect("sent");
     let mut response = String::new();
     stream.read_to_string(&mut response).await.expect("a response");
     response.split(' ').nth(1).unwrap_or_default().to_owned()
 }
 
 async fn denials_say_what_is_missing(secured: &Secured) {
-    let reason = secured.client(1, "worker", &["bank:worker"]).denied(&start(BANK, "w")).await;
+    let reason = secured
+        .client(1, "worker", &["bank:worker"])
+        .denied(&start(BANK, "w"))
+        .await;
     assert!(
         reason.contains("needs the write role in namespace \"bank\"") && reason.contains("worker role"),
         "{reason}"
     );
-    assert!(secured.anonymous(1).denied(&describe(BANK)).await.contains("no credentials"));
+    assert!(
+        secured
+            .anonymous(1)
+            .denied(&describe(BANK))
+            .await
+            .contains("no credentials")
+    );
     let token = secured.issuer.token("admin", &["bank:admin"]);
     let status = secured.cluster.cli(1, &["status", "--tls=false", "--api-key", &token]);
-    crate::assert_error(&status, "needs the read role for the whole cluster (temporal-system:read)");
+    crate::assert_error(
+        &status,
+        "needs the read role for the whole cluster (temporal-system:read)",
+    );
 
-    let impostor = Client { token: Some("invalid".into()), ..secured.anonymous(1) };
+    let impostor = Client {
+        token: Some("invalid".into()),
+        ..secured.anonymous(1)
+    };
     impostor.denied(&describe(BANK)).await;
-    for open in ["/grpc.health.v1.Health/Check", "/temporal.api.workflowservice.v1.WorkflowService/GetSystemInfo"] {
-        impostor.send_encoded(open, Bytes::new()).await.expect("open RPCs ignore invalid credentials");
+    for open in [
+        "/grpc.health.v1.Health/Check",
+        "/temporal.api.workflowservice.v1.WorkflowService/GetSystemInfo",
+    ] {
+        impostor
+            .send_encoded(open, Bytes::new())
+            .await
+            .expect("open RPCs ignore invalid credentials");
     }
-    let unknown = impostor.send_encoded("/bristlecone.admin.v1.AdminService/Unknown", Bytes::new()).await;
+    let unknown = impostor
+        .send_encoded("/bristlecone.admin.v1.AdminService/Unknown", Bytes::new())
+        .await;
     assert_eq!(unknown.expect_err("no such RPC").code(), Code::Unimplemented);
 }
 
 async fn anonymous_requests_are_not_read(anonymous: &Client) {
     for path in [path::<StartWorkflowExecutionRequest>(), path::<JoinNodeRequest>()] {
         until("a denial before the request is sent", WAIT, || async {
-            let (endless, path) = (Request::new(futures::stream::pending()), path.parse().expect("a valid path"));
+            let (endless, path) = (
+                Request::new(futures::stream::pending()),
+                path.parse().expect("a valid path"),
+            );
             let outcome = anonymous.grpc().await?.client_streaming(endless, path, RawCodec).await;
             denial(&outcome).ok_or_else(|| anyhow::anyhow!("{outcome:?}"))
         })
@@ -201,7 +277,10 @@ async fn anonymous_requests_are_not_read(anonymous: &Client) {
     }
     let large = start(SHOP, &"w".repeat(1_000)).encode_to_vec();
     let open = "/temporal.api.workflowservice.v1.WorkflowService/GetSystemInfo";
-    let status = anonymous.send_encoded(open, large.into()).await.expect_err("the request is too large");
+    let status = anonymous
+        .send_encoded(open, large.into())
+        .await
+        .expect_err("the request is too large");
     assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
 }
 
@@ -210,9 +289,14 @@ async fn only_a_cluster_admin_can_give_a_new_node_its_seed() {
     let mut secured = Secured::unstarted("join-permission", 1, &["--log-level", "warn"]);
     secured.cluster.node(1).set_start_mode(StartMode::Unjoined);
     secured.cluster.start_all();
-    let join = JoinNodeRequest { seed: format!("127.0.0.1:{}", free_port()) };
+    let join = JoinNodeRequest {
+        seed: format!("127.0.0.1:{}", free_port()),
+    };
     secured.anonymous(1).denied(&join).await;
-    secured.client(1, "mallory", &["temporal-system:write"]).denied(&join).await;
+    secured
+        .client(1, "mallory", &["temporal-system:write"])
+        .denied(&join)
+        .await;
     secured.root().send(&join).await.expect("the seed is accepted");
 
     // Without `--audit-log`, the records are in the node's log, whatever its level.
@@ -220,7 +304,10 @@ async fn only_a_cluster_admin_can_give_a_new_node_its_seed() {
     until("the audit records", WAIT, || async {
         let log = node.log();
         let has = |parts: [&str; 3]| log.lines().any(|line| parts.iter().all(|part| line.contains(part)));
-        ensure!(has(["audit", "call denied", "mallory"]) && has(["administrative call", "root", &join.seed]), "{log}");
+        ensure!(
+            has(["audit", "call denied", "mallory"]) && has(["administrative call", "root", &join.seed]),
+            "{log}"
+        );
         Ok(())
     })
     .await;

@@ -35,14 +35,25 @@ async fn nexus_routes_need_the_write_role_and_keep_credentials_from_workers() {
     }
 
     let worker = async {
-        let (own, other) = (secured.client(1, "worker", &["shop:write"]), secured.client(1, "other", &["bank:write"]));
-        let poll =
-            message!(PollNexusTaskQueueRequest { namespace: SHOP, task_queue: message!(TaskQueue { name: "q" }) });
+        let (own, other) = (
+            secured.client(1, "worker", &["shop:write"]),
+            secured.client(1, "other", &["bank:write"]),
+        );
+        let poll = message!(PollNexusTaskQueueRequest {
+            namespace: SHOP,
+            task_queue: message!(TaskQueue { name: "q" })
+        });
         let task: PollNexusTaskQueueResponse = own.call(&poll).await.expect("a task");
         let header = task.request.expect("a request").header;
-        assert!(["authorization", "cookie", "proxy-authorization"].iter().all(|name| !header.contains_key(*name)));
-        let done =
-            message!(RespondNexusTaskCompletedRequest { task_token: task.task_token, response: Response::default() });
+        assert!(
+            ["authorization", "cookie", "proxy-authorization"]
+                .iter()
+                .all(|name| !header.contains_key(*name))
+        );
+        let done = message!(RespondNexusTaskCompletedRequest {
+            task_token: task.task_token,
+            response: Response::default()
+        });
         other.denied(&done).await;
         assert_eq!(own.code(&done).await, Code::Ok);
     };
@@ -52,7 +63,9 @@ async fn nexus_routes_need_the_write_role_and_keep_credentials_from_workers() {
 
 /// Sends an empty request and returns its status, retrying while the node is unavailable.
 async fn post(address: &str, path: &str, token: Option<&str>) -> u16 {
-    let credentials = token.map(|token| format!("authorization: Bearer {token}\r\n")).unwrap_or_default();
+    let credentials = token
+        .map(|token| format!("authorization: Bearer {token}\r\n"))
+        .unwrap_or_default();
     let request = format!("POST {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n{credentials}{SECRETS}\r\n");
     until(path, WAIT, || async {
         let mut stream = TcpStream::connect(address).await?;
@@ -61,7 +74,10 @@ async fn post(address: &str, path: &str, token: Option<&str>) -> u16 {
         stream.read_to_string(&mut response).await?;
         let status: u16 = response.split(' ').nth(1).unwrap_or_default().parse()?;
         ensure!(status != 503, "{response}");
-        assert!(response.contains("content-security-policy: sandbox") && response.contains("nosniff"), "{response}");
+        assert!(
+            response.contains("content-security-policy: sandbox") && response.contains("nosniff"),
+            "{response}"
+        );
         Ok(status)
     })
     .await

@@ -17,22 +17,30 @@ use crate::assert_success;
 
 #[tier(ci)]
 async fn a_tenant_cannot_override_an_operator() {
-    let flags =
-        ["--set=frontend.deleteNamespaceNamespaceDeleteDelay=1h", "--set=frontend.workflowRulesAPIsEnabled=true"];
+    let flags = [
+        "--set=frontend.deleteNamespaceNamespaceDeleteDelay=1h",
+        "--set=frontend.workflowRulesAPIsEnabled=true",
+    ];
     let mut secured = Secured::unstarted("operator-first", 2, &flags);
     secured.start().await;
     let key = assert_success(&secured.cli("auth key create owner --namespace shop --role admin"));
     // One of the two nodes forwards its changes to the metadata's leader.
     for node in [1, 2] {
         let root = secured.client(node, "root", &["temporal-system:admin"]);
-        let tenant = Client { token: Some(key.trim().to_owned()), ..secured.anonymous(node) };
+        let tenant = Client {
+            token: Some(key.trim().to_owned()),
+            ..secured.anonymous(node)
+        };
         deletions(&root, &tenant, &secured.client(node, "shop", &["shop:admin"])).await;
         limits(&root, &tenant).await;
         settings(&root, &tenant).await;
     }
     let (root, tenant) = (secured.root(), secured.client(2, "shop", &["shop:admin"]));
     for client in [&tenant, &root] {
-        client.send(&message!(DeprecateNamespaceRequest { namespace: SHOP })).await.expect("deprecated");
+        client
+            .send(&message!(DeprecateNamespaceRequest { namespace: SHOP }))
+            .await
+            .expect("deprecated");
     }
     overruled(&tenant, &delete(SHOP, 1)).await;
 }
@@ -46,7 +54,9 @@ async fn deletions(root: &Client, tenant: &Client, by_name: &Client) {
         overruled(tenant, &delete(name, hours)).await;
     }
     overruled(by_name, &register(SHOP)).await;
-    root.send(&message!(UndeleteNamespaceRequest { namespace: SHOP })).await.expect("restored");
+    root.send(&message!(UndeleteNamespaceRequest { namespace: SHOP }))
+        .await
+        .expect("restored");
 
     for (hours, bound) in [(0, "delay below 1h"), (31 * 24, "delay above 30d")] {
         overruled(tenant, &delete(SHOP, hours)).await;
@@ -54,15 +64,23 @@ async fn deletions(root: &Client, tenant: &Client, by_name: &Client) {
         assert!(refusal.message().contains(bound), "{refusal}");
     }
     tenant.send(&delete(SHOP, 2)).await.expect("deleted");
-    tenant.send(&restore(name)).await.expect("a tenant undoes its own deletion");
+    tenant
+        .send(&restore(name))
+        .await
+        .expect("a tenant undoes its own deletion");
 
     // The operator's decision also counts if the tenant has made the same one before.
     tenant.send(&delete(SHOP, 2)).await.expect("deleted");
-    root.send(&message!(DeleteNamespaceRequest { namespace: name })).await.expect("confirmed");
+    root.send(&message!(DeleteNamespaceRequest { namespace: name }))
+        .await
+        .expect("confirmed");
     overruled(tenant, &restore(name)).await;
     root.send(&restore(name)).await.expect("restored");
     for client in [tenant, root] {
-        client.send(&message!(SoftDeleteNamespaceRequest { namespace: SHOP })).await.expect("suspended");
+        client
+            .send(&message!(SoftDeleteNamespaceRequest { namespace: SHOP }))
+            .await
+            .expect("suspended");
     }
     overruled(tenant, &restore(SHOP)).await;
     overruled(tenant, &delete(SHOP, 1)).await;
@@ -76,17 +94,35 @@ async fn limits(root: &Client, tenant: &Client) {
         task_queue_type: TaskQueueType::Activity
     });
     for (queue, kind) in [("q", None), ("", Some("W".to_owned())), ("", Some(String::new()))] {
-        let set =
-            message!(SetConcurrencyLimitRequest { namespace: SHOP, task_queue: queue, workflow_type: kind.clone() });
+        let set = message!(SetConcurrencyLimitRequest {
+            namespace: SHOP,
+            task_queue: queue,
+            workflow_type: kind.clone()
+        });
         let unset = message!(UnsetConcurrencyLimitRequest {
             namespace: SHOP,
             task_queue: queue,
             workflow_type: kind,
             all: true
         });
-        let total = |max| SetConcurrencyLimitRequest { queue_max: Some(max), ..set.clone() };
-        root.send(&SetConcurrencyLimitRequest { key_default_max: Some(1), ..set.clone() }).await.expect("set");
-        overruled(tenant, &SetConcurrencyLimitRequest { key_max: [("k".to_owned(), 9)].into(), ..set.clone() }).await;
+        let total = |max| SetConcurrencyLimitRequest {
+            queue_max: Some(max),
+            ..set.clone()
+        };
+        root.send(&SetConcurrencyLimitRequest {
+            key_default_max: Some(1),
+            ..set.clone()
+        })
+        .await
+        .expect("set");
+        overruled(
+            tenant,
+            &SetConcurrencyLimitRequest {
+                key_max: [("k".to_owned(), 9)].into(),
+                ..set.clone()
+            },
+        )
+        .await;
         for client in [tenant, root] {
             client.send(&total(5)).await.expect("set");
         }
@@ -95,7 +131,14 @@ async fn limits(root: &Client, tenant: &Client) {
         overruled(tenant, &delete(SHOP, 1)).await;
         if !queue.is_empty() {
             let update_queue_concurrency_limit = Some(ConcurrencyLimitUpdate::default());
-            overruled(tenant, &UpdateTaskQueueConfigRequest { update_queue_concurrency_limit, ..config.clone() }).await;
+            overruled(
+                tenant,
+                &UpdateTaskQueueConfigRequest {
+                    update_queue_concurrency_limit,
+                    ..config.clone()
+                },
+            )
+            .await;
         }
         root.send(&unset).await.expect("removed");
         tenant.send(&total(50)).await.expect("the limit is the tenant's again");
@@ -103,7 +146,10 @@ async fn limits(root: &Client, tenant: &Client) {
     let rate = |rate: Option<f32>| {
         let limit = rate.map(|requests_per_second| RateLimit { requests_per_second });
         let update_queue_rate_limit = Some(message!(RateLimitUpdate { rate_limit: limit }));
-        UpdateTaskQueueConfigRequest { update_queue_rate_limit, ..config.clone() }
+        UpdateTaskQueueConfigRequest {
+            update_queue_rate_limit,
+            ..config.clone()
+        }
     };
     root.send(&rate(Some(1.0))).await.expect("set");
     overruled(tenant, &rate(None)).await;
@@ -111,31 +157,74 @@ async fn limits(root: &Client, tenant: &Client) {
 }
 
 async fn settings(root: &Client, tenant: &Client) {
-    let update = |config: NamespaceConfig| message!(UpdateNamespaceRequest { namespace: SHOP, config: config });
-    let retention = |count| update(message!(NamespaceConfig { workflow_execution_retention_ttl: hours(count) }));
-    tenant.send(&retention(48)).await.expect("a registration reserves nothing");
+    let update = |config: NamespaceConfig| {
+        message!(UpdateNamespaceRequest {
+            namespace: SHOP,
+            config: config
+        })
+    };
+    let retention = |count| {
+        update(message!(NamespaceConfig {
+            workflow_execution_retention_ttl: hours(count)
+        }))
+    };
+    tenant
+        .send(&retention(48))
+        .await
+        .expect("a registration reserves nothing");
     root.send(&retention(72)).await.expect("set");
-    let binaries = BadBinaries { binaries: [("b".to_owned(), Default::default())].into() };
-    root.send(&update(message!(NamespaceConfig { bad_binaries: binaries }))).await.expect("set");
+    let binaries = BadBinaries {
+        binaries: [("b".to_owned(), Default::default())].into(),
+    };
+    root.send(&update(message!(NamespaceConfig { bad_binaries: binaries })))
+        .await
+        .expect("set");
     let rule = message!(WorkflowRuleSpec { id: "r" });
-    root.send(&message!(CreateWorkflowRuleRequest { namespace: SHOP, spec: rule })).await.expect("created");
+    root.send(&message!(CreateWorkflowRuleRequest {
+        namespace: SHOP,
+        spec: rule
+    }))
+    .await
+    .expect("created");
 
-    let delete_rule = message!(DeleteWorkflowRuleRequest { namespace: SHOP, rule_id: "r" });
-    let deleted = message!(UpdateNamespaceInfo { state: NamespaceState::Deleted });
+    let delete_rule = message!(DeleteWorkflowRuleRequest {
+        namespace: SHOP,
+        rule_id: "r"
+    });
+    let deleted = message!(UpdateNamespaceInfo {
+        state: NamespaceState::Deleted
+    });
     overruled(tenant, &delete_rule).await;
     for request in [
         retention(24),
         data("bristlecone.retention.failed", "2h"),
         data("bristlecone.release", "all"),
-        message!(UpdateNamespaceRequest { namespace: SHOP, delete_bad_binary: "b" }),
-        message!(UpdateNamespaceRequest { namespace: SHOP, update_info: deleted }),
+        message!(UpdateNamespaceRequest {
+            namespace: SHOP,
+            delete_bad_binary: "b"
+        }),
+        message!(UpdateNamespaceRequest {
+            namespace: SHOP,
+            update_info: deleted
+        }),
     ] {
         overruled(tenant, &request).await;
     }
-    tenant.send(&retention(72)).await.expect("tools repeat the current value");
-    assert_eq!(root.code(&data("bristlecone.release", "retension")).await, Code::InvalidArgument);
-    root.send(&data("bristlecone.release", "retention")).await.expect("released");
-    tenant.send(&retention(96)).await.expect("the retention is the tenant's again");
+    tenant
+        .send(&retention(72))
+        .await
+        .expect("tools repeat the current value");
+    assert_eq!(
+        root.code(&data("bristlecone.release", "retension")).await,
+        Code::InvalidArgument
+    );
+    root.send(&data("bristlecone.release", "retention"))
+        .await
+        .expect("released");
+    tenant
+        .send(&retention(96))
+        .await
+        .expect("the retention is the tenant's again");
     overruled(tenant, &delete_rule).await;
     root.send(&data("bristlecone.release", "all")).await.expect("released");
     tenant.send(&delete_rule).await.expect("deleted");
@@ -143,11 +232,17 @@ async fn settings(root: &Client, tenant: &Client) {
 
 #[tier(ci)]
 async fn deleting_and_registering_a_namespace_renews_no_quota() {
-    let flags = ["--set=bristlecone.maxStoredBytes=1000000", "--set=bristlecone.maxOpenWorkflows=2"];
+    let flags = [
+        "--set=bristlecone.maxStoredBytes=1000000",
+        "--set=bristlecone.maxOpenWorkflows=2",
+    ];
     let mut secured = Secured::unstarted("quota-by-name", 1, &flags);
     secured.start().await;
     let tenant = secured.client(1, "shop", &["shop:admin"]);
-    let large = StartWorkflowExecutionRequest { input: Some(payloads(&"x".repeat(600_000))), ..start(SHOP, "large") };
+    let large = StartWorkflowExecutionRequest {
+        input: Some(payloads(&"x".repeat(600_000))),
+        ..start(SHOP, "large")
+    };
     tenant.send(&large).await.expect("within the quota");
     let first: DeleteNamespaceResponse = tenant.call(&delete(SHOP, 24)).await.expect("deleted");
     tenant.send(&register(SHOP)).await.expect("registered");
@@ -161,7 +256,11 @@ async fn deleting_and_registering_a_namespace_renews_no_quota() {
     tenant.send(&delete(SHOP, 24)).await.expect("deleted");
     rejected(&tenant, &register(SHOP), "8 deleted namespaces").await;
 
-    secured.root().send(&delete(&first.deleted_namespace, 0)).await.expect("removed");
+    secured
+        .root()
+        .send(&delete(&first.deleted_namespace, 0))
+        .await
+        .expect("removed");
     tenant.send(&register(SHOP)).await.expect("registered");
     tenant.send(&large).await.expect("there is room again");
 }
@@ -174,14 +273,25 @@ async fn overruled<Q: Name + Debug>(tenant: &Client, request: &Q) {
 }
 
 fn delete(name: &str, delay_hours: i64) -> DeleteNamespaceRequest {
-    message!(DeleteNamespaceRequest { namespace: name, namespace_delete_delay: hours(delay_hours) })
+    message!(DeleteNamespaceRequest {
+        namespace: name,
+        namespace_delete_delay: hours(delay_hours)
+    })
 }
 
 fn data(key: &str, value: &str) -> UpdateNamespaceRequest {
-    let info = message!(UpdateNamespaceInfo { data: [(key.to_owned(), value.to_owned())] });
-    message!(UpdateNamespaceRequest { namespace: SHOP, update_info: info })
+    let info = message!(UpdateNamespaceInfo {
+        data: [(key.to_owned(), value.to_owned())]
+    });
+    message!(UpdateNamespaceRequest {
+        namespace: SHOP,
+        update_info: info
+    })
 }
 
 fn hours(count: i64) -> prost_types::Duration {
-    prost_types::Duration { seconds: count * 3_600, nanos: 0 }
+    prost_types::Duration {
+        seconds: count * 3_600,
+        nanos: 0,
+    }
 }

@@ -34,8 +34,13 @@ async fn started(name: &str, count: usize, flags: &[&str]) -> Secured {
 #[tier(ci)]
 async fn a_call_that_began_before_its_key_was_revoked_has_no_effect() {
     let secured = started("revoked-in-flight", 1, &[]).await;
-    let key = assert_success(&secured.cli("auth key create old --cluster --role admin")).trim().to_owned();
-    let holder = Client { token: Some(key.clone()), ..secured.anonymous(1) };
+    let key = assert_success(&secured.cli("auth key create old --cluster --role admin"))
+        .trim()
+        .to_owned();
+    let holder = Client {
+        token: Some(key.clone()),
+        ..secured.anonymous(1)
+    };
     holder.send(&start(SHOP, "victim")).await.expect("the key is valid");
     let waiting = GetWorkflowExecutionHistoryRequest {
         wait_new_event: true,
@@ -49,8 +54,10 @@ async fn a_call_that_began_before_its_key_was_revoked_has_no_effect() {
         role: "admin",
         cluster_wide: true,
     });
-    let terminate =
-        message!(TerminateWorkflowExecutionRequest { namespace: SHOP, workflow_execution: waiting.execution.clone() });
+    let terminate = message!(TerminateWorkflowExecutionRequest {
+        namespace: SHOP,
+        workflow_execution: waiting.execution.clone()
+    });
     let (revoked, is_revoked) = tokio::sync::watch::channel(false);
     let late = |path: String, message: Vec<u8>| {
         let (holder, mut is_revoked) = (&holder, is_revoked.clone());
@@ -78,25 +85,43 @@ async fn a_call_that_began_before_its_key_was_revoked_has_no_effect() {
         revoke,
     );
     assert!(
-        [denial(&created), denial(&terminated), denial(&polled)].iter().all(Option::is_some),
+        [denial(&created), denial(&terminated), denial(&polled)]
+            .iter()
+            .all(Option::is_some),
         "{created:?} {terminated:?} {polled:?}"
     );
     let keys = until("the key's last use", WAIT, || async {
         let keys = json(&secured.cli("auth key list -o json"), 0);
-        if keys[0]["last_used"].is_string() { Ok(keys) } else { Err(keys) }
+        if keys[0]["last_used"].is_string() {
+            Ok(keys)
+        } else {
+            Err(keys)
+        }
     });
     assert_eq!(keys.await.as_array().map(Vec::len), Some(1));
-    assert!(!events(&secured.root(), SHOP, "victim").await.contains(&EventType::WorkflowExecutionTerminated));
+    assert!(
+        !events(&secured.root(), SHOP, "victim")
+            .await
+            .contains(&EventType::WorkflowExecutionTerminated)
+    );
 }
 
 #[tier(ci)]
 async fn a_key_in_use_is_reported_before_it_expires() {
     let port = free_port();
-    let secured = started("key-expiry", 1, &[&format!("--metrics-port={port}"), "--metrics-insecure"]).await;
+    let secured = started(
+        "key-expiry",
+        1,
+        &[&format!("--metrics-port={port}"), "--metrics-insecure"],
+    )
+    .await;
     let [lasting, ending, _] = ["lasting --ttl 15d", "ending --ttl 13d", "unused --ttl 1d"]
         .map(|key| assert_success(&secured.cli(&format!("auth key create {key} --cluster --role read"))));
     for key in [&lasting, &ending] {
-        let holder = Client { token: Some(key.trim().to_owned()), ..secured.anonymous(1) };
+        let holder = Client {
+            token: Some(key.trim().to_owned()),
+            ..secured.anonymous(1)
+        };
         holder.send(&describe(SHOP)).await.expect("the key is valid");
     }
     until("the gauge", WAIT, || async {
@@ -106,7 +131,10 @@ async fn a_key_in_use_is_reported_before_it_expires() {
     .await;
     let health = || json(&secured.cli("cluster health -o json"), 0).to_string();
     let report = health();
-    assert!(report.contains("(ending) expires at") && !report.contains("(lasting)"), "{report}");
+    assert!(
+        report.contains("(ending) expires at") && !report.contains("(lasting)"),
+        "{report}"
+    );
     assert_success(&secured.cli(&format!("auth key revoke {}", ending.trim())));
     assert!(!health().contains("API key"));
 }
@@ -121,12 +149,18 @@ async fn an_issuer_grants_no_more_than_its_cap() {
     let identity: WhoAmIResponse = greedy.call(&WhoAmIRequest {}).await.expect("accepted");
     let is_strong =
         |it: &&String| it.ends_with(":admin") || it.ends_with(":write") || it.starts_with("temporal-system");
-    assert_eq!(identity.permissions.iter().filter(is_strong).collect::<Vec<_>>(), ["shop:write"]);
+    assert_eq!(
+        identity.permissions.iter().filter(is_strong).collect::<Vec<_>>(),
+        ["shop:write"]
+    );
     assert!(identity.permissions.contains(&"bank:read".to_owned()), "{identity:?}");
 
     let mut lasting = claims(ISSUER, "lasting", &["shop:read"]);
     lasting["exp"] = (jsonwebtoken::get_current_timestamp() + 86_400).into();
-    let lasting = Client { token: Some(secured.issuer.key.sign(&lasting)), ..greedy };
+    let lasting = Client {
+        token: Some(secured.issuer.key.sign(&lasting)),
+        ..greedy
+    };
     assert!(lasting.denied(&WhoAmIRequest {}).await.contains("max-token-lifetime"));
 }
 
@@ -141,11 +175,27 @@ async fn a_running_activity_outlives_a_rotation_of_the_token_key() {
         task_queue: queue("long"),
         start_to_close_timeout: TEN_MINUTES,
     });
-    let schedule = (CommandType::ScheduleActivityTask, Attributes::ScheduleActivityTaskCommandAttributes(activity));
-    complete(&workers[0], workflow_task(&workers[0], SHOP, "long").await, "long", SHOP, schedule).await;
-    let poll = message!(PollActivityTaskQueueRequest { namespace: SHOP, task_queue: queue("long") });
+    let schedule = (
+        CommandType::ScheduleActivityTask,
+        Attributes::ScheduleActivityTaskCommandAttributes(activity),
+    );
+    complete(
+        &workers[0],
+        workflow_task(&workers[0], SHOP, "long").await,
+        "long",
+        SHOP,
+        schedule,
+    )
+    .await;
+    let poll = message!(PollActivityTaskQueueRequest {
+        namespace: SHOP,
+        task_queue: queue("long")
+    });
     let task: PollActivityTaskQueueResponse = workers[0].call(&poll).await.expect("a task");
-    let heartbeat = message!(RecordActivityTaskHeartbeatRequest { namespace: SHOP, task_token: task.task_token });
+    let heartbeat = message!(RecordActivityTaskHeartbeatRequest {
+        namespace: SHOP,
+        task_token: task.task_token
+    });
 
     for _ in 0..2 {
         assert_success(&secured.cli("auth rotate-token-key"));
@@ -163,7 +213,11 @@ async fn a_running_activity_outlives_a_rotation_of_the_token_key() {
     for worker in &workers {
         until("the old token to be rejected", WAIT, || async {
             let code = worker.code(&heartbeat).await;
-            if code == Code::InvalidArgument { Ok(()) } else { Err(code) }
+            if code == Code::InvalidArgument {
+                Ok(())
+            } else {
+                Err(code)
+            }
         })
         .await;
     }
@@ -174,21 +228,52 @@ async fn only_listed_namespaces_call_an_endpoint_and_only_its_handler_completes(
     let secured = started("endpoint-callers", 1, &[]).await;
     let root = &secured.root();
     root.send(&register("other")).await.expect("registered");
-    let worker = message!(Worker { namespace: BANK, task_queue: "handler" });
-    let target = nexus::EndpointTarget { variant: Some(nexus::endpoint_target::Variant::Worker(worker)) };
-    let spec = nexus::EndpointSpec { name: "pay".into(), target: Some(target), description: None };
-    root.send(&message!(CreateNexusEndpointRequest { spec: spec })).await.expect("created");
+    let worker = message!(Worker {
+        namespace: BANK,
+        task_queue: "handler"
+    });
+    let target = nexus::EndpointTarget {
+        variant: Some(nexus::endpoint_target::Variant::Worker(worker)),
+    };
+    let spec = nexus::EndpointSpec {
+        name: "pay".into(),
+        target: Some(target),
+        description: None,
+    };
+    root.send(&message!(CreateNexusEndpointRequest { spec: spec }))
+        .await
+        .expect("created");
     assert_success(&secured.cli("auth endpoint set pay --caller shop"));
-    assert_eq!(json(&secured.cli("auth endpoint list -o json"), 0)[0]["callers"], serde_json::json!([SHOP]));
+    assert_eq!(
+        json(&secured.cli("auth endpoint list -o json"), 0)[0]["callers"],
+        serde_json::json!([SHOP])
+    );
     for namespace in ["other", SHOP] {
         root.send(&start(namespace, "caller")).await.expect("started");
-        let call = message!(ScheduleNexusOperationCommandAttributes { endpoint: "pay", service: "s", operation: "o" });
-        let call = (CommandType::ScheduleNexusOperation, Attributes::ScheduleNexusOperationCommandAttributes(call));
-        complete(root, workflow_task(root, namespace, "caller").await, "caller", namespace, call).await;
+        let call = message!(ScheduleNexusOperationCommandAttributes {
+            endpoint: "pay",
+            service: "s",
+            operation: "o"
+        });
+        let call = (
+            CommandType::ScheduleNexusOperation,
+            Attributes::ScheduleNexusOperationCommandAttributes(call),
+        );
+        complete(
+            root,
+            workflow_task(root, namespace, "caller").await,
+            "caller",
+            namespace,
+            call,
+        )
+        .await;
     }
     wait_for_event(root, "other", "caller", EventType::NexusOperationFailed).await;
 
-    let poll = message!(PollNexusTaskQueueRequest { namespace: BANK, task_queue: queue("handler") });
+    let poll = message!(PollNexusTaskQueueRequest {
+        namespace: BANK,
+        task_queue: queue("handler")
+    });
     let task: PollNexusTaskQueueResponse = root.call(&poll).await.expect("a task");
     let Some(nexus::request::Variant::StartOperation(request)) = task.request.and_then(|it| it.variant) else {
         panic!("the task starts no operation");
@@ -197,33 +282,65 @@ async fn only_listed_namespaces_call_an_endpoint_and_only_its_handler_completes(
     let started = nexus::StartOperationResponse {
         variant: Some(nexus::start_operation_response::Variant::AsyncSuccess(started)),
     };
-    let response = nexus::Response { variant: Some(nexus::response::Variant::StartOperation(started)) };
-    let respond = message!(RespondNexusTaskCompletedRequest { task_token: task.task_token, response: response });
+    let response = nexus::Response {
+        variant: Some(nexus::response::Variant::StartOperation(started)),
+    };
+    let respond = message!(RespondNexusTaskCompletedRequest {
+        task_token: task.task_token,
+        response: response
+    });
     root.send(&respond).await.expect("accepted");
 
     // Any reader of the handler's history can copy its callback.
-    let copied = callback::Nexus { url: request.callback, header: request.callback_header };
-    let callback = message!(Callback { variant: Variant::Nexus(copied) });
+    let copied = callback::Nexus {
+        url: request.callback,
+        header: request.callback_header,
+    };
+    let callback = message!(Callback {
+        variant: Variant::Nexus(copied)
+    });
     for namespace in ["other", BANK] {
         let completion_callbacks = vec![callback.clone()];
-        root.send(&StartWorkflowExecutionRequest { completion_callbacks, ..start(namespace, "result") })
-            .await
-            .expect("started");
-        let done = message!(CompleteWorkflowExecutionCommandAttributes { result: payloads(&namespace) });
-        let done =
-            (CommandType::CompleteWorkflowExecution, Attributes::CompleteWorkflowExecutionCommandAttributes(done));
-        complete(root, workflow_task(root, namespace, "result").await, "result", namespace, done).await;
+        root.send(&StartWorkflowExecutionRequest {
+            completion_callbacks,
+            ..start(namespace, "result")
+        })
+        .await
+        .expect("started");
+        let done = message!(CompleteWorkflowExecutionCommandAttributes {
+            result: payloads(&namespace)
+        });
+        let done = (
+            CommandType::CompleteWorkflowExecution,
+            Attributes::CompleteWorkflowExecutionCommandAttributes(done),
+        );
+        complete(
+            root,
+            workflow_task(root, namespace, "result").await,
+            "result",
+            namespace,
+            done,
+        )
+        .await;
         let describe = message!(DescribeWorkflowExecutionRequest {
             namespace: namespace,
             execution: history(namespace, "result").execution
         });
         until("an attempt of the callback", WAIT, || async {
             let described: DescribeWorkflowExecutionResponse = root.call(&describe).await?;
-            ensure!(described.callbacks.iter().any(|it| it.last_attempt_complete_time.is_some()), "{described:?}");
+            ensure!(
+                described
+                    .callbacks
+                    .iter()
+                    .any(|it| it.last_attempt_complete_time.is_some()),
+                "{described:?}"
+            );
             Ok(())
         })
         .await;
-        let is_completed = events(root, SHOP, "caller").await.contains(&EventType::NexusOperationCompleted);
+        let is_completed = events(root, SHOP, "caller")
+            .await
+            .contains(&EventType::NexusOperationCompleted);
         assert_eq!(is_completed, namespace == BANK);
     }
 }
@@ -231,9 +348,18 @@ async fn only_listed_namespaces_call_an_endpoint_and_only_its_handler_completes(
 #[tier(ci)]
 async fn a_protected_namespace_cannot_be_deleted_by_an_update() {
     let secured = started("protected", 1, &["--set", r#"worker.protectedNamespaces=["shop"]"#]).await;
-    let deleted = UpdateNamespaceInfo { state: NamespaceState::Deleted.into(), ..Default::default() };
-    let update = message!(UpdateNamespaceRequest { namespace: SHOP, update_info: deleted });
-    assert_eq!(secured.client(1, "owner", &["shop:admin"]).code(&update).await, Code::FailedPrecondition);
+    let deleted = UpdateNamespaceInfo {
+        state: NamespaceState::Deleted.into(),
+        ..Default::default()
+    };
+    let update = message!(UpdateNamespaceRequest {
+        namespace: SHOP,
+        update_info: deleted
+    });
+    assert_eq!(
+        secured.client(1, "owner", &["shop:admin"]).code(&update).await,
+        Code::FailedPrecondition
+    );
 }
 
 #[tier(ci)]
@@ -254,7 +380,11 @@ async fn a_writer_changes_its_own_concurrency_limit_but_not_an_admins() {
     for max in [Some(5), Some(50)] {
         assert_eq!(writer.code(&change(max)).await, Code::Ok);
     }
-    let limit = message!(SetConcurrencyLimitRequest { namespace: SHOP, task_queue: "exports", queue_max: 5_u32 });
+    let limit = message!(SetConcurrencyLimitRequest {
+        namespace: SHOP,
+        task_queue: "exports",
+        queue_max: 5_u32
+    });
     admin.send(&limit).await.expect("set");
     for max in [Some(50), None] {
         assert!(writer.denied(&change(max)).await.contains("an admin set this"));

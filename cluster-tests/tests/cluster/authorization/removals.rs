@@ -48,16 +48,30 @@ async fn every_cause_of_a_termination_or_deletion_is_recorded() {
     removed(&log, "TerminateRun", json!({"workflow_id": "long", "cause": "limit"})).await;
 
     let workflow_execution_retention_period = Some(prost_types::Duration { seconds: 1, nanos: 0 });
-    let brief = RegisterNamespaceRequest { workflow_execution_retention_period, ..register("brief") };
+    let brief = RegisterNamespaceRequest {
+        workflow_execution_retention_period,
+        ..register("brief")
+    };
     root.send(&brief).await.expect("registered");
     for (namespace, id) in [("brief", "closed"), (BANK, "closed"), (BANK, "open")] {
         root.send(&start(namespace, id)).await.expect("started");
         root.code(&terminate(namespace, "closed")).await;
     }
-    root.send(&message!(DeleteNamespaceRequest { namespace: BANK })).await.expect("deleted");
-    removed(&log, "DeleteRun", json!({"workflow_id": "open", "cause": "namespace_deletion"})).await;
+    root.send(&message!(DeleteNamespaceRequest { namespace: BANK }))
+        .await
+        .expect("deleted");
+    removed(
+        &log,
+        "DeleteRun",
+        json!({"workflow_id": "open", "cause": "namespace_deletion"}),
+    )
+    .await;
     for (name, cause) in [(BANK, "namespace_deletion"), ("brief", "retention")] {
-        recorded(&log, json!({"method": "PurgeRuns", "namespace": name, "ids": {"cause": cause, "runs": "1"}})).await;
+        recorded(
+            &log,
+            json!({"method": "PurgeRuns", "namespace": name, "ids": {"cause": cause, "runs": "1"}}),
+        )
+        .await;
     }
     secured.cluster.node(1).wait_for_log("parent_close_policy").await;
 }
@@ -75,19 +89,34 @@ async fn commands(root: &Client, worker: &Client, log: &Path) {
         endpoint: "__temporal_system",
         service: "temporal.api.workflowservice.v1.WorkflowService",
         operation: "SignalWithStartWorkflowExecution",
-        input: message!(Payload { metadata: [encoding], data: request.encode_to_vec() }),
+        input: message!(Payload {
+            metadata: [encoding],
+            data: request.encode_to_vec()
+        }),
     });
-    let call = (CommandType::ScheduleNexusOperation, Attributes::ScheduleNexusOperationCommandAttributes(call));
+    let call = (
+        CommandType::ScheduleNexusOperation,
+        Attributes::ScheduleNexusOperationCommandAttributes(call),
+    );
     for (own, victim, command) in [("parent", "child", child()), ("caller", "signaled", call)] {
         let first: StartWorkflowExecutionResponse = root.call(&start(SHOP, victim)).await.expect("started");
         root.send(&start(SHOP, own)).await.expect("started");
         complete(worker, workflow_task(worker, SHOP, own).await, own, SHOP, command).await;
         let ids = json!({"workflow_id": victim, "run_id": first.run_id, "cause": "id_policy", "initiator": own});
         removed(log, "TerminateRun", ids).await;
-        recorded(log, json!({"caller": "worker", "ids": {"targets": json!([victim]).to_string()}})).await;
+        recorded(
+            log,
+            json!({"caller": "worker", "ids": {"targets": json!([victim]).to_string()}}),
+        )
+        .await;
     }
     root.send(&terminate(SHOP, "parent")).await.expect("terminated");
-    removed(log, "TerminateRun", json!({"workflow_id": "parent", "cause": "request"})).await;
+    removed(
+        log,
+        "TerminateRun",
+        json!({"workflow_id": "parent", "cause": "request"}),
+    )
+    .await;
     removed(
         log,
         "TerminateRun",
@@ -110,35 +139,75 @@ async fn schedules(root: &Client, log: &Path) {
         workflow_type: message!(WorkflowType { name: "W" }),
         task_queue: queue("tick")
     });
-    let interval = message!(IntervalSpec { interval: prost_types::Duration { seconds: 1, nanos: 0 } });
+    let interval = message!(IntervalSpec {
+        interval: prost_types::Duration { seconds: 1, nanos: 0 }
+    });
     let schedule = message!(Schedule {
         spec: message!(ScheduleSpec { interval: [interval] }),
-        action: message!(ScheduleAction { action: schedule_action::Action::StartWorkflow(workflow) }),
-        policies: message!(SchedulePolicies { overlap_policy: ScheduleOverlapPolicy::TerminateOther }),
+        action: message!(ScheduleAction {
+            action: schedule_action::Action::StartWorkflow(workflow)
+        }),
+        policies: message!(SchedulePolicies {
+            overlap_policy: ScheduleOverlapPolicy::TerminateOther
+        }),
     });
-    let create =
-        message!(CreateScheduleRequest { namespace: SHOP, schedule_id: "s", schedule: schedule, request_id: "s" });
+    let create = message!(CreateScheduleRequest {
+        namespace: SHOP,
+        schedule_id: "s",
+        schedule: schedule,
+        request_id: "s"
+    });
     root.send(&create).await.expect("created");
     recorded(log, json!({"method": "CreateSchedule", "caller": "root"})).await;
-    removed(log, "TerminateRun", json!({"cause": "overlap_policy", "initiator": "s"})).await;
-    root.send(&message!(DeleteScheduleRequest { namespace: SHOP, schedule_id: "s" })).await.expect("deleted");
+    removed(
+        log,
+        "TerminateRun",
+        json!({"cause": "overlap_policy", "initiator": "s"}),
+    )
+    .await;
+    root.send(&message!(DeleteScheduleRequest {
+        namespace: SHOP,
+        schedule_id: "s"
+    }))
+    .await
+    .expect("deleted");
     removed(log, "RemoveSchedule", json!({"schedule_id": "s", "cause": "request"})).await;
 }
 
 async fn batch_jobs(root: &Client, log: &Path) {
     let query = format!("WorkflowId = 'nothing'{}\nOR WorkflowId = 'matched'", " ".repeat(9_000));
-    let by_query = message!(StartBatchOperationRequest { visibility_query: &query });
-    let by_id = message!(StartBatchOperationRequest { executions: [execution("listed", "")] });
-    for (id, request, field, whole) in
-        [("matched", by_query, "query", query.as_str()), ("listed", by_id, "targets", r#"[["listed",""]]"#)]
-    {
+    let by_query = message!(StartBatchOperationRequest {
+        visibility_query: &query
+    });
+    let by_id = message!(StartBatchOperationRequest {
+        executions: [execution("listed", "")]
+    });
+    for (id, request, field, whole) in [
+        ("matched", by_query, "query", query.as_str()),
+        ("listed", by_id, "targets", r#"[["listed",""]]"#),
+    ] {
         root.send(&start(SHOP, id)).await.expect("started");
         root.send(&deletion(field, request)).await.expect("started");
-        removed(log, "DeleteRun", json!({"workflow_id": id, "cause": "batch_job", "initiator": field})).await;
+        removed(
+            log,
+            "DeleteRun",
+            json!({"workflow_id": id, "cause": "batch_job", "initiator": field}),
+        )
+        .await;
         let all = records(log);
-        let call = &all.iter().rfind(|record| record["ids"]["id"] == field).expect("the job's record")["call"];
-        let parts = all.iter().filter(|record| record["call"] == *call && record["outcome"] != "ok");
-        assert_eq!(parts.filter_map(|record| record["ids"][field].as_str()).collect::<String>(), whole);
+        let call = &all
+            .iter()
+            .rfind(|record| record["ids"]["id"] == field)
+            .expect("the job's record")["call"];
+        let parts = all
+            .iter()
+            .filter(|record| record["call"] == *call && record["outcome"] != "ok");
+        assert_eq!(
+            parts
+                .filter_map(|record| record["ids"][field].as_str())
+                .collect::<String>(),
+            whole
+        );
     }
 }
 
@@ -152,8 +221,18 @@ async fn activities(root: &Client, log: &Path) {
         start_to_close_timeout: prost_types::Duration { seconds: 600, nanos: 0 },
     });
     root.send(&activity).await.expect("started");
-    root.send(&message!(TerminateActivityExecutionRequest { namespace: SHOP, activity_id: "a" })).await.expect("ended");
-    root.send(&message!(DeleteActivityExecutionRequest { namespace: SHOP, activity_id: "a" })).await.expect("deleted");
+    root.send(&message!(TerminateActivityExecutionRequest {
+        namespace: SHOP,
+        activity_id: "a"
+    }))
+    .await
+    .expect("ended");
+    root.send(&message!(DeleteActivityExecutionRequest {
+        namespace: SHOP,
+        activity_id: "a"
+    }))
+    .await
+    .expect("deleted");
     for method in ["TerminateRun", "DeleteRun"] {
         removed(log, method, json!({"activity_id": "a", "cause": "request"})).await;
     }
@@ -168,20 +247,46 @@ async fn a_termination_waits_for_a_broken_log_while_other_work_continues() {
     let token = workflow_task(root, SHOP, "parent").await;
     recorded(&log, json!({"method": "RespondWorkflowTaskCompleted", "outcome": "ok"})).await;
     // The node continues in the new file when it next writes.
-    std::fs::remove_file(&log).and_then(|()| std::os::unix::fs::symlink("/dev/full", &log)).expect("replaced");
+    std::fs::remove_file(&log)
+        .and_then(|()| std::os::unix::fs::symlink("/dev/full", &log))
+        .expect("replaced");
     let done = Attributes::CompleteWorkflowExecutionCommandAttributes(Default::default());
-    complete(root, token, "parent", SHOP, (CommandType::CompleteWorkflowExecution, done)).await;
+    complete(
+        root,
+        token,
+        "parent",
+        SHOP,
+        (CommandType::CompleteWorkflowExecution, done),
+    )
+    .await;
     node.wait_for_log("shards terminate and delete nothing").await;
     for number in 0..10 {
         root.send(&start(BANK, &number.to_string())).await.expect("started");
     }
-    assert!(!events(root, SHOP, "child").await.contains(&EventType::WorkflowExecutionTerminated));
+    assert!(
+        !events(root, SHOP, "child")
+            .await
+            .contains(&EventType::WorkflowExecutionTerminated)
+    );
 
     std::fs::remove_file(&log).expect("removed");
     node.signal(Signal::HUP);
-    removed(&log, "TerminateRun", json!({"workflow_id": "child", "cause": "parent_close_policy"})).await;
-    assert!(events(root, SHOP, "child").await.contains(&EventType::WorkflowExecutionTerminated));
-    assert_eq!(node.log().matches("audit log write failed").count(), 1, "only one epoch ends");
+    removed(
+        &log,
+        "TerminateRun",
+        json!({"workflow_id": "child", "cause": "parent_close_policy"}),
+    )
+    .await;
+    assert!(
+        events(root, SHOP, "child")
+            .await
+            .contains(&EventType::WorkflowExecutionTerminated)
+    );
+    assert_eq!(
+        node.log().matches("audit log write failed").count(),
+        1,
+        "only one epoch ends"
+    );
 }
 
 #[tier(ci)]
@@ -193,14 +298,22 @@ async fn the_log_is_rotated_by_size_and_needs_no_authorization() {
     let client = Client::new(&cluster.address(1));
     client.code(&register(SHOP)).await;
     cluster.kill_all();
-    recorded(&cluster.node(1).data_dir().join("audit.log"), json!({"method": "RegisterNamespace"})).await;
+    recorded(
+        &cluster.node(1).data_dir().join("audit.log"),
+        json!({"method": "RegisterNamespace"}),
+    )
+    .await;
 
     cluster.node(1).flags = vec!["--audit-log-size=1MiB".to_owned()];
     cluster.start_all();
     client.send(&start(SHOP, "ready")).await.expect("started");
     for number in 0..20 {
         let (job_id, query) = (number.to_string(), "x".repeat(70_000));
-        let invalid = message!(StartBatchOperationRequest { namespace: SHOP, job_id: job_id, visibility_query: query });
+        let invalid = message!(StartBatchOperationRequest {
+            namespace: SHOP,
+            job_id: job_id,
+            visibility_query: query
+        });
         assert_eq!(client.code(&invalid).await, Code::InvalidArgument);
     }
     // This small record is written after the last rotation.
@@ -211,8 +324,14 @@ async fn the_log_is_rotated_by_size_and_needs_no_authorization() {
     let file = |suffix: &str| records(&node.data_dir().join(format!("audit.log{suffix}")));
     let kept = [".8", ".7", ".6", ".5", ".4", ".3", ".2", ".1", ""].map(file).concat();
     let begun = kept.iter().filter(|record| record["outcome"] == "started");
-    let jobs: Vec<u32> = begun.filter_map(|record| record["ids"]["id"].as_str()?.parse().ok()).collect();
-    assert_eq!(jobs, Vec::from_iter(6..20), "each of the seven rotated files has two jobs");
+    let jobs: Vec<u32> = begun
+        .filter_map(|record| record["ids"]["id"].as_str()?.parse().ok())
+        .collect();
+    assert_eq!(
+        jobs,
+        Vec::from_iter(6..20),
+        "each of the seven rotated files has two jobs"
+    );
 }
 
 /// Starts one node, and returns the path of its default audit log.
@@ -225,11 +344,27 @@ async fn started(name: &str, flags: &[&str]) -> (Secured, PathBuf) {
 
 /// Waits for both records of a removal that has these ids, among others.
 async fn removed(log: &Path, method: &str, ids: Value) {
-    let has_ids = |record: &Value| ids.as_object().into_iter().flatten().all(|(name, id)| record["ids"][name] == *id);
+    let has_ids = |record: &Value| {
+        ids.as_object()
+            .into_iter()
+            .flatten()
+            .all(|(name, id)| record["ids"][name] == *id)
+    };
     until(&format!("{method} {ids}"), WAIT, || async {
-        let found: Vec<Value> = records(log).into_iter().filter(|record| record["method"] == method).collect();
-        let has = |outcome: &str| found.iter().any(|record| record["outcome"] == outcome && has_ids(record));
-        if has("started") && has("ok") { Ok(()) } else { Err(found) }
+        let found: Vec<Value> = records(log)
+            .into_iter()
+            .filter(|record| record["method"] == method)
+            .collect();
+        let has = |outcome: &str| {
+            found
+                .iter()
+                .any(|record| record["outcome"] == outcome && has_ids(record))
+        };
+        if has("started") && has("ok") {
+            Ok(())
+        } else {
+            Err(found)
+        }
     })
     .await;
 }
@@ -242,14 +377,29 @@ fn child() -> (CommandType, Attributes) {
         task_queue: queue("child"),
         workflow_id_reuse_policy: WorkflowIdReusePolicy::TerminateIfRunning,
     });
-    (CommandType::StartChildWorkflowExecution, Attributes::StartChildWorkflowExecutionCommandAttributes(child))
+    (
+        CommandType::StartChildWorkflowExecution,
+        Attributes::StartChildWorkflowExecutionCommandAttributes(child),
+    )
 }
 
 fn terminate(namespace: &str, id: &str) -> TerminateWorkflowExecutionRequest {
-    message!(TerminateWorkflowExecutionRequest { namespace: namespace, workflow_execution: execution(id, "") })
+    message!(TerminateWorkflowExecutionRequest {
+        namespace: namespace,
+        workflow_execution: execution(id, "")
+    })
 }
 
 fn deletion(job_id: &str, targets: StartBatchOperationRequest) -> StartBatchOperationRequest {
-    let (job_id, operation) = (job_id.to_owned(), Some(Operation::DeletionOperation(Default::default())));
-    StartBatchOperationRequest { namespace: SHOP.into(), job_id, reason: "cleanup".into(), operation, ..targets }
+    let (job_id, operation) = (
+        job_id.to_owned(),
+        Some(Operation::DeletionOperation(Default::default())),
+    );
+    StartBatchOperationRequest {
+        namespace: SHOP.into(),
+        job_id,
+        reason: "cleanup".into(),
+        operation,
+        ..targets
+    }
 }

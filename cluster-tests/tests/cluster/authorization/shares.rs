@@ -27,28 +27,48 @@ async fn quotas_stop_new_work_on_every_node_and_let_running_work_finish() {
     let (mut secured, port) = (Secured::unstarted("quotas", 3, &[]), free_port());
     let settings = secured.cluster.node(1).dir.join("dynamic.yaml");
     let quota = |key, max| format!("bristlecone.{key}: [{{value: {max}, constraints: {{namespace: shop}}}}]\n");
-    std::fs::write(&settings, quota("maxOpenWorkflows", OPEN_MAX) + &quota("maxStoredBytes", BYTES_MAX))
-        .expect("written");
+    std::fs::write(
+        &settings,
+        quota("maxOpenWorkflows", OPEN_MAX) + &quota("maxStoredBytes", BYTES_MAX),
+    )
+    .expect("written");
     for number in secured.cluster.numbers() {
-        secured.cluster.node(number).flags.push(format!("--dynamic-config={}", settings.display()));
+        secured
+            .cluster
+            .node(number)
+            .flags
+            .push(format!("--dynamic-config={}", settings.display()));
     }
-    secured.cluster.node(1).flags.extend([format!("--metrics-port={port}"), "--metrics-insecure".to_owned()]);
+    secured
+        .cluster
+        .node(1)
+        .flags
+        .extend([format!("--metrics-port={port}"), "--metrics-insecure".to_owned()]);
     secured.start().await;
     let shops = [1, 2, 3].map(|node| secured.client(node, "shop", &["shop:write"]));
     let shop = &shops[1];
     for number in 0..OPEN_MAX {
-        shops[number % 3].send(&start(SHOP, &format!("w{number}"))).await.expect("within the quota");
+        shops[number % 3]
+            .send(&start(SHOP, &format!("w{number}")))
+            .await
+            .expect("within the quota");
     }
     // The counters survive the loss of every node's memory.
     secured.cluster.kill_all();
     secured.cluster.start_all();
-    wait_for_usage(&secured, |usage| usage["open_workflows"] == OPEN_MAX && usage["open_workflows_max"] == OPEN_MAX)
-        .await;
+    wait_for_usage(&secured, |usage| {
+        usage["open_workflows"] == OPEN_MAX && usage["open_workflows_max"] == OPEN_MAX
+    })
+    .await;
     for (number, shop) in shops.iter().enumerate() {
         rejected(shop, &start(SHOP, &format!("over{number}")), "maxOpenWorkflows").await;
     }
     shop.send(&start(SHOP, "w0")).await.expect("a retry starts nothing");
-    secured.root().send(&start(BANK, "other")).await.expect("another namespace has no quota");
+    secured
+        .root()
+        .send(&start(BANK, "other"))
+        .await
+        .expect("another namespace has no quota");
 
     let signal = |id: usize, bytes: usize| {
         message!(SignalWorkflowExecutionRequest {
@@ -63,31 +83,55 @@ async fn quotas_stop_new_work_on_every_node_and_let_running_work_finish() {
         shop.send(&signal(id, 500_000)).await.expect("within the quota");
     }
     rejected(shop, &signal(4, 500_000), "maxStoredBytes").await;
-    shop.send(&signal(5, 10)).await.expect("a workflow may need a small signal to finish");
-    let done = message!(CompleteWorkflowExecutionCommandAttributes { result: payloads(&"x".repeat(500_000)) });
-    let done = (CommandType::CompleteWorkflowExecution, Attributes::CompleteWorkflowExecutionCommandAttributes(done));
+    shop.send(&signal(5, 10))
+        .await
+        .expect("a workflow may need a small signal to finish");
+    let done = message!(CompleteWorkflowExecutionCommandAttributes {
+        result: payloads(&"x".repeat(500_000))
+    });
+    let done = (
+        CommandType::CompleteWorkflowExecution,
+        Attributes::CompleteWorkflowExecutionCommandAttributes(done),
+    );
     complete(shop, workflow_task(shop, SHOP, "w1").await, "w1", SHOP, done).await;
     wait_for_usage(&secured, |usage| usage["open_workflows"] == OPEN_MAX - 1).await;
     rejected(shop, &start(SHOP, "late"), "maxStoredBytes").await;
     until("the gauges", WAIT, || async {
         let open = scrape::metric(port, "namespace_open_workflows{namespace=\"shop\"}").await;
         let quota = scrape::metric(port, "namespace_stored_bytes_quota{namespace=\"shop\"}").await;
-        ensure!((open, quota) == (Some(OPEN_MAX as f64 - 1.0), Some(BYTES_MAX as f64)), "{open:?} {quota:?}");
+        ensure!(
+            (open, quota) == (Some(OPEN_MAX as f64 - 1.0), Some(BYTES_MAX as f64)),
+            "{open:?} {quota:?}"
+        );
         Ok(())
     })
     .await;
 
     for number in 0..OPEN_MAX {
         let execution = execution(&format!("w{number}"), "");
-        let delete = message!(DeleteWorkflowExecutionRequest { namespace: SHOP, workflow_execution: execution });
+        let delete = message!(DeleteWorkflowExecutionRequest {
+            namespace: SHOP,
+            workflow_execution: execution
+        });
         assert!(matches!(shop.code(&delete).await, Code::Ok | Code::NotFound));
     }
-    wait_for_usage(&secured, |usage| usage["open_workflows"] == 0 && usage["stored_bytes"] == 0).await;
+    wait_for_usage(&secured, |usage| {
+        usage["open_workflows"] == 0 && usage["stored_bytes"] == 0
+    })
+    .await;
     shop.send(&start(SHOP, "late")).await.expect("there is room again");
-    secured.root().send(&message!(DeleteNamespaceRequest { namespace: SHOP })).await.expect("deleted");
+    secured
+        .root()
+        .send(&message!(DeleteNamespaceRequest { namespace: SHOP }))
+        .await
+        .expect("deleted");
     until("the namespace to be gone", WAIT, || async {
         let usage = json(&secured.cli("namespace usage -o json"), 0);
-        if usage.to_string().contains(SHOP) { Err(usage) } else { Ok(()) }
+        if usage.to_string().contains(SHOP) {
+            Err(usage)
+        } else {
+            Ok(())
+        }
     })
     .await;
 }
@@ -105,17 +149,29 @@ async fn a_tenant_that_holds_all_connections_loses_some_to_others() {
     };
     let (mut polls, (refused, mut refusals)) = (JoinSet::new(), tokio::sync::mpsc::unbounded_channel());
     for _ in 0..700 {
-        let (reader, wait, refused) =
-            (secured.client(1, "reader", &["shop:read"]), wait.encode_to_vec(), refused.clone());
+        let (reader, wait, refused) = (
+            secured.client(1, "reader", &["shop:read"]),
+            wait.encode_to_vec(),
+            refused.clone(),
+        );
         polls.spawn(async move {
-            while reader.send_once(&path::<GetWorkflowExecutionHistoryRequest>(), wait.clone().into()).await.is_ok() {}
+            while reader
+                .send_once(&path::<GetWorkflowExecutionHistoryRequest>(), wait.clone().into())
+                .await
+                .is_ok()
+            {}
             refused.send(())
         });
     }
     bristlecone_cluster_tests::within("the limit on connections", WAIT, refusals.recv()).await;
     for number in 0..20 {
-        let (bank, request) = (secured.client(1, "bank", &["bank:write"]), start(BANK, &number.to_string()));
-        bank.send_once(&path::<StartWorkflowExecutionRequest>(), request.encode_to_vec().into()).await.expect("served");
+        let (bank, request) = (
+            secured.client(1, "bank", &["bank:write"]),
+            start(BANK, &number.to_string()),
+        );
+        bank.send_once(&path::<StartWorkflowExecutionRequest>(), request.encode_to_vec().into())
+            .await
+            .expect("served");
     }
 }
 
@@ -143,16 +199,33 @@ async fn every_rpc_of_a_tenant_counts_against_its_rate_limit_and_none_of_an_oper
         let outcomes = join_all((0..CALLS).map(|_| tenant.send_once(rpc.path, request.clone()))).await;
         // A handler of Temporal's API may reject an incomplete request before it admits the call.
         let is_admitted = |outcome: &&Result<Bytes, Status>| {
-            outcome.as_ref().err().is_none_or(|status| is_admin && status.code() != Code::ResourceExhausted)
+            outcome
+                .as_ref()
+                .err()
+                .is_none_or(|status| is_admin && status.code() != Code::ResourceExhausted)
         };
-        let (admitted, allowed) = (outcomes.iter().filter(is_admitted).count(), 3 + began.elapsed().as_secs());
-        assert!(admitted as u64 <= allowed, "{} admitted {admitted} of {CALLS} calls", rpc.name);
+        let (admitted, allowed) = (
+            outcomes.iter().filter(is_admitted).count(),
+            3 + began.elapsed().as_secs(),
+        );
+        assert!(
+            admitted as u64 <= allowed,
+            "{} admitted {admitted} of {CALLS} calls",
+            rpc.name
+        );
     }
     let who_am_i = path::<WhoAmIRequest>();
     let admitted = async |client: &Client| {
-        join_all((0..CALLS).map(|_| client.send_once(&who_am_i, Bytes::new()))).await.iter().flatten().count()
+        join_all((0..CALLS).map(|_| client.send_once(&who_am_i, Bytes::new())))
+            .await
+            .iter()
+            .flatten()
+            .count()
     };
-    assert!(admitted(&tenant).await < CALLS, "a tenant's cluster-wide calls are limited");
+    assert!(
+        admitted(&tenant).await < CALLS,
+        "a tenant's cluster-wide calls are limited"
+    );
     assert_eq!(admitted(&root).await, CALLS);
 }
 
@@ -161,22 +234,45 @@ async fn cluster_wide_calls_of_a_tenant_leave_the_node_limit_to_others() {
     let mut secured = Secured::unstarted("node-limit", 1, &[]);
     secured.start().await;
     secured.cluster.kill_all();
-    secured.cluster.node(1).flags.extend(["namespaceRPS=1", "rps=20"].map(|key| format!("--set=frontend.{key}")));
+    secured
+        .cluster
+        .node(1)
+        .flags
+        .extend(["namespaceRPS=1", "rps=20"].map(|key| format!("--set=frontend.{key}")));
     secured.cluster.start_all();
-    let (tenant, other) = (secured.client(1, "tenant", &["shop:read"]), secured.client(1, "other", &["bank:read"]));
+    let (tenant, other) = (
+        secured.client(1, "tenant", &["shop:read"]),
+        secured.client(1, "other", &["bank:read"]),
+    );
     tenant.send(&describe(SHOP)).await.expect("the node is ready");
     let who_am_i = path::<WhoAmIRequest>();
     let began = std::time::Instant::now();
-    let admitted = join_all((0..200).map(|_| tenant.send_once(&who_am_i, Bytes::new()))).await.iter().flatten().count();
-    assert!(admitted as u64 <= 3 + began.elapsed().as_secs(), "{admitted} calls were admitted");
-    other.send_once(&who_am_i, Bytes::new()).await.expect("another tenant is admitted");
+    let admitted = join_all((0..200).map(|_| tenant.send_once(&who_am_i, Bytes::new())))
+        .await
+        .iter()
+        .flatten()
+        .count();
+    assert!(
+        admitted as u64 <= 3 + began.elapsed().as_secs(),
+        "{admitted} calls were admitted"
+    );
+    other
+        .send_once(&who_am_i, Bytes::new())
+        .await
+        .expect("another tenant is admitted");
 }
 
 /// Asserts that the first final response to a request is the rejection for this quota.
 pub(super) async fn rejected<Q: Name>(client: &Client, request: &Q, quota: &str) {
     until(quota, WAIT, || async {
-        let status = client.send_once(&path::<Q>(), request.encode_to_vec().into()).await.expect_err(quota);
-        ensure!(status.code() == Code::ResourceExhausted && status.message().contains(quota), "{status:?}");
+        let status = client
+            .send_once(&path::<Q>(), request.encode_to_vec().into())
+            .await
+            .expect_err(quota);
+        ensure!(
+            status.code() == Code::ResourceExhausted && status.message().contains(quota),
+            "{status:?}"
+        );
         Ok(())
     })
     .await;

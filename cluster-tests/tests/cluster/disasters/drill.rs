@@ -42,7 +42,12 @@ async fn money_is_conserved_across_the_loss_of_all_disks() {
     let worker = Program::python("bank", &cluster.address(1), &[]);
     let mut bank = start_bank(&cluster, &api).await;
     bank.ask("open").await;
-    operator.repeat(&Step { script: SCHEDULE.into(), ..Step::default() }).await;
+    operator
+        .repeat(&Step {
+            script: SCHEDULE.into(),
+            ..Step::default()
+        })
+        .await;
 
     // The point must come from the log, not from the first base alone.
     point_after(&cluster, now()).await;
@@ -55,14 +60,18 @@ async fn money_is_conserved_across_the_loss_of_all_disks() {
     bank.ask("stop").await;
     // The runbook demands a restart, because the worker has cached workflows from after the point.
     drop(worker);
-    let recover =
-        operator.set("DATA", cluster.node(1).data_dir()).output("bristlecone cluster recover --data-dir $DATA");
+    let recover = operator
+        .set("DATA", cluster.node(1).data_dir())
+        .output("bristlecone cluster recover --data-dir $DATA");
     let advice = assert_success(&recover);
     assert!(
         advice.contains(&store.uri("backups")) && !advice.contains("backup restore"),
         "the dry run does not mention the backup: {advice}"
     );
-    cluster.numbers().into_iter().for_each(|number| cluster.node(number).wipe());
+    cluster
+        .numbers()
+        .into_iter()
+        .for_each(|number| cluster.node(number).wipe());
 
     let [list, restore, start] = section("Restore a backup");
     operator.set("TIME", point.to_string()).run(&list);
@@ -82,7 +91,12 @@ async fn money_is_conserved_across_the_loss_of_all_disks() {
 /// Restores a clone while the cluster runs, and reads from it.
 async fn rehearse(cluster: &mut Cluster, operator: &mut Operator) {
     let [restore, start] = section("Rehearse");
-    let mut clone = Node::new(scratch(cluster, "clone"), "clone".into(), Location::local(), StartMode::Bootstrap);
+    let mut clone = Node::new(
+        scratch(cluster, "clone"),
+        "clone".into(),
+        Location::local(),
+        StartMode::Bootstrap,
+    );
     operator.set("NEW", clone.data_dir()).run(&restore);
     operator.start(&start, &mut clone);
     let api = Api::new(std::slice::from_ref(&clone.location.api));
@@ -96,7 +110,11 @@ pub(super) async fn point_after(cluster: &Cluster, time: Timestamp) -> Timestamp
         let status = admin.backup_status(BackupStatusRequest {}).await?.into_inner();
         let point = status.state.and_then(|state| state.progress?.point?.time);
         let point = point.with_context(|| format!("none yet: {:?}", status.warnings))?;
-        ensure!(nanos(point) > nanos(time), "the newest is from {point}: {:?}", status.warnings);
+        ensure!(
+            nanos(point) > nanos(time),
+            "the newest is from {point}: {:?}",
+            status.warnings
+        );
         Ok(point)
     })
     .await
@@ -104,13 +122,23 @@ pub(super) async fn point_after(cluster: &Cluster, time: Timestamp) -> Timestamp
 
 /// Starts the clients, with accounts on every shard.
 async fn start_bank(cluster: &Cluster, api: &Api) -> Program {
-    let (status, namespace) = (status_with_leaders(cluster).await, api.namespace_id().await.expect("described"));
+    let (status, namespace) = (
+        status_with_leaders(cluster).await,
+        api.namespace_id().await.expect("described"),
+    );
     let mut accounts = Vec::new();
     for shard in &status.shards {
         let ids = (0..u16::MAX).map(|number| format!("account-{number}"));
-        accounts.extend(ids.filter(|id| shard_of(&status, &namespace, id) == shard.group_id).take(ACCOUNTS_PER_SHARD));
+        accounts.extend(
+            ids.filter(|id| shard_of(&status, &namespace, id) == shard.group_id)
+                .take(ACCOUNTS_PER_SHARD),
+        );
     }
-    Program::python("bank", &cluster.address(1), &Vec::from_iter(accounts.iter().map(String::as_str)))
+    Program::python(
+        "bank",
+        &cluster.address(1),
+        &Vec::from_iter(accounts.iter().map(String::as_str)),
+    )
 }
 
 pub(super) fn now() -> Timestamp {
@@ -118,5 +146,9 @@ pub(super) fn now() -> Timestamp {
 }
 
 pub(super) fn nanos(time: Timestamp) -> u128 {
-    SystemTime::try_from(time).expect("in range").duration_since(UNIX_EPOCH).expect("after 1970").as_nanos()
+    SystemTime::try_from(time)
+        .expect("in range")
+        .duration_since(UNIX_EPOCH)
+        .expect("after 1970")
+        .as_nanos()
 }

@@ -25,33 +25,57 @@ async fn surviving_shards_keep_the_writes_that_no_backup_has() {
     cluster.start_all();
     cluster.wait_healthy().await;
     let status = status_with_leaders(&cluster).await;
-    let (doomed, survivors): (Vec<usize>, Vec<usize>) =
-        (1..=5).partition(|number| status.shards[0].replicas.contains(&cluster.id_in_status(&status, *number)));
+    let (doomed, survivors): (Vec<usize>, Vec<usize>) = (1..=5).partition(|number| {
+        status.shards[0]
+            .replicas
+            .contains(&cluster.id_in_status(&status, *number))
+    });
     let api = Api::new(&[cluster.address(survivors[0])]);
     cluster.node(doomed[0]).kill();
     let mut expected = start_workflows(&api, "backed-up").await;
     backups.run(&cluster, &[]).await;
-    let (mut later, namespace) = (start_workflows(&api, "later").await, api.namespace_id().await.expect("described"));
+    let (mut later, namespace) = (
+        start_workflows(&api, "later").await,
+        api.namespace_id().await.expect("described"),
+    );
     later.retain(|id| {
-        let shard = status.shards.iter().find(|it| it.group_id == shard_of(&status, &namespace, id)).expect("a shard");
-        survivors.iter().all(|number| shard.replicas.contains(&cluster.id_in_status(&status, *number)))
+        let shard = status
+            .shards
+            .iter()
+            .find(|it| it.group_id == shard_of(&status, &namespace, id))
+            .expect("a shard");
+        survivors
+            .iter()
+            .all(|number| shard.replicas.contains(&cluster.id_in_status(&status, *number)))
     });
     assert!(!later.is_empty());
     expected.extend(later);
     cluster.kill_all();
 
     let mut operator = operator(&mut cluster, &backups, survivors[0]);
-    operator.set("OTHER", cluster.node(survivors[1]).data_dir()).set("STALE", cluster.node(doomed[0]).data_dir());
+    operator
+        .set("OTHER", cluster.node(survivors[1]).data_dir())
+        .set("STALE", cluster.node(doomed[0]).data_dir());
     let advice = assert_success(&operator.output("bristlecone cluster recover --data-dir $DATA --data-dir $OTHER"));
-    let advised = advice.lines().skip_while(|line| !line.starts_with("Recommended:")).nth(1).expect("a command");
+    let advised = advice
+        .lines()
+        .skip_while(|line| !line.starts_with("Recommended:"))
+        .nth(1)
+        .expect("a command");
     let without_backup = "bristlecone cluster recover --data-dir $DATA --data-dir $OTHER --to $RECOVERED --confirm";
     assert_error(&operator.output(without_backup), "--accept-lost-slots");
     // The first shard is on no disk, and then on one that is older than the backup.
     for more in ["", "--data-dir $STALE"] {
         let plan = json(&operator.output(&format!("{advised} {more} -o json")), 0);
         let groups = plan["report"]["groups"].as_array().expect("a list");
-        let shard = groups.iter().find(|it| it["group_id"] == status.shards[0].group_id).expect("listed");
-        assert!(shard["sources"][0]["data_dir"].is_null() && shard["lost_slots"][0].is_null(), "{plan:#}");
+        let shard = groups
+            .iter()
+            .find(|it| it["group_id"] == status.shards[0].group_id)
+            .expect("listed");
+        assert!(
+            shard["sources"][0]["data_dir"].is_null() && shard["lost_slots"][0].is_null(),
+            "{plan:#}"
+        );
     }
     let found = recover(&mut cluster, &operator, "--data-dir $OTHER --data-dir $STALE").await;
     assert!(expected.is_subset(&found), "lost: {:?}", &expected - &found);
@@ -77,7 +101,9 @@ async fn the_only_node_names_a_remedy_for_its_corrupt_log_that_works() {
 
 fn operator(cluster: &mut Cluster, backups: &Backups, survivor: usize) -> Operator {
     let mut operator = Operator::new(cluster);
-    operator.set("BACKUPS", &backups.uri).set("DATA", cluster.node(survivor).data_dir());
+    operator
+        .set("BACKUPS", &backups.uri)
+        .set("DATA", cluster.node(survivor).data_dir());
     for name in ["RECOVERED", "NEW", "TMPDIR"] {
         fs::create_dir(scratch(cluster, name)).expect("writable");
         operator.set(name, scratch(cluster, name));
@@ -92,15 +118,23 @@ fn operator(cluster: &mut Cluster, backups: &Backups, survivor: usize) -> Operat
 async fn recover(cluster: &mut Cluster, operator: &Operator, disks: &str) -> BTreeSet<String> {
     let [_, recover, restore, start, _] = section("The quorum is lost");
     assert_success(&operator.output(&format!("{} {disks}", recover.script)));
-    assert_eq!(fs::read_dir(scratch(cluster, "TMPDIR")).expect("readable").count(), 0, "the download was kept");
+    assert_eq!(
+        fs::read_dir(scratch(cluster, "TMPDIR")).expect("readable").count(),
+        0,
+        "the download was kept"
+    );
     operator.run(&restore);
     operator.start(&start, cluster.node(1));
     let runs = Api::new(&[cluster.address(1)]).list("").await.expect("listed");
-    runs.into_iter().filter_map(|run| Some(run.execution?.workflow_id)).collect()
+    runs.into_iter()
+        .filter_map(|run| Some(run.execution?.workflow_id))
+        .collect()
 }
 
 async fn start_workflows(api: &Api, prefix: &str) -> BTreeSet<String> {
     let ids: BTreeSet<String> = (0..60).map(|number| format!("{prefix}-{number}")).collect();
-    try_join_all(ids.iter().map(|id| api.start(id, "W", "unpolled", &(), id))).await.expect("started");
+    try_join_all(ids.iter().map(|id| api.start(id, "W", "unpolled", &(), id)))
+        .await
+        .expect("started");
     ids
 }

@@ -22,7 +22,9 @@ async fn neither_a_hold_nor_a_move_loses_an_acknowledged_write() {
     let (mut old, store) = (Cluster::start("move-from", 3).await, ObjectStore::directory());
     let mut new = Cluster::first_members("move-to", 3);
     let mut operator = Operator::new(&mut new);
-    operator.set("BACKUPS", store.uri("backups")).set("TEMPORAL_ADDRESS", old.address(1));
+    operator
+        .set("BACKUPS", store.uri("backups"))
+        .set("TEMPORAL_ADDRESS", old.address(1));
     operator.set("BRISTLECONE_SET", "bristlecone.backupPointInterval=300ms");
     let worker = Worker::python(&old.address(2), "q").await;
     let load = Load::start("held", &old.addresses(), &["q"; 3]);
@@ -43,12 +45,17 @@ async fn neither_a_hold_nor_a_move_loses_an_acknowledged_write() {
         operator.set("NEW", new.node(number).dir.join("new")).run(&restore);
         operator.start(&start, new.node(number));
     }
-    operator.set("TEMPORAL_ADDRESS", new.address(1)).check_the_result().await;
+    operator
+        .set("TEMPORAL_ADDRESS", new.address(1))
+        .check_the_result()
+        .await;
     operator.resume().await;
     let api = Api::new(&new.addresses());
     for writer in writers {
         for id in within("a rejection", RECOVERY_TIMEOUT, writer).await.expect("it ran") {
-            api.signal(&id, "moved", &(), "moved").await.expect("it was acknowledged");
+            api.signal(&id, "moved", &(), "moved")
+                .await
+                .expect("it was acknowledged");
         }
     }
     assert!(api.count("TaskQueue = 'unpolled'").await.expect("counted") > 0);

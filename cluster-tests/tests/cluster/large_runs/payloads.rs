@@ -33,9 +33,15 @@ async fn the_largest_payloads_pass_through_a_workflow_its_reset_and_its_archive(
     archival::configure(&mut cluster, &uri);
     let api = launch(&mut cluster, &[LIMIT, "--memory-limit=1GiB"]).await;
     let (input, workflow_task_timeout) = (Some(blob(BYTES)), Duration::from_secs(120).try_into().ok());
-    let start =
-        StartWorkflowExecutionRequest { input, workflow_task_timeout, ..start_request("w", "W", "q", &(), "w") };
-    let too_large = StartWorkflowExecutionRequest { input: Some(blob(BYTES + 200)), ..start.clone() };
+    let start = StartWorkflowExecutionRequest {
+        input,
+        workflow_task_timeout,
+        ..start_request("w", "W", "q", &(), "w")
+    };
+    let too_large = StartWorkflowExecutionRequest {
+        input: Some(blob(BYTES + 200)),
+        ..start.clone()
+    };
     assert_eq!(
         api.start_with(too_large).await.expect_err("too large").message(),
         "Blob data size exceeds limit. (setting: limit.blobSize.error)"
@@ -52,21 +58,50 @@ async fn the_largest_payloads_pass_through_a_workflow_its_reset_and_its_archive(
         ..Default::default()
     };
     let child = CommandAttributes::StartChildWorkflowExecutionCommandAttributes(child);
-    let commands = vec![schedule_activity("a", "q"), command(CommandType::StartChildWorkflowExecution, child)];
-    complete(&api, NAMESPACE, poll_workflow(&api, NAMESPACE, "q").await.task_token, commands).await;
-    let started = poll_workflow(&api, NAMESPACE, "children").await.history.unwrap_or_default().events.remove(0);
+    let commands = vec![
+        schedule_activity("a", "q"),
+        command(CommandType::StartChildWorkflowExecution, child),
+    ];
+    complete(
+        &api,
+        NAMESPACE,
+        poll_workflow(&api, NAMESPACE, "q").await.task_token,
+        commands,
+    )
+    .await;
+    let started = poll_workflow(&api, NAMESPACE, "children")
+        .await
+        .history
+        .unwrap_or_default()
+        .events
+        .remove(0);
     assert!(matches!(started.attributes,
         Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) if started.input == Some(blob(BYTES))));
 
-    let (namespace, task_token) = (NAMESPACE.to_string(), poll_activity(&api, NAMESPACE, "q").await.task_token);
+    let (namespace, task_token) = (
+        NAMESPACE.to_string(),
+        poll_activity(&api, NAMESPACE, "q").await.task_token,
+    );
     let details = Some(blob(BYTES));
-    let heartbeat =
-        RecordActivityTaskHeartbeatRequest { namespace, task_token: task_token.clone(), details, ..Default::default() };
+    let heartbeat = RecordActivityTaskHeartbeatRequest {
+        namespace,
+        task_token: task_token.clone(),
+        details,
+        ..Default::default()
+    };
     call!(api, record_activity_task_heartbeat, heartbeat).expect("recorded");
     let (namespace, result) = (NAMESPACE.to_string(), Some(blob(BYTES)));
-    let result = RespondActivityTaskCompletedRequest { namespace, task_token, result, ..Default::default() };
+    let result = RespondActivityTaskCompletedRequest {
+        namespace,
+        task_token,
+        result,
+        ..Default::default()
+    };
     call!(api, respond_activity_task_completed, result).expect("completed");
-    let signal = format!(r#"{{"input":{{"payloads":[{{"data":"{}"}}]}}}}"#, "AAAA".repeat(BYTES / 3));
+    let signal = format!(
+        r#"{{"input":{{"payloads":[{{"data":"{}"}}]}}}}"#,
+        "AAAA".repeat(BYTES / 3)
+    );
     let path = "/api/v1/namespaces/default/workflows/w/signal/http";
     let signal = post(path, "application/json+no-payload-shorthand", &signal);
     let response = exchange(&cluster.http_address(1), &signal).await.expect("sent");
@@ -84,8 +119,12 @@ async fn the_largest_payloads_pass_through_a_workflow_its_reset_and_its_archive(
     let (mut archived, mut token) = (Vec::new(), Bytes::new());
     while archived.is_empty() || !token.is_empty() {
         let (namespace, execution) = (NAMESPACE.into(), Some(execution("w", &base)));
-        let read =
-            GetWorkflowExecutionHistoryRequest { namespace, execution, next_page_token: token, ..Default::default() };
+        let read = GetWorkflowExecutionHistoryRequest {
+            namespace,
+            execution,
+            next_page_token: token,
+            ..Default::default()
+        };
         let page = call!(api, get_workflow_execution_history, read).expect("archived");
         archived.extend(page.history.unwrap_or_default().events);
         token = page.next_page_token;
@@ -93,7 +132,14 @@ async fn the_largest_payloads_pass_through_a_workflow_its_reset_and_its_archive(
     assert!(archived == stored);
     let archive = |arguments: &[&str]| {
         let mut command = std::process::Command::new(bristlecone_cluster_tests::node::server_binary());
-        assert_success(&command.arg("archive").args(arguments).args(["--from", &uri]).output().expect("run"))
+        assert_success(
+            &command
+                .arg("archive")
+                .args(arguments)
+                .args(["--from", &uri])
+                .output()
+                .expect("run"),
+        )
     };
     let parts = || {
         files(uri.trim_start_matches("file://"))
@@ -106,15 +152,34 @@ async fn the_largest_payloads_pass_through_a_workflow_its_reset_and_its_archive(
     archive(&["delete", "-w", "w", "-n", NAMESPACE, "--run-id", &base]);
     assert_eq!(parts(), 0);
 
-    let target = endpoint_target::Worker { namespace: NAMESPACE.into(), task_queue: "nexus".into() };
-    let target = Some(EndpointTarget { variant: Some(endpoint_target::Variant::Worker(target)) });
-    let spec = Some(EndpointSpec { name: "large".into(), target, ..Default::default() });
-    let created = operator(&cluster.address(1)).create_nexus_endpoint(CreateNexusEndpointRequest { spec }).await;
-    let path =
-        format!("/nexus/endpoints/{}/services/s/o", created.expect("created").into_inner().endpoint.expect("set").id);
-    let (address, start) = (cluster.http_address(1), post(&path, "application/octet-stream", &"x".repeat(BYTES)));
-    let poll =
-        PollNexusTaskQueueRequest { namespace: NAMESPACE.into(), task_queue: queue("nexus"), ..Default::default() };
+    let target = endpoint_target::Worker {
+        namespace: NAMESPACE.into(),
+        task_queue: "nexus".into(),
+    };
+    let target = Some(EndpointTarget {
+        variant: Some(endpoint_target::Variant::Worker(target)),
+    });
+    let spec = Some(EndpointSpec {
+        name: "large".into(),
+        target,
+        ..Default::default()
+    });
+    let created = operator(&cluster.address(1))
+        .create_nexus_endpoint(CreateNexusEndpointRequest { spec })
+        .await;
+    let path = format!(
+        "/nexus/endpoints/{}/services/s/o",
+        created.expect("created").into_inner().endpoint.expect("set").id
+    );
+    let (address, start) = (
+        cluster.http_address(1),
+        post(&path, "application/octet-stream", &"x".repeat(BYTES)),
+    );
+    let poll = PollNexusTaskQueueRequest {
+        namespace: NAMESPACE.into(),
+        task_queue: queue("nexus"),
+        ..Default::default()
+    };
     let task = tokio::select! {
         response = exchange(&address, &start) => panic!("{response:?}"),
         task = async { call!(api, poll_nexus_task_queue, poll) } => task.expect("polled"),
@@ -131,7 +196,10 @@ async fn a_payload_limit_that_cannot_take_effect_is_rejected() {
     let mut cluster = Cluster::unstarted("payload-limits", 1);
     let node = cluster.node(1);
     for (flags, error) in [
-        (["--set=limit.blobSize.error=16777217", "--memory-limit=4GiB"], "above the maximum"),
+        (
+            ["--set=limit.blobSize.error=16777217", "--memory-limit=4GiB"],
+            "above the maximum",
+        ),
         ([LIMIT, "--memory-limit=512MiB"], "needs a memory limit of 1024 MiB"),
     ] {
         node.flags = flags.map(String::from).into();
@@ -145,21 +213,33 @@ async fn a_payload_limit_that_cannot_take_effect_is_rejected() {
         |bytes: usize| std::fs::write(&file, format!("limit.blobSize.error: [{{value: {bytes}}}]")).expect("written");
     raise(6 << 20);
     node.flags.clear();
-    let api = launch(&mut cluster, &["--memory-limit=512MiB", &format!("--dynamic-config={}", file.display())]).await;
+    let api = launch(
+        &mut cluster,
+        &["--memory-limit=512MiB", &format!("--dynamic-config={}", file.display())],
+    )
+    .await;
     raise(8 << 20);
     cluster.node(1).wait_for_log("needs a memory limit of 586 MiB").await;
-    let start = StartWorkflowExecutionRequest { input: Some(blob(5 << 20)), ..start_request("w", "W", "q", &(), "w") };
+    let start = StartWorkflowExecutionRequest {
+        input: Some(blob(5 << 20)),
+        ..start_request("w", "W", "q", &(), "w")
+    };
     api.start_with(start).await.expect("the previous limit still applies");
 }
 
 fn post(path: &str, content_type: &str, body: &str) -> String {
     let headers = format!("Host: localhost\r\nConnection: close\r\nContent-Type: {content_type}");
-    format!("POST {path} HTTP/1.1\r\n{headers}\r\nContent-Length: {}\r\n\r\n{body}", body.len())
+    format!(
+        "POST {path} HTTP/1.1\r\n{headers}\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    )
 }
 
 /// Returns the paths of all files below a directory.
 fn files(dir: &str) -> Vec<String> {
-    let entries = std::fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
+    let entries = std::fs::read_dir(dir)
+        .expect("a directory")
+        .map(|entry| entry.expect("an entry").path());
     let below = |path: std::path::PathBuf| {
         let name = path.display().to_string();
         if path.is_dir() { files(&name) } else { vec![name] }

@@ -39,7 +39,11 @@ impl Http2 {
     pub async fn connect(address: &str) -> Self {
         let mut stream = TcpStream::connect(address).await.expect("connect to the port");
         stream.write_all(PREFACE).await.expect("the target is still open");
-        let mut client = Self { stream, pings: Vec::new(), goaways: Vec::new() };
+        let mut client = Self {
+            stream,
+            pings: Vec::new(),
+            goaways: Vec::new(),
+        };
         client.send(SETTINGS, 0, 0, &[]).await;
         assert_eq!(client.next().await.expect("the server's settings").kind, SETTINGS);
         client.send(SETTINGS, ACK, 0, &[]).await;
@@ -78,8 +82,13 @@ impl Http2 {
     /// Sends the message of a call.
     pub async fn finish(&mut self, stream: u32, message: &impl Message) {
         let message = message.encode_to_vec();
-        self.send(DATA, END_STREAM, stream, &[&[0], &(message.len() as u32).to_be_bytes()[..], &message].concat())
-            .await;
+        self.send(
+            DATA,
+            END_STREAM,
+            stream,
+            &[&[0], &(message.len() as u32).to_be_bytes()[..], &message].concat(),
+        )
+        .await;
     }
 
     /// Reads to the end of a call and returns whether it succeeded, that is, whether it returned a message.
@@ -143,6 +152,10 @@ impl Http2 {
             }
             _ => {}
         }
-        Some(Frame { kind: header[3], flags: header[4], stream: number(&header[5..]) })
+        Some(Frame {
+            kind: header[3],
+            flags: header[4],
+            stream: number(&header[5..]),
+        })
     }
 }

@@ -42,17 +42,31 @@ pub struct Hostile {
 impl Hostile {
     pub async fn register(cluster: &Cluster) -> Self {
         let addresses = cluster.addresses();
-        let channels = (0..CONNECTIONS).flat_map(|_| &addresses).map(|address| endpoint(address).connect_lazy());
+        let channels = (0..CONNECTIONS)
+            .flat_map(|_| &addresses)
+            .map(|address| endpoint(address).connect_lazy());
         let status = cluster.status().await.expect("fetch the cluster status");
         let leader = cluster.leader(status.shards[0].group_id).await - 1;
-        let mut hostile = Self { leader, channels: channels.collect(), addresses, namespace_id: String::new(), status };
+        let mut hostile = Self {
+            leader,
+            channels: channels.collect(),
+            addresses,
+            namespace_id: String::new(),
+            status,
+        };
         let register = RegisterNamespaceRequest {
             namespace: HOSTILE.to_owned(),
-            workflow_execution_retention_period: Some(prost_types::Duration { seconds: 86_400, nanos: 0 }),
+            workflow_execution_retention_period: Some(prost_types::Duration {
+                seconds: 86_400,
+                nanos: 0,
+            }),
             ..Default::default()
         };
         hostile.call_until_ok::<_, ()>(0, &register).await;
-        let describe = DescribeNamespaceRequest { namespace: HOSTILE.to_owned(), ..Default::default() };
+        let describe = DescribeNamespaceRequest {
+            namespace: HOSTILE.to_owned(),
+            ..Default::default()
+        };
         for node in 0..hostile.addresses.len() {
             let described = until("the namespace", TIMEOUT, || hostile.call(node, &describe, TIMEOUT)).await;
             let described = DescribeNamespaceResponse::decode(described).expect("valid");
@@ -65,12 +79,17 @@ impl Hostile {
     pub fn ids(&self, prefix: &str, count: usize) -> Vec<String> {
         let is_targeted =
             |id: &String| shard_of(&self.status, &self.namespace_id, id) == self.status.shards[0].group_id;
-        (0..).map(|number| format!("{prefix}-{number}")).filter(is_targeted).take(count).collect()
+        (0..)
+            .map(|number| format!("{prefix}-{number}"))
+            .filter(is_targeted)
+            .take(count)
+            .collect()
     }
 
     /// Makes one attempt on the connection selected by `number`. Accepts responses up to 4 MiB, the client default.
     pub async fn call<Q: Name>(&self, number: usize, request: &Q, time: Duration) -> Result<Bytes, Status> {
-        self.send::<Q>(number, request.encode_to_vec().into(), time, false).await
+        self.send::<Q>(number, request.encode_to_vec().into(), time, false)
+            .await
     }
 
     /// Like [`Hostile::call`], with an encoded request.
@@ -85,10 +104,14 @@ impl Hostile {
         if gzip {
             grpc = grpc.send_compressed(CompressionEncoding::Gzip);
         }
-        grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        grpc.ready()
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
         let mut request = Request::new(bytes);
         request.set_timeout(time);
-        grpc.unary(request, path::<Q>().parse().expect("valid"), RawCodec).await.map(tonic::Response::into_inner)
+        grpc.unary(request, path::<Q>().parse().expect("valid"), RawCodec)
+            .await
+            .map(tonic::Response::into_inner)
     }
 
     /// Retries until the request succeeds. A rejection for lack of memory must be temporary.
@@ -126,7 +149,11 @@ where
     let mut codes = HashMap::new();
     while let Some(outcome) = outcomes.next().await {
         let code = outcome.as_ref().map_or_else(Status::code, |_| Code::Ok);
-        assert!(allowed.contains(&code) || code == Code::Unavailable, "{:?}", outcome.as_ref().err());
+        assert!(
+            allowed.contains(&code) || code == Code::Unavailable,
+            "{:?}",
+            outcome.as_ref().err()
+        );
         if let Err(status) = &outcome
             && code == Code::Unavailable
             && !codes.contains_key(&code)
@@ -150,11 +177,18 @@ pub fn endpoint(address: &str) -> Endpoint {
 
 /// Returns the path of the RPC whose request type is `Q`.
 pub fn path<Q: Name>() -> String {
-    format!("/{}.WorkflowService/{}", Q::PACKAGE, Q::NAME.trim_end_matches("Request"))
+    format!(
+        "/{}.WorkflowService/{}",
+        Q::PACKAGE,
+        Q::NAME.trim_end_matches("Request")
+    )
 }
 
 pub fn queue(name: &str) -> Option<TaskQueue> {
-    Some(TaskQueue { name: name.to_owned(), ..Default::default() })
+    Some(TaskQueue {
+        name: name.to_owned(),
+        ..Default::default()
+    })
 }
 
 /// Returns a start request whose workflow type and task queue are both named `kind`.
@@ -171,5 +205,9 @@ pub fn start_request(id: &str, kind: &str) -> StartWorkflowExecutionRequest {
 }
 
 pub fn poll_request(namespace: &str, name: &str) -> PollWorkflowTaskQueueRequest {
-    PollWorkflowTaskQueueRequest { namespace: namespace.to_owned(), task_queue: queue(name), ..Default::default() }
+    PollWorkflowTaskQueueRequest {
+        namespace: namespace.to_owned(),
+        task_queue: queue(name),
+        ..Default::default()
+    }
 }

@@ -22,12 +22,19 @@ fn name(workflow: usize, number: usize) -> String {
 #[tier(ci)]
 async fn task_queues_beyond_the_budget_are_evicted_and_still_served() {
     let (mut cluster, port) = (Cluster::unstarted("memory-queues", 1), free_port());
-    cluster.node(1).flags.extend(["--memory-limit=256MiB".to_owned(), format!("--metrics-port={port}")]);
+    cluster
+        .node(1)
+        .flags
+        .extend(["--memory-limit=256MiB".to_owned(), format!("--metrics-port={port}")]);
     cluster.start_all();
     cluster.wait_healthy().await;
     let hostile = &Hostile::register(&cluster).await;
     let honest = Honest::new(cluster.addresses());
-    honest.work_during(for_each_concurrent(WORKFLOWS, 1, |workflow| schedule_on_many_queues(hostile, workflow))).await;
+    honest
+        .work_during(for_each_concurrent(WORKFLOWS, 1, |workflow| {
+            schedule_on_many_queues(hostile, workflow)
+        }))
+        .await;
     check_accounts(port, &["backlogs", "brokers"]).await;
     poll_some(hostile, 0).await;
 
@@ -39,11 +46,20 @@ async fn task_queues_beyond_the_budget_are_evicted_and_still_served() {
 }
 
 async fn schedule_on_many_queues(hostile: &Hostile, workflow: usize) {
-    hostile.call_until_ok::<_, ()>(0, &start_request(&workflow.to_string(), "queues")).await;
+    hostile
+        .call_until_ok::<_, ()>(0, &start_request(&workflow.to_string(), "queues"))
+        .await;
     let task: PollWorkflowTaskQueueResponse = hostile.call_until_ok(0, &poll_request(HOSTILE, "queues")).await;
-    let commands = (0..QUEUES_PER_WORKFLOW).map(|n| schedule_activity(&n.to_string(), &name(workflow, n))).collect();
+    let commands = (0..QUEUES_PER_WORKFLOW)
+        .map(|n| schedule_activity(&n.to_string(), &name(workflow, n)))
+        .collect();
     let (namespace, task_token) = (HOSTILE.to_owned(), task.task_token);
-    let done = RespondWorkflowTaskCompletedRequest { namespace, task_token, commands, ..Default::default() };
+    let done = RespondWorkflowTaskCompletedRequest {
+        namespace,
+        task_token,
+        commands,
+        ..Default::default()
+    };
     hostile.call_until_ok::<_, ()>(0, &done).await;
 }
 
@@ -52,7 +68,11 @@ async fn poll_some(hostile: &Hostile, first: usize) {
     for_each_concurrent(WORKFLOWS * QUEUES_PER_WORKFLOW / 100, 10, |n| async move {
         let (workflow, number) = (n % WORKFLOWS, n / WORKFLOWS * 100 + first);
         let (namespace, task_queue) = (HOSTILE.to_owned(), queue(&name(workflow, number)));
-        let poll = PollActivityTaskQueueRequest { namespace, task_queue, ..Default::default() };
+        let poll = PollActivityTaskQueueRequest {
+            namespace,
+            task_queue,
+            ..Default::default()
+        };
         let task: PollActivityTaskQueueResponse = hostile.call_until_ok(0, &poll).await;
         assert_eq!(task.activity_id, number.to_string());
     })
@@ -62,13 +82,23 @@ async fn poll_some(hostile: &Hostile, first: usize) {
 async fn check_accounts(port: u16, accounts: &[&str]) {
     for account in accounts {
         let read = |name: &'static str| async move {
-            metric(port, &format!("memory_budget_{name}{{account=\"{account}\"}}")).await.unwrap_or(0.0)
+            metric(port, &format!("memory_budget_{name}{{account=\"{account}\"}}"))
+                .await
+                .unwrap_or(0.0)
         };
-        until("evictions that keep the account within its capacity", TIMEOUT, || async {
-            let (evictions, used) = (read("evictions").await, read("used_bytes").await);
-            let is_bounded = evictions > 0.0 && used > 1.0 && used <= 1.25 * read("capacity_bytes").await;
-            if is_bounded { Ok(()) } else { Err((account, evictions, used)) }
-        })
+        until(
+            "evictions that keep the account within its capacity",
+            TIMEOUT,
+            || async {
+                let (evictions, used) = (read("evictions").await, read("used_bytes").await);
+                let is_bounded = evictions > 0.0 && used > 1.0 && used <= 1.25 * read("capacity_bytes").await;
+                if is_bounded {
+                    Ok(())
+                } else {
+                    Err((account, evictions, used))
+                }
+            },
+        )
         .await;
     }
 }

@@ -30,7 +30,10 @@ impl Ca {
         let mut params = CertificateParams::new([name.to_string()]).expect("a name");
         adjust(&mut params);
         let key = KeyPair::generate().expect("a key");
-        Certified { certificate: params.signed_by(&key, &self.0).expect("signed"), key }
+        Certified {
+            certificate: params.signed_by(&key, &self.0).expect("signed"),
+            key,
+        }
     }
 }
 
@@ -39,8 +42,11 @@ fn mount(dir: &Path, pair: &Certified, bundle: &[&Ca]) {
     let version = dir.join(uuid::Uuid::from_u128(rand::random()).to_string());
     fs::create_dir_all(&version).expect("created");
     let bundle: String = bundle.iter().map(|ca| ca.0.pem()).collect();
-    for (name, text) in [("tls.crt", pair.certificate.pem()), ("tls.key", pair.key.serialize_pem()), ("ca.crt", bundle)]
-    {
+    for (name, text) in [
+        ("tls.crt", pair.certificate.pem()),
+        ("tls.key", pair.key.serialize_pem()),
+        ("ca.crt", bundle),
+    ] {
         fs::write(version.join(name), text).expect("written");
     }
     symlink(version, dir.join("next")).expect("linked");
@@ -49,7 +55,9 @@ fn mount(dir: &Path, pair: &Certified, bundle: &[&Ca]) {
 
 fn flags(dir: &Path) -> Vec<String> {
     let files = [("cert", "tls.crt"), ("key", "tls.key"), ("ca", "ca.crt")];
-    files.map(|(flag, name)| format!("--peer-{flag}={}", dir.join("current").join(name).display())).into()
+    files
+        .map(|(flag, name)| format!("--peer-{flag}={}", dir.join("current").join(name).display()))
+        .into()
 }
 
 fn naming_node(node_id: u64) -> impl FnOnce(&mut CertificateParams) {
@@ -97,24 +105,45 @@ async fn certificates_and_cas_are_replaced_under_load() {
     assert_verdict(&address, NAME, Some(&old.issue(NAME, expired)), verdict::EXPIRED).await;
     assert_verdict(&address, NAME, Some(&new.issue(NAME, |_| {})), verdict::UNKNOWN_CA).await;
     let (for_node_3, hello) = (old.issue(NAME, naming_node(3)), Stolen::from(cluster.node(1)).hello(2));
-    assert_hello_refused(&address, NAME, &for_node_3, &hello, "a certificate for node 3 was used by node 2").await;
+    assert_hello_refused(
+        &address,
+        NAME,
+        &for_node_3,
+        &hello,
+        "a certificate for node 3 was used by node 2",
+    )
+    .await;
     wait_cli_error(&cluster, 1, &["ca", "rotate"], "uses external certificates").await;
 
     // A pair whose key has not been replaced yet is not used.
-    let half_written =
-        Certified { certificate: old.issue(NAME, |_| {}).certificate, key: KeyPair::generate().expect("a key") };
+    let half_written = Certified {
+        certificate: old.issue(NAME, |_| {}).certificate,
+        key: KeyPair::generate().expect("a key"),
+    };
     mount(&dir, &half_written, &[&old]);
     cluster.node(1).signal(Signal::HUP);
-    cluster.node(1).wait_for_log("does not belong to the first certificate").await;
+    cluster
+        .node(1)
+        .wait_for_log("does not belong to the first certificate")
+        .await;
     assert_verdict(&address, NAME, Some(&first), verdict::ACCEPTED).await;
 
     let second = new.issue(NAME, |params| params.not_after = date_time_ymd(3000, 1, 1));
     mount(&dir, &first, &[&old, &new]);
-    wait_nodes(&cluster, "both CAs", |node| node["cas"].as_array().is_some_and(|cas| cas.len() == 2)).await;
+    wait_nodes(&cluster, "both CAs", |node| {
+        node["cas"].as_array().is_some_and(|cas| cas.len() == 2)
+    })
+    .await;
     mount(&dir, &second, &[&old, &new]);
-    wait_nodes(&cluster, "the new certificate", |node| node["certificate_expires"] == "3000-01-01T00:00:00Z").await;
+    wait_nodes(&cluster, "the new certificate", |node| {
+        node["certificate_expires"] == "3000-01-01T00:00:00Z"
+    })
+    .await;
     mount(&dir, &second, &[&new]);
-    wait_nodes(&cluster, "only the new CA", |node| node["cas"].as_array().is_some_and(|cas| cas.len() == 1)).await;
+    wait_nodes(&cluster, "only the new CA", |node| {
+        node["cas"].as_array().is_some_and(|cas| cas.len() == 1)
+    })
+    .await;
     assert_verdict(&address, NAME, Some(&first), verdict::UNKNOWN_CA).await;
     load.wait_for(3).await;
     load.finish(&cluster.addresses()).await;
@@ -122,7 +151,10 @@ async fn certificates_and_cas_are_replaced_under_load() {
     // A node does not start with files that its peers would reject, or without any.
     cluster.kill_all();
     for (pair, message) in [
-        (new.issue("billing", |_| {}), "lacks the subject alternative name bristlecone-peer"),
+        (
+            new.issue("billing", |_| {}),
+            "lacks the subject alternative name bristlecone-peer",
+        ),
         (new.issue(NAME, server_only), "allow both serverAuth and clientAuth"),
         (new.issue(NAME, expired), "expired at 2020-01-01"),
         (new.issue(NAME, naming_node(2)), "names node 2, but this is node 1"),
@@ -131,7 +163,10 @@ async fn certificates_and_cas_are_replaced_under_load() {
         mount(&dir, &pair, &[&new]);
         assert_start_fails(cluster.node(1), message).await;
     }
-    let validated = Command::new(server_binary()).args(["config", "validate"]).args(flags(&dir)).output();
+    let validated = Command::new(server_binary())
+        .args(["config", "validate"])
+        .args(flags(&dir))
+        .output();
     assert!(stdout(&validated.expect("run the CLI")).contains("is not from a CA in --peer-ca"));
     cluster.node(1).flags.clear();
     assert_start_fails(cluster.node(1), "does not fall back to plaintext").await;

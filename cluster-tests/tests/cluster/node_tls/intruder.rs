@@ -55,7 +55,10 @@ impl Stolen {
 
     /// Returns the server name that makes a member show its certificate.
     pub fn server_name(&self) -> String {
-        format!("ca-{}.invalid", short_digest(&self.0.authority.clone().expect("a CA").certificate))
+        format!(
+            "ca-{}.invalid",
+            short_digest(&self.0.authority.clone().expect("a CA").certificate)
+        )
     }
 
     /// Issues a certificate for any node id, with a new key.
@@ -66,13 +69,19 @@ impl Stolen {
         let mut params = self.params(node_id);
         adjust(&mut params);
         let key = KeyPair::generate().expect("a key");
-        Certified { certificate: params.signed_by(&key, &issuer).expect("signed"), key }
+        Certified {
+            certificate: params.signed_by(&key, &issuer).expect("signed"),
+            key,
+        }
     }
 
     /// Returns the names of a member's certificate.
     pub fn params(&self, node_id: u64) -> CertificateParams {
         let cluster = short_digest(self.0.cluster_id.as_bytes());
-        let uris = [format!("urn:bristlecone:node:{node_id}"), format!("urn:bristlecone:cluster:{cluster}")];
+        let uris = [
+            format!("urn:bristlecone:node:{node_id}"),
+            format!("urn:bristlecone:cluster:{cluster}"),
+        ];
         let mut params = CertificateParams::default();
         params.subject_alt_names = uris.map(|uri| SanType::URI(uri.try_into().expect("ASCII"))).into();
         params
@@ -88,14 +97,21 @@ impl Stolen {
             feature_level_max: bristlecone_proto::FEATURE_LEVEL_MAX,
             ..Hello::default()
         };
-        Hello { protocol: 3, lane: CALLS_LANE, ..claimed }
+        Hello {
+            protocol: 3,
+            lane: CALLS_LANE,
+            ..claimed
+        }
     }
 }
 
 impl Certified {
     pub fn self_signed(params: &CertificateParams) -> Self {
         let key = KeyPair::generate().expect("a key");
-        Self { certificate: params.self_signed(&key).expect("signed"), key }
+        Self {
+            certificate: params.self_signed(&key).expect("signed"),
+            key,
+        }
     }
 }
 
@@ -121,8 +137,17 @@ pub async fn ask(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     kind: request::Kind,
 ) -> anyhow::Result<response::Kind> {
-    let response =
-        exchange(stream, REQUEST, &Request { timeout_ms: 0, trace: None, kind: Some(kind) }, RESPONSE).await?;
+    let response = exchange(
+        stream,
+        REQUEST,
+        &Request {
+            timeout_ms: 0,
+            trace: None,
+            kind: Some(kind),
+        },
+        RESPONSE,
+    )
+    .await?;
     Response::decode(response.as_slice())?.kind.context("an empty response")
 }
 
@@ -131,7 +156,10 @@ pub async fn man_in_the_middle(target: String) -> String {
     let Certified { certificate, key } =
         Certified::self_signed(&CertificateParams::new([ANONYMOUS.to_string()]).expect("a name"));
     let config = ServerConfig::builder_with_provider(tls_provider()).with_safe_default_protocol_versions();
-    let config = config.expect("TLS").with_no_client_auth().with_single_cert(vec![certificate.into()], key.into());
+    let config = config
+        .expect("TLS")
+        .with_no_client_auth()
+        .with_single_cert(vec![certificate.into()], key.into());
     let acceptor = TlsAcceptor::from(Arc::new(config.expect("a matching key")));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
@@ -157,7 +185,10 @@ async fn connect(address: &str, server_name: &str, own: Option<&Certified>) -> a
         )?,
         None => config.with_no_client_auth(),
     };
-    let (name, socket) = (ServerName::try_from(server_name.to_string())?, TcpStream::connect(address).await?);
+    let (name, socket) = (
+        ServerName::try_from(server_name.to_string())?,
+        TcpStream::connect(address).await?,
+    );
     Ok(TlsConnector::from(Arc::new(config)).connect(name, socket).await?)
 }
 
@@ -169,23 +200,37 @@ async fn exchange(
     expected: u8,
 ) -> anyhow::Result<Vec<u8>> {
     let payload = message.encode_to_vec();
-    let (length, checksum) = (u32::try_from(payload.len())?.to_le_bytes(), crc32c::crc32c(&payload).to_le_bytes());
+    let (length, checksum) = (
+        u32::try_from(payload.len())?.to_le_bytes(),
+        crc32c::crc32c(&payload).to_le_bytes(),
+    );
     let header = [b"Bc\x01".as_slice(), &[kind], &length, &[0; 8], &checksum].concat();
-    stream.write_all(&[header.as_slice(), &crc32c::crc32c(&header).to_le_bytes(), &payload].concat()).await?;
+    stream
+        .write_all(&[header.as_slice(), &crc32c::crc32c(&header).to_le_bytes(), &payload].concat())
+        .await?;
     loop {
         let mut header = [0; 24];
         stream.read_exact(&mut header).await?;
         let mut payload = vec![0; u32::from_le_bytes(header[4..8].try_into()?) as usize];
         stream.read_exact(&mut payload).await?;
         if header[3] != PING {
-            ensure!(header[3] == expected, "a frame of kind {}: {}", header[3], String::from_utf8_lossy(&payload));
+            ensure!(
+                header[3] == expected,
+                "a frame of kind {}: {}",
+                header[3],
+                String::from_utf8_lossy(&payload)
+            );
             return Ok(payload);
         }
     }
 }
 
 fn short_digest(bytes: &[u8]) -> String {
-    Sha256::digest(bytes).iter().take(8).map(|byte| format!("{byte:02x}")).collect()
+    Sha256::digest(bytes)
+        .iter()
+        .take(8)
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
 }
 
 /// Accepts any server.

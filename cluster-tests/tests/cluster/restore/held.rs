@@ -30,7 +30,10 @@ use tonic::{Code, Status};
 use super::{WORKFLOWS, back_up, backup_uri, join_restored, start_workflows};
 use crate::{assert_success, json, stdout, wait_cli_error, wait_cli_success, wait_done};
 
-const HOUR: prost_types::Duration = prost_types::Duration { seconds: 3_600, nanos: 0 };
+const HOUR: prost_types::Duration = prost_types::Duration {
+    seconds: 3_600,
+    nanos: 0,
+};
 const SCHEDULED_RUNS: &str = "WorkflowType = 'Scheduled'";
 
 /// Calls the RPC `$method` with a request of the default namespace.
@@ -69,10 +72,20 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
     let api = Api::new(&cluster.addresses());
     let status = json(&wait_cli_success(&cluster, 1, &["status", "-o", "json"]).await, 0);
     let source_id = source_status.cluster.expect("a cluster").cluster_id;
-    assert!(status["held"] == true && status["restored_from"]["cluster_id"] == source_id, "{status}");
-    assert!(status["cluster_id"] != source_id && status["nodes"][1].is_null(), "{status}");
+    assert!(
+        status["held"] == true && status["restored_from"]["cluster_id"] == source_id,
+        "{status}"
+    );
+    assert!(
+        status["cluster_id"] != source_id && status["nodes"][1].is_null(),
+        "{status}"
+    );
     let jobs = status["jobs"].as_array().expect("a list");
-    assert!(jobs.iter().any(|job| job["name"] == "namespace_deletion" && job["state"] == "held"), "{status}");
+    assert!(
+        jobs.iter()
+            .any(|job| job["name"] == "namespace_deletion" && job["state"] == "held"),
+        "{status}"
+    );
     assert!(stdout(&wait_cli_success(&cluster, 1, &["health"]).await).contains("warning: held"));
     until("readiness and the metric", RECOVERY_TIMEOUT, || async {
         get(port, "/readyz").await?;
@@ -81,7 +94,10 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
     })
     .await;
     assert_eq!(api.count("TaskQueue = 'backlog'").await.expect("counted"), WORKFLOWS);
-    assert_eq!(api.describe("lost").await.expect_err("started after the point").code(), Code::NotFound);
+    assert_eq!(
+        api.describe("lost").await.expect_err("started after the point").code(),
+        Code::NotFound
+    );
 
     make_jobs_due(&cluster).await;
     check_held(&cluster, &tokens).await;
@@ -96,7 +112,12 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
     let late = join_restored(&mut cluster, &uri);
     cluster.add();
     cluster.wait_healthy().await;
-    assert!(cluster.node(late).log().contains("discarding this node's restored rows"));
+    assert!(
+        cluster
+            .node(late)
+            .log()
+            .contains("discarding this node's restored rows")
+    );
     // The metadata group needs its new voters too.
     until("three voters in the metadata group", RECOVERY_TIMEOUT, || async {
         let status = cluster.status().await?;
@@ -109,7 +130,10 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
     .await;
     cluster.node(1).kill();
     let api = Api::new(&[cluster.address(2), cluster.address(3)]);
-    assert_eq!(api.count("TaskQueue = 'backlog'").await.expect("counted"), WORKFLOWS - 2);
+    assert_eq!(
+        api.count("TaskQueue = 'backlog'").await.expect("counted"),
+        WORKFLOWS - 2
+    );
     assert_eq!(api.count(SCHEDULED_RUNS).await.expect("counted"), 1);
 }
 
@@ -128,19 +152,35 @@ async fn a_clone_has_neither_the_tokens_nor_the_archive_of_the_original() {
     let api = Api::new(&clone.addresses());
     let completed = complete_activity(&api, &tokens.activity_before_point).await;
     assert_eq!(completed.expect_err("another key").code(), Code::InvalidArgument);
-    let config = call!(api, describe_namespace, DescribeNamespaceRequest {}).expect("described").config.expect("set");
-    assert_eq!((config.history_archival_state(), config.history_archival_uri.as_str()), (ArchivalState::Disabled, ""));
+    let config = call!(api, describe_namespace, DescribeNamespaceRequest {})
+        .expect("described")
+        .config
+        .expect("set");
+    assert_eq!(
+        (config.history_archival_state(), config.history_archival_uri.as_str()),
+        (ArchivalState::Disabled, "")
+    );
     let enabled = ArchivalState::Enabled.into();
-    let config =
-        NamespaceConfig { history_archival_state: enabled, history_archival_uri: archive, ..Default::default() };
+    let config = NamespaceConfig {
+        history_archival_state: enabled,
+        history_archival_uri: archive,
+        ..Default::default()
+    };
     let rejection = archival::update(&api, config).await.expect_err("a clone");
     assert!(rejection.message().contains("--clone"), "{rejection}");
 
-    let elsewhere = Backups { uri: format!("{uri}-of-clone"), key_file: None, environment: Vec::new() };
+    let elsewhere = Backups {
+        uri: format!("{uri}-of-clone"),
+        key_file: None,
+        environment: Vec::new(),
+    };
     elsewhere.run(&clone, &[]).await;
     let second = Cluster::restored("restore-clone-2", 1, &["--from", &elsewhere.uri, "--clone"]).await;
     wait_cli_success(&second, 1, &["resume"]).await;
-    crate::assert_error(&second.command(1, "backup", &["run", "--to", &uri]), "has the original's backups");
+    crate::assert_error(
+        &second.command(1, "backup", &["run", "--to", &uri]),
+        "has the original's backups",
+    );
 }
 
 #[tier(ci)]
@@ -175,25 +215,56 @@ async fn an_operators_hold_accepts_results_and_repairs_until_it_is_read_only() {
     assert!(stdout(&wait_cli_success(&cluster, 1, &["health"]).await).contains("an operator stopped"));
     let once = Api::once(&cluster.address(1)).with_timeouts(Duration::from_secs(3), Duration::ZERO);
     let (task, activity) = tokio::join!(poll_workflow_task(&once, "lost"), async {
-        call!(once, poll_activity_task_queue, PollActivityTaskQueueRequest { task_queue: Some(queue("overdue")) })
+        call!(
+            once,
+            poll_activity_task_queue,
+            PollActivityTaskQueueRequest {
+                task_queue: Some(queue("overdue"))
+            }
+        )
     });
-    assert!(task.is_err() && activity.unwrap_or_default().task_token.is_empty(), "a task was dispatched");
+    assert!(
+        task.is_err() && activity.unwrap_or_default().task_token.is_empty(),
+        "a task was dispatched"
+    );
     assert_eq!(terminated().await.expect("counted"), before, "the batch job continued");
     once.start("new", "W", "q", &(), "new").await.expect_err("held");
-    complete_activity(&api, &tokens.activity_before_point).await.expect("it was running");
+    complete_activity(&api, &tokens.activity_before_point)
+        .await
+        .expect("it was running");
     archival::terminate(&api, "waiting", "").await;
 
     wait_cli_success(&cluster, 1, &["hold", "--read-only"]).await;
     wait_cli_success(&cluster, 1, &["hold"]).await;
-    complete_activity(&once, &tokens.activity_after_point).await.expect_err("read-only");
-    let lost = Some(execution("lost", ""));
-    call!(once, terminate_workflow_execution, TerminateWorkflowExecutionRequest { workflow_execution: lost })
+    complete_activity(&once, &tokens.activity_after_point)
+        .await
         .expect_err("read-only");
-    let config = NamespaceConfig { workflow_execution_retention_ttl: Some(HOUR), ..Default::default() };
-    assert!(archival::update(&api, config).await.expect_err("read-only").message().contains("read-only"));
+    let lost = Some(execution("lost", ""));
+    call!(
+        once,
+        terminate_workflow_execution,
+        TerminateWorkflowExecutionRequest {
+            workflow_execution: lost
+        }
+    )
+    .expect_err("read-only");
+    let config = NamespaceConfig {
+        workflow_execution_retention_ttl: Some(HOUR),
+        ..Default::default()
+    };
+    assert!(
+        archival::update(&api, config)
+            .await
+            .expect_err("read-only")
+            .message()
+            .contains("read-only")
+    );
     wait_cli_error(&cluster, 1, &["resume"], "pass --force").await;
     cluster.resume().await;
-    until("the withheld task", RECOVERY_TIMEOUT, || poll_workflow_task(&api, "lost")).await;
+    until("the withheld task", RECOVERY_TIMEOUT, || {
+        poll_workflow_task(&api, "lost")
+    })
+    .await;
     wait_terminated(WORKFLOWS).await;
 }
 
@@ -202,24 +273,30 @@ async fn fill_and_back_up(source: &Cluster, uri: &str) -> Tokens {
     let api = Api::new(&source.addresses());
     start_workflows(&api).await;
     create_schedule(&api).await;
-    api.start("waiting", "W", "waiting", &(), "waiting").await.expect("started");
+    api.start("waiting", "W", "waiting", &(), "waiting")
+        .await
+        .expect("started");
     api.start("busy", "W", "busy", &(), "busy").await.expect("started");
     until("three scheduled activities", RECOVERY_TIMEOUT, || async {
         // An attempt whose response was lost may have succeeded.
         if !has_event(&api, "busy", EventType::ActivityTaskScheduled).await {
-            let sticky = TaskQueue { kind: TaskQueueKind::Sticky.into(), ..queue("sticky") };
-            let sticky =
-                StickyExecutionAttributes { worker_task_queue: Some(sticky), schedule_to_start_timeout: Some(HOUR) };
+            let sticky = TaskQueue {
+                kind: TaskQueueKind::Sticky.into(),
+                ..queue("sticky")
+            };
+            let sticky = StickyExecutionAttributes {
+                worker_task_queue: Some(sticky),
+                schedule_to_start_timeout: Some(HOUR),
+            };
             let request = RespondWorkflowTaskCompletedRequest {
                 task_token: poll_workflow_task(&api, "busy").await?,
                 commands: ["before", "after", "overdue"].map(schedule_activity).into(),
                 sticky_attributes: Some(sticky),
                 ..Default::default()
             };
-            api.call(
-                request,
-                |mut client, request| async move { client.respond_workflow_task_completed(request).await },
-            )
+            api.call(request, |mut client, request| async move {
+                client.respond_workflow_task_completed(request).await
+            })
             .await?;
         }
         anyhow::Ok(())
@@ -229,7 +306,11 @@ async fn fill_and_back_up(source: &Cluster, uri: &str) -> Tokens {
     back_up(source, uri).await;
 
     api.start("lost", "W", "lost", &(), "lost").await.expect("started");
-    let page = call!(api, list_workflow_executions, ListWorkflowExecutionsRequest { page_size: 1 });
+    let page = call!(
+        api,
+        list_workflow_executions,
+        ListWorkflowExecutionsRequest { page_size: 1 }
+    );
     Tokens {
         activity_before_point,
         activity_after_point: until("an activity", RECOVERY_TIMEOUT, || poll_activity(&api, "after")).await,
@@ -250,13 +331,29 @@ async fn make_jobs_due(cluster: &Cluster) {
         workflow_execution_retention_period: retention,
         ..Default::default()
     };
-    let registered = api.call(request, |mut client, request| async move { client.register_namespace(request).await });
-    assert!(registered.await.err().is_none_or(|status| status.code() == Code::AlreadyExists));
+    let registered = api.call(request, |mut client, request| async move {
+        client.register_namespace(request).await
+    });
+    assert!(
+        registered
+            .await
+            .err()
+            .is_none_or(|status| status.code() == Code::AlreadyExists)
+    );
     until("a deleted namespace", RECOVERY_TIMEOUT, || async {
-        let delay = Some(prost_types::Duration { seconds: 0, nanos: 1_000_000 });
-        let request =
-            DeleteNamespaceRequest { namespace: "doomed".into(), namespace_delete_delay: delay, ..Default::default() };
-        match OperatorServiceClient::new(connect(&cluster.address(1)).await?).delete_namespace(request).await {
+        let delay = Some(prost_types::Duration {
+            seconds: 0,
+            nanos: 1_000_000,
+        });
+        let request = DeleteNamespaceRequest {
+            namespace: "doomed".into(),
+            namespace_delete_delay: delay,
+            ..Default::default()
+        };
+        match OperatorServiceClient::new(connect(&cluster.address(1)).await?)
+            .delete_namespace(request)
+            .await
+        {
             Err(status) if status.code() != Code::NotFound => Err(status.into()),
             Ok(_) | Err(_) => anyhow::Ok(()),
         }
@@ -265,36 +362,65 @@ async fn make_jobs_due(cluster: &Cluster) {
 }
 
 async fn check_jobs_held(cluster: &Cluster) {
-    assert!(archival::is_stored(&Api::new(&cluster.addresses()), "w-0", "").await, "retention ran");
-    archival::wait_status(cluster, 1, "a run that waits for archival", |status| status["backlog"].as_u64() >= Some(1))
-        .await;
-    wait_done(|| cluster.command(1, "namespace", &["undelete", "-n", "doomed"]), "there is no namespace").await;
-    let request = DescribeNamespaceRequest { namespace: "doomed".into(), ..Default::default() };
+    assert!(
+        archival::is_stored(&Api::new(&cluster.addresses()), "w-0", "").await,
+        "retention ran"
+    );
+    archival::wait_status(cluster, 1, "a run that waits for archival", |status| {
+        status["backlog"].as_u64() >= Some(1)
+    })
+    .await;
+    wait_done(
+        || cluster.command(1, "namespace", &["undelete", "-n", "doomed"]),
+        "there is no namespace",
+    )
+    .await;
+    let request = DescribeNamespaceRequest {
+        namespace: "doomed".into(),
+        ..Default::default()
+    };
     let api = Api::new(&cluster.addresses());
-    let described = api.call(request, |mut client, request| async move { client.describe_namespace(request).await });
+    let described = api.call(request, |mut client, request| async move {
+        client.describe_namespace(request).await
+    });
     described.await.expect("the deletion was not made final");
 }
 
 /// Makes a timer and a scheduled start due with an operator's calls, and checks that nothing happens.
 async fn check_held(cluster: &Cluster, tokens: &Tokens) {
     let api = Api::new(&cluster.addresses());
-    let instant = Some(prost_types::Duration { seconds: 0, nanos: 1_000_000 });
+    let instant = Some(prost_types::Duration {
+        seconds: 0,
+        nanos: 1_000_000,
+    });
     call!(
         api,
         update_activity_options,
         UpdateActivityOptionsRequest {
             execution: Some(execution("busy", "")),
             activity: Some(update_activity_options_request::Activity::Id("overdue".into())),
-            activity_options: Some(ActivityOptions { schedule_to_start_timeout: instant, ..Default::default() }),
-            update_mask: Some(prost_types::FieldMask { paths: vec!["schedule_to_start_timeout".into()] }),
+            activity_options: Some(ActivityOptions {
+                schedule_to_start_timeout: instant,
+                ..Default::default()
+            }),
+            update_mask: Some(prost_types::FieldMask {
+                paths: vec!["schedule_to_start_timeout".into()]
+            }),
         }
     )
     .expect("operators may change options");
-    let patch = SchedulePatch { trigger_immediately: Some(TriggerImmediatelyRequest::default()), ..Default::default() };
+    let patch = SchedulePatch {
+        trigger_immediately: Some(TriggerImmediatelyRequest::default()),
+        ..Default::default()
+    };
     call!(
         api,
         patch_schedule,
-        PatchScheduleRequest { schedule_id: "s".into(), patch: Some(patch), request_id: "p".into() }
+        PatchScheduleRequest {
+            schedule_id: "s".into(),
+            patch: Some(patch),
+            request_id: "p".into()
+        }
     )
     .expect("operators may patch schedules");
 
@@ -307,7 +433,11 @@ async fn check_held(cluster: &Cluster, tokens: &Tokens) {
         is_held(once.start("new", "W", "q", &(), "new").await.expect_err("held"))
     });
     let completion = until("a rejected result", RECOVERY_TIMEOUT, || async {
-        is_held(complete_activity(&once, &tokens.activity_before_point).await.expect_err("held"))
+        is_held(
+            complete_activity(&once, &tokens.activity_before_point)
+                .await
+                .expect_err("held"),
+        )
     });
     let poller = once.clone().with_timeouts(Duration::from_secs(3), Duration::ZERO);
     let ((), (), polled) = tokio::join!(start, completion, poll_workflow_task(&poller, "backlog"));
@@ -318,29 +448,57 @@ async fn check_held(cluster: &Cluster, tokens: &Tokens) {
 
 async fn check_resumed(api: &Api, tokens: &Tokens) {
     let token = tokens.workflow_task_after_point.clone();
-    let completed =
-        call!(api, respond_workflow_task_completed, RespondWorkflowTaskCompletedRequest { task_token: token });
+    let completed = call!(
+        api,
+        respond_workflow_task_completed,
+        RespondWorkflowTaskCompletedRequest { task_token: token }
+    );
     assert_eq!(completed.expect_err("another timeline").code(), Code::NotFound);
-    let page =
-        call!(api, list_workflow_executions, ListWorkflowExecutionsRequest { next_page_token: tokens.page.clone() });
+    let page = call!(
+        api,
+        list_workflow_executions,
+        ListWorkflowExecutionsRequest {
+            next_page_token: tokens.page.clone()
+        }
+    );
     assert_eq!(page.expect_err("another timeline").code(), Code::InvalidArgument);
-    until("the activity to run again", RECOVERY_TIMEOUT, || poll_activity(api, "after")).await;
+    until("the activity to run again", RECOVERY_TIMEOUT, || {
+        poll_activity(api, "after")
+    })
+    .await;
     let completed = complete_activity(api, &tokens.activity_after_point).await;
     assert_eq!(completed.expect_err("another attempt").code(), Code::NotFound);
     // A retry finds the activity completed, so the history decides.
     drop(complete_activity(api, &tokens.activity_before_point).await);
 
-    until("a task from the backlog", RECOVERY_TIMEOUT, || poll_workflow_task(api, "backlog")).await;
-    until("the result, the timeout and the scheduled start", RECOVERY_TIMEOUT, || async {
-        ensure!(has_event(api, "busy", EventType::ActivityTaskCompleted).await, "no result");
-        ensure!(has_event(api, "busy", EventType::ActivityTaskTimedOut).await, "no timeout");
-        ensure!(api.count(SCHEDULED_RUNS).await? == 1, "no scheduled start");
-        Ok(())
+    until("a task from the backlog", RECOVERY_TIMEOUT, || {
+        poll_workflow_task(api, "backlog")
     })
+    .await;
+    until(
+        "the result, the timeout and the scheduled start",
+        RECOVERY_TIMEOUT,
+        || async {
+            ensure!(
+                has_event(api, "busy", EventType::ActivityTaskCompleted).await,
+                "no result"
+            );
+            ensure!(
+                has_event(api, "busy", EventType::ActivityTaskTimedOut).await,
+                "no timeout"
+            );
+            ensure!(api.count(SCHEDULED_RUNS).await? == 1, "no scheduled start");
+            Ok(())
+        },
+    )
     .await;
     for event in api.history("busy", "").await.expect("a history") {
         if let Some(Attributes::WorkflowTaskScheduledEventAttributes(scheduled)) = event.attributes {
-            assert_eq!(scheduled.task_queue.expect("a queue").name, "busy", "the sticky queue was kept");
+            assert_eq!(
+                scheduled.task_queue.expect("a queue").name,
+                "busy",
+                "the sticky queue was kept"
+            );
         }
     }
 }
@@ -348,16 +506,28 @@ async fn check_resumed(api: &Api, tokens: &Tokens) {
 async fn create_schedule(api: &Api) {
     let start = NewWorkflowExecutionInfo {
         workflow_id: "scheduled".into(),
-        workflow_type: Some(WorkflowType { name: "Scheduled".into() }),
+        workflow_type: Some(WorkflowType {
+            name: "Scheduled".into(),
+        }),
         task_queue: Some(queue("scheduled")),
         ..Default::default()
     };
-    let action = Some(ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(start)) });
-    let schedule = Schedule { spec: Some(ScheduleSpec::default()), action, ..Default::default() };
+    let action = Some(ScheduleAction {
+        action: Some(schedule_action::Action::StartWorkflow(start)),
+    });
+    let schedule = Schedule {
+        spec: Some(ScheduleSpec::default()),
+        action,
+        ..Default::default()
+    };
     call!(
         api,
         create_schedule,
-        CreateScheduleRequest { schedule_id: "s".into(), schedule: Some(schedule), request_id: "s".into() }
+        CreateScheduleRequest {
+            schedule_id: "s".into(),
+            schedule: Some(schedule),
+            request_id: "s".into()
+        }
     )
     .expect("created");
 }
@@ -379,26 +549,55 @@ fn schedule_activity(name: &str) -> Command {
 }
 
 async fn poll_workflow_task(api: &Api, name: &str) -> anyhow::Result<Bytes> {
-    let task = call!(api, poll_workflow_task_queue, PollWorkflowTaskQueueRequest { task_queue: Some(queue(name)) })?;
-    Some(task.task_token).filter(|token| !token.is_empty()).context("no task")
+    let task = call!(
+        api,
+        poll_workflow_task_queue,
+        PollWorkflowTaskQueueRequest {
+            task_queue: Some(queue(name))
+        }
+    )?;
+    Some(task.task_token)
+        .filter(|token| !token.is_empty())
+        .context("no task")
 }
 
 async fn poll_activity(api: &Api, name: &str) -> anyhow::Result<Bytes> {
     // A client that gave up on a poll could lose a task that takes an hour to time out.
     let api = api.clone().with_timeouts(Duration::from_secs(30), RECOVERY_TIMEOUT);
-    let task = call!(api, poll_activity_task_queue, PollActivityTaskQueueRequest { task_queue: Some(queue(name)) })?;
-    Some(task.task_token).filter(|token| !token.is_empty()).context("no task")
+    let task = call!(
+        api,
+        poll_activity_task_queue,
+        PollActivityTaskQueueRequest {
+            task_queue: Some(queue(name))
+        }
+    )?;
+    Some(task.task_token)
+        .filter(|token| !token.is_empty())
+        .context("no task")
 }
 
 async fn complete_activity(api: &Api, token: &Bytes) -> Result<(), Status> {
-    call!(api, respond_activity_task_completed, RespondActivityTaskCompletedRequest { task_token: token.clone() })
-        .map(drop)
+    call!(
+        api,
+        respond_activity_task_completed,
+        RespondActivityTaskCompletedRequest {
+            task_token: token.clone()
+        }
+    )
+    .map(drop)
 }
 
 async fn has_event(api: &Api, workflow_id: &str, wanted: EventType) -> bool {
-    api.history(workflow_id, "").await.expect("a history").iter().any(|event| event.event_type() == wanted)
+    api.history(workflow_id, "")
+        .await
+        .expect("a history")
+        .iter()
+        .any(|event| event.event_type() == wanted)
 }
 
 fn queue(name: &str) -> TaskQueue {
-    TaskQueue { name: name.into(), ..Default::default() }
+    TaskQueue {
+        name: name.into(),
+        ..Default::default()
+    }
 }

@@ -33,15 +33,39 @@ async fn a_restore_and_a_verification_wait_for_the_end_of_an_outage() {
     let data_dir = source.node(1).dir.join("new").display().to_string();
     for arguments in [&["restore", "--data-dir", &data_dir][..], &["verify"]] {
         store.stop();
-        assert_error(&backups.offline(&[arguments, &["--retry-for", "0s"]].concat()), "cannot list");
+        assert_error(
+            &backups.offline(&[arguments, &["--retry-for", "0s"]].concat()),
+            "cannot list",
+        );
         let mut command = Command::new(server_binary());
-        command.arg("backup").args(arguments).args(["--from", &backups.uri]).envs(store.env());
-        let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true).spawn().expect("runs");
+        command
+            .arg("backup")
+            .args(arguments)
+            .args(["--from", &backups.uri])
+            .envs(store.env());
+        let mut child = command
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .expect("runs");
         let mut messages = BufReader::new(child.stderr.take().expect("piped")).lines();
-        let message = within("a message", RECOVERY_TIMEOUT, messages.next_line()).await.expect("readable");
-        assert!(message.as_ref().is_some_and(|line| line.contains("unavailable; retrying")), "{message:?}");
+        let message = within("a message", RECOVERY_TIMEOUT, messages.next_line())
+            .await
+            .expect("readable");
+        assert!(
+            message
+                .as_ref()
+                .is_some_and(|line| line.contains("unavailable; retrying")),
+            "{message:?}"
+        );
         store.start();
-        assert!(within("the command", RECOVERY_TIMEOUT, child.wait()).await.expect("it ran").success());
+        assert!(
+            within("the command", RECOVERY_TIMEOUT, child.wait())
+                .await
+                .expect("it ran")
+                .success()
+        );
     }
 }
 
@@ -56,12 +80,18 @@ async fn each_attempt_reads_only_what_the_earlier_ones_have_not_loaded() {
     // Returns the shard's objects, oldest first.
     let objects = |extension| {
         let mut files = files_with_extension(&dir, extension);
-        files.retain(|file| ["/log/2/", "/2-"].iter().any(|group| file.to_string_lossy().contains(group)));
+        files.retain(|file| {
+            ["/log/2/", "/2-"]
+                .iter()
+                .any(|group| file.to_string_lossy().contains(group))
+        });
         files.sort_by_key(|file| file.metadata().and_then(|it| it.modified()).expect("readable"));
         files
     };
     for id in (0..LARGE_WORKFLOWS).map(|number| number.to_string()) {
-        api.start(&id, "W", "q", &"x".repeat(1 << 20), &id).await.expect("started");
+        api.start(&id, "W", "q", &"x".repeat(1 << 20), &id)
+            .await
+            .expect("started");
     }
     let write_and_back_up = async |id: &str| {
         api.start(id, "W", "q", &(), id).await.expect("started");
@@ -87,7 +117,10 @@ async fn each_attempt_reads_only_what_the_earlier_ones_have_not_loaded() {
     }
     let output = cluster.restore(1, &["--from", &uri]);
     assert_success(&output);
-    assert!(stderr(&output).contains("continuing the interrupted restore"), "{output:?}");
+    assert!(
+        stderr(&output).contains("continuing the interrupted restore"),
+        "{output:?}"
+    );
     cluster.start_all();
     cluster.wait_healthy().await;
     let api = Api::new(&cluster.addresses());
@@ -102,7 +135,14 @@ async fn an_interrupted_restore_that_continues_to_an_earlier_point_drops_the_lat
     source.start_all();
     source.wait_healthy().await;
     let (uri, api) = (backup_uri(&mut source), Api::new(&source.addresses()));
-    let (backups, mut points) = (Backups { uri: uri.clone(), key_file: None, environment: Vec::new() }, Vec::new());
+    let (backups, mut points) = (
+        Backups {
+            uri: uri.clone(),
+            key_file: None,
+            environment: Vec::new(),
+        },
+        Vec::new(),
+    );
     // The first input makes the base larger than the log, so that these points share it.
     for (id, bytes) in [("kept", 1 << 20), ("loaded", 1), ("not loaded", 1)] {
         api.start(id, "W", "q", &"x".repeat(bytes), id).await.expect("started");
@@ -115,21 +155,34 @@ async fn an_interrupted_restore_that_continues_to_an_earlier_point_drops_the_lat
     source.kill_all();
     flip_last_bit(&logs[logs.len() - 1..]);
 
-    let point = |number: usize| ["--from", uri.as_str(), "--point", points[number]["id"].as_str().expect("an id")];
+    let point = |number: usize| {
+        [
+            "--from",
+            uri.as_str(),
+            "--point",
+            points[number]["id"].as_str().expect("an id"),
+        ]
+    };
     let continues_to = |cluster: &mut Cluster, number| {
         assert_error(&cluster.restore(1, &point(2)), "is corrupt");
         let output = cluster.restore(1, &point(number));
         assert_success(&output);
         stderr(&output).contains("continuing the interrupted restore")
     };
-    assert!(!continues_to(&mut Cluster::unstarted("restore-other-base", 1), 3), "the rows are from another base");
+    assert!(
+        !continues_to(&mut Cluster::unstarted("restore-other-base", 1), 3),
+        "the rows are from another base"
+    );
     let mut cluster = Cluster::unstarted("restore-earlier", 1);
     assert!(continues_to(&mut cluster, 0));
     cluster.start_all();
     cluster.wait_healthy().await;
     let api = Api::new(&cluster.addresses());
     api.describe("kept").await.expect("restored");
-    assert_eq!(api.describe("loaded").await.expect_err("it is later").code(), tonic::Code::NotFound);
+    assert_eq!(
+        api.describe("loaded").await.expect_err("it is later").code(),
+        tonic::Code::NotFound
+    );
 }
 
 /// Corrupts intact files, and repairs those that it has corrupted before.

@@ -21,7 +21,11 @@ async fn a_running_source_prevents_the_resume_and_its_later_runs_are_marked_in_t
     let mut source = Cluster::unstarted("live-source", 1);
     let archive = archival::shared_directory(&mut source);
     archival::configure(&mut source, &archive);
-    let backups = Backups { uri: backup_uri(&mut source), key_file: None, environment: Vec::new() };
+    let backups = Backups {
+        uri: backup_uri(&mut source),
+        key_file: None,
+        environment: Vec::new(),
+    };
     backups.prepare(&mut source);
     source.start_all();
     source.wait_healthy().await;
@@ -50,14 +54,21 @@ async fn a_running_source_prevents_the_resume_and_its_later_runs_are_marked_in_t
     old.start("busy", "W", "q", &(), "busy").await.expect("started");
     backup::wait_current(&source).await;
     // The check waits up to 15 s for the next point, so this channel has no timeout.
-    let mut admin = AdminServiceClient::connect(format!("http://{}", cluster.address(1))).await.expect("connected");
+    let mut admin = AdminServiceClient::connect(format!("http://{}", cluster.address(1)))
+        .await
+        .expect("connected");
     let work = async {
         for number in 0..600 {
-            old.signal("busy", "s", &(), &number.to_string()).await.expect("signalled");
+            old.signal("busy", "s", &(), &number.to_string())
+                .await
+                .expect("signalled");
             sleep_for(Duration::from_millis(100)).await;
         }
     };
-    let request = ResumeClusterRequest { no_take_over: true, ..Default::default() };
+    let request = ResumeClusterRequest {
+        no_take_over: true,
+        ..Default::default()
+    };
     let refusal = tokio::select! {
         outcome = admin.resume_cluster(request) => outcome.expect_err("the source runs"),
         () = work => panic!("the check does not end"),
@@ -67,16 +78,27 @@ async fn a_running_source_prevents_the_resume_and_its_later_runs_are_marked_in_t
     std::fs::remove_dir_all(source.node(1).dir.join("backups")).expect("writable");
     assert!(stderr(&wait_cli_success(&cluster, 1, &["resume", "--no-take-over"]).await).contains("cannot check"));
 
-    let request = ListArchivedWorkflowExecutionsRequest { namespace: NAMESPACE.into(), ..Default::default() };
+    let request = ListArchivedWorkflowExecutionsRequest {
+        namespace: NAMESPACE.into(),
+        ..Default::default()
+    };
     let mut runs = until("four archived runs", RECOVERY_TIMEOUT, || async {
-        let listed = new
-            .call(request.clone(), |mut client, it| async move { client.list_archived_workflow_executions(it).await });
+        let listed = new.call(request.clone(), |mut client, it| async move {
+            client.list_archived_workflow_executions(it).await
+        });
         let runs = listed.await?.executions;
         ensure!(runs.len() == 4, "{runs:?}");
         Ok(runs)
     })
     .await;
-    runs.retain(|run| run.memo.as_ref().is_some_and(|it| it.fields.contains_key("BristleconeDiscardedByRestoreTo")));
-    let marked: Vec<String> = runs.into_iter().filter_map(|run| Some(run.execution?.workflow_id)).collect();
+    runs.retain(|run| {
+        run.memo
+            .as_ref()
+            .is_some_and(|it| it.fields.contains_key("BristleconeDiscardedByRestoreTo"))
+    });
+    let marked: Vec<String> = runs
+        .into_iter()
+        .filter_map(|run| Some(run.execution?.workflow_id))
+        .collect();
     assert_eq!(marked, ["unknown", "closed-by-source"]);
 }

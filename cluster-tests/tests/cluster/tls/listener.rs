@@ -35,7 +35,14 @@ async fn open(connector: &TlsConnector, address: &str) -> anyhow::Result<TlsStre
 
 async fn closed(what: &str, mut stream: impl AsyncRead + Unpin) {
     // A reset also closes the connection.
-    drop(within(what, CLOSE_TIMEOUT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await);
+    drop(
+        within(
+            what,
+            CLOSE_TIMEOUT,
+            tokio::io::copy(&mut stream, &mut tokio::io::sink()),
+        )
+        .await,
+    );
 }
 
 #[tier(ci)]
@@ -43,29 +50,63 @@ async fn the_certificates_and_cas_of_clients_are_reported_before_they_expire() {
     const DAY: i64 = 86_400;
     let mut server = Server::start("tls-client-expiry", &[]).await;
     let (certs, address) = (&server.certs.clone(), &server.address.clone());
-    let health = || stdout(&run(certs, &format!("cluster health --address {address} --tls-ca-path ca.crt")));
+    let health = || {
+        stdout(&run(
+            certs,
+            &format!("cluster health --address {address} --tls-ca-path ca.crt"),
+        ))
+    };
     for (days_left, is_reported) in [(3, true), (300, false)] {
         let (cert, key) = issue(certs, "client-ca", ClientAuth, (-100 * DAY, days_left * DAY));
         server.install(&[("clients/worker.crt", &cert), ("clients/worker.key", &key)]);
-        open(&certs.client("worker").connector().expect("valid files"), address).await.expect("connected");
-        server.wait_for_metric("certificates_expiring", |count| count == f64::from(is_reported)).await;
-        assert_eq!(health().contains("a client's certificate expires at"), is_reported, "{}", health());
+        open(&certs.client("worker").connector().expect("valid files"), address)
+            .await
+            .expect("connected");
+        server
+            .wait_for_metric("certificates_expiring", |count| count == f64::from(is_reported))
+            .await;
+        assert_eq!(
+            health().contains("a client's certificate expires at"),
+            is_reported,
+            "{}",
+            health()
+        );
     }
     let mut params = rcgen::CertificateParams::default();
     params.not_after = OffsetDateTime::now_utc() + time::Duration::days(3);
-    let ending = params.self_signed(&rcgen::KeyPair::generate().expect("a key")).expect("signed").pem();
+    let ending = params
+        .self_signed(&rcgen::KeyPair::generate().expect("a key"))
+        .expect("signed")
+        .pem();
     server.install(&[("client-ca.crt", &(certs.read("client-ca.crt") + &ending))]);
-    server.wait_for_metric("certificates_expiring", |count| count == 1.0).await;
+    server
+        .wait_for_metric("certificates_expiring", |count| count == 1.0)
+        .await;
     assert!(health().contains("a CA in --tls-client-ca expires at"), "{}", health());
 }
 
 #[tier(ci, needs(openssl))]
 async fn a_client_outlives_neither_its_certificate_nor_its_ca() {
-    let mut server = Server::start("tls-client-auth", &["--tls-client-auth=required", "--tls-min-version=1.2"]).await;
+    let mut server = Server::start(
+        "tls-client-auth",
+        &["--tls-client-auth=required", "--tls-min-version=1.2"],
+    )
+    .await;
     let (certs, address) = (&server.certs.clone(), &server.address.clone());
-    let anonymous = run(certs, &format!("cluster members --address {address} --tls-ca-path ca.crt"));
+    let anonymous = run(
+        certs,
+        &format!("cluster members --address {address} --tls-ca-path ca.crt"),
+    );
     assert_error(&anonymous, "the server requires a client certificate");
-    assert_eq!(certs.anonymous().get(server.metrics_port, "/healthz").await.expect("probes need none").0, 200);
+    assert_eq!(
+        certs
+            .anonymous()
+            .get(server.metrics_port, "/healthz")
+            .await
+            .expect("probes need none")
+            .0,
+        200
+    );
     let old = format!("s_client -connect {address} -tls1_2 -reconnect -cert clients/admin.crt -key clients/admin.key");
     let old = stdout(&openssl(certs, &old));
     assert!(old.contains("New, TLSv1.2") && !old.contains("Reused"), "{old}");
@@ -82,18 +123,30 @@ async fn a_client_outlives_neither_its_certificate_nor_its_ca() {
     closed("the connection of an expired certificate", stream).await;
     assert!(OffsetDateTime::now_utc().unix_timestamp() >= expiry);
     until("the expired certificate to be rejected", RECOVERY_TIMEOUT, || async {
-        open(&brief, address).await.err().filter(|error| error.to_string().contains("Expired")).ok_or("accepted")
+        open(&brief, address)
+            .await
+            .err()
+            .filter(|error| error.to_string().contains("Expired"))
+            .ok_or("accepted")
     })
     .await;
 
     let next = Certs::init(certs.dir.join("next"));
-    let newcomer = TlsClient { ca: certs.dir.join("ca.crt"), ..next.client("admin") }.connector().expect("valid files");
+    let newcomer = TlsClient {
+        ca: certs.dir.join("ca.crt"),
+        ..next.client("admin")
+    }
+    .connector()
+    .expect("valid files");
     let admin = certs.client("admin").connector().expect("valid files");
     open(&newcomer, address).await.expect_err("an unknown CA");
     open(&admin, address).await.expect("a first session");
     let removed = open(&admin, address).await.expect("a second session");
     assert_eq!(removed.get_ref().1.handshake_kind(), Some(HandshakeKind::Full));
-    server.install(&[("client-ca.crt", &(certs.read("client-ca.crt") + &next.read("client-ca.crt")))]);
+    server.install(&[(
+        "client-ca.crt",
+        &(certs.read("client-ca.crt") + &next.read("client-ca.crt")),
+    )]);
     let _kept = until("the new CA", RECOVERY_TIMEOUT, || open(&newcomer, address)).await;
 
     // A broken server certificate does not hold up the removal of a CA.
@@ -102,7 +155,11 @@ async fn a_client_outlives_neither_its_certificate_nor_its_ca() {
     open(&admin, address).await.expect_err("the CA was removed");
     let closures = "listener_connections_closed{port=\"api\",reason=\"client_certificate\"}";
     server.wait_for_metric(closures, |count| count >= 2.0).await;
-    server.wait_for_metric("file_reload_failing{files=\"tls_certificate\"}", |failing| failing == 1.0).await;
+    server
+        .wait_for_metric("file_reload_failing{files=\"tls_certificate\"}", |failing| {
+            failing == 1.0
+        })
+        .await;
     open(&newcomer, address).await.expect("the other CA is still trusted");
 }
 
@@ -129,32 +186,65 @@ async fn hostile_handshakes_neither_lock_clients_out_nor_block_shutdown() {
     for _ in 0..5 {
         closed("a plaintext connection", attack(&address, PREFACE).await).await;
     }
-    let error = scrape::get(server.metrics_port, "/healthz").await.expect_err("plaintext");
+    let error = scrape::get(server.metrics_port, "/healthz")
+        .await
+        .expect_err("plaintext");
     assert!(error.to_string().contains("Use https://"), "{error}");
-    server.wait_for_metric("tls_handshake_failures{port=\"api\",reason=\"plaintext\"}", |count| count == 5.0).await;
-    server.node().wait_for_log("the client sent plaintext to a TLS port").await;
-    assert!(server.node().log().matches("sent plaintext").count() < 6, "the warning is rate-limited");
+    server
+        .wait_for_metric("tls_handshake_failures{port=\"api\",reason=\"plaintext\"}", |count| {
+            count == 5.0
+        })
+        .await;
+    server
+        .node()
+        .wait_for_log("the client sent plaintext to a TLS port")
+        .await;
+    assert!(
+        server.node().log().matches("sent plaintext").count() < 6,
+        "the warning is rate-limited"
+    );
 
     let mut stalled = Vec::new();
     for bytes in [&hello[..0], &hello[..20], &hello].into_iter().cycle().take(150) {
         stalled.push(attack(&address, bytes).await);
         stalled.push(attack(&metrics, bytes).await);
     }
-    Api::new(std::slice::from_ref(&address)).namespace_id().await.expect("an honest client is served");
-    server.wait_for_metric("listener_connections_closed{port=\"api\",reason=\"evicted\"}", |count| count > 0.0).await;
+    Api::new(std::slice::from_ref(&address))
+        .namespace_id()
+        .await
+        .expect("an honest client is served");
+    server
+        .wait_for_metric(
+            "listener_connections_closed{port=\"api\",reason=\"evicted\"}",
+            |count| count > 0.0,
+        )
+        .await;
     for stream in stalled {
         closed("a stalled handshake", stream).await;
     }
-    assert!(!server.node().log().contains("reason=\"other\""), "abandoned connections are not logged");
+    assert!(
+        !server.node().log().contains("reason=\"other\""),
+        "abandoned connections are not logged"
+    );
 
     let (cert, key) = issue(&server.certs, "ca", ServerAuth, (-100_000, 1_000));
     server.install(&[("server.crt", &cert), ("server.key", &key)]);
     wait_until_served(&client, &metrics, &cert).await;
     server.node().wait_for_log("server.crt expires at").await;
-    server.wait_for_metric("certificates_expiring", |count| count == 1.0).await;
+    server
+        .wait_for_metric("certificates_expiring", |count| count == 1.0)
+        .await;
     let soon = (OffsetDateTime::now_utc().unix_timestamp() + 1_000) as f64;
-    server.wait_for_metric("tls_certificate_expiry_timestamp_seconds{certificate=\"server\"}", |at| at <= soon).await;
+    server
+        .wait_for_metric(
+            "tls_certificate_expiry_timestamp_seconds{certificate=\"server\"}",
+            |at| at <= soon,
+        )
+        .await;
 
-    let _open = (attack(&address, &hello).await, open(&client.connector().expect("valid files"), &address).await);
+    let _open = (
+        attack(&address, &hello).await,
+        open(&client.connector().expect("valid files"), &address).await,
+    );
     assert!(server.node().stop().await.success());
 }

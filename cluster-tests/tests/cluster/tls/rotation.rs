@@ -38,8 +38,16 @@ async fn rotating_certificates_and_cas_under_load_fails_no_workflow() {
     let mut cluster = Cluster::secured("tls-rotation", 3);
     let (old, addresses) = (cluster.certs().clone(), cluster.addresses());
     let new = Certs::init(old.dir.join("new"));
-    let (old_cert, old_key, old_ca) = (old.read("server.crt"), old.read("server.key"), old.read("client-ca.crt"));
-    let (new_cert, new_key, new_ca) = (new.read("server.crt"), new.read("server.key"), new.read("client-ca.crt"));
+    let (old_cert, old_key, old_ca) = (
+        old.read("server.crt"),
+        old.read("server.key"),
+        old.read("client-ca.crt"),
+    );
+    let (new_cert, new_key, new_ca) = (
+        new.read("server.crt"),
+        new.read("server.key"),
+        new.read("client-ca.crt"),
+    );
     let both_cas = format!("{old_ca}{new_ca}");
     publish(&old, "v1", &old_cert, &old_key, &old_ca);
     fs::write(old.path("ca.crt"), old.read("ca.crt") + &new.read("ca.crt")).expect("clients trust both CAs");
@@ -66,8 +74,10 @@ async fn rotating_certificates_and_cas_under_load_fails_no_workflow() {
     };
     let progress = async || {
         let target = completed.get() + 6;
-        until("more workflows", RECOVERY_TIMEOUT, || async { (completed.get() >= target).then_some(()).ok_or(()) })
-            .await;
+        until("more workflows", RECOVERY_TIMEOUT, || async {
+            (completed.get() >= target).then_some(()).ok_or(())
+        })
+        .await;
     };
     let all_serve = async |client: &TlsClient, cert: &str| {
         for address in &addresses {
@@ -81,7 +91,9 @@ async fn rotating_certificates_and_cas_under_load_fails_no_workflow() {
         for log in &logs {
             until("the mismatch to be logged", RECOVERY_TIMEOUT, || async {
                 let log = fs::read_to_string(log).unwrap_or_default();
-                log.contains("keeping the last good state: the private key").then_some(()).ok_or("not logged")
+                log.contains("keeping the last good state: the private key")
+                    .then_some(())
+                    .ok_or("not logged")
             })
             .await;
         }
@@ -110,7 +122,9 @@ async fn rotating_certificates_and_cas_under_load_fails_no_workflow() {
         publish(&old, "v4", &new_cert, &new_key, &new_ca);
         until("the old client to be rejected", RECOVERY_TIMEOUT, || async {
             let rejected = first_client.namespace_id().await.err();
-            rejected.filter(|status| format!("{status:?}").contains("UnknownCA")).ok_or("accepted")
+            rejected
+                .filter(|status| format!("{status:?}").contains("UnknownCA"))
+                .ok_or("accepted")
         })
         .await;
         progress().await;

@@ -73,17 +73,32 @@ impl AuditFile {
         let file = open(path).with_context(|| cannot_open(path))?;
         _ = platform::reserve(&file, file.metadata()?.len(), RESERVE_BYTES);
         let rotate_at = bytes_max.map(|bytes| bytes / rotation::FILES);
-        let writer =
-            Writer { path: path.to_owned(), file, dropped: Arc::clone(&dropped), is_failing: false, rotate_at };
+        let writer = Writer {
+            path: path.to_owned(),
+            file,
+            dropped: Arc::clone(&dropped),
+            is_failing: false,
+            rotate_at,
+        };
         let (commands, received) = mpsc::channel();
         let thread = std::thread::Builder::new().name("audit".to_owned());
-        thread.spawn(move || writer.run(received)).context("cannot start the audit log's thread")?;
-        Ok(Self { commands, space: std::array::from_fn(|_| Arc::new(Semaphore::new(QUEUE_BYTES_MAX))), dropped })
+        thread
+            .spawn(move || writer.run(received))
+            .context("cannot start the audit log's thread")?;
+        Ok(Self {
+            commands,
+            space: std::array::from_fn(|_| Arc::new(Semaphore::new(QUEUE_BYTES_MAX))),
+            dropped,
+        })
     }
 
     /// Checks the permissions that opening needs, without creating the file.
     pub fn check(path: &Path) -> anyhow::Result<()> {
-        anyhow::ensure!(!path.is_dir(), "the audit log {} is a directory; name a file", path.display());
+        anyhow::ensure!(
+            !path.is_dir(),
+            "the audit log {} is a directory; name a file",
+            path.display()
+        );
         let allowed = match access(path, Access::WRITE_OK) {
             Err(Errno::NOENT) => access(directory_of(path), Access::WRITE_OK),
             other => other,
@@ -96,8 +111,14 @@ impl AuditFile {
         if lane == Lane::Calls {
             return self.send(Command::Append(line));
         }
-        match self.space(lane).and_then(|space| space.try_acquire_many_owned(line.bytes()).ok()) {
-            Some(space) => self.send(Command::Append(Line { _space: Some(space), ..line })),
+        match self
+            .space(lane)
+            .and_then(|space| space.try_acquire_many_owned(line.bytes()).ok())
+        {
+            Some(space) => self.send(Command::Append(Line {
+                _space: Some(space),
+                ..line
+            })),
             None => self.dropped.count(lane, "queue_full", line.dropped_before),
         }
     }
@@ -108,7 +129,11 @@ impl AuditFile {
         if let Some(space) = self.space(Lane::Calls) {
             line._space = space.acquire_many_owned(line.bytes()).await.ok();
         }
-        self.send(Command::Begin { line, may_use_reserve, synced });
+        self.send(Command::Begin {
+            line,
+            may_use_reserve,
+            synced,
+        });
         outcome.await.unwrap_or_else(|_| Err("its thread has ended".to_owned()))
     }
 
@@ -139,7 +164,12 @@ impl Line {
             serde_json::to_writer(&mut json, record).expect("a record has only strings and numbers");
             json.push(b'\n');
         }
-        Self { lane, json, dropped_before: records.iter().map(|record| record.dropped_before).sum(), _space: None }
+        Self {
+            lane,
+            json,
+            dropped_before: records.iter().map(|record| record.dropped_before).sum(),
+            _space: None,
+        }
     }
 
     /// Returns the space that this takes in its queue. What exceeds the queue waits until that is empty.
@@ -155,7 +185,11 @@ impl Writer {
             for command in std::iter::once(first).chain(commands.try_iter().take(BATCH_COMMANDS_MAX)) {
                 match command {
                     Command::Append(line) => self.append(&line),
-                    Command::Begin { line, may_use_reserve, synced } => match self.write(&line, may_use_reserve) {
+                    Command::Begin {
+                        line,
+                        may_use_reserve,
+                        synced,
+                    } => match self.write(&line, may_use_reserve) {
                         Ok(()) => unsynced.push(synced),
                         Err(error) => {
                             self.dropped.0.fetch_add(line.dropped_before, Ordering::Relaxed);
@@ -201,7 +235,11 @@ impl Writer {
     }
 
     fn write(&mut self, line: &Line, may_use_reserve: bool) -> io::Result<()> {
-        if self.file.metadata().is_ok_and(|file| file.is_file() && file.nlink() == 0) {
+        if self
+            .file
+            .metadata()
+            .is_ok_and(|file| file.is_file() && file.nlink() == 0)
+        {
             self.switch_file()?;
         }
         // The size is read each time, because a log rotator may truncate the file.
@@ -257,7 +295,9 @@ fn open(path: &Path) -> io::Result<File> {
     // A crash may have left a partial line, which would corrupt the next one.
     let mut last = [b'\n'];
     if let Some(offset) = file.metadata()?.len().checked_sub(1)
-        && File::open(path).and_then(|file| file.read_exact_at(&mut last, offset)).is_ok()
+        && File::open(path)
+            .and_then(|file| file.read_exact_at(&mut last, offset))
+            .is_ok()
         && last != [b'\n']
     {
         file.write_all(b"\n")?;
@@ -268,9 +308,14 @@ fn open(path: &Path) -> io::Result<File> {
 }
 
 fn directory_of(path: &Path) -> &Path {
-    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent()
+        .filter(|dir| !dir.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
 }
 
 fn cannot_open(path: &Path) -> String {
-    format!("cannot open the audit log {}; its directory must exist and be writable", path.display())
+    format!(
+        "cannot open the audit log {}; its directory must exist and be writable",
+        path.display()
+    )
 }

@@ -53,7 +53,11 @@ impl RemovalLog for AuditLog {
     }
 
     fn finish_removals(&self, first: u64, removals: &[Removal], is_committed: bool) {
-        let outcome = if is_committed { Outcome::Ok } else { Outcome::Interrupted };
+        let outcome = if is_committed {
+            Outcome::Ok
+        } else {
+            Outcome::Interrupted
+        };
         for (removal, call) in removals.iter().zip(first..) {
             self.write(Lane::Calls, &self.describe_removal(removal, call, outcome));
         }
@@ -66,7 +70,10 @@ impl RemovalLog for AuditLog {
                 self.removals.has_work.notify_one();
                 (0, now)
             };
-            counts.entry((removal.entity.namespace, removal.cause)).or_insert_with(new).0 += 1;
+            counts
+                .entry((removal.entity.namespace, removal.cause))
+                .or_insert_with(new)
+                .0 += 1;
         }
     }
 }
@@ -121,19 +128,33 @@ impl AuditLog {
             if *runs == 0 {
                 return false;
             }
-            let interval = if *cause == Cause::Retention { RETENTION_SUMMARY_INTERVAL } else { SUMMARY_INTERVAL };
+            let interval = if *cause == Cause::Retention {
+                RETENTION_SUMMARY_INTERVAL
+            } else {
+                SUMMARY_INTERVAL
+            };
             summaries.push((namespace.clone(), *cause, std::mem::take(runs)));
             *due = Instant::now() + interval;
             true
         });
         for (namespace, cause, runs) in &summaries {
             let ids = &[("cause", cause.name().to_owned()), ("runs", runs.to_string())];
-            self.record(&Event { namespace, ids, ..event("PurgeRuns", self.next_calls(1), Outcome::Ok) });
+            self.record(&Event {
+                namespace,
+                ids,
+                ..event("PurgeRuns", self.next_calls(1), Outcome::Ok)
+            });
         }
     }
 
     fn describe_removal(&self, removal: &Removal, call: u64, outcome: Outcome) -> Record {
-        let Removal { entity, run_id, effect, cause, initiator } = removal;
+        let Removal {
+            entity,
+            run_id,
+            effect,
+            cause,
+            initiator,
+        } = removal;
         let name = match (effect, entity.kind()) {
             (Effect::Terminated, _) => "TerminateRun",
             (Effect::Deleted | Effect::DeletedClosed, EntityKind::Schedule) => "RemoveSchedule",
@@ -145,16 +166,33 @@ impl AuditLog {
             EntityKind::NexusOperation => "operation_id",
             EntityKind::Schedule => "schedule_id",
         };
-        let mut ids = vec![(field, entity.business_id().to_owned()), ("cause", cause.name().to_owned())];
+        let mut ids = vec![
+            (field, entity.business_id().to_owned()),
+            ("cause", cause.name().to_owned()),
+        ];
         ids.extend((!run_id.is_empty()).then(|| ("run_id", run_id.clone())));
         if let Some(by) = initiator {
             ids.push(("initiator", by.business_id().to_owned()));
             ids.extend((by.namespace_id != entity.namespace_id).then(|| ("initiator_namespace", by.namespace.clone())));
         }
-        self.describe(&Event { namespace: &entity.namespace, ids: &ids, ..event(name, call, outcome) })
+        self.describe(&Event {
+            namespace: &entity.namespace,
+            ids: &ids,
+            ..event(name, call, outcome)
+        })
     }
 }
 
 fn event<'a>(method: &'static str, call: u64, outcome: Outcome) -> Event<'a> {
-    Event { outcome, call, service: SERVICE, method, claims: None, remote: None, namespace: "", ids: &[], reason: "" }
+    Event {
+        outcome,
+        call,
+        service: SERVICE,
+        method,
+        claims: None,
+        remote: None,
+        namespace: "",
+        ids: &[],
+        reason: "",
+    }
 }

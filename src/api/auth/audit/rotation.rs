@@ -15,7 +15,9 @@ const AGE_EXPECTED: Duration = Duration::from_secs(24 * 3_600);
 /// # Errors
 /// A file cannot be renamed.
 pub(super) fn shift(path: &Path) -> io::Result<()> {
-    let last = (1..FILES).find(|number| !numbered(path, *number).exists()).unwrap_or(FILES - 1);
+    let last = (1..FILES)
+        .find(|number| !numbered(path, *number).exists())
+        .unwrap_or(FILES - 1);
     let modified = fs::metadata(numbered(path, last)).and_then(|oldest| oldest.modified());
     for number in (1..last).rev() {
         fs::rename(numbered(path, number), numbered(path, number + 1))?;

@@ -15,7 +15,11 @@ const METHOD: Method = Method {
 };
 
 fn open(path: &Path) -> AuditLog {
-    let destination = AuditDestination { path: path.to_owned(), bytes_max: None, is_also_logged: false };
+    let destination = AuditDestination {
+        path: path.to_owned(),
+        bytes_max: None,
+        is_also_logged: false,
+    };
     AuditLog::open(Some(&destination), Arc::new(SystemClock)).expect("the file opens")
 }
 
@@ -57,33 +61,63 @@ async fn a_flood_of_denials_is_bounded_and_displaces_nothing() {
 
     let text = read();
     assert!(text.lines().all(|line| line.len() < 1_000));
-    let records: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    let dropped: u64 = records.iter().filter_map(|record| record["dropped_before"].as_u64()).sum();
+    let records: Vec<Value> = text
+        .lines()
+        .map(|line| serde_json::from_str(line).expect("JSON"))
+        .collect();
+    let dropped: u64 = records
+        .iter()
+        .filter_map(|record| record["dropped_before"].as_u64())
+        .sum();
     assert!(dropped > FLOOD / 2);
     assert_eq!(records.len() as u64 + dropped, FLOOD + 2);
-    assert!(records[records.len() - 2]["namespace"].as_str().is_some_and(|name| name.ends_with('…')));
+    assert!(
+        records[records.len() - 2]["namespace"]
+            .as_str()
+            .is_some_and(|name| name.ends_with('…'))
+    );
 }
 
 #[tokio::test]
 async fn a_large_file_takes_only_administrative_records() {
     let file = tempfile::NamedTempFile::new().expect("a file");
-    file.as_file().set_len(file::DENIALS_FILE_BYTES_MAX).expect("a sparse file");
+    file.as_file()
+        .set_len(file::DENIALS_FILE_BYTES_MAX)
+        .expect("a sparse file");
     let log = open(file.path());
     log.record(&event(Outcome::Denied, None, ""));
     flush_until(&log, || log.dropped.0.load(Ordering::Relaxed) == 1).await;
     log.record(&event(Outcome::Ok, None, ""));
-    flush_until(&log, || file.as_file().metadata().expect("it exists").len() > file::DENIALS_FILE_BYTES_MAX).await;
+    flush_until(&log, || {
+        file.as_file().metadata().expect("it exists").len() > file::DENIALS_FILE_BYTES_MAX
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn a_call_that_is_dropped_is_recorded_as_interrupted() {
     let file = tempfile::NamedTempFile::new().expect("a file");
-    let guard = Arc::new(Guard { audit: Some(Arc::new(open(file.path()))), ..Guard::default() });
-    let caller = guard.admit(METHOD, Origin::default()).await.expect("allowed").expect("the call is audited");
+    let guard = Arc::new(Guard {
+        audit: Some(Arc::new(open(file.path()))),
+        ..Guard::default()
+    });
+    let caller = guard
+        .admit(METHOD, Origin::default())
+        .await
+        .expect("allowed")
+        .expect("the call is audited");
     caller.begin("", Vec::new()).await.expect("written");
-    assert!(std::fs::read_to_string(file.path()).expect("readable").contains("\"started\""));
+    assert!(
+        std::fs::read_to_string(file.path())
+            .expect("readable")
+            .contains("\"started\"")
+    );
     drop(caller);
-    let is_recorded = || std::fs::read_to_string(file.path()).expect("readable").contains("\"interrupted\"");
+    let is_recorded = || {
+        std::fs::read_to_string(file.path())
+            .expect("readable")
+            .contains("\"interrupted\"")
+    };
     flush_until(guard.audit.as_ref().expect("it was set"), is_recorded).await;
 }
 
@@ -106,6 +140,9 @@ async fn a_tenant_is_throttled_by_itself() {
 #[tokio::test]
 async fn a_call_fails_if_it_cannot_be_recorded() {
     let log = open(Path::new("/dev/full"));
-    let rejection = log.begin(event(Outcome::Started, None, ""), None).await.expect_err("the disk is full");
+    let rejection = log
+        .begin(event(Outcome::Started, None, ""), None)
+        .await
+        .expect_err("the disk is full");
     assert_eq!(rejection.code, code::UNAVAILABLE);
 }

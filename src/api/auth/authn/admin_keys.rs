@@ -28,7 +28,10 @@ impl AdminKeys {
 
     /// Returns the claims of the key with this digest.
     pub fn claims(&self, digest: &Digest) -> Option<Arc<Claims>> {
-        let found = self.0.iter().find(|(known, _)| known.as_slice().ct_eq(digest.as_slice()).into());
+        let found = self
+            .0
+            .iter()
+            .find(|(known, _)| known.as_slice().ct_eq(digest.as_slice()).into());
         found.map(|(_, claims)| Arc::clone(claims))
     }
 
@@ -43,11 +46,19 @@ impl AdminKeys {
                 "line {number}: a key must have at least {KEY_CHARS_MIN} ASCII characters and no spaces; {REMEDY}"
             );
             let subject = format!("line-{number}");
-            let claims = Claims { method: "admin-key", subject, system: Roles::ADMIN, ..Claims::default() };
+            let claims = Claims {
+                method: "admin-key",
+                subject,
+                system: Roles::ADMIN,
+                ..Claims::default()
+            };
             keys.push((api_key::digest(key), Arc::new(claims)));
         }
         ensure!(!keys.is_empty(), "it contains no key; {REMEDY}");
-        ensure!(keys.len() <= KEYS_MAX, "it has more than {KEYS_MAX} keys; use `bristlecone auth key create` instead");
+        ensure!(
+            keys.len() <= KEYS_MAX,
+            "it has more than {KEYS_MAX} keys; use `bristlecone auth key create` instead"
+        );
         Ok(Self(keys))
     }
 }

@@ -18,7 +18,11 @@ pub type Digest = [u8; 32];
 /// Generates a key with a cryptographically secure generator. Returns its id and its text.
 pub fn generate() -> (String, String) {
     let id = format!("{:016x}", rand::random::<u64>());
-    let text = format!("{PREFIX}{id}_{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>());
+    let text = format!(
+        "{PREFIX}{id}_{:032x}{:032x}",
+        rand::random::<u128>(),
+        rand::random::<u128>()
+    );
     (id, text)
 }
 

@@ -21,15 +21,22 @@ pub(super) struct CertificateRule {
 impl CertificateRule {
     /// Rejects an entry that would match unintended certificates, or that would grant nothing.
     pub fn validate(&self) -> anyhow::Result<()> {
-        let conditions: Vec<_> =
-            [&self.subject, &self.common_name, &self.dns_name, &self.uri].into_iter().flatten().collect();
+        let conditions: Vec<_> = [&self.subject, &self.common_name, &self.dns_name, &self.uri]
+            .into_iter()
+            .flatten()
+            .collect();
         ensure!(
             !conditions.is_empty() && conditions.iter().all(|value| !value.is_empty()),
             "set at least one of subject, common-name, dns-name and uri, and leave none of them empty"
         );
-        ensure!(!self.permissions.is_empty(), "permissions is empty; add one such as \"default:write\"");
+        ensure!(
+            !self.permissions.is_empty(),
+            "permissions is empty; add one such as \"default:write\""
+        );
         for permission in &self.permissions {
-            let parts = permission.split_once(':').filter(|(namespace, _)| !matches!(*namespace, "" | "*"));
+            let parts = permission
+                .split_once(':')
+                .filter(|(namespace, _)| !matches!(*namespace, "" | "*"));
             let (_, role) = parts.with_context(|| {
                 format!("{permission:?} is not NAMESPACE:ROLE; for all namespaces, use temporal-system:ROLE")
             })?;
@@ -39,9 +46,17 @@ impl CertificateRule {
     }
 
     fn matches(&self, certificate: &ClientCertificate) -> bool {
-        self.subject.as_ref().is_none_or(|subject| *subject == certificate.subject)
-            && self.common_name.as_ref().is_none_or(|name| *name == certificate.common_name)
-            && self.dns_name.as_ref().is_none_or(|name| certificate.dns_names.contains(name))
+        self.subject
+            .as_ref()
+            .is_none_or(|subject| *subject == certificate.subject)
+            && self
+                .common_name
+                .as_ref()
+                .is_none_or(|name| *name == certificate.common_name)
+            && self
+                .dns_name
+                .as_ref()
+                .is_none_or(|name| certificate.dns_names.contains(name))
             && self.uri.as_ref().is_none_or(|uri| certificate.uris.contains(uri))
     }
 }
@@ -49,10 +64,19 @@ impl CertificateRule {
 /// Returns the roles of all entries that match. A certificate that matches none is authenticated, but has no roles.
 pub(super) fn claims(rules: &[CertificateRule], certificate: &ClientCertificate) -> Claims {
     // SPIFFE certificates can have an empty subject.
-    let mut names = std::iter::once(&certificate.subject).chain(&certificate.uris).chain(&certificate.dns_names);
+    let mut names = std::iter::once(&certificate.subject)
+        .chain(&certificate.uris)
+        .chain(&certificate.dns_names);
     let subject = names.find(|name| !name.is_empty()).cloned().unwrap_or_default();
-    let mut claims = Claims { method: "certificate", subject, ..Claims::default() };
-    let permissions = rules.iter().filter(|rule| rule.matches(certificate)).flat_map(|rule| &rule.permissions);
+    let mut claims = Claims {
+        method: "certificate",
+        subject,
+        ..Claims::default()
+    };
+    let permissions = rules
+        .iter()
+        .filter(|rule| rule.matches(certificate))
+        .flat_map(|rule| &rule.permissions);
     for (namespace, role) in permissions.filter_map(|permission| permission.split_once(':')) {
         grant(&mut claims, namespace, assignable_role(role).unwrap_or_default());
     }

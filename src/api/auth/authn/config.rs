@@ -135,15 +135,26 @@ impl Config {
         let line_at = |offset: usize| text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;
         // The error's own text would quote the line, which is a secret if the operator has mixed up two files.
         let file: File = toml::from_str(text).map_err(|error| {
-            anyhow!("line {}: {}", line_at(error.span().unwrap_or_default().start), error.message().trim())
+            anyhow!(
+                "line {}: {}",
+                line_at(error.span().unwrap_or_default().start),
+                error.message().trim()
+            )
         })?;
-        ensure!(file.jwt.len() <= ISSUERS_MAX, "there are more than {ISSUERS_MAX} [[jwt]] entries");
+        ensure!(
+            file.jwt.len() <= ISSUERS_MAX,
+            "there are more than {ISSUERS_MAX} [[jwt]] entries"
+        );
         ensure!(
             file.certificate.len() <= CERTIFICATES_MAX,
             "there are more than {CERTIFICATES_MAX} [[certificate]] entries"
         );
         let staleness = duration("max-staleness", file.api_keys.max_staleness.as_deref(), 1..=86_400)?;
-        let lifetime = duration("session-lifetime", file.console.session_lifetime.as_deref(), 1..=30 * 86_400)?;
+        let lifetime = duration(
+            "session-lifetime",
+            file.console.session_lifetime.as_deref(),
+            1..=30 * 86_400,
+        )?;
         let mut config = Self {
             key_staleness_max: staleness.unwrap_or(STALENESS_DEFAULT),
             session_lifetime: lifetime.unwrap_or(SESSION_LIFETIME_DEFAULT),
@@ -154,11 +165,19 @@ impl Config {
             let mut entry = entry.into_inner();
             if let Some(console) = entry.console.take() {
                 ensure!(config.sso.is_none(), "{place}: only one issuer can have [jwt.console]");
-                config.sso = Some(entry.sso(console, dir).context("[jwt.console]").context(place.clone())?);
+                config.sso = Some(
+                    entry
+                        .sso(console, dir)
+                        .context("[jwt.console]")
+                        .context(place.clone())?,
+                );
             }
             let entry = entry.validate(dir).context(place.clone())?;
             let is_new = config.issuers.iter().all(|known| known.issuer != entry.issuer);
-            ensure!(is_new, "{place}: the issuer appears twice; one entry can list several audiences");
+            ensure!(
+                is_new,
+                "{place}: the issuer appears twice; one entry can list several audiences"
+            );
             config.issuers.push(entry);
         }
         for rule in file.certificate {
@@ -172,7 +191,10 @@ impl Config {
 
 impl JwtEntry {
     fn validate(self, dir: &Path) -> anyhow::Result<IssuerConfig> {
-        ensure!(!self.issuer.is_empty(), "issuer is empty; set it to the `iss` claim of the tokens");
+        ensure!(
+            !self.issuer.is_empty(),
+            "issuer is empty; set it to the `iss` claim of the tokens"
+        );
         let locations = self.locations(dir)?;
         let audiences = match self.audience {
             Audience::One(audience) => vec![audience],
@@ -187,14 +209,24 @@ impl JwtEntry {
         Ok(IssuerConfig {
             issuer: self.issuer,
             audiences,
-            algorithms: self.algorithms.as_deref().map_or(Ok(ALGORITHMS_DEFAULT.to_vec()), algorithms)?,
+            algorithms: self
+                .algorithms
+                .as_deref()
+                .map_or(Ok(ALGORITHMS_DEFAULT.to_vec()), algorithms)?,
             locations,
             refresh_interval: refresh_interval.unwrap_or(REFRESH_INTERVAL_DEFAULT),
             clock_leeway: clock_leeway.unwrap_or(CLOCK_LEEWAY_DEFAULT),
             permissions_claim: self.permissions_claim.unwrap_or_else(|| "permissions".to_string()),
             permissions_regex: self.permissions_regex.as_deref().map(permissions_regex).transpose()?,
-            permissions_max: self.max_permissions.map(|all| all.iter().map(|it| cap(it)).collect()).transpose()?,
-            lifetime_max: duration("max-token-lifetime", self.max_token_lifetime.as_deref(), 1..=3_650 * 86_400)?,
+            permissions_max: self
+                .max_permissions
+                .map(|all| all.iter().map(|it| cap(it)).collect())
+                .transpose()?,
+            lifetime_max: duration(
+                "max-token-lifetime",
+                self.max_token_lifetime.as_deref(),
+                1..=3_650 * 86_400,
+            )?,
         })
     }
 
@@ -206,10 +238,16 @@ impl JwtEntry {
                     (1..=JWKS_URIS_MAX).contains(&uris.len()),
                     "jwks-uris must have 1 to {JWKS_URIS_MAX} entries; leave it out to use discovery"
                 );
-                uris.iter().map(|uri| Address::key_set(uri)).collect::<anyhow::Result<_>>().context("jwks-uris")?
+                uris.iter()
+                    .map(|uri| Address::key_set(uri))
+                    .collect::<anyhow::Result<_>>()
+                    .context("jwks-uris")?
             }
         };
-        addresses.into_iter().map(|address| self.location(address, dir)).collect()
+        addresses
+            .into_iter()
+            .map(|address| self.location(address, dir))
+            .collect()
     }
 
     fn sso(&self, console: SsoEntry, dir: &Path) -> anyhow::Result<SsoConfig> {
@@ -218,7 +256,11 @@ impl JwtEntry {
     }
 
     fn location(&self, address: Address, dir: &Path) -> anyhow::Result<KeyLocation> {
-        KeyLocation::new(address, self.ca_file.as_ref().map(|path| dir.join(path)), self.allow_http)
+        KeyLocation::new(
+            address,
+            self.ca_file.as_ref().map(|path| dir.join(path)),
+            self.allow_http,
+        )
     }
 }
 
@@ -233,9 +275,14 @@ fn algorithms(names: &[String]) -> anyhow::Result<Vec<Algorithm>> {
 }
 
 fn cap(permission: &str) -> anyhow::Result<(String, Roles)> {
-    let parts = permission.split_once(':').filter(|(namespace, _)| !namespace.is_empty());
+    let parts = permission
+        .split_once(':')
+        .filter(|(namespace, _)| !namespace.is_empty());
     let (namespace, role) = parts.with_context(|| format!("max-permissions: {permission:?} is not NAMESPACE:ROLE"))?;
-    Ok((namespace.to_owned(), assignable_role(role).map_err(|reason| anyhow!("max-permissions: {reason}"))?))
+    Ok((
+        namespace.to_owned(),
+        assignable_role(role).map_err(|reason| anyhow!("max-permissions: {reason}"))?,
+    ))
 }
 
 fn permissions_regex(pattern: &str) -> anyhow::Result<Regex> {
@@ -251,8 +298,15 @@ fn permissions_regex(pattern: &str) -> anyhow::Result<Regex> {
 fn duration(key: &str, text: Option<&str>, seconds: RangeInclusive<u64>) -> anyhow::Result<Option<Duration>> {
     let Some(text) = text else { return Ok(None) };
     let nanos = parse_duration(text, Units::GoAndDays).and_then(|nanos| u64::try_from(nanos).ok());
-    let parsed = nanos.map(Duration::from_nanos).filter(|parsed| seconds.contains(&parsed.as_secs()));
-    ensure!(parsed.is_some(), "{key}: {text:?} is not a duration from {}s to {}s", seconds.start(), seconds.end());
+    let parsed = nanos
+        .map(Duration::from_nanos)
+        .filter(|parsed| seconds.contains(&parsed.as_secs()));
+    ensure!(
+        parsed.is_some(),
+        "{key}: {text:?} is not a duration from {}s to {}s",
+        seconds.start(),
+        seconds.end()
+    );
     Ok(parsed)
 }
 
@@ -272,11 +326,16 @@ mod tests {
     fn errors_name_the_line_and_the_remedy() {
         let jwt = |rest: &str| format!("{JWT}{rest}");
         let console = |rest: &str| {
-            jwt(&format!("[jwt.console]\nclient-id = 'c'\nredirect-uri = 'https://c/console/sso/callback'\n{rest}"))
+            jwt(&format!(
+                "[jwt.console]\nclient-id = 'c'\nredirect-uri = 'https://c/console/sso/callback'\n{rest}"
+            ))
         };
         let certificate = |rest: &str| format!("\n[[certificate]]\n{rest}");
         for (text, expected) in [
-            ("[[jwt]]\nissuer = 'https://a.example'".to_string(), "missing field `audience`"),
+            (
+                "[[jwt]]\nissuer = 'https://a.example'".to_string(),
+                "missing field `audience`",
+            ),
             ("[[jwt]]\naudience = 'b'".to_string(), "missing field `issuer`"),
             (JWT.replace("'b'", "[]"), "audience is empty"),
             (JWT.replace("https://a.example", "a"), "used for discovery"),
@@ -293,15 +352,33 @@ mod tests {
             (jwt("permissions-regex = '(?P<role>.*)'"), "must have the groups"),
             (jwt("clock-leeway = '1h'"), "from 0s to 600s"),
             (jwt("refresh-interval = '300'"), "refresh-interval"),
-            (console("").replace("/console/sso", ""), "followed by /console/sso/callback"),
+            (
+                console("").replace("/console/sso", ""),
+                "followed by /console/sso/callback",
+            ),
             (console("client-secret-file = '/no/such/secret'"), "/no/such/secret"),
             (console("parameters = { state = 'a' }"), "must not have state"),
-            (console(&console("").replace("a.example", "b.example")), "only one issuer"),
+            (
+                console(&console("").replace("a.example", "b.example")),
+                "only one issuer",
+            ),
             ("[console]\nsession-lifetime = '31d'".to_string(), "session-lifetime"),
-            (certificate("permissions = ['a:read']"), "line 2: [[certificate]]: set at least one of"),
-            (certificate("common-name = ''\npermissions = ['a:read']"), "leave none of them empty"),
-            (certificate("uri = 'u'\npermissions = ['*:read']"), "use temporal-system:ROLE"),
-            (certificate("uri = 'u'\npermissions = ['a:worker']"), "give workers the tasks role"),
+            (
+                certificate("permissions = ['a:read']"),
+                "line 2: [[certificate]]: set at least one of",
+            ),
+            (
+                certificate("common-name = ''\npermissions = ['a:read']"),
+                "leave none of them empty",
+            ),
+            (
+                certificate("uri = 'u'\npermissions = ['*:read']"),
+                "use temporal-system:ROLE",
+            ),
+            (
+                certificate("uri = 'u'\npermissions = ['a:worker']"),
+                "give workers the tasks role",
+            ),
         ] {
             let error = format!("{:#}", Config::parse(&text, Path::new("")).expect_err(&text));
             assert!(error.contains(expected), "{text}: {error}");

@@ -80,12 +80,17 @@ impl Address {
         if url.scheme() != "file" {
             return Ok(Self::Url(url));
         }
-        url.to_file_path().map(Self::File).map_err(|()| anyhow!("{url} is not an absolute path: file:///dir/keys.json"))
+        url.to_file_path()
+            .map(Self::File)
+            .map_err(|()| anyhow!("{url} is not an absolute path: file:///dir/keys.json"))
     }
 
     /// Returns the address of an issuer's discovery document.
     pub fn discovery(issuer: &str) -> anyhow::Result<Self> {
-        let url = parse_url(&format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/')))?;
+        let url = parse_url(&format!(
+            "{}/.well-known/openid-configuration",
+            issuer.trim_end_matches('/')
+        ))?;
         Ok(Self::Discovery(url, issuer.to_string()))
     }
 }
@@ -93,7 +98,11 @@ impl Address {
 impl KeyLocation {
     /// Checks that the address is allowed and that its local files are valid. Blocks the calling thread.
     pub fn new(address: Address, ca_file: Option<PathBuf>, allow_http: bool) -> anyhow::Result<Self> {
-        let mut plain_http = if allow_http { PlainHttp::Anywhere } else { PlainHttp::Never };
+        let mut plain_http = if allow_http {
+            PlainHttp::Anywhere
+        } else {
+            PlainHttp::Never
+        };
         match &address {
             Address::File(path) => drop(read_key_set(path)?),
             Address::Url(url) | Address::Discovery(url, _) => {
@@ -106,7 +115,11 @@ impl KeyLocation {
         if let Some(path) = &ca_file {
             read_authorities(path).context("ca-file")?;
         }
-        Ok(Self { address, ca_file, plain_http })
+        Ok(Self {
+            address,
+            ca_file,
+            plain_http,
+        })
     }
 
     /// Returns the usable keys. A read that hangs keeps its thread, so each read takes a permit from `threads`.
@@ -126,12 +139,16 @@ impl KeyLocation {
             };
             jwks::parse(&get(&client, url.clone()).await?).context(url)
         };
-        tokio::time::timeout(FETCH_TIMEOUT, fetch).await.map_err(|_| anyhow!("timed out after {FETCH_TIMEOUT:?}"))?
+        tokio::time::timeout(FETCH_TIMEOUT, fetch)
+            .await
+            .map_err(|_| anyhow!("timed out after {FETCH_TIMEOUT:?}"))?
     }
 
     /// Reads the discovery document at this location. The caller limits the time. `threads` is as for [`Self::fetch`].
     pub async fn provider(&self, tasks: &Tasks, threads: &Arc<Semaphore>) -> anyhow::Result<Provider> {
-        let Address::Discovery(url, issuer) = &self.address else { bail!("{self} is not a discovery document") };
+        let Address::Discovery(url, issuer) = &self.address else {
+            bail!("{self} is not a discovery document")
+        };
         let permit = Arc::clone(threads).acquire_owned().await?;
         let (location, is_local) = (self.clone(), is_loopback(url));
         let client = tasks.blocking(move || (location.client(is_local), permit).0).await?;
@@ -204,7 +221,11 @@ async fn discover(client: &Client, url: Url, issuer: &str) -> anyhow::Result<Dis
 }
 
 async fn get(client: &Client, url: Url) -> anyhow::Result<Vec<u8>> {
-    let response = client.get(url.clone()).header("accept", "application/json, */*").send().await?;
+    let response = client
+        .get(url.clone())
+        .header("accept", "application/json, */*")
+        .send()
+        .await?;
     ensure!(response.status().is_success(), "{url} returned {}", response.status());
     read_body(response).await
 }
@@ -213,7 +234,10 @@ async fn get(client: &Client, url: Url) -> anyhow::Result<Vec<u8>> {
 pub(super) async fn read_body(mut response: reqwest::Response) -> anyhow::Result<Vec<u8>> {
     let (url, mut body) = (response.url().clone(), Vec::new());
     while let Some(chunk) = response.chunk().await? {
-        ensure!(body.len() + chunk.len() <= RESPONSE_BYTES_MAX, "{url} is larger than {RESPONSE_BYTES_MAX} bytes");
+        ensure!(
+            body.len() + chunk.len() <= RESPONSE_BYTES_MAX,
+            "{url} is larger than {RESPONSE_BYTES_MAX} bytes"
+        );
         body.extend_from_slice(&chunk);
     }
     Ok(body)
@@ -231,7 +255,10 @@ fn read_authorities(path: &Path) -> anyhow::Result<RootCertStore> {
 /// Rejects a URL with credentials, because URLs appear in the log.
 pub(super) fn parse_url(text: &str) -> anyhow::Result<Url> {
     let url = Url::parse(text).context("it is not a URL")?;
-    ensure!(url.username().is_empty() && url.password().is_none(), "a URL must not contain a user name or password");
+    ensure!(
+        url.username().is_empty() && url.password().is_none(),
+        "a URL must not contain a user name or password"
+    );
     Ok(url)
 }
 

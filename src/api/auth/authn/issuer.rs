@@ -42,7 +42,11 @@ impl Issuer {
             refreshers.push(tasks.spawn(refresher));
             sources.push(source);
         }
-        Self { config, sources, refreshers }
+        Self {
+            config,
+            sources,
+            refreshers,
+        }
     }
 
     /// Returns the value of the `iss` claim of this issuer's tokens.
@@ -62,11 +66,19 @@ impl Issuer {
             expires.ok_or_else(|| invalid("the token has no numeric `exp` claim; tokens must expire"))? as i64;
         let valid_until = expires.saturating_add_unsigned(self.config.clock_leeway.as_secs());
         if valid_until <= now {
-            return Err(invalid(format!("the token expired at {} (`exp`); get a new one", format_time(expires))));
+            return Err(invalid(format!(
+                "the token expired at {} (`exp`); get a new one",
+                format_time(expires)
+            )));
         }
-        let lifetime_max = self.config.lifetime_max.map(|max| (max + self.config.clock_leeway).as_secs());
+        let lifetime_max = self
+            .config
+            .lifetime_max
+            .map(|max| (max + self.config.clock_leeway).as_secs());
         if lifetime_max.is_some_and(|max| expires > now.saturating_add_unsigned(max)) {
-            return Err(invalid("the token's `exp` is further away than the issuer's `max-token-lifetime`"));
+            return Err(invalid(
+                "the token's `exp` is further away than the issuer's `max-token-lifetime`",
+            ));
         }
         Ok(valid_until)
     }
@@ -76,7 +88,9 @@ impl Issuer {
         let algorithm = header.alg;
         if !self.config.algorithms.contains(&algorithm) {
             let remedy = "see `algorithms` in the auth configuration";
-            return Err(invalid(format!("the token's algorithm {algorithm:?} is not allowed; {remedy}")));
+            return Err(invalid(format!(
+                "the token's algorithm {algorithm:?} is not allowed; {remedy}"
+            )));
         }
         let fits = |key: &PublicKey| key.is_named_by(header) && key.supports(algorithm);
         let find = || -> Vec<_> { self.sources.iter().flat_map(|source| source.keys(fits)).collect() };
@@ -122,9 +136,17 @@ impl Issuer {
     pub fn claims(&self, payload: &Value) -> Result<Claims, AuthError> {
         let subject = payload.get("sub").and_then(Value::as_str);
         let subject = subject.ok_or_else(|| invalid("the token has no `sub` claim that is a string"))?;
-        let mut claims = Claims { method: "jwt", subject: subject.to_string(), ..Claims::default() };
+        let mut claims = Claims {
+            method: "jwt",
+            subject: subject.to_string(),
+            ..Claims::default()
+        };
         let name = &self.config.permissions_claim;
-        let permissions = if name.starts_with('/') { payload.pointer(name) } else { payload.get(name) };
+        let permissions = if name.starts_with('/') {
+            payload.pointer(name)
+        } else {
+            payload.get(name)
+        };
         for permission in permissions.and_then(Value::as_array).into_iter().flatten() {
             match permission.as_str().and_then(|text| self.parse_permission(text)) {
                 Some((namespace, role)) => self.grant(&mut claims, namespace, role),
@@ -136,12 +158,17 @@ impl Issuer {
 
     /// Grants as much of a role as the issuer may.
     fn grant(&self, claims: &mut Claims, namespace: &str, role: Roles) {
-        let Some(caps) = &self.config.permissions_max else { return grant(claims, namespace, role) };
+        let Some(caps) = &self.config.permissions_max else {
+            return grant(claims, namespace, role);
+        };
         let applies = |name: &str| {
             name == namespace || name == SYSTEM_NAMESPACE || (name == "*" && namespace != SYSTEM_NAMESPACE)
         };
-        let role =
-            role.within(caps.iter().filter(|(name, _)| applies(name)).fold(Roles::NONE, |all, (_, cap)| all | *cap));
+        let role = role.within(
+            caps.iter()
+                .filter(|(name, _)| applies(name))
+                .fold(Roles::NONE, |all, (_, cap)| all | *cap),
+        );
         if role != Roles::NONE {
             grant(claims, namespace, role);
         }
@@ -156,7 +183,9 @@ impl Issuer {
             }
         };
         // Calls that have no namespace are authorized with an empty name, which a permission must not match.
-        role_named(role).filter(|_| !namespace.is_empty()).map(|role| (namespace, role))
+        role_named(role)
+            .filter(|_| !namespace.is_empty())
+            .map(|role| (namespace, role))
     }
 
     /// Refreshes all key sets, but returns as soon as `is_done`. Returns `false` if one could not be refreshed.

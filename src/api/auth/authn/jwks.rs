@@ -48,8 +48,16 @@ impl PublicKey {
 
     fn new(entry: serde_json::Value) -> Option<Self> {
         let jwk: Jwk = serde_json::from_value(entry).ok()?;
-        let signs = jwk.common.public_key_use.as_ref().is_none_or(|usage| *usage == PublicKeyUse::Signature);
-        let verifies = jwk.common.key_operations.as_ref().is_none_or(|all| all.contains(&KeyOperations::Verify));
+        let signs = jwk
+            .common
+            .public_key_use
+            .as_ref()
+            .is_none_or(|usage| *usage == PublicKeyUse::Signature);
+        let verifies = jwk
+            .common
+            .key_operations
+            .as_ref()
+            .is_none_or(|all| all.contains(&KeyOperations::Verify));
         let key = DecodingKey::from_jwk(&jwk).ok()?;
         let mut algorithms = algorithms_for(&jwk.algorithm, &key);
         algorithms.retain(|algorithm| jwk.common.key_algorithm.is_none_or(|only| only == (*algorithm).into()));
@@ -67,7 +75,9 @@ fn algorithms_for(parameters: &AlgorithmParameters, key: &DecodingKey) -> Vec<Al
         // The library panics on a key that is too short.
         AlgorithmParameters::OctetKeyPair(pair)
             if pair.curve == EllipticCurve::Ed25519
-                && key.try_get_as_bytes().is_ok_and(|bytes| bytes.len() == ED25519_KEY_BYTES) =>
+                && key
+                    .try_get_as_bytes()
+                    .is_ok_and(|bytes| bytes.len() == ED25519_KEY_BYTES) =>
         {
             vec![Algorithm::EdDSA]
         }

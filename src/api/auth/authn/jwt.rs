@@ -97,7 +97,12 @@ impl JwtVerifier {
             issuer.claims(&unverified_payload(&token)?)
         };
         let claims = Arc::new(self.tasks.blocking(check).await?);
-        let verified = Verified { claims: Arc::clone(&claims), valid_until, issuer: position, key_generation };
+        let verified = Verified {
+            claims: Arc::clone(&claims),
+            valid_until,
+            issuer: position,
+            key_generation,
+        };
         self.cache.insert(*digest, verified);
         Ok(claims)
     }
@@ -108,7 +113,10 @@ impl JwtVerifier {
             AuthError::Unavailable("too many new tokens are waiting to be verified; retry".to_string())
         };
         let _waiting = self.waiting.try_acquire().map_err(|_| overloaded())?;
-        Arc::clone(&self.threads).acquire_owned().await.map_err(|_| overloaded())
+        Arc::clone(&self.threads)
+            .acquire_owned()
+            .await
+            .map_err(|_| overloaded())
     }
 
     fn issuer_of(&self, payload: &Value) -> Result<(usize, &Arc<Issuer>), AuthError> {
@@ -116,12 +124,18 @@ impl JwtVerifier {
         let name = name.ok_or_else(|| invalid("the token has no `iss` claim that is a string"))?;
         self.issuer(name).ok_or_else(|| {
             let remedy = "it must equal the `issuer` of a [[jwt]] entry, including any trailing slash";
-            invalid(format!("the token's `iss` claim {:?} is not trusted; {remedy}", shorten(name)))
+            invalid(format!(
+                "the token's `iss` claim {:?} is not trusted; {remedy}",
+                shorten(name)
+            ))
         })
     }
 
     fn issuer(&self, name: &str) -> Option<(usize, &Arc<Issuer>)> {
-        self.issuers.iter().enumerate().find(|(_, issuer)| issuer.name() == name)
+        self.issuers
+            .iter()
+            .enumerate()
+            .find(|(_, issuer)| issuer.name() == name)
     }
 }
 
@@ -137,5 +151,8 @@ fn unverified_payload(token: &str) -> Result<Value, AuthError> {
 fn unverified_header(token: &str) -> Result<Header, AuthError> {
     let header = jsonwebtoken::decode_header(token)
         .map_err(|_| invalid("the token's header is malformed, or its `alg` is not supported"))?;
-    Ok(Header { kid: header.kid, ..Header::new(header.alg) })
+    Ok(Header {
+        kid: header.kid,
+        ..Header::new(header.alg)
+    })
 }

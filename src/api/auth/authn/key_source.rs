@@ -41,8 +41,17 @@ struct KeySet {
 impl KeySource {
     /// Creates a source. It starts with the keys of `previous`, so that a reload during an outage loses none.
     pub fn new(location: KeyLocation, previous: Option<&Self>) -> Self {
-        let current = RwLock::new(previous.map(|previous| previous.current.read().clone()).unwrap_or_default());
-        Self { location, current, fetches: Rounds::default(), waiters: Semaphore::new(WAITERS_MAX) }
+        let current = RwLock::new(
+            previous
+                .map(|previous| previous.current.read().clone())
+                .unwrap_or_default(),
+        );
+        Self {
+            location,
+            current,
+            fetches: Rounds::default(),
+            waiters: Semaphore::new(WAITERS_MAX),
+        }
     }
 
     /// Returns a number that grows whenever a key is removed.
@@ -52,7 +61,13 @@ impl KeySource {
 
     /// Returns the keys that `wanted` accepts.
     pub fn keys(&self, wanted: impl Fn(&PublicKey) -> bool) -> Vec<Arc<PublicKey>> {
-        self.current.read().keys.iter().filter(|key| wanted(key)).cloned().collect()
+        self.current
+            .read()
+            .keys
+            .iter()
+            .filter(|key| wanted(key))
+            .cloned()
+            .collect()
     }
 
     /// Asks for a refresh without waiting for it.
@@ -71,13 +86,28 @@ impl KeySource {
         let mut last_error = None;
         loop {
             let fetch = async {
-                let outcome = self.location.fetch(&tasks, &threads).await.and_then(|keys| self.install(&issuer, keys));
-                self.report(&issuer, outcome.err().map(|error| format!("{error:#}")), &mut last_error);
+                let outcome = self
+                    .location
+                    .fetch(&tasks, &threads)
+                    .await
+                    .and_then(|keys| self.install(&issuer, keys));
+                self.report(
+                    &issuer,
+                    outcome.err().map(|error| format!("{error:#}")),
+                    &mut last_error,
+                );
                 last_error.is_none()
             };
             let succeeded = self.fetches.run(fetch).await;
             self.fetches
-                .rest(REFRESH_PAUSE, if succeeded { interval } else { interval.min(RETRY.pause_after(1)) })
+                .rest(
+                    REFRESH_PAUSE,
+                    if succeeded {
+                        interval
+                    } else {
+                        interval.min(RETRY.pause_after(1))
+                    },
+                )
                 .await;
         }
     }
@@ -90,12 +120,18 @@ impl KeySource {
         let mut current = self.current.write();
         let has_removals = current.keys.iter().any(|old| keys.iter().all(|new| new.jwk != old.jwk));
         let has_changed = has_removals || count != current.keys.len();
-        *current = KeySet { generation: current.generation + u64::from(has_removals), keys };
+        *current = KeySet {
+            generation: current.generation + u64::from(has_removals),
+            keys,
+        };
         drop(current);
         if has_changed {
             tracing::info!(issuer, source = %self.location, count, "loaded JWT signing keys");
         }
-        ensure!(count > 0, "the key set has no RSA (2048 bits or more), P-256, P-384 or Ed25519 signing key");
+        ensure!(
+            count > 0,
+            "the key set has no RSA (2048 bits or more), P-256, P-384 or Ed25519 signing key"
+        );
         Ok(())
     }
 

@@ -97,7 +97,10 @@ impl KeyStore {
             AuthError::Unavailable("this node cannot check API keys until it has joined a cluster".to_string())
         })?;
         // Evaluated before the view is read, so that the view is at least as recent as the confirmation.
-        let is_recent = self.confirmed.read().is_some_and(|confirmed| confirmed.elapsed() < staleness_max);
+        let is_recent = self
+            .confirmed
+            .read()
+            .is_some_and(|confirmed| confirmed.elapsed() < staleness_max);
         let waiters = match look_up(&meta.view(), id, digest, now)? {
             Some(claims) if is_recent || planted!(StaleKeyAccepted) => return Ok(claims),
             Some(claims) if allows_stale && self.is_cut_off.load(Ordering::Relaxed) => return Ok(claims),
@@ -117,7 +120,9 @@ impl KeyStore {
 
     /// Notes that the key with this text was accepted.
     pub fn note_use(&self, text: &str, now: UnixNanos) {
-        let Some((view, id)) = self.meta.get().map(Meta::view).zip(api_key::id_of(text)) else { return };
+        let Some((view, id)) = self.meta.get().map(Meta::view).zip(api_key::id_of(text)) else {
+            return;
+        };
         if view.api_keys().get(id).is_some_and(|key| is_use_news(key, now)) {
             self.used.lock().insert(id.to_owned());
         }
@@ -148,7 +153,9 @@ impl KeyStore {
 /// Returns `None` if the view has no key with this id. An error is final even if the view is stale, because a key's
 /// secret never changes and a key never becomes valid again.
 fn look_up(view: &MetaView, id: &str, digest: &Digest, now: UnixNanos) -> Result<Option<Claims>, AuthError> {
-    let Some(key) = view.api_keys().get(id) else { return Ok(None) };
+    let Some(key) = view.api_keys().get(id) else {
+        return Ok(None);
+    };
     if !bool::from(key.digest.as_ref().ct_eq(digest.as_slice())) {
         return Err(unknown(id));
     }
@@ -158,22 +165,32 @@ fn look_up(view: &MetaView, id: &str, digest: &Digest, now: UnixNanos) -> Result
         KeyState::Revoked => ("was revoked", key.revoked),
     };
     let time = format_time(time.unwrap_or_default().seconds);
-    Err(invalid(format!("API key {id} {what} at {time}; create a new one with `bristlecone auth key create`")))
+    Err(invalid(format!(
+        "API key {id} {what} at {time}; create a new one with `bristlecone auth key create`"
+    )))
 }
 
 fn claims_of(view: &MetaView, key: &ApiKey) -> Claims {
     let role = role_named(&key.role).unwrap_or_default();
-    let mut claims = Claims { method: "api-key", subject: format!("{}/{}", key.name, key.id), ..Claims::default() };
+    let mut claims = Claims {
+        method: "api-key",
+        subject: format!("{}/{}", key.name, key.id),
+        ..Claims::default()
+    };
     if key.cluster_wide {
         claims.system = role;
     }
     for namespace in key.namespace_ids.iter().filter_map(|id| view.namespace_by_id(id)) {
         claims.namespaces.insert(namespace.record.name.clone(), role);
-        claims.namespace_ids.insert(namespace.record.name.clone(), namespace.record.id.clone());
+        claims
+            .namespace_ids
+            .insert(namespace.record.name.clone(), namespace.record.id.clone());
     }
     claims
 }
 
 fn unknown(id: &str) -> AuthError {
-    invalid(format!("API key {id} is unknown or has the wrong secret; check that it is for this cluster"))
+    invalid(format!(
+        "API key {id} is unknown or has the wrong secret; check that it is for this cluster"
+    ))
 }

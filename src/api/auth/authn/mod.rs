@@ -75,7 +75,10 @@ struct Policy {
 
 impl Default for ConsoleSettings {
     fn default() -> Self {
-        Self { session_lifetime: SESSION_LIFETIME_DEFAULT, sso: None }
+        Self {
+            session_lifetime: SESSION_LIFETIME_DEFAULT,
+            sso: None,
+        }
     }
 }
 
@@ -88,8 +91,10 @@ impl BuiltinClaimMapper {
     pub async fn start(options: &AuthOptions, clock: Arc<dyn Clock>, tasks: &Tasks) -> anyhow::Result<Arc<Self>> {
         let admin_keys = match options.admin_key_file.clone() {
             Some(path) => {
-                Reloadable::load("admin-keys", vec![path.clone()], tasks, move |files| AdminKeys::read(files, &path))
-                    .await?
+                Reloadable::load("admin-keys", vec![path.clone()], tasks, move |files| {
+                    AdminKeys::read(files, &path)
+                })
+                .await?
             }
             None => Reloadable::fixed(AdminKeys::default()),
         };
@@ -97,7 +102,13 @@ impl BuiltinClaimMapper {
             Some(path) => Policy::watch(path, tasks).await?,
             None => Reloadable::fixed(Policy::start(Config::default(), None, tasks)),
         };
-        Ok(Arc::new(Self { admin_keys, policy, api_keys: Arc::new(KeyStore::new()), clock, tasks: tasks.clone() }))
+        Ok(Arc::new(Self {
+            admin_keys,
+            policy,
+            api_keys: Arc::new(KeyStore::new()),
+            clock,
+            tasks: tasks.clone(),
+        }))
     }
 
     /// Checks an auth configuration and the local files that it names. Blocks the calling thread, but uses no network.
@@ -118,7 +129,8 @@ impl BuiltinClaimMapper {
 
     /// Starts to accept the cluster's API keys. Call it once, when the node has joined its cluster.
     pub fn attach(&self, meta: Meta) {
-        self.tasks.spawn_service("API key freshness", Arc::clone(&self.api_keys).attach(meta));
+        self.tasks
+            .spawn_service("API key freshness", Arc::clone(&self.api_keys).attach(meta));
     }
 
     /// Returns the console's settings that are in effect.
@@ -134,8 +146,13 @@ impl BuiltinClaimMapper {
         }
         let (policy, now) = (self.policy.current(), self.clock.wall());
         if token.starts_with(api_key::PREFIX) {
-            let claims = self.api_keys.claims(token, &digest, now, policy.key_staleness_max, allows_stale_key);
-            return claims.await.map(Arc::new).inspect(|_| self.api_keys.note_use(token, now));
+            let claims = self
+                .api_keys
+                .claims(token, &digest, now, policy.key_staleness_max, allows_stale_key);
+            return claims
+                .await
+                .map(Arc::new)
+                .inspect(|_| self.api_keys.note_use(token, now));
         }
         policy.jwt.claims(token, &digest, timestamp(now).seconds).await
     }
@@ -147,7 +164,10 @@ impl BuiltinClaimMapper {
             let message = format!("the client certificate expired at {expired}; reconnect with a renewed one");
             return Err(AuthError::Unavailable(message));
         }
-        Ok(Arc::new(certificate::claims(&self.policy.current().certificates, certificate)))
+        Ok(Arc::new(certificate::claims(
+            &self.policy.current().certificates,
+            certificate,
+        )))
     }
 }
 
@@ -178,14 +198,30 @@ impl Policy {
     }
 
     fn start(config: Config, previous: Option<&JwtVerifier>, tasks: &Tasks) -> Self {
-        let Config { issuers, certificates, key_staleness_max, session_lifetime, sso } = config;
-        let console = ConsoleSettings { session_lifetime, sso: sso.map(|sso| Arc::new(SsoClient::new(sso, tasks))) };
-        Self { jwt: Arc::new(JwtVerifier::start(issuers, previous, tasks)), certificates, key_staleness_max, console }
+        let Config {
+            issuers,
+            certificates,
+            key_staleness_max,
+            session_lifetime,
+            sso,
+        } = config;
+        let console = ConsoleSettings {
+            session_lifetime,
+            sso: sso.map(|sso| Arc::new(SsoClient::new(sso, tasks))),
+        };
+        Self {
+            jwt: Arc::new(JwtVerifier::start(issuers, previous, tasks)),
+            certificates,
+            key_staleness_max,
+            console,
+        }
     }
 }
 
 fn bearer_token(header: &str) -> Result<&str, AuthError> {
-    let token = header.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+    let token = header
+        .split_once(' ')
+        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
     let token = token.map(|(_, token)| token.trim()).filter(|token| !token.is_empty());
     token.ok_or_else(|| invalid("the authorization header must be `Bearer` followed by a JWT or a key"))
 }

@@ -28,18 +28,23 @@ impl Claims {
 
 /// Returns the role that `word` names. As in Temporal, case is ignored.
 pub(super) fn role_named(word: &str) -> Option<Roles> {
-    ROLE_WORDS.iter().find(|(known, _)| known.eq_ignore_ascii_case(word)).map(|(_, role)| *role)
+    ROLE_WORDS
+        .iter()
+        .find(|(known, _)| known.eq_ignore_ascii_case(word))
+        .map(|(_, role)| *role)
 }
 
 /// Like [`role_named`], for roles that an operator assigns. Rejects `worker`, which would silently allow nothing.
 pub(super) fn assignable_role(word: &str) -> Result<Roles, String> {
     match role_named(word) {
-        Some(Roles::WORKER) => {
-            Err("the worker role allows nothing, as in Temporal; give workers the tasks role, or the write role"
-                .to_string())
-        }
+        Some(Roles::WORKER) => Err(
+            "the worker role allows nothing, as in Temporal; give workers the tasks role, or the write role"
+                .to_string(),
+        ),
         Some(role) => Ok(role),
-        None => Err(format!("{word:?} is not a role; use read, write, admin, tasks or metrics")),
+        None => Err(format!(
+            "{word:?} is not a role; use read, write, admin, tasks or metrics"
+        )),
     }
 }
 

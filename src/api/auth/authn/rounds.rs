@@ -36,7 +36,9 @@ impl Rounds {
     pub async fn wait(&self, waiters: &Semaphore, is_done: impl Fn() -> bool) -> bool {
         let too_old = self.started.load(Ordering::SeqCst);
         self.request();
-        let Ok(_permit) = waiters.try_acquire() else { return false };
+        let Ok(_permit) = waiters.try_acquire() else {
+            return false;
+        };
         let mut ended = self.ended.subscribe();
         let waited = timeout(WAIT_MAX, ended.wait_for(|(number, _)| *number > too_old || is_done())).await;
         let succeeded = waited.is_ok_and(|ended| ended.is_ok_and(|ended| ended.1));
@@ -83,6 +85,9 @@ mod tests {
             calls = join_all([50, 200, 300, 400, 5_000].map(call)) => calls,
             never = task => never,
         };
-        assert_eq!(calls, [(true, 1_200), (true, 1_200), (true, 1_200), (false, 400), (true, 5_100)]);
+        assert_eq!(
+            calls,
+            [(true, 1_200), (true, 1_200), (true, 1_200), (false, 400), (true, 5_100)]
+        );
     }
 }

@@ -104,14 +104,21 @@ impl SsoEntry {
             "redirect-uri must be the console's address followed by {CALLBACK_PATH}"
         );
         for name in RESERVED_PARAMETERS {
-            ensure!(!self.parameters.contains_key(name), "parameters must not have {name}, which the console sets");
+            ensure!(
+                !self.parameters.contains_key(name),
+                "parameters must not have {name}, which the console sets"
+            );
         }
         self.client_secret_file = self.client_secret_file.map(|path| dir.join(path));
         self.client_secret_file.as_deref().map(read_secret).transpose()?;
         if !self.scopes.iter().any(|scope| scope == "openid") {
             self.scopes.insert(0, "openid".to_owned());
         }
-        Ok(SsoConfig { entry: self, redirect, discovery })
+        Ok(SsoConfig {
+            entry: self,
+            redirect,
+            discovery,
+        })
     }
 }
 
@@ -146,8 +153,13 @@ impl SsoClient {
         let response = within_timeout("request a token", self.request_token(&provider, code, verifier)).await;
         let response = response.ok_or_else(unreachable_provider)?;
         if let Some(error) = &response.error {
-            let (error, detail) = (shorten(error), shorten(response.error_description.as_deref().unwrap_or_default()));
-            return Err(invalid(format!("the identity provider issued no token: {error} ({detail})")));
+            let (error, detail) = (
+                shorten(error),
+                shorten(response.error_description.as_deref().unwrap_or_default()),
+            );
+            return Err(invalid(format!(
+                "the identity provider issued no token: {error} ({detail})"
+            )));
         }
         let token = match self.config.entry.token {
             TokenKind::Access => response.access_token,
@@ -173,7 +185,13 @@ impl SsoClient {
 
     pub(super) fn new(config: SsoConfig, tasks: &Tasks) -> Self {
         let (exchanges, threads) = (Semaphore::new(EXCHANGES_MAX), Arc::new(Semaphore::new(1)));
-        Self { config, discovered: Mutex::default(), exchanges, threads, tasks: tasks.clone() }
+        Self {
+            config,
+            discovered: Mutex::default(),
+            exchanges,
+            threads,
+            tasks: tasks.clone(),
+        }
     }
 
     async fn provider(&self) -> Result<Arc<Provider>, AuthError> {
@@ -181,10 +199,17 @@ impl SsoClient {
         if discovered.as_ref().is_none_or(|(_, until)| *until <= Instant::now()) {
             let discovery = self.config.discovery.provider(&self.tasks, &self.threads);
             let provider = within_timeout("discover the identity provider", discovery).await;
-            let age_max = if provider.is_some() { DISCOVERY_AGE_MAX } else { DISCOVERY_RETRY_DELAY };
+            let age_max = if provider.is_some() {
+                DISCOVERY_AGE_MAX
+            } else {
+                DISCOVERY_RETRY_DELAY
+            };
             *discovered = Some((provider.map(Arc::new), Instant::now() + age_max));
         }
-        discovered.as_ref().and_then(|(provider, _)| provider.clone()).ok_or_else(unreachable_provider)
+        discovered
+            .as_ref()
+            .and_then(|(provider, _)| provider.clone())
+            .ok_or_else(unreachable_provider)
     }
 
     async fn request_token(&self, provider: &Provider, code: &str, verifier: &str) -> anyhow::Result<TokenResponse> {
@@ -198,7 +223,12 @@ impl SsoClient {
             ("redirect_uri", entry.redirect_uri.as_str()),
         ];
         // RFC 8707 repeats the resource in this request.
-        form.extend(entry.parameters.get("resource").map(|resource| ("resource", resource.as_str())));
+        form.extend(
+            entry
+                .parameters
+                .get("resource")
+                .map(|resource| ("resource", resource.as_str())),
+        );
         match secret.as_deref() {
             Some(secret) if provider.accepts_basic_auth => {
                 // RFC 6749, section 2.3.1.
@@ -208,20 +238,29 @@ impl SsoClient {
             Some(secret) => form.extend([("client_id", entry.client_id.as_str()), ("client_secret", secret)]),
             None => form.push(("client_id", entry.client_id.as_str())),
         }
-        let body = form_urlencoded::Serializer::new(String::new()).extend_pairs(form).finish();
+        let body = form_urlencoded::Serializer::new(String::new())
+            .extend_pairs(form)
+            .finish();
         let request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
         let response = request.header(ACCEPT, "application/json").body(body).send().await?;
         let status = response.status();
         // The parser's own message could quote a token.
-        let parsed = serde_json::from_slice(&read_body(response).await?).ok().filter(|_| !status.is_server_error());
+        let parsed = serde_json::from_slice(&read_body(response).await?)
+            .ok()
+            .filter(|_| !status.is_server_error());
         parsed.with_context(|| format!("{} returned {status} and no token", provider.token_endpoint))
     }
 
     /// Reads the secret for each exchange, so that its file needs no reloading.
     async fn secret(&self) -> anyhow::Result<Option<String>> {
-        let Some(path) = self.config.entry.client_secret_file.clone() else { return Ok(None) };
+        let Some(path) = self.config.entry.client_secret_file.clone() else {
+            return Ok(None);
+        };
         let permit = Arc::clone(&self.threads).acquire_owned().await?;
-        self.tasks.blocking(move || (read_secret(&path), permit).0).await.map(Some)
+        self.tasks
+            .blocking(move || (read_secret(&path), permit).0)
+            .await
+            .map(Some)
     }
 }
 
@@ -229,7 +268,9 @@ impl SsoClient {
 async fn within_timeout<T>(operation: &str, request: impl Future<Output = anyhow::Result<T>>) -> Option<T> {
     let outcome = timeout(REQUEST_TIMEOUT, request).await;
     let outcome = outcome.unwrap_or_else(|_| Err(anyhow!("timed out after {REQUEST_TIMEOUT:?}")));
-    outcome.inspect_err(|error| tracing::warn!("console sign-in: failed to {operation}: {error:#}")).ok()
+    outcome
+        .inspect_err(|error| tracing::warn!("console sign-in: failed to {operation}: {error:#}"))
+        .ok()
 }
 
 fn unreachable_provider() -> AuthError {
@@ -239,6 +280,10 @@ fn unreachable_provider() -> AuthError {
 fn read_secret(path: &Path) -> anyhow::Result<String> {
     let secret =
         bristlecone_base::config::read_file(path).with_context(|| format!("client-secret-file {}", path.display()))?;
-    ensure!(!secret.trim().is_empty(), "client-secret-file {} is empty", path.display());
+    ensure!(
+        !secret.trim().is_empty(),
+        "client-secret-file {} is empty",
+        path.display()
+    );
     Ok(secret.trim().to_owned())
 }

@@ -70,7 +70,12 @@ impl Generations {
             self.older = std::mem::take(&mut self.newer);
             self.newer_bytes = 0;
         }
-        let namespaces: usize = verified.claims.namespaces.keys().map(|name| NAMESPACE_BYTES + name.len()).sum();
+        let namespaces: usize = verified
+            .claims
+            .namespaces
+            .keys()
+            .map(|name| NAMESPACE_BYTES + name.len())
+            .sum();
         self.newer_bytes += ENTRY_BYTES + verified.claims.subject.len() + namespaces;
         self.newer.insert(digest, verified);
     }
@@ -84,7 +89,12 @@ mod tests {
     #[test]
     fn evicts_unused_tokens_and_keeps_those_in_use() {
         let cache = TokenCache::default();
-        let verified = Verified { claims: Arc::default(), valid_until: 0, issuer: 0, key_generation: 0 };
+        let verified = Verified {
+            claims: Arc::default(),
+            valid_until: 0,
+            issuer: 0,
+            key_generation: 0,
+        };
         cache.insert(digest("used"), verified.clone());
         for number in 0..=2 * GENERATION_BYTES_MAX / ENTRY_BYTES {
             cache.insert(digest(&number.to_string()), verified.clone());

@@ -13,19 +13,32 @@ pub(crate) async fn archive_status(admin: &Admin, request: ArchiveStatusRequest)
     let cluster = cluster_status(admin, ClusterStatusRequest::default()).await?;
     let view = admin.meta.view();
     let mut namespaces: Vec<NamespaceArchive> = match request.namespace.as_str() {
-        "" => view.namespaces().map(|entry| settings(&entry.record)).filter(has_uri).collect(),
-        name => vec![settings(&view.namespace(name).ok_or_else(|| errors::namespace_not_found(name))?.record)],
+        "" => view
+            .namespaces()
+            .map(|entry| settings(&entry.record))
+            .filter(has_uri)
+            .collect(),
+        name => vec![settings(
+            &view
+                .namespace(name)
+                .ok_or_else(|| errors::namespace_not_found(name))?
+                .record,
+        )],
     };
     namespaces.sort_by(|a, b| a.namespace.cmp(&b.namespace));
     // Keyed by group, because two nodes may report the same shard during a failover.
     let leaders: BTreeMap<u64, (u64, &ShardStatus)> = (cluster.nodes.iter())
         .flat_map(|(node_id, node)| node.shards.iter().map(|shard| (shard.group_id, (*node_id, shard))))
         .collect();
-    let mut by_id: BTreeMap<String, &mut NamespaceArchive> =
-        namespaces.iter_mut().map(|namespace| (namespace.namespace_id.clone(), namespace)).collect();
+    let mut by_id: BTreeMap<String, &mut NamespaceArchive> = namespaces
+        .iter_mut()
+        .map(|namespace| (namespace.namespace_id.clone(), namespace))
+        .collect();
     for (node_id, shard) in leaders.values() {
         for backlog in &shard.archive_backlogs {
-            let Some(namespace) = by_id.get_mut(&backlog.namespace_id) else { continue };
+            let Some(namespace) = by_id.get_mut(&backlog.namespace_id) else {
+                continue;
+            };
             namespace.backlog += backlog.runs;
             namespace.oldest_age_ms = namespace.oldest_age_ms.max(backlog.oldest_age_ms);
             if !backlog.error.is_empty() {
@@ -35,11 +48,28 @@ pub(crate) async fn archive_status(admin: &Admin, request: ArchiveStatusRequest)
     }
     // A shard splits before the map shows it, and from then on its backlog lacks the child's.
     let children = cluster.shards.iter().filter_map(|shard| shard.current_split.as_ref());
-    let groups = cluster.shards.iter().map(|shard| shard.group_id).chain(children.map(|split| split.child_group_id));
-    let is_counted = |group_id: &u64| leaders.get(group_id).is_some_and(|(_, shard)| shard.archive_backlogs_complete);
+    let groups = cluster
+        .shards
+        .iter()
+        .map(|shard| shard.group_id)
+        .chain(children.map(|split| split.child_group_id));
+    let is_counted = |group_id: &u64| {
+        leaders
+            .get(group_id)
+            .is_some_and(|(_, shard)| shard.archive_backlogs_complete)
+    };
     let missing_shards = groups.filter(|group_id| !is_counted(group_id)).collect();
-    let default_uri = admin.control.archives().default_uri().map(ToString::to_string).unwrap_or_default();
-    Ok(ArchiveStatusResponse { namespaces, default_uri, missing_shards })
+    let default_uri = admin
+        .control
+        .archives()
+        .default_uri()
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    Ok(ArchiveStatusResponse {
+        namespaces,
+        default_uri,
+        missing_shards,
+    })
 }
 
 pub(super) fn settings(namespace: &record::Namespace) -> NamespaceArchive {

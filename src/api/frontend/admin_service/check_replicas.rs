@@ -17,13 +17,19 @@ pub(crate) async fn check_replicas(
     request: CheckReplicasRequest,
     deadline: Instant,
 ) -> Result<CheckReplicasResponse> {
-    let range = KeyRange { start: request.start, ..KeyRange::all() };
+    let range = KeyRange {
+        start: request.start,
+        ..KeyRange::all()
+    };
     let mut comparison = admin.control.compare_replicas(request.group_id, range)?;
     let started = Instant::now();
     while !comparison.is_done() && started.elapsed() < WORK_PER_CALL {
         let step = timeout_at(deadline, comparison.step()).await;
         if let Some(generation) = comparison.overtaken_generation() {
-            if admin.await_split(request.group_id, generation, deadline.min(Instant::now() + RETRY_TIME)).await {
+            if admin
+                .await_split(request.group_id, generation, deadline.min(Instant::now() + RETRY_TIME))
+                .await
+            {
                 // The client's next call continues with the lower half.
                 break;
             }

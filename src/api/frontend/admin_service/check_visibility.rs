@@ -18,8 +18,15 @@ pub(crate) async fn check_visibility(
     request: CheckVisibilityRequest,
     deadline: Instant,
 ) -> Result<CheckVisibilityResponse> {
-    let CheckVisibilityRequest { namespace, slot, rebuild, unfinished } = request;
-    let first = Slot::try_from(slot).ok().filter(|slot| *slot < SLOTS + Slot::from(!unfinished.is_empty()));
+    let CheckVisibilityRequest {
+        namespace,
+        slot,
+        rebuild,
+        unfinished,
+    } = request;
+    let first = Slot::try_from(slot)
+        .ok()
+        .filter(|slot| *slot < SLOTS + Slot::from(!unfinished.is_empty()));
     let first = first.ok_or_else(|| reply::invalid_argument(format!("the slot must be less than {SLOTS}")))?;
     let namespace_id = if namespace.is_empty() {
         String::new()
@@ -27,10 +34,26 @@ pub(crate) async fn check_visibility(
         admin.meta.catch_up().await?;
         let view = admin.meta.view();
         let known = view.namespace(&namespace);
-        known.ok_or_else(|| reply::not_found(format!("there is no namespace {namespace}")))?.record.id.clone()
+        known
+            .ok_or_else(|| reply::not_found(format!("there is no namespace {namespace}")))?
+            .record
+            .id
+            .clone()
     };
-    let (mut position, by) =
-        (AuditPosition { next_slot: first, unfinished }, deadline.min(Instant::now() + WORK_PER_CALL));
-    let slots = admin.visibility.audit_visibility(&namespace_id, &mut position, rebuild, by, deadline).await?;
-    Ok(CheckVisibilityResponse { slots, next_slot: position.next_slot.into(), unfinished: position.unfinished })
+    let (mut position, by) = (
+        AuditPosition {
+            next_slot: first,
+            unfinished,
+        },
+        deadline.min(Instant::now() + WORK_PER_CALL),
+    );
+    let slots = admin
+        .visibility
+        .audit_visibility(&namespace_id, &mut position, rebuild, by, deadline)
+        .await?;
+    Ok(CheckVisibilityResponse {
+        slots,
+        next_slot: position.next_slot.into(),
+        unfinished: position.unfinished,
+    })
 }

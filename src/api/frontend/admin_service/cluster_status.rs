@@ -52,9 +52,15 @@ struct Report {
 
 pub(crate) async fn cluster_status(admin: &Admin, request: ClusterStatusRequest) -> Result<ClusterStatusResponse> {
     admin.await_first_metadata().await?;
-    let StatusReports { ordinary, periodic, history } = &*admin.reports;
+    let StatusReports {
+        ordinary,
+        periodic,
+        history,
+    } = &*admin.reports;
     let report: Arc<Report> = if request.overview || request.statistics_since.is_some() {
-        periodic.recent(PERIODIC_AGE_MAX, || collect(admin, Some(history))).await
+        periodic
+            .recent(PERIODIC_AGE_MAX, || collect(admin, Some(history)))
+            .await
     } else {
         ordinary.next(|| collect(admin, None)).await
     };
@@ -111,7 +117,11 @@ async fn collect(admin: &Admin, history: Option<&Mutex<History>>) -> Report {
     let overview = cluster_status::summarize(&conclusions, &status, is_archiving(&view));
     status.problems = conclusions.findings;
     status.survives = conclusions.survives;
-    Report { asked, status, overview }
+    Report {
+        asked,
+        status,
+        overview,
+    }
 }
 
 async fn ask(
@@ -119,7 +129,9 @@ async fn ask(
     node_id: u64,
     history: Option<&Mutex<History>>,
 ) -> std::result::Result<StatusReply, String> {
-    let request = StatusRequest { samples_from: history.map(|history| history.lock().cursor(node_id)) };
+    let request = StatusRequest {
+        samples_from: history.map(|history| history.lock().cursor(node_id)),
+    };
     let mut reply = admin.control.ask_status(node_id, request, STATUS_TIMEOUT).await?;
     if let (Some(history), Some(samples)) = (history, reply.samples.take()) {
         history.lock().add(node_id, samples);
@@ -130,7 +142,10 @@ async fn ask(
 fn backup_summary(backup: &BackupStatusResponse) -> Option<BackupSummary> {
     let state = backup.state.as_ref().filter(|state| state.target.is_some())?;
     let current_as_of = current_as_of(state, &backup.nodes).map(timestamp);
-    Some(BackupSummary { is_scheduled: state.schedule.is_some(), current_as_of })
+    Some(BackupSummary {
+        is_scheduled: state.schedule.is_some(),
+        current_as_of,
+    })
 }
 
 fn is_archiving(view: &MetaView) -> bool {

@@ -51,16 +51,40 @@ pub(crate) async fn set_concurrency_limit(
         workflow_type,
     } = request;
     check_keys(key_max.keys())?;
-    match queue_max.into_iter().chain(key_default_max).chain(key_max.values().copied()).max() {
-        None => return Err(reply::invalid_argument("set a limit for the queue, for every key, or for a named key")),
+    match queue_max
+        .into_iter()
+        .chain(key_default_max)
+        .chain(key_max.values().copied())
+        .max()
+    {
+        None => {
+            return Err(reply::invalid_argument(
+                "set a limit for the queue, for every key, or for a named key",
+            ));
+        }
         Some(0..=RUNNING_MAX) => {}
-        Some(_) => return Err(reply::invalid_argument(format!("a concurrency limit must be at most {RUNNING_MAX}"))),
+        Some(_) => {
+            return Err(reply::invalid_argument(format!(
+                "a concurrency limit must be at most {RUNNING_MAX}"
+            )));
+        }
     }
-    let set = ConcurrencyLimit { queue_max, key_default_max, key_max, ..signed(caller.as_deref(), reason)? };
+    let set = ConcurrencyLimit {
+        queue_max,
+        key_default_max,
+        key_max,
+        ..signed(caller.as_deref(), reason)?
+    };
     let queue = queue_key(frontend, &namespace, task_queue, workflow_type.as_deref())?;
     let workflow_type = workflow_type.unwrap_or_default();
-    let change = ChangeConcurrencyLimit { set: Some(set), workflow_type, ..ChangeConcurrencyLimit::default() };
-    Ok(SetConcurrencyLimitResponse { limit: commit(admin, queue, change, deadline).await? })
+    let change = ChangeConcurrencyLimit {
+        set: Some(set),
+        workflow_type,
+        ..ChangeConcurrencyLimit::default()
+    };
+    Ok(SetConcurrencyLimitResponse {
+        limit: commit(admin, queue, change, deadline).await?,
+    })
 }
 
 pub(crate) async fn unset_concurrency_limit(
@@ -72,7 +96,9 @@ pub(crate) async fn unset_concurrency_limit(
 ) -> Result<UnsetConcurrencyLimitResponse> {
     check_keys(request.keys.iter())?;
     if request.all == (request.queue_max || request.key_default_max || !request.keys.is_empty()) {
-        return Err(reply::invalid_argument("select either all limits, or the limits to remove"));
+        return Err(reply::invalid_argument(
+            "select either all limits, or the limits to remove",
+        ));
     }
     let change = ChangeConcurrencyLimit {
         set: Some(signed(caller.as_deref(), request.reason)?),
@@ -85,7 +111,9 @@ pub(crate) async fn unset_concurrency_limit(
     };
     let workflow_type = request.workflow_type.as_deref();
     let queue = queue_key(frontend, &request.namespace, request.task_queue, workflow_type)?;
-    Ok(UnsetConcurrencyLimitResponse { limit: commit(admin, queue, change, deadline).await? })
+    Ok(UnsetConcurrencyLimitResponse {
+        limit: commit(admin, queue, change, deadline).await?,
+    })
 }
 
 pub(crate) async fn describe_concurrency_limit(
@@ -93,18 +121,30 @@ pub(crate) async fn describe_concurrency_limit(
     frontend: &Frontend,
     request: DescribeConcurrencyLimitRequest,
 ) -> Result<DescribeConcurrencyLimitResponse> {
-    let DescribeConcurrencyLimitRequest { namespace, task_queue, fairness_keys, workflow_type } = request;
+    let DescribeConcurrencyLimitRequest {
+        namespace,
+        task_queue,
+        fairness_keys,
+        workflow_type,
+    } = request;
     check_keys(fairness_keys.iter())?;
     let queue = queue_key(frontend, &namespace, task_queue, workflow_type.as_deref())?;
     let keys_max = if fairness_keys.is_empty() { KEYS_DESCRIBED } else { 0 };
     let workflow_types = Vec::from_iter(workflow_type);
-    let request = DescribeLimits { queues: vec![queue], fairness_keys, keys_max, workflow_types };
+    let request = DescribeLimits {
+        queues: vec![queue],
+        fairness_keys,
+        keys_max,
+        workflow_types,
+    };
     let described = if request.workflow_types.is_empty() {
         describe(admin, request).await
     } else {
         describe_workflows(admin, request).await
     };
-    Ok(DescribeConcurrencyLimitResponse { queue: described.into_iter().next() })
+    Ok(DescribeConcurrencyLimitResponse {
+        queue: described.into_iter().next(),
+    })
 }
 
 pub(crate) async fn list_concurrency_limits(
@@ -116,14 +156,21 @@ pub(crate) async fn list_concurrency_limits(
     let view = admin.meta.view();
     let page = Page::after(view.concurrency_limits(), &id, &request.next_page_token)?;
     let key = |name: &str| matching::LimitedQueue::new(&id, name).key();
-    let of_queues = DescribeLimits { queues: page.queues.into_iter().map(key).collect(), ..DescribeLimits::default() };
+    let of_queues = DescribeLimits {
+        queues: page.queues.into_iter().map(key).collect(),
+        ..DescribeLimits::default()
+    };
     let of_workflows = DescribeLimits {
         queues: vec![key(start_queue::QUEUE)],
         workflow_types: page.workflow_types.into_iter().map(str::to_owned).collect(),
         ..DescribeLimits::default()
     };
     let (queues, workflows) = tokio::join!(describe(admin, of_queues), describe_workflows(admin, of_workflows));
-    Ok(ListConcurrencyLimitsResponse { queues, workflows, next_page_token: page.next_token.into() })
+    Ok(ListConcurrencyLimitsResponse {
+        queues,
+        workflows,
+        next_page_token: page.next_token.into(),
+    })
 }
 
 async fn commit(
@@ -134,7 +181,10 @@ async fn commit(
 ) -> Result<Option<ConcurrencyLimit>> {
     let namespace_id = queue.namespace_id.clone();
     let workflow_type = (queue.name == start_queue::QUEUE).then(|| change.workflow_type.clone());
-    let change = meta_call::Kind::ChangeConcurrencyLimit(ChangeConcurrencyLimit { queue: Some(queue), ..change });
+    let change = meta_call::Kind::ChangeConcurrencyLimit(ChangeConcurrencyLimit {
+        queue: Some(queue),
+        ..change
+    });
     let limit = admin.meta.call(change, deadline).await?.concurrency_limit;
     enforce_concurrency_limits(&admin.namespace_data, &namespace_id, deadline).await?;
     Ok(match workflow_type {
@@ -149,10 +199,12 @@ pub(crate) async fn enforce_concurrency_limits(
     namespace_id: &str,
     deadline: Instant,
 ) -> Result<()> {
-    data.fence_shards(namespace_id, deadline).await.map_err(|mut rejection| {
-        rejection.message = format!("the change is saved but may not be in force yet: {}", rejection.message);
-        rejection
-    })
+    data.fence_shards(namespace_id, deadline)
+        .await
+        .map_err(|mut rejection| {
+            rejection.message = format!("the change is saved but may not be in force yet: {}", rejection.message);
+            rejection
+        })
 }
 
 /// Describes those of the requested queues that have a limit.
@@ -161,10 +213,16 @@ async fn describe(admin: &Admin, mut request: DescribeLimits) -> Vec<LimitedQueu
     let limits = view.concurrency_limits();
     request.queues.retain(|queue| limits.of_queue(queue).is_some());
     let queues = request.queues.clone();
-    let mut statuses = admin.dispatcher.describe_limits(request, Instant::now() + 2 * STATUS_TIMEOUT).await;
+    let mut statuses = admin
+        .dispatcher
+        .describe_limits(request, Instant::now() + 2 * STATUS_TIMEOUT)
+        .await;
     let described = queues.into_iter().map(|queue| LimitedQueue {
         limit: limits.of_queue(&queue).map(|limit| (**limit).clone()),
-        silent_broker: statuses.get(&queue.name).and_then(|status| status.as_ref().err().copied()).unwrap_or(0),
+        silent_broker: statuses
+            .get(&queue.name)
+            .and_then(|status| status.as_ref().err().copied())
+            .unwrap_or(0),
         status: statuses.remove(&queue.name).and_then(std::result::Result::ok),
         task_queue: queue.name,
         workflow_type: None,
@@ -175,13 +233,21 @@ async fn describe(admin: &Admin, mut request: DescribeLimits) -> Vec<LimitedQueu
 /// Describes those of the requested workflow types that have a limit. The request has one start queue.
 async fn describe_workflows(admin: &Admin, mut request: DescribeLimits) -> Vec<LimitedQueue> {
     let view = admin.meta.view();
-    let limits = request.queues.first().and_then(|queue| view.concurrency_limits().of_queue(queue));
-    let Some(limits) = limits.map(|limits| &limits.workflow_types) else { return Vec::new() };
+    let limits = request
+        .queues
+        .first()
+        .and_then(|queue| view.concurrency_limits().of_queue(queue));
+    let Some(limits) = limits.map(|limits| &limits.workflow_types) else {
+        return Vec::new();
+    };
     request.workflow_types.retain(|name| limits.contains_key(name));
     let names = request.workflow_types.clone();
     let deadline = Instant::now() + 2 * STATUS_TIMEOUT;
     let statuses = admin.dispatcher.describe_workflow_limits(request, deadline).await;
-    let (silent_broker, mut statuses) = (statuses.as_ref().err().copied().unwrap_or(0), statuses.into_iter().flatten());
+    let (silent_broker, mut statuses) = (
+        statuses.as_ref().err().copied().unwrap_or(0),
+        statuses.into_iter().flatten(),
+    );
     let described = names.into_iter().map(|name| LimitedQueue {
         limit: limits.get(&name).cloned(),
         status: statuses.next(),
@@ -202,9 +268,18 @@ fn queue_key(frontend: &Frontend, namespace: &str, name: String, workflow_type: 
         }
         return Ok(matching::LimitedQueue::new(&frontend.namespace(namespace)?.record.id, start_queue::QUEUE).key());
     }
-    let name = check::task_queue(Some(&TaskQueue { name, ..TaskQueue::default() }), &Limits::default())?.name;
+    let name = check::task_queue(
+        Some(&TaskQueue {
+            name,
+            ..TaskQueue::default()
+        }),
+        &Limits::default(),
+    )?
+    .name;
     if name == INTERNAL_TASK_QUEUE {
-        return Err(reply::invalid_argument(format!("the internal task queue {name} cannot have a concurrency limit")));
+        return Err(reply::invalid_argument(format!(
+            "the internal task queue {name} cannot have a concurrency limit"
+        )));
     }
     Ok(matching::LimitedQueue::new(&frontend.namespace(namespace)?.record.id, &name).key())
 }
@@ -215,7 +290,11 @@ fn signed(caller: Option<&Claims>, reason: String) -> Result<ConcurrencyLimit> {
         let text = format!("the reason must be at most {REASON_BYTES_MAX} bytes, without control characters");
         return Err(reply::invalid_argument(text));
     }
-    Ok(ConcurrencyLimit { updated_by: caller.map(creator).unwrap_or_default(), reason, ..ConcurrencyLimit::default() })
+    Ok(ConcurrencyLimit {
+        updated_by: caller.map(creator).unwrap_or_default(),
+        reason,
+        ..ConcurrencyLimit::default()
+    })
 }
 
 fn check_keys<'a>(mut keys: impl ExactSizeIterator<Item = &'a String>) -> Result<()> {

@@ -16,7 +16,10 @@ pub(crate) async fn configure_cluster(
     let change = request.change.unwrap_or_default();
     let cluster = admin.retry(deadline, || apply(admin, change.clone(), deadline)).await?;
     let placement = Some(placement::settings(&cluster));
-    Ok(ConfigureClusterResponse { replication_factor: cluster.replication_factor, placement })
+    Ok(ConfigureClusterResponse {
+        replication_factor: cluster.replication_factor,
+        placement,
+    })
 }
 
 async fn apply(admin: &Admin, change: ConfigurePlacement, deadline: Instant) -> Result<Cluster> {
@@ -31,5 +34,10 @@ async fn apply(admin: &Admin, change: ConfigurePlacement, deadline: Instant) -> 
     if let Some(factor) = change.replication_factor.filter(is_raised) {
         admin.check_space(Proposal::Factor(factor)).await?;
     }
-    Ok(admin.meta.call(meta_call::Kind::ConfigurePlacement(change), deadline).await?.cluster.unwrap_or_default())
+    Ok(admin
+        .meta
+        .call(meta_call::Kind::ConfigurePlacement(change), deadline)
+        .await?
+        .cluster
+        .unwrap_or_default())
 }

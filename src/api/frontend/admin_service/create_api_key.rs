@@ -33,8 +33,11 @@ pub(crate) async fn create_api_key(
     validate(&request).map_err(reply::invalid_argument)?;
     admin.meta.catch_up().await?;
     let view = admin.meta.view();
-    let namespace_ids: Result<BTreeSet<String>> =
-        request.namespaces.iter().map(|name| namespace_id(&view, name)).collect();
+    let namespace_ids: Result<BTreeSet<String>> = request
+        .namespaces
+        .iter()
+        .map(|name| namespace_id(&view, name))
+        .collect();
     let key = ApiKey {
         id: request.id,
         name: request.name,
@@ -47,9 +50,14 @@ pub(crate) async fn create_api_key(
         ..ApiKey::default()
     };
     let ttl = request.ttl.unwrap_or(duration(TTL_DAYS_DEFAULT * DAY_NANOS));
-    let change = meta_call::Kind::CreateApiKey(CreateApiKey { key: Some(key), ttl: Some(ttl) });
+    let change = meta_call::Kind::CreateApiKey(CreateApiKey {
+        key: Some(key),
+        ttl: Some(ttl),
+    });
     let created = admin.meta.call(change, deadline).await?.api_key;
-    Ok(CreateApiKeyResponse { key: created.map(|key| describe(admin, &view, &key)) })
+    Ok(CreateApiKeyResponse {
+        key: created.map(|key| describe(admin, &view, &key)),
+    })
 }
 
 fn validate(request: &CreateApiKeyRequest) -> std::result::Result<(), String> {
@@ -57,11 +65,15 @@ fn validate(request: &CreateApiKeyRequest) -> std::result::Result<(), String> {
         return Err("the id must be 16 hexadecimal digits, and the digest must be 32 bytes".to_string());
     }
     if request.name.is_empty() || request.name.len() > NAME_BYTES_MAX || request.name.contains(char::is_control) {
-        return Err(format!("the key's name must be 1 to {NAME_BYTES_MAX} bytes, without control characters"));
+        return Err(format!(
+            "the key's name must be 1 to {NAME_BYTES_MAX} bytes, without control characters"
+        ));
     }
     api_key::check_role(&request.role)?;
     if request.cluster_wide != request.namespaces.is_empty() || request.namespaces.len() > NAMESPACES_MAX {
-        return Err(format!("a key is either for the whole cluster or for 1 to {NAMESPACES_MAX} namespaces"));
+        return Err(format!(
+            "a key is either for the whole cluster or for 1 to {NAMESPACES_MAX} namespaces"
+        ));
     }
     if request.role.eq_ignore_ascii_case("metrics") && !request.cluster_wide {
         return Err("the metrics role is for the whole cluster; pass --cluster".to_string());
@@ -75,14 +87,21 @@ fn validate(request: &CreateApiKeyRequest) -> std::result::Result<(), String> {
 
 pub(super) fn namespace_id(view: &MetaView, name: &str) -> Result<String> {
     if name == SYSTEM_NAMESPACE {
-        return Err(reply::invalid_argument(format!("{name} stands for the whole cluster; use --cluster instead")));
+        return Err(reply::invalid_argument(format!(
+            "{name} stands for the whole cluster; use --cluster instead"
+        )));
     }
     let namespace = view.namespace(name).filter(|namespace| !namespace.is_deleted());
-    namespace.map(|namespace| namespace.record.id.clone()).ok_or_else(|| reply::namespace_not_found(name))
+    namespace
+        .map(|namespace| namespace.record.id.clone())
+        .ok_or_else(|| reply::namespace_not_found(name))
 }
 
 /// Returns how stored records name the caller that wrote them.
 pub(super) fn creator(caller: &Claims) -> String {
     let name = format!("{}:{}", caller.method, caller.subject);
-    name.chars().filter(|character| !character.is_control()).take(CREATOR_CHARS_MAX).collect()
+    name.chars()
+        .filter(|character| !character.is_control())
+        .take(CREATOR_CHARS_MAX)
+        .collect()
 }

@@ -8,11 +8,23 @@ use super::{Admin, Result, STATUS_TIMEOUT};
 
 pub(crate) async fn describe_ca(admin: &Admin) -> Result<DescribeCaResponse> {
     let view = admin.meta.view();
-    let mut statuses = admin.control.statuses_of(view.present_nodes().collect(), STATUS_TIMEOUT).await.by_node;
+    let mut statuses = admin
+        .control
+        .statuses_of(view.present_nodes().collect(), STATUS_TIMEOUT)
+        .await
+        .by_node;
     let members = view.present_members().map(|member| {
         let status = statuses.remove(&member.node_id);
         let (responds, tls) = (status.is_some(), status.and_then(|status| status.peer_tls));
-        Member { node_id: member.node_id, name: member.name.clone(), responds, tls }
+        Member {
+            node_id: member.node_id,
+            name: member.name.clone(),
+            responds,
+            tls,
+        }
     });
-    Ok(DescribeCaResponse { members: members.collect(), rotation: latest_rotation(&view) })
+    Ok(DescribeCaResponse {
+        members: members.collect(),
+        rotation: latest_rotation(&view),
+    })
 }

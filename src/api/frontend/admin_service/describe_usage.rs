@@ -25,7 +25,11 @@ pub(crate) async fn describe_usage(
         }
     };
     let mut namespaces: Vec<NamespaceUsage> = match request.namespace.as_str() {
-        "" => view.namespaces().filter(|entry| entry.record.name != SYSTEM_NAMESPACE).map(describe).collect(),
+        "" => view
+            .namespaces()
+            .filter(|entry| entry.record.name != SYSTEM_NAMESPACE)
+            .map(describe)
+            .collect(),
         name => vec![describe(&frontend.any_namespace(name)?)],
     };
     namespaces.sort_by(|one, other| (other.stored_bytes, &one.namespace).cmp(&(one.stored_bytes, &other.namespace)));

@@ -13,6 +13,17 @@ pub(crate) async fn describe_workflow_problems(
     deadline: Instant,
 ) -> Result<DescribeWorkflowProblemsResponse> {
     let entity = frontend.workflow_entity(&request.namespace, request.execution.as_ref())?;
-    let problems = admin.router.call(&entity, DescribeProblems { execution: request.execution }, deadline).await?;
-    Ok(DescribeWorkflowProblemsResponse { problems: Some(problems) })
+    let problems = admin
+        .router
+        .call(
+            &entity,
+            DescribeProblems {
+                execution: request.execution,
+            },
+            deadline,
+        )
+        .await?;
+    Ok(DescribeWorkflowProblemsResponse {
+        problems: Some(problems),
+    })
 }

@@ -15,5 +15,7 @@ pub(crate) async fn collect_details(
     request: CollectDetailsRequest,
     deadline: Instant,
 ) -> Result<CollectDetailsResponse> {
-    Ok(CollectDetailsResponse { details: Some(admin.diagnoser.details_of(request.node_id, deadline).await?) })
+    Ok(CollectDetailsResponse {
+        details: Some(admin.diagnoser.details_of(request.node_id, deadline).await?),
+    })
 }

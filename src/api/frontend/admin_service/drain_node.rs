@@ -38,7 +38,9 @@ pub(crate) async fn drain_node(
         let leads = |own: &&GroupStatus| reports.leader_after(own) == node_id;
         let left = replicas.iter().filter(leads).count().max(incoming);
         if left == 0 || Instant::now() + POLL_INTERVAL >= deadline {
-            return Ok(DrainNodeResponse { leaderships_left: u32::try_from(left).unwrap_or(u32::MAX) });
+            return Ok(DrainNodeResponse {
+                leaderships_left: u32::try_from(left).unwrap_or(u32::MAX),
+            });
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -21,16 +21,32 @@ pub(crate) async fn set_endpoint_callers(
     deadline: Instant,
 ) -> Result<SetEndpointCallersResponse> {
     if request.namespaces.len() > if request.any { 0 } else { NAMESPACES_MAX } {
-        return Err(reply::invalid_argument(format!("allow either all namespaces, or at most {NAMESPACES_MAX}")));
+        return Err(reply::invalid_argument(format!(
+            "allow either all namespaces, or at most {NAMESPACES_MAX}"
+        )));
     }
     admin.meta.catch_up().await?;
     let view = admin.meta.view();
     let unknown = || reply::not_found(format!("there is no Nexus endpoint {:?}", request.endpoint));
-    let endpoint_id = endpoints::find(&view, &request.endpoint).ok_or_else(unknown)?.id.clone();
-    let ids: BTreeSet<String> =
-        request.namespaces.iter().map(|name| namespace_id(&view, name)).collect::<Result<_>>()?;
-    let callers = (!request.any).then(|| EndpointCallers { namespace_ids: ids.into_iter().collect() });
-    admin.meta.call(meta_call::Kind::SetEndpointCallers(SetEndpointCallers { endpoint_id, callers }), deadline).await?;
+    let endpoint_id = endpoints::find(&view, &request.endpoint)
+        .ok_or_else(unknown)?
+        .id
+        .clone();
+    let ids: BTreeSet<String> = request
+        .namespaces
+        .iter()
+        .map(|name| namespace_id(&view, name))
+        .collect::<Result<_>>()?;
+    let callers = (!request.any).then(|| EndpointCallers {
+        namespace_ids: ids.into_iter().collect(),
+    });
+    admin
+        .meta
+        .call(
+            meta_call::Kind::SetEndpointCallers(SetEndpointCallers { endpoint_id, callers }),
+            deadline,
+        )
+        .await?;
     Ok(SetEndpointCallersResponse {})
 }
 
@@ -39,11 +55,18 @@ pub(crate) async fn list_endpoint_callers(admin: &Admin) -> Result<ListEndpointC
     let view = admin.meta.view();
     let describe = |endpoint: &Endpoint| {
         let callers = view.endpoint_callers(&endpoint.id);
-        let known = callers.iter().flat_map(|it| &it.namespace_ids).filter_map(|id| view.namespace_by_id(id));
+        let known = callers
+            .iter()
+            .flat_map(|it| &it.namespace_ids)
+            .filter_map(|id| view.namespace_by_id(id));
         let mut namespaces: Vec<String> = known.map(|namespace| namespace.record.name.clone()).collect();
         namespaces.sort();
         let endpoint = endpoint.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
-        SetEndpointCallersRequest { endpoint, any: callers.is_none(), namespaces }
+        SetEndpointCallersRequest {
+            endpoint,
+            any: callers.is_none(),
+            namespaces,
+        }
     };
     let mut endpoints: Vec<_> = view.endpoints().values().map(AsRef::as_ref).map(describe).collect();
     endpoints.sort_by(|one, other| one.endpoint.cmp(&other.endpoint));

@@ -22,7 +22,11 @@ pub(crate) async fn export_namespace(
     deadline: Instant,
 ) -> Result<MigrationStatus> {
     let (name, endpoint) = (request.namespace, request.target.unwrap_or_default());
-    let remote_namespace = if request.target_namespace.is_empty() { name.clone() } else { request.target_namespace };
+    let remote_namespace = if request.target_namespace.is_empty() {
+        name.clone()
+    } else {
+        request.target_namespace
+    };
     let given = request.options.unwrap_or_default();
     let options = Options {
         rate: if given.rate == 0 { RATE_DEFAULT } else { given.rate },
@@ -33,11 +37,22 @@ pub(crate) async fn export_namespace(
     admin.meta.catch_up().await?;
     admin.migrations.check_enabled()?;
     let view = admin.meta.view();
-    let entry = view.namespace(&name).filter(|entry| !entry.is_deleted() && !entry.is_soft_deleted());
+    let entry = view
+        .namespace(&name)
+        .filter(|entry| !entry.is_deleted() && !entry.is_soft_deleted());
     let namespace = &entry.ok_or_else(|| reply::namespace_not_found(&name))?.record;
     let is_same = |it: &&Migration| it.address() == endpoint.address && it.remote_namespace == remote_namespace;
-    let dialed = admin.migrations.dialer.dial(&endpoint).map_err(|error| reply::invalid_argument(error.message()))?;
-    let remote_namespace_id = match namespace.migration.as_deref().filter(is_same).filter(|_| !request.dry_run) {
+    let dialed = admin
+        .migrations
+        .dialer
+        .dial(&endpoint)
+        .map_err(|error| reply::invalid_argument(error.message()))?;
+    let remote_namespace_id = match namespace
+        .migration
+        .as_deref()
+        .filter(is_same)
+        .filter(|_| !request.dry_run)
+    {
         Some(done) if done.phase() == Phase::Exported => {
             // Calls are being forwarded, so credentials that do not work must not replace the old ones.
             export::check_access(Client::new(dialed, &remote_namespace)).await?;
@@ -45,25 +60,54 @@ pub(crate) async fn export_namespace(
         }
         Some(running) if running.phase().is_exporting() => running.remote_namespace_id.clone(),
         _ => {
-            if let Some(other) = view.namespaces().find(|entry| export::is_unfinished(entry.record.migration_phase())) {
+            if let Some(other) = view
+                .namespaces()
+                .find(|entry| export::is_unfinished(entry.record.migration_phase()))
+            {
                 let other = &other.record.name;
-                return Err(reply::failed_precondition(format!("namespace {other} is being exported; wait, or abort")));
+                return Err(reply::failed_precondition(format!(
+                    "namespace {other} is being exported; wait, or abort"
+                )));
             }
             if namespace.migration_phase().is_held() {
                 let summary = status(namespace).summary;
-                return Err(reply::failed_precondition(format!("namespace {name} cannot be exported. {summary}")));
+                return Err(reply::failed_precondition(format!(
+                    "namespace {name} cannot be exported. {summary}"
+                )));
             }
             if request.dry_run {
-                let findings =
-                    export::dry_run(&admin.migrations, Client::new(dialed, &remote_namespace), namespace, options)
-                        .await?;
-                let migration = Some(Migration { findings, ..Migration::default() });
-                return Ok(MigrationStatus { namespace: name, migration, summary: "Nothing was changed.".into() });
+                let findings = export::dry_run(
+                    &admin.migrations,
+                    Client::new(dialed, &remote_namespace),
+                    namespace,
+                    options,
+                )
+                .await?;
+                let migration = Some(Migration {
+                    findings,
+                    ..Migration::default()
+                });
+                return Ok(MigrationStatus {
+                    namespace: name,
+                    migration,
+                    summary: "Nothing was changed.".into(),
+                });
             }
             export::prepare(Client::new(dialed, &remote_namespace), namespace).await?
         }
     };
     let (endpoint, options) = (Some(endpoint), Some(options));
-    let wanted = Migration { endpoint, options, remote_namespace, remote_namespace_id, ..Migration::default() };
-    Ok(status(&admin.meta.change_migration(&namespace.id, 0, Kind::BeginExport(wanted), deadline).await?))
+    let wanted = Migration {
+        endpoint,
+        options,
+        remote_namespace,
+        remote_namespace_id,
+        ..Migration::default()
+    };
+    Ok(status(
+        &admin
+            .meta
+            .change_migration(&namespace.id, 0, Kind::BeginExport(wanted), deadline)
+            .await?,
+    ))
 }

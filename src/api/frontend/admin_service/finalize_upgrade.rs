@@ -21,18 +21,31 @@ use super::{Admin, Result, upgrade_status};
 
 pub(crate) async fn finalize_upgrade(admin: &Admin, deadline: Instant) -> Result<FinalizeUpgradeResponse> {
     admin.meta.catch_up().await?;
-    let UpgradeStatusResponse { feature_level: previous_level, target_level, members, blockers } =
-        upgrade_status(admin).await?;
+    let UpgradeStatusResponse {
+        feature_level: previous_level,
+        target_level,
+        members,
+        blockers,
+    } = upgrade_status(admin).await?;
     if !blockers.is_empty() {
         let message = format!("cannot finalize feature level {target_level}: {}", blockers.join("; "));
         return Err(reply::failed_precondition(message));
     }
     if target_level > previous_level {
         let locks = members.iter().map(|member| lock(admin, member, target_level, deadline));
-        let raise = RaiseFeatureLevel { feature_level: target_level, locked_nodes: try_join_all(locks).await? };
-        admin.meta.call(meta_call::Kind::RaiseFeatureLevel(raise), deadline).await?;
+        let raise = RaiseFeatureLevel {
+            feature_level: target_level,
+            locked_nodes: try_join_all(locks).await?,
+        };
+        admin
+            .meta
+            .call(meta_call::Kind::RaiseFeatureLevel(raise), deadline)
+            .await?;
     }
-    Ok(FinalizeUpgradeResponse { previous_level, feature_level: target_level })
+    Ok(FinalizeUpgradeResponse {
+        previous_level,
+        feature_level: target_level,
+    })
 }
 
 /// Locks a member's data directory to `level`, and returns the member's id.

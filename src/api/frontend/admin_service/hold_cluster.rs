@@ -14,18 +14,42 @@ pub(crate) async fn hold_cluster(
     deadline: Instant,
 ) -> Result<HoldClusterResponse> {
     admin.meta.catch_up().await?;
-    let wanted = Hold { is_read_only: request.read_only, ..Hold::default() };
-    let cluster = admin.meta.call(meta_call::Kind::Hold(wanted), deadline).await?.cluster.unwrap_or_default();
+    let wanted = Hold {
+        is_read_only: request.read_only,
+        ..Hold::default()
+    };
+    let cluster = admin
+        .meta
+        .call(meta_call::Kind::Hold(wanted), deadline)
+        .await?
+        .cluster
+        .unwrap_or_default();
     if !planted!(HoldNotFenced) {
         // The fence belongs to no namespace, so it waits behind no namespace's requests.
-        admin.namespace_data.fence_shards(&cluster.cluster_id, deadline).await.map_err(|mut rejection| {
-            rejection.message = format!("the cluster is held only in part; repeat the command: {}", rejection.message);
-            rejection
-        })?;
+        admin
+            .namespace_data
+            .fence_shards(&cluster.cluster_id, deadline)
+            .await
+            .map_err(|mut rejection| {
+                rejection.message = format!(
+                    "the cluster is held only in part; repeat the command: {}",
+                    rejection.message
+                );
+                rejection
+            })?;
     }
     if let Some(hold) = cluster.hold.filter(|hold| hold.is_read_only) {
         // Every restore point from here on has all acknowledged writes, and says so.
-        admin.meta.call(meta_call::Kind::Hold(Hold { is_fenced: true, ..hold }), deadline).await?;
+        admin
+            .meta
+            .call(
+                meta_call::Kind::Hold(Hold {
+                    is_fenced: true,
+                    ..hold
+                }),
+                deadline,
+            )
+            .await?;
     }
     Ok(HoldClusterResponse { hold: cluster.hold })
 }

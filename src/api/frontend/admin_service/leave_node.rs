@@ -21,7 +21,12 @@ pub(crate) async fn leave_node(
 ) -> Result<LeaveNodeResponse> {
     let node_id = request.node_id;
     // The response to an earlier attempt may have been lost.
-    if admin.meta.view().member(node_id).is_some_and(|member| member.state() == State::Removed) {
+    if admin
+        .meta
+        .view()
+        .member(node_id)
+        .is_some_and(|member| member.state() == State::Removed)
+    {
         return Ok(LeaveNodeResponse { replicas_left: 0 });
     }
     if request.step() != Step::Wait && admin.member_state(node_id)? != State::Leaving {
@@ -30,7 +35,10 @@ pub(crate) async fn leave_node(
         if keeps_replication_factor {
             admin.meta.catch_up().await?;
             let replicas = ReplicaReports::collect(admin).await;
-            admin.meta.view().check_replication_without(node_id, |other| replicas.is_live(other))?;
+            admin
+                .meta
+                .view()
+                .check_replication_without(node_id, |other| replicas.is_live(other))?;
             if !replicas.responds(node_id) {
                 check_silence(node_id, &replicas)?;
             }
@@ -43,15 +51,22 @@ pub(crate) async fn leave_node(
             keeps_replication_factor,
             ..SetMemberState::default()
         };
-        admin.meta.call(meta_call::Kind::SetMemberState(change), deadline).await?;
+        admin
+            .meta
+            .call(meta_call::Kind::SetMemberState(change), deadline)
+            .await?;
     }
     loop {
         if is_staying(admin, node_id) && admin.meta.catch_up().await.is_ok() && is_staying(admin, node_id) {
-            return Err(reply::failed_precondition(format!("the leave of node {node_id} was cancelled")));
+            return Err(reply::failed_precondition(format!(
+                "the leave of node {node_id} was cancelled"
+            )));
         }
         let mut left = replicas_on(admin, node_id).await;
         if request.step() == Step::Begin {
-            return Ok(LeaveNodeResponse { replicas_left: left.max(1) });
+            return Ok(LeaveNodeResponse {
+                replicas_left: left.max(1),
+            });
         }
         if left == 0 {
             // Check the quorums too, because a leader stops listing the node as a voter before that change commits.
@@ -74,18 +89,29 @@ pub(crate) async fn leave_node(
 }
 
 fn is_staying(admin: &Admin, node_id: u64) -> bool {
-    admin.meta.view().member(node_id).is_some_and(|member| !matches!(member.state(), State::Leaving | State::Removed))
+    admin
+        .meta
+        .view()
+        .member(node_id)
+        .is_some_and(|member| !matches!(member.state(), State::Leaving | State::Removed))
 }
 
 /// Returns how many groups still depend on the node. This is the larger of two counts: the shards that the shard map
 /// places on it, and the groups whose leader has not confirmed that it is no longer a voter.
 async fn replicas_on(admin: &Admin, node_id: u64) -> u32 {
     let view = admin.meta.view();
-    let mapped = view.shards().filter(|shard| placement::is_assigned(shard, node_id)).count();
+    let mapped = view
+        .shards()
+        .filter(|shard| placement::is_assigned(shard, node_id))
+        .count();
     // Ask the leader of every group, including the meta group, because only a leader knows that its group no longer
     // needs the node. Silence proves nothing: the node may be briefly unresponsive while it holds data that a group
     // depends on, and a removal cannot be undone.
-    let reports = admin.control.statuses_of(view.present_nodes().collect(), STATUS_TIMEOUT).await.by_node;
+    let reports = admin
+        .control
+        .statuses_of(view.present_nodes().collect(), STATUS_TIMEOUT)
+        .await
+        .by_node;
     let is_independent_of_node = |group_id: u64| {
         reports.iter().any(|(member, status)| {
             status

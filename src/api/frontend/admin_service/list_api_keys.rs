@@ -11,7 +11,11 @@ use super::{Admin, Result};
 pub(crate) async fn list_api_keys(admin: &Admin) -> Result<ListApiKeysResponse> {
     admin.meta.catch_up().await?;
     let view = admin.meta.view();
-    let mut keys: Vec<ApiKeyInfo> = view.api_keys().values().map(|key| describe(admin, &view, key)).collect();
+    let mut keys: Vec<ApiKeyInfo> = view
+        .api_keys()
+        .values()
+        .map(|key| describe(admin, &view, key))
+        .collect();
     keys.sort_by_key(|key| key.created.as_ref().map(nanos));
     Ok(ListApiKeysResponse { keys })
 }

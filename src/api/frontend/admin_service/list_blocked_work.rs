@@ -30,5 +30,10 @@ fn quarantined((encoded_id, reason): (String, String)) -> Quarantined {
         EntityKind::Activity => "activity",
         EntityKind::NexusOperation => "nexus-operation",
     };
-    Quarantined { kind: kind.into(), id: id.into(), encoded_id, reason }
+    Quarantined {
+        kind: kind.into(),
+        id: id.into(),
+        encoded_id,
+        reason,
+    }
 }

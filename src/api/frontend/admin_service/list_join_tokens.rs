@@ -18,11 +18,26 @@ pub(crate) async fn list_join_tokens(admin: &Admin) -> Result<ListJoinTokensResp
     }
     let view = admin.meta.view();
     initial.retain(|id, _| !view.peer_credentials.revoked_token_ids.contains(id));
-    let mut tokens: Vec<_> =
-        initial.into_iter().map(|(id, node_ids)| JoinTokenInfo { id, expires: 0, node_ids }).collect();
-    for stored in view.peer_credentials.tokens.values().filter(|stored| !token::has_expired(stored, unix_now())) {
+    let mut tokens: Vec<_> = initial
+        .into_iter()
+        .map(|(id, node_ids)| JoinTokenInfo {
+            id,
+            expires: 0,
+            node_ids,
+        })
+        .collect();
+    for stored in view
+        .peer_credentials
+        .tokens
+        .values()
+        .filter(|stored| !token::has_expired(stored, unix_now()))
+    {
         let expires = stored.expires.unwrap_or_default().seconds;
-        tokens.push(JoinTokenInfo { id: stored.id.clone(), expires, node_ids: Vec::new() });
+        tokens.push(JoinTokenInfo {
+            id: stored.id.clone(),
+            expires,
+            node_ids: Vec::new(),
+        });
     }
     Ok(ListJoinTokensResponse { tokens })
 }

@@ -21,17 +21,39 @@ pub(crate) async fn list_task_queues(
     request: ListTaskQueuesRequest,
     deadline: Instant,
 ) -> Result<ListTaskQueuesResponse> {
-    let ListTaskQueuesRequest { namespace, page_size, next_page_token, name_prefix } = request;
+    let ListTaskQueuesRequest {
+        namespace,
+        page_size,
+        next_page_token,
+        name_prefix,
+    } = request;
     if name_prefix.len().max(next_page_token.len()) > SELECTION_BYTES_MAX {
-        return Err(reply::invalid_argument(format!("the prefix or the token exceeds {SELECTION_BYTES_MAX} bytes")));
+        return Err(reply::invalid_argument(format!(
+            "the prefix or the token exceeds {SELECTION_BYTES_MAX} bytes"
+        )));
     }
     let namespace_id = frontend.namespace(&namespace)?.record.id.clone();
     // A token is the next page's selection. It needs no seal, because only its position is used.
     let is_first = next_page_token.is_empty();
-    let next = QueueSelection::decode(next_page_token).ok().filter(|it| is_first || it.namespace_id == namespace_id);
-    let limit = if page_size == 0 { PAGE_SIZE_DEFAULT } else { page_size.min(PAGE_SIZE_MAX) };
-    let selection = QueueSelection { namespace_id, name_prefix, limit, ..next.ok_or_else(errors::bad_list_token)? };
+    let next = QueueSelection::decode(next_page_token)
+        .ok()
+        .filter(|it| is_first || it.namespace_id == namespace_id);
+    let limit = if page_size == 0 {
+        PAGE_SIZE_DEFAULT
+    } else {
+        page_size.min(PAGE_SIZE_MAX)
+    };
+    let selection = QueueSelection {
+        namespace_id,
+        name_prefix,
+        limit,
+        ..next.ok_or_else(errors::bad_list_token)?
+    };
     let (queues, next) = admin.namespace_data.task_queues(selection, deadline).await?;
     let next_page_token = next.map(|next| next.encode_to_vec().into()).unwrap_or_default();
-    Ok(ListTaskQueuesResponse { queues, next_page_token, time: Some(timestamp(admin.clock.wall())) })
+    Ok(ListTaskQueuesResponse {
+        queues,
+        next_page_token,
+        time: Some(timestamp(admin.clock.wall())),
+    })
 }

@@ -34,7 +34,10 @@ pub(crate) async fn list_migrations(admin: &Admin, request: ListMigrationsReques
     let view = admin.meta.view();
     let is_wanted = |it: &&record::Namespace| request.namespace.is_empty() || it.name == request.namespace;
     let namespaces = view.namespaces().map(|entry| &entry.record).filter(is_wanted);
-    let migrations = namespaces.filter(|it| it.migration.is_some() && it.deleted.is_none()).map(status).collect();
+    let migrations = namespaces
+        .filter(|it| it.migration.is_some() && it.deleted.is_none())
+        .map(status)
+        .collect();
     Ok(ListMigrationsResponse { migrations })
 }
 
@@ -70,7 +73,11 @@ pub(crate) async fn abort_migration(
     request: AbortMigrationRequest,
     deadline: Instant,
 ) -> Result<MigrationStatus> {
-    let kind = if request.stop_forwarding { Kind::StopForwarding(Done {}) } else { Kind::Abort(Done {}) };
+    let kind = if request.stop_forwarding {
+        Kind::StopForwarding(Done {})
+    } else {
+        Kind::Abort(Done {})
+    };
     change(admin, &request.namespace, kind, deadline).await
 }
 
@@ -78,7 +85,11 @@ pub(crate) async fn abort_migration(
 pub(super) fn status(namespace: &record::Namespace) -> MigrationStatus {
     let mut migration = namespace.migration.as_deref().cloned().unwrap_or_default();
     migration.erase_credentials();
-    MigrationStatus { namespace: namespace.name.clone(), summary: job::summary(&migration), migration: Some(migration) }
+    MigrationStatus {
+        namespace: namespace.name.clone(),
+        summary: job::summary(&migration),
+        migration: Some(migration),
+    }
 }
 
 async fn change(admin: &Admin, name: &str, kind: Kind, deadline: Instant) -> Result<MigrationStatus> {
@@ -95,6 +106,10 @@ pub(super) fn checked(
     what: &str,
 ) -> Result<Option<prost_types::Duration>> {
     let time = given.map_or(Ok(Duration::from_secs(default)), Duration::try_from).ok();
-    let valid = time.filter(|time| *time <= Duration::from_secs(max)).and_then(|time| time.try_into().ok());
-    valid.map(Some).ok_or_else(|| reply::invalid_argument(format!("{what} must be between 0 and {max} seconds")))
+    let valid = time
+        .filter(|time| *time <= Duration::from_secs(max))
+        .and_then(|time| time.try_into().ok());
+    valid
+        .map(Some)
+        .ok_or_else(|| reply::invalid_argument(format!("{what} must be between 0 and {max} seconds")))
 }

@@ -175,13 +175,21 @@ pub(super) struct Arguments<'a, Q> {
 
 impl<'a, Q> Arguments<'a, Q> {
     pub fn new(frontend: &'a Frontend, call: &Call, request: Q) -> Self {
-        Self { frontend, request, deadline: call.admin_deadline(), claims: call.claims.clone() }
+        Self {
+            frontend,
+            request,
+            deadline: call.admin_deadline(),
+            claims: call.claims.clone(),
+        }
     }
 }
 
 impl Admin {
     /// Creates the service for a node that belongs to a cluster.
-    #[expect(clippy::too_many_arguments, reason = "one argument for each component that the handlers use")]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "one argument for each component that the handlers use"
+    )]
     pub fn new(
         meta: Meta,
         router: Router,
@@ -218,8 +226,15 @@ impl Admin {
     }
 
     async fn set_state(&self, node_id: u64, state: State, deadline: Instant) -> Result<()> {
-        let change = SetMemberState { node_id, state: state.into(), ..SetMemberState::default() };
-        self.meta.call(meta_call::Kind::SetMemberState(change), deadline).await.map(|_| ())
+        let change = SetMemberState {
+            node_id,
+            state: state.into(),
+            ..SetMemberState::default()
+        };
+        self.meta
+            .call(meta_call::Kind::SetMemberState(change), deadline)
+            .await
+            .map(|_| ())
     }
 
     /// Commits a change to the join tokens or the built-in CA, unless the cluster uses neither.
@@ -263,7 +278,10 @@ impl Admin {
             if self.meta.view().state_of(node_id) == State::Removed {
                 return Ok(());
             }
-            self.meta.call(meta_call::Kind::SetMemberState(change.clone()), deadline).await.map(drop)
+            self.meta
+                .call(meta_call::Kind::SetMemberState(change.clone()), deadline)
+                .await
+                .map(drop)
         };
         self.retry(deadline, attempt).await
     }
@@ -299,8 +317,9 @@ impl Admin {
     /// Returns the state of a member, or an error if the node is unknown or removed.
     fn member_state(&self, node_id: u64) -> Result<State> {
         let view = self.meta.view();
-        let member =
-            view.member(node_id).ok_or_else(|| reply::not_found(format!("the cluster has no node {node_id}")))?;
+        let member = view
+            .member(node_id)
+            .ok_or_else(|| reply::not_found(format!("the cluster has no node {node_id}")))?;
         match member.state() {
             State::Removed => Err(reply::failed_precondition(format!("node {node_id} was removed"))),
             state => Ok(state),
@@ -310,16 +329,24 @@ impl Admin {
     /// Fails unless the disks can take the replicas that `proposal` would give them.
     async fn check_space(&self, proposal: Proposal) -> Result<()> {
         let view = self.meta.view();
-        placement::check_space(&view, &self.control.reports(STATUS_TIMEOUT * 2).await.observe(&view), proposal)
+        placement::check_space(
+            &view,
+            &self.control.reports(STATUS_TIMEOUT * 2).await.observe(&view),
+            proposal,
+        )
     }
 
     /// Fails unless the cluster has an active member other than `node_id`.
     fn require_other_active_member(&self, node_id: u64) -> Result<()> {
         let view = self.meta.view();
-        let another = view.members().any(|member| member.node_id != node_id && member.state() == State::Active);
+        let another = view
+            .members()
+            .any(|member| member.node_id != node_id && member.state() == State::Active);
         if another {
             return Ok(());
         }
-        Err(reply::failed_precondition(format!("node {node_id} is the last active member of the cluster")))
+        Err(reply::failed_precondition(format!(
+            "node {node_id} is the last active member of the cluster"
+        )))
     }
 }

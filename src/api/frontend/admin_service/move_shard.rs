@@ -14,11 +14,18 @@ pub(crate) async fn move_shard(
     deadline: Instant,
 ) -> Result<MoveShardResponse> {
     admin.meta.lost_quorums().check(request.group_id)?;
-    admin.retry(deadline, || begin(admin, request, deadline)).await.map(|()| MoveShardResponse {})
+    admin
+        .retry(deadline, || begin(admin, request, deadline))
+        .await
+        .map(|()| MoveShardResponse {})
 }
 
 async fn begin(admin: &Admin, request: MoveShardRequest, deadline: Instant) -> Result<()> {
-    let MoveShardRequest { group_id, source, target } = request;
+    let MoveShardRequest {
+        group_id,
+        source,
+        target,
+    } = request;
     admin.meta.catch_up().await?;
     // The quorum may have been lost since the first attempt.
     admin.meta.lost_quorums().check(group_id)?;

@@ -15,7 +15,16 @@ pub(crate) async fn parse_filter(
     frontend.namespace(&request.namespace)?;
     let _parsing = memory::scratch(2 * parsing_bytes(&request.query))?;
     let (query, condition, rest) = Query::split(&request.query).map_err(|error| errors::bad_query(&error))?;
-    let (sorted_by, is_descending) =
-        query.order_by.into_iter().next().map(|by| (by.name, by.descending)).unwrap_or_default();
-    Ok(ParseFilterResponse { condition: condition.to_owned(), rest: rest.to_owned(), sorted_by, is_descending })
+    let (sorted_by, is_descending) = query
+        .order_by
+        .into_iter()
+        .next()
+        .map(|by| (by.name, by.descending))
+        .unwrap_or_default();
+    Ok(ParseFilterResponse {
+        condition: condition.to_owned(),
+        rest: rest.to_owned(),
+        sorted_by,
+        is_descending,
+    })
 }

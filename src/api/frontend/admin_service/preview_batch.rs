@@ -51,7 +51,9 @@ pub(crate) async fn preview_batch(
             ..Default::default()
         };
         let filter = batch::request::filter(&job, &namespace.record.search_attributes, now);
-        filter.map(Option::unwrap_or_default).map_err(|error| errors::bad_query(&error))
+        filter
+            .map(Option::unwrap_or_default)
+            .map_err(|error| errors::bad_query(&error))
     };
     let (query, mut filter) = {
         let _parsing = memory::scratch(2 * parsing_bytes(&request.query))?;
@@ -61,13 +63,33 @@ pub(crate) async fn preview_batch(
     };
     let is_selection = !request.run_ids.is_empty();
     if is_selection {
-        filter = filter.and("RunId", Check::any_of(request.run_ids.into_iter().map(Value::Text).collect()));
+        filter = filter.and(
+            "RunId",
+            Check::any_of(request.run_ids.into_iter().map(Value::Text).collect()),
+        );
     }
-    let filter = frontend.namespace_data().resolve_workers(id, &filter, deadline).await?.unwrap_or(filter);
-    let started_until = newest_start(visibility, id, &Filter::default(), deadline).await?.unwrap_or(0);
+    let filter = frontend
+        .namespace_data()
+        .resolve_workers(id, &filter, deadline)
+        .await?
+        .unwrap_or(filter);
+    let started_until = newest_start(visibility, id, &Filter::default(), deadline)
+        .await?
+        .unwrap_or(0);
     let every_run = batch::request::deletes(operation.as_ref());
-    let scan = Scan { from: None, end_slot: SLOTS.into(), every_run, started_until };
-    let mut search = Search { frontend, namespace_id: id, filter: &filter, scan, deadline };
+    let scan = Scan {
+        from: None,
+        end_slot: SLOTS.into(),
+        every_run,
+        started_until,
+    };
+    let mut search = Search {
+        frontend,
+        namespace_id: id,
+        filter: &filter,
+        scan,
+        deadline,
+    };
     let mut found: Vec<Target> = Vec::new();
     let take = |page: Vec<Target>| {
         found.extend(page);
@@ -81,7 +103,12 @@ pub(crate) async fn preview_batch(
         ));
     }
 
-    let mut plan = BatchPlan { query, now, started_until, ..BatchPlan::default() };
+    let mut plan = BatchPlan {
+        query,
+        now,
+        started_until,
+        ..BatchPlan::default()
+    };
     let mut response = PreviewBatchResponse {
         count: i64::try_from(found.len()).unwrap_or(i64::MAX),
         sample: found.iter().take(SAMPLE_RUNS).cloned().map(plan::run_of).collect(),
@@ -126,7 +153,11 @@ fn query_of_job(request: &PreviewBatchRequest) -> std::result::Result<String, Fi
     if !query.group_by.is_empty() {
         return Err(FilterError::NotSupported("'GROUP BY' clause".into()));
     }
-    let condition = if query.condition.is_some() { condition } else { EVERYTHING };
+    let condition = if query.condition.is_some() {
+        condition
+    } else {
+        EVERYTHING
+    };
     Ok(match request.operation() {
         // A change to an activity would let it run although its workflow is paused.
         T::UnpauseActivity | T::ResetActivity | T::UpdateActivityOptions => {
@@ -151,12 +182,19 @@ impl Search<'_> {
     async fn read(&mut self, mut take: impl FnMut(Vec<Target>) -> bool) -> Result<bool> {
         let (visibility, deadline) = (self.frontend.visibility(), self.deadline);
         let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
-        while self.scan.from.as_ref().is_none_or(|from| from.slot < self.scan.end_slot) {
+        while self
+            .scan
+            .from
+            .as_ref()
+            .is_none_or(|from| from.slot < self.scan.end_slot)
+        {
             if Instant::now() >= until {
                 return Ok(false);
             }
             let scan = self.scan.clone();
-            let mut page = visibility.scan(self.namespace_id, self.filter, scan, PAGE_RUNS, deadline).await?;
+            let mut page = visibility
+                .scan(self.namespace_id, self.filter, scan, PAGE_RUNS, deadline)
+                .await?;
             self.scan.from = page.next.take().or(self.scan.from.take());
             if !take(runs(page).map(target).collect()) {
                 return Ok(false);

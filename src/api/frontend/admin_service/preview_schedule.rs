@@ -13,5 +13,8 @@ pub(crate) async fn preview_schedule(
 ) -> Result<PreviewScheduleResponse> {
     frontend.namespace(&request.namespace)?;
     let (times, is_incomplete) = schedule::preview(request.spec, frontend.query_time(&[]))?;
-    Ok(PreviewScheduleResponse { times: times.into_iter().map(timestamp).collect(), is_incomplete })
+    Ok(PreviewScheduleResponse {
+        times: times.into_iter().map(timestamp).collect(),
+        is_incomplete,
+    })
 }

@@ -32,11 +32,24 @@ impl ReplicaReports {
     /// Collects the status of all members.
     pub(super) async fn collect(admin: &Admin) -> Self {
         let view = admin.meta.view();
-        let replies = admin.control.statuses_of(view.present_nodes().collect(), REPORT_TIMEOUT).await.by_node;
+        let replies = admin
+            .control
+            .statuses_of(view.present_nodes().collect(), REPORT_TIMEOUT)
+            .await
+            .by_node;
         let nodes = replies.values().filter_map(|status| status.node.clone()).collect();
-        let reports = replies.into_iter().map(|(node, status)| (node, status.groups)).collect();
-        let shards = view.shards().map(|shard| (shard.group_id, Vec::from_iter(placement::planned_voters(shard))));
-        Self { reports, nodes, placements: shards.chain([(META_GROUP, Vec::new())]).collect() }
+        let reports = replies
+            .into_iter()
+            .map(|(node, status)| (node, status.groups))
+            .collect();
+        let shards = view
+            .shards()
+            .map(|shard| (shard.group_id, Vec::from_iter(placement::planned_voters(shard))));
+        Self {
+            reports,
+            nodes,
+            placements: shards.chain([(META_GROUP, Vec::new())]).collect(),
+        }
     }
 
     pub(super) fn responds(&self, node: u64) -> bool {
@@ -65,16 +78,28 @@ impl ReplicaReports {
     /// Returns the ids of the groups that would have no quorum of responding voters without `node`.
     pub(super) fn groups_needing(&self, node: u64) -> Vec<u64> {
         // The child of a split exists before the map has it. Until a node opens it, its voters are the parent's.
-        let reported = self.reports.values().flatten().filter(|status| !status.voters.is_empty());
-        let groups: BTreeSet<u64> =
-            reported.map(|status| status.group_id).chain(self.placements.keys().copied()).collect();
+        let reported = self
+            .reports
+            .values()
+            .flatten()
+            .filter(|status| !status.voters.is_empty());
+        let groups: BTreeSet<u64> = reported
+            .map(|status| status.group_id)
+            .chain(self.placements.keys().copied())
+            .collect();
         let placement = |group: u64| self.placements.get(&group).map(Vec::as_slice).unwrap_or_default();
-        groups.into_iter().filter(|group| self.needs(*group, placement(*group), node)).collect()
+        groups
+            .into_iter()
+            .filter(|group| self.needs(*group, placement(*group), node))
+            .collect()
     }
 
     fn needs(&self, group: u64, placement: &[u64], node: u64) -> bool {
         let reported = self.reports.iter().filter_map(|(reporter, groups)| {
-            groups.iter().find(|status| status.group_id == group).map(|status| (*reporter, status))
+            groups
+                .iter()
+                .find(|status| status.group_id == group)
+                .map(|status| (*reporter, status))
         });
         let replicas: BTreeMap<u64, &GroupStatus> = reported.collect();
         let leaders = replicas.iter().filter(|(reporter, status)| status.leader == **reporter);
@@ -95,14 +120,22 @@ impl ReplicaReports {
             voter_sets.push(placement);
         }
 
-        let suspended: BTreeSet<u64> = replicas.values().flat_map(|status| &status.suspended).copied().collect();
+        let suspended: BTreeSet<u64> = replicas
+            .values()
+            .flat_map(|status| &status.suspended)
+            .copied()
+            .collect();
         let counts = |voter: &&u64| {
             let own = replicas.get(*voter).copied();
-            let state = leader.or(own).map(|leader| ReplicaState::of(leader, **voter, own, self.status(**voter)));
+            let state = leader
+                .or(own)
+                .map(|leader| ReplicaState::of(leader, **voter, own, self.status(**voter)));
             **voter != node && state.is_some_and(ReplicaState::is_replicating) && !suspended.contains(*voter)
         };
         let loses_quorum = |voters: &[u64]| voters.iter().filter(counts).count() <= voters.len() / 2;
-        voter_sets.into_iter().any(|voters| voters.contains(&node) && loses_quorum(voters))
+        voter_sets
+            .into_iter()
+            .any(|voters| voters.contains(&node) && loses_quorum(voters))
     }
 }
 
@@ -116,8 +149,22 @@ mod tests {
 
     /// Builds the reports for one shard. Only the nodes in `up` respond, and `leader` is 0 if there is none.
     fn reports_of(voters: &[u64], up: &[u64], leader: u64) -> ReplicaReports {
-        let status = GroupStatus { group_id: SHARD, leader, voters: voters.to_vec(), ..GroupStatus::default() };
-        let report = |node: &u64| (*node, if voters.contains(node) { vec![status.clone()] } else { Vec::new() });
+        let status = GroupStatus {
+            group_id: SHARD,
+            leader,
+            voters: voters.to_vec(),
+            ..GroupStatus::default()
+        };
+        let report = |node: &u64| {
+            (
+                *node,
+                if voters.contains(node) {
+                    vec![status.clone()]
+                } else {
+                    Vec::new()
+                },
+            )
+        };
         ReplicaReports {
             nodes: Vec::new(),
             reports: up.iter().map(report).collect(),
@@ -142,12 +189,18 @@ mod tests {
     fn voter_is_removable_only_if_a_quorum_of_others_responds() {
         assert!(!is_needed(&reports_of(&[1, 2, 3], &[1, 2], 1), 3));
         assert!(!is_needed(&reports_of(&[1, 2, 3], &[1, 2, 3], 1), 1));
-        assert!(!is_needed(&reports_of(&[1, 2, 3], &[1, 2], 0), 3), "an election does not block the removal");
+        assert!(
+            !is_needed(&reports_of(&[1, 2, 3], &[1, 2], 0), 3),
+            "an election does not block the removal"
+        );
         assert!(is_needed(&reports_of(&[1, 2, 3], &[1, 2], 1), 2));
         assert!(is_needed(&reports_of(&[1, 2, 3], &[1, 4, 5], 0), 2));
         assert!(is_needed(&reports_of(&[1, 2], &[1, 2], 1), 2));
         assert!(is_needed(&reports_of(&[1], &[1, 2], 1), 1));
-        assert!(!is_needed(&reports_of(&[1, 2, 3], &[1, 4, 5], 0), 4), "node 4 is not a voter");
+        assert!(
+            !is_needed(&reports_of(&[1, 2, 3], &[1, 4, 5], 0), 4),
+            "node 4 is not a voter"
+        );
     }
 
     #[test]
@@ -166,7 +219,10 @@ mod tests {
 
     #[test]
     fn a_group_that_the_map_lacks_needs_its_quorum_too() {
-        let unmapped = |up: &[u64]| ReplicaReports { placements: BTreeMap::new(), ..reports_of(&[1, 2, 3], up, 1) };
+        let unmapped = |up: &[u64]| ReplicaReports {
+            placements: BTreeMap::new(),
+            ..reports_of(&[1, 2, 3], up, 1)
+        };
         assert!(is_needed(&unmapped(&[1, 2]), 2));
         assert!(!is_needed(&unmapped(&[1, 2, 3]), 2));
     }
@@ -187,9 +243,22 @@ mod tests {
     #[test]
     fn a_voter_that_takes_no_entries_does_not_count() {
         let all_up = || reports_of(&[1, 2, 3], &[1, 2, 3], 1);
-        let hung = vec![NodeStatus { node_id: 2, disk_hung_ms: 9_000, ..NodeStatus::default() }];
-        assert!(is_needed(&ReplicaReports { nodes: hung, ..all_up() }, 3));
-        assert!(is_needed(&change(all_up(), |_, status| status.stalled_ms = [(2, 9_000)].into()), 3));
+        let hung = vec![NodeStatus {
+            node_id: 2,
+            disk_hung_ms: 9_000,
+            ..NodeStatus::default()
+        }];
+        assert!(is_needed(
+            &ReplicaReports {
+                nodes: hung,
+                ..all_up()
+            },
+            3
+        ));
+        assert!(is_needed(
+            &change(all_up(), |_, status| status.stalled_ms = [(2, 9_000)].into()),
+            3
+        ));
         let needs_snapshot =
             |node, status: &mut GroupStatus| (status.last_index, status.purged_index) = (node % 2 * 9, 5);
         assert!(is_needed(&change(all_up(), needs_snapshot), 3));
@@ -198,7 +267,10 @@ mod tests {
     #[test]
     fn learner_is_removable_when_down_but_not_before_promotion() {
         for (up, needed) in [(&[1][..], false), (&[1, 2][..], true)] {
-            let growing = ReplicaReports { placements: [(SHARD, vec![1, 2])].into(), ..reports_of(&[1], up, 1) };
+            let growing = ReplicaReports {
+                placements: [(SHARD, vec![1, 2])].into(),
+                ..reports_of(&[1], up, 1)
+            };
             assert_eq!(is_needed(&growing, 2), needed);
         }
     }

@@ -30,10 +30,15 @@ pub(crate) async fn relocate_archive(
     }
     admin.meta.catch_up().await?;
     let view = admin.meta.view();
-    let mut changes = view.namespaces().map(|entry| relocate(&entry.record, &from, &to)).collect::<Result<Vec<_>>>()?;
+    let mut changes = view
+        .namespaces()
+        .map(|entry| relocate(&entry.record, &from, &to))
+        .collect::<Result<Vec<_>>>()?;
     changes.retain(|(_, uris)| !uris.is_empty());
     if changes.is_empty() {
-        return Err(reply::not_found(format!("no namespace archives to {from}; see: bristlecone archive status")));
+        return Err(reply::not_found(format!(
+            "no namespace archives to {from}; see: bristlecone archive status"
+        )));
     }
     if !request.allow_empty {
         require_copies(admin, &changes).await?;
@@ -44,7 +49,10 @@ pub(crate) async fn relocate_archive(
             admin.control.archives().prepare(&uri, &namespace.id, deadline).await?;
         }
         namespaces.push(settings(&namespace));
-        admin.meta.call(meta_call::Kind::PutNamespace(namespace), deadline).await?;
+        admin
+            .meta
+            .call(meta_call::Kind::PutNamespace(namespace), deadline)
+            .await?;
     }
     Ok(RelocateArchiveResponse { namespaces })
 }
@@ -52,9 +60,14 @@ pub(crate) async fn relocate_archive(
 /// Returns the namespace's new record, and those of its URIs that are relocated.
 fn relocate(namespace: &Namespace, from: &BlobUri, to: &BlobUri) -> Result<(Namespace, Vec<BlobUri>)> {
     let (mut namespace, mut uris) = (namespace.clone(), Vec::new());
-    for text in [&mut namespace.history_archival_uri, &mut namespace.visibility_archival_uri] {
+    for text in [
+        &mut namespace.history_archival_uri,
+        &mut namespace.visibility_archival_uri,
+    ] {
         if let Ok(uri) = parse(text)
-            && let Some(uri) = uri.relocated(from, to).map_err(|error| reply::invalid_argument(error.to_string()))?
+            && let Some(uri) = uri
+                .relocated(from, to)
+                .map_err(|error| reply::invalid_argument(error.to_string()))?
         {
             *text = uri.to_string();
             uris.push(uri);

@@ -27,7 +27,9 @@ pub(crate) async fn remove_node(
     deadline: Instant,
 ) -> Result<RemoveNodeResponse> {
     let grounds = if request.force { Grounds::Forced } else { Grounds::Lost };
-    remove(admin, request.node_id, grounds, request.accept_data_loss, deadline).await.map(|()| RemoveNodeResponse {})
+    remove(admin, request.node_id, grounds, request.accept_data_loss, deadline)
+        .await
+        .map(|()| RemoveNodeResponse {})
 }
 
 /// Removes a member whose place a node with an empty disk is about to take.
@@ -62,7 +64,10 @@ async fn remove(
     }
     if grounds == Grounds::Lost {
         check_silence(node_id, &replicas)?;
-        admin.meta.view().check_replication_without(node_id, |other| replicas.is_live(other))?;
+        admin
+            .meta
+            .view()
+            .check_replication_without(node_id, |other| replicas.is_live(other))?;
         admin.check_space(Proposal::Without(node_id)).await?;
     }
     admin.remove(node_id, false, &replicas, deadline).await?;
@@ -85,7 +90,12 @@ pub(super) fn check_silence(node_id: u64, replicas: &ReplicaReports) -> Result<(
 }
 
 fn rejection(node_id: u64, needing: &[u64], replicas: &ReplicaReports) -> String {
-    let groups = needing.iter().copied().map(group_name).collect::<Vec<String>>().join(", ");
+    let groups = needing
+        .iter()
+        .copied()
+        .map(group_name)
+        .collect::<Vec<String>>()
+        .join(", ");
     let others = replicas.others(node_id);
     let advice = if replicas.responds(node_id) {
         "Start the nodes that are down, or use `cluster leave`, which moves the replicas first"

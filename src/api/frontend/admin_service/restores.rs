@@ -33,7 +33,10 @@ pub(crate) async fn recreate_namespace(
     let namespace = match (view.namespace(&name), request.settings) {
         (Some(entry), _) if entry.is_deleted() => return Err(deleted(&name)),
         (Some(entry), _) if request.finish => {
-            admin.meta.change_migration(&entry.record.id, 0, Kind::EndRestore(Done {}), deadline).await?
+            admin
+                .meta
+                .change_migration(&entry.record.id, 0, Kind::EndRestore(Done {}), deadline)
+                .await?
         }
         (Some(entry), _) => entry.record.clone(),
         (None, Some(settings)) if !request.finish => {
@@ -47,8 +50,17 @@ pub(crate) async fn recreate_namespace(
             }
             let is_free = uuid::Uuid::try_parse(&settings.id).is_ok() && holder.is_none();
             let created = timestamp(admin.clock.wall());
-            let id = if is_free { settings.id.clone() } else { derived_id(&format!("{name} {created}")) };
-            let mut new = Namespace { id, name, created: Some(created), ..Namespace::default() };
+            let id = if is_free {
+                settings.id.clone()
+            } else {
+                derived_id(&format!("{name} {created}"))
+            };
+            let mut new = Namespace {
+                id,
+                name,
+                created: Some(created),
+                ..Namespace::default()
+            };
             new.set_state(NamespaceState::Registered);
             new.set_history_archival_state(ArchivalState::Disabled);
             new.set_visibility_archival_state(ArchivalState::Disabled);
@@ -57,10 +69,14 @@ pub(crate) async fn recreate_namespace(
                 new.history_archival_state = settings.history_archival_state;
                 new.history_archival_uri.clone_from(&settings.history_archival_uri);
                 new.visibility_archival_state = settings.visibility_archival_state;
-                new.visibility_archival_uri.clone_from(&settings.visibility_archival_uri);
+                new.visibility_archival_uri
+                    .clone_from(&settings.visibility_archival_uri);
             }
             copy_settings(&mut new, settings);
-            admin.meta.change_migration(&new.id.clone(), 0, Kind::BeginRestore(new), deadline).await?
+            admin
+                .meta
+                .change_migration(&new.id.clone(), 0, Kind::BeginRestore(new), deadline)
+                .await?
         }
         (None, _) => return Err(reply::namespace_not_found(&name)),
     };
@@ -68,11 +84,19 @@ pub(crate) async fn recreate_namespace(
     let is_held = namespace.migration_phase() == Phase::Restoring;
     if let Some(change) = request.change {
         if !is_held {
-            return Err(reply::failed_precondition("the settings of a namespace that is in use are never replaced"));
+            return Err(reply::failed_precondition(
+                "the settings of a namespace that is in use are never replaced",
+            ));
         }
-        admin.meta.call(in_namespace(change, namespace.id.clone())?, deadline).await?;
+        admin
+            .meta
+            .call(in_namespace(change, namespace.id.clone())?, deadline)
+            .await?;
     }
-    Ok(RecreateNamespaceResponse { is_held, namespace_id: namespace.id })
+    Ok(RecreateNamespaceResponse {
+        is_held,
+        namespace_id: namespace.id,
+    })
 }
 
 fn in_namespace(change: Change, namespace_id: String) -> Result<meta_call::Kind> {
@@ -98,8 +122,17 @@ pub(crate) async fn restore_entity(
     request: RestoreEntityRequest,
     deadline: Instant,
 ) -> Result<RestoreEntityResponse> {
-    let RestoreEntityRequest { namespace, namespace_id, encoded_id, import } = request;
-    let entity = EntityId { namespace_id, encoded_id, namespace };
+    let RestoreEntityRequest {
+        namespace,
+        namespace_id,
+        encoded_id,
+        import,
+    } = request;
+    let entity = EntityId {
+        namespace_id,
+        encoded_id,
+        namespace,
+    };
     check_name("id", entity.business_id())?;
     let import = import.unwrap_or_default();
     let run_id = match (&import.kind, entity.kind()) {
@@ -113,12 +146,30 @@ pub(crate) async fn restore_entity(
         admin.meta.catch_up().await?;
         check_destination(admin, &entity)?;
     }
-    match admin.router.call(&entity, Import { is_copy: false, marker_counter: 0, ..import }, deadline).await {
-        Ok(progress) => Ok(RestoreEntityResponse { existed: false, pending_event_ids: progress.pending_event_ids }),
+    match admin
+        .router
+        .call(
+            &entity,
+            Import {
+                is_copy: false,
+                marker_counter: 0,
+                ..import
+            },
+            deadline,
+        )
+        .await
+    {
+        Ok(progress) => Ok(RestoreEntityResponse {
+            existed: false,
+            pending_event_ids: progress.pending_event_ids,
+        }),
         Err(rejection) if rejection.code == code::ALREADY_EXISTS => match run_id {
             // The conflict is with another run.
             Some(run_id) if !admin.router.inspect_import(&entity, &run_id, deadline).await?.exists => Err(rejection),
-            Some(_) | None => Ok(RestoreEntityResponse { existed: true, pending_event_ids: Vec::new() }),
+            Some(_) | None => Ok(RestoreEntityResponse {
+                existed: true,
+                pending_event_ids: Vec::new(),
+            }),
         },
         Err(rejection) => Err(rejection),
     }
@@ -131,7 +182,9 @@ fn check_destination(admin: &Admin, entity: &EntityId) -> Result<()> {
         return Err(deleted(name));
     }
     if entry.record.id != entity.namespace_id {
-        return Err(reply::failed_precondition(format!("namespace {name} has another id than when the restore began")));
+        return Err(reply::failed_precondition(format!(
+            "namespace {name} has another id than when the restore began"
+        )));
     }
     require_accepts_restores(&entry.record)
 }
@@ -147,14 +200,18 @@ fn require_accepts_restores(namespace: &Namespace) -> Result<()> {
     let phase = namespace.migration_phase();
     if phase.is_remote() || phase.is_exporting() {
         let (name, phase) = (&namespace.name, phase.label());
-        return Err(reply::failed_precondition(format!("namespace {name} is being migrated (phase {phase})")));
+        return Err(reply::failed_precondition(format!(
+            "namespace {name} is being migrated (phase {phase})"
+        )));
     }
     Ok(())
 }
 
 fn check_name(what: &str, name: &str) -> Result<()> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
-        return Err(reply::invalid_argument(format!("the {what} must have between 1 and {NAME_BYTES_MAX} bytes")));
+        return Err(reply::invalid_argument(format!(
+            "the {what} must have between 1 and {NAME_BYTES_MAX} bytes"
+        )));
     }
     Ok(())
 }

@@ -40,15 +40,24 @@ pub(crate) async fn resume_cluster(
     if admin.meta.view().is_held()
         && let Err(rejection) = admin.backup.check_takeovers().await
     {
-        notes.push(format!("cannot check whether another cluster has taken over: {}", rejection.message));
+        notes.push(format!(
+            "cannot check whether another cluster has taken over: {}",
+            rejection.message
+        ));
     }
     let view = admin.meta.view();
     if request.allow_outbound && !view.is_clone() {
-        return Err(reply::invalid_argument("--allow-outbound is only for a cluster that was restored with --clone"));
+        return Err(reply::invalid_argument(
+            "--allow-outbound is only for a cluster that was restored with --clone",
+        ));
     }
     let checks_source = view.hold() == Some(HoldKind::Restored) && !request.force;
     let needs_lineage = checks_source || view.replaced_by().is_some() || !request.take_over.is_empty();
-    let lineage = if needs_lineage { admin.backup.lineage().await } else { Lineage::default() };
+    let lineage = if needs_lineage {
+        admin.backup.lineage().await
+    } else {
+        Lineage::default()
+    };
     let intent = takeover::intent(&view, &request, &lineage)?;
     notes.extend(lineage.warnings());
     notes.extend(expired::check(admin, &view, &request, deadline).await?);
@@ -65,11 +74,20 @@ pub(crate) async fn resume_cluster(
         }
         (Some(HoldKind::Restored | HoldKind::Operator | HoldKind::Replaced) | None, _) => {}
     }
-    let is_takeover_recorded = Resume { admin, view: &view, request: &request, lineage: &lineage, deadline }
-        .carry_out(intent, &mut notes)
-        .await?;
+    let is_takeover_recorded = Resume {
+        admin,
+        view: &view,
+        request: &request,
+        lineage: &lineage,
+        deadline,
+    }
+    .carry_out(intent, &mut notes)
+    .await?;
     if request.allow_outbound {
-        admin.meta.call(meta_call::Kind::AllowOutbound(Done {}), deadline).await?;
+        admin
+            .meta
+            .call(meta_call::Kind::AllowOutbound(Done {}), deadline)
+            .await?;
     }
     if view.is_held() {
         notes.extend(read_only::announce_end(admin, &view, deadline).await?);
@@ -77,7 +95,11 @@ pub(crate) async fn resume_cluster(
     }
     for entry in view.moving_namespaces().filter(|entry| !entry.is_deleted()) {
         if let Some(migration) = entry.record.migration.as_deref().filter(|it| it.phase().is_suspended()) {
-            notes.push(format!("namespace {} stays held. {}", entry.record.name, job::summary(migration)));
+            notes.push(format!(
+                "namespace {} stays held. {}",
+                entry.record.name,
+                job::summary(migration)
+            ));
         }
     }
     let mut backup_destination = String::new();
@@ -93,20 +115,38 @@ pub(crate) async fn resume_cluster(
     }
     admin.meta.catch_up().await?;
     let restore = admin.meta.view().cluster.restore.clone();
-    Ok(ResumeClusterResponse { was_held: view.is_held(), restore, notes, backup_destination, is_takeover_recorded })
+    Ok(ResumeClusterResponse {
+        was_held: view.is_held(),
+        restore,
+        notes,
+        backup_destination,
+        is_takeover_recorded,
+    })
 }
 
 /// Sets the source's schedule if the new members can use its destination, and returns that URI.
 async fn continue_backups(admin: &Admin, inherited: SetSchedule, deadline: Instant) -> Result<String> {
-    let (source, limit) = (inherited.target.unwrap_or_default(), deadline.min(Instant::now() + DESTINATION_TIMEOUT));
-    let (target, _) = admin.backup.check_destination(&source.uri, Purpose::Schedule { prunes: false }, limit).await?;
+    let (source, limit) = (
+        inherited.target.unwrap_or_default(),
+        deadline.min(Instant::now() + DESTINATION_TIMEOUT),
+    );
+    let (target, _) = admin
+        .backup
+        .check_destination(&source.uri, Purpose::Schedule { prunes: false }, limit)
+        .await?;
     if target.key_id.is_empty() && !source.key_id.is_empty() {
         return Err(reply::failed_precondition(
             "the backups were encrypted, but these nodes have no --backup-key-file",
         ));
     }
-    let schedule = SetSchedule { target: Some(target), schedule: inherited.schedule };
-    admin.meta.call(backup::call(change::Kind::SetSchedule(schedule)), deadline).await?;
+    let schedule = SetSchedule {
+        target: Some(target),
+        schedule: inherited.schedule,
+    };
+    admin
+        .meta
+        .call(backup::call(change::Kind::SetSchedule(schedule)), deadline)
+        .await?;
     Ok(source.uri)
 }
 
@@ -118,10 +158,15 @@ async fn check_source(admin: &Admin, restore: &Restore, lineage: &Lineage) -> Re
     }
     let source = &restore.source_cluster_id;
     if let Some(reason) = lineage.failures.get(&restore.source_backup_uri) {
-        return Ok(Some(format!("cannot check that cluster {source} has stopped: {reason}")));
+        return Ok(Some(format!(
+            "cannot check that cluster {source} has stopped: {reason}"
+        )));
     }
     // An earlier call has stopped the source, which may still store points.
-    if lineage.current().contains(admin.meta.view().cluster.cluster_id.as_str()) {
+    if lineage
+        .current()
+        .contains(admin.meta.view().cluster.cluster_id.as_str())
+    {
         return Ok(None);
     }
     match next_point(admin, restore).await {
@@ -137,14 +182,18 @@ async fn check_source(admin: &Admin, restore: &Restore, lineage: &Lineage) -> Re
              Both would run the same workflows. Stop it for good and repeat the command, or pass --force",
             format_time(point.time)
         ))),
-        Err(error) => Ok(Some(format!("cannot check that cluster {source} has stopped storing backups: {error:#}"))),
+        Err(error) => Ok(Some(format!(
+            "cannot check that cluster {source} has stopped storing backups: {error:#}"
+        ))),
     }
 }
 
 /// Waits until the source stores another point, or has been silent for long enough.
 async fn next_point(admin: &Admin, restore: &Restore) -> anyhow::Result<Option<PointRef>> {
     let ctx = admin.backup.context();
-    let source = admin.backup.repository_of(&restore.source_cluster_id, &restore.source_backup_uri);
+    let source = admin
+        .backup
+        .repository_of(&restore.source_cluster_id, &restore.source_backup_uri);
     let source = source.map_err(|rejection| anyhow::anyhow!(rejection.message))?;
     let newest = || timeout(LIST_TIMEOUT, newest_point(admin, &source));
     let first = newest().await??;
@@ -155,7 +204,12 @@ async fn next_point(admin: &Admin, restore: &Restore) -> anyhow::Result<Option<P
         return Ok((point.read_only_since != restore.read_only_since).then_some(first));
     }
     let age = Duration::from_nanos(ctx.clock.wall().saturating_sub(first.time).try_into().unwrap_or(0));
-    let silence = admin.backup.settings().point_interval().saturating_mul(MISSED_POINTS).min(SILENCE_MAX);
+    let silence = admin
+        .backup
+        .settings()
+        .point_interval()
+        .saturating_mul(MISSED_POINTS)
+        .min(SILENCE_MAX);
     let end = Instant::now() + silence.saturating_sub(age);
     while Instant::now() < end {
         sleep(LIST_INTERVAL).await;

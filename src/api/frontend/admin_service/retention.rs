@@ -46,10 +46,16 @@ pub(crate) async fn preview_retention(
         changes: retention::describe(before, grace),
         undo: Some(retention::undo(before, grace)),
     });
-    let mut after = Namespace { retention_grace: grace.cloned(), ..namespaces::copy(before)? };
+    let mut after = Namespace {
+        retention_grace: grace.cloned(),
+        ..namespaces::copy(before)?
+    };
     frontend.add_data(&mut after, request.data.clone())?;
     if request.default_retention.is_some() {
-        after.retention = Some(namespaces::check_retention(request.default_retention, &frontend.settings())?);
+        after.retention = Some(namespaces::check_retention(
+            request.default_retention,
+            &frontend.settings(),
+        )?);
     }
     retention::follow_change(before, &mut after);
     let selected = selected_changes(&after, &request);
@@ -58,13 +64,23 @@ pub(crate) async fn preview_retention(
     periods.retain(|outcome, _| without_archival || selected.periods.contains_key(outcome));
     // While Temporal owns the namespace, the update goes there, and the grace period begins at the cutover.
     if periods.is_empty() || before.migration_phase().is_remote() {
-        return Ok(PreviewRetentionResponse { pending, ..Default::default() });
+        return Ok(PreviewRetentionResponse {
+            pending,
+            ..Default::default()
+        });
     }
     let loss = find_loss(admin, &before.id, &periods, deadline).await;
     Ok(PreviewRetentionResponse {
         pending,
-        loss: Some(RetentionLoss { changes: retention::describe(&after, &selected), ..loss }),
-        confirmation: Some(ConfirmRetentionRequest { namespace: request.namespace, periods, without_archival }),
+        loss: Some(RetentionLoss {
+            changes: retention::describe(&after, &selected),
+            ..loss
+        }),
+        confirmation: Some(ConfirmRetentionRequest {
+            namespace: request.namespace,
+            periods,
+            without_archival,
+        }),
     })
 }
 
@@ -76,36 +92,50 @@ pub(crate) async fn confirm_retention(
 ) -> Result<ConfirmRetentionResponse> {
     let mut namespace = namespaces::copy(&frontend.namespace(&request.namespace)?.record)?;
     let configured = retention::configured(&namespace);
-    if request.periods.iter().any(|(outcome, period)| configured.get(outcome) != Some(period)) {
+    if request
+        .periods
+        .iter()
+        .any(|(outcome, period)| configured.get(outcome) != Some(period))
+    {
         return Err(reply::failed_precondition(
             "the retention has changed since the preview, so its grace period continues; review it and try again",
         ));
     }
     if let Some(grace) = &mut namespace.retention_grace {
-        grace.periods.retain(|outcome, _| !request.periods.contains_key(outcome));
+        grace
+            .periods
+            .retain(|outcome, _| !request.periods.contains_key(outcome));
         if request.without_archival {
             (grace.archived_history, grace.archived_visibility) = (false, false);
         }
-        admin.meta.call(meta_call::Kind::PutNamespace(namespace), deadline).await?;
+        admin
+            .meta
+            .call(meta_call::Kind::PutNamespace(namespace), deadline)
+            .await?;
     }
     Ok(ConfirmRetentionResponse {})
 }
 
 /// Describes the namespaces whose retention is in its grace period.
 pub(super) fn warnings(view: &MetaView, now: UnixNanos) -> Vec<String> {
-    let mut warnings = view.namespaces().filter(|entry| !entry.is_deleted()).filter_map(|entry| {
-        let grace = entry.for_machine.grace_at(RealTime(now))?;
-        Some(format!(
-            "retention shortened: namespace {:?} deletes more runs from {} on ({})",
-            entry.record.name,
-            format_time(nanos(grace.until.as_ref()?)),
-            retention::describe(&entry.record, grace).join("; ")
-        ))
-    });
+    let mut warnings = view
+        .namespaces()
+        .filter(|entry| !entry.is_deleted())
+        .filter_map(|entry| {
+            let grace = entry.for_machine.grace_at(RealTime(now))?;
+            Some(format!(
+                "retention shortened: namespace {:?} deletes more runs from {} on ({})",
+                entry.record.name,
+                format_time(nanos(grace.until.as_ref()?)),
+                retention::describe(&entry.record, grace).join("; ")
+            ))
+        });
     let mut shown: Vec<_> = warnings.by_ref().take(WARNINGS_MAX).collect();
     let more = warnings.count();
     if more > 0 {
-        shown.push(format!("retention shortened: {more} more namespaces; see the metric retention_grace_seconds"));
+        shown.push(format!(
+            "retention shortened: {more} more namespaces; see the metric retention_grace_seconds"
+        ));
     }
     shown
 }
@@ -121,21 +151,47 @@ pub(super) async fn find_loss(
     let limit = || deadline.min(Instant::now() + SEARCH_TIMEOUT);
     let (closed, expired) = (runs(periods, None), runs(periods, Some(now)));
     // This count comes from counters, so it succeeds in a namespace of any size.
-    let closed_runs = admin.visibility.count(namespace_id, &closed, limit()).await.ok().map(|page| page.count);
+    let closed_runs = admin
+        .visibility
+        .count(namespace_id, &closed, limit())
+        .await
+        .ok()
+        .map(|page| page.count);
     if closed_runs == Some(0) {
-        return RetentionLoss { closed_runs, expired_runs: Some(0), ..Default::default() };
+        return RetentionLoss {
+            closed_runs,
+            expired_runs: Some(0),
+            ..Default::default()
+        };
     }
-    let expired_runs = admin.visibility.count(namespace_id, &expired, limit()).await.ok().map(|page| page.count);
+    let expired_runs = admin
+        .visibility
+        .count(namespace_id, &expired, limit())
+        .await
+        .ok()
+        .map(|page| page.count);
     let sampled = if expired_runs == Some(0) { &closed } else { &expired };
-    let page = admin.visibility.list_in_time(namespace_id, sampled, SAMPLE_RUNS, Bytes::new(), limit()).await;
-    let sample =
-        page.unwrap_or_default().rows.into_iter().filter_map(|row| row.visibility).map(|run| retention_loss::Run {
+    let page = admin
+        .visibility
+        .list_in_time(namespace_id, sampled, SAMPLE_RUNS, Bytes::new(), limit())
+        .await;
+    let sample = page
+        .unwrap_or_default()
+        .rows
+        .into_iter()
+        .filter_map(|row| row.visibility)
+        .map(|run| retention_loss::Run {
             id: EntityKind::decode(&run.workflow_id).1.to_owned(),
             outcome: name_of(run.status()).unwrap_or_default().to_owned(),
             close_time: run.close_time,
             run_id: run.run_id,
         });
-    RetentionLoss { changes: Vec::new(), closed_runs, expired_runs, sample: sample.collect() }
+    RetentionLoss {
+        changes: Vec::new(),
+        closed_runs,
+        expired_runs,
+        sample: sample.collect(),
+    }
 }
 
 /// Returns the pending changes that the request names. Those that someone else has made keep their grace period.
@@ -154,15 +210,28 @@ fn selected_changes(after: &Namespace, request: &PreviewRetentionRequest) -> Ret
 /// Returns the filter for runs of all kinds with the outcomes in `periods`, or for those that have expired at a time.
 fn runs(periods: &Periods, expired_at: Option<UnixNanos>) -> Filter {
     let mut by_cutoff = BTreeMap::<_, Vec<_>>::new();
-    for (status, period) in OUTCOMES.iter().filter_map(|(status, name)| Some((*status, *periods.get(*name)?))) {
-        by_cutoff.entry(expired_at.map(|now| now.saturating_sub(period))).or_default().push(Value::Status(status));
+    for (status, period) in OUTCOMES
+        .iter()
+        .filter_map(|(status, name)| Some((*status, *periods.get(*name)?)))
+    {
+        by_cutoff
+            .entry(expired_at.map(|now| now.saturating_sub(period)))
+            .or_default()
+            .push(Value::Status(status));
     }
     let parts = by_cutoff.into_iter().filter_map(|(cutoff, statuses)| {
         let filter = Filter::default().and("ExecutionStatus", Check::any_of(statuses));
         match cutoff {
-            Some(cutoff) => filter.and("CloseTime", Check::Order(Order::Less, Value::Time(cutoff.into()))).condition,
+            Some(cutoff) => {
+                filter
+                    .and("CloseTime", Check::Order(Order::Less, Value::Time(cutoff.into())))
+                    .condition
+            }
             None => filter.condition,
         }
     });
-    Filter { condition: parts.reduce(|all, part| Condition::Or(vec![all, part])), ..Filter::default() }
+    Filter {
+        condition: parts.reduce(|all, part| Condition::Or(vec![all, part])),
+        ..Filter::default()
+    }
 }

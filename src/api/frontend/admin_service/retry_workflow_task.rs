@@ -13,6 +13,15 @@ pub(crate) async fn retry_workflow_task(
     deadline: Instant,
 ) -> Result<RetryWorkflowTaskResponse> {
     let entity = frontend.workflow_entity(&request.namespace, request.execution.as_ref())?;
-    let is_retried = admin.router.call(&entity, RetryWorkflowTask { execution: request.execution }, deadline).await?;
+    let is_retried = admin
+        .router
+        .call(
+            &entity,
+            RetryWorkflowTask {
+                execution: request.execution,
+            },
+            deadline,
+        )
+        .await?;
     Ok(RetryWorkflowTaskResponse { is_retried })
 }

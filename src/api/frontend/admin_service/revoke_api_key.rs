@@ -20,10 +20,19 @@ pub(crate) async fn revoke_api_key(
 ) -> Result<RevokeApiKeyResponse> {
     // The error does not quote the id, which may be a whole key that was sent by mistake.
     if !api_key::is_id(&request.id) {
-        return Err(reply::invalid_argument("a key id is 16 hexadecimal digits; see: bristlecone auth key list"));
+        return Err(reply::invalid_argument(
+            "a key id is 16 hexadecimal digits; see: bristlecone auth key list",
+        ));
     }
-    let revoked = admin.meta.call(meta_call::Kind::RevokeApiKey(request.id), deadline).await?.api_key;
+    let revoked = admin
+        .meta
+        .call(meta_call::Kind::RevokeApiKey(request.id), deadline)
+        .await?
+        .api_key;
     let view = admin.meta.view();
     let notes = Vec::from_iter((view.hold() >= Some(HoldKind::ReadOnly)).then(|| NOT_ON_SUCCESSOR.to_owned()));
-    Ok(RevokeApiKeyResponse { key: revoked.map(|key| describe(admin, &view, &key)), notes })
+    Ok(RevokeApiKeyResponse {
+        key: revoked.map(|key| describe(admin, &view, &key)),
+        notes,
+    })
 }

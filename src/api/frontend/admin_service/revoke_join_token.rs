@@ -13,10 +13,25 @@ pub(crate) async fn revoke_join_token(
     deadline: Instant,
 ) -> Result<RevokeJoinTokenResponse> {
     // A mistyped id must not look like a success.
-    let is_valid = list_join_tokens(admin).await?.tokens.iter().any(|token| token.id == request.id);
-    if !is_valid && !admin.meta.view().peer_credentials.revoked_token_ids.contains(&request.id) {
-        return Err(reply::not_found("no valid join token has this id; see `bristlecone cluster token list`"));
+    let is_valid = list_join_tokens(admin)
+        .await?
+        .tokens
+        .iter()
+        .any(|token| token.id == request.id);
+    if !is_valid
+        && !admin
+            .meta
+            .view()
+            .peer_credentials
+            .revoked_token_ids
+            .contains(&request.id)
+    {
+        return Err(reply::not_found(
+            "no valid join token has this id; see `bristlecone cluster token list`",
+        ));
     }
-    admin.change_peer_credentials(peer_credentials_change::Kind::RevokeToken(request.id), deadline).await?;
+    admin
+        .change_peer_credentials(peer_credentials_change::Kind::RevokeToken(request.id), deadline)
+        .await?;
     Ok(RevokeJoinTokenResponse {})
 }

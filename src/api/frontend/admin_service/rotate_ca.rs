@@ -7,7 +7,12 @@ use tokio::time::Instant;
 use super::{Admin, Result};
 
 pub(crate) async fn rotate_ca(admin: &Admin, request: RotateCaRequest, deadline: Instant) -> Result<RotateCaResponse> {
-    admin.change_peer_credentials(peer_credentials_change::Kind::StartRotation(request.keep_tokens), deadline).await?;
+    admin
+        .change_peer_credentials(
+            peer_credentials_change::Kind::StartRotation(request.keep_tokens),
+            deadline,
+        )
+        .await?;
     // The caller goes on to watch this node's view, which must not show the previous rotation as the latest.
     admin.meta.catch_up().await?;
     Ok(RotateCaResponse {})

@@ -24,7 +24,9 @@ pub(crate) async fn rotate_token_key(
     deadline: Instant,
 ) -> Result<RotateTokenKeyResponse> {
     if request.keep_seconds > KEEP_DAYS_MAX * 86_400 {
-        return Err(reply::invalid_argument(format!("old keys can be kept for at most {KEEP_DAYS_MAX} days")));
+        return Err(reply::invalid_argument(format!(
+            "old keys can be kept for at most {KEEP_DAYS_MAX} days"
+        )));
     }
     let key = Bytes::copy_from_slice(&rand::random::<[u8; 32]>());
     let step = |keep| meta_call::Kind::ChangeTokenKey(ChangeTokenKey { key: key.clone(), keep });
@@ -44,11 +46,22 @@ pub(crate) async fn rotate_token_key(
         }
     }
     sleep(GRACE).await;
-    admin.meta.call(step(Some(duration(request.keep_seconds.cast_signed() * 1_000_000_000))), deadline).await?;
+    admin
+        .meta
+        .call(
+            step(Some(duration(request.keep_seconds.cast_signed() * 1_000_000_000))),
+            deadline,
+        )
+        .await?;
     Ok(RotateTokenKeyResponse {})
 }
 
 async fn has_applied(admin: &Admin, node_id: u64, index: u64) -> bool {
-    let Some(status) = admin.control.status_of(node_id, STATUS_TIMEOUT).await else { return false };
-    status.groups.iter().any(|group| group.group_id == META_GROUP && group.applied_index >= index)
+    let Some(status) = admin.control.status_of(node_id, STATUS_TIMEOUT).await else {
+        return false;
+    };
+    status
+        .groups
+        .iter()
+        .any(|group| group.group_id == META_GROUP && group.applied_index >= index)
 }

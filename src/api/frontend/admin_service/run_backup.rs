@@ -13,8 +13,17 @@ pub(crate) async fn run_backup(
     request: RunBackupRequest,
     deadline: Instant,
 ) -> Result<RunBackupResponse> {
-    let (target, mut notes) = admin.backup.check_destination(&request.destination, Purpose::Run, deadline).await?;
+    let (target, mut notes) = admin
+        .backup
+        .check_destination(&request.destination, Purpose::Run, deadline)
+        .await?;
     notes.extend(dropped_target_warning(&admin.meta.view().backup, &target.uri));
-    let run = change::Kind::RequestRun(RequestRun { target: Some(target), full: request.full });
-    Ok(RunBackupResponse { run: admin.meta.call(call(run), deadline).await?.backup_run, notes })
+    let run = change::Kind::RequestRun(RequestRun {
+        target: Some(target),
+        full: request.full,
+    });
+    Ok(RunBackupResponse {
+        run: admin.meta.call(call(run), deadline).await?.backup_run,
+        notes,
+    })
 }

@@ -34,7 +34,10 @@ pub(crate) async fn schedule_backup(
     admin.meta.call(call(change), deadline).await?;
     // The response must not show the previous schedule.
     admin.meta.catch_up().await?;
-    Ok(ScheduleBackupResponse { state: Some((*admin.meta.view().backup).clone()), notes })
+    Ok(ScheduleBackupResponse {
+        state: Some((*admin.meta.view().backup).clone()),
+        notes,
+    })
 }
 
 /// Returns the change that replaces the schedule, and notes for the operator.
@@ -44,15 +47,23 @@ async fn replace(
     deadline: Instant,
 ) -> Result<(change::Kind, Vec<String>)> {
     let (schedule, mut notes) = if request.off {
-        if request != (ScheduleBackupRequest { off: true, force: request.force, ..ScheduleBackupRequest::default() }) {
+        if request
+            != (ScheduleBackupRequest {
+                off: true,
+                force: request.force,
+                ..ScheduleBackupRequest::default()
+            })
+        {
             return Err(reply::invalid_argument("--off cannot be combined with other settings"));
         }
         (SetSchedule::default(), Vec::new())
     } else {
         let schedule = schedule_of(&request)?;
         let prunes = schedule.keep.is_some() && !request.force;
-        let (target, mut notes) =
-            admin.backup.check_destination(&request.destination, Purpose::Schedule { prunes }, deadline).await?;
+        let (target, mut notes) = admin
+            .backup
+            .check_destination(&request.destination, Purpose::Schedule { prunes }, deadline)
+            .await?;
         let view = admin.meta.view();
         let loss = loss_of_points(admin, &target, schedule).await?;
         if !request.force {
@@ -62,7 +73,13 @@ async fn replace(
         if schedule.keep.is_none() && view.backup.schedule.is_some_and(|current| current.keep.is_some()) {
             notes.push("the new schedule has no --keep, so old backups are no longer deleted".to_string());
         }
-        (SetSchedule { target: Some(target), schedule: Some(schedule) }, notes)
+        (
+            SetSchedule {
+                target: Some(target),
+                schedule: Some(schedule),
+            },
+            notes,
+        )
     };
     let before = admin.meta.view().backup.clone();
     let is_left = |old: &&Target| schedule.target.as_ref().is_none_or(|new| new.uri != old.uri);
@@ -80,17 +97,29 @@ async fn replace(
              store, pass its URI to `bristlecone backup schedule --forget`"
         )
     }));
-    notes.extend(dropped_target_warning(&before, schedule.target.as_ref().map_or("", |new| &new.uri)));
+    notes.extend(dropped_target_warning(
+        &before,
+        schedule.target.as_ref().map_or("", |new| &new.uri),
+    ));
     Ok((change::Kind::SetSchedule(schedule), notes))
 }
 
 async fn forget(admin: &Admin, mut request: ScheduleBackupRequest) -> Result<change::Kind> {
     let uri = std::mem::take(&mut request.forget);
     if request != ScheduleBackupRequest::default() {
-        return Err(reply::invalid_argument("--forget cannot be combined with other settings"));
+        return Err(reply::invalid_argument(
+            "--forget cannot be combined with other settings",
+        ));
     }
     admin.meta.catch_up().await?;
-    if admin.meta.view().backup.former_targets.iter().all(|former| former.uri != uri) {
+    if admin
+        .meta
+        .view()
+        .backup
+        .former_targets
+        .iter()
+        .all(|former| former.uri != uri)
+    {
         return Err(reply::failed_precondition(
             "that is not a former destination; `bristlecone backup schedule` lists them",
         ));
@@ -118,7 +147,11 @@ fn refuse_losses(admin: &Admin, schedule: Schedule, loss: Option<&str>) -> Resul
 async fn loss_of_points(admin: &Admin, target: &Target, schedule: Schedule) -> Result<Option<String>> {
     let view = admin.meta.view();
     let keep_of = |schedule: Schedule| schedule.keep.map(|keep| duration_nanos(Some(&keep)));
-    let is_current = view.backup.target.as_ref().is_some_and(|current| current.uri == target.uri);
+    let is_current = view
+        .backup
+        .target
+        .as_ref()
+        .is_some_and(|current| current.uri == target.uri);
     let former = view.backup.schedule.filter(|_| is_current).and_then(keep_of);
     let Some(keep) = keep_of(schedule).filter(|keep| former.is_none_or(|former| *keep < former)) else {
         return Ok(None);
@@ -127,27 +160,57 @@ async fn loss_of_points(admin: &Admin, target: &Target, schedule: Schedule) -> R
     let repository = admin.backup.repository(target)?;
     let which = format!("restore points of all namespaces from before {}", format_time(cutoff));
     // A shorter retention is the remedy for a full destination, so --force must work without a count.
-    Ok(match timeout(COUNT_TIMEOUT, repository.expired_points(cutoff, COUNTED_POINTS_MAX)).await {
-        Err(_) => Some(format!("delete an unknown number of {which} (the count did not finish)")),
-        Ok(Err(error)) => Some(format!("delete an unknown number of {which} ({error})")),
-        Ok(Ok(points)) if points.count > 0 => {
-            let bound = if points.count >= COUNTED_POINTS_MAX { "at least " } else { "" };
-            let (count, sample) = (points.count, points.lines().join("\n"));
-            Some(format!("delete {bound}{count} {which}, and then later ones as they expire:\n{sample}"))
-        }
-        Ok(Ok(_)) => former.filter(|former| keep < former / 2).map(|former| {
-            format!("keep restore points for only {} instead of {}", format_period(keep), format_period(former))
-        }),
-    })
+    Ok(
+        match timeout(COUNT_TIMEOUT, repository.expired_points(cutoff, COUNTED_POINTS_MAX)).await {
+            Err(_) => Some(format!(
+                "delete an unknown number of {which} (the count did not finish)"
+            )),
+            Ok(Err(error)) => Some(format!("delete an unknown number of {which} ({error})")),
+            Ok(Ok(points)) if points.count > 0 => {
+                let bound = if points.count >= COUNTED_POINTS_MAX {
+                    "at least "
+                } else {
+                    ""
+                };
+                let (count, sample) = (points.count, points.lines().join("\n"));
+                Some(format!(
+                    "delete {bound}{count} {which}, and then later ones as they expire:\n{sample}"
+                ))
+            }
+            Ok(Ok(_)) => former.filter(|former| keep < former / 2).map(|former| {
+                format!(
+                    "keep restore points for only {} instead of {}",
+                    format_period(keep),
+                    format_period(former)
+                )
+            }),
+        },
+    )
 }
 
 fn schedule_of(request: &ScheduleBackupRequest) -> Result<Schedule> {
-    let optional = [request.keep_seconds, request.full_every_seconds, request.verify_every_seconds];
+    let optional = [
+        request.keep_seconds,
+        request.full_every_seconds,
+        request.verify_every_seconds,
+    ];
     if optional.into_iter().fold(request.every_seconds, u64::max) > SECONDS_MAX {
-        return Err(reply::invalid_argument("the durations of a schedule must be at most 36500d"));
+        return Err(reply::invalid_argument(
+            "the durations of a schedule must be at most 36500d",
+        ));
     }
     let of_seconds = |seconds: u64| duration(seconds.cast_signed() * 1_000_000_000);
-    let every = if request.every_seconds == 0 { EVERY_SECONDS_DEFAULT } else { request.every_seconds };
+    let every = if request.every_seconds == 0 {
+        EVERY_SECONDS_DEFAULT
+    } else {
+        request.every_seconds
+    };
     let [keep, full_every, verify_every] = optional.map(|seconds| (seconds > 0).then(|| of_seconds(seconds)));
-    Ok(Schedule { every: Some(of_seconds(every)), continuous: request.continuous, keep, full_every, verify_every })
+    Ok(Schedule {
+        every: Some(of_seconds(every)),
+        continuous: request.continuous,
+        keep,
+        full_every,
+        verify_every,
+    })
 }

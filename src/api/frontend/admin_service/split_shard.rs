@@ -25,7 +25,9 @@ pub(crate) async fn split_shard(
     let latest = current()?.generation;
     let generation = request.generation.unwrap_or(latest);
     if generation > latest {
-        return Err(reply::failed_precondition(format!("shard {group_id} is only at generation {latest}")));
+        return Err(reply::failed_precondition(format!(
+            "shard {group_id} is only at generation {latest}"
+        )));
     }
     // Unlike `Admin::retry`, this uses the whole deadline, and reports at once that the shard has lost its quorum.
     let mut retries = RETRY.with_time_limit(Duration::MAX).begin().until(deadline);
@@ -36,7 +38,11 @@ pub(crate) async fn split_shard(
         }
         admin.meta.lost_quorums().check(group_id)?;
         admin.control.check_splittable(group_id, STATUS_TIMEOUT).await?;
-        match admin.meta.call(meta_call::Kind::BeginSplit(Shard::clone(&shard)), deadline).await {
+        match admin
+            .meta
+            .call(meta_call::Kind::BeginSplit(Shard::clone(&shard)), deadline)
+            .await
+        {
             Ok(_) => break,
             // Placement changes the record too, and a repeated call splits this generation only once.
             Err(error) if error.code == reply::code::UNAVAILABLE && retries.has_next() => retries.pause().await,
@@ -58,6 +64,13 @@ pub(crate) async fn split_shard(
 /// Returns a shard and the one that begins at the cut of its latest split.
 fn halves(view: &MetaView, group_id: u64) -> SplitShardResponse {
     let parent = view.shard(group_id).map(|shard| Shard::clone(shard));
-    let child = view.shards().find(|shard| parent.as_ref().is_some_and(|parent| parent.end_slot == shard.first_slot));
-    SplitShardResponse { child: child.map(|shard| Shard::clone(shard)), parent }
+    let child = view.shards().find(|shard| {
+        parent
+            .as_ref()
+            .is_some_and(|parent| parent.end_slot == shard.first_slot)
+    });
+    SplitShardResponse {
+        child: child.map(|shard| Shard::clone(shard)),
+        parent,
+    }
 }

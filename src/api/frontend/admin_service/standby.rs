@@ -12,24 +12,43 @@ use super::{Admin, Result};
 
 pub(crate) async fn standby_status(admin: &Admin) -> Result<StandbyStatusResponse> {
     admin.await_first_metadata().await?;
-    let (cluster, time) = (Some(promoted_cluster(&admin.meta.view())?), Some(timestamp(admin.clock.wall())));
-    Ok(StandbyStatusResponse { cluster, time, ..StandbyStatusResponse::default() })
+    let (cluster, time) = (
+        Some(promoted_cluster(&admin.meta.view())?),
+        Some(timestamp(admin.clock.wall())),
+    );
+    Ok(StandbyStatusResponse {
+        cluster,
+        time,
+        ..StandbyStatusResponse::default()
+    })
 }
 
 pub(crate) async fn promote_standby(admin: &Admin, request: PromoteStandbyRequest) -> Result<PromoteStandbyResponse> {
     admin.meta.catch_up().await?;
     let view = admin.meta.view();
     let cluster = promoted_cluster(&view)?;
-    let is_lossless = cluster.restore.as_ref().is_some_and(|restore| restore.read_only_since.is_some());
+    let is_lossless = cluster
+        .restore
+        .as_ref()
+        .is_some_and(|restore| restore.read_only_since.is_some());
     let conflicts = [
         (view.is_clone() && !request.is_clone, "was already promoted as a clone"),
-        (!view.is_clone() && request.is_clone, "was already promoted, and is no clone"),
-        (request.is_switchover && !is_lossless, "was already promoted, at a point that may lack writes"),
+        (
+            !view.is_clone() && request.is_clone,
+            "was already promoted, and is no clone",
+        ),
+        (
+            request.is_switchover && !is_lossless,
+            "was already promoted, at a point that may lack writes",
+        ),
     ];
     if let Some((_, conflict)) = conflicts.into_iter().find(|(applies, _)| *applies) {
         return Err(reply::failed_precondition(format!("this node's cluster {conflict}")));
     }
-    Ok(PromoteStandbyResponse { cluster: Some(cluster), waiting_for: String::new() })
+    Ok(PromoteStandbyResponse {
+        cluster: Some(cluster),
+        waiting_for: String::new(),
+    })
 }
 
 /// Describes a cluster that a promotion may have created.
@@ -42,6 +61,14 @@ pub fn promoted_cluster(view: &MetaView) -> Result<PromotedCluster> {
         let reason = format!("the node at this address is no standby, but a member of cluster {cluster_id}");
         return Err(reply::failed_precondition(reason));
     }
-    let replicas_min = view.shards().map(|shard| shard.replicas.len() as u32).min().unwrap_or(0);
-    Ok(PromotedCluster { cluster_id, restore, replicas_min })
+    let replicas_min = view
+        .shards()
+        .map(|shard| shard.replicas.len() as u32)
+        .min()
+        .unwrap_or(0);
+    Ok(PromotedCluster {
+        cluster_id,
+        restore,
+        replicas_min,
+    })
 }

@@ -22,16 +22,30 @@ pub(crate) async fn undelete_namespace(
         .filter(|record| record.name == name || record.former.as_ref().is_some_and(|former| former.name == name))
         .collect();
     // A soft-deleted namespace still has the name, so no earlier one could get it back.
-    let holder = candidates.iter().find(|record| record.name == name && record.deleted.is_none());
+    let holder = candidates
+        .iter()
+        .find(|record| record.name == name && record.deleted.is_none());
     let id = match holder.map_or(candidates.as_slice(), std::slice::from_ref) {
-        [] => return Err(reply::not_found(format!("there is no namespace {name} that can be undeleted"))),
+        [] => {
+            return Err(reply::not_found(format!(
+                "there is no namespace {name} that can be undeleted"
+            )));
+        }
         [only] => only.id.clone(),
         several => {
             let names: Vec<&str> = several.iter().map(|record| record.name.as_str()).collect();
-            let message = format!("several deleted namespaces had that name; specify one of: {}", names.join(", "));
+            let message = format!(
+                "several deleted namespaces had that name; specify one of: {}",
+                names.join(", ")
+            );
             return Err(reply::invalid_argument(message));
         }
     };
-    let response = admin.meta.call(meta_call::Kind::UndeleteNamespace(id), deadline).await?;
-    Ok(UndeleteNamespaceResponse { namespace: response.namespace.unwrap_or_default().name })
+    let response = admin
+        .meta
+        .call(meta_call::Kind::UndeleteNamespace(id), deadline)
+        .await?;
+    Ok(UndeleteNamespaceResponse {
+        namespace: response.namespace.unwrap_or_default().name,
+    })
 }

@@ -18,7 +18,9 @@ pub(crate) async fn undrain_node(
         State::Active => {}
         state => {
             let state = state.as_str_name();
-            return Err(reply::failed_precondition(format!("node {node_id} is {state}: it was not drained")));
+            return Err(reply::failed_precondition(format!(
+                "node {node_id} is {state}: it was not drained"
+            )));
         }
     }
     Ok(UndrainNodeResponse {})

@@ -10,15 +10,29 @@ use super::{Admin, Result, STATUS_TIMEOUT};
 
 pub(crate) async fn upgrade_status(admin: &Admin) -> Result<UpgradeStatusResponse> {
     let view = admin.meta.view();
-    let mut reports = admin.control.statuses_of(view.present_nodes().collect(), STATUS_TIMEOUT).await.by_node;
-    let members: Vec<_> =
-        view.present_members().map(|member| levels_of(member, reports.remove(&member.node_id))).collect();
+    let mut reports = admin
+        .control
+        .statuses_of(view.present_nodes().collect(), STATUS_TIMEOUT)
+        .await
+        .by_node;
+    let members: Vec<_> = view
+        .present_members()
+        .map(|member| levels_of(member, reports.remove(&member.node_id)))
+        .collect();
     let feature_level = view.cluster.feature_level;
     // Take the highest level of any member, so that the result does not depend on which node is asked.
-    let target_level = members.iter().map(|member| member.feature_level_max).fold(feature_level, u32::max);
+    let target_level = members
+        .iter()
+        .map(|member| member.feature_level_max)
+        .fold(feature_level, u32::max);
     let pending = members.iter().filter(|_| target_level > feature_level);
     let blockers = pending.filter_map(|member| blocker(member, target_level)).collect();
-    Ok(UpgradeStatusResponse { feature_level, target_level, members, blockers })
+    Ok(UpgradeStatusResponse {
+        feature_level,
+        target_level,
+        members,
+        blockers,
+    })
 }
 
 /// Returns the levels that a member has reported, or those of its record if it has not responded.
@@ -46,13 +60,20 @@ fn levels_of(member: &Member, report: Option<StatusReply>) -> MemberLevels {
 /// Describes how a member prevents the cluster from moving to `level`, if it does.
 fn blocker(member: &MemberLevels, level: u32) -> Option<String> {
     let MemberLevels { node_id, name, .. } = member;
-    let supported = FeatureLevels { min: member.feature_level_min, max: member.feature_level_max };
+    let supported = FeatureLevels {
+        min: member.feature_level_min,
+        max: member.feature_level_max,
+    };
     if member.feature_level_locked.is_none() && !planted!(AbsentMemberTrusted) {
         return Some(format!(
             "node {node_id} ({name}) does not respond, so its version is unknown: start it, or if it is permanently \
              lost, run `bristlecone cluster remove {node_id}`"
         ));
     }
-    (!supported.contains(level))
-        .then(|| format!("node {node_id} ({name}) supports {supported}: {}", supported.remedy(level)))
+    (!supported.contains(level)).then(|| {
+        format!(
+            "node {node_id} ({name}) supports {supported}: {}",
+            supported.remedy(level)
+        )
+    })
 }

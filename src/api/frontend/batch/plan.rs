@@ -39,7 +39,9 @@ pub fn of(request: &StartBatchOperationRequest) -> Result<Option<BatchPlan>, Rej
     let invalid = |reason: &str| invalid_argument(format!("invalid batch plan: {reason:.300}"));
     let plan: BatchPlan = proto_json::from_slice(request.visibility_query.as_bytes()).map_err(|it| invalid(&it))?;
     if plan.query.is_empty() || plan.runs.len() > RUNS_MAX || plan.runs.iter().any(|run| run.run_id.is_empty()) {
-        return Err(invalid(&format!("it needs a query, and can list at most {RUNS_MAX} runs, each with its run id")));
+        return Err(invalid(&format!(
+            "it needs a query, and can list at most {RUNS_MAX} runs, each with its run id"
+        )));
     }
     let (fingerprints, rest): (&[Fingerprint], _) = plan.fingerprints.as_chunks();
     if !rest.is_empty() || fingerprints.len() > FINGERPRINTS_MAX || !fingerprints.is_sorted() {
@@ -53,15 +55,22 @@ pub fn of(request: &StartBatchOperationRequest) -> Result<Option<BatchPlan>, Rej
         ) => (true, false),
         Some(Operation::ResetOperation(reset)) => {
             let target = reset.options.as_ref().and_then(|options| options.target.as_ref());
-            (false, !matches!(target, Some(ResetTarget::BuildId(_) | ResetTarget::WorkflowTaskId(_))))
+            (
+                false,
+                !matches!(target, Some(ResetTarget::BuildId(_) | ResetTarget::WorkflowTaskId(_))),
+            )
         }
         _ => (false, false),
     };
     if plan.activities.is_some() && !changes_activities {
-        return Err(invalid("`activities` needs an operation on the activities of workflows"));
+        return Err(invalid(
+            "`activities` needs an operation on the activities of workflows",
+        ));
     }
     if !plan.reset_before_activity.is_empty() && !finds_task {
-        return Err(invalid("`resetBeforeActivity` needs a reset to the first or last workflow task"));
+        return Err(invalid(
+            "`resetBeforeActivity` needs a reset to the first or last workflow task",
+        ));
     }
     Ok(Some(plan))
 }
@@ -69,19 +78,32 @@ pub fn of(request: &StartBatchOperationRequest) -> Result<Option<BatchPlan>, Rej
 /// Returns the entry of a plan for an execution.
 pub fn run_of(target: Target) -> batch_plan::Run {
     let business_id = EntityKind::decode(&target.workflow_id).1.to_owned();
-    batch_plan::Run { business_id, run_id: target.run_id, open_since: target.open_since }
+    batch_plan::Run {
+        business_id,
+        run_id: target.run_id,
+        open_since: target.open_since,
+    }
 }
 
 /// Returns the fingerprint of an execution that a preview has found.
 pub fn fingerprint(plan: &BatchPlan, target: &Target) -> Fingerprint {
-    hash(plan, if target.open_since.is_some() { &target.workflow_id } else { &target.run_id })
+    hash(
+        plan,
+        if target.open_since.is_some() {
+            &target.workflow_id
+        } else {
+            &target.run_id
+        },
+    )
 }
 
 /// Returns whether the plan's fingerprints include an execution. It may have closed since the preview.
 pub fn includes(plan: &BatchPlan, target: &Target) -> bool {
     let known: &[Fingerprint] = plan.fingerprints.as_chunks().0;
     known.is_empty()
-        || [&target.workflow_id, &target.run_id].iter().any(|id| known.binary_search(&hash(plan, id)).is_ok())
+        || [&target.workflow_id, &target.run_id]
+            .iter()
+            .any(|id| known.binary_search(&hash(plan, id)).is_ok())
 }
 
 /// The seed differs between previews, so that ids cannot be chosen to collide.

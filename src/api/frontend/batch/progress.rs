@@ -81,7 +81,10 @@ pub struct Target {
 impl Target {
     /// Returns the workflow id and run id.
     pub fn execution(&self) -> WorkflowExecution {
-        WorkflowExecution { workflow_id: self.workflow_id.clone(), run_id: self.run_id.clone() }
+        WorkflowExecution {
+            workflow_id: self.workflow_id.clone(),
+            run_id: self.run_id.clone(),
+        }
     }
 }
 
@@ -96,7 +99,9 @@ pub struct Stats {
 impl Progress {
     /// Records the outcome for an execution of the current page. Does nothing if it is no longer pending.
     pub fn done(&mut self, target: &Target, outcome: Result<Effect, String>) {
-        let Some(place) = self.pending.iter().position(|pending| pending == target) else { return };
+        let Some(place) = self.pending.iter().position(|pending| pending == target) else {
+            return;
+        };
         self.pending.swap_remove(place);
         self.skipped_count += i64::from(outcome == Ok(Effect::Skipped));
         let Err(reason) = outcome else {
@@ -118,12 +123,18 @@ impl Progress {
 pub fn json<T: Serialize>(value: &T) -> Payload {
     let data = serde_json::to_vec(value).expect("strings and numbers serialize to JSON");
     let encoding = ("encoding".to_owned(), Bytes::from_static(b"json/plain"));
-    Payload { metadata: [encoding].into_iter().collect(), data: data.into(), ..Payload::default() }
+    Payload {
+        metadata: [encoding].into_iter().collect(),
+        data: data.into(),
+        ..Payload::default()
+    }
 }
 
 /// Wraps a single payload.
 pub fn payloads(payload: Payload) -> Payloads {
-    Payloads { payloads: vec![payload] }
+    Payloads {
+        payloads: vec![payload],
+    }
 }
 
 /// Decodes the first payload as JSON. Returns `None` if it is missing or not a `T`.
@@ -142,10 +153,22 @@ mod tests {
 
     #[test]
     fn progress_round_trips_and_counts_each_execution_once() {
-        let execution = |n: u8| Target { workflow_id: format!("w{n}"), run_id: "r".into(), open_since: None };
+        let execution = |n: u8| Target {
+            workflow_id: format!("w{n}"),
+            run_id: "r".into(),
+            open_since: None,
+        };
         let pending = (1..=3).map(execution).collect();
-        let cursor = Some(Cursor { sort_key: vec![0, 255], ..Cursor::default() });
-        let mut progress = Progress { cursor, total_estimate: 3, pending, ..Progress::default() };
+        let cursor = Some(Cursor {
+            sort_key: vec![0, 255],
+            ..Cursor::default()
+        });
+        let mut progress = Progress {
+            cursor,
+            total_estimate: 3,
+            pending,
+            ..Progress::default()
+        };
         progress.done(&execution(1), Ok(Effect::Applied));
         progress.done(&execution(1), Ok(Effect::Applied));
         progress.done(&execution(3), Err("rejected".into()));
@@ -158,6 +181,12 @@ mod tests {
         let earlier: Progress = serde_json::from_str(earlier).expect("the old format deserializes");
         assert_eq!((earlier.pending, earlier.cursor), (vec![execution(2)], None));
         let stats: Stats = serde_json::from_str(r#"{"NumSuccess":2,"NumFailure":1}"#).expect("stats");
-        assert_eq!(stats, Stats { num_success: 2, num_failure: 1 });
+        assert_eq!(
+            stats,
+            Stats {
+                num_success: 2,
+                num_failure: 1
+            }
+        );
     }
 }

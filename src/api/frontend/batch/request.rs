@@ -30,7 +30,9 @@ pub fn check(request: &StartBatchOperationRequest) -> Result<(), Rejection> {
     let Some(operation) =
         operation.filter(|_| !request.reason.is_empty() && !request.namespace.is_empty() && !no_target)
     else {
-        return Err(invalid_argument("must provide required parameters: BatchType/Reason/Namespace/Query/Executions"));
+        return Err(invalid_argument(
+            "must provide required parameters: BatchType/Reason/Namespace/Query/Executions",
+        ));
     };
     if request.job_id.is_empty() {
         return Err(invalid_argument("JobId is not set on request."));
@@ -84,16 +86,26 @@ pub fn execution_type(operation: BatchOperationType) -> ExecutionType {
 /// Moves `target_executions` into the older `executions`, which every version's jobs read.
 pub fn merge_targets(request: &mut StartBatchOperationRequest) {
     let targets = std::mem::take(&mut request.target_executions).into_iter();
-    request.executions.extend(targets.map(|it| WorkflowExecution { workflow_id: it.business_id, run_id: it.run_id }));
+    request.executions.extend(targets.map(|it| WorkflowExecution {
+        workflow_id: it.business_id,
+        run_id: it.run_id,
+    }));
 }
 
 fn check_targets(request: &StartBatchOperationRequest, operation: &Operation) -> Result<(), Rejection> {
     let has_others = !request.visibility_query.is_empty() || !request.executions.is_empty();
     if has_others && !request.target_executions.is_empty() {
-        return Err(invalid_argument("visibility query, executions, and target executions are mutually exclusive"));
+        return Err(invalid_argument(
+            "visibility query, executions, and target executions are mutually exclusive",
+        ));
     }
     let expected = execution_type(operation_type(operation));
-    match request.target_executions.iter().enumerate().find(|(_, target)| target.r#type() != expected) {
+    match request
+        .target_executions
+        .iter()
+        .enumerate()
+        .find(|(_, target)| target.r#type() != expected)
+    {
         Some((index, target)) => Err(invalid_argument(format!(
             "target_executions[{index}] has type {:?}, but operation {:?} requires {expected:?}",
             target.r#type(),
@@ -143,7 +155,10 @@ fn check_reset(reset: &BatchOperationReset) -> Result<(), Rejection> {
         None => match ResetType::try_from(reset.reset_type) {
             Ok(ResetType::Unspecified) => Err(invalid_argument("unknown batch reset type Unspecified")),
             Ok(_) => Ok(()),
-            Err(_) => Err(invalid_argument(format!("unknown batch reset type {}", reset.reset_type))),
+            Err(_) => Err(invalid_argument(format!(
+                "unknown batch reset type {}",
+                reset.reset_type
+            ))),
         },
     }
 }
@@ -151,10 +166,14 @@ fn check_reset(reset: &BatchOperationReset) -> Result<(), Rejection> {
 fn check_activity_options(update: &BatchOperationUpdateActivityOptions) -> Result<(), Rejection> {
     use batch_operation_update_activity_options::Activity as A;
     if update.activity_options.is_some() && update.restore_original {
-        return Err(invalid_argument("cannot set both activity options and restore original"));
+        return Err(invalid_argument(
+            "cannot set both activity options and restore original",
+        ));
     }
     if update.activity_options.is_none() && !update.restore_original {
-        return Err(invalid_argument("Either activity type must be set, or restore original should be set to true"));
+        return Err(invalid_argument(
+            "Either activity type must be set, or restore original should be set to true",
+        ));
     }
     match &update.activity {
         Some(A::Type(name)) if name.is_empty() => Err(invalid_argument(NO_TYPE)),
@@ -313,16 +332,34 @@ mod tests {
         assert_eq!(check(&job(terminate())), Ok(()));
         let required = "must provide required parameters: BatchType/Reason/Namespace/Query/Executions";
         for missing in [
-            StartBatchOperationRequest { operation: None, ..job(terminate()) },
-            StartBatchOperationRequest { reason: String::new(), ..job(terminate()) },
-            StartBatchOperationRequest { visibility_query: String::new(), ..job(terminate()) },
+            StartBatchOperationRequest {
+                operation: None,
+                ..job(terminate())
+            },
+            StartBatchOperationRequest {
+                reason: String::new(),
+                ..job(terminate())
+            },
+            StartBatchOperationRequest {
+                visibility_query: String::new(),
+                ..job(terminate())
+            },
         ] {
             assert_eq!(error(&missing), (3, required.into()));
         }
-        let nameless = StartBatchOperationRequest { job_id: String::new(), ..job(terminate()) };
+        let nameless = StartBatchOperationRequest {
+            job_id: String::new(),
+            ..job(terminate())
+        };
         assert_eq!(error(&nameless).1, "JobId is not set on request.");
-        let both = StartBatchOperationRequest { executions: vec![WorkflowExecution::default()], ..job(terminate()) };
-        assert_eq!(error(&both), (2, "batch query and executions are mutually exclusive".into()));
+        let both = StartBatchOperationRequest {
+            executions: vec![WorkflowExecution::default()],
+            ..job(terminate())
+        };
+        assert_eq!(
+            error(&both),
+            (2, "batch query and executions are mutually exclusive".into())
+        );
         let signal = job(Operation::SignalOperation(BatchOperationSignal::default()));
         assert_eq!(error(&signal), (2, "must provide signal name".into()));
         let reset = job(Operation::ResetOperation(BatchOperationReset::default()));
@@ -332,22 +369,34 @@ mod tests {
     #[test]
     fn narrows_query_by_operation() {
         let of = |query: &str, operation| {
-            let request = StartBatchOperationRequest { visibility_query: query.into(), ..job(operation) };
+            let request = StartBatchOperationRequest {
+                visibility_query: query.into(),
+                ..job(operation)
+            };
             let filter = filter(&request, &BTreeMap::new(), 0).map_err(|error| error.to_string())?;
             Ok::<_, String>(filter.map(|filter| filter.to_string()).unwrap_or_default())
         };
         let open = "ExecutionStatus IN ('Running', 'Paused')";
         let asked = "NOT TemporalNamespaceDivision IS NOT NULL AND WorkflowType = 'T'";
-        for query in ["WorkflowType='T'", "WorkflowType='T' ORDER BY StartTime;", "WorkflowType='T' -- all of them"] {
+        for query in [
+            "WorkflowType='T'",
+            "WorkflowType='T' ORDER BY StartTime;",
+            "WorkflowType='T' -- all of them",
+        ] {
             assert_eq!(of(query, terminate()), Ok(format!("{open} AND ({asked})")));
         }
         let delete = Operation::DeletionOperation(BatchOperationDeletion::default());
         assert_eq!(of("WorkflowType='T'", delete), Ok(asked.into()));
         let activity = Some(batch_operation_unpause_activities::Activity::Type("it's".into()));
-        let unpause = BatchOperationUnpauseActivities { activity, ..BatchOperationUnpauseActivities::default() };
+        let unpause = BatchOperationUnpauseActivities {
+            activity,
+            ..BatchOperationUnpauseActivities::default()
+        };
         assert_eq!(
             of("WorkflowType='T'", Operation::UnpauseActivitiesOperation(unpause)),
-            Ok(format!("{open} AND (TemporalPauseInfo = 'property:activityType=it''s' AND ({asked}))"))
+            Ok(format!(
+                "{open} AND (TemporalPauseInfo = 'property:activityType=it''s' AND ({asked}))"
+            ))
         );
         assert_eq!(of("", terminate()), Ok(String::new()));
         for query in [" ", "/* none */", "ORDER BY StartTime", "GROUP BY ExecutionStatus"] {

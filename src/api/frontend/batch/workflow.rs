@@ -43,10 +43,21 @@ pub fn start_request(request: &StartBatchOperationRequest, request_id: String) -
     let user = operation.map_or("", identity);
     let mut memo = vec![(TYPE_MEMO, json(&kind)), (REASON_MEMO, json(&request.reason))];
     let plan = super::plan::of(request).ok().flatten();
-    let planned = plan.iter().flat_map(|plan| &plan.runs).map(|it| (&it.business_id, &it.run_id));
-    let listed: Vec<_> = request.executions.iter().map(|it| (&it.workflow_id, &it.run_id)).chain(planned).collect();
+    let planned = plan
+        .iter()
+        .flat_map(|plan| &plan.runs)
+        .map(|it| (&it.business_id, &it.run_id));
+    let listed: Vec<_> = request
+        .executions
+        .iter()
+        .map(|it| (&it.workflow_id, &it.run_id))
+        .chain(planned)
+        .collect();
     if request.executions.is_empty() {
-        memo.push((QUERY_MEMO, json(plan.as_ref().map_or(&request.visibility_query, |plan| &plan.query))));
+        memo.push((
+            QUERY_MEMO,
+            json(plan.as_ref().map_or(&request.visibility_query, |plan| &plan.query)),
+        ));
     }
     if !listed.is_empty() {
         memo.push((EXECUTIONS_MEMO, json(&listed)));
@@ -55,14 +66,21 @@ pub fn start_request(request: &StartBatchOperationRequest, request_id: String) -
     StartWorkflowExecutionRequest {
         namespace: request.namespace.clone(),
         workflow_id: request.job_id.clone(),
-        workflow_type: Some(WorkflowType { name: WORKFLOW_TYPE.into() }),
-        task_queue: Some(TaskQueue { name: INTERNAL_TASK_QUEUE.into(), ..TaskQueue::default() }),
+        workflow_type: Some(WorkflowType {
+            name: WORKFLOW_TYPE.into(),
+        }),
+        task_queue: Some(TaskQueue {
+            name: INTERNAL_TASK_QUEUE.into(),
+            ..TaskQueue::default()
+        }),
         input: Some(payloads(encoded(request))),
         identity: user.into(),
         request_id,
         workflow_id_conflict_policy: WorkflowIdConflictPolicy::Fail.into(),
         workflow_id_reuse_policy: WorkflowIdReusePolicy::RejectDuplicate.into(),
-        memo: Some(Memo { fields: memo.into_iter().map(|(key, value)| (key.to_owned(), value)).collect() }),
+        memo: Some(Memo {
+            fields: memo.into_iter().map(|(key, value)| (key.to_owned(), value)).collect(),
+        }),
         search_attributes: Some(SearchAttributes {
             indexed_fields: attributes.map(|(key, text)| (key.to_owned(), keyword(text))).into(),
         }),
@@ -80,9 +98,16 @@ fn keyword(text: &str) -> Payload {
 fn encoded(request: &StartBatchOperationRequest) -> Payload {
     let metadata = [
         ("encoding".to_owned(), Bytes::from_static(b"binary/protobuf")),
-        ("messageType".to_owned(), Bytes::from(StartBatchOperationRequest::full_name())),
+        (
+            "messageType".to_owned(),
+            Bytes::from(StartBatchOperationRequest::full_name()),
+        ),
     ];
-    Payload { metadata: metadata.into(), data: request.encode_to_vec().into(), ..Payload::default() }
+    Payload {
+        metadata: metadata.into(),
+        data: request.encode_to_vec().into(),
+        ..Payload::default()
+    }
 }
 
 /// Decodes the original request from the input of a job's activity.
@@ -99,13 +124,19 @@ pub fn describe_job(workflow: DescribeWorkflowExecutionResponse) -> DescribeBatc
     let status = Status::try_from(info.status).unwrap_or_default();
     let (total, complete, failed) = if status == Status::Completed {
         let stats: Stats = read_one(memo.get(STATS_MEMO)).unwrap_or_default();
-        (stats.num_success + stats.num_failure, stats.num_success, stats.num_failure)
+        (
+            stats.num_success + stats.num_failure,
+            stats.num_success,
+            stats.num_failure,
+        )
     } else {
         let activity = workflow.pending_activities.first();
         let progress: Progress =
             read(activity.and_then(|activity| activity.heartbeat_details.as_ref())).unwrap_or_default();
         // The estimate can be too low, because more workflows may come to match the query while the job runs.
-        let total = progress.total_estimate.max(progress.success_count + progress.error_count);
+        let total = progress
+            .total_estimate
+            .max(progress.success_count + progress.error_count);
         (total, progress.success_count, progress.error_count)
     };
     let operation_type = kind(&text(memo.get(TYPE_MEMO)));
@@ -123,7 +154,14 @@ pub fn describe_job(workflow: DescribeWorkflowExecutionResponse) -> DescribeBatc
         identity: text(attributes.get(USER_ATTRIBUTE)),
         reason: text(memo.get(REASON_MEMO)),
         query: text(memo.get(QUERY_MEMO)),
-        executions: listed.into_iter().map(|(business_id, run_id)| Execution { r#type, business_id, run_id }).collect(),
+        executions: listed
+            .into_iter()
+            .map(|(business_id, run_id)| Execution {
+                r#type,
+                business_id,
+                run_id,
+            })
+            .collect(),
     }
 }
 
@@ -154,17 +192,26 @@ const NAMES: [(BatchOperationType, &str); 15] = [
     (BatchOperationType::TerminateActivity, "terminate_activities"),
     (BatchOperationType::CancelActivity, "cancel_activities"),
     (BatchOperationType::DeleteActivity, "delete_activities"),
-    (BatchOperationType::TerminateNexusOperation, "terminate_nexus_operations"),
+    (
+        BatchOperationType::TerminateNexusOperation,
+        "terminate_nexus_operations",
+    ),
     (BatchOperationType::CancelNexusOperation, "cancel_nexus_operations"),
     (BatchOperationType::DeleteNexusOperation, "delete_nexus_operations"),
 ];
 
 fn name(kind: BatchOperationType) -> &'static str {
-    NAMES.iter().find(|(known, _)| *known == kind).map_or("", |(_, name)| name)
+    NAMES
+        .iter()
+        .find(|(known, _)| *known == kind)
+        .map_or("", |(_, name)| name)
 }
 
 fn kind(name: &str) -> BatchOperationType {
-    NAMES.iter().find(|(_, known)| *known == name).map_or(BatchOperationType::Unspecified, |(kind, _)| *kind)
+    NAMES
+        .iter()
+        .find(|(_, known)| *known == name)
+        .map_or(BatchOperationType::Unspecified, |(kind, _)| *kind)
 }
 
 #[cfg(test)]
@@ -176,7 +223,10 @@ mod tests {
     use super::*;
 
     fn request() -> StartBatchOperationRequest {
-        let terminate = BatchOperationTermination { identity: "me".into(), ..BatchOperationTermination::default() };
+        let terminate = BatchOperationTermination {
+            identity: "me".into(),
+            ..BatchOperationTermination::default()
+        };
         StartBatchOperationRequest {
             job_id: "job".into(),
             reason: "why not".into(),
@@ -189,7 +239,10 @@ mod tests {
     fn description_reflects_request_and_stats() {
         let start = start_request(&request(), "id".into());
         let mut memo = start.memo.clone().expect("a memo");
-        let stats = Stats { num_success: 5, num_failure: 2 };
+        let stats = Stats {
+            num_success: 5,
+            num_failure: 2,
+        };
         memo.fields.insert(STATS_MEMO.into(), json(&stats));
         let description = describe_job(DescribeWorkflowExecutionResponse {
             workflow_execution_info: Some(WorkflowExecutionInfo {
@@ -201,7 +254,10 @@ mod tests {
             ..DescribeWorkflowExecutionResponse::default()
         });
         assert_eq!(description.operation_type(), BatchOperationType::TerminateWorkflow);
-        assert_eq!((description.identity.as_str(), description.reason.as_str()), ("me", "why not"));
+        assert_eq!(
+            (description.identity.as_str(), description.reason.as_str()),
+            ("me", "why not")
+        );
         let counts = (
             description.total_operation_count,
             description.complete_operation_count,

@@ -22,7 +22,11 @@ pub fn deployment(entry: &DeploymentEntry) -> WorkerDeploymentInfo {
     let record = &entry.record;
     let mut versions: Vec<&VersionEntry> = entry.versions().collect();
     versions.sort_by_key(|version| Reverse(version.created()));
-    let state = if deployments::is_propagated(record) { UpdateState::Completed } else { UpdateState::InProgress };
+    let state = if deployments::is_propagated(record) {
+        UpdateState::Completed
+    } else {
+        UpdateState::InProgress
+    };
     let summary = |version: &VersionEntry| WorkerDeploymentVersionSummary {
         drainage_status: version.info.drainage_info.map_or(0, |drainage| drainage.status),
         ..version_summary(version)
@@ -45,7 +49,10 @@ pub fn deployment_summary(entry: &DeploymentEntry) -> WorkerDeploymentSummary {
     WorkerDeploymentSummary {
         name: entry.record.name.clone(),
         create_time: entry.record.create_time,
-        latest_version_summary: entry.versions().max_by_key(|version| version.created()).map(version_summary),
+        latest_version_summary: entry
+            .versions()
+            .max_by_key(|version| version.created())
+            .map(version_summary),
         current_version_summary: summary(routing.current_deployment_version.as_ref()),
         ramping_version_summary: summary(routing.ramping_deployment_version.as_ref()),
         routing_config: Some(routing),
@@ -66,7 +73,9 @@ pub fn version(entry: &VersionEntry) -> WorkerDeploymentVersionInfo {
 
 /// Returns a deployment's routing, or that of a new deployment.
 pub fn routing(deployment: Option<&record::Deployment>) -> RoutingConfig {
-    let mut routing = deployment.and_then(|deployment| deployment.routing.clone()).unwrap_or_default();
+    let mut routing = deployment
+        .and_then(|deployment| deployment.routing.clone())
+        .unwrap_or_default();
     routing.current_version = versioning::legacy_string(routing.current_deployment_version.as_ref());
     if routing.ramping_deployment_version.is_some() || routing.ramping_version_percentage > 0.0 {
         routing.ramping_version = versioning::legacy_string(routing.ramping_deployment_version.as_ref());
@@ -101,7 +110,11 @@ fn version_summary(entry: &VersionEntry) -> WorkerDeploymentVersionSummary {
 
 fn compute_summary(config: &ComputeConfig) -> ComputeConfigSummary {
     let groups = config.scaling_groups.iter().map(|(id, group)| {
-        let provider_type = group.provider.as_ref().map(|provider| provider.r#type.clone()).unwrap_or_default();
+        let provider_type = group
+            .provider
+            .as_ref()
+            .map(|provider| provider.r#type.clone())
+            .unwrap_or_default();
         (
             id.clone(),
             ComputeConfigScalingGroupSummary {
@@ -111,5 +124,7 @@ fn compute_summary(config: &ComputeConfig) -> ComputeConfigSummary {
             },
         )
     });
-    ComputeConfigSummary { scaling_groups: groups.collect() }
+    ComputeConfigSummary {
+        scaling_groups: groups.collect(),
+    }
 }

@@ -42,7 +42,11 @@ const CONCURRENT_PER_NAMESPACE_MAX: usize = 4;
 /// Runs the job until the node stops.
 pub fn run(frontend: Frontend) -> BoxFuture<'static, ()> {
     let jobs = frontend.metadata().jobs().clone();
-    jobs.run(DeploymentJob { frontend, subjects: BTreeMap::new(), running: FuturesUnordered::new() })
+    jobs.run(DeploymentJob {
+        frontend,
+        subjects: BTreeMap::new(),
+        running: FuturesUnordered::new(),
+    })
 }
 
 struct DeploymentJob {
@@ -96,7 +100,10 @@ impl LeaderJob for DeploymentJob {
                 }
             }
             let error = self.subjects.values().find_map(|progress| progress.error.clone());
-            self.frontend.metadata().jobs().record(Self::JOB, error.map_or(Ok(()), Err));
+            self.frontend
+                .metadata()
+                .jobs()
+                .record(Self::JOB, error.map_or(Ok(()), Err));
         }
         Ok(())
     }
@@ -123,8 +130,17 @@ impl DeploymentJob {
             };
             let settings = self.frontend.settings_of(&namespace.record.name).deployments;
             let with_progress = |subject: Subject| {
-                let not_before = if subject.build_id.is_empty() { now + PROPAGATION_GRACE } else { now };
-                let new = Progress { is_running: false, not_before, last_search: None, error: None };
+                let not_before = if subject.build_id.is_empty() {
+                    now + PROPAGATION_GRACE
+                } else {
+                    now
+                };
+                let new = Progress {
+                    is_running: false,
+                    not_before,
+                    last_search: None,
+                    error: None,
+                };
                 (before.remove(&subject).unwrap_or(new), subject)
             };
             let subjects: Vec<_> = subjects_of(namespace_id, all).into_iter().map(with_progress).collect();
@@ -132,7 +148,9 @@ impl DeploymentJob {
             for (mut progress, subject) in subjects {
                 let has_room = running < CONCURRENT_PER_NAMESPACE_MAX && self.running.len() < CONCURRENT_MAX;
                 let may_start = subject.build_id.is_empty()
-                    || all.get(&subject.deployment_name).is_some_and(|entry| deployments::is_propagated(&entry.record));
+                    || all
+                        .get(&subject.deployment_name)
+                        .is_some_and(|entry| deployments::is_propagated(&entry.record));
                 if has_room && may_start && progress.is_due(&settings, now) {
                     (progress.is_running, running) = (true, running + 1);
                     self.start(namespace.record.clone(), subject.clone(), progress.last_search);
@@ -148,7 +166,9 @@ impl DeploymentJob {
         let work = async move {
             let deadline = Instant::now() + CALL_TIMEOUT;
             let outcome = if subject.build_id.is_empty() {
-                propagate(&frontend, &namespace, &subject.deployment_name, deadline).await.map(|()| false)
+                propagate(&frontend, &namespace, &subject.deployment_name, deadline)
+                    .await
+                    .map(|()| false)
             } else {
                 check_drainage(&frontend, &namespace, &subject, last_search, deadline).await
             };
@@ -158,19 +178,29 @@ impl DeploymentJob {
     }
 
     fn finish(&mut self, subject: &Subject, outcome: Result<bool>) {
-        let Some(progress) = self.subjects.get_mut(subject) else { return };
+        let Some(progress) = self.subjects.get_mut(subject) else {
+            return;
+        };
         let now = Instant::now();
         (progress.is_running, progress.error) = (false, None);
         match outcome {
             Ok(was_empty) if !subject.build_id.is_empty() => {
-                progress.last_search = Some(Search { ended: now, is_first: progress.last_search.is_none(), was_empty });
+                progress.last_search = Some(Search {
+                    ended: now,
+                    is_first: progress.last_search.is_none(),
+                    was_empty,
+                });
             }
             Ok(_) => progress.not_before = now + PROPAGATION_GRACE,
             Err(rejection) => {
                 progress.not_before = now + Self::JOB.retry_policy().pause_after(1);
                 progress.error = Some(format!("deployment {}: {}", subject.deployment_name, rejection.message));
                 metrics::counter!("worker_deployment_job_failures").increment(1);
-                tracing::debug!(?subject, reason = rejection.message, "failed to update a deployment; will retry");
+                tracing::debug!(
+                    ?subject,
+                    reason = rejection.message,
+                    "failed to update a deployment; will retry"
+                );
             }
         }
     }
@@ -180,7 +210,11 @@ impl Progress {
     fn is_due(&self, settings: &DeploymentSettings, now: Instant) -> bool {
         let has_waited = |last: Search| {
             let is_grace = last.is_first || last.was_empty;
-            let wait_ms = if is_grace { settings.drainage_grace_ms } else { settings.drainage_refresh_ms };
+            let wait_ms = if is_grace {
+                settings.drainage_grace_ms
+            } else {
+                settings.drainage_refresh_ms
+            };
             now.duration_since(last.ended) >= Duration::from_millis(wait_ms.unsigned_abs())
         };
         !self.is_running && now >= self.not_before && self.last_search.is_none_or(has_waited)
@@ -207,7 +241,10 @@ fn subjects_of(namespace_id: &str, all: &NamespaceDeployments) -> Vec<Subject> {
 }
 
 async fn propagate(frontend: &Frontend, namespace: &record::Namespace, name: &str, deadline: Instant) -> Result<()> {
-    let deployment = frontend.meta().deployment(&namespace.id, name).map(|entry| entry.record.clone());
+    let deployment = frontend
+        .meta()
+        .deployment(&namespace.id, name)
+        .map(|entry| entry.record.clone());
     let Some(deployment) = deployment else { return Ok(()) };
     frontend.propagate_routing(namespace, &deployment, deadline).await
 }
@@ -221,28 +258,48 @@ async fn check_drainage(
     last_search: Option<Search>,
     deadline: Instant,
 ) -> Result<bool> {
-    let Subject { deployment_name, build_id, since: (seconds, nanos), .. } = subject.clone();
-    let version = WorkerDeploymentVersion { deployment_name, build_id };
-    let found = frontend.visibility().list(&namespace.id, &pinned_to(&version)?, 1, Bytes::new(), deadline).await?;
+    let Subject {
+        deployment_name,
+        build_id,
+        since: (seconds, nanos),
+        ..
+    } = subject.clone();
+    let version = WorkerDeploymentVersion {
+        deployment_name,
+        build_id,
+    };
+    let found = frontend
+        .visibility()
+        .list(&namespace.id, &pinned_to(&version)?, 1, Bytes::new(), deadline)
+        .await?;
     let is_empty = found.rows.is_empty();
     let was_empty = last_search.map(|last| last.was_empty);
     let Some(was_empty) = planted!(DrainedAtFirstCount).then_some(true).or(was_empty) else {
         return Ok(is_empty);
     };
-    let result =
-        RecordDrainage { draining_since: Some(Timestamp { seconds, nanos }), is_drained: was_empty && is_empty };
+    let result = RecordDrainage {
+        draining_since: Some(Timestamp { seconds, nanos }),
+        is_drained: was_empty && is_empty,
+    };
     let change = version_change(version, String::new(), Kind::RecordDrainage(result));
     frontend.change_deployment(namespace, change, deadline).await?;
     if was_empty && is_empty {
         let (deployment, build_id) = (&subject.deployment_name, &subject.build_id);
-        tracing::info!(namespace = namespace.name, deployment, build_id, "a deployment version has drained");
+        tracing::info!(
+            namespace = namespace.name,
+            deployment,
+            build_id,
+            "a deployment version has drained"
+        );
     }
     Ok(is_empty)
 }
 
 /// Returns the filter for the open workflows that are pinned to a version. A paused workflow needs its workers again.
 fn pinned_to(version: &WorkerDeploymentVersion) -> Result<Filter> {
-    let literal = versioning::version_string(version).replace('\\', "\\\\").replace('\'', "''");
+    let literal = versioning::version_string(version)
+        .replace('\\', "\\\\")
+        .replace('\'', "''");
     let query = format!(
         "TemporalWorkerDeploymentVersion = '{literal}' AND TemporalWorkflowVersioningBehavior = 'Pinned' \
          AND ExecutionStatus IN ('Running', 'Paused')"

@@ -61,7 +61,11 @@ impl Frontend {
     /// Returns `request_id`, or a new one if it is empty.
     pub(super) fn request_id_or_new(&self, request_id: String) -> Result<String> {
         self.check_request_id(&request_id)?;
-        Ok(if request_id.is_empty() { self.new_id() } else { request_id })
+        Ok(if request_id.is_empty() {
+            self.new_id()
+        } else {
+            request_id
+        })
     }
 
     /// Completes a change with its namespace, the limits, and the versions that it may delete.
@@ -89,19 +93,33 @@ impl Frontend {
     }
 
     async fn commit_change(&self, change: DeploymentChange, deadline: Instant) -> Result<DeploymentChanged> {
-        let reply = self.metadata().call(meta_call::Kind::Deployment(Box::new(change)), deadline).await?;
-        reply.deployment.map(|changed| *changed).ok_or_else(errors::incomplete_metadata_reply)
+        let reply = self
+            .metadata()
+            .call(meta_call::Kind::Deployment(Box::new(change)), deadline)
+            .await?;
+        reply
+            .deployment
+            .map(|changed| *changed)
+            .ok_or_else(errors::incomplete_metadata_reply)
     }
 }
 
 /// Returns a change to a deployment as a whole.
 pub(crate) fn deployment_change(deployment_name: String, identity: String, kind: Kind) -> DeploymentChange {
-    DeploymentChange { deployment_name, identity, kind: Some(kind), ..DeploymentChange::default() }
+    DeploymentChange {
+        deployment_name,
+        identity,
+        kind: Some(kind),
+        ..DeploymentChange::default()
+    }
 }
 
 /// Returns a change to one version.
 pub(crate) fn version_change(version: WorkerDeploymentVersion, identity: String, kind: Kind) -> DeploymentChange {
-    DeploymentChange { build_id: version.build_id, ..deployment_change(version.deployment_name, identity, kind) }
+    DeploymentChange {
+        build_id: version.build_id,
+        ..deployment_change(version.deployment_name, identity, kind)
+    }
 }
 
 /// Returns the version of a request that has no deprecated version string.

@@ -37,10 +37,16 @@ impl Frontend {
         namespace: &record::Namespace,
         version: Option<WorkerDeploymentVersion>,
     ) {
-        let Some(version) = version.filter(|version| self.can_reactivate(namespace, version)) else { return };
+        let Some(version) = version.filter(|version| self.can_reactivate(namespace, version)) else {
+            return;
+        };
         let deadline = Instant::now() + REACTIVATION_TIMEOUT;
         // Box the change. It rarely runs, but would otherwise enlarge the future of every start.
-        let outcome = Box::pin(timeout_at(deadline, self.commit_reactivation(namespace, &version, deadline))).await;
+        let outcome = Box::pin(timeout_at(
+            deadline,
+            self.commit_reactivation(namespace, &version, deadline),
+        ))
+        .await;
         if let Err(rejection) = outcome.unwrap_or_else(|_| Err(errors::deadline_exceeded())) {
             tracing::warn!(
                 namespace = namespace.name,
@@ -58,7 +64,10 @@ impl Frontend {
         version: &WorkerDeploymentVersion,
         deadline: Instant,
     ) -> Result<()> {
-        let _turn = self.change_gates().enter(&namespace.id, (&version.deployment_name, &version.build_id)).await;
+        let _turn = self
+            .change_gates()
+            .enter(&namespace.id, (&version.deployment_name, &version.build_id))
+            .await;
         if self.can_reactivate(namespace, version) {
             let change = version_change(version.clone(), String::new(), Kind::Reactivate(Reactivate {}));
             self.change_deployment(namespace, change, deadline).await?;
@@ -67,6 +76,8 @@ impl Frontend {
     }
 
     fn can_reactivate(&self, namespace: &record::Namespace, version: &WorkerDeploymentVersion) -> bool {
-        self.meta().deployment_version(&namespace.id, version).is_some_and(VersionEntry::can_reactivate)
+        self.meta()
+            .deployment_version(&namespace.id, version)
+            .is_some_and(VersionEntry::can_reactivate)
     }
 }

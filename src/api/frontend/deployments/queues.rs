@@ -29,10 +29,19 @@ impl Frontend {
         deadline: Instant,
     ) -> BoxStream<'a, Result<QueueDescription>> {
         let describe = move |queue: VersionTaskQueueInfo| async move {
-            let queue = QueueKey { namespace_id: namespace_id.to_owned(), name: queue.name, kind: queue.r#type };
-            self.dispatcher().describe_queue_version(queue, &version_string(version), deadline).await
+            let queue = QueueKey {
+                namespace_id: namespace_id.to_owned(),
+                name: queue.name,
+                kind: queue.r#type,
+            };
+            self.dispatcher()
+                .describe_queue_version(queue, &version_string(version), deadline)
+                .await
         };
-        stream::iter(queues).map(describe).buffered(CONCURRENT_DESCRIBES).boxed()
+        stream::iter(queues)
+            .map(describe)
+            .buffered(CONCURRENT_DESCRIBES)
+            .boxed()
     }
 
     /// Returns the version that a change would delete, provided that it has no pollers: the one that it names, or the
@@ -43,7 +52,9 @@ impl Frontend {
         deadline: Instant,
     ) -> Result<Option<String>> {
         let (view, namespace_id) = (self.meta(), &change.namespace_id);
-        let Some(deployment) = view.deployment(namespace_id, &change.deployment_name) else { return Ok(None) };
+        let Some(deployment) = view.deployment(namespace_id, &change.deployment_name) else {
+            return Ok(None);
+        };
         let named = deployment.version(&change.build_id);
         if let (Some(Kind::DeleteVersion(_)), Some(version)) = (&change.kind, named) {
             let has_pollers = self.has_pollers(namespace_id, version, deadline).await?;
@@ -54,7 +65,9 @@ impl Frontend {
             Some(Kind::SetCurrent(route) | Kind::SetRamping(route)) => route.allow_no_pollers,
             _ => false,
         };
-        let is_full = change.limits.is_some_and(|limits| deployment.versions().len() as u64 >= limits.versions_max);
+        let is_full = change
+            .limits
+            .is_some_and(|limits| deployment.versions().len() as u64 >= limits.versions_max);
         if !may_add || named.is_some() || change.build_id.is_empty() || !is_full {
             return Ok(None);
         }
@@ -81,7 +94,9 @@ impl Frontend {
         deadline: Instant,
     ) -> Result<QueueCheck> {
         let view = self.meta();
-        let routing = view.deployment(namespace_id, &target.deployment_name).and_then(|it| it.record.routing.as_ref());
+        let routing = view
+            .deployment(namespace_id, &target.deployment_name)
+            .and_then(|it| it.record.routing.as_ref());
         let current = routing.and_then(|routing| routing.current_deployment_version.as_ref());
         let Some(current) = current.and_then(|current| view.deployment_version(namespace_id, current)) else {
             return Ok(QueueCheck::default());
@@ -91,9 +106,18 @@ impl Frontend {
             routing.is_some_and(|routing| routing.current.as_ref() == Some(&current.version))
                 && !view.version_has_queue(namespace_id, target, kind_of(queue), &queue.name)
         };
-        let missing = current.info.task_queue_infos.iter().filter(is_missing).cloned().collect();
+        let missing = current
+            .info
+            .task_queue_infos
+            .iter()
+            .filter(is_missing)
+            .cloned()
+            .collect();
         let mut described = self.describe_version_queues(namespace_id, &current.version, missing, deadline);
-        let mut check = QueueCheck { current_build_id: current.version.build_id.clone(), misses_active_queues: false };
+        let mut check = QueueCheck {
+            current_build_id: current.version.build_id.clone(),
+            misses_active_queues: false,
+        };
         while let Some(queue) = described.try_next().await? {
             let stats = queue.stats.unwrap_or_default();
             check.misses_active_queues |= stats.approximate_backlog_count > 0 || stats.tasks_add_rate > 0.0;
@@ -104,8 +128,16 @@ impl Frontend {
     /// Returns whether a version has pollers. If its queues have just moved, waits until their brokers can tell.
     async fn has_pollers(&self, namespace_id: &str, entry: &VersionEntry, deadline: Instant) -> Result<bool> {
         let attempt = || async {
-            let unknown = || reply::plain(code::UNAVAILABLE, "the version's pollers are moving between nodes; retry");
-            self.find_pollers(namespace_id, entry, deadline).await.transpose().ok_or_else(unknown)
+            let unknown = || {
+                reply::plain(
+                    code::UNAVAILABLE,
+                    "the version's pollers are moving between nodes; retry",
+                )
+            };
+            self.find_pollers(namespace_id, entry, deadline)
+                .await
+                .transpose()
+                .ok_or_else(unknown)
         };
         POLLERS_RETRY.begin().until(deadline).run(attempt, |_| true).await?
     }

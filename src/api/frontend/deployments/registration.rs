@@ -73,7 +73,9 @@ impl Frontend {
     pub(in crate::frontend) async fn register_poller(&self, accepted: &AcceptedPoll, kind: TaskKind) -> Result<()> {
         let (namespace, poll) = (&accepted.namespace.record, &accepted.poll);
         let version = versioning::parse(&poll.worker_version);
-        let (Some(version), Some(queue)) = (version, &poll.queue) else { return Ok(()) };
+        let (Some(version), Some(queue)) = (version, &poll.queue) else {
+            return Ok(());
+        };
         let name = match queue.kind() {
             TaskQueueKind::Sticky => &queue.normal_name,
             TaskQueueKind::Normal | TaskQueueKind::Unspecified => &queue.name,
@@ -97,7 +99,11 @@ impl Frontend {
                 "task queue is not ready to process polls from this deployment version, try again shortly",
             ),
         };
-        let reason = if rejection.code == code::UNAVAILABLE { "unavailable" } else { "limit" };
+        let reason = if rejection.code == code::UNAVAILABLE {
+            "unavailable"
+        } else {
+            "limit"
+        };
         metrics::counter!("worker_deployment_polls_rejected", "reason" => reason).increment(1);
         Box::pin(self.unless_draining(sleep_until(accepted.until.min(Instant::now() + FAILURE_PAUSE)))).await;
         Err(rejection)
@@ -116,17 +122,30 @@ impl Frontend {
         if self.meta().version_has_queue(&namespace.id, &version, kind, name) {
             return Ok(());
         }
-        let queue = VersionTaskQueueInfo { name: name.to_owned(), r#type: kind.into() };
+        let queue = VersionTaskQueueInfo {
+            name: name.to_owned(),
+            r#type: kind.into(),
+        };
         let change = version_change(version.clone(), String::new(), Kind::RegisterQueue(queue));
         let change = self.prepare_change(namespace, change, deadline).await?;
         // Workers retry a rejected poll indefinitely, so try the change on this node's view first.
         let tried = deployments::change(&self.meta(), &mut BatchBuilder::new(), &change, self.wall());
-        if let Some(rejection) = tried.err().filter(|rejection| rejection.code == code::RESOURCE_EXHAUSTED) {
+        if let Some(rejection) = tried
+            .err()
+            .filter(|rejection| rejection.code == code::RESOURCE_EXHAUSTED)
+        {
             return Err(rejection);
         }
         // A poll of a sticky queue is announced on its normal queue, which must not be taken for a sticky one.
-        let poll = Poll { queue: None, ..accepted.poll.clone() };
-        let key = QueueKey { namespace_id: namespace.id.clone(), name: name.to_owned(), kind: kind.into() };
+        let poll = Poll {
+            queue: None,
+            ..accepted.poll.clone()
+        };
+        let key = QueueKey {
+            namespace_id: namespace.id.clone(),
+            name: name.to_owned(),
+            kind: kind.into(),
+        };
         self.dispatcher()
             .announce_poll(key, poll, deadline.min(Instant::now() + ANNOUNCE_TIMEOUT))
             .await

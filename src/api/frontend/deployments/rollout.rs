@@ -45,21 +45,42 @@ impl Frontend {
         namespace: &record::Namespace,
         request: RoutingRequest,
     ) -> Result<(RoutingConfig, Bytes)> {
-        let RoutingRequest { target, ramp, identity, conflict_token, allow_no_pollers, .. } = request;
+        let RoutingRequest {
+            target,
+            ramp,
+            identity,
+            conflict_token,
+            allow_no_pollers,
+            ..
+        } = request;
         let (deadline, is_versioned) = (call.work_deadline(), !target.build_id.is_empty());
         self.check_deployment_name(&target.deployment_name)?;
         if is_versioned && allow_no_pollers {
             self.check_version(&target)?;
         }
-        let mut route = Route { percentage: ramp.unwrap_or_default(), allow_no_pollers, queue_check: None };
+        let mut route = Route {
+            percentage: ramp.unwrap_or_default(),
+            allow_no_pollers,
+            queue_check: None,
+        };
         if is_versioned && !request.ignore_missing_task_queues {
             route.queue_check = Some(self.check_missing_queues(&namespace.id, &target, deadline).await?);
         }
-        let kind = if ramp.is_some() { Kind::SetRamping(route) } else { Kind::SetCurrent(route) };
-        let change = DeploymentChange { conflict_token, ..version_change(target, identity, kind) };
+        let kind = if ramp.is_some() {
+            Kind::SetRamping(route)
+        } else {
+            Kind::SetCurrent(route)
+        };
+        let change = DeploymentChange {
+            conflict_token,
+            ..version_change(target, identity, kind)
+        };
         let changed = self.change_deployment(namespace, change, deadline).await?;
         let after = changed.after.ok_or_else(errors::incomplete_metadata_reply)?;
-        let (previous, routing) = (describe::routing(changed.before.as_ref()), describe::routing(Some(&after)));
+        let (previous, routing) = (
+            describe::routing(changed.before.as_ref()),
+            describe::routing(Some(&after)),
+        );
         if routing.revision_number != previous.revision_number {
             log_change(namespace, &after, &routing);
         }
@@ -86,7 +107,10 @@ impl Frontend {
             self.namespace_data().fence_shards(&namespace.id, deadline).await?;
         }
         let revision = deployment.routing.as_ref().map_or(0, |routing| routing.revision_number);
-        let confirm = Kind::ConfirmRouting(ConfirmRouting { revision, create_time: deployment.create_time });
+        let confirm = Kind::ConfirmRouting(ConfirmRouting {
+            revision,
+            create_time: deployment.create_time,
+        });
         let change = deployment_change(deployment.name.clone(), String::new(), confirm);
         self.change_deployment(namespace, change, deadline).await.map(drop)
     }
@@ -99,11 +123,17 @@ pub(in crate::frontend) fn routing_target(
     build_id: String,
 ) -> Result<WorkerDeploymentVersion> {
     if legacy.is_empty() {
-        return Ok(WorkerDeploymentVersion { deployment_name, build_id });
+        return Ok(WorkerDeploymentVersion {
+            deployment_name,
+            build_id,
+        });
     }
     let problem = match legacy.split_once(['.', ':']) {
         None if legacy == versioning::UNVERSIONED => {
-            return Ok(WorkerDeploymentVersion { deployment_name, build_id: String::new() });
+            return Ok(WorkerDeploymentVersion {
+                deployment_name,
+                build_id: String::new(),
+            });
         }
         None => format!(": expected delimiter ':' or '.' not found in version string {legacy}"),
         Some(("", _)) => format!(": deployment name is empty in version string {legacy}"),
@@ -111,7 +141,12 @@ pub(in crate::frontend) fn routing_target(
         Some((name, _)) if name != deployment_name => {
             format!(" '{legacy}' does not match deployment name '{deployment_name}'")
         }
-        Some((_, build_id)) => return Ok(WorkerDeploymentVersion { deployment_name, build_id: build_id.to_owned() }),
+        Some((_, build_id)) => {
+            return Ok(WorkerDeploymentVersion {
+                deployment_name,
+                build_id: build_id.to_owned(),
+            });
+        }
     };
     Err(invalid_argument(format!("invalid version string{problem}")))
 }
@@ -121,8 +156,14 @@ fn log_change(namespace: &record::Namespace, deployment: &record::Deployment, ro
     tracing::info!(
         namespace = namespace.name,
         deployment = deployment.name,
-        current = routing.current_deployment_version.as_ref().map(|version| version.build_id.as_str()),
-        ramping = routing.ramping_deployment_version.as_ref().map(|version| version.build_id.as_str()),
+        current = routing
+            .current_deployment_version
+            .as_ref()
+            .map(|version| version.build_id.as_str()),
+        ramping = routing
+            .ramping_deployment_version
+            .as_ref()
+            .map(|version| version.build_id.as_str()),
         percentage = routing.ramping_version_percentage,
         revision = routing.revision_number,
         identity = deployment.last_modifier_identity,

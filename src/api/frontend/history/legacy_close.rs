@@ -44,7 +44,10 @@ pub(super) fn as_continue_as_new(event: HistoryEvent) -> HistoryEvent {
 }
 
 fn timeout() -> Failure {
-    let info = TimeoutFailureInfo { timeout_type: TimeoutType::StartToClose.into(), last_heartbeat_details: None };
+    let info = TimeoutFailureInfo {
+        timeout_type: TimeoutType::StartToClose.into(),
+        last_heartbeat_details: None,
+    };
     Failure {
         message: "workflow timeout".to_owned(),
         source: "Server".to_owned(),
@@ -60,7 +63,10 @@ mod tests {
     use super::*;
 
     fn timed_out(next: &str) -> HistoryEvent {
-        let end = TimedOut { new_execution_run_id: next.to_owned(), ..TimedOut::default() };
+        let end = TimedOut {
+            new_execution_run_id: next.to_owned(),
+            ..TimedOut::default()
+        };
         HistoryEvent {
             event_id: 5,
             event_type: EventType::WorkflowExecutionTimedOut.into(),
@@ -74,11 +80,17 @@ mod tests {
     fn rewrites_only_runs_with_a_successor() {
         assert_eq!(as_continue_as_new(timed_out("")), timed_out(""));
         let rewritten = as_continue_as_new(timed_out("next"));
-        assert_eq!((rewritten.event_id, rewritten.event_type()), (5, EventType::WorkflowExecutionContinuedAsNew));
+        assert_eq!(
+            (rewritten.event_id, rewritten.event_type()),
+            (5, EventType::WorkflowExecutionContinuedAsNew)
+        );
         let Some(Attributes::WorkflowExecutionContinuedAsNewEventAttributes(continued)) = rewritten.attributes else {
             panic!("not {:?}", rewritten.attributes)
         };
         assert_eq!(continued.new_execution_run_id, "next");
-        assert_eq!(continued.failure.map(|failure| failure.message).as_deref(), Some("workflow timeout"));
+        assert_eq!(
+            continued.failure.map(|failure| failure.message).as_deref(),
+            Some("workflow timeout")
+        );
     }
 }

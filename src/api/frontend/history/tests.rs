@@ -29,7 +29,13 @@ struct State {
 impl Model {
     fn open(batches: &[&[i64]]) -> Self {
         let batches = batches.iter().map(|batch| batch.to_vec()).collect();
-        Self { state: Mutex::new(State { batches, ..State::default() }), ..Self::default() }
+        Self {
+            state: Mutex::new(State {
+                batches,
+                ..State::default()
+            }),
+            ..Self::default()
+        }
     }
 
     fn append(&self, batch: &[i64], closed: bool) {
@@ -42,7 +48,11 @@ impl Model {
     fn end_now(&self, with_virtual_events: bool) -> HistoryEnd {
         let state = self.state.lock();
         let last = state.batches.last().cloned().unwrap_or_default();
-        let virtual_events = if with_virtual_events { events(&state.virtual_events) } else { Vec::new() };
+        let virtual_events = if with_virtual_events {
+            events(&state.virtual_events)
+        } else {
+            Vec::new()
+        };
         HistoryEnd {
             run_id: RUN.into(),
             next_event_id: last.last().map_or(1, |id| id + 1),
@@ -103,7 +113,12 @@ impl HistorySource for Model {
 }
 
 fn events(ids: &[i64]) -> Vec<HistoryEvent> {
-    ids.iter().map(|event_id| HistoryEvent { event_id: *event_id, ..HistoryEvent::default() }).collect()
+    ids.iter()
+        .map(|event_id| HistoryEvent {
+            event_id: *event_id,
+            ..HistoryEvent::default()
+        })
+        .collect()
 }
 
 fn tokens() -> Tokens {
@@ -111,12 +126,25 @@ fn tokens() -> Tokens {
 }
 
 fn call(client: &'static str) -> Call {
-    Call::new(&CallMetadata { client_name: client, ..CallMetadata::default() }, Instant::now())
+    Call::new(
+        &CallMetadata {
+            client_name: client,
+            ..CallMetadata::default()
+        },
+        Instant::now(),
+    )
 }
 
 fn reading(token: &[u8], page_size: i32) -> Result<HistoryRead> {
-    let entity = EntityId { namespace_id: "n".into(), encoded_id: "w".into(), namespace: "shop".into() };
-    let execution = WorkflowExecution { workflow_id: "w".into(), run_id: String::new() };
+    let entity = EntityId {
+        namespace_id: "n".into(),
+        encoded_id: "w".into(),
+        namespace: "shop".into(),
+    };
+    let execution = WorkflowExecution {
+        workflow_id: "w".into(),
+        run_id: String::new(),
+    };
     HistoryRead::begin(entity, execution, page_size, token, (&tokens(), &Settings::default()))
 }
 
@@ -125,18 +153,38 @@ fn contents(response: HistoryResponse) -> (Vec<i64>, Bytes) {
     let wire = response.encode_to_vec();
     let response = GetWorkflowExecutionHistoryResponse::decode(wire.as_slice()).expect("decodes as the API message");
     let events = response.history.expect("history is always set").events;
-    (events.iter().map(|event| event.event_id).collect(), response.next_page_token)
+    (
+        events.iter().map(|event| event.event_id).collect(),
+        response.next_page_token,
+    )
 }
 
 async fn forward(model: &Model, client: &'static str, token: &[u8], page_size: i32, wait: bool) -> (Vec<i64>, Bytes) {
-    let reading = HistoryRead { wait, ..reading(token, page_size).expect("valid") };
-    contents(reading.forward(model, &call(client), &tokens()).await.expect("the read succeeds"))
+    let reading = HistoryRead {
+        wait,
+        ..reading(token, page_size).expect("valid")
+    };
+    contents(
+        reading
+            .forward(model, &call(client), &tokens())
+            .await
+            .expect("the read succeeds"),
+    )
 }
 
 async fn close_event(model: &Model, token: &[u8], wait: bool) -> (Vec<i64>, Bytes) {
     let filter = HistoryEventFilterType::CloseEvent;
-    let reading = HistoryRead { wait, filter, ..reading(token, 0).expect("valid") };
-    contents(reading.forward(model, &call("temporal-go"), &tokens()).await.expect("the read succeeds"))
+    let reading = HistoryRead {
+        wait,
+        filter,
+        ..reading(token, 0).expect("valid")
+    };
+    contents(
+        reading
+            .forward(model, &call("temporal-go"), &tokens())
+            .await
+            .expect("the read succeeds"),
+    )
 }
 
 #[tokio::test]
@@ -156,20 +204,32 @@ async fn paging_continues_when_history_grows() {
     model.append(&[4, 5], false);
     let (second, token) = forward(&model, "temporal-go", &token, 2, false).await;
     let (third, token) = forward(&model, "temporal-go", &token, 2, false).await;
-    assert_eq!((first, second, third, token), (vec![1, 2], vec![3], vec![4, 5], Bytes::new()));
+    assert_eq!(
+        (first, second, third, token),
+        (vec![1, 2], vec![3], vec![4, 5], Bytes::new())
+    );
 }
 
 #[tokio::test]
 async fn only_sdks_get_virtual_events() {
     let model = Model::open(&[&[1, 2, 3]]);
     model.state.lock().virtual_events = vec![4, 5];
-    assert_eq!(forward(&model, "temporal-go", b"", 0, false).await, (vec![1, 2, 3, 4, 5], Bytes::new()));
+    assert_eq!(
+        forward(&model, "temporal-go", b"", 0, false).await,
+        (vec![1, 2, 3, 4, 5], Bytes::new())
+    );
     for client in ["temporal-cli", "temporal-ui"] {
-        assert_eq!(forward(&model, client, b"", 0, false).await, (vec![1, 2, 3], Bytes::new()));
+        assert_eq!(
+            forward(&model, client, b"", 0, false).await,
+            (vec![1, 2, 3], Bytes::new())
+        );
     }
     let (waiting, token) = forward(&model, "temporal-go", b"", 0, true).await;
     assert_eq!((waiting, token.is_empty()), (vec![1, 2, 3], false));
-    assert!(model.asked.lock().iter().all(|head| head.with_start), "every reader sees the started workflow task");
+    assert!(
+        model.asked.lock().iter().all(|head| head.with_start),
+        "every reader sees the started workflow task"
+    );
 }
 
 #[tokio::test]
@@ -187,8 +247,14 @@ async fn a_workers_pages_end_where_its_task_began() {
         ..HistoryPageToken::default()
     };
     model.append(&[4], false);
-    assert_eq!(forward(&model, "temporal-go", &tokens().seal(&token), 0, false).await, (vec![3, 4, 5], Bytes::new()));
-    assert!(model.asked.lock().is_empty(), "reading the end would persist the task's start");
+    assert_eq!(
+        forward(&model, "temporal-go", &tokens().seal(&token), 0, false).await,
+        (vec![3, 4, 5], Bytes::new())
+    );
+    assert!(
+        model.asked.lock().is_empty(),
+        "reading the end would persist the task's start"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -198,7 +264,10 @@ async fn long_poll_returns_new_events() {
     assert_eq!(first, [1, 2]);
     let began = Instant::now();
     let (nothing, token) = forward(&model, "temporal-go", &token, 0, true).await;
-    assert_eq!((nothing, began.elapsed(), token.is_empty()), (vec![], Duration::from_secs(20), false));
+    assert_eq!(
+        (nothing, began.elapsed(), token.is_empty()),
+        (vec![], Duration::from_secs(20), false)
+    );
     let follower = forward(&model, "temporal-go", &token, 0, true);
     let (next, ()) = tokio::join!(follower, async { model.append(&[3, 4], false) });
     assert_eq!(next.0, [3, 4]);
@@ -212,13 +281,19 @@ async fn the_close_event_can_be_waited_for() {
     let model = Model::open(&[&[1, 2]]);
     let began = Instant::now();
     assert_eq!(close_event(&model, b"", false).await, (vec![], Bytes::new()));
-    assert_eq!(began.elapsed(), Duration::from_secs(20), "the first request waits even without the wait flag");
+    assert_eq!(
+        began.elapsed(),
+        Duration::from_secs(20),
+        "the first request waits even without the wait flag"
+    );
     let (nothing, token) = close_event(&model, b"", true).await;
     assert_eq!((nothing, token.is_empty()), (vec![], false));
     let began = Instant::now();
     assert_eq!(close_event(&model, &token, false).await, (vec![], Bytes::new()));
     assert_eq!(began.elapsed(), Duration::ZERO);
-    let (closed, ()) = tokio::join!(close_event(&model, &token, true), async { model.append(&[3, 4, 5], true) });
+    let (closed, ()) = tokio::join!(close_event(&model, &token, true), async {
+        model.append(&[3, 4, 5], true)
+    });
     assert_eq!(closed, (vec![5], Bytes::new()));
     assert_eq!(close_event(&model, b"", false).await, (vec![5], Bytes::new()));
 }
@@ -229,7 +304,11 @@ async fn backwards_is_newest_first() {
     let mut read = Vec::new();
     let mut token = Bytes::new();
     loop {
-        let page = reading(&token, 2).expect("valid").backward(&model, &call(""), &tokens()).await.expect("readable");
+        let page = reading(&token, 2)
+            .expect("valid")
+            .backward(&model, &call(""), &tokens())
+            .await
+            .expect("readable");
         let (ids, next) = contents(page);
         read.push(ids);
         token = next;
@@ -252,9 +331,18 @@ fn rejects_token_of_another_run() {
         tokens().seal(&token)
     };
     let rejected = |token: &[u8], run_id: &str| {
-        let entity = EntityId { namespace_id: "n".into(), encoded_id: "w".into(), namespace: "shop".into() };
-        let execution = WorkflowExecution { workflow_id: "w".into(), run_id: run_id.into() };
-        HistoryRead::begin(entity, execution, 0, token, (&tokens(), &Settings::default())).err().map(|r| r.message)
+        let entity = EntityId {
+            namespace_id: "n".into(),
+            encoded_id: "w".into(),
+            namespace: "shop".into(),
+        };
+        let execution = WorkflowExecution {
+            workflow_id: "w".into(),
+            run_id: run_id.into(),
+        };
+        HistoryRead::begin(entity, execution, 0, token, (&tokens(), &Settings::default()))
+            .err()
+            .map(|r| r.message)
     };
     assert_eq!(rejected(&seal("n", RUN), RUN), None);
     assert_eq!(rejected(&seal("n", RUN), ""), None);
@@ -267,7 +355,11 @@ fn rejects_token_of_another_run() {
 
 #[test]
 fn empty_history_is_present_in_response() {
-    let wire = HistoryResponse { history: Some(Bytes::new()), ..HistoryResponse::default() }.encode_to_vec();
+    let wire = HistoryResponse {
+        history: Some(Bytes::new()),
+        ..HistoryResponse::default()
+    }
+    .encode_to_vec();
     let decoded = GetWorkflowExecutionHistoryResponse::decode(wire.as_slice()).expect("decodes as the API message");
     assert_eq!(decoded.history, Some(History::default()));
 }

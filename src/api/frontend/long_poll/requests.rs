@@ -19,7 +19,8 @@ use crate::frontend::{Call, Frontend};
 
 impl LongPollRequest for api::GetWorkflowExecutionHistoryRequest {
     fn begin(&mut self, frontend: &Frontend, call: &Call) -> Option<Wait> {
-        self.wait_new_event.then(|| Wait::Change(call.wait_until(history_wait(frontend, &self.namespace))))
+        self.wait_new_event
+            .then(|| Wait::Change(call.wait_until(history_wait(frontend, &self.namespace))))
     }
 
     fn pin(&mut self, found: &Found) {
@@ -31,7 +32,9 @@ impl LongPollRequest for api::GetWorkflowExecutionHistoryRequest {
         if found.is_none() && !self.next_page_token.is_empty() {
             return Some(HistoryResponse::empty(self.next_page_token));
         }
-        Some(HistoryResponse::empty(frontend.first_page_token(&self.namespace, self.execution?)))
+        Some(HistoryResponse::empty(
+            frontend.first_page_token(&self.namespace, self.execution?),
+        ))
     }
 }
 
@@ -42,7 +45,10 @@ impl LongPollRequest for api::PollWorkflowExecutionTimeSkippingRequest {
 
     fn pending(self, _: &Frontend, _: Option<Found>) -> Option<Self::Response> {
         let fast_forward_polling_result = FastForwardPollingResult::PollTimeout.into();
-        Some(Self::Response { fast_forward_polling_result, ..Default::default() })
+        Some(Self::Response {
+            fast_forward_polling_result,
+            ..Default::default()
+        })
     }
 }
 
@@ -55,7 +61,10 @@ impl LongPollRequest for api::UpdateWorkflowExecutionRequest {
     fn pin(&mut self, found: &Found) {
         // Until a run accepts the update, it is meant for whichever run is current.
         if found.is_accepted {
-            self.workflow_execution.get_or_insert_default().run_id.clone_from(&found.run_id);
+            self.workflow_execution
+                .get_or_insert_default()
+                .run_id
+                .clone_from(&found.run_id);
         }
     }
 
@@ -63,13 +72,28 @@ impl LongPollRequest for api::UpdateWorkflowExecutionRequest {
     fn pending(self, _: &Frontend, found: Option<Found>) -> Option<Self::Response> {
         let mut reference = update_ref(&self);
         // Another call may have sent the same update, so its acceptance does not show that these are attached.
-        let has_callbacks = self.request.is_some_and(|request| !request.completion_callbacks.is_empty());
+        let has_callbacks = self
+            .request
+            .is_some_and(|request| !request.completion_callbacks.is_empty());
         let mut stage = Stage::Unspecified;
         if let Some(Found { run_id, .. }) = found.filter(|found| found.is_accepted && !has_callbacks) {
-            let workflow_execution = Some(WorkflowExecution { run_id, ..self.workflow_execution? });
-            (reference, stage) = (UpdateRef { workflow_execution, ..reference }, Stage::Accepted);
+            let workflow_execution = Some(WorkflowExecution {
+                run_id,
+                ..self.workflow_execution?
+            });
+            (reference, stage) = (
+                UpdateRef {
+                    workflow_execution,
+                    ..reference
+                },
+                Stage::Accepted,
+            );
         }
-        Some(Self::Response { update_ref: Some(reference), stage: stage.into(), ..Default::default() })
+        Some(Self::Response {
+            update_ref: Some(reference),
+            stage: stage.into(),
+            ..Default::default()
+        })
     }
 }
 
@@ -79,13 +103,21 @@ impl LongPollRequest for api::PollWorkflowExecutionUpdateRequest {
     }
 
     fn pending(self, _: &Frontend, _: Option<Found>) -> Option<Self::Response> {
-        Some(Self::Response { update_ref: self.update_ref, ..Default::default() })
+        Some(Self::Response {
+            update_ref: self.update_ref,
+            ..Default::default()
+        })
     }
 }
 
 impl LongPollRequest for api::ExecuteMultiOperationRequest {
     fn begin(&mut self, frontend: &Frontend, call: &Call) -> Option<Wait> {
-        for operation in self.operations.iter_mut().take(2).filter_map(|operation| operation.operation.as_mut()) {
+        for operation in self
+            .operations
+            .iter_mut()
+            .take(2)
+            .filter_map(|operation| operation.operation.as_mut())
+        {
             match operation {
                 Operation::StartWorkflow(start) => frontend.fill_id(&mut start.request_id),
                 Operation::UpdateWorkflow(update) => _ = update.begin(frontend, call),
@@ -99,16 +131,29 @@ impl LongPollRequest for api::ExecuteMultiOperationRequest {
         let (start, update) = start_and_update(self.operations)?;
         let found = found.or_else(|| frontend.started_runs().get(&self.namespace, &start))?;
         let (run_id, status) = (found.run_id.clone(), WorkflowExecutionStatus::Running.into());
-        let start = api::StartWorkflowExecutionResponse { run_id, status, ..Default::default() };
+        let start = api::StartWorkflowExecutionResponse {
+            run_id,
+            status,
+            ..Default::default()
+        };
         let update = update.pending(frontend, Some(found))?;
-        let both = [response::Response::StartWorkflow(start), response::Response::UpdateWorkflow(update)];
-        Some(Self::Response { responses: both.map(|one| Response { response: Some(one) }).into() })
+        let both = [
+            response::Response::StartWorkflow(start),
+            response::Response::UpdateWorkflow(update),
+        ];
+        Some(Self::Response {
+            responses: both.map(|one| Response { response: Some(one) }).into(),
+        })
     }
 }
 
 impl LongPollRequest for api::PollActivityExecutionRequest {
     fn begin(&mut self, frontend: &Frontend, call: &Call) -> Option<Wait> {
-        Some(Wait::Change(frontend.standalone_wait_until(&self.namespace, EntityKind::Activity, call)))
+        Some(Wait::Change(frontend.standalone_wait_until(
+            &self.namespace,
+            EntityKind::Activity,
+            call,
+        )))
     }
 
     fn pin(&mut self, found: &Found) {
@@ -118,7 +163,11 @@ impl LongPollRequest for api::PollActivityExecutionRequest {
 
 impl LongPollRequest for api::PollNexusOperationExecutionRequest {
     fn begin(&mut self, frontend: &Frontend, call: &Call) -> Option<Wait> {
-        Some(Wait::Change(frontend.standalone_wait_until(&self.namespace, EntityKind::NexusOperation, call)))
+        Some(Wait::Change(frontend.standalone_wait_until(
+            &self.namespace,
+            EntityKind::NexusOperation,
+            call,
+        )))
     }
 
     fn pin(&mut self, found: &Found) {
@@ -171,7 +220,10 @@ fn history_wait(frontend: &Frontend, namespace: &str) -> Duration {
 
 /// Leaves no margin before the deadline: applications set a short one to limit how long they wait for an update.
 fn update_wait(frontend: &Frontend, call: &Call, namespace: &str) -> Wait {
-    Wait::Change(call.hard_deadline().min(call.started + history_wait(frontend, namespace)))
+    Wait::Change(
+        call.hard_deadline()
+            .min(call.started + history_wait(frontend, namespace)),
+    )
 }
 
 fn task_wait(frontend: &Frontend, call: &Call, namespace: &str) -> Option<Wait> {

@@ -30,7 +30,11 @@ impl Frontend {
         if let Some((_, connection)) = known.get(&namespace.id).filter(|(made_for, _)| made_for == endpoint) {
             return Ok(Arc::clone(connection));
         }
-        let connection = self.backends().temporal.dial(endpoint).map_err(|status| unusable(status.message()))?;
+        let connection = self
+            .backends()
+            .temporal
+            .dial(endpoint)
+            .map_err(|status| unusable(status.message()))?;
         known.insert(namespace.id.clone(), (endpoint.clone(), Arc::clone(&connection)));
 
         // The credentials must not stay in memory for longer than they are needed.
@@ -41,7 +45,10 @@ impl Frontend {
                 view.namespace_by_id(&id).and_then(|entry| endpoint_of(&entry.record)) == Some(&endpoint)
             };
             drop(view.wait_for(|view| !is_used(view)).await);
-            connections.0.lock().retain(|other, (made_for, _)| *other != id || *made_for != endpoint);
+            connections
+                .0
+                .lock()
+                .retain(|other, (made_for, _)| *other != id || *made_for != endpoint);
         });
         Ok(connection)
     }
@@ -49,5 +56,8 @@ impl Frontend {
 
 fn endpoint_of(namespace: &record::Namespace) -> Option<&TemporalEndpoint> {
     let migration = namespace.migration.as_ref()?;
-    migration.endpoint.as_ref().filter(|_| namespace.is_forwarded() || migration.phase() == Phase::Watching)
+    migration
+        .endpoint
+        .as_ref()
+        .filter(|_| namespace.is_forwarded() || migration.phase() == Phase::Watching)
 }

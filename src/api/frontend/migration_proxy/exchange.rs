@@ -69,11 +69,15 @@ impl Passage {
         counted: Option<ForwardedCall>,
     ) -> Answer {
         let (passage, (mut sender, receiver)) = (Arc::clone(self), oneshot::channel());
-        self.frontend.tasks().spawn_request(memory::within(Some(self.memory.clone()), async move {
-            let answer = passage.ask(&namespace.record, counted, &mut sender).await;
-            drop(sender.send(answer.unwrap_or_else(|rejection| Answer::Final(Err(rejection)))));
-        }));
-        receiver.await.unwrap_or_else(|_| Answer::Final(Err(errors::stopping())))
+        self.frontend
+            .tasks()
+            .spawn_request(memory::within(Some(self.memory.clone()), async move {
+                let answer = passage.ask(&namespace.record, counted, &mut sender).await;
+                drop(sender.send(answer.unwrap_or_else(|rejection| Answer::Final(Err(rejection)))));
+            }));
+        receiver
+            .await
+            .unwrap_or_else(|_| Answer::Final(Err(errors::stopping())))
     }
 
     async fn ask(
@@ -84,7 +88,10 @@ impl Passage {
     ) -> Result<Answer> {
         let (kind, sent) = (self.kind, Instant::now());
         if let Some(hold) = self.frontend.meta().hold() {
-            return Err(Rejection { code: code::UNAVAILABLE, ..hold.rejection() });
+            return Err(Rejection {
+                code: code::UNAVAILABLE,
+                ..hold.rejection()
+            });
         }
         if let Err(rejection) = self.check_token(namespace) {
             // This node may not know yet that the cluster has taken over, and has issued the token since.
@@ -95,7 +102,10 @@ impl Passage {
             };
         }
         let connection = self.frontend.connection_to_temporal(namespace)?;
-        let (call, is_long_poll) = (self.outgoing(namespace, counted.is_some()), kind.is_poll() && counted.is_none());
+        let (call, is_long_poll) = (
+            self.outgoing(namespace, counted.is_some()),
+            kind.is_poll() && counted.is_none(),
+        );
         let overtaken = async {
             self.wait_while(record::Namespace::is_forwarded).await;
             sleep(POLL_GRACE).await;
@@ -114,11 +124,17 @@ impl Passage {
             () = overtaken, if is_long_poll => None,
             () = self.frontend.drained(), if is_long_poll => None,
         };
-        let response = outcome.as_ref().and_then(|outcome| outcome.as_deref().ok()).unwrap_or_default();
+        let response = outcome
+            .as_ref()
+            .and_then(|outcome| outcome.as_deref().ok())
+            .unwrap_or_default();
         let charged = memory::charge_response(response.len());
         let subject = self.layout.subject(&self.request, response);
         if kind.is_poll() && !self.layout.has_task(response) {
-            let has_time = self.pending.as_ref().is_some_and(|(until, _)| Instant::now() + POLL_TIMEOUT < *until);
+            let has_time = self
+                .pending
+                .as_ref()
+                .is_some_and(|(until, _)| Instant::now() + POLL_TIMEOUT < *until);
             return Ok(match outcome {
                 Some(Ok(_)) if has_time && sent.elapsed() >= POLL_TIME_MIN => Answer::Again,
                 Some(Err(rejection)) if temporal::errors::is_poll_timeout_too_short(&rejection) => {
@@ -151,8 +167,12 @@ impl Passage {
         connection: &dyn temporal::Temporal,
         call: temporal::Call,
     ) -> std::result::Result<Bytes, Status> {
-        let unchanged = (self.rpc.name == layout::UPDATE)
-            .then(|| Box::new(temporal::Call { request: self.request.clone(), ..call.clone() }));
+        let unchanged = (self.rpc.name == layout::UPDATE).then(|| {
+            Box::new(temporal::Call {
+                request: self.request.clone(),
+                ..call.clone()
+            })
+        });
         match (connection.call(call).await, unchanged) {
             // Older releases need a setting to return an update once it is accepted.
             (Err(status), Some(unchanged)) if temporal::errors::is_disabled(&status) => {
@@ -190,15 +210,30 @@ impl Passage {
             ("temporal-namespace", namespace.name.as_str()),
             ("client-name", self.call.client_name.as_str()),
             ("client-version", self.call.client_version.as_str()),
-            ("supported-features", if self.call.follows_runs { "follows-next-run-id" } else { "" }),
+            (
+                "supported-features",
+                if self.call.follows_runs {
+                    "follows-next-run-id"
+                } else {
+                    ""
+                },
+            ),
         ] {
             if let Some(value) = value.parse().ok().filter(|_| !value.is_empty()) {
                 metadata.insert(name, value);
             }
         }
         let (now, deadline) = (Instant::now(), self.deadline());
-        let poll_end = if is_counted { now } else { self.call.within_polls_end(deadline) };
-        let end = if self.kind.is_poll() { deadline.min(poll_end.max(now + POLL_TIMEOUT)) } else { deadline };
+        let poll_end = if is_counted {
+            now
+        } else {
+            self.call.within_polls_end(deadline)
+        };
+        let end = if self.kind.is_poll() {
+            deadline.min(poll_end.max(now + POLL_TIMEOUT))
+        } else {
+            deadline
+        };
         temporal::Call {
             path: self.rpc.method().path(),
             metadata,
@@ -218,7 +253,11 @@ impl Passage {
         check::workflow_id(&subject.encoded_id, &self.frontend.settings().core)?;
         if self.kind.is_write() {
             let identity = self.layout.identity(&self.request);
-            let writer = Writer { namespace_id: &self.namespace_id, workflow_id: &subject.encoded_id, identity };
+            let writer = Writer {
+                namespace_id: &self.namespace_id,
+                workflow_id: &subject.encoded_id,
+                identity,
+            };
             let task = tokens::TaskToken::parse(self.layout.token(&self.request)).unwrap_or_default();
             let fingerprints = writer.of_call(self.rpc.name, self.request.clone(), task.scheduled_event_id);
             self.frontend.metadata().forwarded().note(fingerprints);
@@ -229,26 +268,45 @@ impl Passage {
     /// Records a poll's fingerprint, so that its worker is not reported as direct. The first poll of a queue marks the
     /// queue dirty, because no open run may name it.
     fn note_poll(&self, namespace: &record::Namespace) {
-        let Some(queue) = self.layout.queue(&self.request) else { return };
+        let Some(queue) = self.layout.queue(&self.request) else {
+            return;
+        };
         let kind = match self.rpc.name {
             "PollWorkflowTaskQueue" => TaskQueueType::Workflow,
             "PollActivityTaskQueue" => TaskQueueType::Activity,
             _ => TaskQueueType::Nexus,
         };
-        let poller =
-            Poller { namespace_id: &self.namespace_id, queue, kind, identity: self.layout.identity(&self.request) };
+        let poller = Poller {
+            namespace_id: &self.namespace_id,
+            queue,
+            kind,
+            identity: self.layout.identity(&self.request),
+        };
         let forwarded = self.frontend.metadata().forwarded();
         forwarded.note_poll(poller.of_call(self.frontend.wall()));
-        let started = namespace.migration.as_ref().filter(|it| it.phase().is_importing()).and_then(|it| it.started);
+        let started = namespace
+            .migration
+            .as_ref()
+            .filter(|it| it.phase().is_importing())
+            .and_then(|it| it.started);
         if !started.is_some_and(|started| forwarded.note_poll(poller.of_queue(nanos(&started)))) {
             return;
         }
-        let (entity, router) =
-            (entity_id(namespace, &format!("{QUEUE_MARKER_PREFIX}{queue}")), self.frontend.router().clone());
+        let (entity, router) = (
+            entity_id(namespace, &format!("{QUEUE_MARKER_PREFIX}{queue}")),
+            self.frontend.router().clone(),
+        );
         if check::workflow_id(&entity.encoded_id, &self.frontend.settings().core).is_ok() {
             self.frontend.tasks().spawn(async move {
-                let marker = AddDirtyMarker { run_ids: Vec::new(), is_from_proxy: true };
-                drop(router.add_dirty_marker(&entity, marker, Instant::now() + CONFIRM_TIME_MIN).await);
+                let marker = AddDirtyMarker {
+                    run_ids: Vec::new(),
+                    is_from_proxy: true,
+                };
+                drop(
+                    router
+                        .add_dirty_marker(&entity, marker, Instant::now() + CONFIRM_TIME_MIN)
+                        .await,
+                );
             });
         }
     }
@@ -257,17 +315,30 @@ impl Passage {
     async fn confirm_deletion(&self, client: temporal::Client) -> Result<bool> {
         let request = api::DeleteWorkflowExecutionRequest::decode(self.request.clone()).unwrap_or_default();
         let (namespace, execution) = (request.namespace, request.workflow_execution);
-        let describe = api::DescribeWorkflowExecutionRequest { namespace, execution: execution.clone() };
+        let describe = api::DescribeWorkflowExecutionRequest {
+            namespace,
+            execution: execution.clone(),
+        };
         let run = match client.workflow("DescribeWorkflowExecution", &describe).await {
-            Ok(api::DescribeWorkflowExecutionResponse { workflow_execution_info, .. }) => {
-                workflow_execution_info.filter(|info| info.close_time.is_some()).and_then(|info| info.execution)
-            }
+            Ok(api::DescribeWorkflowExecutionResponse {
+                workflow_execution_info,
+                ..
+            }) => workflow_execution_info
+                .filter(|info| info.close_time.is_some())
+                .and_then(|info| info.execution),
             Err(status) if status.code() == Code::NotFound => None,
             Err(status) => return Err(unconfirmed(status.message())),
         };
         let run = run.or(execution).unwrap_or_default();
         let encoded_id = format!("{DELETION_MARKER_PREFIX}{}", run.workflow_id);
-        self.confirm(Subject { encoded_id, run_ids: vec![run.run_id] }, None).await
+        self.confirm(
+            Subject {
+                encoded_id,
+                run_ids: vec![run.run_id],
+            },
+            None,
+        )
+        .await
     }
 
     /// Returns whether Temporal's response is confirmed. If not, this cluster has taken over.
@@ -283,12 +354,21 @@ impl Passage {
                 match namespace.record.migration_phase() {
                     Phase::Sealed => {
                         counted = None;
-                        self.wait_while(|namespace| namespace.migration_phase() == Phase::Sealed).await;
+                        self.wait_while(|namespace| namespace.migration_phase() == Phase::Sealed)
+                            .await;
                     }
                     phase if needs_marker(phase) => {
                         let entity = entity_id(&namespace.record, &subject.encoded_id);
-                        let marker = AddDirtyMarker { run_ids: subject.run_ids.clone(), is_from_proxy: true };
-                        if self.frontend.router().add_dirty_marker(&entity, marker, deadline).await? {
+                        let marker = AddDirtyMarker {
+                            run_ids: subject.run_ids.clone(),
+                            is_from_proxy: true,
+                        };
+                        if self
+                            .frontend
+                            .router()
+                            .add_dirty_marker(&entity, marker, deadline)
+                            .await?
+                        {
                             return Ok(true);
                         }
                         sleep(REFUSAL_RETRY.pause_after(1)).await;
@@ -301,8 +381,9 @@ impl Passage {
                 }
             }
         };
-        let confirmed: Result<bool> =
-            timeout_at(deadline, confirming).await.unwrap_or_else(|_| Err(errors::deadline_exceeded()));
+        let confirmed: Result<bool> = timeout_at(deadline, confirming)
+            .await
+            .unwrap_or_else(|_| Err(errors::deadline_exceeded()));
         drop(counted);
         // Whatever the reason, the call may have taken effect, so its caller must not treat this as a refusal.
         confirmed.map_err(|rejection| unconfirmed(&rejection.message))
@@ -312,17 +393,26 @@ impl Passage {
     async fn is_started_here(&self, namespace: &record::Namespace, response: &[u8]) -> Result<bool> {
         let (execution, activity_id, attempt, started) = if self.kind == WhileMoving::ActivityPoll {
             let task = api::PollActivityTaskQueueResponse::decode(response).unwrap_or_default();
-            (task.workflow_execution, Some(task.activity_id), task.attempt, task.started_time)
+            (
+                task.workflow_execution,
+                Some(task.activity_id),
+                task.attempt,
+                task.started_time,
+            )
         } else if self.rpc.name == "PollWorkflowTaskQueue" {
             let task = api::PollWorkflowTaskQueueResponse::decode(response).unwrap_or_default();
             (task.workflow_execution, None, task.attempt, task.started_time)
         } else {
             return Ok(false);
         };
-        let Some(execution) = execution.filter(|_| started.is_some()) else { return Ok(false) };
+        let Some(execution) = execution.filter(|_| started.is_some()) else {
+            return Ok(false);
+        };
         let entity = entity_id(namespace, &execution.workflow_id);
-        let describe =
-            api::DescribeWorkflowExecutionRequest { namespace: namespace.name.clone(), execution: Some(execution) };
+        let describe = api::DescribeWorkflowExecutionRequest {
+            namespace: namespace.name.clone(),
+            execution: Some(execution),
+        };
         match self.frontend.router().call(&entity, describe, self.deadline()).await {
             Ok(run) => {
                 let activities = run.pending_activities.into_iter();
@@ -338,7 +428,11 @@ impl Passage {
     }
 
     fn deadline(&self) -> Instant {
-        if self.rpc.may_wait() { self.call.hard_deadline() } else { self.call.work_deadline() }
+        if self.rpc.may_wait() {
+            self.call.hard_deadline()
+        } else {
+            self.call.work_deadline()
+        }
     }
 }
 
@@ -350,21 +444,27 @@ fn rejection(status: &Status) -> Rejection {
     match status.code() {
         // These are about our credentials. A worker would assume that its own were rejected, and stop.
         _ if temporal::errors::is_unauthorized(status) => bad_credentials(),
-        _ if temporal::errors::is_not_temporal(status) => {
-            plain(code::UNAVAILABLE, format!("cannot forward the call to Temporal: {}", status.message()))
-        }
+        _ if temporal::errors::is_not_temporal(status) => plain(
+            code::UNAVAILABLE,
+            format!("cannot forward the call to Temporal: {}", status.message()),
+        ),
         Code::Cancelled => plain(code::UNAVAILABLE, "Temporal canceled the call"),
         code => Rejection {
             code: code.into(),
             message: status.message().to_owned(),
-            detail: rpc::Status::decode(status.details()).ok().and_then(|status| status.details.into_iter().next()),
+            detail: rpc::Status::decode(status.details())
+                .ok()
+                .and_then(|status| status.details.into_iter().next()),
             ..Rejection::default()
         },
     }
 }
 
 fn bad_credentials() -> Rejection {
-    plain(code::UNAVAILABLE, "Temporal, to which this namespace is forwarded, rejects the credentials of the migration")
+    plain(
+        code::UNAVAILABLE,
+        "Temporal, to which this namespace is forwarded, rejects the credentials of the migration",
+    )
 }
 
 fn unconfirmed(reason: &str) -> Rejection {

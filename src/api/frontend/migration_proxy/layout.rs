@@ -32,11 +32,18 @@ const RUN_ID: &[&str] = &[
     "update_ref.workflow_execution.run_id",
     "responses.start_workflow.run_id",
 ];
-const IDENTITY: &[&str] = &["identity", "request.meta.identity", "operations.start_workflow.identity"];
+const IDENTITY: &[&str] = &[
+    "identity",
+    "request.meta.identity",
+    "operations.start_workflow.identity",
+];
 const DEPLOYMENT: &[&str] = &["deployment_name", "deployment_version.deployment_name"];
 
-static LAYOUTS: LazyLock<HashMap<&'static str, Layout>> =
-    LazyLock::new(|| rpcs::all().filter_map(|rpc| Some((rpc.name, Layout::new(rpc)?))).collect());
+static LAYOUTS: LazyLock<HashMap<&'static str, Layout>> = LazyLock::new(|| {
+    rpcs::all()
+        .filter_map(|rpc| Some((rpc.name, Layout::new(rpc)?)))
+        .collect()
+});
 
 /// The fields of one RPC's messages.
 #[derive(Debug)]
@@ -100,9 +107,9 @@ impl Layout {
             schedule_id: field("schedule_id"),
             setting: match rpc.name {
                 "UpdateTaskQueueConfig" => Some((QUEUE_MARKER_PREFIX, field("task_queue"))),
-                name => {
-                    name.contains("Deployment").then(|| (DEPLOYMENT_MARKER_PREFIX, Path::new(&request, DEPLOYMENT)))
-                }
+                name => name
+                    .contains("Deployment")
+                    .then(|| (DEPLOYMENT_MARKER_PREFIX, Path::new(&request, DEPLOYMENT))),
             },
             requested: (Path::new(&request, WORKFLOW_ID), Path::new(&request, RUN_ID)),
             returned: (Path::new(&response, WORKFLOW_ID), Path::new(&response, RUN_ID)),
@@ -164,8 +171,11 @@ impl Layout {
             },
             schedule_id => EntityKind::Schedule.encode(schedule_id),
         };
-        let mut run_ids =
-            vec![task.run_id, self.requested.1.text(request).to_owned(), self.returned.1.text(response).to_owned()];
+        let mut run_ids = vec![
+            task.run_id,
+            self.requested.1.text(request).to_owned(),
+            self.returned.1.text(response).to_owned(),
+        ];
         run_ids.retain(|id| uuid::Uuid::try_parse(id).is_ok());
         run_ids.dedup();
         Subject { encoded_id, run_ids }
@@ -173,9 +183,10 @@ impl Layout {
 
     /// Fills in the namespace, which a request with a task token may omit, and the id of a write that has none.
     pub fn with_ids(&self, mut request: Bytes, namespace: &str, request_id: &str) -> Bytes {
-        for (path, value, is_needed) in
-            [(&self.namespace, namespace, true), (&self.request_id, request_id, self.kind.is_write())]
-        {
+        for (path, value, is_needed) in [
+            (&self.namespace, namespace, true),
+            (&self.request_id, request_id, self.kind.is_write()),
+        ] {
             if let Some(&number) = path.0.first().filter(|_| is_needed && path.bytes(&request).is_empty()) {
                 let mut longer = Vec::from(request);
                 encoding::string::encode(number, &value.to_owned(), &mut longer);
@@ -189,7 +200,11 @@ impl Layout {
     /// `force_create_new_workflow_task`.
     pub fn without_eager_task(&self, request: &Bytes) -> Bytes {
         let (eager, forced) = &self.eager;
-        let Some(&number) = eager.0.first().filter(|_| eager.is_set(request) && !forced.is_set(request)) else {
+        let Some(&number) = eager
+            .0
+            .first()
+            .filter(|_| eager.is_set(request) && !forced.is_set(request))
+        else {
             return request.clone();
         };
         // The last occurrence of a field counts.
@@ -236,7 +251,11 @@ pub fn find<'a>(mut message: &'a [u8], path: &[u32]) -> Option<&'a [u8]> {
         let (number, content) = next_field(&mut message)?;
         if number == *wanted {
             let content = content.unwrap_or_default();
-            found = if inner.is_empty() { Some(content) } else { find(content, inner).or(found) };
+            found = if inner.is_empty() {
+                Some(content)
+            } else {
+                find(content, inner).or(found)
+            };
         }
     }
     found
@@ -253,7 +272,11 @@ mod tests {
     /// case.
     #[test]
     fn only_settings_and_what_cannot_move_are_written_without_a_subject() {
-        let has_none = |it: &Layout| [&it.token, &it.schedule_id, &it.requested.0].iter().all(|path| path.0.is_empty());
+        let has_none = |it: &Layout| {
+            [&it.token, &it.schedule_id, &it.requested.0]
+                .iter()
+                .all(|path| path.0.is_empty())
+        };
         let known = [
             "Namespace",
             "SearchAttributes",
@@ -264,17 +287,30 @@ mod tests {
             "ActivityExecution",
             "Nexus",
         ];
-        for (name, _) in LAYOUTS.iter().filter(|(_, layout)| layout.kind.is_write() && has_none(layout)) {
-            assert!(known.iter().any(|part| name.contains(part)), "{name} would not be marked");
+        for (name, _) in LAYOUTS
+            .iter()
+            .filter(|(_, layout)| layout.kind.is_write() && has_none(layout))
+        {
+            assert!(
+                known.iter().any(|part| name.contains(part)),
+                "{name} would not be marked"
+            );
         }
     }
 
     #[test]
     fn a_repeated_field_has_the_value_that_a_decoder_sees() {
         let named = |namespace: &str| {
-            SignalWorkflowExecutionRequest { namespace: namespace.into(), ..Default::default() }.encode_to_vec()
+            SignalWorkflowExecutionRequest {
+                namespace: namespace.into(),
+                ..Default::default()
+            }
+            .encode_to_vec()
         };
-        let (layout, request) = (&LAYOUTS["SignalWorkflowExecution"], [named("first"), named("last")].concat());
+        let (layout, request) = (
+            &LAYOUTS["SignalWorkflowExecution"],
+            [named("first"), named("last")].concat(),
+        );
         assert_eq!(layout.namespace(&request), "last");
         assert_eq!(layout.namespace(&request[..request.len() - 1]), "");
         let filled = SignalWorkflowExecutionRequest::decode(layout.with_ids(request.into(), "other", "id")).unwrap();

@@ -28,7 +28,9 @@ pub fn check(method: &str, request: &Bytes, encoded_id: &str) -> Result<()> {
         "StartWorkflowExecution" | "SignalWithStartWorkflowExecution" | "ExecuteMultiOperation"
             if EntityKind::of(encoded_id) != EntityKind::Workflow =>
         {
-            Err(reply::invalid_argument("WorkflowId begins with a prefix that is reserved by the server."))
+            Err(reply::invalid_argument(
+                "WorkflowId begins with a prefix that is reserved by the server.",
+            ))
         }
         _ => Ok(()),
     }
@@ -44,8 +46,13 @@ pub fn replaces_notes(method: &str, request: &Bytes) -> bool {
 /// Makes an update return once it is accepted, after which its SDK polls that run for the outcome. If its wait were
 /// interrupted instead, the SDK would send it again, perhaps to the next run.
 pub fn until_accepted(request: &[u8]) -> Bytes {
-    let wait_policy = Some(WaitPolicy { lifecycle_stage: Stage::Accepted.into() });
-    let change = api::UpdateWorkflowExecutionRequest { wait_policy, ..Default::default() };
+    let wait_policy = Some(WaitPolicy {
+        lifecycle_stage: Stage::Accepted.into(),
+    });
+    let change = api::UpdateWorkflowExecutionRequest {
+        wait_policy,
+        ..Default::default()
+    };
     [request, change.encode_to_vec().as_slice()].concat().into()
 }
 
@@ -63,15 +70,26 @@ pub fn owners_description(response: &Bytes) -> Option<Bytes> {
 
 fn operators_setting(update: &api::UpdateNamespaceRequest) -> Option<&'static str> {
     let (info, config) = (update.update_info.as_ref(), update.config.as_ref());
-    let is_replication = update.replication_config.as_ref().is_some_and(|it| it.encoded_len() > 0);
+    let is_replication = update
+        .replication_config
+        .as_ref()
+        .is_some_and(|it| it.encoded_len() > 0);
     let settings = [
-        (info.is_some_and(|it| it.state != 0 && it.state() != NamespaceState::Registered), "state"),
-        (info.is_some_and(|it| it.data.keys().any(|key| key.starts_with(HANDOVER_KEY))), "handover record"),
+        (
+            info.is_some_and(|it| it.state != 0 && it.state() != NamespaceState::Registered),
+            "state",
+        ),
+        (
+            info.is_some_and(|it| it.data.keys().any(|key| key.starts_with(HANDOVER_KEY))),
+            "handover record",
+        ),
         (update.promote_namespace || is_replication, "replication"),
         (
             config.is_some_and(|it| !(it.history_archival_uri.is_empty() && it.visibility_archival_uri.is_empty())),
             "archival URI",
         ),
     ];
-    settings.into_iter().find_map(|(is_changed, setting)| is_changed.then_some(setting))
+    settings
+        .into_iter()
+        .find_map(|(is_changed, setting)| is_changed.then_some(setting))
 }

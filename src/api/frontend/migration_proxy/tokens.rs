@@ -53,13 +53,28 @@ impl_message!(TaskToken, HistoryToken);
 
 impl TaskToken {
     pub fn parse(token: &[u8]) -> Option<Self> {
-        Self::decode(token).ok().filter(|token| token.scheduled_event_id > 0 && is_uuid(&token.namespace_id))
+        Self::decode(token)
+            .ok()
+            .filter(|token| token.scheduled_event_id > 0 && is_uuid(&token.namespace_id))
     }
 
     /// Returns our token for the imported attempt, if this is an activity's.
     pub fn of_activity(self) -> Option<ActivityTaskToken> {
-        let Self { namespace_id, workflow_id, run_id, scheduled_event_id, attempt, activity_id, .. } = self;
-        let rest = ActivityTaskToken { scheduled_event_id, attempt, is_imported: true, ..Default::default() };
+        let Self {
+            namespace_id,
+            workflow_id,
+            run_id,
+            scheduled_event_id,
+            attempt,
+            activity_id,
+            ..
+        } = self;
+        let rest = ActivityTaskToken {
+            scheduled_event_id,
+            attempt,
+            is_imported: true,
+            ..Default::default()
+        };
         (!activity_id.is_empty()).then_some(ActivityTaskToken {
             namespace_id,
             workflow_id,
@@ -71,9 +86,27 @@ impl TaskToken {
 
     /// Returns our token for the imported attempt, if this is a workflow task's.
     pub fn of_workflow_task(self) -> Option<WorkflowTaskToken> {
-        let Self { namespace_id, workflow_id, run_id, scheduled_event_id, attempt, started_event_id, .. } = self;
-        let rest = WorkflowTaskToken { imported_started_event_id: started_event_id, ..Default::default() };
-        let token = WorkflowTaskToken { namespace_id, workflow_id, run_id, scheduled_event_id, attempt, ..rest };
+        let Self {
+            namespace_id,
+            workflow_id,
+            run_id,
+            scheduled_event_id,
+            attempt,
+            started_event_id,
+            ..
+        } = self;
+        let rest = WorkflowTaskToken {
+            imported_started_event_id: started_event_id,
+            ..Default::default()
+        };
+        let token = WorkflowTaskToken {
+            namespace_id,
+            workflow_id,
+            run_id,
+            scheduled_event_id,
+            attempt,
+            ..rest
+        };
         (started_event_id > 0).then_some(token)
     }
 }
@@ -85,11 +118,20 @@ pub fn namespace_id(token: &[u8]) -> Option<&str> {
 
 /// Returns our token for the position that Temporal's history token has, or `None` if `token` is not one.
 pub fn history_from_temporal(token: &[u8], entity: &EntityId, tokens: &Tokens) -> Option<Bytes> {
-    let HistoryToken { run_id, end_event_id, is_running, position } = HistoryToken::decode(token).ok()?;
+    let HistoryToken {
+        run_id,
+        end_event_id,
+        is_running,
+        position,
+    } = HistoryToken::decode(token).ok()?;
     let next_event_id = if position.is_empty() {
         end_event_id
     } else {
-        serde_json::from_slice::<serde_json::Value>(&position).ok()?.get("LastEventID")?.as_i64()?.checked_add(1)?
+        serde_json::from_slice::<serde_json::Value>(&position)
+            .ok()?
+            .get("LastEventID")?
+            .as_i64()?
+            .checked_add(1)?
     };
     if !(is_uuid(&run_id) || (run_id.is_empty() && end_event_id == 1)) || !(1..=end_event_id).contains(&next_event_id) {
         return None;
@@ -108,10 +150,16 @@ pub fn history_from_temporal(token: &[u8], entity: &EntityId, tokens: &Tokens) -
 /// Returns an empty page with Temporal's token in place of ours, or `None` if the request has none of ours. Only the
 /// position of a long poll can be expressed without the internals of Temporal's database.
 pub(super) fn converted_page(request: &[u8], tokens: &Tokens) -> Option<Bytes> {
-    let request = GetWorkflowExecutionHistoryRequest::decode(request).ok().filter(|it| it.wait_new_event)?;
+    let request = GetWorkflowExecutionHistoryRequest::decode(request)
+        .ok()
+        .filter(|it| it.wait_new_event)?;
     let own: HistoryPageToken = tokens.open(&request.next_page_token).ok()?;
     let next_event_id = if is_first_page(&own) { 1 } else { own.next_event_id };
-    let run_id = if own.run_id.is_empty() { request.execution?.run_id } else { own.run_id };
+    let run_id = if own.run_id.is_empty() {
+        request.execution?.run_id
+    } else {
+        own.run_id
+    };
     Some(empty_page(token_from(run_id, next_event_id)))
 }
 
@@ -120,12 +168,21 @@ pub(super) fn converted_page(request: &[u8], tokens: &Tokens) -> Option<Bytes> {
 pub(super) fn pending_page(request: &[u8]) -> Option<Bytes> {
     let request = GetWorkflowExecutionHistoryRequest::decode(request).ok()?;
     let token = Some(request.next_page_token).filter(|token| !token.is_empty());
-    Some(empty_page(token.unwrap_or_else(|| token_from(request.execution.unwrap_or_default().run_id, 1))))
+    Some(empty_page(token.unwrap_or_else(|| {
+        token_from(request.execution.unwrap_or_default().run_id, 1)
+    })))
 }
 
 /// Temporal continues at a token's end, once the history is longer than that or the run has closed.
 fn token_from(run_id: String, end_event_id: i64) -> Bytes {
-    HistoryToken { run_id, end_event_id, is_running: true, position: Bytes::new() }.encode_to_vec().into()
+    HistoryToken {
+        run_id,
+        end_event_id,
+        is_running: true,
+        position: Bytes::new(),
+    }
+    .encode_to_vec()
+    .into()
 }
 
 fn empty_page(token: Bytes) -> Bytes {

@@ -21,7 +21,10 @@ pub async fn handle(
     check(&request.search_attributes)?;
     let mut namespace = namespaces::copy(&namespace.ok_or_else(errors::namespace_missing)?.record)?;
     if add(&mut namespace.search_attributes, request.search_attributes)? {
-        frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.work_deadline()).await?;
+        frontend
+            .metadata()
+            .call(meta_call::Kind::PutNamespace(namespace), call.work_deadline())
+            .await?;
     }
     Ok(AddSearchAttributesResponse {})
 }
@@ -33,10 +36,14 @@ fn check(new: &BTreeMap<String, i32>) -> Result<()> {
     for (name, number) in new {
         check_name(name)?;
         if query::is_reserved(name) {
-            return Err(reply::invalid_argument(format!("Search attribute {name} is reserved by system.")));
+            return Err(reply::invalid_argument(format!(
+                "Search attribute {name} is reserved by system."
+            )));
         }
         if Kind::try_from(*number).is_err() {
-            return Err(reply::invalid_argument(format!("Unknown search attribute type: {number}.")));
+            return Err(reply::invalid_argument(format!(
+                "Unknown search attribute type: {number}."
+            )));
         }
     }
     Ok(())
@@ -50,7 +57,10 @@ fn add(existing: &mut BTreeMap<String, i32>, new: BTreeMap<String, i32>) -> Resu
             continue;
         }
         let kind = Kind::try_from(number).unwrap_or_default();
-        let (used, limit) = (existing.values().filter(|kind| **kind == number).count(), max_of_type(kind));
+        let (used, limit) = (
+            existing.values().filter(|kind| **kind == number).count(),
+            max_of_type(kind),
+        );
         if used >= limit {
             return Err(reply::invalid_argument(format!(
                 "Unable to create search attributes: cannot have more than {limit} search attribute of type {kind:?}."
@@ -80,13 +90,23 @@ mod tests {
     #[test]
     fn rejects_invalid_attributes() {
         let mut existing = named(&["A", "B", "C"], Kind::Bool);
-        let mut error = |new| check(&new).and_then(|()| add(&mut existing, new)).map_err(|r| r.message);
-        assert_eq!(error(BTreeMap::new()), Err("SearchAttributes are not set on request.".into()));
+        let mut error = |new| {
+            check(&new)
+                .and_then(|()| add(&mut existing, new))
+                .map_err(|r| r.message)
+        };
+        assert_eq!(
+            error(BTreeMap::new()),
+            Err("SearchAttributes are not set on request.".into())
+        );
         for reserved in ["WorkflowId", "BuildIds", "NamespaceId", "TemporalAnything"] {
             let message = format!("Search attribute {reserved} is reserved by system.");
             assert_eq!(error(named(&[reserved], Kind::Int)), Err(message));
         }
-        assert_eq!(error([("X".to_owned(), 99)].into()), Err("Unknown search attribute type: 99.".into()));
+        assert_eq!(
+            error([("X".to_owned(), 99)].into()),
+            Err("Unknown search attribute type: 99.".into())
+        );
         let full = "Unable to create search attributes: cannot have more than 3 search attribute of type Bool.";
         assert_eq!(error(named(&["D"], Kind::Bool)), Err(full.into()));
         assert_eq!(error(named(&["C"], Kind::Bool)), Ok(false));

@@ -19,9 +19,18 @@ pub async fn handle(
 ) -> Result<CreateNexusEndpointResponse> {
     let spec = request.spec.unwrap_or_default();
     check(&spec, &frontend.settings())?;
-    let endpoint = Endpoint { id: frontend.new_id(), spec: Some(spec), ..Endpoint::default() };
-    let reply = frontend.metadata().call(meta_call::Kind::CreateEndpoint(endpoint), call.work_deadline()).await?;
-    Ok(CreateNexusEndpointResponse { endpoint: reply.endpoint })
+    let endpoint = Endpoint {
+        id: frontend.new_id(),
+        spec: Some(spec),
+        ..Endpoint::default()
+    };
+    let reply = frontend
+        .metadata()
+        .call(meta_call::Kind::CreateEndpoint(endpoint), call.work_deadline())
+        .await?;
+    Ok(CreateNexusEndpointResponse {
+        endpoint: reply.endpoint,
+    })
 }
 
 /// Validates a spec and reports all its problems in one error. The meta group checks that the namespace exists.
@@ -34,7 +43,10 @@ pub(super) fn check(spec: &EndpointSpec, settings: &Settings) -> Result<()> {
             if worker.namespace.is_empty() {
                 issues.push("target namespace not set".to_owned());
             }
-            let queue = TaskQueue { name: worker.task_queue.clone(), ..TaskQueue::default() };
+            let queue = TaskQueue {
+                name: worker.task_queue.clone(),
+                ..TaskQueue::default()
+            };
             let queue = Some(&queue).filter(|queue| !queue.name.is_empty());
             if let Err(issue) = validate::task_queue(queue, "", &settings.core) {
                 issues.push(format!("invalid target task queue: {issue:?}"));
@@ -44,9 +56,15 @@ pub(super) fn check(spec: &EndpointSpec, settings: &Settings) -> Result<()> {
     }
     let max = limits.endpoint_description_bytes_max;
     if spec.description.as_ref().map_or(0, Message::encoded_len) > max {
-        issues.push(format!("description size exceeds limit of {max} (setting: limit.endpointDescriptionMaxSize)"));
+        issues.push(format!(
+            "description size exceeds limit of {max} (setting: limit.endpointDescriptionMaxSize)"
+        ));
     }
-    if issues.is_empty() { Ok(()) } else { Err(reply::invalid_argument(issues.join(", "))) }
+    if issues.is_empty() {
+        Ok(())
+    } else {
+        Err(reply::invalid_argument(issues.join(", ")))
+    }
 }
 
 fn name_issues(name: &str, bytes_max: usize) -> Vec<String> {
@@ -56,8 +74,9 @@ fn name_issues(name: &str, bytes_max: usize) -> Vec<String> {
         return issues;
     }
     if name.len() > bytes_max {
-        issues
-            .push(format!("endpoint name exceeds length limit of {bytes_max} (setting: limit.endpointNameMaxLength)"));
+        issues.push(format!(
+            "endpoint name exceeds length limit of {bytes_max} (setting: limit.endpointNameMaxLength)"
+        ));
     }
     let is_inner = |c: char| c.is_ascii_alphanumeric() || c == '-';
     let is_well_formed = name.len() > 1
@@ -83,7 +102,11 @@ fn url_issue(url: &str, bytes_max: usize) -> Option<String> {
         text.starts_with(|c: char| c.is_ascii_alphabetic())
             && text.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
     };
-    let scheme = url.split_once(':').map(|(scheme, _)| scheme).filter(is_scheme).unwrap_or_default();
+    let scheme = url
+        .split_once(':')
+        .map(|(scheme, _)| scheme)
+        .filter(is_scheme)
+        .unwrap_or_default();
     if let Some(error) = syntax_error(url, scheme) {
         return Some(format!("invalid target URL: parse {url:?}: {error}"));
     }
@@ -91,7 +114,9 @@ fn url_issue(url: &str, bytes_max: usize) -> Option<String> {
     if scheme != "http" && scheme != "https" {
         return Some(format!("invalid target URL scheme: {scheme:?}, expected http or https"));
     }
-    url.parse::<http::Uri>().err().map(|error| format!("invalid target URL: {error}"))
+    url.parse::<http::Uri>()
+        .err()
+        .map(|error| format!("invalid target URL: {error}"))
 }
 
 /// Returns the syntax error in `url`, if it is one that Temporal reports before it checks the scheme. The messages are
@@ -105,9 +130,15 @@ fn syntax_error(url: &str, scheme: &str) -> Option<String> {
     }
     let first_segment = url.split(['/', '?', '#']).next().unwrap_or_default();
     if scheme.is_empty() {
-        return first_segment.contains(':').then(|| "first path segment in URL cannot contain colon".to_owned());
+        return first_segment
+            .contains(':')
+            .then(|| "first path segment in URL cannot contain colon".to_owned());
     }
-    let host = url.strip_prefix(scheme)?.strip_prefix("://")?.split(['/', '?', '#']).next()?;
+    let host = url
+        .strip_prefix(scheme)?
+        .strip_prefix("://")?
+        .split(['/', '?', '#'])
+        .next()?;
     let invalid = host.chars().find(|c| " \\^`{|}".contains(*c))?;
     Some(format!("invalid character {:?} in host name", invalid.to_string()))
 }
@@ -126,10 +157,16 @@ mod tests {
         let data = vec![0; description_bytes].into();
         let spec = EndpointSpec {
             name: name.into(),
-            description: Some(Payload { data, ..Payload::default() }),
+            description: Some(Payload {
+                data,
+                ..Payload::default()
+            }),
             target: Some(EndpointTarget { variant }),
         };
-        check(&spec, &Settings::default()).err().map(|error| error.message).unwrap_or_default()
+        check(&spec, &Settings::default())
+            .err()
+            .map(|error| error.message)
+            .unwrap_or_default()
     }
 
     fn external(url: &str) -> Option<Variant> {
@@ -137,7 +174,10 @@ mod tests {
     }
 
     fn worker(namespace: &str, task_queue: &str) -> Option<Variant> {
-        Some(Variant::Worker(Worker { namespace: namespace.into(), task_queue: task_queue.into() }))
+        Some(Variant::Worker(Worker {
+            namespace: namespace.into(),
+            task_queue: task_queue.into(),
+        }))
     }
 
     #[test]
@@ -161,7 +201,10 @@ mod tests {
         let of = |target: Option<Variant>| issues("pay", target, 0);
         assert_eq!(of(None), "empty target variant");
         assert_eq!(of(worker("default", "q")), "");
-        assert_eq!(of(worker("", "")), "target namespace not set, invalid target task queue: \"taskQueue is not set\"");
+        assert_eq!(
+            of(worker("", "")),
+            "target namespace not set, invalid target task queue: \"taskQueue is not set\""
+        );
         assert_eq!(
             of(worker("default", "/_sys/q")),
             "invalid target task queue: \"task queue name cannot start with reserved prefix /_sys/\""
@@ -174,7 +217,12 @@ mod tests {
             of(external(&"h".repeat(4097))),
             "target URL length exceeds limit of 4096 (setting: limit.endpointExternalURLMaxLength)"
         );
-        for (bad, scheme) in [("ftp://a", "ftp"), ("localhost:80", "localhost"), ("example.com", ""), ("a/b:c", "")] {
+        for (bad, scheme) in [
+            ("ftp://a", "ftp"),
+            ("localhost:80", "localhost"),
+            ("example.com", ""),
+            ("a/b:c", ""),
+        ] {
             let expected = format!("invalid target URL scheme: {scheme:?}, expected http or https");
             assert_eq!(of(external(bad)), expected, "{bad}");
         }

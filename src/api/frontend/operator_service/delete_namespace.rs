@@ -17,15 +17,23 @@ pub async fn handle(
     call: Call,
     request: DeleteNamespaceRequest,
 ) -> Result<DeleteNamespaceResponse> {
-    let mut namespace =
-        namespaces::copy(&frontend.namespace_by_name_or_id(&request.namespace, &request.namespace_id)?.record)?;
+    let mut namespace = namespaces::copy(
+        &frontend
+            .namespace_by_name_or_id(&request.namespace, &request.namespace_id)?
+            .record,
+    )?;
     let settings = frontend.settings();
     namespaces::check_deletable(&namespace.name, &settings)?;
     let configured_delay_nanos = settings.frontend.delete_delay_ms.saturating_mul(1_000_000);
     let is_final = namespace.deleted.is_some() && namespace.former.is_none();
     if namespace.deleted.is_none() || (namespace.former.is_some() && request.namespace_delete_delay.is_some()) {
-        let delay = request.namespace_delete_delay.unwrap_or_else(|| duration(configured_delay_nanos));
-        let now = record::FormerNamespace { name: namespace.name.clone(), state: namespace.state };
+        let delay = request
+            .namespace_delete_delay
+            .unwrap_or_else(|| duration(configured_delay_nanos));
+        let now = record::FormerNamespace {
+            name: namespace.name.clone(),
+            state: namespace.state,
+        };
         let former = namespace.former.take().unwrap_or(now);
         namespace.former = (duration_nanos(Some(&delay)) > 0).then_some(former);
         namespace.set_state(NamespaceState::Deleted);
@@ -35,8 +43,15 @@ pub async fn handle(
     // A repetition is sent too, because a cluster admin takes over a tenant's deletion with it.
     if !is_final {
         let allow_targets = settings.frontend.delete_endpoint_targets;
-        let delete = DeleteNamespace { namespace: Some(namespace.clone()), allow_targets, configured_delay_nanos };
-        frontend.metadata().call(meta_call::Kind::DeleteNamespace(delete), call.work_deadline()).await?;
+        let delete = DeleteNamespace {
+            namespace: Some(namespace.clone()),
+            allow_targets,
+            configured_delay_nanos,
+        };
+        frontend
+            .metadata()
+            .call(meta_call::Kind::DeleteNamespace(delete), call.work_deadline())
+            .await?;
     }
     let meta = frontend.meta();
     let new_name = deleted_name(&namespace, |name| meta.namespace(name).is_some())?;
@@ -44,16 +59,28 @@ pub async fn handle(
         // Fence the shards before the name is freed. Otherwise a leader with stale metadata could acknowledge writes to
         // this namespace that are meant for a new namespace of the same name.
         if !planted!(NameFreedEarly) {
-            frontend.namespace_data().fence_shards(&namespace.id, call.work_deadline()).await?;
+            frontend
+                .namespace_data()
+                .fence_shards(&namespace.id, call.work_deadline())
+                .await?;
         }
-        let rename = RenameNamespace { id: namespace.id, new_name: new_name.clone() };
-        match frontend.metadata().call(meta_call::Kind::RenameNamespace(rename), call.work_deadline()).await {
+        let rename = RenameNamespace {
+            id: namespace.id,
+            new_name: new_name.clone(),
+        };
+        match frontend
+            .metadata()
+            .call(meta_call::Kind::RenameNamespace(rename), call.work_deadline())
+            .await
+        {
             // Ignore NOT_FOUND: the deletion job may remove an empty namespace completely before it is renamed.
             Err(rejection) if rejection.code != reply::code::NOT_FOUND => return Err(rejection),
             Ok(_) | Err(_) => {}
         }
     }
-    Ok(DeleteNamespaceResponse { deleted_namespace: new_name })
+    Ok(DeleteNamespaceResponse {
+        deleted_namespace: new_name,
+    })
 }
 
 /// Returns the name with a suffix from the id that makes it unique. A name that already has the suffix is unchanged.
@@ -80,13 +107,20 @@ mod tests {
     #[test]
     fn deleted_namespace_gets_a_unique_name() {
         let id = "32049b68-7872-4094-8e63-d0dd59896a83".to_owned();
-        let mut namespace = record::Namespace { id, name: "shop".into(), ..record::Namespace::default() };
+        let mut namespace = record::Namespace {
+            id,
+            name: "shop".into(),
+            ..record::Namespace::default()
+        };
         let free = deleted_name(&namespace, |_| false).expect("a name");
         assert_eq!(free, "shop-deleted-32049");
         let longer = deleted_name(&namespace, |name| name == free).expect("a name");
         assert_eq!(longer, "shop-deleted-32049b");
         namespace.name = longer;
-        assert_eq!(deleted_name(&namespace, |_| false), Ok("shop-deleted-32049b-deleted-32049".to_owned()));
+        assert_eq!(
+            deleted_name(&namespace, |_| false),
+            Ok("shop-deleted-32049b-deleted-32049".to_owned())
+        );
         namespace.name = free.clone();
         assert_eq!(deleted_name(&namespace, |_| false), Ok(free));
     }

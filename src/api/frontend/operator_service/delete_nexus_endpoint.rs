@@ -14,14 +14,21 @@ pub async fn handle(
     request: DeleteNexusEndpointRequest,
 ) -> Result<DeleteNexusEndpointResponse> {
     check(&request)?;
-    frontend.metadata().call(meta_call::Kind::DeleteEndpoint(request.id), call.work_deadline()).await?;
+    frontend
+        .metadata()
+        .call(meta_call::Kind::DeleteEndpoint(request.id), call.work_deadline())
+        .await?;
     Ok(DeleteNexusEndpointResponse {})
 }
 
 fn check(request: &DeleteNexusEndpointRequest) -> Result<()> {
     let version_issue = (request.version <= 0).then(|| "endpoint version is non-positive".to_owned());
     let issues: Vec<String> = id_issue(&request.id).into_iter().chain(version_issue).collect();
-    if issues.is_empty() { Ok(()) } else { Err(reply::invalid_argument(issues.join(", "))) }
+    if issues.is_empty() {
+        Ok(())
+    } else {
+        Err(reply::invalid_argument(issues.join(", ")))
+    }
 }
 
 #[cfg(test)]

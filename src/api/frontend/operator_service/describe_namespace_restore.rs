@@ -17,7 +17,10 @@ pub async fn handle(
     let namespace = frontend.namespace_by_name_or_id(&request.namespace, &request.namespace_id)?;
     let restored = namespace.record.restored;
     if restored.is_none() {
-        return Err(reply::not_found(format!("namespace {} has not been restored", namespace.record.name)));
+        return Err(reply::not_found(format!(
+            "namespace {} has not been restored",
+            namespace.record.name
+        )));
     }
     Ok(DescribeNamespaceRestoreResponse {
         state: NamespaceRestoreState::Completed.into(),

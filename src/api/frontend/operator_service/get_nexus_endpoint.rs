@@ -16,7 +16,9 @@ pub async fn handle(frontend: Frontend, _: Call, request: GetNexusEndpointReques
     let endpoint = meta.endpoints().get(id).ok_or_else(|| {
         frontend.unless_catching_up(reply::not_found(format!("Nexus endpoint with ID `{id}` not found")))
     })?;
-    Ok(GetNexusEndpointResponse { endpoint: Some(endpoints::to_api(&meta, endpoint)) })
+    Ok(GetNexusEndpointResponse {
+        endpoint: Some(endpoints::to_api(&meta, endpoint)),
+    })
 }
 
 /// Returns the validation error for an endpoint id, if there is one.
@@ -42,8 +44,14 @@ mod tests {
         let id = "32049b68-7872-4094-8e63-d0dd59896a83";
         assert_eq!(id_issue(id), None);
         assert_eq!(id_issue("").as_deref(), Some("endpoint ID not set"));
-        assert_eq!(id_issue("pay").as_deref(), Some("malformed endpoint ID: \"invalid UUID length: 3\""));
+        assert_eq!(
+            id_issue("pay").as_deref(),
+            Some("malformed endpoint ID: \"invalid UUID length: 3\"")
+        );
         let wrong = id.replace('a', "x");
-        assert_eq!(id_issue(&wrong).as_deref(), Some("malformed endpoint ID: \"invalid UUID format\""));
+        assert_eq!(
+            id_issue(&wrong).as_deref(),
+            Some("malformed endpoint ID: \"invalid UUID format\"")
+        );
     }
 }

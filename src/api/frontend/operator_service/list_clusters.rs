@@ -18,5 +18,8 @@ pub async fn handle(frontend: Frontend, _: Call, _: ListClustersRequest) -> Resu
         is_connection_enabled: true,
         ..ClusterMetadata::default()
     };
-    Ok(ListClustersResponse { clusters: vec![this], ..ListClustersResponse::default() })
+    Ok(ListClustersResponse {
+        clusters: vec![this],
+        ..ListClustersResponse::default()
+    })
 }

@@ -19,14 +19,26 @@ pub async fn handle(
     let meta = frontend.meta();
     if !request.name.is_empty() {
         let named = endpoints::find(&meta, &request.name).map(|endpoint| endpoints::to_api(&meta, endpoint));
-        return Ok(ListNexusEndpointsResponse { next_page_token: Bytes::new(), endpoints: Vec::from_iter(named) });
+        return Ok(ListNexusEndpointsResponse {
+            next_page_token: Bytes::new(),
+            endpoints: Vec::from_iter(named),
+        });
     }
     let size = page_size(request.page_size, &frontend.settings().frontend)?;
     let after = frontend.page_after(&request.next_page_token)?;
-    let rest = meta.endpoints().range::<str, _>((Excluded(after.as_str()), Unbounded)).map(|(_, endpoint)| endpoint);
+    let rest = meta
+        .endpoints()
+        .range::<str, _>((Excluded(after.as_str()), Unbounded))
+        .map(|(_, endpoint)| endpoint);
     let (page, next_page_token) = frontend.page(rest, size, |endpoint| &endpoint.id, |endpoint| endpoint.encoded_len());
-    let endpoints = page.into_iter().map(|endpoint| endpoints::to_api(&meta, endpoint)).collect();
-    Ok(ListNexusEndpointsResponse { next_page_token, endpoints })
+    let endpoints = page
+        .into_iter()
+        .map(|endpoint| endpoints::to_api(&meta, endpoint))
+        .collect();
+    Ok(ListNexusEndpointsResponse {
+        next_page_token,
+        endpoints,
+    })
 }
 
 fn page_size(asked: i32, settings: &FrontendSettings) -> Result<usize> {
@@ -50,6 +62,9 @@ mod tests {
         let of = |asked| page_size(asked, &FrontendSettings::default()).map_err(|error| error.message);
         assert_eq!((of(0), of(1), of(1_000)), (Ok(100), Ok(1), Ok(1_000)));
         assert_eq!(of(-1), Err("page_size is negative".into()));
-        assert_eq!(of(1_001), Err("page_size exceeds limit of 1000 (setting: limit.endpointListMaxPageSize)".into()));
+        assert_eq!(
+            of(1_001),
+            Err("page_size exceeds limit of 1000 (setting: limit.endpointListMaxPageSize)".into())
+        );
     }
 }

@@ -12,8 +12,13 @@ pub async fn handle(
     _: Call,
     request: ListSearchAttributesRequest,
 ) -> Result<ListSearchAttributesResponse> {
-    let namespace = frontend.optional_namespace(&request.namespace)?.ok_or_else(errors::namespace_missing)?;
-    let own = SYSTEM.iter().chain(&PREDEFINED).map(|(name, kind)| ((*name).to_owned(), (*kind).into()));
+    let namespace = frontend
+        .optional_namespace(&request.namespace)?
+        .ok_or_else(errors::namespace_missing)?;
+    let own = SYSTEM
+        .iter()
+        .chain(&PREDEFINED)
+        .map(|(name, kind)| ((*name).to_owned(), (*kind).into()));
     Ok(ListSearchAttributesResponse {
         custom_attributes: namespace.record.search_attributes.clone(),
         system_attributes: own.collect(),

@@ -28,7 +28,10 @@ pub async fn handle(
         }
     }
     if namespace.search_attributes.len() < before {
-        frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.work_deadline()).await?;
+        frontend
+            .metadata()
+            .call(meta_call::Kind::PutNamespace(namespace), call.work_deadline())
+            .await?;
     }
     Ok(RemoveSearchAttributesResponse {})
 }

@@ -16,7 +16,10 @@ pub async fn handle(
         namespace = namespaces::in_state(namespace, &[NamespaceState::Registered, NamespaceState::SoftDeleted])?;
     }
     let id = &namespace.record.id;
-    frontend.metadata().call(meta_call::Kind::UndeleteNamespace(id.clone()), call.work_deadline()).await?;
+    frontend
+        .metadata()
+        .call(meta_call::Kind::UndeleteNamespace(id.clone()), call.work_deadline())
+        .await?;
     // Success means that every shard has resumed, so there is no job to follow afterwards.
     frontend.namespace_data().fence_shards(id, call.work_deadline()).await?;
     Ok(RestoreNamespaceResponse {})

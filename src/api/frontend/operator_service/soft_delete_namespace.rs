@@ -20,9 +20,19 @@ pub async fn handle(
     let mut record = namespaces::copy(&namespace.record)?;
     record.set_state(NamespaceState::SoftDeleted);
     // Callers of an endpoint that targets the namespace keep retrying, as they do while it has no worker.
-    let delete = DeleteNamespace { namespace: Some(record), allow_targets: true, ..Default::default() };
-    frontend.metadata().call(meta_call::Kind::DeleteNamespace(delete), call.work_deadline()).await?;
+    let delete = DeleteNamespace {
+        namespace: Some(record),
+        allow_targets: true,
+        ..Default::default()
+    };
+    frontend
+        .metadata()
+        .call(meta_call::Kind::DeleteNamespace(delete), call.work_deadline())
+        .await?;
     // Otherwise a leader with stale metadata would go on firing timers. A retry of the call fences again.
-    frontend.namespace_data().fence_shards(&namespace.record.id, call.work_deadline()).await?;
+    frontend
+        .namespace_data()
+        .fence_shards(&namespace.record.id, call.work_deadline())
+        .await?;
     Ok(SoftDeleteNamespaceResponse {})
 }

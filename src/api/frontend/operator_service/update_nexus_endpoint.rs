@@ -14,7 +14,17 @@ pub async fn handle(
 ) -> Result<UpdateNexusEndpointResponse> {
     let spec = request.spec.unwrap_or_default();
     check(&spec, &frontend.settings())?;
-    let endpoint = Endpoint { id: request.id, version: request.version, spec: Some(spec), ..Endpoint::default() };
-    let reply = frontend.metadata().call(meta_call::Kind::UpdateEndpoint(endpoint), call.work_deadline()).await?;
-    Ok(UpdateNexusEndpointResponse { endpoint: reply.endpoint })
+    let endpoint = Endpoint {
+        id: request.id,
+        version: request.version,
+        spec: Some(spec),
+        ..Endpoint::default()
+    };
+    let reply = frontend
+        .metadata()
+        .call(meta_call::Kind::UpdateEndpoint(endpoint), call.work_deadline())
+        .await?;
+    Ok(UpdateNexusEndpointResponse {
+        endpoint: reply.endpoint,
+    })
 }

@@ -16,7 +16,10 @@ pub(super) fn versioning_rules(_: &str) -> Rejection {
 }
 
 pub(super) fn deployments(_: &str) -> Rejection {
-    plain(code::UNIMPLEMENTED, "Deployments are deprecated and no longer supported, use Worker Deployments instead")
+    plain(
+        code::UNIMPLEMENTED,
+        "Deployments are deprecated and no longer supported, use Worker Deployments instead",
+    )
 }
 
 pub(super) fn worker_commands(rpc: &str) -> Rejection {

@@ -53,24 +53,56 @@ impl prost::Name for UnhandledRequest {
 // An invalid token yields no id. The handler then rejects the call without acting on anything.
 
 pub(super) fn workflow_task<'a>(token: &[u8], tokens: &Tokens) -> Target<'a> {
-    Target { id: tokens.open::<WorkflowTaskToken>(token).ok().map(|token| token.namespace_id), ..Target::default() }
+    Target {
+        id: tokens
+            .open::<WorkflowTaskToken>(token)
+            .ok()
+            .map(|token| token.namespace_id),
+        ..Target::default()
+    }
 }
 
 pub(super) fn activity_task<'a>(token: &[u8], tokens: &Tokens) -> Target<'a> {
-    Target { id: tokens.open::<ActivityTaskToken>(token).ok().map(|token| token.namespace_id), ..Target::default() }
+    Target {
+        id: tokens
+            .open::<ActivityTaskToken>(token)
+            .ok()
+            .map(|token| token.namespace_id),
+        ..Target::default()
+    }
 }
 
 pub(super) fn query_task<'a>(token: &[u8], tokens: &Tokens) -> Target<'a> {
-    Target { id: tokens.open::<QueryTaskToken>(token).ok().map(|token| token.namespace_id), ..Target::default() }
+    Target {
+        id: tokens
+            .open::<QueryTaskToken>(token)
+            .ok()
+            .map(|token| token.namespace_id),
+        ..Target::default()
+    }
 }
 
 pub(super) fn nexus_task<'a>(token: &[u8], tokens: &Tokens) -> Target<'a> {
-    Target { id: tokens.open::<NexusTaskToken>(token).ok().map(|token| token.namespace_id), ..Target::default() }
+    Target {
+        id: tokens
+            .open::<NexusTaskToken>(token)
+            .ok()
+            .map(|token| token.namespace_id),
+        ..Target::default()
+    }
 }
 
 pub(super) fn commands<'a>(request: &'a RespondWorkflowTaskCompletedRequest, tokens: &Tokens) -> Target<'a> {
-    let commands = request.commands.iter().filter_map(command_target).filter(|(name, _)| !name.is_empty()).collect();
-    let target = Target { commands, ..workflow_task(&request.task_token, tokens) };
+    let commands = request
+        .commands
+        .iter()
+        .filter_map(command_target)
+        .filter(|(name, _)| !name.is_empty())
+        .collect();
+    let target = Target {
+        commands,
+        ..workflow_task(&request.task_token, tokens)
+    };
     let replaced: Vec<String> = request.commands.iter().filter_map(replaced_by_command).collect();
     target.with_ids((!replaced.is_empty()).then(|| ("targets", audit_text(&replaced))))
 }
@@ -91,20 +123,34 @@ fn replaced_by_command(command: &Command) -> Option<String> {
 }
 
 pub(super) fn describe_namespace<'a>(request: &'a DescribeNamespaceRequest, _: &Tokens) -> Target<'a> {
-    Target { id: (!request.id.is_empty()).then(|| request.id.clone()), ..Target::default() }
+    Target {
+        id: (!request.id.is_empty()).then(|| request.id.clone()),
+        ..Target::default()
+    }
 }
 
 pub(super) fn namespace_id<'a>(id: &str, _: &Tokens) -> Target<'a> {
     let id = (!id.is_empty()).then(|| id.to_owned());
-    Target { audit_ids: id.iter().map(|id| ("namespace_id", id.clone())).collect(), id, ..Target::default() }
+    Target {
+        audit_ids: id.iter().map(|id| ("namespace_id", id.clone())).collect(),
+        id,
+        ..Target::default()
+    }
 }
 
 /// A change of a concurrency limit is recorded, as in the admin service, and may need the admin role.
 pub(super) fn queue_config<'a>(request: &'a UpdateTaskQueueConfigRequest, _: &Tokens) -> Target<'a> {
-    let Some(update) = &request.update_queue_concurrency_limit else { return Target::default() };
-    let limit = update.concurrency_limit.map_or_else(|| "null".into(), |limit| limit.concurrent_tasks.to_string());
+    let Some(update) = &request.update_queue_concurrency_limit else {
+        return Target::default();
+    };
+    let limit = update
+        .concurrency_limit
+        .map_or_else(|| "null".into(), |limit| limit.concurrent_tasks.to_string());
     let audited = audited([("task_queue", request.task_queue.clone()), ("queue_max", limit)]);
-    Target { limited_queue: Some(&request.task_queue), ..audited }
+    Target {
+        limited_queue: Some(&request.task_queue),
+        ..audited
+    }
 }
 
 pub(super) fn added_attributes<'a>(request: &'a AddSearchAttributesRequest, _: &Tokens) -> Target<'a> {
@@ -117,11 +163,18 @@ pub(super) fn removed_attributes<'a>(request: &'a RemoveSearchAttributesRequest,
 }
 
 pub(super) fn created_endpoint<'a>(request: &'a CreateNexusEndpointRequest, _: &Tokens) -> Target<'a> {
-    audited([endpoint_name(request.spec.as_ref()), endpoint_target(request.spec.as_ref())])
+    audited([
+        endpoint_name(request.spec.as_ref()),
+        endpoint_target(request.spec.as_ref()),
+    ])
 }
 
 pub(super) fn updated_endpoint<'a>(request: &'a UpdateNexusEndpointRequest, _: &Tokens) -> Target<'a> {
-    audited([("id", request.id.clone()), endpoint_name(request.spec.as_ref()), endpoint_target(request.spec.as_ref())])
+    audited([
+        ("id", request.id.clone()),
+        endpoint_name(request.spec.as_ref()),
+        endpoint_target(request.spec.as_ref()),
+    ])
 }
 
 pub(super) fn id<'a>(id: &str, _: &Tokens) -> Target<'a> {
@@ -135,11 +188,19 @@ pub(super) fn execution<'a>(execution: &Option<WorkflowExecution>, _: &Tokens) -
 }
 
 pub(super) fn start<'a>(request: &'a StartWorkflowExecutionRequest, _: &Tokens) -> Target<'a> {
-    replaced(&request.workflow_id, request.workflow_id_conflict_policy(), request.workflow_id_reuse_policy())
+    replaced(
+        &request.workflow_id,
+        request.workflow_id_conflict_policy(),
+        request.workflow_id_reuse_policy(),
+    )
 }
 
 pub(super) fn signal_with_start<'a>(request: &'a SignalWithStartWorkflowExecutionRequest, _: &Tokens) -> Target<'a> {
-    replaced(&request.workflow_id, request.workflow_id_conflict_policy(), request.workflow_id_reuse_policy())
+    replaced(
+        &request.workflow_id,
+        request.workflow_id_conflict_policy(),
+        request.workflow_id_reuse_policy(),
+    )
 }
 
 pub(super) fn multi_operation<'a>(request: &'a ExecuteMultiOperationRequest, tokens: &Tokens) -> Target<'a> {
@@ -151,7 +212,11 @@ pub(super) fn multi_operation<'a>(request: &'a ExecuteMultiOperationRequest, tok
 
 /// Has a start recorded if it would terminate a running workflow.
 fn replaced<'a>(workflow_id: &str, conflict: WorkflowIdConflictPolicy, reuse: WorkflowIdReusePolicy) -> Target<'a> {
-    if replaces(conflict, reuse) { audited([("workflow_id", workflow_id.to_owned())]) } else { Target::default() }
+    if replaces(conflict, reuse) {
+        audited([("workflow_id", workflow_id.to_owned())])
+    } else {
+        Target::default()
+    }
 }
 
 #[expect(deprecated, reason = "older clients send this reuse policy")]
@@ -160,7 +225,11 @@ fn replaces(conflict: WorkflowIdConflictPolicy, reuse: WorkflowIdReusePolicy) ->
 }
 
 pub(super) fn created_schedule<'a>(request: &'a CreateScheduleRequest, _: &Tokens) -> Target<'a> {
-    overlapping(&request.schedule_id, request.schedule.as_ref(), request.initial_patch.as_ref())
+    overlapping(
+        &request.schedule_id,
+        request.schedule.as_ref(),
+        request.initial_patch.as_ref(),
+    )
 }
 
 pub(super) fn updated_schedule<'a>(request: &'a UpdateScheduleRequest, _: &Tokens) -> Target<'a> {
@@ -175,9 +244,19 @@ pub(super) fn patched_schedule<'a>(request: &'a PatchScheduleRequest, _: &Tokens
 fn overlapping<'a>(id: &str, schedule: Option<&Schedule>, patch: Option<&SchedulePatch>) -> Target<'a> {
     let own = schedule.and_then(|it| Some(it.policies.as_ref()?.overlap_policy()));
     let trigger = patch.and_then(|it| Some(it.trigger_immediately.as_ref()?.overlap_policy()));
-    let backfills = patch.into_iter().flat_map(|it| &it.backfill_request).map(BackfillRequest::overlap_policy);
-    match backfills.chain(own).chain(trigger).find(|policy| *policy == ScheduleOverlapPolicy::TerminateOther) {
-        Some(policy) => audited([("id", id.to_owned()), ("overlap_policy", policy.as_str_name().to_owned())]),
+    let backfills = patch
+        .into_iter()
+        .flat_map(|it| &it.backfill_request)
+        .map(BackfillRequest::overlap_policy);
+    match backfills
+        .chain(own)
+        .chain(trigger)
+        .find(|policy| *policy == ScheduleOverlapPolicy::TerminateOther)
+    {
+        Some(policy) => audited([
+            ("id", id.to_owned()),
+            ("overlap_policy", policy.as_str_name().to_owned()),
+        ]),
         None => Target::default(),
     }
 }
@@ -185,12 +264,21 @@ fn overlapping<'a>(id: &str, schedule: Option<&Schedule>, patch: Option<&Schedul
 pub(super) fn deployment_version<'a>(request: &'a DeleteWorkerDeploymentVersionRequest, _: &Tokens) -> Target<'a> {
     #[expect(deprecated, reason = "older clients send only this field")]
     let (older, newer) = (&request.version, request.deployment_version.as_ref());
-    audited([("id", newer.map_or_else(|| older.clone(), |it| format!("{}.{}", it.deployment_name, it.build_id)))])
+    audited([(
+        "id",
+        newer.map_or_else(|| older.clone(), |it| format!("{}.{}", it.deployment_name, it.build_id)),
+    )])
 }
 
 pub(super) fn batch<'a>(request: &'a StartBatchOperationRequest, _: &Tokens) -> Target<'a> {
     #[expect(deprecated, reason = "older clients send only this field")]
-    let StartBatchOperationRequest { job_id, visibility_query, executions, target_executions, .. } = request;
+    let StartBatchOperationRequest {
+        job_id,
+        visibility_query,
+        executions,
+        target_executions,
+        ..
+    } = request;
     let operation = match &request.operation {
         Some(
             Operation::TerminationOperation(_)
@@ -212,7 +300,9 @@ pub(super) fn batch<'a>(request: &'a StartBatchOperationRequest, _: &Tokens) -> 
         Some(_) | None => "other",
     };
     let older = executions.iter().map(|it| [&it.workflow_id, &it.run_id]);
-    let targets: Vec<_> = older.chain(target_executions.iter().map(|it| [&it.business_id, &it.run_id])).collect();
+    let targets: Vec<_> = older
+        .chain(target_executions.iter().map(|it| [&it.business_id, &it.run_id]))
+        .collect();
     audited([
         ("id", job_id.clone()),
         ("operation", operation.to_owned()),
@@ -224,15 +314,28 @@ pub(super) fn batch<'a>(request: &'a StartBatchOperationRequest, _: &Tokens) -> 
 
 /// Records the new values of the settings that decide what is kept, and the names of the other fields that are set.
 pub(super) fn updated_namespace<'a>(request: &'a UpdateNamespaceRequest, _: &Tokens) -> Target<'a> {
-    let (info, config) = (request.update_info.clone().unwrap_or_default(), request.config.clone().unwrap_or_default());
+    let (info, config) = (
+        request.update_info.clone().unwrap_or_default(),
+        request.config.clone().unwrap_or_default(),
+    );
     let others = [
         ("description", info.description.is_empty()),
         ("owner_email", info.owner_email.is_empty()),
         ("data", info.data.is_empty()),
-        ("bad_binaries", config.bad_binaries.is_none() && request.delete_bad_binary.is_empty()),
-        ("search_attribute_aliases", config.custom_search_attribute_aliases.is_empty()),
+        (
+            "bad_binaries",
+            config.bad_binaries.is_none() && request.delete_bad_binary.is_empty(),
+        ),
+        (
+            "search_attribute_aliases",
+            config.custom_search_attribute_aliases.is_empty(),
+        ),
     ];
-    let others: Vec<&str> = others.into_iter().filter(|(_, is_unset)| !is_unset).map(|(name, _)| name).collect();
+    let others: Vec<&str> = others
+        .into_iter()
+        .filter(|(_, is_unset)| !is_unset)
+        .map(|(name, _)| name)
+        .collect();
     let outcomes = info.data.iter().filter_map(|(key, value)| {
         let outcome = retention::outcome_of(key).and(key.strip_prefix(retention::KEY_PREFIX))?;
         Some(format!("{outcome}={value:.32}"))
@@ -240,15 +343,33 @@ pub(super) fn updated_namespace<'a>(request: &'a UpdateNamespaceRequest, _: &Tok
     let named = |number, name: &str| if number == 0 { String::new() } else { name.to_owned() };
     let mut target = audited([
         ("state", named(info.state, info.state().as_str_name())),
-        ("retention", config.workflow_execution_retention_ttl.map(|it| it.to_string()).unwrap_or_default()),
+        (
+            "retention",
+            config
+                .workflow_execution_retention_ttl
+                .map(|it| it.to_string())
+                .unwrap_or_default(),
+        ),
         ("retention_by_outcome", outcomes.collect::<Vec<_>>().join(",")),
-        ("history_archival", named(config.history_archival_state, config.history_archival_state().as_str_name())),
+        (
+            "history_archival",
+            named(
+                config.history_archival_state,
+                config.history_archival_state().as_str_name(),
+            ),
+        ),
         (
             "visibility_archival",
-            named(config.visibility_archival_state, config.visibility_archival_state().as_str_name()),
+            named(
+                config.visibility_archival_state,
+                config.visibility_archival_state().as_str_name(),
+            ),
         ),
         ("history_archival_uri", without_secrets(&config.history_archival_uri)),
-        ("visibility_archival_uri", without_secrets(&config.visibility_archival_uri)),
+        (
+            "visibility_archival_uri",
+            without_secrets(&config.visibility_archival_uri),
+        ),
         ("others", others.join(",")),
     ]);
     target.audit_ids.retain(|(_, value)| !value.is_empty());
@@ -265,24 +386,40 @@ pub(super) fn target_address<'a>(request: &'a ExportNamespaceRequest, _: &Tokens
 
 /// An address with a password is refused, but the refusal is recorded too.
 fn temporal_address(endpoint: &TemporalEndpoint) -> (&'static str, String) {
-    ("temporal_address", endpoint.address.rsplit('@').next().unwrap_or_default().to_owned())
+    (
+        "temporal_address",
+        endpoint.address.rsplit('@').next().unwrap_or_default().to_owned(),
+    )
 }
 
 pub(super) fn changed_settings<'a>(request: &'a ConfigureClusterRequest, _: &Tokens) -> Target<'a> {
     let change = request.change.clone().unwrap_or_default();
     let settings = [
-        ("replication_factor", change.replication_factor.map(|factor| factor.to_string())),
+        (
+            "replication_factor",
+            change.replication_factor.map(|factor| factor.to_string()),
+        ),
         ("force", change.force.then(|| true.to_string())),
         ("is_frozen", change.is_frozen.map(|is_frozen| is_frozen.to_string())),
         ("preferred_region", change.preferred_region),
-        ("rebuild_after_seconds", change.rebuild_after.map(|time| time.seconds.to_string())),
+        (
+            "rebuild_after_seconds",
+            change.rebuild_after.map(|time| time.seconds.to_string()),
+        ),
     ];
     Target::default().with_ids(settings.into_iter().filter_map(|(name, value)| Some((name, value?))))
 }
 
 /// Returns the id of what an audited call has created, if only its response has it.
 pub(in crate::frontend) fn created_id(response: &dyn Any) -> Option<String> {
-    Some(response.downcast_ref::<CreateJoinTokenResponse>()?.info.as_ref()?.id.clone())
+    Some(
+        response
+            .downcast_ref::<CreateJoinTokenResponse>()?
+            .info
+            .as_ref()?
+            .id
+            .clone(),
+    )
 }
 
 /// Formats a request field for the audit log. Anything but a string is formatted as JSON.
@@ -331,5 +468,8 @@ fn without_secrets(url: &str) -> String {
 }
 
 fn audited<'a, const N: usize>(ids: [(&'static str, String); N]) -> Target<'a> {
-    Target { audit_ids: ids.into(), ..Target::default() }
+    Target {
+        audit_ids: ids.into(),
+        ..Target::default()
+    }
 }

@@ -10,24 +10,40 @@ use super::*;
 #[test]
 fn table_declares_every_grpc_method_once() {
     let served = [
-        methods_of(API_DESCRIPTORS, &[WORKFLOW_SERVICE, OPERATOR_SERVICE, routes::TEST_SERVICE]),
+        methods_of(
+            API_DESCRIPTORS,
+            &[WORKFLOW_SERVICE, OPERATOR_SERVICE, routes::TEST_SERVICE],
+        ),
         methods_of(OWN_DESCRIPTORS, &[ADMIN_SERVICE]),
     ];
     let mut served: BTreeSet<(String, String)> = served.concat().into_iter().collect();
-    for standard in [&routes::HEALTH_CHECK, &routes::HEALTH_WATCH, &routes::REFLECTION, &routes::ALPHA_REFLECTION] {
+    for standard in [
+        &routes::HEALTH_CHECK,
+        &routes::HEALTH_WATCH,
+        &routes::REFLECTION,
+        &routes::ALPHA_REFLECTION,
+    ] {
         served.insert((standard.method.service.to_owned(), standard.method.name.to_owned()));
     }
     let others = routes::all().filter(|route| matches!(route.entrance, Entrance::Grpc | Entrance::GrpcStream));
     let rows: Vec<Method> = all().map(Rpc::method).chain(others.map(|route| route.method)).collect();
-    let declared: BTreeSet<_> = rows.iter().map(|row| (row.service.to_owned(), row.name.to_owned())).collect();
+    let declared: BTreeSet<_> = rows
+        .iter()
+        .map(|row| (row.service.to_owned(), row.name.to_owned()))
+        .collect();
     assert_eq!(declared.len(), rows.len(), "an RPC is declared twice");
-    assert_eq!(declared.symmetric_difference(&served).collect::<Vec<_>>(), Vec::<&(String, String)>::new());
+    assert_eq!(
+        declared.symmetric_difference(&served).collect::<Vec<_>>(),
+        Vec::<&(String, String)>::new()
+    );
 }
 
 #[test]
 fn administrative_and_destructive_rpcs_are_audited() {
     for rpc in all() {
-        let destroys = ["Terminate", "Delete", "Reset"].iter().any(|verb| rpc.name.starts_with(verb));
+        let destroys = ["Terminate", "Delete", "Reset"]
+            .iter()
+            .any(|verb| rpc.name.starts_with(verb));
         let is_admin = matches!(rpc.requirement, Requirement::NamespaceAdmin | Requirement::ClusterAdmin);
         if is_admin || (destroys && rpc.name != "ResetStickyTaskQueue") {
             assert_eq!(rpc.audit, Audit::Always, "{}", rpc.name);
@@ -48,14 +64,21 @@ fn whatever_needs_a_role_in_a_namespace_counts_against_a_rate_limit() {
 fn the_column_for_migrations_agrees_with_the_others() {
     for rpc in all().filter(|rpc| rpc.while_moving != WhileMoving::Local) {
         assert!(!rpc.is_admin() && rpc.requirement.needs_namespace(), "{}", rpc.name);
-        assert_eq!(rpc.while_moving == WhileMoving::Read, rpc.requirement.is_read(), "{}", rpc.name);
+        assert_eq!(
+            rpc.while_moving == WhileMoving::Read,
+            rpc.requirement.is_read(),
+            "{}",
+            rpc.name
+        );
         assert_ne!(rpc.while_moving, WhileMoving::Page, "{}", rpc.name);
     }
 }
 
 #[test]
 fn only_remote_clusters_are_unimplemented() {
-    let missing = all().filter(|rpc| rpc.status == RpcStatus::Unimplemented).map(|rpc| rpc.name);
+    let missing = all()
+        .filter(|rpc| rpc.status == RpcStatus::Unimplemented)
+        .map(|rpc| rpc.name);
     assert_eq!(missing.collect::<Vec<_>>(), ["AddOrUpdateRemoteCluster"]);
 }
 
@@ -74,15 +97,32 @@ fn requests_have_the_fields_that_authorization_reads() {
     for rpc in all().filter(|rpc| !rpc.is_admin()) {
         let name = format!("{}Request", rpc.name);
         let files = set.file.iter().filter(|file| rpc.service.starts_with(file.package()));
-        let request = files.flat_map(|file| &file.message_type).find(|message| message.name() == name).expect(&name);
+        let request = files
+            .flat_map(|file| &file.message_type)
+            .find(|message| message.name() == name)
+            .expect(&name);
         let number = |name| {
-            request.field.iter().find(|field| field.name() == name).map(prost_types::FieldDescriptorProto::number)
+            request
+                .field
+                .iter()
+                .find(|field| field.name() == name)
+                .map(prost_types::FieldDescriptorProto::number)
         };
         if matches!(rpc.action, Action::Reject(_)) {
-            assert!(rpc.requirement == Requirement::ClusterAdmin || number("namespace") == Some(1), "{name}");
+            assert!(
+                rpc.requirement == Requirement::ClusterAdmin || number("namespace") == Some(1),
+                "{name}"
+            );
         } else if number("task_token").or(number("namespace_id")).is_some() {
-            let row = table.split(&format!(" {name} =>")).nth(1).and_then(|rest| rest.split('}').next());
-            assert!(row.is_some_and(|row| row.contains("target:")), "{} needs a target column", rpc.name);
+            let row = table
+                .split(&format!(" {name} =>"))
+                .nth(1)
+                .and_then(|rest| rest.split('}').next());
+            assert!(
+                row.is_some_and(|row| row.contains("target:")),
+                "{} needs a target column",
+                rpc.name
+            );
         }
     }
 }
@@ -116,7 +156,11 @@ fn calls_of_the_harness_are_current() {
         expected.extend(route.paths().iter().map(|path| line(route.method, waits, port, path)));
     }
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../cluster-tests/src/calls.txt");
-    assert_generated(path, &std::fs::read_to_string(path).expect("it is in the repository"), &expected);
+    assert_generated(
+        path,
+        &std::fs::read_to_string(path).expect("it is in the repository"),
+        &expected,
+    );
 }
 
 fn assert_generated(path: &str, text: &str, expected: &str) {
@@ -160,7 +204,9 @@ fn table() -> String {
             RpcStatus::Off => "off".to_owned(),
             RpcStatus::Unimplemented => "–".to_owned(),
         };
-        let rpc = all().find(|rpc| name.ends_with(&format!(".{}", rpc.name))).expect("it is declared");
+        let rpc = all()
+            .find(|rpc| name.ends_with(&format!(".{}", rpc.name)))
+            .expect("it is declared");
         text.push_str(&format!("| {name} | {status} | {} |\n", rpc.requirement));
     }
     text.push_str(
@@ -197,7 +243,10 @@ fn other_row(name: &str, method: Method, quota: Quota) -> String {
 #[test]
 fn table_is_inserted_or_replaced() {
     let fresh = with_table("# Title\n\nText.\n");
-    assert!(fresh.starts_with("# Title\n\nText.\n\n## RPCs\n\n<!-- rpc-table -->\n"), "{fresh}");
+    assert!(
+        fresh.starts_with("# Title\n\nText.\n\n## RPCs\n\n<!-- rpc-table -->\n"),
+        "{fresh}"
+    );
     assert_eq!(with_table(&fresh), fresh);
     let outdated = fresh.replace("| WorkflowService.RegisterNamespace", "| WorkflowService.Gone");
     assert_eq!(with_table(&format!("{outdated}\nAfter.")), format!("{fresh}\nAfter."));

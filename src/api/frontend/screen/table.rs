@@ -54,7 +54,10 @@ struct Entry {
 impl Table {
     /// Returns the rule for a field, unless it is honored.
     pub fn rule(&self, message: MessageType, number: u32) -> Option<&Rule> {
-        self.rules.get(message.index())?.iter().find(|rule| rule.number == number)
+        self.rules
+            .get(message.index())?
+            .iter()
+            .find(|rule| rule.number == number)
     }
 
     /// Returns whether a request of this type is rejected if it has an unknown field at any depth.
@@ -65,18 +68,36 @@ impl Table {
     fn parse(text: &'static str) -> Result<Self, String> {
         let find =
             |(package, name): &(String, &str)| MessageType::named(package, name).ok_or(format!("no message {name}"));
-        let strict =
-            text.lines().filter_map(|line| line.split_once(" strict:")).map(|(name, _)| find(&full_name(name)));
-        let mut table = Self { rules: Vec::new(), strict: strict.collect::<Result<_, _>>()? };
-        for Entry { message, field, treatment, reason } in entries(text)? {
+        let strict = text
+            .lines()
+            .filter_map(|line| line.split_once(" strict:"))
+            .map(|(name, _)| find(&full_name(name)));
+        let mut table = Self {
+            rules: Vec::new(),
+            strict: strict.collect::<Result<_, _>>()?,
+        };
+        for Entry {
+            message,
+            field,
+            treatment,
+            reason,
+        } in entries(text)?
+        {
             if treatment == Treatment::Honored {
                 continue;
             }
             let (name, message) = (format!("{}.{field}", message.1), find(&message)?);
             let number = message.number_of(field).ok_or_else(|| format!("no field {name}"))?;
-            table.rules.resize_with(table.rules.len().max(message.index() + 1), Vec::new);
+            table
+                .rules
+                .resize_with(table.rules.len().max(message.index() + 1), Vec::new);
             if let Some(rules) = table.rules.get_mut(message.index()) {
-                rules.push(Rule { number, name, treatment, reason });
+                rules.push(Rule {
+                    number,
+                    name,
+                    treatment,
+                    reason,
+                });
             }
         }
         Ok(table)
@@ -101,7 +122,12 @@ fn entries(text: &'static str) -> Result<Vec<Entry>, String> {
             ("rejected", false) => Treatment::Rejected,
             _ => return Err(format!("unknown treatment, or no reason, in {line:?}")),
         };
-        let entry = |field| Entry { message: message.clone(), field, treatment, reason };
+        let entry = |field| Entry {
+            message: message.clone(),
+            field,
+            treatment,
+            reason,
+        };
         entries.extend(fields.split_whitespace().map(entry));
     }
     Ok(entries)
@@ -130,7 +156,13 @@ mod tests {
     fn every_request_field_has_one_decision() {
         Table::parse(TEXT).unwrap();
         let mut decided = BTreeMap::new();
-        for Entry { message: (package, name), field, treatment, .. } in entries(TEXT).unwrap() {
+        for Entry {
+            message: (package, name),
+            field,
+            treatment,
+            ..
+        } in entries(TEXT).unwrap()
+        {
             assert!(
                 decided.insert(format!("{package}.{name}.{field}"), treatment).is_none(),
                 "{field} is listed twice"
@@ -142,16 +174,21 @@ mod tests {
         // Workers send these inside an `Any`.
         let packed = ["Acceptance", "Rejection", "Response"].map(|name| format!("temporal.api.update.v1.{name}"));
         let pool = DescriptorPool::decode(API_DESCRIPTORS).unwrap();
-        let mut messages: Vec<_> =
-            requests.chain(packed).map(|name| pool.get_message_by_name(&name).unwrap()).collect();
+        let mut messages: Vec<_> = requests
+            .chain(packed)
+            .map(|name| pool.get_message_by_name(&name).unwrap())
+            .collect();
         let (mut visited, mut undecided) = (BTreeSet::new(), Vec::new());
         while let Some(message) = messages.pop() {
             if message.package_name() == "google.protobuf" || !visited.insert(message.full_name().to_owned()) {
                 continue;
             }
             for field in message.fields() {
-                let treatment =
-                    if message.is_map_entry() { Some(Treatment::Honored) } else { decided.remove(field.full_name()) };
+                let treatment = if message.is_map_entry() {
+                    Some(Treatment::Honored)
+                } else {
+                    decided.remove(field.full_name())
+                };
                 match treatment {
                     None => undecided.push(field.full_name().to_owned()),
                     Some(Treatment::Honored) => {
@@ -161,7 +198,10 @@ mod tests {
                 }
             }
         }
-        assert!(undecided.is_empty(), "decide in fields.txt; see docs/internals/following-temporal.md: {undecided:#?}");
+        assert!(
+            undecided.is_empty(),
+            "decide in fields.txt; see docs/internals/following-temporal.md: {undecided:#?}"
+        );
         assert!(decided.is_empty(), "no request has these fields: {:#?}", decided.keys());
     }
 }

@@ -16,9 +16,15 @@ pub async fn handle(
     let namespace = frontend.namespace(&request.namespace)?;
     let filter = frontend.standalone_filter(Standalone::Activities, &request.query, &namespace.record, &[])?;
     let counted = frontend.count_by_filter(&call, &namespace.record, &filter).await?;
-    let groups = counted.groups.into_iter().map(|group| count_activity_executions_response::AggregationGroup {
-        group_values: group.group_values,
-        count: group.count,
-    });
-    Ok(CountActivityExecutionsResponse { count: counted.count, groups: groups.collect() })
+    let groups = counted
+        .groups
+        .into_iter()
+        .map(|group| count_activity_executions_response::AggregationGroup {
+            group_values: group.group_values,
+            count: group.count,
+        });
+    Ok(CountActivityExecutionsResponse {
+        count: counted.count,
+        groups: groups.collect(),
+    })
 }

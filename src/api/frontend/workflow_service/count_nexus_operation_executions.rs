@@ -17,9 +17,12 @@ pub async fn handle(
     let namespace = frontend.namespace(&request.namespace)?;
     let filter = frontend.standalone_filter(Standalone::NexusOperations, &request.query, &namespace.record, &[])?;
     let counted = frontend.count_by_filter(&call, &namespace.record, &filter).await?;
-    let groups = counted
-        .groups
-        .into_iter()
-        .map(|group| AggregationGroup { group_values: group.group_values, count: group.count });
-    Ok(CountNexusOperationExecutionsResponse { count: counted.count, groups: groups.collect() })
+    let groups = counted.groups.into_iter().map(|group| AggregationGroup {
+        group_values: group.group_values,
+        count: group.count,
+    });
+    Ok(CountNexusOperationExecutionsResponse {
+        count: counted.count,
+        groups: groups.collect(),
+    })
 }

@@ -9,5 +9,8 @@ pub async fn handle(frontend: Frontend, call: Call, request: CountSchedulesReque
     frontend.check_filtered_lists(&request.namespace)?;
     let query = schedules::query(&request.query)?;
     let counted = frontend.count_by_query(&call, &request.namespace, &query).await?;
-    Ok(CountSchedulesResponse { count: counted.count, groups: Vec::new() })
+    Ok(CountSchedulesResponse {
+        count: counted.count,
+        groups: Vec::new(),
+    })
 }

@@ -6,7 +6,11 @@ use crate::frontend::{Call, Frontend, Result, workers};
 
 pub async fn handle(frontend: Frontend, _: Call, request: CountWorkersRequest) -> Result<CountWorkersResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let all = frontend.listed_workers(&namespace.record.id, request.include_system_workers).await?;
+    let all = frontend
+        .listed_workers(&namespace.record.id, request.include_system_workers)
+        .await?;
     let matching = workers::matching(&request.query, all, frontend.wall())?;
-    Ok(CountWorkersResponse { count: i64::try_from(matching.len()).unwrap_or(i64::MAX) })
+    Ok(CountWorkersResponse {
+        count: i64::try_from(matching.len()).unwrap_or(i64::MAX),
+    })
 }

@@ -25,7 +25,11 @@ pub async fn handle(
         request_id: frontend.request_id_or_new(request.request_id)?,
         ..deployment_change(request.deployment_name, request.identity, Kind::Create(Create {}))
     };
-    let changed = frontend.change_deployment(&namespace.record, change, call.work_deadline()).await?;
+    let changed = frontend
+        .change_deployment(&namespace.record, change, call.work_deadline())
+        .await?;
     let created = changed.after.ok_or_else(errors::incomplete_metadata_reply)?;
-    Ok(CreateWorkerDeploymentResponse { conflict_token: conflict_token(&created) })
+    Ok(CreateWorkerDeploymentResponse {
+        conflict_token: conflict_token(&created),
+    })
 }

@@ -17,11 +17,15 @@ pub async fn handle(
     let namespace = frontend.deployment_namespace(&request.namespace)?;
     let version = required_version(request.deployment_version)?;
     frontend.check_version(&version)?;
-    let create = Kind::CreateVersion(CreateVersion { compute_config: request.compute_config });
+    let create = Kind::CreateVersion(CreateVersion {
+        compute_config: request.compute_config,
+    });
     let change = DeploymentChange {
         request_id: frontend.request_id_or_new(request.request_id)?,
         ..version_change(version, request.identity, create)
     };
-    frontend.change_deployment(&namespace.record, change, call.work_deadline()).await?;
+    frontend
+        .change_deployment(&namespace.record, change, call.work_deadline())
+        .await?;
     Ok(CreateWorkerDeploymentVersionResponse {})
 }

@@ -16,13 +16,17 @@ pub async fn handle(
     frontend.check_workflow_rules(&request.namespace, "CreateWorkflowRule")?;
     let namespace = frontend.namespace(&request.namespace)?;
     let settings = frontend.settings_of(&request.namespace);
-    let spec = request.spec.ok_or_else(|| reply::invalid_argument("Rule Specification is not set."))?;
+    let spec = request
+        .spec
+        .ok_or_else(|| reply::invalid_argument("Rule Specification is not set."))?;
     let id = spec.id.clone();
     if id.is_empty() {
         return Err(reply::invalid_argument("Workflow Rule ID is not set."));
     }
     if id.len() > settings.core.id_bytes_max {
-        return Err(reply::invalid_argument("Workflow Rule Id length exceeds limit. (setting: limit.maxIDLength)"));
+        return Err(reply::invalid_argument(
+            "Workflow Rule Id length exceeds limit. (setting: limit.maxIDLength)",
+        ));
     }
     let rule = WorkflowRule {
         create_time: None,
@@ -32,11 +36,22 @@ pub async fn handle(
     };
     let create = CreateRule {
         namespace_id: namespace.record.id.clone(),
-        rule: Some(record::WorkflowRule { rule: Some(rule), request_id: request.request_id }),
+        rule: Some(record::WorkflowRule {
+            rule: Some(rule),
+            request_id: request.request_id,
+        }),
         rules_max: settings.frontend.workflow_rules_max,
     };
-    let reply = frontend.metadata().call(meta_call::Kind::CreateRule(create), call.work_deadline()).await?;
-    let created = reply.namespace.and_then(|mut namespace| namespace.workflow_rules.remove(&id)?.rule);
+    let reply = frontend
+        .metadata()
+        .call(meta_call::Kind::CreateRule(create), call.work_deadline())
+        .await?;
+    let created = reply
+        .namespace
+        .and_then(|mut namespace| namespace.workflow_rules.remove(&id)?.rule);
     let rule = Some(created.ok_or_else(errors::incomplete_metadata_reply)?);
-    Ok(CreateWorkflowRuleResponse { rule, job_id: String::new() })
+    Ok(CreateWorkflowRuleResponse {
+        rule,
+        job_id: String::new(),
+    })
 }

@@ -16,6 +16,8 @@ pub async fn handle(
     let namespace = frontend.namespace(&request.namespace)?;
     frontend.check_deployment_name(&request.deployment_name)?;
     let change = deployment_change(request.deployment_name, request.identity, Kind::Delete(Delete {}));
-    frontend.change_deployment(&namespace.record, change, call.work_deadline()).await?;
+    frontend
+        .change_deployment(&namespace.record, change, call.work_deadline())
+        .await?;
     Ok(DeleteWorkerDeploymentResponse {})
 }

@@ -15,11 +15,17 @@ pub async fn handle(
     request: DeleteWorkerDeploymentVersionRequest,
 ) -> Result<DeleteWorkerDeploymentVersionResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let text = request.deployment_version.map_or(request.version, |version| versioning::legacy_string(Some(&version)));
+    let text = request
+        .deployment_version
+        .map_or(request.version, |version| versioning::legacy_string(Some(&version)));
     let version = parse_version(&text)?;
     frontend.check_deployment_name(&version.deployment_name)?;
-    let delete = Kind::DeleteVersion(DeleteVersion { skip_drainage: request.skip_drainage });
+    let delete = Kind::DeleteVersion(DeleteVersion {
+        skip_drainage: request.skip_drainage,
+    });
     let change = version_change(version, request.identity, delete);
-    frontend.change_deployment(&namespace.record, change, call.work_deadline()).await?;
+    frontend
+        .change_deployment(&namespace.record, change, call.work_deadline())
+        .await?;
     Ok(DeleteWorkerDeploymentVersionResponse {})
 }

@@ -16,7 +16,13 @@ pub async fn handle(
     if request.rule_id.is_empty() {
         return Err(reply::invalid_argument("Workflow Rule ID is not set."));
     }
-    let delete = DeleteRule { namespace_id: namespace.record.id.clone(), rule_id: request.rule_id };
-    frontend.metadata().call(meta_call::Kind::DeleteRule(delete), call.work_deadline()).await?;
+    let delete = DeleteRule {
+        namespace_id: namespace.record.id.clone(),
+        rule_id: request.rule_id,
+    };
+    frontend
+        .metadata()
+        .call(meta_call::Kind::DeleteRule(delete), call.work_deadline())
+        .await?;
     Ok(DeleteWorkflowRuleResponse {})
 }

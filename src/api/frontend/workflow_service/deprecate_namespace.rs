@@ -14,6 +14,9 @@ pub async fn handle(
     let mut namespace = namespaces::copy(&frontend.namespace(&request.namespace)?.record)?;
     // A repetition is sent too, because a cluster admin takes over a tenant's deprecation with it.
     namespace.set_state(NamespaceState::Deprecated);
-    frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.work_deadline()).await?;
+    frontend
+        .metadata()
+        .call(meta_call::Kind::PutNamespace(namespace), call.work_deadline())
+        .await?;
     Ok(DeprecateNamespaceResponse {})
 }

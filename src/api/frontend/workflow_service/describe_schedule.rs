@@ -25,8 +25,10 @@ pub async fn handle(
     let (namespace, entity) = frontend.schedule(&request.namespace, &request.schedule_id)?;
     let give_up = call.work_deadline().min(Instant::now() + SETTLE_TIMEOUT);
     let mut response = loop {
-        let ScheduleDescription { response, unsettled } =
-            *frontend.router().call(&entity, request.clone(), call.work_deadline()).await?;
+        let ScheduleDescription { response, unsettled } = *frontend
+            .router()
+            .call(&entity, request.clone(), call.work_deadline())
+            .await?;
         if !unsettled || Instant::now() + PAUSE >= give_up {
             break response.unwrap_or_default();
         }
@@ -47,10 +49,16 @@ pub async fn handle(
 
 /// Returns whether the chain of runs that starts with `first` is open. Assumes so if the state cannot be read.
 async fn is_open(frontend: &Frontend, call: &Call, schedule: &EntityId, first: &WorkflowExecution) -> bool {
-    let entity = EntityId { encoded_id: first.workflow_id.clone(), ..schedule.clone() };
+    let entity = EntityId {
+        encoded_id: first.workflow_id.clone(),
+        ..schedule.clone()
+    };
     let request = DescribeWorkflowExecutionRequest {
         namespace: entity.namespace.clone(),
-        execution: Some(WorkflowExecution { workflow_id: first.workflow_id.clone(), run_id: String::new() }),
+        execution: Some(WorkflowExecution {
+            workflow_id: first.workflow_id.clone(),
+            run_id: String::new(),
+        }),
     };
     match frontend.router().call(&entity, request, call.work_deadline()).await {
         Ok(described) => described.workflow_execution_info.is_none_or(|info| {

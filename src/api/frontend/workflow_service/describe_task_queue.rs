@@ -51,16 +51,30 @@ pub async fn handle(
         return Err(reply::invalid_argument(text));
     }
     let kind = kind_of(request.task_queue_type());
-    let mut described =
-        frontend.dispatcher().describe_queue(&namespace.record.id, &queue.name, kind, call.work_deadline()).await?;
+    let mut described = frontend
+        .dispatcher()
+        .describe_queue(&namespace.record.id, &queue.name, kind, call.work_deadline())
+        .await?;
     if is_partition {
         // Queues are not partitioned here, so a non-root partition has no pollers and no backlog.
-        described = QueueDescription { pollers: Vec::new(), stats: None, ..described };
+        described = QueueDescription {
+            pollers: Vec::new(),
+            stats: None,
+            ..described
+        };
     }
-    let key = QueueKey { namespace_id: namespace.record.id.clone(), name: queue.name, kind: kind.into() };
+    let key = QueueKey {
+        namespace_id: namespace.record.id.clone(),
+        name: queue.name,
+        kind: kind.into(),
+    };
     let meta = frontend.meta();
     let mut config = meta.queue_config(&key).map(|config| (**config).clone());
-    if let Some(limit) = meta.concurrency_limits().of_queue(&key).and_then(|limit| concurrency::for_api(limit)) {
+    if let Some(limit) = meta
+        .concurrency_limits()
+        .of_queue(&key)
+        .and_then(|limit| concurrency::for_api(limit))
+    {
         config.get_or_insert_default().queue_concurrency_limit = Some(limit);
     }
     let effective = described.rate.map(|requests_per_second| EffectiveRateLimit {
@@ -76,7 +90,11 @@ pub async fn handle(
     Ok(DescribeTaskQueueResponse {
         pollers: described.pollers,
         stats: request.report_stats.then_some(stats),
-        stats_by_priority_key: if request.report_stats { described.stats_by_priority } else { Default::default() },
+        stats_by_priority_key: if request.report_stats {
+            described.stats_by_priority
+        } else {
+            Default::default()
+        },
         config: config.filter(|_| request.report_config),
         effective_rate_limit: effective,
         versioning_info: (!is_sticky).then(|| versioning_info(meta.queue_routing(&key.namespace_id, kind, &key.name))),
@@ -100,11 +118,15 @@ fn queue_or_partition(mut asked: Option<TaskQueue>, limits: &Limits) -> Result<(
 
 /// Returns `QUEUE` for a partition name `/_sys/QUEUE/NUMBER`, or `None` for an ordinary queue name.
 fn parent_queue(name: &str) -> Result<Option<String>> {
-    let Some(part) = name.strip_prefix("/_sys/") else { return Ok(None) };
+    let Some(part) = name.strip_prefix("/_sys/") else {
+        return Ok(None);
+    };
     let is_number = |number: &str| number.parse::<u32>().is_ok_and(|number| number > 0);
     match part.rsplit_once('/') {
         Some((whole, number)) if !whole.is_empty() && is_number(number) => Ok(Some(whole.to_owned())),
-        _ => Err(reply::invalid_argument(format!("invalid task queue partition name {name}"))),
+        _ => Err(reply::invalid_argument(format!(
+            "invalid task queue partition name {name}"
+        ))),
     }
 }
 
@@ -120,16 +142,28 @@ fn check_builds(request: &DescribeTaskQueueRequest) -> Result<()> {
 
 /// Returns the queue's current and ramping version. The update time of a queue in no version is Go's zero time.
 fn versioning_info(routing: Option<&QueueRouting>) -> TaskQueueVersioningInfo {
-    const FIRST_DAY: Timestamp = Timestamp { seconds: -62_135_596_800, nanos: 0 };
+    const FIRST_DAY: Timestamp = Timestamp {
+        seconds: -62_135_596_800,
+        nanos: 0,
+    };
     let ramp = routing.filter(|routing| routing.is_ramping());
     let current = routing.and_then(|routing| routing.current.as_ref());
-    let changes = [routing.and_then(|it| it.current_changed_time), ramp.and_then(|it| it.ramping_changed_time)];
+    let changes = [
+        routing.and_then(|it| it.current_changed_time),
+        ramp.and_then(|it| it.ramping_changed_time),
+    ];
     // Temporal converts an unset time to the Unix epoch once the queue belongs to a version.
-    let default_time = if routing.is_some() { Timestamp::default() } else { FIRST_DAY };
+    let default_time = if routing.is_some() {
+        Timestamp::default()
+    } else {
+        FIRST_DAY
+    };
     TaskQueueVersioningInfo {
         current_version: versioning::legacy_string(current),
         current_deployment_version: current.cloned(),
-        ramping_version: ramp.map(|ramp| versioning::legacy_string(ramp.ramping.as_ref())).unwrap_or_default(),
+        ramping_version: ramp
+            .map(|ramp| versioning::legacy_string(ramp.ramping.as_ref()))
+            .unwrap_or_default(),
         ramping_deployment_version: ramp.and_then(|ramp| ramp.ramping.clone()),
         ramping_version_percentage: ramp.map_or(0.0, |ramp| ramp.ramp_percentage),
         update_time: Some(changes.into_iter().flatten().max_by_key(nanos).unwrap_or(default_time)),
@@ -146,11 +180,19 @@ async fn by_version(
     request: &DescribeTaskQueueRequest,
 ) -> Result<DescribeTaskQueueResponse> {
     let asked: BTreeSet<TaskQueueType> = request.task_queue_types().collect();
-    let types = if asked.is_empty() { [TaskQueueType::Workflow, TaskQueueType::Activity].into() } else { asked };
+    let types = if asked.is_empty() {
+        [TaskQueueType::Workflow, TaskQueueType::Activity].into()
+    } else {
+        asked
+    };
     let mut infos: BTreeMap<String, TaskQueueVersionInfo> = BTreeMap::new();
     for queue_type in types {
         let kind = kind_of(queue_type).into();
-        let key = QueueKey { namespace_id: namespace.id.clone(), name: queue.to_owned(), kind };
+        let key = QueueKey {
+            namespace_id: namespace.id.clone(),
+            name: queue.to_owned(),
+            kind,
+        };
         let (dispatcher, deadline) = (frontend.dispatcher(), call.work_deadline());
         let unversioned = dispatcher.describe_queue_version(key.clone(), "", deadline).await?;
         for (name, is_active) in selected_versions(&frontend.meta(), &key, request) {
@@ -158,14 +200,30 @@ async fn by_version(
                 let described = dispatcher.describe_queue_version(key.clone(), &name, deadline).await?;
                 (described.pollers, described.stats)
             } else {
-                let pollers = unversioned.pollers.iter().filter(|poller| build_of(poller) == name).cloned().collect();
-                (pollers, if name.is_empty() { unversioned.stats } else { Some(empty_stats()) })
+                let pollers = unversioned
+                    .pollers
+                    .iter()
+                    .filter(|poller| build_of(poller) == name)
+                    .cloned()
+                    .collect();
+                (
+                    pollers,
+                    if name.is_empty() {
+                        unversioned.stats
+                    } else {
+                        Some(empty_stats())
+                    },
+                )
             };
             let of_type = TaskQueueTypeInfo {
                 pollers: if request.report_pollers { pollers } else { Vec::new() },
                 stats: stats.filter(|_| request.report_stats),
             };
-            infos.entry(name).or_default().types_info.insert(queue_type.into(), of_type);
+            infos
+                .entry(name)
+                .or_default()
+                .types_info
+                .insert(queue_type.into(), of_type);
         }
     }
     if request.report_task_reachability {
@@ -187,28 +245,49 @@ async fn by_version(
 /// Returns the requested build ids and versions, each with whether it is a deployment version that has the queue. The
 /// empty string means unversioned. A version is named `name:build`, even if it was requested as `name.build`.
 fn selected_versions(meta: &MetaView, queue: &QueueKey, request: &DescribeTaskQueueRequest) -> BTreeMap<String, bool> {
-    let Some(selection) = &request.versions else { return [(String::new(), false)].into() };
+    let Some(selection) = &request.versions else {
+        return [(String::new(), false)].into();
+    };
     let mut selected = BTreeMap::new();
-    for name in selection.build_ids.iter().map(String::as_str).chain(selection.unversioned.then_some("")) {
+    for name in selection
+        .build_ids
+        .iter()
+        .map(String::as_str)
+        .chain(selection.unversioned.then_some(""))
+    {
         let has_queue = |version: &_| meta.version_has_queue(&queue.namespace_id, version, queue.kind(), &queue.name);
         let version = versioning::parse_legacy(name).filter(has_queue);
-        selected
-            .insert(version.as_ref().map_or_else(|| name.to_owned(), versioning::version_string), version.is_some());
+        selected.insert(
+            version
+                .as_ref()
+                .map_or_else(|| name.to_owned(), versioning::version_string),
+            version.is_some(),
+        );
     }
     if selection.all_active {
         let active = meta.queue_versions(&queue.namespace_id, queue.kind(), &queue.name);
-        selected.extend(active.into_iter().map(|entry| (versioning::version_string(&entry.version), true)));
+        selected.extend(
+            active
+                .into_iter()
+                .map(|entry| (versioning::version_string(&entry.version), true)),
+        );
     }
     selected
 }
 
 fn build_of(poller: &PollerInfo) -> &str {
-    let version = poller.worker_version_capabilities.as_ref().filter(|version| version.use_versioning);
+    let version = poller
+        .worker_version_capabilities
+        .as_ref()
+        .filter(|version| version.use_versioning);
     version.map_or("", |version| &version.build_id)
 }
 
 fn empty_stats() -> TaskQueueStats {
-    TaskQueueStats { approximate_backlog_age: Some(Duration::default()), ..TaskQueueStats::default() }
+    TaskQueueStats {
+        approximate_backlog_age: Some(Duration::default()),
+        ..TaskQueueStats::default()
+    }
 }
 
 /// Converts the API's task queue type. An unspecified type means the workflow queue.
@@ -229,23 +308,35 @@ mod tests {
     #[test]
     fn parses_partition_names() {
         let of = |name: &str| {
-            let queue = TaskQueue { name: name.into(), ..TaskQueue::default() };
+            let queue = TaskQueue {
+                name: name.into(),
+                ..TaskQueue::default()
+            };
             let found = queue_or_partition(Some(queue), &Limits::default());
-            found.map(|(queue, is_partition)| (queue.name, is_partition)).map_err(|error| error.message)
+            found
+                .map(|(queue, is_partition)| (queue.name, is_partition))
+                .map_err(|error| error.message)
         };
         assert_eq!(of("a/b"), Ok(("a/b".into(), false)));
         assert_eq!(of("/_sys/a/b/3"), Ok(("a/b".into(), true)));
         for wrong in ["/_sys/a", "/_sys/a/0", "/_sys/a/b", "/_sys//1"] {
             assert_eq!(of(wrong), Err(format!("invalid task queue partition name {wrong}")));
         }
-        assert_eq!(of("/_sys//_sys/a/1/1"), Err("task queue name cannot start with reserved prefix /_sys/".into()));
+        assert_eq!(
+            of("/_sys//_sys/a/1/1"),
+            Err("task queue name cannot start with reserved prefix /_sys/".into())
+        );
     }
 
     #[test]
     fn selects_requested_builds() {
         let asked = |build_ids: &[&str], unversioned| {
             let build_ids = build_ids.iter().map(|&build| build.to_owned()).collect();
-            let versions = TaskQueueVersionSelection { build_ids, unversioned, ..TaskQueueVersionSelection::default() };
+            let versions = TaskQueueVersionSelection {
+                build_ids,
+                unversioned,
+                ..TaskQueueVersionSelection::default()
+            };
             DescribeTaskQueueRequest {
                 versions: Some(versions),
                 report_task_reachability: true,
@@ -253,7 +344,9 @@ mod tests {
             }
         };
         let builds = |request: &DescribeTaskQueueRequest| -> Vec<String> {
-            selected_versions(&MetaView::default(), &QueueKey::default(), request).into_keys().collect()
+            selected_versions(&MetaView::default(), &QueueKey::default(), request)
+                .into_keys()
+                .collect()
         };
         assert_eq!(builds(&DescribeTaskQueueRequest::default()), [""]);
         assert_eq!(builds(&asked(&["1"], true)), ["", "1"]);

@@ -10,8 +10,16 @@ pub async fn handle(frontend: Frontend, _: Call, request: DescribeWorkerRequest)
     let namespace = frontend.namespace(&request.namespace)?;
     let workers = frontend.workers().list(&namespace.record.id).await?;
     let key = request.worker_instance_key;
-    match workers.heartbeats.into_iter().find(|worker| worker.worker_instance_key == key) {
-        Some(worker) => Ok(DescribeWorkerResponse { worker_info: Some(WorkerInfo { worker_heartbeat: Some(worker) }) }),
+    match workers
+        .heartbeats
+        .into_iter()
+        .find(|worker| worker.worker_instance_key == key)
+    {
+        Some(worker) => Ok(DescribeWorkerResponse {
+            worker_info: Some(WorkerInfo {
+                worker_heartbeat: Some(worker),
+            }),
+        }),
         None if workers.is_incomplete => Err(reply::not_found(format!(
             "Worker {key} not found. A node has just restarted or failed, so it may reappear with its next heartbeat"
         ))),

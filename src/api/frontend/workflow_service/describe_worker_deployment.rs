@@ -18,7 +18,9 @@ pub async fn handle(
     frontend.admit_deployment_read(&request.namespace)?;
     let (view, name) = (frontend.meta(), &request.deployment_name);
     frontend.check_deployment_name(name)?;
-    let entry = view.deployment(&namespace.record.id, name).ok_or_else(|| deployment_not_found(name))?;
+    let entry = view
+        .deployment(&namespace.record.id, name)
+        .ok_or_else(|| deployment_not_found(name))?;
     Ok(DescribeWorkerDeploymentResponse {
         conflict_token: conflict_token(&entry.record),
         worker_deployment_info: Some(describe::deployment(entry)),

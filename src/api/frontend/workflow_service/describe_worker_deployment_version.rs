@@ -25,20 +25,30 @@ pub async fn handle(
     };
     frontend.check_version(&version)?;
     let namespace_id = &namespace.record.id;
-    let info = frontend.meta().deployment_version(namespace_id, &version).map(describe::version);
+    let info = frontend
+        .meta()
+        .deployment_version(namespace_id, &version)
+        .map(describe::version);
     let info = info.ok_or_else(|| reply::not_found("Worker Deployment Version not found"))?;
     let queues = info.task_queue_infos.clone();
     let described = if request.report_task_queue_stats {
-        frontend.describe_version_queues(namespace_id, &version, queues, call.work_deadline()).try_collect().await?
+        frontend
+            .describe_version_queues(namespace_id, &version, queues, call.work_deadline())
+            .try_collect()
+            .await?
     } else {
         vec![QueueDescription::default(); queues.len()]
     };
-    let queues = info.task_queue_infos.iter().zip(described).map(|(queue, described)| VersionTaskQueue {
-        name: queue.name.clone(),
-        r#type: queue.r#type,
-        stats: described.stats,
-        stats_by_priority_key: described.stats_by_priority,
-    });
+    let queues = info
+        .task_queue_infos
+        .iter()
+        .zip(described)
+        .map(|(queue, described)| VersionTaskQueue {
+            name: queue.name.clone(),
+            r#type: queue.r#type,
+            stats: described.stats,
+            stats_by_priority_key: described.stats_by_priority,
+        });
     Ok(DescribeWorkerDeploymentVersionResponse {
         version_task_queues: queues.collect(),
         worker_deployment_version_info: Some(info),

@@ -18,6 +18,12 @@ pub async fn handle(
     if request.rule_id.is_empty() {
         return Err(reply::invalid_argument("Workflow Rule ID is not set."));
     }
-    let kept = namespace.record.workflow_rules.get(&request.rule_id).ok_or_else(rules::not_found)?;
-    Ok(DescribeWorkflowRuleResponse { rule: kept.rule.clone() })
+    let kept = namespace
+        .record
+        .workflow_rules
+        .get(&request.rule_id)
+        .ok_or_else(rules::not_found)?;
+    Ok(DescribeWorkflowRuleResponse {
+        rule: kept.rule.clone(),
+    })
 }

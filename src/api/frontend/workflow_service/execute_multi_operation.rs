@@ -21,7 +21,9 @@ pub async fn handle(
 ) -> Result<ExecuteMultiOperationResponse> {
     let namespace = frontend.namespace_for_start(&request.namespace)?;
     let Some((mut start, update)) = start_and_update(request.operations) else {
-        return Err(reply::invalid_argument("Operations have to be exactly [Start, Update]."));
+        return Err(reply::invalid_argument(
+            "Operations have to be exactly [Start, Update].",
+        ));
     };
     let checked_start = check_start(&frontend, &start, &request.namespace);
     let checked_update = check_update(&frontend, update, &request.namespace);
@@ -39,9 +41,16 @@ pub async fn handle(
     let pinned_to = frontend.version_to_reactivate(&namespace.record, start.versioning_override.as_ref());
     let key = StartedRuns::key(&request.namespace, &start);
     let watch = frontend.watch_update(&call, &entity, update_ref(&update), Some(key));
-    let both = UpdateWithStart { start: Some(start), update: Some(update) };
+    let both = UpdateWithStart {
+        start: Some(start),
+        update: Some(update),
+    };
     let _permit = frontend.acquire_wait_permit(&request.namespace)?;
-    let execute = |both| frontend.workflows().update_with_start(&entity, both, call.work_deadline());
+    let execute = |both| {
+        frontend
+            .workflows()
+            .update_with_start(&entity, both, call.work_deadline())
+    };
     let outcome = frontend
         .wait_for_update(
             &call,
@@ -82,7 +91,11 @@ fn check_update(
     if !update.first_execution_run_id.is_empty() {
         return Err(reply::invalid_argument("FirstExecutionRunId is not allowed."));
     }
-    if update.workflow_execution.as_ref().is_some_and(|execution| !execution.run_id.is_empty()) {
+    if update
+        .workflow_execution
+        .as_ref()
+        .is_some_and(|execution| !execution.run_id.is_empty())
+    {
         return Err(reply::invalid_argument("RunId is not allowed."));
     }
     Ok((update, workflow_id))
@@ -92,7 +105,9 @@ fn check_namespace(own: &str, namespace: &str) -> Result<()> {
     if own.is_empty() || own == namespace {
         return Ok(());
     }
-    Err(reply::invalid_argument("Operation namespace did not match request's namespace."))
+    Err(reply::invalid_argument(
+        "Operation namespace did not match request's namespace.",
+    ))
 }
 
 /// Combines the errors of both operations. An operation without an error is reported as aborted.

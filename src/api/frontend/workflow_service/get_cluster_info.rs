@@ -14,7 +14,10 @@ pub async fn handle(frontend: Frontend, _: Call, _: GetClusterInfoRequest) -> Re
     }
     let meta = frontend.meta();
     let store = format!("bristlecone {}", frontend.node().version);
-    let release = ReleaseInfo { version: SERVER_VERSION.to_owned(), ..ReleaseInfo::default() };
+    let release = ReleaseInfo {
+        version: SERVER_VERSION.to_owned(),
+        ..ReleaseInfo::default()
+    };
     Ok(GetClusterInfoResponse {
         supported_clients: CLIENTS
             .iter()
@@ -22,7 +25,10 @@ pub async fn handle(frontend: Frontend, _: Call, _: GetClusterInfoRequest) -> Re
             .collect(),
         server_version: SERVER_VERSION.to_owned(),
         cluster_id: meta.cluster.cluster_id.clone(),
-        version_info: Some(VersionInfo { current: Some(release), ..VersionInfo::default() }),
+        version_info: Some(VersionInfo {
+            current: Some(release),
+            ..VersionInfo::default()
+        }),
         cluster_name: CLUSTER_NAME.to_owned(),
         history_shard_count: i32::try_from(meta.shards().count()).unwrap_or(i32::MAX),
         persistence_store: store.clone(),

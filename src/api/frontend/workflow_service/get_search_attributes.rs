@@ -7,6 +7,11 @@ use bristlecone_query::{PREDEFINED, SYSTEM};
 use crate::frontend::{Call, Frontend, Result, search_attributes};
 
 pub async fn handle(_: Frontend, _: Call, _: GetSearchAttributesRequest) -> Result<GetSearchAttributesResponse> {
-    let own = SYSTEM.iter().chain(&PREDEFINED).map(|(name, kind)| ((*name).to_owned(), (*kind).into()));
-    Ok(GetSearchAttributesResponse { keys: own.chain(search_attributes::fields()).collect() })
+    let own = SYSTEM
+        .iter()
+        .chain(&PREDEFINED)
+        .map(|(name, kind)| ((*name).to_owned(), (*kind).into()));
+    Ok(GetSearchAttributesResponse {
+        keys: own.chain(search_attributes::fields()).collect(),
+    })
 }

@@ -16,6 +16,14 @@ pub async fn handle(
     let execution = check::execution(request.execution.as_ref(), &settings.core)?.clone();
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     let known = (frontend.tokens(), &*settings);
-    let reading = HistoryRead::begin(entity, execution, request.maximum_page_size, &request.next_page_token, known)?;
-    frontend.read_history(&call, &namespace.record, reading, EventOrder::NewestFirst).await
+    let reading = HistoryRead::begin(
+        entity,
+        execution,
+        request.maximum_page_size,
+        &request.next_page_token,
+        known,
+    )?;
+    frontend
+        .read_history(&call, &namespace.record, reading, EventOrder::NewestFirst)
+        .await
 }

@@ -21,7 +21,12 @@ pub async fn handle(
         &request.next_page_token,
     )?;
     let (size, token) = (request.page_size, &request.next_page_token);
-    let page = frontend.list_by_filter(&call, &namespace.record, &filter, size, token).await?;
+    let page = frontend
+        .list_by_filter(&call, &namespace.record, &filter, size, token)
+        .await?;
     let executions = page.executions.into_iter().map(activities::list_entry).collect();
-    Ok(ListActivityExecutionsResponse { executions, next_page_token: page.next_page_token })
+    Ok(ListActivityExecutionsResponse {
+        executions,
+        next_page_token: page.next_page_token,
+    })
 }

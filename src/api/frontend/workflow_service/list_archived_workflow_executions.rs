@@ -13,6 +13,11 @@ pub async fn handle(
 ) -> Result<ListArchivedWorkflowExecutionsResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
     let (query, token) = (&request.query, &request.next_page_token);
-    let page = frontend.list_archived(&call, &namespace.record, query, request.page_size, token).await?;
-    Ok(ListArchivedWorkflowExecutionsResponse { executions: page.executions, next_page_token: page.next_page_token })
+    let page = frontend
+        .list_archived(&call, &namespace.record, query, request.page_size, token)
+        .await?;
+    Ok(ListArchivedWorkflowExecutionsResponse {
+        executions: page.executions,
+        next_page_token: page.next_page_token,
+    })
 }

@@ -27,5 +27,8 @@ pub async fn handle(
         close_time: job.close_time,
         operation_type: batch::workflow::type_in(job.memo.as_ref()).into(),
     });
-    Ok(ListBatchOperationsResponse { operation_info: jobs.collect(), next_page_token: page.next_page_token })
+    Ok(ListBatchOperationsResponse {
+        operation_info: jobs.collect(),
+        next_page_token: page.next_page_token,
+    })
 }

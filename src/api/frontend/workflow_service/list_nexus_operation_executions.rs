@@ -21,7 +21,12 @@ pub async fn handle(
         &request.next_page_token,
     )?;
     let (size, token) = (request.page_size, &request.next_page_token);
-    let page = frontend.list_by_filter(&call, &namespace.record, &filter, size, token).await?;
+    let page = frontend
+        .list_by_filter(&call, &namespace.record, &filter, size, token)
+        .await?;
     let operations = page.executions.into_iter().map(nexus_operations::list_entry).collect();
-    Ok(ListNexusOperationExecutionsResponse { operations, next_page_token: page.next_page_token })
+    Ok(ListNexusOperationExecutionsResponse {
+        operations,
+        next_page_token: page.next_page_token,
+    })
 }

@@ -26,6 +26,11 @@ pub async fn handle(
         Filters::TypeFilter(workflow_type) => visibility::equals("WorkflowType", &workflow_type.name),
     }));
     let (filter, size) = (Filter::all_of(conditions), request.maximum_page_size);
-    let page = frontend.list_by_filter(&call, &namespace.record, &filter, size, &request.next_page_token).await?;
-    Ok(ListOpenWorkflowExecutionsResponse { executions: page.executions, next_page_token: page.next_page_token })
+    let page = frontend
+        .list_by_filter(&call, &namespace.record, &filter, size, &request.next_page_token)
+        .await?;
+    Ok(ListOpenWorkflowExecutionsResponse {
+        executions: page.executions,
+        next_page_token: page.next_page_token,
+    })
 }

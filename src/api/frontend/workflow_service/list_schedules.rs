@@ -9,9 +9,22 @@ pub async fn handle(frontend: Frontend, call: Call, request: ListSchedulesReques
     frontend.check_filtered_lists(&request.namespace)?;
     let query = schedules::query(&request.query)?;
     let (namespace, size) = (&request.namespace, request.maximum_page_size);
-    let page = frontend.list_by_query(&call, namespace, &query, size, &request.next_page_token).await?;
-    let namespace_id = frontend.meta().namespace(namespace).map(|entry| entry.record.id.clone()).unwrap_or_default();
+    let page = frontend
+        .list_by_query(&call, namespace, &query, size, &request.next_page_token)
+        .await?;
+    let namespace_id = frontend
+        .meta()
+        .namespace(namespace)
+        .map(|entry| entry.record.id.clone())
+        .unwrap_or_default();
     let now = frontend.query_time(&[]);
-    let schedules = page.executions.into_iter().map(|it| schedules::list_entry(it, &namespace_id, now)).collect();
-    Ok(ListSchedulesResponse { schedules, next_page_token: page.next_page_token })
+    let schedules = page
+        .executions
+        .into_iter()
+        .map(|it| schedules::list_entry(it, &namespace_id, now))
+        .collect();
+    Ok(ListSchedulesResponse {
+        schedules,
+        next_page_token: page.next_page_token,
+    })
 }

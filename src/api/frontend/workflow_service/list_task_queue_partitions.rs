@@ -14,7 +14,10 @@ pub async fn handle(
 ) -> Result<ListTaskQueuePartitionsResponse> {
     frontend.namespace(&request.namespace)?;
     let queue = check::task_queue(request.task_queue.as_ref(), &frontend.settings().core)?;
-    let whole = vec![TaskQueuePartitionMetadata { key: queue.name, owner_host_name: frontend.node().name.clone() }];
+    let whole = vec![TaskQueuePartitionMetadata {
+        key: queue.name,
+        owner_host_name: frontend.node().name.clone(),
+    }];
     Ok(ListTaskQueuePartitionsResponse {
         activity_task_queue_partitions: whole.clone(),
         workflow_task_queue_partitions: whole,

@@ -16,13 +16,27 @@ pub async fn handle(
 ) -> Result<ListWorkerDeploymentsResponse> {
     let namespace = frontend.deployment_namespace(&request.namespace)?;
     frontend.check_filtered_lists(&request.namespace)?;
-    let max = frontend.settings_of(&request.namespace).frontend.visibility_page_max.max(1) as usize;
-    let size = usize::try_from(request.page_size).ok().filter(|size| (1..=max).contains(size)).unwrap_or(max);
+    let max = frontend
+        .settings_of(&request.namespace)
+        .frontend
+        .visibility_page_max
+        .max(1) as usize;
+    let size = usize::try_from(request.page_size)
+        .ok()
+        .filter(|size| (1..=max).contains(size))
+        .unwrap_or(max);
     let (view, after) = (frontend.meta(), frontend.page_after(&request.next_page_token)?);
-    let all = view.deployments(&namespace.record.id).into_iter().flat_map(NamespaceDeployments::iter);
+    let all = view
+        .deployments(&namespace.record.id)
+        .into_iter()
+        .flat_map(NamespaceDeployments::iter);
     let rest = all.filter(|entry| entry.record.name > after);
-    let (page, next_page_token) =
-        frontend.page(rest, size, |entry| &entry.record.name, |entry| deployment_summary(entry).encoded_len());
+    let (page, next_page_token) = frontend.page(
+        rest,
+        size,
+        |entry| &entry.record.name,
+        |entry| deployment_summary(entry).encoded_len(),
+    );
     Ok(ListWorkerDeploymentsResponse {
         next_page_token,
         worker_deployments: page.into_iter().map(deployment_summary).collect(),

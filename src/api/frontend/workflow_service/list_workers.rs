@@ -17,16 +17,25 @@ pub async fn handle(frontend: Frontend, _: Call, request: ListWorkersRequest) ->
     } else {
         let opened = tokens.open::<NamePageToken>(&request.next_page_token).ok();
         let token = opened.filter(|token| token.namespace_id == namespace.record.id);
-        Some(token.ok_or_else(|| reply::invalid_argument("invalid next_page_token"))?.after)
+        Some(
+            token
+                .ok_or_else(|| reply::invalid_argument("invalid next_page_token"))?
+                .after,
+        )
     };
-    let all = frontend.listed_workers(&namespace.record.id, request.include_system_workers).await?;
+    let all = frontend
+        .listed_workers(&namespace.record.id, request.include_system_workers)
+        .await?;
     let mut matching = workers::matching(&request.query, all, frontend.wall())?;
     matching.sort_by(|a, b| a.worker_instance_key.cmp(&b.worker_instance_key));
     if let Some(after) = after {
         matching.retain(|worker| worker.worker_instance_key > after);
     }
     // A page size of 0 means no limit.
-    let size = usize::try_from(request.page_size).ok().filter(|size| *size > 0).unwrap_or(usize::MAX);
+    let size = usize::try_from(request.page_size)
+        .ok()
+        .filter(|size| *size > 0)
+        .unwrap_or(usize::MAX);
     // Each worker counts twice, because its summary repeats most of its heartbeat.
     let size = size.min(rows_in_page(&matching, |worker| 2 * worker.encoded_len()));
     let has_more = matching.len() > size;
@@ -39,6 +48,15 @@ pub async fn handle(frontend: Frontend, _: Call, request: ListWorkersRequest) ->
         _ => Default::default(),
     };
     let summaries = matching.iter().map(workers::summary).collect();
-    let infos = matching.into_iter().map(|worker| WorkerInfo { worker_heartbeat: Some(worker) }).collect();
-    Ok(ListWorkersResponse { workers_info: infos, workers: summaries, next_page_token })
+    let infos = matching
+        .into_iter()
+        .map(|worker| WorkerInfo {
+            worker_heartbeat: Some(worker),
+        })
+        .collect();
+    Ok(ListWorkersResponse {
+        workers_info: infos,
+        workers: summaries,
+        next_page_token,
+    })
 }

@@ -12,6 +12,11 @@ pub async fn handle(
     request: ListWorkflowExecutionsRequest,
 ) -> Result<ListWorkflowExecutionsResponse> {
     let (namespace, query) = (&request.namespace, &request.query);
-    let page = frontend.list_by_query(&call, namespace, query, request.page_size, &request.next_page_token).await?;
-    Ok(ListWorkflowExecutionsResponse { executions: page.executions, next_page_token: page.next_page_token })
+    let page = frontend
+        .list_by_query(&call, namespace, query, request.page_size, &request.next_page_token)
+        .await?;
+    Ok(ListWorkflowExecutionsResponse {
+        executions: page.executions,
+        next_page_token: page.next_page_token,
+    })
 }

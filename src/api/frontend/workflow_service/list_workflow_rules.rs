@@ -11,6 +11,14 @@ pub async fn handle(
 ) -> Result<ListWorkflowRulesResponse> {
     frontend.check_workflow_rules(&request.namespace, "ListWorkflowRules")?;
     let namespace = frontend.namespace(&request.namespace)?;
-    let rules = namespace.record.workflow_rules.values().filter_map(|kept| kept.rule.clone()).collect();
-    Ok(ListWorkflowRulesResponse { rules, ..ListWorkflowRulesResponse::default() })
+    let rules = namespace
+        .record
+        .workflow_rules
+        .values()
+        .filter_map(|kept| kept.rule.clone())
+        .collect();
+    Ok(ListWorkflowRulesResponse {
+        rules,
+        ..ListWorkflowRulesResponse::default()
+    })
 }

@@ -15,9 +15,23 @@ pub async fn handle(
 ) -> Result<PauseActivityExecutionResponse> {
     frontend.fill_id(&mut request.request_id);
     let PauseActivityExecutionRequest {
-        namespace, workflow_id, activity_id, run_id, request_id, identity, reason, ..
+        namespace,
+        workflow_id,
+        activity_id,
+        run_id,
+        request_id,
+        identity,
+        reason,
+        ..
     } = &request;
-    let command = ActivityCommand { activity_id, run_id, request_id, identity, reason, jitter: None };
+    let command = ActivityCommand {
+        activity_id,
+        run_id,
+        request_id,
+        identity,
+        reason,
+        jitter: None,
+    };
     let CommandTarget { entity, execution } = frontend.command_target(namespace, workflow_id, command)?;
     if execution.is_none() {
         frontend.router().call(&entity, request, call.work_deadline()).await?;
@@ -31,6 +45,9 @@ pub async fn handle(
         request_id: request.request_id,
         ..PauseActivityRequest::default()
     };
-    frontend.router().call(&entity, translated, call.work_deadline()).await?;
+    frontend
+        .router()
+        .call(&entity, translated, call.work_deadline())
+        .await?;
     Ok(PauseActivityExecutionResponse {})
 }

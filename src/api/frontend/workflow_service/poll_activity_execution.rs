@@ -22,7 +22,9 @@ pub async fn handle(
         ..DescribeActivityExecutionRequest::default()
     };
     // This validates the request and resolves an empty run id to the current run.
-    let now = frontend.describe_standalone(&entity, describe.clone(), call.work_deadline()).await?;
+    let now = frontend
+        .describe_standalone(&entity, describe.clone(), call.work_deadline())
+        .await?;
     if now.outcome.is_some() {
         return Ok(response(now));
     }
@@ -35,7 +37,9 @@ pub async fn handle(
         return Ok(PollActivityExecutionResponse::default());
     }
     describe.run_id = now.run_id;
-    let closed = frontend.describe_standalone(&entity, describe, call.work_deadline()).await?;
+    let closed = frontend
+        .describe_standalone(&entity, describe, call.work_deadline())
+        .await?;
     Ok(response(closed))
 }
 
@@ -52,7 +56,13 @@ fn response(closed: DescribeActivityExecutionResponse) -> PollActivityExecutionR
 /// Returns the response for a caller whose activity was deleted while it waited.
 fn deleted(run_id: String) -> PollActivityExecutionResponse {
     let failure = standalone::deleted("Delete activity execution");
-    let outcome =
-        ActivityExecutionOutcome { value: Some(Value::Failure(failure)), ..ActivityExecutionOutcome::default() };
-    PollActivityExecutionResponse { run_id, outcome: Some(outcome), ..PollActivityExecutionResponse::default() }
+    let outcome = ActivityExecutionOutcome {
+        value: Some(Value::Failure(failure)),
+        ..ActivityExecutionOutcome::default()
+    };
+    PollActivityExecutionResponse {
+        run_id,
+        outcome: Some(outcome),
+        ..PollActivityExecutionResponse::default()
+    }
 }

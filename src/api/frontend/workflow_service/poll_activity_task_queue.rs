@@ -29,17 +29,30 @@ pub async fn handle(
             version: request.worker_version_capabilities,
             deployment: request.deployment_options,
             worker_instance_key: request.worker_instance_key,
-            tasks_per_second_max: request.task_queue_metadata.and_then(|metadata| metadata.max_tasks_per_second),
+            tasks_per_second_max: request
+                .task_queue_metadata
+                .and_then(|metadata| metadata.max_tasks_per_second),
         },
     )?;
     waiting.poll.control_queue = control_queue;
-    waiting.poll.sends_heartbeats =
-        frontend.workers().has_heartbeat(&waiting.namespace.record.id, &waiting.poll.worker_instance_key);
+    waiting.poll.sends_heartbeats = frontend
+        .workers()
+        .has_heartbeat(&waiting.namespace.record.id, &waiting.poll.worker_instance_key);
     // Brokers keep the poll, and a client chooses its headers.
     let short = |text: &str| text.chars().take(SDK_CHARS_MAX).collect();
     let (sdk_name, sdk_version) = (short(&call.client_name), short(&call.client_version));
-    waiting.poll.worker = Some(ActivityWorker { sdk_name, sdk_version, principal: None }.into());
+    waiting.poll.worker = Some(
+        ActivityWorker {
+            sdk_name,
+            sdk_version,
+            principal: None,
+        }
+        .into(),
+    );
     frontend.register_poller(&waiting, TaskKind::Activity).await?;
-    let task = frontend.dispatcher().poll_activity_task(&waiting.namespace.record, waiting.poll, waiting.until).await?;
+    let task = frontend
+        .dispatcher()
+        .poll_activity_task(&waiting.namespace.record, waiting.poll, waiting.until)
+        .await?;
     Ok(task.unwrap_or_default())
 }

@@ -28,7 +28,9 @@ pub async fn handle(
         ..DescribeNexusOperationExecutionRequest::default()
     };
     loop {
-        let now = frontend.describe_operation(&entity, describe.clone(), call.work_deadline()).await?;
+        let now = frontend
+            .describe_operation(&entity, describe.clone(), call.work_deadline())
+            .await?;
         // An empty run id means the run that was current at first.
         describe.run_id.clone_from(&now.run_id);
         let transitions = now.info.as_ref().map_or(0, |info| info.state_transition_count);

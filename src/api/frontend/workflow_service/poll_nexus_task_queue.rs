@@ -15,7 +15,10 @@ pub async fn handle(
     request: PollNexusTaskQueueRequest,
 ) -> Result<PollNexusTaskQueueResponse> {
     // A control queue belongs to one process, so its commands are not routed by version.
-    let is_control = request.task_queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::WorkerCommands);
+    let is_control = request
+        .task_queue
+        .as_ref()
+        .is_some_and(|queue| queue.kind() == TaskQueueKind::WorkerCommands);
     let waiting = frontend.accept_poll(
         &call,
         PollFields {
@@ -33,6 +36,9 @@ pub async fn handle(
     // A failure to record the heartbeats must not fail the poll.
     drop(frontend.record_workers(namespace, request.worker_heartbeat));
     frontend.register_poller(&waiting, TaskKind::Nexus).await?;
-    let task = frontend.dispatcher().poll_nexus_task(namespace, waiting.poll, waiting.until).await?;
+    let task = frontend
+        .dispatcher()
+        .poll_nexus_task(namespace, waiting.poll, waiting.until)
+        .await?;
     Ok(task.unwrap_or_default())
 }

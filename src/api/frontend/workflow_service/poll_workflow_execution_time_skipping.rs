@@ -36,7 +36,10 @@ pub async fn handle(
     let mut first_target = None;
     loop {
         let workflow_execution = Some(execution.clone());
-        let read = PollWorkflowExecutionTimeSkippingRequest { workflow_execution, ..request.clone() };
+        let read = PollWorkflowExecutionTimeSkippingRequest {
+            workflow_execution,
+            ..request.clone()
+        };
         let state = frontend.router().call(&entity, read, call.work_deadline()).await?;
         let target = *first_target.get_or_insert(state.info.as_ref().and_then(|info| info.target_time));
         let timed_out = Instant::now() >= until || frontend.is_draining();
@@ -50,8 +53,18 @@ pub async fn handle(
         }
         if state.running {
             execution.run_id = state.run_id;
-            let head = HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() };
-            frontend.end(&entity, head, Some(state.next_event_id), until.min(Instant::now() + READ_INTERVAL)).await?;
+            let head = HistoryHead {
+                execution: Some(execution.clone()),
+                ..HistoryHead::default()
+            };
+            frontend
+                .end(
+                    &entity,
+                    head,
+                    Some(state.next_event_id),
+                    until.min(Instant::now() + READ_INTERVAL),
+                )
+                .await?;
         } else {
             execution.run_id = state.successor_run_id;
         }

@@ -23,6 +23,12 @@ pub async fn handle(
     let _permit = frontend.acquire_wait_permit(&request.namespace)?;
     let poll = |request| frontend.workflows().poll_update(&entity, request, call.work_deadline());
     frontend
-        .wait_for_update(&call, request, poll, |request| request.wait_policy = no_wait(), std::future::pending())
+        .wait_for_update(
+            &call,
+            request,
+            poll,
+            |request| request.wait_policy = no_wait(),
+            std::future::pending(),
+        )
         .await
 }

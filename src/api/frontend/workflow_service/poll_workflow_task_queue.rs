@@ -34,6 +34,9 @@ pub async fn handle(
         return Err(reply::invalid_argument(message));
     }
     frontend.register_poller(&waiting, TaskKind::Workflow).await?;
-    let task = frontend.dispatcher().poll_workflow_task(namespace, waiting.poll, waiting.until).await?;
+    let task = frontend
+        .dispatcher()
+        .poll_workflow_task(namespace, waiting.poll, waiting.until)
+        .await?;
     Ok(task.unwrap_or_default())
 }

@@ -13,6 +13,10 @@ pub async fn handle(
     request: RecordActivityTaskHeartbeatRequest,
 ) -> Result<RecordActivityTaskHeartbeatResponse> {
     let (entity, activity) = frontend.activity_by_token(&request.task_token, &request.namespace)?;
-    let input = HeartbeatActivity { activity: Some(activity), details: request.details, identity: request.identity };
+    let input = HeartbeatActivity {
+        activity: Some(activity),
+        details: request.details,
+        identity: request.identity,
+    };
     frontend.router().call(&entity, input, call.work_deadline()).await
 }

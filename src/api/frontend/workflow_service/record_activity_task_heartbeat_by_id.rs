@@ -12,9 +12,17 @@ pub async fn handle(
     call: Call,
     request: RecordActivityTaskHeartbeatByIdRequest,
 ) -> Result<RecordActivityTaskHeartbeatByIdResponse> {
-    let (entity, activity) =
-        frontend.activity_by_id(&request.namespace, &request.workflow_id, request.run_id, request.activity_id)?;
-    let input = HeartbeatActivity { activity: Some(activity), details: request.details, identity: request.identity };
+    let (entity, activity) = frontend.activity_by_id(
+        &request.namespace,
+        &request.workflow_id,
+        request.run_id,
+        request.activity_id,
+    )?;
+    let input = HeartbeatActivity {
+        activity: Some(activity),
+        details: request.details,
+        identity: request.identity,
+    };
     let response = frontend.router().call(&entity, input, call.work_deadline()).await?;
     Ok(RecordActivityTaskHeartbeatByIdResponse {
         cancel_requested: response.cancel_requested,

@@ -17,7 +17,9 @@ pub async fn handle(
 ) -> Result<RegisterNamespaceResponse> {
     namespaces::check_name(&request.namespace, &frontend.settings().core)?;
     if request.is_global_namespace {
-        return Err(reply::invalid_argument("Cannot register global namespace when not enabled"));
+        return Err(reply::invalid_argument(
+            "Cannot register global namespace when not enabled",
+        ));
     }
     let retention = namespaces::check_retention(request.workflow_execution_retention_period, &frontend.settings())?;
     if frontend.meta().namespace(&request.namespace).is_some() {
@@ -41,7 +43,12 @@ pub async fn handle(
         ..record::Namespace::default()
     };
     frontend.add_data(&mut namespace, request.data)?;
-    frontend.set_archival(&mut namespace, archival, call.work_deadline()).await?;
-    frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.work_deadline()).await?;
+    frontend
+        .set_archival(&mut namespace, archival, call.work_deadline())
+        .await?;
+    frontend
+        .metadata()
+        .call(meta_call::Kind::PutNamespace(namespace), call.work_deadline())
+        .await?;
     Ok(RegisterNamespaceResponse {})
 }

@@ -14,9 +14,23 @@ pub async fn handle(
     mut request: ResetActivityExecutionRequest,
 ) -> Result<ResetActivityExecutionResponse> {
     frontend.fill_id(&mut request.request_id);
-    let ResetActivityExecutionRequest { namespace, workflow_id, activity_id, run_id, request_id, identity, .. } =
-        &request;
-    let command = ActivityCommand { activity_id, run_id, request_id, identity, reason: "", jitter: request.jitter };
+    let ResetActivityExecutionRequest {
+        namespace,
+        workflow_id,
+        activity_id,
+        run_id,
+        request_id,
+        identity,
+        ..
+    } = &request;
+    let command = ActivityCommand {
+        activity_id,
+        run_id,
+        request_id,
+        identity,
+        reason: "",
+        jitter: request.jitter,
+    };
     let CommandTarget { entity, .. } = frontend.command_target(namespace, workflow_id, command)?;
     frontend.router().call(&entity, request, call.work_deadline()).await?;
     Ok(ResetActivityExecutionResponse {})

@@ -28,20 +28,34 @@ pub async fn handle(
     let reapply_type = request.reset_reapply_type;
     if ResetReapplyType::try_from(reapply_type).is_err() {
         // This deliberately differs from Temporal, which reports INTERNAL here. SDKs would retry that error.
-        return Err(reply::invalid_argument(format!("unknown reset reapply type: {reapply_type}")));
+        return Err(reply::invalid_argument(format!(
+            "unknown reset reapply type: {reapply_type}"
+        )));
     }
     frontend.check_time_skipping_after_reset(&request.namespace, &request.post_reset_operations)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     let pinned_to = request.post_reset_operations.iter().rev().find_map(|operation| {
-        let Some(Variant::UpdateWorkflowOptions(update)) = &operation.variant else { return None };
+        let Some(Variant::UpdateWorkflowOptions(update)) = &operation.variant else {
+            return None;
+        };
         let requested = update.workflow_execution_options.as_ref()?.versioning_override.as_ref();
         frontend.version_to_reactivate(&namespace.record, requested)
     });
-    let is_cluster_writer = call.claims.as_ref().is_some_and(|it| it.system.with_included().contains(Roles::WRITE));
+    let is_cluster_writer = call
+        .claims
+        .as_ref()
+        .is_some_and(|it| it.system.with_included().contains(Roles::WRITE));
     let may_cross_namespaces = is_cluster_writer || !frontend.guard().is_enforcing();
     let settings = frontend.settings_of(&request.namespace);
-    let reset = Reset { request: Some(request), may_cross_namespaces, ..Reset::default() };
-    let response = frontend.workflows().reset_workflow(&entity, reset, settings, call.work_deadline()).await?;
+    let reset = Reset {
+        request: Some(request),
+        may_cross_namespaces,
+        ..Reset::default()
+    };
+    let response = frontend
+        .workflows()
+        .reset_workflow(&entity, reset, settings, call.work_deadline())
+        .await?;
     frontend.reactivate(&namespace.record, pinned_to).await;
     Ok(response)
 }

@@ -14,7 +14,11 @@ pub async fn handle(
 ) -> Result<RespondActivityTaskCanceledResponse> {
     let (entity, activity) = frontend.activity_by_token(&request.task_token, &request.namespace)?;
     check::identity(&request.identity, &frontend.settings().core)?;
-    let input = CancelActivity { activity: Some(activity), details: request.details, identity: request.identity };
+    let input = CancelActivity {
+        activity: Some(activity),
+        details: request.details,
+        identity: request.identity,
+    };
     frontend.router().call(&entity, input, call.work_deadline()).await?;
     Ok(RespondActivityTaskCanceledResponse {})
 }

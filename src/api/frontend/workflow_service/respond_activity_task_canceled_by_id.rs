@@ -12,10 +12,18 @@ pub async fn handle(
     call: Call,
     request: RespondActivityTaskCanceledByIdRequest,
 ) -> Result<RespondActivityTaskCanceledByIdResponse> {
-    let (entity, activity) =
-        frontend.activity_by_id(&request.namespace, &request.workflow_id, request.run_id, request.activity_id)?;
+    let (entity, activity) = frontend.activity_by_id(
+        &request.namespace,
+        &request.workflow_id,
+        request.run_id,
+        request.activity_id,
+    )?;
     check::identity(&request.identity, &frontend.settings().core)?;
-    let input = CancelActivity { activity: Some(activity), details: request.details, identity: request.identity };
+    let input = CancelActivity {
+        activity: Some(activity),
+        details: request.details,
+        identity: request.identity,
+    };
     frontend.router().call(&entity, input, call.work_deadline()).await?;
     Ok(RespondActivityTaskCanceledByIdResponse {})
 }

@@ -12,8 +12,12 @@ pub async fn handle(
     call: Call,
     request: RespondActivityTaskCompletedByIdRequest,
 ) -> Result<RespondActivityTaskCompletedByIdResponse> {
-    let (entity, activity) =
-        frontend.activity_by_id(&request.namespace, &request.workflow_id, request.run_id, request.activity_id)?;
+    let (entity, activity) = frontend.activity_by_id(
+        &request.namespace,
+        &request.workflow_id,
+        request.run_id,
+        request.activity_id,
+    )?;
     check::identity(&request.identity, &frontend.settings().core)?;
     let input = CompleteActivity {
         activity: Some(activity),

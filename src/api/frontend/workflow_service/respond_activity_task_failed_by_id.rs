@@ -12,8 +12,12 @@ pub async fn handle(
     call: Call,
     request: RespondActivityTaskFailedByIdRequest,
 ) -> Result<RespondActivityTaskFailedByIdResponse> {
-    let (entity, activity) =
-        frontend.activity_by_id(&request.namespace, &request.workflow_id, request.run_id, request.activity_id)?;
+    let (entity, activity) = frontend.activity_by_id(
+        &request.namespace,
+        &request.workflow_id,
+        request.run_id,
+        request.activity_id,
+    )?;
     check::identity(&request.identity, &frontend.settings().core)?;
     let input = FailActivity {
         activity: Some(activity),
@@ -23,5 +27,7 @@ pub async fn handle(
         worker_version: None,
     };
     let response = frontend.router().call(&entity, input, call.work_deadline()).await?;
-    Ok(RespondActivityTaskFailedByIdResponse { failures: response.failures })
+    Ok(RespondActivityTaskFailedByIdResponse {
+        failures: response.failures,
+    })
 }

@@ -25,7 +25,10 @@ pub async fn handle(
     if let Some(response::Variant::StartOperation(started)) = &response.variant {
         check_start(started.variant.as_ref(), &frontend.settings_of(&namespace.record.name))?;
     }
-    frontend.dispatcher().respond_nexus_task(token, Outcome::Response(response), call.work_deadline()).await?;
+    frontend
+        .dispatcher()
+        .respond_nexus_task(token, Outcome::Response(response), call.work_deadline())
+        .await?;
     Ok(RespondNexusTaskCompletedResponse {})
 }
 

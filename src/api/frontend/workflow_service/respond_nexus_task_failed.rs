@@ -18,7 +18,10 @@ pub async fn handle(
 ) -> Result<RespondNexusTaskFailedResponse> {
     let token: NexusTaskToken = frontend.open_task(&request.task_token, &request.namespace)?;
     frontend.token_namespace(&token.namespace_id, &request.namespace)?;
-    frontend.dispatcher().respond_nexus_task(token, outcome(request)?, call.work_deadline()).await?;
+    frontend
+        .dispatcher()
+        .respond_nexus_task(token, outcome(request)?, call.work_deadline())
+        .await?;
     Ok(RespondNexusTaskFailedResponse {})
 }
 
@@ -29,8 +32,13 @@ fn outcome(request: RespondNexusTaskFailedRequest) -> Result<Outcome> {
     if let Some(failure) = &request.failure
         && !matches!(failure.failure_info, Some(FailureInfo::NexusHandlerFailureInfo(_)))
     {
-        return Err(invalid_argument("request Failure must contain error or failure with NexusHandlerFailureInfo"));
+        return Err(invalid_argument(
+            "request Failure must contain error or failure with NexusHandlerFailureInfo",
+        ));
     }
-    let outcome = request.error.map(Outcome::Error).or(request.failure.map(Outcome::Failure));
+    let outcome = request
+        .error
+        .map(Outcome::Error)
+        .or(request.failure.map(Outcome::Failure));
     outcome.ok_or_else(|| invalid_argument("request must contain error or failure"))
 }

@@ -24,6 +24,9 @@ pub async fn handle(
             ..RespondQueryTaskCompletedRequest::default()
         };
     }
-    frontend.dispatcher().respond_query(token, request, call.work_deadline()).await?;
+    frontend
+        .dispatcher()
+        .respond_query(token, request, call.work_deadline())
+        .await?;
     Ok(RespondQueryTaskCompletedResponse {})
 }

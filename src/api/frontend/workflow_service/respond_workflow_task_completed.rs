@@ -20,8 +20,14 @@ pub async fn handle(
     let mut token = frontend.open_workflow_task(&request.task_token, &request.namespace)?;
     let namespace = frontend.token_namespace(&token.namespace_id, &request.namespace)?;
     check::identity(&request.identity, &frontend.settings().core)?;
-    let build = request.worker_version_stamp.as_ref().map(|stamp| (stamp.build_id.as_str(), stamp.use_versioning));
-    let sticky = request.sticky_attributes.as_ref().and_then(|sticky| sticky.worker_task_queue.as_ref());
+    let build = request
+        .worker_version_stamp
+        .as_ref()
+        .map(|stamp| (stamp.build_id.as_str(), stamp.use_versioning));
+    let sticky = request
+        .sticky_attributes
+        .as_ref()
+        .and_then(|sticky| sticky.worker_task_queue.as_ref());
     check::versioning(build, request.deployment_options.as_ref(), sticky, &frontend.settings())?;
     // The queue name becomes part of its tasks' storage keys, whose length is limited.
     let sticky_name = sticky.map_or("", |queue| &queue.name);
@@ -38,7 +44,10 @@ pub async fn handle(
         request.commands.iter_mut().for_each(without_eager_start);
     }
     // The shard takes an instance key to mean that the worker's heartbeats will show its eager activities.
-    if !frontend.workers().has_heartbeat(&namespace.record.id, &request.worker_instance_key) {
+    if !frontend
+        .workers()
+        .has_heartbeat(&namespace.record.id, &request.worker_instance_key)
+    {
         request.worker_instance_key.clear();
     }
     check::annotate_types_in_commands(&mut request.commands, &namespace.record, &frontend.meta());
@@ -50,7 +59,10 @@ pub async fn handle(
     // Drop the encoded token, because the shard receives the decoded one.
     request.task_token = Bytes::new();
     let entity = entity_id(&namespace.record, &token.workflow_id);
-    frontend.dispatcher().complete_workflow_task(&entity, token, request, call.work_deadline()).await
+    frontend
+        .dispatcher()
+        .complete_workflow_task(&entity, token, request, call.work_deadline())
+        .await
 }
 
 fn without_eager_start(command: &mut Command) {

@@ -19,7 +19,10 @@ pub async fn handle(
     // Drop the encoded token, because the shard receives the decoded one.
     request.task_token = Bytes::new();
     let entity = entity_id(&namespace.record, &token.workflow_id);
-    let input = FailWorkflowTask { token: Some(token), request: Some(request.into()) };
+    let input = FailWorkflowTask {
+        token: Some(token),
+        request: Some(request.into()),
+    };
     frontend.router().call(&entity, input, call.work_deadline()).await?;
     Ok(RespondWorkflowTaskFailedResponse {})
 }

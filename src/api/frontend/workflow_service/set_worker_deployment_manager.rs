@@ -31,8 +31,13 @@ pub async fn handle(
         conflict_token: request.conflict_token,
         ..deployment_change(request.deployment_name, request.identity, Kind::SetManager(manager))
     };
-    let changed = frontend.change_deployment(&namespace.record, change, call.work_deadline()).await?;
-    let (before, after) = changed.before.zip(changed.after).ok_or_else(errors::incomplete_metadata_reply)?;
+    let changed = frontend
+        .change_deployment(&namespace.record, change, call.work_deadline())
+        .await?;
+    let (before, after) = changed
+        .before
+        .zip(changed.after)
+        .ok_or_else(errors::incomplete_metadata_reply)?;
     Ok(SetWorkerDeploymentManagerResponse {
         conflict_token: conflict_token(&after),
         previous_manager_identity: before.manager_identity,

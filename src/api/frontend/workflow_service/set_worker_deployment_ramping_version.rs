@@ -15,7 +15,9 @@ pub async fn handle(
 ) -> Result<SetWorkerDeploymentRampingVersionResponse> {
     let namespace = frontend.deployment_namespace(&request.namespace)?;
     if !(0.0..=100.0).contains(&request.percentage) {
-        return Err(reply::invalid_argument("Percentage must be between 0 and 100 (inclusive)"));
+        return Err(reply::invalid_argument(
+            "Percentage must be between 0 and 100 (inclusive)",
+        ));
     }
     let request = RoutingRequest {
         target: routing_target(request.deployment_name, &request.version, request.build_id)?,

@@ -10,7 +10,12 @@ pub async fn handle(frontend: Frontend, _: Call, mut request: ShutdownWorkerRequ
     let namespace = frontend.namespace(&request.namespace)?;
     // A failure to record the heartbeat must not fail the shutdown.
     drop(frontend.record_workers(&namespace.record, request.worker_heartbeat.take().into_iter().collect()));
-    let names = [&request.worker_instance_key, &request.task_queue, &request.sticky_task_queue, &request.identity];
+    let names = [
+        &request.worker_instance_key,
+        &request.task_queue,
+        &request.sticky_task_queue,
+        &request.identity,
+    ];
     check_worker_names(names.iter().map(|name| name.len()).sum(), &frontend.settings().core)?;
     // If the server is configured not to end polls at shutdown, workers cancel their own polls. Some workers first keep
     // polling their sticky queue for a while, so that their cached workflows can finish.

@@ -18,8 +18,20 @@ pub async fn handle(
     let start = frontend.admit_start(&request.namespace, &call).await?;
     frontend.fill_id(&mut request.request_id);
     let (namespace, activity_id) = (request.namespace.clone(), request.activity_id.clone());
-    let response =
-        Start::finish(start, frontend.dispatcher().start_activity(&entity, request, call.work_deadline()).await)?;
-    let variant = link::Variant::Activity(link::Activity { namespace, activity_id, run_id: response.run_id.clone() });
-    Ok(StartActivityExecutionResponse { link: Some(Link { variant: Some(variant) }), ..response })
+    let response = Start::finish(
+        start,
+        frontend
+            .dispatcher()
+            .start_activity(&entity, request, call.work_deadline())
+            .await,
+    )?;
+    let variant = link::Variant::Activity(link::Activity {
+        namespace,
+        activity_id,
+        run_id: response.run_id.clone(),
+    });
+    Ok(StartActivityExecutionResponse {
+        link: Some(Link { variant: Some(variant) }),
+        ..response
+    })
 }

@@ -26,7 +26,9 @@ pub async fn handle(
     };
     if let Some(operation) = request.operation.as_ref().filter(|_| !is_supported) {
         let name = batch::request::operation_type(operation);
-        return Err(invalid_argument(format!("The operation type {name:?} is not supported for this namespace")));
+        return Err(invalid_argument(format!(
+            "The operation type {name:?} is not supported for this namespace"
+        )));
     }
     batch::request::check(&request)?;
     batch::request::merge_targets(&mut request);
@@ -38,15 +40,25 @@ pub async fn handle(
              (setting: frontend.MaxExecutionCountBatchOperationPerNamespace)"
         )));
     }
-    check_query(batch::plan::of(&request)?.as_ref().map_or(&request.visibility_query, |plan| &plan.query))?;
+    check_query(
+        batch::plan::of(&request)?
+            .as_ref()
+            .map_or(&request.visibility_query, |plan| &plan.query),
+    )?;
     check::workflow_id(&request.job_id, limits)?;
-    let open = frontend.count_by_query(&call, &request.namespace, batch::workflow::OPEN_JOBS).await?.count;
+    let open = frontend
+        .count_by_query(&call, &request.namespace, batch::workflow::OPEN_JOBS)
+        .await?
+        .count;
     if open >= limits.batch_jobs_max {
         return Err(errors::too_many_batches());
     }
     let entity = entity_id(&namespace.record, &request.job_id);
     let start = batch::workflow::start_request(&request, frontend.new_id());
-    frontend.dispatcher().start_workflow(&entity, start, call.work_deadline()).await?;
+    frontend
+        .dispatcher()
+        .start_workflow(&entity, start, call.work_deadline())
+        .await?;
     Ok(StartBatchOperationResponse {})
 }
 
@@ -81,6 +93,9 @@ mod tests {
         assert_eq!(check_query(""), Ok(()));
         assert_eq!(check_query("WorkflowType = 'T' AND NoSuchAttribute = 1"), Ok(()));
         let error = check_query("()").expect_err("the query is malformed").message;
-        assert!(error.starts_with("invalid visibility query: syntax error at position"), "{error}");
+        assert!(
+            error.starts_with("invalid visibility query: syntax error at position"),
+            "{error}"
+        );
     }
 }

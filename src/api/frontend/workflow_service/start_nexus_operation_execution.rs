@@ -16,5 +16,8 @@ pub async fn handle(
     frontend.check_accepts_starts(&request.namespace)?;
     let start = frontend.admit_start(&request.namespace, &call).await?;
     frontend.fill_id(&mut request.request_id);
-    Start::finish(start, frontend.router().call(&entity, request, call.work_deadline()).await)
+    Start::finish(
+        start,
+        frontend.router().call(&entity, request, call.work_deadline()).await,
+    )
 }

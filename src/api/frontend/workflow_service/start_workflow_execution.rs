@@ -23,8 +23,15 @@ pub async fn handle(
     check::annotate_types(request.search_attributes.as_mut(), &namespace.record);
     let entity = entity_id(&namespace.record, &request.workflow_id);
     let pinned_to = frontend.version_to_reactivate(&namespace.record, request.versioning_override.as_ref());
-    let response =
-        Start::finish(start, frontend.dispatcher().start_workflow(&entity, request, call.work_deadline()).await)?;
-    frontend.reactivate(&namespace.record, pinned_to.filter(|_| response.started)).await;
+    let response = Start::finish(
+        start,
+        frontend
+            .dispatcher()
+            .start_workflow(&entity, request, call.work_deadline())
+            .await,
+    )?;
+    frontend
+        .reactivate(&namespace.record, pinned_to.filter(|_| response.started))
+        .await;
     Ok(response)
 }

@@ -24,7 +24,14 @@ pub async fn handle(
         reason,
         ..
     } = &request;
-    let command = ActivityCommand { activity_id, run_id, request_id, identity, reason, jitter: request.jitter };
+    let command = ActivityCommand {
+        activity_id,
+        run_id,
+        request_id,
+        identity,
+        reason,
+        jitter: request.jitter,
+    };
     let CommandTarget { entity, .. } = frontend.command_target(namespace, workflow_id, command)?;
     frontend.router().call(&entity, request, call.work_deadline()).await?;
     Ok(UnpauseActivityExecutionResponse {})

@@ -15,12 +15,27 @@ pub async fn handle(
 ) -> Result<UpdateActivityExecutionOptionsResponse> {
     frontend.fill_id(&mut request.request_id);
     let UpdateActivityExecutionOptionsRequest {
-        namespace, workflow_id, activity_id, run_id, request_id, identity, ..
+        namespace,
+        workflow_id,
+        activity_id,
+        run_id,
+        request_id,
+        identity,
+        ..
     } = &request;
-    let command = ActivityCommand { activity_id, run_id, request_id, identity, reason: "", jitter: None };
+    let command = ActivityCommand {
+        activity_id,
+        run_id,
+        request_id,
+        identity,
+        reason: "",
+        jitter: None,
+    };
     let CommandTarget { entity, .. } = frontend.command_target(namespace, workflow_id, command)?;
     let settings = frontend.settings_of(namespace);
     check_options(&mut request, &settings.core)?;
     let response = frontend.router().call(&entity, request, call.work_deadline()).await?;
-    Ok(UpdateActivityExecutionOptionsResponse { activity_options: response.activity_options })
+    Ok(UpdateActivityExecutionOptionsResponse {
+        activity_options: response.activity_options,
+    })
 }

@@ -29,16 +29,22 @@ pub async fn handle(
     }
     let bad_binary = &request.delete_bad_binary;
     if !bad_binary.is_empty() && namespace.bad_binaries.remove(bad_binary).is_none() {
-        return Err(reply::invalid_argument(format!("Bad binary checksum {bad_binary} doesn't exists.")));
+        return Err(reply::invalid_argument(format!(
+            "Bad binary checksum {bad_binary} doesn't exists."
+        )));
     }
     check_replication(before, &request)?;
     if let Some(config) = &request.config {
         let history = Setting::new(config.history_archival_state(), &config.history_archival_uri);
         let visibility = Setting::new(config.visibility_archival_state(), &config.visibility_archival_uri);
-        frontend.set_archival(&mut namespace, [history, visibility], call.work_deadline()).await?;
+        frontend
+            .set_archival(&mut namespace, [history, visibility], call.work_deadline())
+            .await?;
     }
     if namespace != *before {
-        let call = frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.work_deadline());
+        let call = frontend
+            .metadata()
+            .call(meta_call::Kind::PutNamespace(namespace), call.work_deadline());
         namespace = call.await?.namespace.ok_or_else(errors::incomplete_metadata_reply)?;
     }
     let described = frontend.describe_namespace(&namespace);
@@ -95,13 +101,25 @@ fn update_info(namespace: &mut record::Namespace, info: UpdateNamespaceInfo, fro
 fn update_config(namespace: &mut record::Namespace, config: NamespaceConfig, frontend: &Frontend) -> Result<()> {
     let settings = frontend.settings_of(&namespace.name);
     if config.workflow_execution_retention_ttl.is_some() {
-        namespace.retention = Some(namespaces::check_retention(config.workflow_execution_retention_ttl, &settings)?);
+        namespace.retention = Some(namespaces::check_retention(
+            config.workflow_execution_retention_ttl,
+            &settings,
+        )?);
     }
     if let Some(bad) = config.bad_binaries {
         let created = Some(timestamp(frontend.wall()));
-        namespace.bad_binaries.extend(bad.binaries.into_iter().map(|(checksum, binary)| {
-            (checksum, record::BadBinary { reason: binary.reason, operator: binary.operator, created })
-        }));
+        namespace
+            .bad_binaries
+            .extend(bad.binaries.into_iter().map(|(checksum, binary)| {
+                (
+                    checksum,
+                    record::BadBinary {
+                        reason: binary.reason,
+                        operator: binary.operator,
+                        created,
+                    },
+                )
+            }));
         let max = settings.frontend.bad_binaries_max;
         if namespace.bad_binaries.len() > max {
             let message =
@@ -109,5 +127,8 @@ fn update_config(namespace: &mut record::Namespace, config: NamespaceConfig, fro
             return Err(reply::invalid_argument(message));
         }
     }
-    search_attributes::rename(&mut namespace.search_attributes, &config.custom_search_attribute_aliases)
+    search_attributes::rename(
+        &mut namespace.search_attributes,
+        &config.custom_search_attribute_aliases,
+    )
 }

@@ -24,6 +24,8 @@ pub async fn handle(
         request_id: frontend.request_id_or_new(request.request_id)?,
         ..version_change(version, request.identity, Kind::UpdateCompute(update))
     };
-    frontend.change_deployment(&namespace.record, change, call.work_deadline()).await?;
+    frontend
+        .change_deployment(&namespace.record, change, call.work_deadline())
+        .await?;
     Ok(UpdateWorkerDeploymentVersionComputeConfigResponse {})
 }

@@ -16,7 +16,13 @@ pub async fn handle(
     let (request, workflow_id) = prepare_update(&frontend, request)?;
     let entity = entity_id(&namespace.record, &workflow_id);
     let _permit = frontend.acquire_wait_permit(&request.namespace)?;
-    let update = |request| frontend.workflows().update_workflow(&entity, request, call.work_deadline());
+    let update = |request| {
+        frontend
+            .workflows()
+            .update_workflow(&entity, request, call.work_deadline())
+    };
     let watch = frontend.watch_update(&call, &entity, update_ref(&request), None);
-    frontend.wait_for_update(&call, request, update, |request| request.wait_policy = no_wait(), watch).await
+    frontend
+        .wait_for_update(&call, request, update, |request| request.wait_policy = no_wait(), watch)
+        .await
 }

@@ -16,8 +16,9 @@ pub async fn handle(
 ) -> Result<ValidateWorkerDeploymentVersionComputeConfigResponse> {
     let namespace = frontend.deployment_namespace(&request.namespace)?;
     let view = frontend.meta();
-    let version =
-        request.deployment_version.and_then(|version| view.deployment_version(&namespace.record.id, &version));
+    let version = request
+        .deployment_version
+        .and_then(|version| view.deployment_version(&namespace.record.id, &version));
     let before = version.and_then(|version| version.info.compute_config.as_ref());
     let update = UpdateCompute {
         upsert: request.compute_config_scaling_groups,

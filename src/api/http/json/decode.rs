@@ -62,7 +62,10 @@ pub(super) fn append_leaf(field: &FieldDescriptor, json: &str, out: &mut Vec<u8>
     let message = DynamicMessage::deserialize(field.parent_message().clone(), &mut deserializer).map_err(|error| {
         // The position in the error refers to `object`, which the client has not seen.
         let error = error.to_string();
-        error.rsplit_once(" at line ").map_or(error.as_str(), |(reason, _)| reason).to_owned()
+        error
+            .rsplit_once(" at line ")
+            .map_or(error.as_str(), |(reason, _)| reason)
+            .to_owned()
     })?;
     out.extend(prost::Message::encode_to_vec(&message));
     Ok(())
@@ -79,7 +82,10 @@ impl Decoder {
             PAYLOAD if self.has_shorthand => self.payload(message, json),
             PAYLOADS if self.has_shorthand && json.elements().is_some() => {
                 let mut out = Vec::new();
-                message.fields().try_for_each(|list| self.field(&list, json, &mut out)).map(|()| out)
+                message
+                    .fields()
+                    .try_for_each(|list| self.field(&list, json, &mut out))
+                    .map(|()| out)
             }
             _ => self.fields(message, json),
         };
@@ -88,7 +94,9 @@ impl Decoder {
     }
 
     fn fields(&mut self, message: &MessageDescriptor, json: Json<'_>) -> Result<Vec<u8>> {
-        let members = json.members().ok_or_else(|| format!("a {} must be an object", message.name()))?;
+        let members = json
+            .members()
+            .ok_or_else(|| format!("a {} must be an object", message.name()))?;
         let (mut out, mut seen) = (Vec::new(), Vec::<FieldDescriptor>::new());
         for (name, value) in members {
             let field = name.string().and_then(|name| field_named(message, &name));
@@ -102,7 +110,11 @@ impl Decoder {
             if let Some(oneof) = field.containing_oneof()
                 && oneof.fields().any(|other| seen.contains(&other))
             {
-                return Err(format!("error parsing {}, oneof {} is already set", name.text(), oneof.full_name()));
+                return Err(format!(
+                    "error parsing {}, oneof {} is already set",
+                    name.text(),
+                    oneof.full_name()
+                ));
             }
             self.field(&field, value, &mut out)?;
             seen.push(field);
@@ -155,7 +167,9 @@ impl Decoder {
 
     /// Returns the payload if `json` spells out its metadata and data. Any other value is shorthand.
     fn full_payload(&mut self, message: &MessageDescriptor, json: Json<'_>) -> Option<Payload> {
-        let has_data = json.members()?.any(|(name, value)| name.text() == "\"data\"" && !value.is_null());
+        let has_data = json
+            .members()?
+            .any(|(name, value)| name.text() == "\"data\"" && !value.is_null());
         let payload = Payload::decode(self.fields(message, json).ok()?.as_slice()).ok()?;
         let is_null = payload.metadata.get(ENCODING)? == NULL;
         (has_data || is_null).then_some(payload)
@@ -164,7 +178,10 @@ impl Decoder {
 
 fn shorthand_payload(json: Json<'_>) -> Result<Payload> {
     let payload = |metadata: &[(&str, &str)], data: String| Payload {
-        metadata: metadata.iter().map(|&(key, value)| (key.into(), Bytes::copy_from_slice(value.as_bytes()))).collect(),
+        metadata: metadata
+            .iter()
+            .map(|&(key, value)| (key.into(), Bytes::copy_from_slice(value.as_bytes())))
+            .collect(),
         data: data.into(),
         ..Payload::default()
     };
@@ -176,23 +193,34 @@ fn shorthand_payload(json: Json<'_>) -> Result<Payload> {
     let Some((_, message_type)) = members().find(|(name, _)| is_type(*name)) else {
         return Ok(payload(&[(ENCODING, PLAIN_JSON)], json.text().into()));
     };
-    let message_type = message_type.string().ok_or_else(|| format!("{MESSAGE_TYPE_MEMBER} must be a string"))?;
+    let message_type = message_type
+        .string()
+        .ok_or_else(|| format!("{MESSAGE_TYPE_MEMBER} must be a string"))?;
     let mut data = String::from("{");
     for (name, value) in members().filter(|(name, _)| !is_type(*name)) {
         let separator = if data.len() > 1 { "," } else { "" };
         data.extend([separator, name.text(), ":", value.text()]);
     }
     data.push('}');
-    Ok(payload(&[(ENCODING, PROTOBUF_JSON), (MESSAGE_TYPE, message_type.as_str())], data))
+    Ok(payload(
+        &[(ENCODING, PROTOBUF_JSON), (MESSAGE_TYPE, message_type.as_str())],
+        data,
+    ))
 }
 
 /// Looks up a value by the name that older Temporal releases used, such as `Sticky` for `TASK_QUEUE_KIND_STICKY`.
 fn camel_case_value(values: &EnumDescriptor, name: &str) -> Option<i32> {
     let wanted = format!("{}{name}", values.name()).replace('_', "");
-    let value = values.values().find(|value| value.name().replace('_', "").eq_ignore_ascii_case(&wanted));
+    let value = values
+        .values()
+        .find(|value| value.name().replace('_', "").eq_ignore_ascii_case(&wanted));
     value.map(|value| value.number())
 }
 
 fn invalid(field: &FieldDescriptor, reason: &str) -> String {
-    format!("invalid value for {}.{}: {reason}", field.parent_message().name(), field.json_name())
+    format!(
+        "invalid value for {}.{}: {reason}",
+        field.parent_message().name(),
+        field.json_name()
+    )
 }

@@ -45,7 +45,11 @@ struct Fields<'a> {
 /// # Errors
 /// `RESOURCE_EXHAUSTED` if memory is short, and `INTERNAL` if a value has no JSON form, such as a time after 9999.
 pub(in crate::http) fn encode(message: &MessageDescriptor, encoded: &[u8], format: Format) -> Result<Bytes> {
-    let mut output = Output { text: String::new(), input_bytes: encoded.len(), has_shorthand: format.has_shorthand };
+    let mut output = Output {
+        text: String::new(),
+        input_bytes: encoded.len(),
+        has_shorthand: format.has_shorthand,
+    };
     output.message(message, encoded)?;
     if format.is_pretty {
         let compact = std::mem::take(&mut output.text);
@@ -82,7 +86,10 @@ impl Output {
 
     fn any(&mut self, any: &MessageDescriptor, encoded: &[u8]) -> Result<()> {
         let Any { type_url, value } = Any::decode(encoded).map_err(failed)?;
-        let packed = type_url.rsplit('/').next().and_then(|name| any.parent_pool().get_message_by_name(name));
+        let packed = type_url
+            .rsplit('/')
+            .next()
+            .and_then(|name| any.parent_pool().get_message_by_name(name));
         self.push(&format!("{{\"@type\":{}", quoted(&type_url)))?;
         if let Some(packed) = packed {
             self.members(&packed, &value)?;
@@ -114,7 +121,9 @@ impl Output {
 
     fn name(&mut self, field: &FieldDescriptor) -> Result<()> {
         let start = if self.text.ends_with('{') { "\"" } else { ",\"" };
-        [start, field.json_name(), "\":"].into_iter().try_for_each(|part| self.push(part))
+        [start, field.json_name(), "\":"]
+            .into_iter()
+            .try_for_each(|part| self.push(part))
     }
 
     fn nested(&mut self, field: &FieldDescriptor, nested: &MessageDescriptor, contents: &[&[u8]]) -> Result<()> {
@@ -131,7 +140,11 @@ impl Output {
         let Fields { walked, leaves } = Fields::of(entry, encoded)?;
         let key = to_json(entry, &leaves, false)?;
         let key = members_by_name(&key)?.get("key").map_or("", |key| key.text());
-        self.push(&if key.starts_with('"') { format!("{key}:") } else { format!("\"{key}\":") })?;
+        self.push(&if key.starts_with('"') {
+            format!("{key}:")
+        } else {
+            format!("\"{key}\":")
+        })?;
         let value = entry.map_entry_value_field();
         let nested = walked_type(&value).ok_or_else(|| failed("a map value is not a message"))?;
         self.nested(&value, &nested, walked.get(&value.number()).map_or(&[], Vec::as_slice))
@@ -140,7 +153,9 @@ impl Output {
     /// Writes the entries of a map in the order of their keys, so that equal responses have equal bodies.
     fn sorted<'a>(&mut self, entries: impl Iterator<Item = (Json<'a>, Json<'a>)>) -> Result<()> {
         let entries: BTreeMap<&str, &str> = entries.map(|(key, value)| (key.text(), value.text())).collect();
-        self.enclose(["{", "}"], entries, |output, (key, value)| output.push(&format!("{key}:{value}")))
+        self.enclose(["{", "}"], entries, |output, (key, value)| {
+            output.push(&format!("{key}:{value}"))
+        })
     }
 
     /// Writes `json` with one value per line.
@@ -192,9 +207,15 @@ impl<'a> Fields<'a> {
         while !rest.is_empty() {
             let start = rest;
             let (number, content) = next_field(&mut rest).ok_or_else(|| failed("malformed protobuf"))?;
-            match content.filter(|_| message.get_field(number).is_some_and(|field| walked_type(&field).is_some())) {
+            match content.filter(|_| {
+                message
+                    .get_field(number)
+                    .is_some_and(|field| walked_type(&field).is_some())
+            }) {
                 Some(content) => fields.walked.entry(number).or_default().push(content),
-                None => fields.leaves.extend_from_slice(start.get(..start.len() - rest.len()).unwrap_or_default()),
+                None => fields
+                    .leaves
+                    .extend_from_slice(start.get(..start.len() - rest.len()).unwrap_or_default()),
             }
         }
         Ok(fields)
@@ -206,13 +227,19 @@ fn walked_type(field: &FieldDescriptor) -> Option<MessageDescriptor> {
     match nested_type(field) {
         Some(entry) if entry.is_map_entry() => walked_type(&entry.map_entry_value_field()).map(|_| entry),
         Some(message) => Some(message),
-        None => field.kind().as_message().filter(|message| message.full_name() == ANY).cloned(),
+        None => field
+            .kind()
+            .as_message()
+            .filter(|message| message.full_name() == ANY)
+            .cloned(),
     }
 }
 
 /// Returns the shorthand of an encoded payload, if it has one that loses no information.
 fn shorthand(encoded: &[u8]) -> Option<String> {
-    let payload = Payload::decode(encoded).ok().filter(|payload| payload.external_payloads.is_empty())?;
+    let payload = Payload::decode(encoded)
+        .ok()
+        .filter(|payload| payload.external_payloads.is_empty())?;
     let metadata = |key: &str| str::from_utf8(payload.metadata.get(key)?).ok();
     let json = || Json::parse(&payload.data).ok();
     match (metadata(ENCODING)?, payload.metadata.len()) {
@@ -221,7 +248,11 @@ fn shorthand(encoded: &[u8]) -> Option<String> {
         (PLAIN_JSON, 1) => Some(json()?.text().to_owned()),
         (PROTOBUF_JSON, 2) => {
             let mut text = format!("{{\"{MESSAGE_TYPE_MEMBER}\":{}", quoted(metadata(MESSAGE_TYPE)?));
-            text.extend(json()?.members()?.flat_map(|(name, value)| [",", name.text(), ":", value.text()]));
+            text.extend(
+                json()?
+                    .members()?
+                    .flat_map(|(name, value)| [",", name.text(), ":", value.text()]),
+            );
             text.push('}');
             Some(text)
         }
@@ -233,13 +264,17 @@ fn to_json(message: &MessageDescriptor, encoded: &[u8], skips_defaults: bool) ->
     let options = prost_reflect::SerializeOptions::new().skip_default_fields(skips_defaults);
     let mut serializer = serde_json::Serializer::new(Vec::new());
     let decoded = DynamicMessage::decode(message.clone(), encoded).map_err(failed)?;
-    decoded.serialize_with_options(&mut serializer, &options).map_err(failed)?;
+    decoded
+        .serialize_with_options(&mut serializer, &options)
+        .map_err(failed)?;
     Ok(serializer.into_inner())
 }
 
 fn members_by_name(object: &[u8]) -> Result<BTreeMap<&str, Json<'_>>> {
     let members = Json::parse(object).map_err(failed)?.members().into_iter().flatten();
-    Ok(members.map(|(name, value)| (name.text().trim_matches('"'), value)).collect())
+    Ok(members
+        .map(|(name, value)| (name.text().trim_matches('"'), value))
+        .collect())
 }
 
 fn quoted(text: &str) -> String {
@@ -247,5 +282,8 @@ fn quoted(text: &str) -> String {
 }
 
 fn failed(reason: impl Display) -> Rejection {
-    plain(code::INTERNAL, format!("the response cannot be written as JSON: {reason}"))
+    plain(
+        code::INTERNAL,
+        format!("the response cannot be written as JSON: {reason}"),
+    )
 }

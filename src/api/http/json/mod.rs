@@ -41,14 +41,23 @@ pub(crate) struct Format {
 }
 
 impl Format {
-    pub const DEFAULT: Self = Self { is_pretty: false, has_shorthand: true };
+    pub const DEFAULT: Self = Self {
+        is_pretty: false,
+        has_shorthand: true,
+    };
     /// Protobuf's canonical JSON, in which every payload is spelled out.
-    pub const CANONICAL: Self = Self { is_pretty: false, has_shorthand: false };
+    pub const CANONICAL: Self = Self {
+        is_pretty: false,
+        has_shorthand: false,
+    };
 
     /// Returns the variant that a media type selects, unless that is the default.
     pub fn named(media_type: &str) -> Option<Self> {
         [(true, true), (false, false), (true, false)]
-            .map(|(is_pretty, has_shorthand)| Self { is_pretty, has_shorthand })
+            .map(|(is_pretty, has_shorthand)| Self {
+                is_pretty,
+                has_shorthand,
+            })
             .into_iter()
             .find(|format| format.media_type() == media_type)
     }
@@ -72,7 +81,9 @@ pub(super) fn nested_type(field: &FieldDescriptor) -> Option<MessageDescriptor> 
 }
 
 fn field_named(message: &MessageDescriptor, name: &str) -> Option<FieldDescriptor> {
-    message.get_field_by_json_name(name).or_else(|| message.get_field_by_name(name))
+    message
+        .get_field_by_json_name(name)
+        .or_else(|| message.get_field_by_name(name))
 }
 
 /// Appends a length-delimited field to an encoded message.

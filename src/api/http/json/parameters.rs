@@ -26,7 +26,9 @@ pub(in crate::http) fn append_path(
     value: &str,
     out: &mut Vec<u8>,
 ) -> Result<()> {
-    let Some((parents, field)) = resolve(message, name)? else { return Ok(()) };
+    let Some((parents, field)) = resolve(message, name)? else {
+        return Ok(());
+    };
     let mut encoded = Vec::new();
     append_field(&field, value.as_bytes(), &mut encoded);
     out.extend(wrap(&parents, encoded));
@@ -53,13 +55,23 @@ pub(in crate::http) fn append_query(
             continue;
         };
         if values.len() > 1 && !field.is_list() {
-            return Err(format!("too many values for field {:?}: {}", field.name(), values.join(", ")));
+            return Err(format!(
+                "too many values for field {:?}: {}",
+                field.name(),
+                values.join(", ")
+            ));
         }
         let mut encoded = Vec::new();
         for value in &values {
-            to_json(&field, value).and_then(|json| append_leaf(&field, &json, &mut encoded)).map_err(|reason| {
-                format!("parsing {} {:?}: {reason}", if field.is_list() { "list" } else { "field" }, field.name())
-            })?;
+            to_json(&field, value)
+                .and_then(|json| append_leaf(&field, &json, &mut encoded))
+                .map_err(|reason| {
+                    format!(
+                        "parsing {} {:?}: {reason}",
+                        if field.is_list() { "list" } else { "field" },
+                        field.name()
+                    )
+                })?;
         }
         out.extend(wrap(&parents, encoded));
     }
@@ -70,7 +82,9 @@ pub(in crate::http) fn append_query(
 fn resolve(message: &MessageDescriptor, path: &str) -> Result<Option<(Vec<FieldDescriptor>, FieldDescriptor)>> {
     let (mut message, mut parents, mut rest) = (message.clone(), Vec::new(), path);
     while let Some((name, after)) = rest.split_once('.') {
-        let Some(field) = field_named(&message, name) else { return Ok(None) };
+        let Some(field) = field_named(&message, name) else {
+            return Ok(None);
+        };
         let is_singular = !field.is_list() && !field.is_map() && parents.len() < PATH_LENGTH_MAX;
         let nested = field.kind().as_message().filter(|_| is_singular).cloned();
         message = nested.ok_or_else(|| format!("invalid path: {name:?} is not a message"))?;
@@ -101,8 +115,12 @@ fn to_json(field: &FieldDescriptor, text: &str) -> Result<String> {
             _ => Err(format!("strconv.ParseBool: parsing {text:?}: invalid syntax")),
         },
         Kind::Enum(values) => {
-            let value = values.get_value_by_name(text).or_else(|| values.get_value(text.parse().ok()?));
-            value.map(|value| value.number().to_string()).ok_or_else(|| format!("{text:?} is not a valid value"))
+            let value = values
+                .get_value_by_name(text)
+                .or_else(|| values.get_value(text.parse().ok()?));
+            value
+                .map(|value| value.number().to_string())
+                .ok_or_else(|| format!("{text:?} is not a valid value"))
         }
         Kind::Int32 => integer::<i32>(text),
         Kind::Int64 => integer::<i64>(text),
@@ -115,7 +133,11 @@ fn to_json(field: &FieldDescriptor, text: &str) -> Result<String> {
 fn integer<N: FromStr<Err = ParseIntError> + ToString>(text: &str) -> Result<String> {
     text.parse::<N>().map(|number| number.to_string()).map_err(|error| {
         let is_overflow = matches!(error.kind(), IntErrorKind::PosOverflow | IntErrorKind::NegOverflow);
-        let reason = if is_overflow { "value out of range" } else { "invalid syntax" };
+        let reason = if is_overflow {
+            "value out of range"
+        } else {
+            "invalid syntax"
+        };
         format!("strconv.ParseInt: parsing {text:?}: {reason}")
     })
 }

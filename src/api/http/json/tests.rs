@@ -11,7 +11,9 @@ use prost_reflect::DynamicMessage;
 use super::*;
 
 fn descriptor<M: Name>() -> MessageDescriptor {
-    bristlecone_base::proto_json::pool().get_message_by_name(&M::full_name()).expect("a message of the API")
+    bristlecone_base::proto_json::pool()
+        .get_message_by_name(&M::full_name())
+        .expect("a message of the API")
 }
 
 fn read<M: Name + Default>(json: &str) -> Result<M, String> {
@@ -24,7 +26,11 @@ fn write<M: Name>(message: &M, format: Format) -> String {
 }
 
 fn payload(encoding: &'static str, data: &'static str) -> Payload {
-    Payload { metadata: [(ENCODING.into(), encoding.into())].into(), data: data.into(), ..Payload::default() }
+    Payload {
+        metadata: [(ENCODING.into(), encoding.into())].into(),
+        data: data.into(),
+        ..Payload::default()
+    }
 }
 
 #[test]
@@ -51,16 +57,28 @@ fn null_protobuf_and_spelled_out_payloads_are_recognized() {
     assert_eq!(write(&nulls, Format::DEFAULT), format!("[{null},{null}]"));
 
     let typed: Payload = read(r#"{"a":1, "_protoMessageType":"shop.Order", "b":[]}"#).expect("valid");
-    assert_eq!((&*typed.data, &*typed.metadata[MESSAGE_TYPE]), (&br#"{"a":1,"b":[]}"#[..], &b"shop.Order"[..]));
-    assert_eq!(write(&typed, Format::DEFAULT), r#"{"_protoMessageType":"shop.Order","a":1,"b":[]}"#);
+    assert_eq!(
+        (&*typed.data, &*typed.metadata[MESSAGE_TYPE]),
+        (&br#"{"a":1,"b":[]}"#[..], &b"shop.Order"[..])
+    );
+    assert_eq!(
+        write(&typed, Format::DEFAULT),
+        r#"{"_protoMessageType":"shop.Order","a":1,"b":[]}"#
+    );
     assert_eq!(read(&write(&typed, Format::CANONICAL)), Ok(typed));
     assert_eq!(write(&Payloads::default(), Format::DEFAULT), "[]");
 }
 
 #[test]
 fn a_payload_without_a_shorthand_is_spelled_out() {
-    for odd in [payload("binary/encrypted", "?"), payload(PLAIN_JSON, "{"), payload(PLAIN_JSON, "1,2")] {
-        let payloads = Payloads { payloads: vec![payload(PLAIN_JSON, "1"), odd] };
+    for odd in [
+        payload("binary/encrypted", "?"),
+        payload(PLAIN_JSON, "{"),
+        payload(PLAIN_JSON, "1,2"),
+    ] {
+        let payloads = Payloads {
+            payloads: vec![payload(PLAIN_JSON, "1"), odd],
+        };
         let json = write(&payloads, Format::DEFAULT);
         assert!(json.starts_with(r#"{"payloads":[1,{"metadata":{"encoding":"#), "{json}");
         assert_eq!(read(&json), Ok(payloads));
@@ -73,7 +91,13 @@ fn without_shorthand_the_json_is_canonical() {
         let message: M = read(json).expect("valid");
         let canonical = DynamicMessage::decode(descriptor::<M>(), &*message.encode_to_vec()).expect("valid");
         for is_pretty in [false, true] {
-            let written = write(&message, Format { is_pretty, ..Format::CANONICAL });
+            let written = write(
+                &message,
+                Format {
+                    is_pretty,
+                    ..Format::CANONICAL
+                },
+            );
             assert_eq!(written.contains('\n'), is_pretty);
             let parsed: serde_json::Value = serde_json::from_str(&written).expect("JSON");
             assert_eq!(parsed, serde_json::to_value(&canonical).expect("JSON"));
@@ -95,8 +119,14 @@ fn invalid_bodies_are_rejected_with_a_reason() {
         ("{} {}", "invalid JSON: trailing characters"),
         ("[]", "a SignalWorkflowExecutionRequest must be an object"),
         (r#"{"nope":1}"#, r#"unknown field "nope""#),
-        (r#"{"signalName":"a","signal_name":"b"}"#, r#"duplicate field "signal_name""#),
-        (r#"{"signalName":1}"#, "invalid value for SignalWorkflowExecutionRequest.signalName"),
+        (
+            r#"{"signalName":"a","signal_name":"b"}"#,
+            r#"duplicate field "signal_name""#,
+        ),
+        (
+            r#"{"signalName":1}"#,
+            "invalid value for SignalWorkflowExecutionRequest.signalName",
+        ),
         (r#"{"links":{}}"#, "expected an array"),
         (r#"{"links":[{"batchJob":{},"workflowEvent":{}}]}"#, "is already set"),
         (r#"{"input":[{"_protoMessageType":1}]}"#, "must be a string"),
@@ -110,11 +140,27 @@ fn invalid_bodies_are_rejected_with_a_reason() {
 fn small_bodies_cannot_take_much_memory_or_stack() {
     let many = format!("[{}0]", "0,".repeat(1_000));
     let error = decode(&descriptor::<Payloads>(), many.as_bytes(), true, 10_000).expect_err("too many");
-    assert_eq!(error, "the payloads of the request are too large (setting: limit.blobSize.error)");
+    assert_eq!(
+        error,
+        "the payloads of the request are too large (setting: limit.blobSize.error)"
+    );
     let causes = format!(r#"{{"failure":{}{{}}{}}}"#, r#"{"cause":"#.repeat(200), "}".repeat(200));
-    assert_eq!(read::<RespondActivityTaskFailedRequest>(&causes), Err("the request is nested too deeply".into()));
+    assert_eq!(
+        read::<RespondActivityTaskFailedRequest>(&causes),
+        Err("the request is nested too deeply".into())
+    );
     let deep: Payload = read(&format!("{}{}", "[".repeat(10_000), "]".repeat(10_000))).expect("only text");
-    assert!(write(&deep, Format { is_pretty: true, has_shorthand: true }).len() < 30_000);
+    assert!(
+        write(
+            &deep,
+            Format {
+                is_pretty: true,
+                has_shorthand: true
+            }
+        )
+        .len()
+            < 30_000
+    );
 }
 
 #[test]
@@ -132,9 +178,18 @@ fn parameters_set_nested_fields_and_the_path_wins() {
                        "nextPageToken":"++8=","historyEventFilterType":2}"#;
     assert_eq!(parse(query), read(expected));
     for (query, error) in [
-        ("maximumPageSize=x", r#"parsing field "maximum_page_size": strconv.ParseInt: parsing "x": invalid syntax"#),
-        ("historyEventFilterType=9", r#"parsing field "history_event_filter_type": "9" is not a valid value"#),
-        ("skipArchival=1&skipArchival=0", r#"too many values for field "skip_archival": 1, 0"#),
+        (
+            "maximumPageSize=x",
+            r#"parsing field "maximum_page_size": strconv.ParseInt: parsing "x": invalid syntax"#,
+        ),
+        (
+            "historyEventFilterType=9",
+            r#"parsing field "history_event_filter_type": "9" is not a valid value"#,
+        ),
+        (
+            "skipArchival=1&skipArchival=0",
+            r#"too many values for field "skip_archival": 1, 0"#,
+        ),
         ("execution.runId.x=1", r#"invalid path: "runId" is not a message"#),
     ] {
         assert_eq!(parse(query), Err(error.into()));

@@ -36,13 +36,28 @@ impl Round<'_> {
     /// Counts the parts of runs that an operator has deleted from the archive as archived, and returns the runs that
     /// are not delayed.
     pub(super) async fn skip_deleted(&self, mut candidates: Vec<Candidate>) -> Vec<Candidate> {
-        let (history, visibility) = (&self.namespace.history_archival_uri, &self.namespace.visibility_archival_uri);
+        let (history, visibility) = (
+            &self.namespace.history_archival_uri,
+            &self.namespace.visibility_archival_uri,
+        );
         if history == visibility {
             return self.skip_deleted_parts(history, self.wanted, candidates).await;
         }
         for (uri, parts) in [
-            (history, ArchiveParts { visibility: false, ..self.wanted }),
-            (visibility, ArchiveParts { history: false, ..self.wanted }),
+            (
+                history,
+                ArchiveParts {
+                    visibility: false,
+                    ..self.wanted
+                },
+            ),
+            (
+                visibility,
+                ArchiveParts {
+                    history: false,
+                    ..self.wanted
+                },
+            ),
         ] {
             candidates = self.skip_deleted_parts(uri, parts, candidates).await;
         }
@@ -53,7 +68,12 @@ impl Round<'_> {
     /// are left to the next sweep.
     pub(super) async fn may_purge(&self) -> bool {
         let metadata = &self.archiver.ctx.metadata;
-        let version = || metadata.view().namespace_by_id(&self.namespace.id).map(|entry| entry.record.version);
+        let version = || {
+            metadata
+                .view()
+                .namespace_by_id(&self.namespace.id)
+                .map(|entry| entry.record.version)
+        };
         self.wanted.any() && metadata.catch_up().await.is_ok() && version() == Some(self.namespace.version)
     }
 
@@ -62,7 +82,9 @@ impl Round<'_> {
             return Vec::new();
         };
         let archive = &archive;
-        let checks = stream::iter(candidates).map(|it| self.check_history(archive, it)).buffer_unordered(UPLOADS_MAX);
+        let checks = stream::iter(candidates)
+            .map(|it| self.check_history(archive, it))
+            .buffer_unordered(UPLOADS_MAX);
         let (checked, losses): (Vec<_>, Vec<bool>) = checks.collect::<Vec<_>>().await.into_iter().flatten().unzip();
         let histories = losses.into_iter().map(u64::from).sum();
         if histories > 0 {
@@ -79,7 +101,10 @@ impl Round<'_> {
 
     /// Also returns whether the archive has lost the history.
     async fn check_history(&self, archive: &Archive, mut candidate: Candidate) -> Option<(Candidate, bool)> {
-        let _memory = self.archiver.reserve(&self.namespace.history_archival_uri, candidate.closed.history_bytes).await;
+        let _memory = self
+            .archiver
+            .reserve(&self.namespace.history_archival_uri, candidate.closed.history_bytes)
+            .await;
         if self.is_delayed() {
             self.delay(&candidate.run, "");
             return None;
@@ -97,7 +122,10 @@ impl Round<'_> {
         };
         let (archive, mut by_key) = (&archive, BTreeMap::<String, Vec<Candidate>>::new());
         for candidate in candidates {
-            by_key.entry(candidate.run.records_key.clone()).or_default().push(candidate);
+            by_key
+                .entry(candidate.run.records_key.clone())
+                .or_default()
+                .push(candidate);
         }
         let checks = stream::iter(by_key).map(|(key, runs)| self.check_object(archive, key, runs));
         checks.buffer_unordered(UPLOADS_MAX).concat().await
@@ -105,8 +133,15 @@ impl Round<'_> {
 
     /// Checks the records object that `candidates` were written to.
     async fn check_object(&self, archive: &Archive, key: String, mut candidates: Vec<Candidate>) -> Vec<Candidate> {
-        let _memory = self.archiver.reserve(&self.namespace.visibility_archival_uri, RECORDS_BYTES / 2).await;
-        match if self.is_delayed() { Ok(false) } else { archive.has_records_object(&key).await } {
+        let _memory = self
+            .archiver
+            .reserve(&self.namespace.visibility_archival_uri, RECORDS_BYTES / 2)
+            .await;
+        match if self.is_delayed() {
+            Ok(false)
+        } else {
+            archive.has_records_object(&key).await
+        } {
             Ok(is_intact) => {
                 for candidate in &mut candidates {
                     candidate.closed.archived.visibility = is_intact;
@@ -127,20 +162,31 @@ impl Round<'_> {
         let (suspects, mut others): (Vec<_>, Vec<_>) = candidates
             .into_iter()
             .partition(|it| (it.closed.is_expired || it.run.due < late) && lacks_part(it.closed.archived));
-        let Some(archive) = self.open(uri, &suspects).await else { return others };
+        let Some(archive) = self.open(uri, &suspects).await else {
+            return others;
+        };
         let archive = &archive;
         let check = |mut it: Candidate| async move {
             if self.is_delayed() {
                 self.delay(&it.run, "");
                 return None;
             }
-            if archive.is_deleted(&it.identity()).await.inspect_err(|error| self.delay(&it.run, error)).ok()? {
+            if archive
+                .is_deleted(&it.identity())
+                .await
+                .inspect_err(|error| self.delay(&it.run, error))
+                .ok()?
+            {
                 it.closed.archived.history |= parts.history;
                 it.closed.archived.visibility |= parts.visibility;
             }
             Some(it)
         };
-        let checked: Vec<_> = stream::iter(suspects).map(check).buffer_unordered(LOOKUPS_MAX).collect().await;
+        let checked: Vec<_> = stream::iter(suspects)
+            .map(check)
+            .buffer_unordered(LOOKUPS_MAX)
+            .collect()
+            .await;
         others.extend(checked.into_iter().flatten());
         others
     }

@@ -7,38 +7,86 @@ const NAMESPACE: &[&str] = &["namespace"];
 const STORE: &[&str] = &["operation", "scheme"];
 
 pub(super) const METRICS: &[Metric] = &[
-    gauge("backup_point_age_seconds", "The period whose writes a restore could lose now. 0 before the first backup."),
+    gauge(
+        "backup_point_age_seconds",
+        "The period whose writes a restore could lose now. 0 before the first backup.",
+    ),
     gauge("backup_overdue", "1 while the backup is overdue."),
     gauge("backup_scheduled", "1 if the cluster has a backup schedule."),
-    gauge("backup_failing", "1 while the latest attempt at a step of a backup has failed.").by(&["step"]),
-    gauge("backup_damaged", "1 while the newest restore point is damaged, and for a day after any damage was found."),
-    gauge("backup_shared", "1 for a day after a restore point of another copy of the cluster was found."),
-    gauge("backup_verification_age_seconds", "Time since the last verification finished. 0 before the first."),
+    gauge(
+        "backup_failing",
+        "1 while the latest attempt at a step of a backup has failed.",
+    )
+    .by(&["step"]),
+    gauge(
+        "backup_damaged",
+        "1 while the newest restore point is damaged, and for a day after any damage was found.",
+    ),
+    gauge(
+        "backup_shared",
+        "1 for a day after a restore point of another copy of the cluster was found.",
+    ),
+    gauge(
+        "backup_verification_age_seconds",
+        "Time since the last verification finished. 0 before the first.",
+    ),
     gauge("backup_verification_overdue", "1 while the verification is overdue."),
     counter("backup_points", "Restore points that were stored."),
     counter("backup_gaps", "Interruptions of continuous backup."),
-    counter("backup_failures", "Failed attempts at a step of a backup. A few are normal during an election.")
-        .by(&["step"])
-        .zeroed(&[&["point", "log", "check", "base", "access", "verify", "prune"]]),
-    histogram("backup_pause_seconds", Seconds, "Time for which a restore point held this node's writes."),
-    gauge("backup_unshipped_bytes", "Size of the log that this node keeps for the backup."),
-    counter("backup_stored_bytes", "Bytes that this node uploaded.").by(&["kind"]).zeroed(&[&["log", "base"]]),
-    gauge("archival_backlog_runs", "Runs that are due to be archived. Sum over all nodes.").by(NAMESPACE),
-    gauge("archival_oldest_age_seconds", "How long the oldest of those runs has been due.").by(NAMESPACE),
-    counter("retention_runs_expired", "Runs that were found past their retention, to be archived or purged.")
-        .by(NAMESPACE)
-        .on_first_use(),
-    gauge("retention_grace_seconds", "Time left until a shortened retention deletes runs. Absent if none is pending.")
-        .by(NAMESPACE)
-        .on_first_use(),
+    counter(
+        "backup_failures",
+        "Failed attempts at a step of a backup. A few are normal during an election.",
+    )
+    .by(&["step"])
+    .zeroed(&[&["point", "log", "check", "base", "access", "verify", "prune"]]),
+    histogram(
+        "backup_pause_seconds",
+        Seconds,
+        "Time for which a restore point held this node's writes.",
+    ),
+    gauge(
+        "backup_unshipped_bytes",
+        "Size of the log that this node keeps for the backup.",
+    ),
+    counter("backup_stored_bytes", "Bytes that this node uploaded.")
+        .by(&["kind"])
+        .zeroed(&[&["log", "base"]]),
+    gauge(
+        "archival_backlog_runs",
+        "Runs that are due to be archived. Sum over all nodes.",
+    )
+    .by(NAMESPACE),
+    gauge(
+        "archival_oldest_age_seconds",
+        "How long the oldest of those runs has been due.",
+    )
+    .by(NAMESPACE),
+    counter(
+        "retention_runs_expired",
+        "Runs that were found past their retention, to be archived or purged.",
+    )
+    .by(NAMESPACE)
+    .on_first_use(),
+    gauge(
+        "retention_grace_seconds",
+        "Time left until a shortened retention deletes runs. Absent if none is pending.",
+    )
+    .by(NAMESPACE)
+    .on_first_use(),
     counter("archival_runs", "Runs that were archived.").by(NAMESPACE),
     counter("archival_bytes", "Bytes that were uploaded to archives.").by(NAMESPACE),
-    counter("archival_histories_lost", "Archived histories that were missing or unreadable when their runs expired.")
-        .by(NAMESPACE),
+    counter(
+        "archival_histories_lost",
+        "Archived histories that were missing or unreadable when their runs expired.",
+    )
+    .by(NAMESPACE),
     counter("archival_failures", "Batches in which a run could not be archived.").by(NAMESPACE),
     counter("archive_reads", "Calls that read an archive.")
         .by(&["operation", "result"])
-        .zeroed(&[&["history", "list"], &["ok", "not_found", "unavailable", "corrupt", "rejected"]]),
+        .zeroed(&[
+            &["history", "list"],
+            &["ok", "not_found", "unavailable", "corrupt", "rejected"],
+        ]),
     counter(
         "migration_proxy_calls",
         "Calls of moving namespaces. The `event` is `forwarded` for each call to Temporal, `queued` for a wait in a \
@@ -46,30 +94,71 @@ pub(super) const METRICS: &[Metric] = &[
     )
     .by(&["event"])
     .on_first_use(),
-    gauge("migration_runs_total", "Runs that a migration or an export has to copy.").by(NAMESPACE).on_first_use(),
-    gauge("migration_runs_copied", "Runs that it has copied.").by(NAMESPACE).on_first_use(),
-    gauge("migration_backlog", "Workflow ids and schedules that wait to be copied.").by(NAMESPACE).on_first_use(),
-    gauge("migration_blocked", "1 while it fails, or has found something that cannot move.")
+    gauge(
+        "migration_runs_total",
+        "Runs that a migration or an export has to copy.",
+    )
+    .by(NAMESPACE)
+    .on_first_use(),
+    gauge("migration_runs_copied", "Runs that it has copied.")
         .by(NAMESPACE)
         .on_first_use(),
-    gauge("migration_paused", "1 while it makes the namespace's calls wait.").by(NAMESPACE).on_first_use(),
-    gauge("migration_late_writes", "1 for a day after a client wrote to Temporal although the cutover was done.")
+    gauge(
+        "migration_backlog",
+        "Workflow ids and schedules that wait to be copied.",
+    )
+    .by(NAMESPACE)
+    .on_first_use(),
+    gauge(
+        "migration_blocked",
+        "1 while it fails, or has found something that cannot move.",
+    )
+    .by(NAMESPACE)
+    .on_first_use(),
+    gauge("migration_paused", "1 while it makes the namespace's calls wait.")
         .by(NAMESPACE)
         .on_first_use(),
+    gauge(
+        "migration_late_writes",
+        "1 for a day after a client wrote to Temporal although the cutover was done.",
+    )
+    .by(NAMESPACE)
+    .on_first_use(),
     counter(
         "object_store_requests",
         "Calls to object stores, each counted once however often it was tried. The result is `ok`, `not_found`, \
          `unavailable`, `denied` or `invalid`.",
     )
     .by(&["operation", "result", "scheme"]),
-    histogram("object_store_latency", Seconds, "Seconds per call to an object store, including retries.").by(STORE),
-    counter("object_store_bytes", "Bytes that were written to and read from object stores.").by(STORE),
+    histogram(
+        "object_store_latency",
+        Seconds,
+        "Seconds per call to an object store, including retries.",
+    )
+    .by(STORE),
+    counter(
+        "object_store_bytes",
+        "Bytes that were written to and read from object stores.",
+    )
+    .by(STORE),
     gauge("repair_in_progress", "1 while this node is rebuilding its store."),
     gauge("repairs_recent", "This node's repairs in the last 24 hours."),
-    gauge("replica_check_disputed_groups", "Groups in which this node found a difference and no majority."),
-    counter("replica_check_differences_total", "Differences between replicas that this node found.")
-        .by(&["outcome"])
-        .zeroed(&[&["repair", "dispute"]]),
-    counter("replica_check_bytes_total", "Size of the rows that this node had compared."),
-    counter("replica_check_skipped_total", "Replicas that were left out of a comparison, and failed comparisons."),
+    gauge(
+        "replica_check_disputed_groups",
+        "Groups in which this node found a difference and no majority.",
+    ),
+    counter(
+        "replica_check_differences_total",
+        "Differences between replicas that this node found.",
+    )
+    .by(&["outcome"])
+    .zeroed(&[&["repair", "dispute"]]),
+    counter(
+        "replica_check_bytes_total",
+        "Size of the rows that this node had compared.",
+    ),
+    counter(
+        "replica_check_skipped_total",
+        "Replicas that were left out of a comparison, and failed comparisons.",
+    ),
 ];

@@ -8,52 +8,156 @@ const LIMIT: &[&str] = &["namespace", "task_queue"];
 const WORKFLOWS: &[&str] = &["namespace", "workflow_type"];
 
 pub(super) const METRICS: &[Metric] = &[
-    gauge("approximate_backlog_count", "Tasks that wait for a worker. Sum over all nodes.").by(QUEUE),
-    gauge("approximate_backlog_age_seconds", "Age of the oldest waiting task. Take the maximum over all nodes.")
-        .by(QUEUE),
+    gauge(
+        "approximate_backlog_count",
+        "Tasks that wait for a worker. Sum over all nodes.",
+    )
+    .by(QUEUE),
+    gauge(
+        "approximate_backlog_age_seconds",
+        "Age of the oldest waiting task. Take the maximum over all nodes.",
+    )
+    .by(QUEUE),
     counter("poll_success", "Polls that received a task.").by(QUEUE),
-    counter("poll_success_sync", "Polls that were already waiting when their task arrived.").by(QUEUE),
+    counter(
+        "poll_success_sync",
+        "Polls that were already waiting when their task arrived.",
+    )
+    .by(QUEUE),
     counter("poll_timeouts", "Polls that ended without a task.").by(QUEUE),
-    histogram("syncmatch_latency", Seconds, "Seconds from a task's creation to its start by a waiting poll.").by(QUEUE),
-    histogram("asyncmatch_latency", Seconds, "Seconds that a task spent in the backlog before its start.").by(QUEUE),
-    counter("no_poller_tasks", "Tasks that arrived on a queue that no worker has polled for two minutes.").by(QUEUE),
-    counter("sync_throttle_count", "Times that a rate limit kept a waiting poll from its task.").by(QUEUE),
+    histogram(
+        "syncmatch_latency",
+        Seconds,
+        "Seconds from a task's creation to its start by a waiting poll.",
+    )
+    .by(QUEUE),
+    histogram(
+        "asyncmatch_latency",
+        Seconds,
+        "Seconds that a task spent in the backlog before its start.",
+    )
+    .by(QUEUE),
+    counter(
+        "no_poller_tasks",
+        "Tasks that arrived on a queue that no worker has polled for two minutes.",
+    )
+    .by(QUEUE),
+    counter(
+        "sync_throttle_count",
+        "Times that a rate limit kept a waiting poll from its task.",
+    )
+    .by(QUEUE),
     gauge("parked_polls", "Polls of workers that are waiting on this node.").transient(),
     gauge("task_queues", "Task queues whose broker is on this node."),
-    counter("task_queue_offers_not_held", "Tasks that a broker could not hold, because the node was at a limit."),
+    counter(
+        "task_queue_offers_not_held",
+        "Tasks that a broker could not hold, because the node was at a limit.",
+    ),
     counter(
         "task_queue_offers_missed",
         "Times that a broker found that it lacked a shard's tasks, and asked for them.",
     ),
-    counter("task_queue_list_scans", "Times that a shard read its stored tasks to list task queues."),
-    counter("task_queue_evictions", "Idle task queues that were unloaded to make room."),
-    counter("task_queue_polls_rejected", "Polls that were rejected because too many were waiting."),
-    counter("task_queue_polls_withdrawn", "Polls that a broker returned to the node that holds them."),
-    counter("task_undos_failed", "Undelivered tasks that could not be put back, and wait for their timeout."),
-    counter("task_undos_not_retried", "Attempts to put a task back that were not retried, because too many were."),
-    counter("task_claims_misrouted", "Matches that a shard rejected because of the worker's version."),
-    counter("worker_commands_sent", "Activity cancellations that were sent to workers.")
-        .by(&["command_type", "outcome"])
-        .zeroed(&[&["cancel_activity"], &["success", "failed"]]),
-    gauge("concurrency_limit_max", "The queue's concurrency limit, or 0 if only its keys are limited.").by(LIMIT),
+    counter(
+        "task_queue_list_scans",
+        "Times that a shard read its stored tasks to list task queues.",
+    ),
+    counter(
+        "task_queue_evictions",
+        "Idle task queues that were unloaded to make room.",
+    ),
+    counter(
+        "task_queue_polls_rejected",
+        "Polls that were rejected because too many were waiting.",
+    ),
+    counter(
+        "task_queue_polls_withdrawn",
+        "Polls that a broker returned to the node that holds them.",
+    ),
+    counter(
+        "task_undos_failed",
+        "Undelivered tasks that could not be put back, and wait for their timeout.",
+    ),
+    counter(
+        "task_undos_not_retried",
+        "Attempts to put a task back that were not retried, because too many were.",
+    ),
+    counter(
+        "task_claims_misrouted",
+        "Matches that a shard rejected because of the worker's version.",
+    ),
+    counter(
+        "worker_commands_sent",
+        "Activity cancellations that were sent to workers.",
+    )
+    .by(&["command_type", "outcome"])
+    .zeroed(&[&["cancel_activity"], &["success", "failed"]]),
+    gauge(
+        "concurrency_limit_max",
+        "The queue's concurrency limit, or 0 if only its keys are limited.",
+    )
+    .by(LIMIT),
     gauge("concurrency_limit_running", "Permits in use.").by(LIMIT),
-    gauge("concurrency_limit_waiting", "Tasks of a limited queue that wait for dispatch.").by(LIMIT),
+    gauge(
+        "concurrency_limit_waiting",
+        "Tasks of a limited queue that wait for dispatch.",
+    )
+    .by(LIMIT),
     gauge("concurrency_limit_reached", "1 while the queue has no free permit.").by(LIMIT),
     gauge("concurrency_limit_keys_reached", "Keys that have no free permit.").by(LIMIT),
-    gauge("concurrency_limit_uncounted_shards", "Shards whose counts the broker is waiting for.").by(LIMIT),
-    counter("concurrency_limit_recalls", "Reads of waiting tasks from disk, because their fairness key has got room."),
-    counter("concurrency_limit_recounts", "Recounts after a failover, a lost message or a refused claim."),
-    counter("concurrency_limit_claims_refused", "Starts that a shard refused because the broker was out of date."),
-    gauge("workflow_limit_max", "The limit on running workflows, or 0 if only keys are limited.").by(WORKFLOWS),
+    gauge(
+        "concurrency_limit_uncounted_shards",
+        "Shards whose counts the broker is waiting for.",
+    )
+    .by(LIMIT),
+    counter(
+        "concurrency_limit_recalls",
+        "Reads of waiting tasks from disk, because their fairness key has got room.",
+    ),
+    counter(
+        "concurrency_limit_recounts",
+        "Recounts after a failover, a lost message or a refused claim.",
+    ),
+    counter(
+        "concurrency_limit_claims_refused",
+        "Starts that a shard refused because the broker was out of date.",
+    ),
+    gauge(
+        "workflow_limit_max",
+        "The limit on running workflows, or 0 if only keys are limited.",
+    )
+    .by(WORKFLOWS),
     gauge("workflow_limit_running", "Runs that count towards a workflow limit.").by(WORKFLOWS),
     gauge("workflow_limit_waiting", "Runs that wait for a workflow limit.").by(WORKFLOWS),
-    gauge("workflow_limit_keys_reached", "Fairness keys that are at their workflow limit.").by(WORKFLOWS),
-    gauge("workflow_limit_counting", "1 while no run may begin because runs are being counted.").by(WORKFLOWS),
-    counter("worker_deployment_polls_rejected", "Polls that could not register their task queue.")
-        .by(&["reason"])
-        .zeroed(&[&["limit", "unavailable"]]),
-    counter("worker_deployment_routing_changes", "Changes of a current version or a ramp."),
-    gauge("worker_deployments_propagating", "Deployments whose routing some shard may not use yet."),
-    gauge("worker_deployment_versions_draining", "Versions that are draining, as reported by the metadata leader."),
-    counter("worker_deployment_job_failures", "Failed attempts to propagate a routing or to check a version."),
+    gauge(
+        "workflow_limit_keys_reached",
+        "Fairness keys that are at their workflow limit.",
+    )
+    .by(WORKFLOWS),
+    gauge(
+        "workflow_limit_counting",
+        "1 while no run may begin because runs are being counted.",
+    )
+    .by(WORKFLOWS),
+    counter(
+        "worker_deployment_polls_rejected",
+        "Polls that could not register their task queue.",
+    )
+    .by(&["reason"])
+    .zeroed(&[&["limit", "unavailable"]]),
+    counter(
+        "worker_deployment_routing_changes",
+        "Changes of a current version or a ramp.",
+    ),
+    gauge(
+        "worker_deployments_propagating",
+        "Deployments whose routing some shard may not use yet.",
+    ),
+    gauge(
+        "worker_deployment_versions_draining",
+        "Versions that are draining, as reported by the metadata leader.",
+    ),
+    counter(
+        "worker_deployment_job_failures",
+        "Failed attempts to propagate a routing or to check a version.",
+    ),
 ];

@@ -29,17 +29,50 @@ mod workflows;
 
 /// All areas, in the order of the reference page.
 pub const AREAS: &[Area] = &[
-    Area { title: "Requests", metrics: requests::METRICS },
-    Area { title: "Workflows, activities and schedules", metrics: workflows::METRICS },
-    Area { title: "Task queues and workers", metrics: matching::METRICS },
-    Area { title: "Nexus and outbound calls", metrics: nexus::METRICS },
-    Area { title: "Shards", metrics: shards::METRICS },
-    Area { title: "Persistence and history tasks", metrics: persistence::METRICS },
-    Area { title: "Cluster", metrics: cluster::METRICS },
-    Area { title: "Memory, disk and connections", metrics: resources::METRICS },
-    Area { title: "Backups, archival and repair", metrics: data_protection::METRICS },
-    Area { title: "Security", metrics: security::METRICS },
-    Area { title: "Traces", metrics: traces::METRICS },
+    Area {
+        title: "Requests",
+        metrics: requests::METRICS,
+    },
+    Area {
+        title: "Workflows, activities and schedules",
+        metrics: workflows::METRICS,
+    },
+    Area {
+        title: "Task queues and workers",
+        metrics: matching::METRICS,
+    },
+    Area {
+        title: "Nexus and outbound calls",
+        metrics: nexus::METRICS,
+    },
+    Area {
+        title: "Shards",
+        metrics: shards::METRICS,
+    },
+    Area {
+        title: "Persistence and history tasks",
+        metrics: persistence::METRICS,
+    },
+    Area {
+        title: "Cluster",
+        metrics: cluster::METRICS,
+    },
+    Area {
+        title: "Memory, disk and connections",
+        metrics: resources::METRICS,
+    },
+    Area {
+        title: "Backups, archival and repair",
+        metrics: data_protection::METRICS,
+    },
+    Area {
+        title: "Security",
+        metrics: security::METRICS,
+    },
+    Area {
+        title: "Traces",
+        metrics: traces::METRICS,
+    },
 ];
 
 /// A group of related metrics.
@@ -116,13 +149,19 @@ impl Metric {
     /// Removes a series once a whole sampling round has passed in which it was not set and no handle to it was held.
     /// Metrics with a `namespace` label are always transient.
     pub const fn transient(self) -> Self {
-        Self { is_transient: true, ..self }
+        Self {
+            is_transient: true,
+            ..self
+        }
     }
 
     /// Marks a metric whose series appear only with a rare event or an optional feature, and cannot be listed in
     /// advance. `cluster-tests/monitoring` expects a series of every other metric.
     pub const fn on_first_use(self) -> Self {
-        Self { is_on_first_use: true, ..self }
+        Self {
+            is_on_first_use: true,
+            ..self
+        }
     }
 
     /// Returns the type that Prometheus sees.
@@ -137,7 +176,11 @@ impl Metric {
             let values = self.zeroed.get(index).copied().unwrap_or_default();
             let mut longer = Vec::new();
             for start in &all {
-                longer.extend(values.iter().map(|value| [start.as_slice(), &[(*label, *value)]].concat()));
+                longer.extend(
+                    values
+                        .iter()
+                        .map(|value| [start.as_slice(), &[(*label, *value)]].concat()),
+                );
             }
             all = longer;
         }
@@ -164,14 +207,16 @@ impl Buckets {
                 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0,
                 500.0, 1e3,
             ],
-            Self::FineSeconds => {
-                &[5e-5, 1e-4, 2e-4, 5e-4, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0]
-            }
+            Self::FineSeconds => &[
+                5e-5, 1e-4, 2e-4, 5e-4, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0,
+            ],
             Self::Bytes => &[
                 1024.0, 2048.0, 4096.0, 8192.0, 16384.0, 32768.0, 65536.0, 131072.0, 262144.0, 524288.0, 1048576.0,
                 2097152.0, 4194304.0, 8388608.0, 16777216.0,
             ],
-            Self::Count => &[1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1e3, 2e3, 5e3, 1e4, 2e4, 5e4, 1e5],
+            Self::Count => &[
+                1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1e3, 2e3, 5e3, 1e4, 2e4, 5e4, 1e5,
+            ],
         }
     }
 }
@@ -190,14 +235,23 @@ const fn counter(name: &'static str, help: &'static str) -> Metric {
 }
 
 const fn gauge(name: &'static str, help: &'static str) -> Metric {
-    Metric { kind: Kind::Gauge, ..counter(name, help) }
+    Metric {
+        kind: Kind::Gauge,
+        ..counter(name, help)
+    }
 }
 
 /// A total that the source sets with `gauge!`.
 const fn fractional_counter(name: &'static str, help: &'static str) -> Metric {
-    Metric { is_total: true, ..gauge(name, help) }
+    Metric {
+        is_total: true,
+        ..gauge(name, help)
+    }
 }
 
 const fn histogram(name: &'static str, buckets: Buckets, help: &'static str) -> Metric {
-    Metric { kind: Kind::Histogram(buckets), ..counter(name, help) }
+    Metric {
+        kind: Kind::Histogram(buckets),
+        ..counter(name, help)
+    }
 }

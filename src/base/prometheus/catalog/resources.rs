@@ -8,39 +8,102 @@ const ACCOUNT: &[&str] = &["account"];
 pub(super) const METRICS: &[Metric] = &[
     gauge("memory_resident_bytes", "Resident size of the process."),
     gauge("memory_budget_limit_bytes", "The node's memory limit."),
-    gauge("memory_budget_pressure", "1 while the resident size is close to the limit."),
+    gauge(
+        "memory_budget_pressure",
+        "1 while the resident size is close to the limit.",
+    ),
     gauge("memory_budget_capacity_bytes", "The account's share of the limit.").by(ACCOUNT),
     gauge("memory_budget_used_bytes", "Memory that is charged to the account.").by(ACCOUNT),
-    gauge("memory_budget_peak_bytes", "The most that has been charged to the account.").by(ACCOUNT),
+    gauge(
+        "memory_budget_peak_bytes",
+        "The most that has been charged to the account.",
+    )
+    .by(ACCOUNT),
     counter("memory_budget_rejections", "Charges that did not fit.").by(ACCOUNT),
-    counter("memory_budget_evictions", "Items that were dropped to make room.").by(ACCOUNT).on_first_use(),
-    gauge("storage_disk_bytes", "Size of the state store's files. `wal_disk_bytes` has that of the log."),
-    gauge("storage_free_bytes", "Free space on the data directory's disk."),
-    gauge("storage_hung_seconds", "For how long a write has been waiting for a hung disk. 0 if it does not hang."),
-    gauge("storage_capacity_bytes", "Size of the data directory's disk. 0 for an in-memory server."),
-    gauge("storage_memtable_bytes", "Memory that holds rows which RocksDB has not flushed yet."),
-    histogram("storage_flush_latency", Seconds, "Seconds per flush that the node requested, mostly to trim its log."),
-    gauge("storage_scrub_progress", "Share of the store that the current scrub has verified. 1 between scrubs.")
+    counter("memory_budget_evictions", "Items that were dropped to make room.")
+        .by(ACCOUNT)
         .on_first_use(),
+    gauge(
+        "storage_disk_bytes",
+        "Size of the state store's files. `wal_disk_bytes` has that of the log.",
+    ),
+    gauge("storage_free_bytes", "Free space on the data directory's disk."),
+    gauge(
+        "storage_hung_seconds",
+        "For how long a write has been waiting for a hung disk. 0 if it does not hang.",
+    ),
+    gauge(
+        "storage_capacity_bytes",
+        "Size of the data directory's disk. 0 for an in-memory server.",
+    ),
+    gauge(
+        "storage_memtable_bytes",
+        "Memory that holds rows which RocksDB has not flushed yet.",
+    ),
+    histogram(
+        "storage_flush_latency",
+        Seconds,
+        "Seconds per flush that the node requested, mostly to trim its log.",
+    ),
+    gauge(
+        "storage_scrub_progress",
+        "Share of the store that the current scrub has verified. 1 between scrubs.",
+    )
+    .on_first_use(),
     counter("storage_flushed_bytes", "Bytes that flushes wrote."),
     counter("storage_compacted_bytes", "Bytes that compactions wrote."),
-    gauge("storage_compaction_pending_bytes", "Estimated bytes that compactions still have to rewrite."),
-    gauge("storage_level0_files", "Files in level 0. Under load, up to 32 are normal. Writes are slowed at 64."),
-    gauge("storage_write_pressure", "Above 0, compactions are behind and starts are slowed. At 1, all writes are."),
-    counter("storage_starts_slowed", "Starts that waited or were rejected for that reason.").on_first_use(),
-    gauge("storage_write_stalled", "1 while RocksDB slows or stops writes, until flushes and compactions catch up."),
-    fractional_counter("storage_write_stall_seconds_total", "Time for which writes were delayed for that reason."),
-    counter("storage_read_rows", "Rows that reads looked up or passed in RocksDB, including deleted ones."),
+    gauge(
+        "storage_compaction_pending_bytes",
+        "Estimated bytes that compactions still have to rewrite.",
+    ),
+    gauge(
+        "storage_level0_files",
+        "Files in level 0. Under load, up to 32 are normal. Writes are slowed at 64.",
+    ),
+    gauge(
+        "storage_write_pressure",
+        "Above 0, compactions are behind and starts are slowed. At 1, all writes are.",
+    ),
+    counter(
+        "storage_starts_slowed",
+        "Starts that waited or were rejected for that reason.",
+    )
+    .on_first_use(),
+    gauge(
+        "storage_write_stalled",
+        "1 while RocksDB slows or stops writes, until flushes and compactions catch up.",
+    ),
+    fractional_counter(
+        "storage_write_stall_seconds_total",
+        "Time for which writes were delayed for that reason.",
+    ),
+    counter(
+        "storage_read_rows",
+        "Rows that reads looked up or passed in RocksDB, including deleted ones.",
+    ),
     counter("storage_read_bytes", "Bytes that those reads returned."),
     gauge("storage_block_cache_bytes", "Size of RocksDB's block cache."),
-    counter("storage_block_cache_hits", "Lookups that found their block in that cache."),
+    counter(
+        "storage_block_cache_hits",
+        "Lookups that found their block in that cache.",
+    ),
     counter("storage_block_cache_misses", "Lookups that did not."),
-    histogram("wal_fsync_latency", FineSeconds, "Seconds to write and sync one batch of the Raft log."),
+    histogram(
+        "wal_fsync_latency",
+        FineSeconds,
+        "Seconds to write and sync one batch of the Raft log.",
+    ),
     counter("wal_written_bytes", "Bytes that were written to the Raft log."),
     gauge("wal_queued_bytes", "Bytes that wait to be written to the Raft log."),
-    gauge("wal_disk_bytes", "Size of the Raft log's files, including spare segments."),
+    gauge(
+        "wal_disk_bytes",
+        "Size of the Raft log's files, including spare segments.",
+    ),
     fractional_counter("process_cpu_seconds_total", "User and system CPU time."),
-    gauge("process_resident_memory_bytes", "The standard name of `memory_resident_bytes`."),
+    gauge(
+        "process_resident_memory_bytes",
+        "The standard name of `memory_resident_bytes`.",
+    ),
     gauge("process_virtual_memory_bytes", "Size of the process's address space."),
     gauge("process_threads", "Threads of the process."),
     gauge("process_start_time_seconds", "When the process started, in Unix time."),
@@ -48,16 +111,28 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("process_max_fds", "The limit on file descriptors."),
     gauge("file_budget", "File descriptors that are set aside for each use.").by(&["share"]),
     gauge("listener_connections", "Open connections.").by(&["port"]),
-    counter("listener_connections_closed", "Connections that the server closed or refused.")
-        .by(&["port", "reason"])
-        .on_first_use(),
+    counter(
+        "listener_connections_closed",
+        "Connections that the server closed or refused.",
+    )
+    .by(&["port", "reason"])
+    .on_first_use(),
     counter("listener_goaways", "Connections whose client was asked to reconnect.")
         .by(&["reason"])
         .zeroed(&[&["age", "idle", "shutdown", "unready"]]),
-    counter("listener_accept_errors", "Failed accepts, mostly for lack of file descriptors.")
-        .by(&["port"])
-        .on_first_use(),
-    counter("service_connections_refused", "Connections that were refused for lack of memory."),
-    counter("metric_label_overflows", "Times that a label became `__other__` because its series did not fit."),
+    counter(
+        "listener_accept_errors",
+        "Failed accepts, mostly for lack of file descriptors.",
+    )
+    .by(&["port"])
+    .on_first_use(),
+    counter(
+        "service_connections_refused",
+        "Connections that were refused for lack of memory.",
+    ),
+    counter(
+        "metric_label_overflows",
+        "Times that a label became `__other__` because its series did not fit.",
+    ),
     counter("log_lines_dropped", "Log lines that were not written.").by(&["reason"]),
 ];

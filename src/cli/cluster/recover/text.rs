@@ -24,7 +24,10 @@ pub(super) fn report(report: &Report) -> String {
     let lost = report.groups.iter().filter(|group| !group.lost_slots.is_empty());
     parts.extend(lost.map(|group| {
         let slots = ranges(&group.lost_slots);
-        format!("No disk has slots {slots} of shard {}. All workflows in them are lost.", group.group_id)
+        format!(
+            "No disk has slots {slots} of shard {}. All workflows in them are lost.",
+            group.group_id
+        )
     }));
     parts.extend(corrections(&report.corrections));
     parts.join("\n\n")
@@ -33,11 +36,18 @@ pub(super) fn report(report: &Report) -> String {
 /// Returns any safer alternatives, and the command that writes the recovered data.
 pub(super) fn dry_run(args: &Args, report: &Report) -> String {
     let to = args.to.as_ref().map_or_else(|| "recovered".to_string(), quoted);
-    let accept = if report.lost_slots() > 0 { " --accept-lost-slots" } else { "" };
+    let accept = if report.lost_slots() > 0 {
+        " --accept-lost-slots"
+    } else {
+        ""
+    };
     format!(
         "\n{}This was a dry run, and nothing was written. To recover from these disks:\n  \
          {} --to {to}{accept} --confirm",
-        advice(args, report).iter().flat_map(|line| [line.as_str(), "\n\n"]).collect::<String>(),
+        advice(args, report)
+            .iter()
+            .flat_map(|line| [line.as_str(), "\n\n"])
+            .collect::<String>(),
         command(args),
     )
 }
@@ -45,7 +55,11 @@ pub(super) fn dry_run(args: &Args, report: &Report) -> String {
 /// Returns the commands that start a new cluster from the written point.
 pub(super) fn next_steps(args: &Args, point: &PointRef) -> String {
     let from = args.to.as_ref().map(quoted).unwrap_or_default();
-    let old = args.data_dir.first().map(|dir| dir.components().as_path().display().to_string()).unwrap_or_default();
+    let old = args
+        .data_dir
+        .first()
+        .map(|dir| dir.components().as_path().display().to_string())
+        .unwrap_or_default();
     let new = quoted(format_args!("{old}-new"));
     format!(
         "\nWrote restore point {}. The surviving disks are unchanged.\n\n\
@@ -63,26 +77,58 @@ pub(super) fn next_steps(args: &Args, point: &PointRef) -> String {
 }
 
 fn groups(report: &Report) -> String {
-    let mut rows = table(&["GROUP", "SLOTS", "SOURCE", "LAST WRITE", "UNCOMMITTED", "VOTERS", "ACKNOWLEDGED WRITES"]);
+    let mut rows = table(&[
+        "GROUP",
+        "SLOTS",
+        "SOURCE",
+        "LAST WRITE",
+        "UNCOMMITTED",
+        "VOTERS",
+        "ACKNOWLEDGED WRITES",
+    ]);
     for group in &report.groups {
-        let name = if group.group_id == META_GROUP { "metadata".to_string() } else { group.group_id.to_string() };
+        let name = if group.group_id == META_GROUP {
+            "metadata".to_string()
+        } else {
+            group.group_id.to_string()
+        };
         for source in &group.sources {
             rows.add_row([
                 name.clone(),
                 slots(group, source.slots),
-                source.data_dir.as_ref().map_or_else(|| "backup".to_string(), |dir| dir.display().to_string()),
-                if source.last_write == 0 { "never".to_string() } else { format_time(source.last_write) },
+                source
+                    .data_dir
+                    .as_ref()
+                    .map_or_else(|| "backup".to_string(), |dir| dir.display().to_string()),
+                if source.last_write == 0 {
+                    "never".to_string()
+                } else {
+                    format_time(source.last_write)
+                },
                 source.uncommitted_entries.to_string(),
                 if group.voters == 0 {
                     "-".to_string()
                 } else {
                     format!("{} of {}", group.surviving_voters, group.voters)
                 },
-                if source.is_complete { "all present" } else { "may be missing" }.to_string(),
+                if source.is_complete {
+                    "all present"
+                } else {
+                    "may be missing"
+                }
+                .to_string(),
             ]);
         }
         if !group.lost_slots.is_empty() {
-            rows.add_row([name.as_str(), &slots(group, group.lost_slots.len()), "none", "-", "-", "-", "lost"]);
+            rows.add_row([
+                name.as_str(),
+                &slots(group, group.lost_slots.len()),
+                "none",
+                "-",
+                "-",
+                "-",
+                "lost",
+            ]);
         }
     }
     rows.trim_fmt()
@@ -100,11 +146,13 @@ fn slots(group: &GroupReport, count: usize) -> String {
 
 /// Formats sorted slots, such as `3, 7-9`.
 fn ranges(slots: &[Slot]) -> String {
-    let runs = slots.chunk_by(|slot, next| slot + 1 == *next).filter_map(|run| match run {
-        [only] => Some(only.to_string()),
-        [first, .., last] => Some(format!("{first}-{last}")),
-        [] => None,
-    });
+    let runs = slots
+        .chunk_by(|slot, next| slot + 1 == *next)
+        .filter_map(|run| match run {
+            [only] => Some(only.to_string()),
+            [first, .., last] => Some(format!("{first}-{last}")),
+            [] => None,
+        });
     runs.collect::<Vec<_>>().join(", ")
 }
 
@@ -168,13 +216,24 @@ fn advice(args: &Args, report: &Report) -> Vec<String> {
 /// Returns the command of a dry run with the same sources.
 fn command(args: &Args) -> String {
     let mut words = vec!["bristlecone cluster recover".to_string()];
-    words.extend(args.data_dir.iter().map(|dir| format!("--data-dir {}", quoted(dir.display()))));
+    words.extend(
+        args.data_dir
+            .iter()
+            .map(|dir| format!("--data-dir {}", quoted(dir.display()))),
+    );
     words.extend(args.from.iter().map(|uri| format!("--from {}", quoted(uri))));
     words.extend(args.point.iter().map(|id| format!("--point {}", quoted(id))));
-    words.extend(args.temp_dir.iter().map(|dir| format!("--temp-dir {}", quoted(dir.display()))));
+    words.extend(
+        args.temp_dir
+            .iter()
+            .map(|dir| format!("--temp-dir {}", quoted(dir.display()))),
+    );
     words.join(" ") + &key_flag(args)
 }
 
 fn key_flag(args: &Args) -> String {
-    args.key_file.as_ref().map(|file| format!(" --key-file {}", quoted(file.display()))).unwrap_or_default()
+    args.key_file
+        .as_ref()
+        .map(|file| format!(" --key-file {}", quoted(file.display())))
+        .unwrap_or_default()
 }

@@ -8,12 +8,23 @@ use crate::archive::source::{RUNS_MAX, Source};
 
 pub(super) async fn run(args: &Args, uri: &str, observer: Observer<'_>) -> anyhow::Result<()> {
     let (visibility_from, key_file) = (args.visibility_from.clone(), args.archival_key_file.clone());
-    let source = Source { from: uri.to_owned(), visibility_from, key_file, retry: args.retry };
+    let source = Source {
+        from: uri.to_owned(),
+        visibility_from,
+        key_file,
+        retry: args.retry,
+    };
     let namespace = source.open()?.namespace(&args.destination.source_namespace()?).await?;
-    let origin = Origin { name: &namespace.name, id: namespace.id(), settings: None };
+    let origin = Origin {
+        name: &namespace.name,
+        id: namespace.id(),
+        settings: None,
+    };
     let (restorer, archive) = (args.destination.open(origin, observer).await?, &namespace.histories);
     if let Some(query) = &args.query {
-        return namespace.search(query, async |runs| restorer.restore_archived(archive, runs).await).await;
+        return namespace
+            .search(query, async |runs| restorer.restore_archived(archive, runs).await)
+            .await;
     }
     let mut runs = Vec::new();
     for workflow_id in &args.workflow_id {

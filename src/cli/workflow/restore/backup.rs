@@ -17,29 +17,51 @@ use crate::output;
 
 pub(super) async fn run(args: &Args, uri: &BlobUri, observer: Observer<'_>) -> anyhow::Result<()> {
     let (cluster_id, key_file) = (args.cluster_id.clone(), args.backup_key_file.clone());
-    let repository = Source { from: uri.clone(), cluster_id, key_file, retry: args.retry }.open().await?;
+    let repository = Source {
+        from: uri.clone(),
+        cluster_id,
+        key_file,
+        retry: args.retry,
+    }
+    .open()
+    .await?;
     let point = match args.at {
         Some(time) => repository.find_point(&PointSelector::Time(time)).await?,
         None => point_or_newest(&repository, args.point.as_deref()).await?,
     };
     output::note(format_args!("using the restore point of {}", format_time(point.time)));
-    repository.with_lease(&point, Box::pin(restore(args, &repository, &point, observer)), Result::is_err).await?
+    repository
+        .with_lease(
+            &point,
+            Box::pin(restore(args, &repository, &point, observer)),
+            Result::is_err,
+        )
+        .await?
 }
 
 async fn restore(args: &Args, repository: &Repository, point: &PointRef, observer: Observer<'_>) -> anyhow::Result<()> {
     let temp_dir = args.temp_dir.clone().unwrap_or_else(std::env::temp_dir);
     let download = Download::open(repository.clone(), point, &temp_dir).await?;
     let groups = &download.plan.groups;
-    let meta = groups.iter().find(|group| group.group_id() == META_GROUP).context("the point has no metadata")?;
+    let meta = groups
+        .iter()
+        .find(|group| group.group_id() == META_GROUP)
+        .context("the point has no metadata")?;
     let rows = download.load(meta, Arc::new(|_| ())).await?;
     let (view, name) = (MetaView::load(&*rows, 0)?, args.destination.source_namespace()?);
     let entry = view.namespace(&name).filter(|entry| !entry.is_deleted());
     let missing = || format!("the restore point has no namespace {name}; choose an earlier time with --at");
     let namespace = &entry.with_context(missing)?.record;
-    ensure!(!namespace.migration_phase().is_remote(), "at the restore point, Temporal owned namespace {name}");
+    ensure!(
+        !namespace.migration_phase().is_remote(),
+        "at the restore point, Temporal owned namespace {name}"
+    );
 
     let selection = args.selection();
-    let shards: Vec<_> = groups.iter().filter(|group| selection.needs(&namespace.id, &group.keys())).collect();
+    let shards: Vec<_> = groups
+        .iter()
+        .filter(|group| selection.needs(&namespace.id, &group.keys()))
+        .collect();
     let (bar, progress) = byte_progress(Some(shards.iter().map(|shard| shard.stored_bytes()).sum()))?;
     for shard in shards {
         download.load(shard, Arc::clone(&progress)).await?;
@@ -47,7 +69,17 @@ async fn restore(args: &Args, repository: &Repository, point: &PointRef, observe
     bar.finish_and_clear();
 
     let settings = args.all.then_some((namespace, repository.cluster_id()));
-    let restorer = args.destination.open(Origin { name: &name, id: &namespace.id, settings }, observer).await?;
+    let restorer = args
+        .destination
+        .open(
+            Origin {
+                name: &name,
+                id: &namespace.id,
+                settings,
+            },
+            observer,
+        )
+        .await?;
     let is_new = args.all && restorer.is_held();
     if is_new {
         restorer.restore_settings(&view).await?;
@@ -66,6 +98,9 @@ impl Args {
         }
         let workflows = self.workflow_id.iter().map(|id| EntityKind::Workflow.encode(id));
         let schedules = self.schedule_id.iter().map(|id| EntityKind::Schedule.encode(id));
-        Selection::Entities { encoded_ids: workflows.chain(schedules).collect(), run_id: self.run_id.clone() }
+        Selection::Entities {
+            encoded_ids: workflows.chain(schedules).collect(),
+            run_id: self.run_id.clone(),
+        }
     }
 }

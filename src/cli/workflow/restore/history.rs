@@ -10,8 +10,14 @@ use super::Args;
 
 pub(super) async fn run(args: &Args, observer: Observer<'_>) -> anyhow::Result<()> {
     let has_id = !args.workflow_id.is_empty() || args.run_id.is_some();
-    ensure!(!has_id || args.from_history.len() == 1, "--workflow-id and --run-id apply to one file only");
-    ensure!(args.workflow_id.len() <= 1, "--from-history takes only one --workflow-id");
+    ensure!(
+        !has_id || args.from_history.len() == 1,
+        "--workflow-id and --run-id apply to one file only"
+    );
+    ensure!(
+        args.workflow_id.len() <= 1,
+        "--from-history takes only one --workflow-id"
+    );
     // Each file is read twice, so that only one is in memory, and a bad one is found before anything is written.
     let name = args.destination.source_namespace()?;
     let started = args.from_history.iter().map(|path| {
@@ -30,17 +36,32 @@ pub(super) async fn run(args: &Args, observer: Observer<'_>) -> anyhow::Result<(
     });
     let mut files = started.collect::<anyhow::Result<Vec<_>>>()?;
     files.sort();
-    let restorer = args.destination.open(Origin { name: &name, id: "", settings: None }, observer).await?;
+    let restorer = args
+        .destination
+        .open(
+            Origin {
+                name: &name,
+                id: "",
+                settings: None,
+            },
+            observer,
+        )
+        .await?;
     for (_, path) in files {
         let mut run = read(path)?;
         run.workflow_id = args.workflow_id.first().cloned().unwrap_or(run.workflow_id);
         run.run_id = args.run_id.clone().unwrap_or(run.run_id);
-        restorer.restore_json(run).await.with_context(|| path.display().to_string())?;
+        restorer
+            .restore_json(run)
+            .await
+            .with_context(|| path.display().to_string())?;
     }
     Ok(())
 }
 
 fn read(path: &Path) -> anyhow::Result<JsonRun> {
-    let parsed = std::fs::read(path).map_err(anyhow::Error::from).and_then(|json| JsonRun::parse(&json));
+    let parsed = std::fs::read(path)
+        .map_err(anyhow::Error::from)
+        .and_then(|json| JsonRun::parse(&json));
     parsed.with_context(|| format!("cannot read {}", path.display()))
 }

@@ -80,7 +80,13 @@ pub(crate) struct Args {
     #[arg(long, value_name = "DIR", conflicts_with_all = NOT_BACKUP, help_heading = BACKUP)]
     temp_dir: Option<PathBuf>,
     /// Restore the runs that match this visibility query. An empty query matches all but batch jobs.
-    #[arg(long, short, value_name = "QUERY", group = "selection", conflicts_with = "workflow_id")]
+    #[arg(
+        long,
+        short,
+        value_name = "QUERY",
+        group = "selection",
+        conflicts_with = "workflow_id"
+    )]
     #[arg(conflicts_with_all = NOT_ARCHIVE, help_heading = ARCHIVE)]
     query: Option<String>,
     /// The namespace's visibility archival URI, if it differs from that of its histories.
@@ -116,8 +122,15 @@ struct Tally {
 
 pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
     crate::serve::block_on(async {
-        let tally = Tally { bar: ProgressBar::no_length(), restored: 0.into(), existed: 0.into(), failed: 0.into() };
-        tally.bar.set_style(indicatif::ProgressStyle::with_template("{spinner} {human_pos} runs and schedules")?);
+        let tally = Tally {
+            bar: ProgressBar::no_length(),
+            restored: 0.into(),
+            existed: 0.into(),
+            failed: 0.into(),
+        };
+        tally.bar.set_style(indicatif::ProgressStyle::with_template(
+            "{spinner} {human_pos} runs and schedules",
+        )?);
         let observer = |subject: &str, outcome: restore::Outcome| tally.count(subject, outcome);
         let result = match (&args.from_backup, &args.from_archive) {
             (Some(uri), _) => Box::pin(backup::run(args, uri, &observer)).await,
@@ -129,7 +142,9 @@ pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
         result?;
         match args.destination.scope.target.output {
             Output::Json => print_json(&json!({ "restored": restored, "existed": existed, "failed": failed })),
-            Output::Table => print_line(format_args!("{restored} restored, {existed} already there, {failed} failed")),
+            Output::Table => print_line(format_args!(
+                "{restored} restored, {existed} already there, {failed} failed"
+            )),
         }
         Ok(if failed == 0 { Outcome::Done } else { Outcome::Unhealthy })
     })

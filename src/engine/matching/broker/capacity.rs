@@ -94,10 +94,17 @@ impl Brokers {
                 return None;
             }
             let mut queue = Queue::new(now);
-            queue.lacks_offers = self.capacity.overflowed.is_some_and(|at| now.duration_since(at) < IDLE_RETENTION);
+            queue.lacks_offers = self
+                .capacity
+                .overflowed
+                .is_some_and(|at| now.duration_since(at) < IDLE_RETENTION);
             queue.configure(config_of(&self.configs, key), now);
             self.queues.insert(key.clone(), Mutex::new(queue));
-            self.capacity.namespaces.entry(key.namespace_id.clone()).or_default().queues += 1;
+            self.capacity
+                .namespaces
+                .entry(key.namespace_id.clone())
+                .or_default()
+                .queues += 1;
         }
         let queue = self.queues.get_mut(key)?.get_mut();
         queue.weight = None;
@@ -111,9 +118,15 @@ impl Brokers {
             return;
         }
         let is_at_limit = self.capacity.queues_of(&key.namespace_id) >= self.capacity.namespace_max;
-        let candidates = self.capacity.namespaces.iter_mut().filter(|(id, _)| !is_at_limit || **id == key.namespace_id);
+        let candidates = self
+            .capacity
+            .namespaces
+            .iter_mut()
+            .filter(|(id, _)| !is_at_limit || **id == key.namespace_id);
         let candidates = candidates.filter(|(_, usage)| usage.evict_after.is_none_or(|at| at <= now));
-        let Some((namespace_id, usage)) = candidates.max_by_key(|(_, usage)| usage.queues) else { return };
+        let Some((namespace_id, usage)) = candidates.max_by_key(|(_, usage)| usage.queues) else {
+            return;
+        };
         let unpolled = |(key, queue): &(&QueueKey, &Queue)| {
             key.namespace_id == *namespace_id && !queue.has_polls() && queue.claimed_tasks.is_empty()
         };
@@ -124,7 +137,11 @@ impl Brokers {
         } else {
             usage.evict_after = Some(now + EVICTION_PAUSE);
         }
-        let evicted: Vec<QueueKey> = unpolled.into_iter().take(EVICTION_BATCH).map(|(_, key)| key.clone()).collect();
+        let evicted: Vec<QueueKey> = unpolled
+            .into_iter()
+            .take(EVICTION_BATCH)
+            .map(|(_, key)| key.clone())
+            .collect();
         counter!("task_queue_evictions").increment(evicted.len() as u64);
         self.capacity.overflowed = Some(now);
         for key in evicted {
@@ -147,7 +164,11 @@ impl Brokers {
     /// Returns whether the queue is not held, and its namespace has recently lost queues to memory that is still short.
     pub(super) fn would_displace_others(&self, key: &QueueKey, now: Instant) -> bool {
         let share = self.share.lock();
-        let displaced_at = self.capacity.namespaces.get(&key.namespace_id).and_then(|usage| usage.displaced_at);
+        let displaced_at = self
+            .capacity
+            .namespaces
+            .get(&key.namespace_id)
+            .and_then(|usage| usage.displaced_at);
         displaced_at.is_some_and(|at| now.saturating_duration_since(at) < DISPLACED_TIME)
             // This is less than what an eviction leaves.
             && share.bytes() > share.limit() / 3 * 2

@@ -70,7 +70,11 @@ impl Brokers {
             }
             // As in `waiting`, the reports are out of date if the broker holds no tasks.
             let levels = || queue.reported().map(|(_, level)| level).filter(|_| queue.has_tasks());
-            let oldest = levels().map(|level| level.oldest).filter(|oldest| *oldest != 0).min().unwrap_or(wall);
+            let oldest = levels()
+                .map(|level| level.oldest)
+                .filter(|oldest| *oldest != 0)
+                .min()
+                .unwrap_or(wall);
             let age = Duration::from_nanos(u64::try_from(wall.saturating_sub(oldest)).unwrap_or(0));
             let count: u64 = levels().map(|level| level.count).sum();
             Some((key.clone(), count, age))
@@ -82,7 +86,14 @@ impl Brokers {
 impl Backlog {
     pub(super) fn empty(reported_at: Instant) -> Self {
         let levels = BTreeMap::new();
-        Self { levels, reported_at, is_by_target: false, slots: 0..0, is_crowded: false, has_spilled_flows: false }
+        Self {
+            levels,
+            reported_at,
+            is_by_target: false,
+            slots: 0..0,
+            is_crowded: false,
+            has_spilled_flows: false,
+        }
     }
 
     /// Subtracts a claimed task of `level`, unless it still waits or its shard reports that it is gone.
@@ -90,7 +101,11 @@ impl Backlog {
         let backlog = match (self.is_by_target, outcome) {
             (true, Outcome::Started) => self.levels.get_mut(level),
             (false, Outcome::Started | Outcome::Stale) => {
-                let version = if task.key_version.is_empty() { UNPINNED } else { &task.key_version };
+                let version = if task.key_version.is_empty() {
+                    UNPINNED
+                } else {
+                    &task.key_version
+                };
                 self.levels.get_mut(&(version.to_owned(), task.priority))
             }
             _ => None,
@@ -129,7 +144,10 @@ impl Queue {
     }
 
     /// Returns the recent pollers, except those without an identity.
-    #[allow(deprecated, reason = "workers that predate deployments still report version capabilities")]
+    #[allow(
+        deprecated,
+        reason = "workers that predate deployments still report version capabilities"
+    )]
     fn recent_pollers(&self, filter: Option<&VersionFilter>, wall: UnixNanos) -> Vec<PollerInfo> {
         let oldest = wall - i64::try_from(IDLE_RETENTION.as_nanos()).unwrap_or(i64::MAX);
         let recent = self.pollers.iter().filter(|((identity, version), (at, _))| {
@@ -152,7 +170,11 @@ impl Queue {
         now: Instant,
         wall: UnixNanos,
     ) -> BTreeMap<i32, TaskQueueStats> {
-        let selected = || self.throughput.iter().filter(|((version, _), _)| percentage(filter, version) > 0.0);
+        let selected = || {
+            self.throughput
+                .iter()
+                .filter(|((version, _), _)| percentage(filter, version) > 0.0)
+        };
         let known = self.throughput.keys().chain(self.reported().map(|(level, _)| level));
         let known = known.filter(|(version, _)| percentage(filter, version) > 0.0);
         let levels: BTreeSet<u32> = known.map(|(_, priority)| *priority).chain([LEVEL_DEFAULT]).collect();
@@ -178,7 +200,10 @@ impl Queue {
     fn waiting(&self, filter: Option<&VersionFilter>, counts: impl Fn(u32) -> bool, wall: UnixNanos) -> TaskQueueStats {
         // The count and the age of each level, over all shards.
         let mut levels: BTreeMap<&LevelKey, (u64, i64)> = BTreeMap::new();
-        for (level, backlog) in self.reported().filter(|((_, priority), _)| counts(*priority) && self.has_tasks()) {
+        for (level, backlog) in self
+            .reported()
+            .filter(|((_, priority), _)| counts(*priority) && self.has_tasks())
+        {
             let (count, age) = levels.entry(level).or_default();
             (*count, *age) = (*count + backlog.count, wall.saturating_sub(backlog.oldest).max(*age));
         }
@@ -217,32 +242,73 @@ mod tests {
     use super::*;
 
     fn key() -> QueueKey {
-        QueueKey { namespace_id: "ns".into(), name: "q".into(), kind: 2 }
+        QueueKey {
+            namespace_id: "ns".into(),
+            name: "q".into(),
+            kind: 2,
+        }
     }
 
     fn poll(poll_id: u64, identity: &str, tasks_per_second_max: Option<f64>) -> PollRegister {
-        let poll = Poll { node_id: 7, poll_id, identity: identity.into(), tasks_per_second_max, ..Poll::default() };
-        PollRegister { queue: Some(key()), poll: Some(poll), left_ms: 60_000 }
+        let poll = Poll {
+            node_id: 7,
+            poll_id,
+            identity: identity.into(),
+            tasks_per_second_max,
+            ..Poll::default()
+        };
+        PollRegister {
+            queue: Some(key()),
+            poll: Some(poll),
+            left_ms: 60_000,
+        }
     }
 
     #[test]
     fn describes_an_unknown_queue_as_empty() {
         let described = Brokers::default().describe(&key(), Instant::now(), 0);
-        assert_eq!((described.rate, described.rate_source), (Some(100_000.0), RateLimitSource::System as i32));
+        assert_eq!(
+            (described.rate, described.rate_source),
+            (Some(100_000.0), RateLimitSource::System as i32)
+        );
         assert_eq!(described.stats_by_priority.into_keys().collect::<Vec<_>>(), [3]);
         let stats = described.stats.expect("there are stats");
-        assert_eq!((stats.approximate_backlog_count, stats.approximate_backlog_age), (0, Some(duration(0))));
+        assert_eq!(
+            (stats.approximate_backlog_count, stats.approximate_backlog_age),
+            (0, Some(duration(0)))
+        );
     }
 
     #[test]
     fn reports_each_priority_even_after_its_tasks_are_dispatched() {
         let now = Instant::now();
         let mut brokers = Brokers::default();
-        let task = |run: &str, priority| OfferedTask { run_id: run.into(), priority, ..OfferedTask::default() };
+        let task = |run: &str, priority| OfferedTask {
+            run_id: run.into(),
+            priority,
+            ..OfferedTask::default()
+        };
         let offer = |added, tasks: Vec<OfferedTask>| {
-            let backlog =
-                tasks.iter().map(|task| (task.priority, LevelBacklog { count: 1, oldest: 0, added })).collect();
-            Offer { queue: Some(key()), group_id: 2, backlog, tasks, ..Offer::default() }
+            let backlog = tasks
+                .iter()
+                .map(|task| {
+                    (
+                        task.priority,
+                        LevelBacklog {
+                            count: 1,
+                            oldest: 0,
+                            added,
+                        },
+                    )
+                })
+                .collect();
+            Offer {
+                queue: Some(key()),
+                group_id: 2,
+                backlog,
+                tasks,
+                ..Offer::default()
+            }
         };
         brokers.offer(1, offer(1, vec![task("a", 1), task("b", 5)]), now);
         for matched in brokers.register(poll(1, "worker", None), now, 0) {
@@ -251,9 +317,17 @@ mod tests {
         brokers.offer(1, offer(0, vec![task("b", 5)]), now);
         let described = brokers.describe(&key(), now, 0);
         let listed = described.stats_by_priority.iter().map(|(level, stats)| {
-            (*level, stats.approximate_backlog_count, stats.tasks_add_rate, stats.tasks_dispatch_rate)
+            (
+                *level,
+                stats.approximate_backlog_count,
+                stats.tasks_add_rate,
+                stats.tasks_dispatch_rate,
+            )
         });
-        assert_eq!(listed.collect::<Vec<_>>(), [(1, 0, 1.0, 1.0), (3, 0, 0.0, 0.0), (5, 1, 1.0, 0.0)]);
+        assert_eq!(
+            listed.collect::<Vec<_>>(),
+            [(1, 0, 1.0, 1.0), (3, 0, 0.0, 0.0), (5, 1, 1.0, 0.0)]
+        );
         let stats = described.stats.expect("there are stats");
         assert_eq!((stats.tasks_add_rate, stats.tasks_dispatch_rate), (2.0, 1.0));
     }
@@ -268,8 +342,14 @@ mod tests {
         // The periodic re-registration of a waiting poll does not change the rate.
         brokers.register(poll(1, "slow", Some(5.0)), now, 0);
         let described = brokers.describe(&key(), now, 0);
-        assert_eq!((described.rate, described.rate_source), (Some(100_000.0), RateLimitSource::System as i32));
-        let listed = described.pollers.iter().map(|poller| (poller.identity.as_str(), poller.rate_per_second));
+        assert_eq!(
+            (described.rate, described.rate_source),
+            (Some(100_000.0), RateLimitSource::System as i32)
+        );
+        let listed = described
+            .pollers
+            .iter()
+            .map(|poller| (poller.identity.as_str(), poller.rate_per_second));
         assert_eq!(listed.collect::<Vec<_>>(), [("slow", 5.0)]);
         brokers.forget_poller(&key(), "slow");
         assert!(brokers.describe(&key(), now, 0).pollers.is_empty());

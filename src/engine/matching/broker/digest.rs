@@ -34,8 +34,13 @@ impl TaskIdentity<'_> {
     /// Returns the task's entry in a digest, if it goes to the workers of `version`. Peers compare these values, so a
     /// change of this function is a format change.
     pub fn fingerprint(&self, version: &str) -> u64 {
-        let numbers: [i64; 5] =
-            [self.event, self.scheduled, self.priority.into(), self.attempt.into(), self.stamp.into()];
+        let numbers: [i64; 5] = [
+            self.event,
+            self.scheduled,
+            self.priority.into(),
+            self.attempt.into(),
+            self.stamp.into(),
+        ];
         let seed = xxh3_64_with_seed(numbers.map(i64::to_be_bytes).as_flattened(), 0);
         xxh3_64_with_seed(version.as_bytes(), xxh3_64_with_seed(self.run_id.as_bytes(), seed))
     }
@@ -65,8 +70,23 @@ impl Queue {
 
 impl TaskOrder {
     fn fingerprint(&self, version: &str) -> u64 {
-        let Self { priority, scheduled, event, attempt, stamp, .. } = *self;
-        TaskIdentity { run_id: &self.run_id, event, scheduled, priority, attempt, stamp }.fingerprint(version)
+        let Self {
+            priority,
+            scheduled,
+            event,
+            attempt,
+            stamp,
+            ..
+        } = *self;
+        TaskIdentity {
+            run_id: &self.run_id,
+            event,
+            scheduled,
+            priority,
+            attempt,
+            stamp,
+        }
+        .fingerprint(version)
     }
 }
 
@@ -83,8 +103,15 @@ mod tests {
     }
 
     fn digest(runs: &[&str], version: &str) -> Offer {
-        let digest = tasks(runs).iter().map(|task| TaskOrder::of(task).fingerprint(version)).collect();
-        Offer { tasks: Vec::new(), digest, ..offer(tasks(runs)) }
+        let digest = tasks(runs)
+            .iter()
+            .map(|task| TaskOrder::of(task).fingerprint(version))
+            .collect();
+        Offer {
+            tasks: Vec::new(),
+            digest,
+            ..offer(tasks(runs))
+        }
     }
 
     fn held(brokers: &Brokers) -> usize {
@@ -95,8 +122,22 @@ mod tests {
     fn a_digest_keeps_the_listed_tasks_and_drops_the_others() {
         let (now, mut brokers) = (Instant::now(), Brokers::default());
         brokers.offer(1, offer(tasks(&["claimed", "gone", "held"])), now);
-        brokers.offer(1, Offer { group_id: 3, ..offer(tasks(&["of another shard"])) }, now);
-        brokers.offer(1, offer(vec![OfferedTask { query_id: 1, ..task("query", 3, 1) }]), now);
+        brokers.offer(
+            1,
+            Offer {
+                group_id: 3,
+                ..offer(tasks(&["of another shard"]))
+            },
+            now,
+        );
+        brokers.offer(
+            1,
+            offer(vec![OfferedTask {
+                query_id: 1,
+                ..task("query", 3, 1)
+            }]),
+            now,
+        );
         assert_eq!(brokers.register(poll(1, 1_000), now, 0).len(), 1);
         let later = now + REPORT_RETENTION;
         brokers.offer(1, digest(&["claimed", "held"], ""), later);
@@ -106,11 +147,22 @@ mod tests {
 
     #[test]
     fn a_task_that_is_missing_or_has_another_version_or_leader_is_requested() {
-        for (node, listed) in [(1, digest(&["a", "b"], "")), (1, digest(&["a"], "shop:2")), (5, digest(&["a"], ""))] {
+        for (node, listed) in [
+            (1, digest(&["a", "b"], "")),
+            (1, digest(&["a"], "shop:2")),
+            (5, digest(&["a"], "")),
+        ] {
             let (now, mut brokers) = (Instant::now(), Brokers::default());
             brokers.offer(1, offer(tasks(&["a"])), now);
             brokers.offer(node, listed, now);
-            assert_eq!(brokers.take_followup(), Some(Followup::RequestMissing { queue: key(), node, group_id: 2 }));
+            assert_eq!(
+                brokers.take_followup(),
+                Some(Followup::RequestMissing {
+                    queue: key(),
+                    node,
+                    group_id: 2
+                })
+            );
         }
     }
 }

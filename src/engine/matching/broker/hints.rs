@@ -45,12 +45,19 @@ impl Queue {
     ) -> (i64, i32) {
         let (version, sticky) = (pool::of_task(task), task.sticky);
         let (backlog, backlog_age) = (self.backlog_left(version), self.backlog_age(version, limiter, now));
-        let backlog = if limiter.is_some() && backlog_age.is_none() { 0 } else { backlog };
+        let backlog = if limiter.is_some() && backlog_age.is_none() {
+            0
+        } else {
+            backlog
+        };
         let is_burst = sticky && backlog_age.is_none_or(|age| age <= BACKLOG_AGE_MIN);
         let hint = if is_burst { 0 } else { backlog };
         self.note_hint(sticky, hint, now);
         let count = |of: fn(&Throughput) -> &Meter| {
-            self.throughput.values().map(|throughput| of(throughput).recent(now)).sum::<u64>()
+            self.throughput
+                .values()
+                .map(|throughput| of(throughput).recent(now))
+                .sum::<u64>()
         };
         let dispatched = count(|throughput| &throughput.dispatched) + self.claimed_tasks.len() as u64;
         let demand = Demand {
@@ -71,7 +78,10 @@ impl Queue {
     /// Restarts the withdrawal schedule after a positive hint on a sticky queue.
     pub(super) fn note_hint(&mut self, sticky: bool, hint: i64, now: Instant) {
         if sticky && hint > 0 {
-            self.withdrawal = Some(Withdrawal { after: now, pause: WITHDRAWAL_PAUSE_MIN });
+            self.withdrawal = Some(Withdrawal {
+                after: now,
+                pause: WITHDRAWAL_PAUSE_MIN,
+            });
         }
     }
 
@@ -82,7 +92,11 @@ impl Queue {
         if self.withdrawal_due()? <= now {
             let polls = &mut self.pools.get_mut("")?.polls;
             let count = polls.len().div_ceil(2);
-            withdrawn.extend(std::iter::from_fn(|| polls.pop()).take(count).map(|waiting| waiting.id()));
+            withdrawn.extend(
+                std::iter::from_fn(|| polls.pop())
+                    .take(count)
+                    .map(|waiting| waiting.id()),
+            );
             let pause = self.withdrawal?.pause * 2;
             self.withdrawal = (pause <= WITHDRAWAL_PAUSE_MAX).then_some(Withdrawal { after: now, pause });
         }
@@ -98,10 +112,16 @@ impl Queue {
     fn backlog_left(&self, version: &str) -> i64 {
         let Some(pool) = self.pools.get(version) else { return 0 };
         let held = pool.tasks.len() as u64;
-        let own = self.reported().filter(|((of, _), _)| of == version || (of == UNPINNED && self.pools.len() == 1));
+        let own = self
+            .reported()
+            .filter(|((of, _), _)| of == version || (of == UNPINNED && self.pools.len() == 1));
         let reported: u64 = own.map(|(_, level)| level.count).sum();
         let claimed = self.claimed_tasks.len() as u64;
-        let left = if held == 0 { 0 } else { held.max(reported.saturating_sub(claimed)) };
+        let left = if held == 0 {
+            0
+        } else {
+            held.max(reported.saturating_sub(claimed))
+        };
         i64::try_from(left.saturating_sub(pool.polls.len() as u64)).unwrap_or(i64::MAX)
     }
 
@@ -114,8 +134,13 @@ impl Queue {
         if limiter.is_some_and(|limiter| limiter.queue_throttle() != Throttle::None || !pool.polls.is_empty()) {
             return None;
         }
-        let heads = pool.tasks.heads().filter(|(key, _)| limiter.is_none_or(|limiter| limiter.has_room_for(key)));
+        let heads = pool
+            .tasks
+            .heads()
+            .filter(|(key, _)| limiter.is_none_or(|limiter| limiter.has_room_for(key)));
         let oldest = heads.map(|(_, order)| order.scheduled).min()?;
-        Some(Duration::from_nanos(u64::try_from(wall.saturating_add(passed) - oldest).unwrap_or(0)))
+        Some(Duration::from_nanos(
+            u64::try_from(wall.saturating_add(passed) - oldest).unwrap_or(0),
+        ))
     }
 }

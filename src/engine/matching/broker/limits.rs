@@ -77,11 +77,19 @@ impl Brokers {
         let before = std::mem::take(&mut self.limiters.by_queue).into_iter();
         let mut before: BTreeMap<_, _> = before.map(|(queue, limiter)| (queue, limiter.into_inner())).collect();
         self.limiters.term = before.values().map(Limiter::term).fold(self.limiters.term, u64::max);
-        let ballot = Ballot { term: ballot.term.max(self.limiters.term.saturating_add(1)), ..ballot };
+        let ballot = Ballot {
+            term: ballot.term.max(self.limiters.term.saturating_add(1)),
+            ..ballot
+        };
         for queue in mine {
-            let Some(limit) = limits.get(&queue.namespace_id, &queue.name) else { continue };
+            let Some(limit) = limits.get(&queue.namespace_id, &queue.name) else {
+                continue;
+            };
             let known = before.remove(&queue);
-            if known.as_ref().is_some_and(|limiter| limiter.limit().version != limit.version) {
+            if known
+                .as_ref()
+                .is_some_and(|limiter| limiter.limit().version != limit.version)
+            {
                 changed.push(queue.key());
             }
             let kept = known.and_then(|mut limiter| limiter.update(limit, groups).then_some(limiter));
@@ -94,8 +102,16 @@ impl Brokers {
             work.request_at = work.request_at.into_iter().chain(limiter.next_request()).min();
             self.limiters.by_queue.insert(queue, Mutex::new(limiter));
         }
-        work.released = before.keys().map(LimitedQueue::key).filter(|key| !self.limiters.is_limited(key)).collect();
-        work.matches = changed.iter().chain(&work.released).flat_map(|key| self.matches(key, now)).collect();
+        work.released = before
+            .keys()
+            .map(LimitedQueue::key)
+            .filter(|key| !self.limiters.is_limited(key))
+            .collect();
+        work.matches = changed
+            .iter()
+            .chain(&work.released)
+            .flat_map(|key| self.matches(key, now))
+            .collect();
         work
     }
 
@@ -103,13 +119,17 @@ impl Brokers {
     pub fn on_permit_report(&self, mut report: PermitReport, now: Instant) -> (Vec<Match>, bool) {
         let key = report.queue.take().unwrap_or_default();
         // A key is counted for its shard and for the queue.
-        self.share.lock().grow((2 * report.running.len() + report.spilled.len()) * COUNT_BYTES);
+        self.share
+            .lock()
+            .grow((2 * report.running.len() + report.spilled.len()) * COUNT_BYTES);
         // The queue stays locked until the limiter knows of the dropped tasks, or later ones could overtake them.
         let mut queue = self.lock(&key);
         if let Some(queue) = &mut queue {
             queue.drop_spilled(&report);
         }
-        let Some(mut limiter) = self.limiters.lock(&key) else { return (Vec::new(), false) };
+        let Some(mut limiter) = self.limiters.lock(&key) else {
+            return (Vec::new(), false);
+        };
         let before = limiter.next_request();
         limiter.on_report(report, now);
         self.recall_flows(&key, &mut limiter, now);
@@ -120,7 +140,9 @@ impl Brokers {
 
     /// Applies the outcome of the claim that carried a match's ticket. Returns whether that requires a recount.
     pub fn settle_ticket(&self, matched: &Match, outcome: Outcome) -> bool {
-        let Some((mut limiter, ticket)) = self.limiters.lock(&matched.queue).zip(matched.ticket) else { return false };
+        let Some((mut limiter, ticket)) = self.limiters.lock(&matched.queue).zip(matched.ticket) else {
+            return false;
+        };
         match outcome {
             // The shard's report replaces the ticket with a count.
             Outcome::Started => {}
@@ -148,8 +170,15 @@ impl Brokers {
         now: Instant,
         wall: UnixNanos,
     ) -> LimitStatus {
-        let backlog = self.describe_version(key, None, now, wall).stats.unwrap_or_default().approximate_backlog_count;
-        let mut status = LimitStatus { waiting: backlog.unsigned_abs(), ..LimitStatus::default() };
+        let backlog = self
+            .describe_version(key, None, now, wall)
+            .stats
+            .unwrap_or_default()
+            .approximate_backlog_count;
+        let mut status = LimitStatus {
+            waiting: backlog.unsigned_abs(),
+            ..LimitStatus::default()
+        };
         let queue = self.queues.get(key).map(Mutex::lock);
         let Some(limiter) = self.limiters.lock(key) else {
             status.set_throttle(Throttle::Counting);
@@ -188,8 +217,11 @@ pub(super) fn keys_at_limit<'a>(
     running: impl Iterator<Item = (&'a str, u32)>,
     waiting: impl Iterator<Item = &'a str>,
 ) -> u64 {
-    let others =
-        limit.key_max.keys().map(String::as_str).chain(waiting.take_while(|_| limit.key_default_max == Some(0)));
+    let others = limit
+        .key_max
+        .keys()
+        .map(String::as_str)
+        .chain(waiting.take_while(|_| limit.key_default_max == Some(0)));
     let (mut full, mut stopped) = (0, BTreeSet::new());
     for (key, count) in running.chain(others.map(|key| (key, 0))) {
         match key_max(limit, key) {

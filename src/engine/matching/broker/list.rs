@@ -16,14 +16,23 @@ impl Brokers {
     /// Adds the pollers of the queues that workers share.
     pub fn list_pollers(&self, listing: &mut Listing, wall: UnixNanos) {
         for (key, queue) in &self.queues {
-            let Some(queue) = listing.admits(key).then(|| queue.lock()).filter(|it| !it.is_private) else { continue };
+            let Some(queue) = listing.admits(key).then(|| queue.lock()).filter(|it| !it.is_private) else {
+                continue;
+            };
             let mut versions: BTreeMap<&str, QueueLoad> = BTreeMap::new();
             for ((_, version), (at, _)) in &queue.pollers {
                 let age = Duration::from_nanos(u64::try_from(wall.saturating_sub(*at)).unwrap_or(0));
                 if age < IDLE_RETENTION {
                     let (pollers, last_poll_time) = ((age < PRESENCE_TIME).into(), Some(timestamp(*at)));
                     let load = versions.entry(version).or_default();
-                    *load = sum_of_loads([&*load, &QueueLoad { pollers, last_poll_time, ..QueueLoad::default() }]);
+                    *load = sum_of_loads([
+                        &*load,
+                        &QueueLoad {
+                            pollers,
+                            last_poll_time,
+                            ..QueueLoad::default()
+                        },
+                    ]);
                 }
             }
             for (version, load) in &versions {
@@ -34,6 +43,7 @@ impl Brokers {
 
     /// Returns whether polls may still be on their way to new brokers.
     pub fn is_reassigning(&self, now: Instant) -> bool {
-        self.since.is_some_and(|since| now.duration_since(since) <= REGISTRATION_TIME)
+        self.since
+            .is_some_and(|since| now.duration_since(since) <= REGISTRATION_TIME)
     }
 }

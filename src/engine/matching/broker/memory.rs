@@ -40,18 +40,25 @@ const TASKS_KEPT: usize = 32;
 impl Brokers {
     /// Creates brokers that stay within `share`.
     pub fn new(share: CacheShare) -> Self {
-        Self { share: Mutex::new(share), ..Self::default() }
+        Self {
+            share: Mutex::new(share),
+            ..Self::default()
+        }
     }
 
     /// Reserves memory for a poll, if its queue is held and no measurement is due. Returns whether it did.
     pub fn has_room_for_poll(&self, register: &PollRegister) -> bool {
-        let (Some(key), Some(poll)) = (&register.queue, &register.poll) else { return true };
+        let (Some(key), Some(poll)) = (&register.queue, &register.poll) else {
+            return true;
+        };
         self.try_reserve(key, poll_bytes(key, poll))
     }
 
     /// Reserves memory for a poll, and creates its queue if that is possible, by evicting others if necessary.
     pub fn make_room_for_poll(&mut self, register: &PollRegister, now: Instant) {
-        let (Some(key), Some(poll)) = (&register.queue, &register.poll) else { return };
+        let (Some(key), Some(poll)) = (&register.queue, &register.poll) else {
+            return;
+        };
         self.reserve(poll_bytes(key, poll), now);
         self.evict_for(key, now);
         self.queue(key, now);
@@ -59,7 +66,10 @@ impl Brokers {
 
     /// Reserves memory for an offer, if its queue is held and no measurement is due. Returns whether it did.
     pub fn has_room_for_offer(&self, offer: &Offer) -> bool {
-        offer.queue.as_ref().is_none_or(|key| self.try_reserve(key, offer_bytes(key, offer)))
+        offer
+            .queue
+            .as_ref()
+            .is_none_or(|key| self.try_reserve(key, offer_bytes(key, offer)))
     }
 
     /// Reserves memory for an offer, and creates its queue if there is capacity for it.
@@ -80,7 +90,11 @@ impl Brokers {
     pub fn note_evicted(&mut self, namespace_ids: &[String], now: Instant) -> Vec<QueueKey> {
         self.capacity.note_overflow(now);
         let (namespace_ids, mut polled) = (BTreeSet::from_iter(namespace_ids), Vec::new());
-        for (key, queue) in self.queues.iter_mut().filter(|(key, _)| namespace_ids.contains(&key.namespace_id)) {
+        for (key, queue) in self
+            .queues
+            .iter_mut()
+            .filter(|(key, _)| namespace_ids.contains(&key.namespace_id))
+        {
             let queue = queue.get_mut();
             if queue.has_polls() {
                 polled.push(key.clone());
@@ -143,7 +157,12 @@ impl Brokers {
 
     /// Evicts a queue, or only truncates it if it is in use.
     fn shrink(&mut self, key: &QueueKey, now: Instant) {
-        let Some(queue) = self.queues.get_mut(key).map(Mutex::get_mut).filter(|queue| queue.is_in_use()) else {
+        let Some(queue) = self
+            .queues
+            .get_mut(key)
+            .map(Mutex::get_mut)
+            .filter(|queue| queue.is_in_use())
+        else {
             return self.displace(key, now);
         };
         for pool in queue.pools.values_mut() {
@@ -162,10 +181,18 @@ impl Queue {
 
     pub(super) fn bytes(&self, key: &QueueKey) -> usize {
         queue_bytes(key)
-            + self.pools.iter().map(|(version, pool)| pool_bytes(version, pool)).sum::<usize>()
+            + self
+                .pools
+                .iter()
+                .map(|(version, pool)| pool_bytes(version, pool))
+                .sum::<usize>()
             + self.pollers.values().map(|(_, poll)| poller_bytes(poll)).sum::<usize>()
             + self.backlogs.len() * REPORT_BYTES
-            + self.throughput.keys().map(|(version, _)| version.len() + size_of::<Throughput>()).sum::<usize>()
+            + self
+                .throughput
+                .keys()
+                .map(|(version, _)| version.len() + size_of::<Throughput>())
+                .sum::<usize>()
             + self.key_rates.len() * KEY_RATE_BYTES
     }
 }
@@ -200,7 +227,10 @@ fn pool_bytes(version: &str, pool: &Pool) -> usize {
 }
 
 fn task_bytes(task: &OfferedTask) -> usize {
-    let entity = task.entity.as_ref().map_or(0, |entity| entity.namespace_id.len() + entity.encoded_id.len());
+    let entity = task
+        .entity
+        .as_ref()
+        .map_or(0, |entity| entity.namespace_id.len() + entity.encoded_id.len());
     TASK_BYTES
         + entity
         + task.run_id.len()

@@ -29,7 +29,8 @@ pub(super) struct Pool {
 impl Pool {
     /// Returns whether a worker of this version has polled recently, and so is likely to poll again.
     pub fn is_polled(&self, now: Instant) -> bool {
-        self.last_poll.is_some_and(|at| now.duration_since(at) < RECENT_POLL_WINDOW)
+        self.last_poll
+            .is_some_and(|at| now.duration_since(at) < RECENT_POLL_WINDOW)
     }
 }
 
@@ -61,15 +62,21 @@ impl Queue {
     /// Returns the version to match next, apart from the `excluded` ones. Of those with both a task and a poll, it is
     /// the one whose poll has waited longest, so that the versions take turns under a limit that they share.
     pub(super) fn next_version(&self, excluded: &[String]) -> Option<String> {
-        let with_tasks =
-            self.pools.iter().filter(|(version, pool)| !pool.tasks.is_empty() && !excluded.contains(version));
+        let with_tasks = self
+            .pools
+            .iter()
+            .filter(|(version, pool)| !pool.tasks.is_empty() && !excluded.contains(version));
         let ready = with_tasks.filter_map(|(version, pool)| Some((pool.polls.first()?.since, version)));
         ready.min().map(|(_, version)| version.clone())
     }
 
     /// Removes the earlier offers of a task that named another version.
     pub(super) fn drop_other_offers(&mut self, order: &TaskOrder, task: &OfferedTask) {
-        for (_, pool) in self.pools.iter_mut().filter(|(version, _)| version.as_str() != of_task(task)) {
+        for (_, pool) in self
+            .pools
+            .iter_mut()
+            .filter(|(version, _)| version.as_str() != of_task(task))
+        {
             pool.tasks.remove(task.priority, &task.fairness_key, order);
         }
     }
@@ -84,7 +91,8 @@ impl Queue {
                 self.lacks_offers |= !pool.tasks.take().is_empty();
             }
         }
-        self.pools.retain(|_, pool| !pool.polls.is_empty() || !pool.tasks.is_empty() || pool.is_polled(now));
+        self.pools
+            .retain(|_, pool| !pool.polls.is_empty() || !pool.tasks.is_empty() || pool.is_polled(now));
         self.throughput.retain(|(version, _), throughput| {
             version.is_empty() || throughput.added.recent(now) + throughput.dispatched.recent(now) > 0
         });
@@ -93,7 +101,10 @@ impl Queue {
 
 /// Returns the name of a poll's pool.
 pub(super) fn of_poll(poll: &Poll) -> &str {
-    let is_sticky = poll.queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
+    let is_sticky = poll
+        .queue
+        .as_ref()
+        .is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
     if is_sticky { "" } else { &poll.worker_version }
 }
 

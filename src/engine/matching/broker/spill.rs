@@ -17,7 +17,10 @@ impl Brokers {
     pub(super) fn send_spill_requests(&self, key: &QueueKey, limiter: &mut Limiter) {
         for request in limiter.spilled_mut().take_requests() {
             metrics::counter!("concurrency_limit_recalls").increment(request.recall.len() as u64);
-            self.work.lock().followups.push(Followup::Spill(SpillRequest { queue: Some(key.clone()), ..request }));
+            self.work.lock().followups.push(Followup::Spill(SpillRequest {
+                queue: Some(key.clone()),
+                ..request
+            }));
         }
     }
 }
@@ -41,12 +44,24 @@ impl Queue {
 
     /// Drops the tasks of the flows that a shard has spilled.
     pub(super) fn drop_spilled(&mut self, report: &PermitReport) {
-        let spilled = report.spilled.iter().filter(|it| it.tasks.is_some()).filter_map(|it| it.flow.as_ref());
-        for FlowKey { fairness_key, key_version, priority, is_ramped } in spilled {
+        let spilled = report
+            .spilled
+            .iter()
+            .filter(|it| it.tasks.is_some())
+            .filter_map(|it| it.flow.as_ref());
+        for FlowKey {
+            fairness_key,
+            key_version,
+            priority,
+            is_ramped,
+        } in spilled
+        {
             let is_in_flow = |Offered { group_id, task, .. }: &Offered| {
                 (*group_id, &task.key_version, task.is_ramped) == (report.group_id, key_version, *is_ramped)
             };
-            self.pools.values_mut().for_each(|pool| pool.tasks.remove_of_key(*priority, fairness_key, is_in_flow));
+            self.pools
+                .values_mut()
+                .for_each(|pool| pool.tasks.remove_of_key(*priority, fairness_key, is_in_flow));
         }
     }
 }

@@ -15,7 +15,11 @@ impl Queue {
     /// Drops what `offer` shows to be from before a split. Returns `false` if that is true of the offer itself.
     pub(super) fn follow_splits(&mut self, offer: &Offer) -> bool {
         let slots = offer.first_slot..offer.end_slot;
-        if self.backlogs.get(&offer.group_id).is_some_and(|backlog| backlog.slots == slots) {
+        if self
+            .backlogs
+            .get(&offer.group_id)
+            .is_some_and(|backlog| backlog.slots == slots)
+        {
             return true;
         }
         if self.backlogs.values().any(|backlog| is_part(&backlog.slots, &slots)) {
@@ -48,20 +52,36 @@ mod tests {
 
     fn offer_of(group_id: u64, slots: Range<u32>, runs: &[&str]) -> Offer {
         let tasks = runs.iter().map(|run| task(run, 3, 1)).collect();
-        Offer { group_id, first_slot: slots.start, end_slot: slots.end, ..offer(tasks) }
+        Offer {
+            group_id,
+            first_slot: slots.start,
+            end_slot: slots.end,
+            ..offer(tasks)
+        }
     }
 
     #[test]
     fn the_offers_of_the_halves_replace_those_of_their_parent_in_any_order() {
         let whole = offer_of(2, 0..512, &["a", "b", "gone"]);
         let (parent, child) = (offer_of(2, 0..256, &["a"]), offer_of(4, 256..512, &["b"]));
-        for offers in [[&whole, &parent, &child], [&whole, &child, &parent], [&child, &whole, &parent]] {
+        for offers in [
+            [&whole, &parent, &child],
+            [&whole, &child, &parent],
+            [&child, &whole, &parent],
+        ] {
             let (now, mut brokers) = (Instant::now(), Brokers::default());
             brokers.offer(1, offer_of(3, 512..1_024, &["c"]), now);
             for offered in offers {
                 brokers.offer(1, offered.clone(), now);
             }
-            assert_eq!(brokers.describe(&key(), now, 0).stats.expect("statistics").approximate_backlog_count, 3);
+            assert_eq!(
+                brokers
+                    .describe(&key(), now, 0)
+                    .stats
+                    .expect("statistics")
+                    .approximate_backlog_count,
+                3
+            );
             let matches = (1..=4).flat_map(|id| brokers.register(poll(id, 1_000), now, 0));
             assert_eq!(matches.map(|matched| matched.group_id).collect::<Vec<_>>(), [2, 4, 3]);
         }

@@ -37,11 +37,20 @@ impl Queue {
         {
             let lane = Lane::parse(&version);
             let has_room = |key: &str| allows(limiter.as_deref(), lane, key);
-            let Next::Task(order, offered) = self.next(&version, has_room, now) else { break };
-            let Offered { node, group_id, task, claims } = offered;
+            let Next::Task(order, offered) = self.next(&version, has_room, now) else {
+                break;
+            };
+            let Offered {
+                node,
+                group_id,
+                task,
+                claims,
+            } = offered;
             if let Some(limiter) = limiter.as_deref().filter(|limiter| !limiter.trusts(group_id)) {
                 // The shard offers its runs again when it responds to the recount.
-                self.pool(&version, now).tasks.retain(|offered| limiter.trusts(offered.group_id));
+                self.pool(&version, now)
+                    .tasks
+                    .retain(|offered| limiter.trusts(offered.group_id));
                 continue;
             }
             let class = class_of_ticket(lane, &task.fairness_key);
@@ -70,8 +79,11 @@ impl Queue {
             if limiter.is_some_and(|it| !it.is_covered() || it.holders().is_full(it.limit(), lane)) {
                 return None;
             }
-            let (_, order) =
-                min_admitted(pool.tasks.heads(), |a, b| a.1.cmp(b.1), |(key, _)| allows(limiter, lane, key))?;
+            let (_, order) = min_admitted(
+                pool.tasks.heads(),
+                |a, b| a.1.cmp(b.1),
+                |(key, _)| allows(limiter, lane, key),
+            )?;
             Some((order, version))
         });
         first.min().map(|(_, version)| version.clone())
@@ -90,11 +102,25 @@ impl Brokers {
         let includes =
             |version: &str| workflow_type == ALL_TYPES || Lane::parse(version).workflow_type == workflow_type;
         // The reports are out of date if the broker holds no runs.
-        let levels = queue.iter().filter(|queue| queue.has_tasks()).flat_map(|queue| queue.reported());
-        let waiting = levels.filter(|((version, _), _)| includes(version)).map(|(_, level)| level.count).sum();
-        let mut status = LimitStatus { waiting, throttle: Throttle::Counting.into(), ..LimitStatus::default() };
-        let Some(limiter) = self.limiters.lock(key) else { return status };
-        let Some(limit) = limiter.limit().workflow_types.get(workflow_type) else { return status };
+        let levels = queue
+            .iter()
+            .filter(|queue| queue.has_tasks())
+            .flat_map(|queue| queue.reported());
+        let waiting = levels
+            .filter(|((version, _), _)| includes(version))
+            .map(|(_, level)| level.count)
+            .sum();
+        let mut status = LimitStatus {
+            waiting,
+            throttle: Throttle::Counting.into(),
+            ..LimitStatus::default()
+        };
+        let Some(limiter) = self.limiters.lock(key) else {
+            return status;
+        };
+        let Some(limit) = limiter.limit().workflow_types.get(workflow_type) else {
+            return status;
+        };
         let holders = limiter.holders();
         let running = holders.total(workflow_type, 0);
         if limiter.is_covered() && !limit.is_counting {
@@ -103,8 +129,13 @@ impl Brokers {
         }
         (status.running, status.uncounted_shards) = (running.into(), limiter.uncounted_shards());
         let runs = || {
-            let pools = queue.iter().flat_map(|queue| &queue.pools).filter(|(version, _)| includes(version));
-            let held = pools.flat_map(|(_, pool)| pool.tasks.keys()).map(|(name, runs)| (name, runs as u64));
+            let pools = queue
+                .iter()
+                .flat_map(|queue| &queue.pools)
+                .filter(|(version, _)| includes(version));
+            let held = pools
+                .flat_map(|(_, pool)| pool.tasks.keys())
+                .map(|(name, runs)| (name, runs as u64));
             let spilled = limiter.spilled().tasks().filter(|(_, version, _)| includes(version));
             held.chain(spilled.map(|(name, _, runs)| (name, u64::from(runs))))
         };
@@ -113,14 +144,24 @@ impl Brokers {
             return status;
         }
 
-        let names =
-            holders.running(workflow_type).map(|(name, _)| name).chain(limit.key_max.keys().map(String::as_str));
+        let names = holders
+            .running(workflow_type)
+            .map(|(name, _)| name)
+            .chain(limit.key_max.keys().map(String::as_str));
         let mut waiting: BTreeMap<&str, u64> = names.map(|name| (name, 0)).collect();
         runs().for_each(|(name, runs)| *waiting.entry(name).or_default() += runs);
         let describe = |name: &str| {
             let own = holders.describe_key(workflow_type, limit, name);
-            let throttle = if own.throttle() == Throttle::Key { own.throttle } else { status.throttle };
-            KeyStatus { waiting: waiting.get(name).copied().unwrap_or(0), throttle, ..own }
+            let throttle = if own.throttle() == Throttle::Key {
+                own.throttle
+            } else {
+                status.throttle
+            };
+            KeyStatus {
+                waiting: waiting.get(name).copied().unwrap_or(0),
+                throttle,
+                ..own
+            }
         };
         let mut all: Vec<KeyStatus> = waiting.keys().map(|name| describe(name)).collect();
         all.retain(|key| request.keys_max > 0 && !request.fairness_keys.contains(&key.fairness_key));

@@ -7,7 +7,9 @@ use super::{Brokers, TaskOrder};
 impl Brokers {
     /// Drops the tasks of an earlier offer.
     pub fn withdraw_offer(&self, offer: &Offer) {
-        let Some(mut queue) = offer.queue.as_ref().and_then(|key| self.lock(key)) else { return };
+        let Some(mut queue) = offer.queue.as_ref().and_then(|key| self.lock(key)) else {
+            return;
+        };
         for task in &offer.tasks {
             let order = TaskOrder::of(task);
             for pool in queue.pools.values_mut() {
@@ -32,6 +34,9 @@ impl Brokers {
 
     /// Returns whether a claim is in flight for a poll on a node that `selects` accepts.
     pub fn has_claims(&self, selects: impl Fn(u64) -> bool) -> bool {
-        self.unsettled.lock().iter().any(|(node, count)| *count > 0 && selects(*node))
+        self.unsettled
+            .lock()
+            .iter()
+            .any(|(node, count)| *count > 0 && selects(*node))
     }
 }

@@ -55,7 +55,10 @@ pub(super) fn checked(config: ComputeConfig) -> Result<Option<ComputeConfig>, Re
         check_group(group, &mut served).map_err(|problem| invalid_argument(format!("entry {id}: {problem}")))?;
     }
     for (id, group) in &config.scaling_groups {
-        group.provider.iter().try_for_each(|provider| check_provider(id, provider))?;
+        group
+            .provider
+            .iter()
+            .try_for_each(|provider| check_provider(id, provider))?;
     }
     Ok(Some(config).filter(|config| !config.scaling_groups.is_empty()))
 }
@@ -66,8 +69,11 @@ fn copy_field(
     path: &str,
 ) -> Result<(), Rejection> {
     let provider = from.provider.clone().unwrap_or_default();
-    let scaler =
-        || from.scaler.clone().ok_or_else(|| invalid_argument(format!("{path} set in field mask, but not provided")));
+    let scaler = || {
+        from.scaler
+            .clone()
+            .ok_or_else(|| invalid_argument(format!("{path} set in field mask, but not provided")))
+    };
     match path {
         "task_queue_types" => into.task_queue_types.clone_from(&from.task_queue_types),
         "provider" => into.provider = Some(provider),
@@ -116,9 +122,13 @@ fn check_provider(id: &str, provider: &ComputeProvider) -> Result<(), Rejection>
         let text = format!("{id}: compute provider '{name}' is not supported, because this server launches no workers");
         return Err(plain(code::UNIMPLEMENTED, text));
     }
-    let Some(details) = provider.details.as_ref().filter(|details| !details.data.is_empty()) else { return Ok(()) };
+    let Some(details) = provider.details.as_ref().filter(|details| !details.data.is_empty()) else {
+        return Ok(());
+    };
     if details.data.len() > DETAILS_BYTES_MAX {
-        return Err(invalid_argument(format!("{id}: the provider's details exceed {DETAILS_BYTES_MAX} bytes")));
+        return Err(invalid_argument(format!(
+            "{id}: the provider's details exceed {DETAILS_BYTES_MAX} bytes"
+        )));
     }
     let details: Map<String, Value> = serde_json::from_slice(&details.data)
         .map_err(|error| invalid_argument(format!("{id}: the provider's details are not a JSON object: {error}")))?;

@@ -48,21 +48,36 @@ impl<'a> Draft<'a> {
     pub fn new(view: &'a MetaView, change: &'a DeploymentChange, now: UnixNanos) -> Self {
         let stored = view.deployment(&change.namespace_id, &change.deployment_name);
         let deployment = stored.map(|entry| entry.record.clone());
-        let now = deployment.as_ref().map_or(now, |known| now.max(known.conflict_token.saturating_add(1)));
+        let now = deployment
+            .as_ref()
+            .map_or(now, |known| now.max(known.conflict_token.saturating_add(1)));
         let limits = change.limits.unwrap_or_default();
-        Self { view, change, limits, now, stored, deployment, versions: BTreeMap::new() }
+        Self {
+            view,
+            change,
+            limits,
+            now,
+            stored,
+            deployment,
+            versions: BTreeMap::new(),
+        }
     }
 
     /// Returns the deployment, which must exist.
     pub fn existing(&mut self) -> Result<&mut record::Deployment, Rejection> {
         let name = &self.change.deployment_name;
-        self.deployment.as_mut().ok_or_else(|| errors::deployment_not_found(name))
+        self.deployment
+            .as_mut()
+            .ok_or_else(|| errors::deployment_not_found(name))
     }
 
     /// Returns the deployment, and creates it first if it does not exist.
     pub fn deployment_or_new(&mut self) -> Result<&mut record::Deployment, Rejection> {
         let (change, now, max) = (self.change, self.now, self.limits.deployments_max);
-        let count = self.view.deployments(&change.namespace_id).map_or(0, |all| all.iter().len());
+        let count = self
+            .view
+            .deployments(&change.namespace_id)
+            .map_or(0, |all| all.iter().len());
         if self.deployment.is_none() && count as u64 >= max {
             return Err(errors::limit_reached(format!(
                 "reached maximum deployments in namespace ({max}) (setting: matching.maxDeployments)"
@@ -86,13 +101,21 @@ impl<'a> Draft<'a> {
     /// Returns a version for changing, if it exists.
     pub fn version(&mut self, build_id: &str) -> Option<&mut VersionEntry> {
         let stored = self.stored_version(build_id);
-        self.versions.entry(build_id.to_owned()).or_insert_with(|| stored.cloned()).as_mut()
+        self.versions
+            .entry(build_id.to_owned())
+            .or_insert_with(|| stored.cloned())
+            .as_mut()
     }
 
     /// Returns the version that the change names, which must exist.
     pub fn existing_version(&mut self) -> Result<&mut VersionEntry, Rejection> {
-        let DeploymentChange { deployment_name, build_id, .. } = self.change;
-        self.version(build_id).ok_or_else(|| errors::version_not_found(deployment_name, build_id))
+        let DeploymentChange {
+            deployment_name,
+            build_id,
+            ..
+        } = self.change;
+        self.version(build_id)
+            .ok_or_else(|| errors::version_not_found(deployment_name, build_id))
     }
 
     /// Adds a version, or deletes it if `version` is `None`.
@@ -102,7 +125,10 @@ impl<'a> Draft<'a> {
 
     /// Rejects the change if the deployment has a manager with another identity.
     pub fn check_manager(&self) -> Result<(), Rejection> {
-        let manager = self.deployment.as_ref().map_or("", |deployment| &deployment.manager_identity);
+        let manager = self
+            .deployment
+            .as_ref()
+            .map_or("", |deployment| &deployment.manager_identity);
         let identity = &self.change.identity;
         if manager.is_empty() || manager == identity {
             return Ok(());
@@ -116,7 +142,13 @@ impl<'a> Draft<'a> {
     /// Writes the differences from the view. A deployment's row is written before its versions, as the index requires.
     pub fn finish(self, rows: &mut BatchBuilder) -> Result<DeploymentChanged, Rejection> {
         self.check_size()?;
-        let DeploymentChange { namespace_id, deployment_name, build_id, kind, .. } = self.change;
+        let DeploymentChange {
+            namespace_id,
+            deployment_name,
+            build_id,
+            kind,
+            ..
+        } = self.change;
         let before = self.stored.map(|entry| entry.record.clone());
         if self.deployment != before {
             write_deployment(rows, namespace_id, deployment_name, self.deployment.as_ref());
@@ -126,9 +158,16 @@ impl<'a> Draft<'a> {
                 write_version(rows, namespace_id, deployment_name, build_id, version.as_ref());
             }
         }
-        let updated = self.versions.get(build_id).filter(|_| matches!(kind, Some(Kind::UpdateMetadata(_))));
+        let updated = self
+            .versions
+            .get(build_id)
+            .filter(|_| matches!(kind, Some(Kind::UpdateMetadata(_))));
         let metadata = updated.and_then(|version| version.as_ref()?.info.metadata.clone());
-        Ok(DeploymentChanged { before, after: self.deployment, metadata })
+        Ok(DeploymentChanged {
+            before,
+            after: self.deployment,
+            metadata,
+        })
     }
 
     fn check_size(&self) -> Result<(), Rejection> {
@@ -136,15 +175,21 @@ impl<'a> Draft<'a> {
             self.change.kind,
             Some(Kind::RegisterQueue(_) | Kind::UpdateMetadata(_) | Kind::UpdateCompute(_) | Kind::Import(_))
         );
-        let mut added = self.deployment.as_ref().filter(|_| self.stored.is_none()).map_or(0, weigh);
+        let mut added = self
+            .deployment
+            .as_ref()
+            .filter(|_| self.stored.is_none())
+            .map_or(0, weigh);
         let mut freed = 0;
         for (build_id, version) in &self.versions {
             let stored = self.stored_version(build_id);
             if stored.is_some() && version.is_some() && !adds_content {
                 continue;
             }
-            let (before, after) =
-                (stored.map_or(0, VersionEntry::bytes), version.as_ref().map_or(0, VersionEntry::bytes));
+            let (before, after) = (
+                stored.map_or(0, VersionEntry::bytes),
+                version.as_ref().map_or(0, VersionEntry::bytes),
+            );
             if after > before.max(VERSION_BYTES_MAX) {
                 return Err(reply::invalid_argument(format!(
                     "the version, with its task queues, metadata and compute configuration, would take {after} bytes \
@@ -156,11 +201,20 @@ impl<'a> Draft<'a> {
         if added <= freed {
             return Ok(());
         }
-        let own = self.view.namesakes(&self.change.namespace_id).filter_map(|id| self.view.deployments(id));
+        let own = self
+            .view
+            .namesakes(&self.change.namespace_id)
+            .filter_map(|id| self.view.deployments(id));
         let of_namespace: usize = own.map(NamespaceDeployments::bytes).sum();
         let of_cluster: usize = self.view.all_deployments().map(|(_, all)| all.bytes()).sum();
-        let totals = [("namespace", of_namespace, NAMESPACE_BYTES_MAX), ("cluster", of_cluster, CLUSTER_BYTES_MAX)];
-        match totals.into_iter().find(|(_, bytes, max)| bytes + (added - freed) > *max) {
+        let totals = [
+            ("namespace", of_namespace, NAMESPACE_BYTES_MAX),
+            ("cluster", of_cluster, CLUSTER_BYTES_MAX),
+        ];
+        match totals
+            .into_iter()
+            .find(|(_, bytes, max)| bytes + (added - freed) > *max)
+        {
             Some((owner, _, max)) => Err(errors::limit_reached(format!(
                 "the {owner}'s worker deployments have reached their limit of {max} bytes; delete unused versions"
             ))),
@@ -176,7 +230,10 @@ pub(super) fn write_deployment(
     name: &str,
     deployment: Option<&record::Deployment>,
 ) {
-    let key = Key::Deployment { namespace: Id::new(namespace_id), name: name.into() };
+    let key = Key::Deployment {
+        namespace: Id::new(namespace_id),
+        name: name.into(),
+    };
     match deployment {
         Some(deployment) => rows.put_row(META_SLOT, &key, deployment),
         None => rows.delete_row(META_SLOT, &key),
@@ -191,10 +248,23 @@ pub(super) fn write_version(
     build_id: &str,
     version: Option<&VersionEntry>,
 ) {
-    let key = Key::DeploymentVersion { namespace: Id::new(namespace_id), name: name.into(), build: build_id.into() };
+    let key = Key::DeploymentVersion {
+        namespace: Id::new(namespace_id),
+        name: name.into(),
+        build: build_id.into(),
+    };
     match version.cloned() {
-        Some(VersionEntry { info, create_request_id, compute_request_id, .. }) => {
-            let row = record::DeploymentVersion { info: Some(info), create_request_id, compute_request_id };
+        Some(VersionEntry {
+            info,
+            create_request_id,
+            compute_request_id,
+            ..
+        }) => {
+            let row = record::DeploymentVersion {
+                info: Some(info),
+                create_request_id,
+                compute_request_id,
+            };
             rows.put_row(META_SLOT, &key, &row);
         }
         None => rows.delete_row(META_SLOT, &key),

@@ -7,7 +7,9 @@ use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, Resour
 
 /// Returns `NOT_FOUND` for an unknown deployment.
 pub fn deployment_not_found(name: &str) -> Rejection {
-    not_found(format!("no Worker Deployment found with name '{name}'; does your Worker Deployment have pollers?"))
+    not_found(format!(
+        "no Worker Deployment found with name '{name}'; does your Worker Deployment have pollers?"
+    ))
 }
 
 pub(super) fn version_not_found(name: &str, build_id: &str) -> Rejection {
@@ -15,10 +17,21 @@ pub(super) fn version_not_found(name: &str, build_id: &str) -> Rejection {
 }
 
 pub(super) fn deployment_exists(known: &record::Deployment) -> Rejection {
-    let origin = if known.created_by_poll { " (auto-created from worker polls)" } else { "" };
-    plain(code::ALREADY_EXISTS, format!("Worker Deployment with name {:?} already exists{origin}", known.name))
+    let origin = if known.created_by_poll {
+        " (auto-created from worker polls)"
+    } else {
+        ""
+    };
+    plain(
+        code::ALREADY_EXISTS,
+        format!("Worker Deployment with name {:?} already exists{origin}", known.name),
+    )
 }
 
 pub(super) fn limit_reached(message: String) -> Rejection {
-    exhausted(ResourceExhaustedCause::WorkerDeploymentLimits, ResourceExhaustedScope::Namespace, message)
+    exhausted(
+        ResourceExhaustedCause::WorkerDeploymentLimits,
+        ResourceExhaustedScope::Namespace,
+        message,
+    )
 }

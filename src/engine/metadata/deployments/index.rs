@@ -75,14 +75,22 @@ impl MetaView {
         kind: TaskKind,
         queue: &str,
     ) -> bool {
-        self.deployment_version(namespace_id, version).is_some_and(|entry| entry.has_queue(kind, queue))
+        self.deployment_version(namespace_id, version)
+            .is_some_and(|entry| entry.has_queue(kind, queue))
     }
 
     /// Returns the versions that have a task queue, ordered by deployment name and build id.
     pub fn queue_versions(&self, namespace_id: &str, kind: TaskKind, queue: &str) -> Vec<&VersionEntry> {
-        let Some(all) = self.deployments(namespace_id) else { return Vec::new() };
-        let names = all.queue(kind, queue).into_iter().flat_map(|entry| entry.versions.keys());
-        let versions = names.filter_map(|name| all.get(name)).flat_map(DeploymentEntry::versions);
+        let Some(all) = self.deployments(namespace_id) else {
+            return Vec::new();
+        };
+        let names = all
+            .queue(kind, queue)
+            .into_iter()
+            .flat_map(|entry| entry.versions.keys());
+        let versions = names
+            .filter_map(|name| all.get(name))
+            .flat_map(DeploymentEntry::versions);
         versions.filter(|version| version.has_queue(kind, queue)).collect()
     }
 
@@ -108,7 +116,8 @@ impl MetaView {
 
     /// Returns a version of a deployment.
     pub fn deployment_version(&self, namespace_id: &str, version: &WorkerDeploymentVersion) -> Option<&VersionEntry> {
-        self.deployment(namespace_id, &version.deployment_name)?.version(&version.build_id)
+        self.deployment(namespace_id, &version.deployment_name)?
+            .version(&version.build_id)
     }
 }
 
@@ -139,7 +148,13 @@ impl NamespaceDeployments {
         self.bytes += weigh(&record);
         let before = before.unwrap_or_default();
         let is_rerouted = before.record.routing != record.routing;
-        self.by_name.insert(name.into(), Arc::new(DeploymentEntry { record, versions: before.versions }));
+        self.by_name.insert(
+            name.into(),
+            Arc::new(DeploymentEntry {
+                record,
+                versions: before.versions,
+            }),
+        );
         if !is_rerouted {
             return;
         }
@@ -154,7 +169,10 @@ impl NamespaceDeployments {
     }
 
     fn set_version(&mut self, name: &str, build_id: &str, now: Option<Arc<VersionEntry>>) -> anyhow::Result<()> {
-        let deployment = self.by_name.get_mut(name).context("a deployment version has no deployment")?;
+        let deployment = self
+            .by_name
+            .get_mut(name)
+            .context("a deployment version has no deployment")?;
         let versions = &mut Arc::make_mut(deployment).versions;
         let before = match &now {
             Some(now) => versions.insert(build_id.into(), Arc::clone(now)),
@@ -175,7 +193,11 @@ impl NamespaceDeployments {
     /// Adds `change` to the number of a deployment's versions that have a queue, and derives the queue's routing.
     fn update_queue(&mut self, deployment: &str, kind: i32, queue: &str, change: isize) {
         let queues = Arc::make_mut(self.queues.entry(kind).or_default());
-        let mut versions = queues.remove(queue).map(Arc::unwrap_or_clone).unwrap_or_default().versions;
+        let mut versions = queues
+            .remove(queue)
+            .map(Arc::unwrap_or_clone)
+            .unwrap_or_default()
+            .versions;
         let count = versions.remove(deployment).unwrap_or(0).saturating_add_signed(change);
         if count > 0 {
             versions.insert(deployment.to_owned(), count);
@@ -183,8 +205,10 @@ impl NamespaceDeployments {
         if versions.is_empty() {
             return;
         }
-        let deployments: Vec<&DeploymentEntry> =
-            versions.keys().filter_map(|name| self.by_name.get(name.as_str()).map(Arc::as_ref)).collect();
+        let deployments: Vec<&DeploymentEntry> = versions
+            .keys()
+            .filter_map(|name| self.by_name.get(name.as_str()).map(Arc::as_ref))
+            .collect();
         let routing = QueueRouting::derive(&deployments, TaskKind::try_from(kind).unwrap_or_default(), queue);
         queues.insert(queue.into(), Arc::new(QueueEntry { versions, routing }));
     }
@@ -202,7 +226,8 @@ impl DeploymentEntry {
     }
 
     pub(super) fn has_queue(&self, build_id: &str, kind: TaskKind, queue: &str) -> bool {
-        self.version(build_id).is_some_and(|version| version.has_queue(kind, queue))
+        self.version(build_id)
+            .is_some_and(|version| version.has_queue(kind, queue))
     }
 }
 
@@ -253,18 +278,30 @@ impl Deployments {
         build_id: &str,
         row: Option<&[u8]>,
     ) -> anyhow::Result<()> {
-        let entry = row.map(record::DeploymentVersion::decode).transpose()?.map(|record| VersionEntry {
-            version: WorkerDeploymentVersion { deployment_name: name.into(), build_id: build_id.into() },
-            info: record.info.unwrap_or_default(),
-            create_request_id: record.create_request_id,
-            compute_request_id: record.compute_request_id,
-        });
-        let all = Arc::make_mut(&mut self.0).get_mut(namespace_id).context("a deployment version has no deployment")?;
+        let entry = row
+            .map(record::DeploymentVersion::decode)
+            .transpose()?
+            .map(|record| VersionEntry {
+                version: WorkerDeploymentVersion {
+                    deployment_name: name.into(),
+                    build_id: build_id.into(),
+                },
+                info: record.info.unwrap_or_default(),
+                create_request_id: record.create_request_id,
+                compute_request_id: record.compute_request_id,
+            });
+        let all = Arc::make_mut(&mut self.0)
+            .get_mut(namespace_id)
+            .context("a deployment version has no deployment")?;
         Arc::make_mut(all).set_version(name, build_id, entry.map(Arc::new))
     }
 }
 
 /// Returns the `TaskQueueType` of the queue that carries a kind of task. The two enums use the same numbers.
 fn queue_type(kind: TaskKind) -> i32 {
-    if kind == TaskKind::Query { TaskKind::Workflow.into() } else { kind.into() }
+    if kind == TaskKind::Query {
+        TaskKind::Workflow.into()
+    } else {
+        kind.into()
+    }
 }

@@ -42,7 +42,10 @@ pub fn conflict_token(deployment: &record::Deployment) -> Bytes {
 
 /// Returns whether every shard is known to use the deployment's current routing.
 pub fn is_propagated(deployment: &record::Deployment) -> bool {
-    deployment.routing.as_ref().is_none_or(|routing| routing.revision_number <= deployment.propagated_revision)
+    deployment
+        .routing
+        .as_ref()
+        .is_none_or(|routing| routing.revision_number <= deployment.propagated_revision)
 }
 
 /// Adds the rows of a change to `rows`. A change that has no effect adds none.
@@ -60,7 +63,11 @@ pub fn change(
         return Err(reply::namespace_not_found(&change.namespace_id));
     }
     let mut draft = Draft::new(view, change, now);
-    match change.kind.as_ref().ok_or_else(|| reply::not_understood("deployment change"))? {
+    match change
+        .kind
+        .as_ref()
+        .ok_or_else(|| reply::not_understood("deployment change"))?
+    {
         Kind::Create(_) => create(&mut draft)?,
         Kind::Delete(_) => delete(&mut draft)?,
         Kind::SetCurrent(route) => rollout::set_current(&mut draft, route)?,
@@ -83,7 +90,11 @@ pub fn change(
 /// are left.
 pub(super) fn remove_some(view: &MetaView, rows: &mut BatchBuilder, namespace_id: &str) -> bool {
     const BYTES_MAX: usize = 512 << 10;
-    for entry in view.deployments(namespace_id).into_iter().flat_map(NamespaceDeployments::iter) {
+    for entry in view
+        .deployments(namespace_id)
+        .into_iter()
+        .flat_map(NamespaceDeployments::iter)
+    {
         let name = &entry.record.name;
         // The deployment's own row comes last.
         for version in entry.versions().map(Some).chain([None]) {
@@ -125,19 +136,41 @@ fn delete(draft: &mut Draft<'_>) -> Result<(), Rejection> {
 
 /// Sets a deployment or a version to what a migration or a restore has read. The limits on their number do not apply.
 fn import(draft: &mut Draft<'_>, imported: &Imported) -> Result<(), Rejection> {
-    let DeploymentChange { namespace_id, deployment_name, build_id, .. } = draft.change;
-    let phase = draft.view.namespace_by_id(namespace_id).map(|it| it.record.migration_phase());
+    let DeploymentChange {
+        namespace_id,
+        deployment_name,
+        build_id,
+        ..
+    } = draft.change;
+    let phase = draft
+        .view
+        .namespace_by_id(namespace_id)
+        .map(|it| it.record.migration_phase());
     if !phase.is_some_and(|phase| phase.is_importing() || phase == Phase::Restoring) {
-        return Err(reply::failed_precondition("the namespace is not being copied or restored"));
+        return Err(reply::failed_precondition(
+            "the namespace is not being copied or restored",
+        ));
     }
     if !build_id.is_empty() {
         draft.existing()?;
-        let version = WorkerDeploymentVersion { deployment_name: deployment_name.clone(), build_id: build_id.clone() };
-        let entry = imported.version.clone().map(|info| VersionEntry { version, info, ..VersionEntry::default() });
+        let version = WorkerDeploymentVersion {
+            deployment_name: deployment_name.clone(),
+            build_id: build_id.clone(),
+        };
+        let entry = imported.version.clone().map(|info| VersionEntry {
+            version,
+            info,
+            ..VersionEntry::default()
+        });
         draft.set_version(build_id, entry);
         return Ok(());
     }
-    let Some(deployment) = imported.deployment.clone() else { return delete(draft) };
-    draft.deployment = Some(record::Deployment { conflict_token: draft.now, ..deployment });
+    let Some(deployment) = imported.deployment.clone() else {
+        return delete(draft);
+    };
+    draft.deployment = Some(record::Deployment {
+        conflict_token: draft.now,
+        ..deployment
+    });
     Ok(())
 }

@@ -31,7 +31,10 @@ pub(super) fn set_current(draft: &mut Draft<'_>, route: &Route) -> Result<(), Re
         let has_ramp = before.ramping_deployment_version.is_some() || before.ramping_version_percentage > 0.0;
         if has_ramp && before.ramping_deployment_version == target {
             (after.ramping_deployment_version, after.ramping_version_percentage) = (None, 0.0);
-            (after.ramping_version_changed_time, after.ramping_version_percentage_changed_time) = (now, now);
+            (
+                after.ramping_version_changed_time,
+                after.ramping_version_percentage_changed_time,
+            ) = (now, now);
         }
         (after.current_deployment_version, after.current_version_changed_time) = (target.clone(), now);
         reroute(draft, after, [before.current_deployment_version, target])?;
@@ -52,7 +55,9 @@ pub(super) fn set_ramping(draft: &mut Draft<'_>, route: &Route) -> Result<(), Re
     check_conflict_token(draft)?;
     if target == before.current_deployment_version && (target.is_some() || percentage > 0.0) {
         let name = versioning::legacy_string(target.as_ref());
-        return Err(reply::failed_precondition(format!("requested ramping version {name} is already current")));
+        return Err(reply::failed_precondition(format!(
+            "requested ramping version {name} is already current"
+        )));
     }
     admit_target(draft, route)?;
     if !is_same {
@@ -62,7 +67,10 @@ pub(super) fn set_ramping(draft: &mut Draft<'_>, route: &Route) -> Result<(), Re
             check_queues(draft, route, &before, "ramping")?;
             (after.ramping_deployment_version, after.ramping_version_changed_time) = (target.clone(), now);
         }
-        (after.ramping_version_percentage, after.ramping_version_percentage_changed_time) = (percentage, now);
+        (
+            after.ramping_version_percentage,
+            after.ramping_version_percentage_changed_time,
+        ) = (percentage, now);
         reroute(draft, after, [before.ramping_deployment_version, target])?;
     }
     record_modifier(draft)
@@ -80,24 +88,38 @@ pub(super) fn set_manager(draft: &mut Draft<'_>, manager: &str) -> Result<(), Re
 
 /// Records that every shard uses a revision of the routing.
 pub(super) fn confirm(draft: &mut Draft<'_>, confirm: &ConfirmRouting) {
-    if let Some(deployment) = draft.deployment.as_mut().filter(|known| known.create_time == confirm.create_time) {
+    if let Some(deployment) = draft
+        .deployment
+        .as_mut()
+        .filter(|known| known.create_time == confirm.create_time)
+    {
         deployment.propagated_revision = deployment.propagated_revision.max(confirm.revision);
     }
 }
 
 /// Returns the deployment's routing. Creates the deployment if the request does not need pollers.
 fn routing(draft: &mut Draft<'_>, route: &Route) -> Result<RoutingConfig, Rejection> {
-    let deployment = if route.allow_no_pollers { draft.deployment_or_new()? } else { draft.existing()? };
+    let deployment = if route.allow_no_pollers {
+        draft.deployment_or_new()?
+    } else {
+        draft.existing()?
+    };
     Ok(deployment.routing.clone().unwrap_or_default())
 }
 
 fn target(draft: &Draft<'_>) -> Option<WorkerDeploymentVersion> {
     let (deployment_name, build_id) = (draft.change.deployment_name.clone(), draft.change.build_id.clone());
-    (!build_id.is_empty()).then_some(WorkerDeploymentVersion { deployment_name, build_id })
+    (!build_id.is_empty()).then_some(WorkerDeploymentVersion {
+        deployment_name,
+        build_id,
+    })
 }
 
 fn is_last_modifier(draft: &Draft<'_>) -> bool {
-    draft.deployment.as_ref().is_some_and(|deployment| deployment.last_modifier_identity == draft.change.identity)
+    draft
+        .deployment
+        .as_ref()
+        .is_some_and(|deployment| deployment.last_modifier_identity == draft.change.identity)
 }
 
 fn check_conflict_token(draft: &mut Draft<'_>) -> Result<(), Rejection> {
@@ -105,7 +127,10 @@ fn check_conflict_token(draft: &mut Draft<'_>) -> Result<(), Rejection> {
     if given.is_empty() || *given == current {
         Ok(())
     } else {
-        Err(reply::caused_by(reply::Cause::StaleConflictToken, "conflict token mismatch"))
+        Err(reply::caused_by(
+            reply::Cause::StaleConflictToken,
+            "conflict token mismatch",
+        ))
     }
 }
 
@@ -117,7 +142,11 @@ fn admit_target(draft: &mut Draft<'_>, route: &Route) -> Result<(), Rejection> {
         return Err(errors::version_not_found(&change.deployment_name, &change.build_id));
     }
     draft.check_manager()?;
-    if is_missing { versions::add(draft, Status::Inactive) } else { Ok(()) }
+    if is_missing {
+        versions::add(draft, Status::Inactive)
+    } else {
+        Ok(())
+    }
 }
 
 /// Rejects a target that lacks task queues in which the current version has work. `role` is what it would become.
@@ -128,7 +157,10 @@ fn check_queues(draft: &Draft<'_>, route: &Route, before: &RoutingConfig, role: 
         return Ok(());
     };
     if check.current_build_id != current.build_id {
-        return Err(reply::plain(code::UNAVAILABLE, "the deployment's current version has just changed; retry"));
+        return Err(reply::plain(
+            code::UNAVAILABLE,
+            "the deployment's current version has just changed; retry",
+        ));
     }
     if !check.misses_active_queues {
         return Ok(());
@@ -148,7 +180,9 @@ fn reroute(
 ) -> Result<(), Rejection> {
     let now = Some(timestamp(draft.now));
     for version in affected.into_iter().flatten() {
-        let Some(info) = draft.version(&version.build_id).map(|entry| &mut entry.info) else { continue };
+        let Some(info) = draft.version(&version.build_id).map(|entry| &mut entry.info) else {
+            continue;
+        };
         (info.current_since_time, info.ramping_since_time, info.ramp_percentage) = (None, None, 0.0);
         info.routing_changed_time = now;
         if routing.current_deployment_version.as_ref() == Some(&version) {

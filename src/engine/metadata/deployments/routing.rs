@@ -35,14 +35,24 @@ pub struct QueueRouting {
 impl QueueRouting {
     /// Returns the version that receives the tasks of a workflow id.
     pub fn target(&self, workflow_id: &str) -> Option<&WorkerDeploymentVersion> {
-        if is_in_ramp(workflow_id, self.ramp_percentage) { self.ramping.as_ref() } else { self.current.as_ref() }
+        if is_in_ramp(workflow_id, self.ramp_percentage) {
+            self.ramping.as_ref()
+        } else {
+            self.current.as_ref()
+        }
     }
 
     /// Returns the routing in the form that shards use.
     pub fn route(&self) -> Route {
         Route {
-            current: Target { version: version_or_empty(self.current.as_ref()), revision: self.current_revision },
-            ramping: Target { version: version_or_empty(self.ramping.as_ref()), revision: self.ramping_revision },
+            current: Target {
+                version: version_or_empty(self.current.as_ref()),
+                revision: self.current_revision,
+            },
+            ramping: Target {
+                version: version_or_empty(self.ramping.as_ref()),
+                revision: self.ramping_revision,
+            },
             ramp_percentage: self.ramp_percentage,
         }
     }
@@ -65,7 +75,10 @@ impl QueueRouting {
             let is_ramping = config.ramping_version_percentage > 0.0;
             let source = version.or(config.current_deployment_version.as_ref().filter(|_| is_ramping));
             let applies = source.map_or(!is_ramping, |source| entry.has_queue(&source.build_id, kind, queue));
-            applies.then_some((version.is_some(), nanos(config.ramping_version_percentage_changed_time.as_ref()?)))
+            applies.then_some((
+                version.is_some(),
+                nanos(config.ramping_version_percentage_changed_time.as_ref()?),
+            ))
         });
         Self {
             current: current.and_then(|config| config.current_deployment_version.clone()),

@@ -28,16 +28,33 @@ impl Meta {
     fn new() -> Self {
         let mut rows = BatchBuilder::new();
         rows.put_row(META_SLOT, &Key::Cluster, &record::Cluster::default());
-        create_namespace(&mut rows, record::Namespace { id: NAMESPACE_ID.into(), ..record::Namespace::default() });
-        let limits =
-            Limits { deployments_max: 9, versions_max: 999, queues_per_version_max: 9, versions_per_queue_max: 9 };
-        let mut meta = Self { view: MetaView::default(), limits, now: 1 };
+        create_namespace(
+            &mut rows,
+            record::Namespace {
+                id: NAMESPACE_ID.into(),
+                ..record::Namespace::default()
+            },
+        );
+        let limits = Limits {
+            deployments_max: 9,
+            versions_max: 999,
+            queues_per_version_max: 9,
+            versions_per_queue_max: 9,
+        };
+        let mut meta = Self {
+            view: MetaView::default(),
+            limits,
+            now: 1,
+        };
         meta.commit(rows);
         meta
     }
 
     fn commit(&mut self, rows: BatchBuilder) {
-        self.view = self.view.after(self.view.index + 1, &rows.finish().expect("small")).expect("own rows");
+        self.view = self
+            .view
+            .after(self.view.index + 1, &rows.finish().expect("small"))
+            .expect("own rows");
     }
 
     /// Applies a change to `version`, which is `name:build`, as if it had no pollers. Returns whether it wrote rows.
@@ -60,17 +77,30 @@ impl Meta {
     }
 
     fn poll(&mut self, version: &str, queue: &str) -> Result<bool, i32> {
-        let queue = VersionTaskQueueInfo { name: queue.into(), r#type: TaskKind::Workflow.into() };
+        let queue = VersionTaskQueueInfo {
+            name: queue.into(),
+            r#type: TaskKind::Workflow.into(),
+        };
         self.apply(version, Kind::RegisterQueue(queue))
     }
 
     fn set_current(&mut self, version: &str) {
-        let route = Route { allow_no_pollers: true, ..Route::default() };
+        let route = Route {
+            allow_no_pollers: true,
+            ..Route::default()
+        };
         self.apply(version, Kind::SetCurrent(route)).expect("allowed");
     }
 
     fn ramp(&mut self, version: &str, percentage: f32) {
-        self.apply(version, Kind::SetRamping(Route { percentage, ..Route::default() })).expect("allowed");
+        self.apply(
+            version,
+            Kind::SetRamping(Route {
+                percentage,
+                ..Route::default()
+            }),
+        )
+        .expect("allowed");
     }
 
     fn version(&self, version: &str) -> &VersionEntry {
@@ -80,9 +110,18 @@ impl Meta {
 
     /// Returns a queue's routing as `current ramping percentage`, with a dash for unversioned workers.
     fn routing(&self, queue: &str) -> String {
-        let routing = self.view.queue_routing(NAMESPACE_ID, TaskKind::Query, queue).cloned().unwrap_or_default();
+        let routing = self
+            .view
+            .queue_routing(NAMESPACE_ID, TaskKind::Query, queue)
+            .cloned()
+            .unwrap_or_default();
         let name = |version: Option<WorkerDeploymentVersion>| version.map_or_else(|| "-".into(), |it| it.build_id);
-        format!("{} {} {}", name(routing.current), name(routing.ramping), routing.ramp_percentage)
+        format!(
+            "{} {} {}",
+            name(routing.current),
+            name(routing.ramping),
+            routing.ramp_percentage
+        )
     }
 }
 
@@ -129,14 +168,19 @@ fn a_queue_moves_to_the_deployment_whose_current_version_was_set_last() {
     assert_eq!(meta.routing("q"), "new - 0");
     for version in ["b:old", "a:new"] {
         meta.set_current("a:");
-        meta.apply(version, Kind::DeleteVersion(DeleteVersion { skip_drainage: true })).expect("unused");
+        meta.apply(version, Kind::DeleteVersion(DeleteVersion { skip_drainage: true }))
+            .expect("unused");
     }
     assert_eq!(meta.view.queue_routing(NAMESPACE_ID, TaskKind::Workflow, "q"), None);
 }
 
 #[test]
 fn the_ramp_is_proportional_and_accepts_every_workflow_id() {
-    let inside = |percentage| (0..10_000).filter(|number| is_in_ramp(&format!("order-{number}"), percentage)).count();
+    let inside = |percentage| {
+        (0..10_000)
+            .filter(|number| is_in_ramp(&format!("order-{number}"), percentage))
+            .count()
+    };
     assert_eq!((inside(0.0), inside(100.0)), (0, 10_000));
     assert!((2_300..2_700).contains(&inside(25.0)), "{}", inside(25.0));
     // An addition in the hash function wraps for this id.
@@ -147,7 +191,10 @@ fn the_ramp_is_proportional_and_accepts_every_workflow_id() {
 fn a_late_result_applies_neither_to_a_later_drainage_nor_to_a_later_deployment() {
     let mut meta = Meta::new();
     let drained = |meta: &Meta| {
-        Kind::RecordDrainage(RecordDrainage { draining_since: meta.version("d:1").draining_since(), is_drained: true })
+        Kind::RecordDrainage(RecordDrainage {
+            draining_since: meta.version("d:1").draining_since(),
+            is_drained: true,
+        })
     };
     meta.set_current("d:1");
     meta.set_current("d:2");
@@ -160,24 +207,51 @@ fn a_late_result_applies_neither_to_a_later_drainage_nor_to_a_later_deployment()
     assert_eq!(meta.version("d:1").info.status(), Status::Drained);
     assert_eq!(meta.apply("d:2", Kind::Reactivate(Reactivate {})), Ok(false));
     assert_eq!(meta.apply("d:1", Kind::Reactivate(Reactivate {})), Ok(true));
-    assert_eq!(meta.apply("d:", Kind::ConfirmRouting(ConfirmRouting { revision: 9, create_time: None })), Ok(false));
+    assert_eq!(
+        meta.apply(
+            "d:",
+            Kind::ConfirmRouting(ConfirmRouting {
+                revision: 9,
+                create_time: None
+            })
+        ),
+        Ok(false)
+    );
 }
 
 #[test]
 fn a_namespace_at_its_size_limit_can_still_roll_back_and_delete() {
     let mut meta = Meta::new();
     let fill = |meta: &mut Meta, version: &str, bytes: usize| {
-        let upsert = [("key".to_owned(), Payload { data: vec![0; bytes].into(), ..Payload::default() })].into();
-        meta.apply(version, Kind::UpdateMetadata(UpdateMetadata { upsert, remove: Vec::new() }))
+        let upsert = [(
+            "key".to_owned(),
+            Payload {
+                data: vec![0; bytes].into(),
+                ..Payload::default()
+            },
+        )]
+        .into();
+        meta.apply(
+            version,
+            Kind::UpdateMetadata(UpdateMetadata {
+                upsert,
+                remove: Vec::new(),
+            }),
+        )
     };
     for number in 0..17 {
         meta.set_current(&format!("d:{number}"));
     }
     assert_eq!(fill(&mut meta, "d:0", 1 << 20), Err(code::INVALID_ARGUMENT));
-    let outcomes: Vec<_> = (0..17).map(|number| fill(&mut meta, &format!("d:{number}"), 1_040_000)).collect();
+    let outcomes: Vec<_> = (0..17)
+        .map(|number| fill(&mut meta, &format!("d:{number}"), 1_040_000))
+        .collect();
     assert_eq!(outcomes[15..], [Ok(true), Err(code::RESOURCE_EXHAUSTED)]);
     meta.set_current("d:0");
-    assert_eq!(meta.apply("d:1", Kind::DeleteVersion(DeleteVersion { skip_drainage: true })), Ok(true));
+    assert_eq!(
+        meta.apply("d:1", Kind::DeleteVersion(DeleteVersion { skip_drainage: true })),
+        Ok(true)
+    );
     assert_eq!(fill(&mut meta, "d:16", 1_040_000), Ok(true));
 }
 

@@ -36,7 +36,10 @@ impl VersionEntry {
 
     /// Returns when the version began to drain, if it is draining.
     pub fn draining_since(&self) -> Option<Timestamp> {
-        self.info.drainage_info.filter(|_| self.info.status() == Status::Draining)?.last_changed_time
+        self.info
+            .drainage_info
+            .filter(|_| self.info.status() == Status::Draining)?
+            .last_changed_time
     }
 }
 
@@ -87,7 +90,10 @@ pub(super) fn create(draft: &mut Draft<'_>, create: &CreateVersion) -> Result<()
             return Ok(());
         }
         let name = versioning::legacy_string(Some(&known.version));
-        return Err(reply::plain(code::ALREADY_EXISTS, format!("Worker Deployment Version {name:?} already exists")));
+        return Err(reply::plain(
+            code::ALREADY_EXISTS,
+            format!("Worker Deployment Version {name:?} already exists"),
+        ));
     }
     add(draft, Status::Created)?;
     let created = draft.existing_version()?;
@@ -100,8 +106,10 @@ pub(super) fn create(draft: &mut Draft<'_>, create: &CreateVersion) -> Result<()
 /// Adds the version that the change names. In a full deployment, it replaces an unused version without pollers.
 pub(super) fn add(draft: &mut Draft<'_>, status: Status) -> Result<(), Rejection> {
     let (change, max) = (draft.change, draft.limits.versions_max);
-    let version =
-        WorkerDeploymentVersion { deployment_name: change.deployment_name.clone(), build_id: change.build_id.clone() };
+    let version = WorkerDeploymentVersion {
+        deployment_name: change.deployment_name.clone(),
+        build_id: change.build_id.clone(),
+    };
     if draft.stored.map_or(0, |entry| entry.versions().len()) as u64 >= max {
         let is_unused = |build_id: &&String| draft.stored_version(build_id).is_some_and(VersionEntry::is_unused);
         let Some(replaced) = change.unpolled_build_ids.iter().find(is_unused) else {
@@ -118,7 +126,14 @@ pub(super) fn add(draft: &mut Draft<'_>, status: Status) -> Result<(), Rejection
         create_time: Some(timestamp(draft.now)),
         ..WorkerDeploymentVersionInfo::default()
     };
-    draft.set_version(&change.build_id, Some(VersionEntry { version, info, ..VersionEntry::default() }));
+    draft.set_version(
+        &change.build_id,
+        Some(VersionEntry {
+            version,
+            info,
+            ..VersionEntry::default()
+        }),
+    );
     Ok(())
 }
 
@@ -126,10 +141,14 @@ pub(super) fn add(draft: &mut Draft<'_>, status: Status) -> Result<(), Rejection
 pub(super) fn delete(draft: &mut Draft<'_>, skip_drainage: bool) -> Result<(), Rejection> {
     let change = draft.change;
     draft.existing()?;
-    let Some(known) = draft.stored_version(&change.build_id) else { return Ok(()) };
+    let Some(known) = draft.stored_version(&change.build_id) else {
+        return Ok(());
+    };
     let rejected = |reason: &str| {
         let name = versioning::version_string(&known.version);
-        Err(reply::failed_precondition(format!("version '{name}' cannot be deleted since it {reason}")))
+        Err(reply::failed_precondition(format!(
+            "version '{name}' cannot be deleted since it {reason}"
+        )))
     };
     if matches!(known.info.status(), Status::Current | Status::Ramping) {
         return rejected("is current or ramping");
@@ -151,7 +170,10 @@ pub(super) fn update_metadata(draft: &mut Draft<'_>, update: &UpdateMetadata) ->
     let change = draft.change;
     let info = &mut draft.existing_version()?.info;
     if !update.upsert.is_empty() {
-        info.metadata.get_or_insert_default().entries.extend(update.upsert.clone());
+        info.metadata
+            .get_or_insert_default()
+            .entries
+            .extend(update.upsert.clone());
     }
     if let Some(metadata) = &mut info.metadata {
         for key in &update.remove {
@@ -177,7 +199,10 @@ pub(super) fn update_compute(draft: &mut Draft<'_>, update: &UpdateCompute) -> R
 /// Makes a drained or inactive version drain again.
 pub(super) fn reactivate(draft: &mut Draft<'_>) {
     let (change, now) = (draft.change, Some(timestamp(draft.now)));
-    if let Some(version) = draft.version(&change.build_id).filter(|version| version.can_reactivate()) {
+    if let Some(version) = draft
+        .version(&change.build_id)
+        .filter(|version| version.can_reactivate())
+    {
         start_draining(&mut version.info, now);
     }
 }
@@ -185,8 +210,13 @@ pub(super) fn reactivate(draft: &mut Draft<'_>) {
 /// Records a search for open workflows, unless the version has been activated since the search began.
 pub(super) fn record_drainage(draft: &mut Draft<'_>, result: &RecordDrainage) {
     let (change, now) = (draft.change, Some(timestamp(draft.now)));
-    let Some(version) = draft.version(&change.build_id) else { return };
-    if version.draining_since().is_none_or(|since| Some(since) != result.draining_since) {
+    let Some(version) = draft.version(&change.build_id) else {
+        return;
+    };
+    if version
+        .draining_since()
+        .is_none_or(|since| Some(since) != result.draining_since)
+    {
         return;
     }
     let drainage = version.info.drainage_info.get_or_insert_default();
@@ -201,5 +231,9 @@ pub(super) fn record_drainage(draft: &mut Draft<'_>, result: &RecordDrainage) {
 pub(super) fn start_draining(info: &mut WorkerDeploymentVersionInfo, now: Option<Timestamp>) {
     info.set_status(Status::Draining);
     let status = VersionDrainageStatus::Draining.into();
-    info.drainage_info = Some(VersionDrainageInfo { status, last_changed_time: now, last_checked_time: now });
+    info.drainage_info = Some(VersionDrainageInfo {
+        status,
+        last_changed_time: now,
+        last_checked_time: now,
+    });
 }

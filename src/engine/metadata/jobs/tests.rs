@@ -32,7 +32,11 @@ struct Script {
 struct Scripted<const RUNS_WHILE_HELD: bool>(Arc<Mutex<Script>>);
 
 impl<const RUNS_WHILE_HELD: bool> LeaderJob for Scripted<RUNS_WHILE_HELD> {
-    const JOB: Job = if RUNS_WHILE_HELD { Job::Placement } else { Job::NamespaceDeletion };
+    const JOB: Job = if RUNS_WHILE_HELD {
+        Job::Placement
+    } else {
+        Job::NamespaceDeletion
+    };
 
     async fn pass(&mut self) -> Outcome {
         self.0.lock().begun += 1;
@@ -61,15 +65,32 @@ struct Node {
 
 impl Node {
     fn start<const RUNS_WHILE_HELD: bool>() -> Self {
-        let (view, leadership) = (watch::Sender::new(Arc::default()), watch::Sender::new(Leadership::default()));
-        let jobs = Jobs::new(view.subscribe(), leadership.subscribe(), Arc::new(Elapsed(Instant::now())));
+        let (view, leadership) = (
+            watch::Sender::new(Arc::default()),
+            watch::Sender::new(Leadership::default()),
+        );
+        let jobs = Jobs::new(
+            view.subscribe(),
+            leadership.subscribe(),
+            Arc::new(Elapsed(Instant::now())),
+        );
         let script = Arc::default();
         tokio::spawn(jobs.run(Scripted::<RUNS_WHILE_HELD>(Arc::clone(&script))));
-        Self { jobs, job: Scripted::<RUNS_WHILE_HELD>::JOB, view, leadership, script }
+        Self {
+            jobs,
+            job: Scripted::<RUNS_WHILE_HELD>::JOB,
+            view,
+            leadership,
+            script,
+        }
     }
 
     async fn elect(&self, term: u64, leader: u64) {
-        self.leadership.send_replace(Leadership { term, leader: Some(leader), is_local: leader == 1 });
+        self.leadership.send_replace(Leadership {
+            term,
+            leader: Some(leader),
+            is_local: leader == 1,
+        });
         sleep(SECOND).await;
     }
 
@@ -87,7 +108,11 @@ impl Node {
     }
 
     fn status(&self) -> JobStatus {
-        self.jobs.statuses().into_iter().find(|status| status.name == self.job.name()).unwrap()
+        self.jobs
+            .statuses()
+            .into_iter()
+            .find(|status| status.name == self.job.name())
+            .unwrap()
     }
 }
 
@@ -106,18 +131,25 @@ async fn a_job_runs_only_on_the_leader_and_is_cancelled_by_any_election() {
     node.elect(5, 3).await;
     sleep(HOUR).await;
     assert_eq!((node.counts(), node.status().is_running), ((2, 0, 3), false));
-    assert_eq!((node.status().last_success_time, node.status().last_error_time), (None, None));
+    assert_eq!(
+        (node.status().last_success_time, node.status().last_error_time),
+        (None, None)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_hold_pauses_only_the_jobs_that_declare_it() {
-    for (node, during, after) in
-        [(Node::start::<false>(), (1, 0, 2), (2, 0, 2)), (Node::start::<true>(), (1, 1, 1), (1, 1, 1))]
-    {
+    for (node, during, after) in [
+        (Node::start::<false>(), (1, 0, 2), (2, 0, 2)),
+        (Node::start::<true>(), (1, 1, 1), (1, 1, 1)),
+    ] {
         node.elect(1, 1).await;
         node.set_hold(Some(Hold::default())).await;
         sleep(60 * SECOND).await;
-        assert_eq!((node.counts(), node.status().is_running), (during, node.job.runs_while_held()));
+        assert_eq!(
+            (node.counts(), node.status().is_running),
+            (during, node.job.runs_while_held())
+        );
         node.set_hold(None).await;
         assert_eq!((node.counts(), node.status().is_running), (after, true));
     }
@@ -139,7 +171,10 @@ async fn a_failed_pass_is_retried_and_its_error_outlasts_the_recovery() {
     let recovered = node.status();
     assert_eq!((node.counts(), recovered.failing_seconds), ((3, 3, 1), None));
     assert_eq!(recovered.last_success_time.map(|time| time.seconds), Some(31));
-    assert_eq!((recovered.last_error_time, recovered.last_error), (failing.last_error_time, failing.last_error));
+    assert_eq!(
+        (recovered.last_error_time, recovered.last_error),
+        (failing.last_error_time, failing.last_error)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -148,10 +183,18 @@ async fn a_job_ends_and_is_no_longer_failing_when_its_group_stops() {
     node.script.lock().error = Some("no quorum".into());
     node.elect(1, 1).await;
     sleep(14 * SECOND).await;
-    let Node { jobs, script, leadership, .. } = node;
+    let Node {
+        jobs,
+        script,
+        leadership,
+        ..
+    } = node;
     drop(leadership);
     sleep(HOUR).await;
     let status = &jobs.statuses()[0];
-    assert_eq!((script.lock().finished, status.is_running, status.failing_seconds), (1, false, None));
+    assert_eq!(
+        (script.lock().finished, status.is_running, status.failing_seconds),
+        (1, false, None)
+    );
     assert_eq!(status.last_error, "no quorum");
 }

@@ -32,20 +32,32 @@ pub fn forecast(view: &MetaView, observed: &Observed) -> PlanRebalanceResponse {
         actual.oversized_for = Duration::MAX;
     }
     let steps = copy.run();
-    PlanRebalanceResponse { obstacle: obstacle(view, observed, &copy, &steps).unwrap_or_default(), steps }
+    PlanRebalanceResponse {
+        obstacle: obstacle(view, observed, &copy, &steps).unwrap_or_default(),
+        steps,
+    }
 }
 
 /// Returns the most serious reason why placement waits.
 fn obstacle(view: &MetaView, observed: &Observed, end: &Rehearsal, steps: &[RebalanceStep]) -> Option<String> {
-    if let Some(shard) = view.shards().find(|shard| !observed.shards.contains_key(&shard.group_id)) {
-        return Some(format!("shard {} has no leader, or is changing its voters", shard.group_id));
+    if let Some(shard) = view
+        .shards()
+        .find(|shard| !observed.shards.contains_key(&shard.group_id))
+    {
+        return Some(format!(
+            "shard {} has no leader, or is changing its voters",
+            shard.group_id
+        ));
     }
     if let Some(outage) = outage(view, observed) {
         return Some(format!("{outage}, so no replica is rebuilt"));
     }
     let (plan, _) = Plan::new(view, observed);
     let left_behind = end.view.shards().find_map(|shard| {
-        let node = shard.replicas.iter().find(|node| !plan.is_live(**node) || !view.keeps_replicas(**node))?;
+        let node = shard
+            .replicas
+            .iter()
+            .find(|node| !plan.is_live(**node) || !view.keeps_replicas(**node))?;
         Some((shard.group_id, *node))
     });
     if let Some((group, node)) = left_behind {
@@ -60,17 +72,25 @@ fn obstacle(view: &MetaView, observed: &Observed, end: &Rehearsal, steps: &[Reba
     let has_replicas = |node: &&u64| end.view.shards().any(|shard| shard.replicas.contains(node));
     if let Some(node) = end.observed.full.iter().find(has_replicas) {
         let label = view.node_label(*node);
-        return Some(format!("the disk of {label} is nearly full, and no other node has room for its replicas"));
+        return Some(format!(
+            "the disk of {label} is nearly full, and no other node has room for its replicas"
+        ));
     }
     if is_frozen(view) {
-        return steps.iter().any(|step| !step.is_in_progress).then(|| "placement is frozen".to_string());
+        return steps
+            .iter()
+            .any(|step| !step.is_in_progress)
+            .then(|| "placement is frozen".to_string());
     }
     if steps.iter().any(|step| step.is_in_progress) {
         return None;
     }
     let will_split = steps.iter().any(|step| matches!(step.kind, Some(Kind::Split(_))));
     let Some(wait) = sizing::wait_for_nodes(&plan) else {
-        let is_oversized = observed.shards.values().any(|actual| actual.data_bytes > sizing::SHARD_BYTES_MAX);
+        let is_oversized = observed
+            .shards
+            .values()
+            .any(|actual| actual.data_bytes > sizing::SHARD_BYTES_MAX);
         let seconds = sizing::OVERSIZED_TIME.as_secs();
         return (will_split && is_oversized)
             .then(|| format!("a shard splits once it has been too large for {seconds} s"));
@@ -78,7 +98,12 @@ fn obstacle(view: &MetaView, observed: &Observed, end: &Rehearsal, steps: &[Reba
     if sizing::waits_for_base(&plan) {
         return Some("shards split once the full backup has been stored, or has stalled".to_string());
     }
-    will_split.then(|| format!("shards split once the members have not changed for {} s", wait.as_secs()))
+    will_split.then(|| {
+        format!(
+            "shards split once the members have not changed for {} s",
+            wait.as_secs()
+        )
+    })
 }
 
 /// Formats whole seconds as an operator would type them, such as `30m`.
@@ -99,7 +124,10 @@ pub(super) struct Rehearsal {
 
 impl Rehearsal {
     pub fn new(view: &MetaView, observed: &Observed) -> Self {
-        Self { view: view.clone(), observed: observed.clone() }
+        Self {
+            view: view.clone(),
+            observed: observed.clone(),
+        }
     }
 
     /// Changes the metadata as `proposal` would.
@@ -107,8 +135,16 @@ impl Rehearsal {
         match proposal {
             Proposal::Factor(factor) => self.view.cluster.replication_factor = factor,
             Proposal::Without(node) => {
-                let Some(member) = self.view.member(node).map(|member| Member::clone(member)) else { return };
-                self.store(&Key::Member { node }, &Member { state: State::Leaving.into(), ..member });
+                let Some(member) = self.view.member(node).map(|member| Member::clone(member)) else {
+                    return;
+                };
+                self.store(
+                    &Key::Member { node },
+                    &Member {
+                        state: State::Leaving.into(),
+                        ..member
+                    },
+                );
             }
         }
     }
@@ -123,8 +159,11 @@ impl Rehearsal {
     fn run(&mut self) -> Vec<RebalanceStep> {
         let mut steps = Vec::new();
         for shard in self.view.clone().shards() {
-            let leader =
-                self.observed.shards.get(&shard.group_id).map_or(shard.preferred_leader, |actual| actual.leader);
+            let leader = self
+                .observed
+                .shards
+                .get(&shard.group_id)
+                .map_or(shard.preferred_leader, |actual| actual.leader);
             self.carry_out(Shard::clone(shard), leader, true, &mut steps);
         }
         for _ in 0..ROUNDS_MAX {
@@ -134,13 +173,27 @@ impl Rehearsal {
             }
             let begin = |((shard, _), child_group_id): ((Shard, _), u64)| {
                 let cut = cut_of(&self.view, &shard).ok()?;
-                Some(Shard { current_split: Some(Split { child_group_id, cut }), ..shard })
+                Some(Shard {
+                    current_split: Some(Split { child_group_id, cut }),
+                    ..shard
+                })
             };
-            let splits: Vec<Shard> =
-                round.splits.into_iter().zip(self.view.cluster.next_group_id..).filter_map(begin).collect();
+            let splits: Vec<Shard> = round
+                .splits
+                .into_iter()
+                .zip(self.view.cluster.next_group_id..)
+                .filter_map(begin)
+                .collect();
             for shard in round.shards.into_iter().chain(splits) {
-                let preferred = self.view.shard(shard.group_id).map_or(0, |known| known.preferred_leader);
-                let leader = self.observed.shards.get(&shard.group_id).map_or(preferred, |actual| actual.leader);
+                let preferred = self
+                    .view
+                    .shard(shard.group_id)
+                    .map_or(0, |known| known.preferred_leader);
+                let leader = self
+                    .observed
+                    .shards
+                    .get(&shard.group_id)
+                    .map_or(preferred, |actual| actual.leader);
                 self.carry_out(shard, leader, false, &mut steps);
             }
         }
@@ -153,7 +206,11 @@ impl Rehearsal {
         let can_lead = self.observed.live.contains(&shard.preferred_leader);
         let transfer =
             (can_lead && shard.preferred_leader != leader).then_some(Kind::TransferLeader(shard.preferred_leader));
-        let kinds = [shard.current_split.map(Kind::Split), shard.current_move.map(Kind::MoveReplica), transfer];
+        let kinds = [
+            shard.current_split.map(Kind::Split),
+            shard.current_move.map(Kind::MoveReplica),
+            transfer,
+        ];
         steps.extend(kinds.into_iter().flatten().map(|kind| RebalanceStep {
             group_id,
             kind: Some(kind),
@@ -176,7 +233,12 @@ impl Rehearsal {
             actual.voters = shard.replicas.iter().copied().collect();
             actual.holders.clear();
             actual.stalled.remove(&source);
-            if self.observed.nodes.get(&source).is_some_and(|node| node.missing_bytes(0, 0, URGENT) == 0) {
+            if self
+                .observed
+                .nodes
+                .get(&source)
+                .is_some_and(|node| node.missing_bytes(0, 0, URGENT) == 0)
+            {
                 self.observed.full.remove(&source);
             }
             if can_lead || !actual.voters.contains(&actual.leader) {
@@ -189,7 +251,10 @@ impl Rehearsal {
             }
         }
         if let Some(Split { child_group_id, cut }) = split {
-            self.store(&Key::Shard { group: child_group_id }, &child_of(&shard, Split { child_group_id, cut }));
+            self.store(
+                &Key::Shard { group: child_group_id },
+                &child_of(&shard, Split { child_group_id, cut }),
+            );
             self.view.cluster.next_group_id = self.view.cluster.next_group_id.max(child_group_id + 1);
             shard.end_slot = cut;
         }
@@ -200,7 +265,11 @@ impl Rehearsal {
         let mut rows = BatchBuilder::new();
         rows.put_row(META_SLOT, key, row);
         // These records are always valid rows.
-        if let Some(view) = rows.finish().ok().and_then(|batch| self.view.after(self.view.index, &batch).ok()) {
+        if let Some(view) = rows
+            .finish()
+            .ok()
+            .and_then(|batch| self.view.after(self.view.index, &batch).ok())
+        {
             self.view = view;
         }
     }

@@ -24,7 +24,9 @@ pub(super) fn replace(plan: &Plan<'_>, shards: &mut [Shard]) {
         let mut able = shard.replicas.clone();
         able.retain(|node| weights.contains_key(node) && Some(*node) != source);
         let rank = |node: &u64| (!is_home(*node), weights.get(node).copied(), *node != actual.leader);
-        let Some(best) = able.iter().copied().min_by_key(rank) else { continue };
+        let Some(best) = able.iter().copied().min_by_key(rank) else {
+            continue;
+        };
         let comes_home = is_home(best) && plan.is_live(best) && !is_home(shard.preferred_leader) && !plan.is_frozen;
         if comes_home || !able.contains(&shard.preferred_leader) {
             prefer(plan, shard, best, &mut weights);
@@ -36,7 +38,11 @@ pub(super) fn replace(plan: &Plan<'_>, shards: &mut [Shard]) {
 pub(super) fn balance(plan: &Plan<'_>, shards: &mut [Shard]) {
     let mut weights = weights(plan, shards);
     // While replicas move, a chain of transfers would soon be undone.
-    let length_max = if shards.iter().any(|shard| shard.current_move.is_some()) { 1 } else { usize::MAX };
+    let length_max = if shards.iter().any(|shard| shard.current_move.is_some()) {
+        1
+    } else {
+        usize::MAX
+    };
     // A new leader would start its shard's snapshot over.
     let is_settled = |shard: &&mut Shard| {
         shard.current_move.is_none() && shard.current_split.is_none() && plan.actual(shard).is_some()
@@ -44,9 +50,17 @@ pub(super) fn balance(plan: &Plan<'_>, shards: &mut [Shard]) {
     let mut settled: Vec<&mut Shard> = shards.iter_mut().filter(is_settled).collect();
     let sizes: BTreeSet<usize> = settled.iter().map(|shard| plan.weight(shard)).collect();
     for _ in 0..IMPROVEMENTS_MAX {
-        let starts = sizes.iter().rev().flat_map(|size| weights.keys().map(move |node| (*node, *size)));
+        let starts = sizes
+            .iter()
+            .rev()
+            .flat_map(|size| weights.keys().map(move |node| (*node, *size)));
         let chains = starts.filter_map(|(node, size)| relieve(plan, node, size, &settled, &weights));
-        let Some(chain) = chains.min_by_key(BTreeMap::len).filter(|chain| chain.len() <= length_max) else { return };
+        let Some(chain) = chains
+            .min_by_key(BTreeMap::len)
+            .filter(|chain| chain.len() <= length_max)
+        else {
+            return;
+        };
         for shard in &mut settled {
             if let Some(node) = chain.get(&shard.group_id) {
                 prefer(plan, shard, *node, &mut weights);
@@ -64,19 +78,29 @@ fn relieve(
     shards: &[&mut Shard],
     weights: &Weights,
 ) -> Option<BTreeMap<u64, u64>> {
-    let weight_max = weights.get(&busy)?.checked_sub(size + 1).filter(|max| weights.values().any(|led| led <= max))?;
+    let weight_max = weights
+        .get(&busy)?
+        .checked_sub(size + 1)
+        .filter(|max| weights.values().any(|led| led <= max))?;
     let mut seen = BTreeSet::from([busy]);
     let mut queue = VecDeque::from([(busy, BTreeMap::new())]);
     while let Some((node, chain)) = queue.pop_front() {
         if *weights.get(&node)? <= weight_max {
             return Some(chain);
         }
-        let led = shards.iter().filter(|shard| shard.preferred_leader == node && plan.weight(shard) == size);
-        let mut next: Vec<_> = led.flat_map(|shard| shard.replicas.iter().map(|to| (shard.group_id, *to))).collect();
+        let led = shards
+            .iter()
+            .filter(|shard| shard.preferred_leader == node && plan.weight(shard) == size);
+        let mut next: Vec<_> = led
+            .flat_map(|shard| shard.replicas.iter().map(|to| (shard.group_id, *to)))
+            .collect();
         let stays_home = |to: u64| plan.domains.is_home(to) || !plan.domains.is_home(node);
         next.retain(|(_, to)| weights.contains_key(to) && stays_home(*to) && seen.insert(*to));
         next.sort_by_key(|(_, to)| weights.get(to));
-        queue.extend(next.into_iter().map(|step| (step.1, chain.clone().into_iter().chain([step]).collect())));
+        queue.extend(
+            next.into_iter()
+                .map(|step| (step.1, chain.clone().into_iter().chain([step]).collect())),
+        );
     }
     None
 }
@@ -86,13 +110,17 @@ fn weights(plan: &Plan<'_>, shards: &[Shard]) -> Weights {
     let can_lead = |node: &u64| plan.is_active(*node) && !plan.lost.contains(node) && !plan.is_full(*node);
     let mut weights: Weights = nodes.filter(can_lead).map(|node| (node, 0)).collect();
     for shard in shards {
-        weights.entry(shard.preferred_leader).and_modify(|led| *led += plan.weight(shard));
+        weights
+            .entry(shard.preferred_leader)
+            .and_modify(|led| *led += plan.weight(shard));
     }
     weights
 }
 
 fn prefer(plan: &Plan<'_>, shard: &mut Shard, node: u64, weights: &mut Weights) {
     let weight = plan.weight(shard);
-    weights.entry(std::mem::replace(&mut shard.preferred_leader, node)).and_modify(|led| *led -= weight);
+    weights
+        .entry(std::mem::replace(&mut shard.preferred_leader, node))
+        .and_modify(|led| *led -= weight);
     weights.entry(node).and_modify(|led| *led += weight);
 }

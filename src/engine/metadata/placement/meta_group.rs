@@ -24,23 +24,45 @@ pub fn meta_voters(
     let members = || view.present_nodes();
     let is_candidate = |node: &u64| voters.contains(node) || (view.keeps_replicas(*node) && ready.contains(node));
     let mut candidates: Vec<u64> = members().filter(is_candidate).collect();
-    let count = meta_voter_count(members().filter(|node| view.keeps_replicas(*node)).count().min(candidates.len()));
+    let count = meta_voter_count(
+        members()
+            .filter(|node| view.keeps_replicas(*node))
+            .count()
+            .min(candidates.len()),
+    );
     let mut chosen: Vec<u64> = Vec::new();
     while chosen.len() < count {
         let rank = |node: &u64| {
             let (is_new, is_ready) = (!voters.contains(node), ready.contains(node));
             // One voter must be allowed to lead.
             let cannot_lead = chosen.is_empty() && view.state_of(*node) != State::Active;
-            let unfit = (!view.keeps_replicas(*node), lost.contains(node) && !is_ready, cannot_lead);
+            let unfit = (
+                !view.keeps_replicas(*node),
+                lost.contains(node) && !is_ready,
+                cannot_lead,
+            );
             let crowding = domains.crowding(chosen.iter().copied().chain([*node]));
-            (unfit, is_new && is_frozen(view), crowding, is_new, !is_ready, *node != leader)
+            (
+                unfit,
+                is_new && is_frozen(view),
+                crowding,
+                is_new,
+                !is_ready,
+                *node != leader,
+            )
         };
-        let Some(best) = candidates.iter().copied().min_by_key(rank) else { break };
+        let Some(best) = candidates.iter().copied().min_by_key(rank) else {
+            break;
+        };
         candidates.retain(|node| *node != best);
         chosen.push(best);
     }
     let may_shrink = voters_wanted(META_GROUP, view.cluster.replication_factor) <= 3;
-    if may_shrink && chosen.get(..3).is_some_and(|three| domains.survival(three) > domains.survival(&chosen)) {
+    if may_shrink
+        && chosen
+            .get(..3)
+            .is_some_and(|three| domains.survival(three) > domains.survival(&chosen))
+    {
         chosen.truncate(3);
     }
     chosen.into_iter().collect()
@@ -48,5 +70,6 @@ pub fn meta_voters(
 
 /// Returns the one of the `able` voters that should lead the meta group instead of `leader`, if there is one.
 pub fn meta_leader(view: &MetaView, leader: u64, mut able: impl Iterator<Item = u64>) -> Option<u64> {
-    able.find(|node| is_home(view, *node)).filter(|_| !is_home(view, leader) && !is_frozen(view))
+    able.find(|node| is_home(view, *node))
+        .filter(|_| !is_home(view, leader) && !is_frozen(view))
 }

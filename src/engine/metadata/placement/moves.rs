@@ -47,29 +47,44 @@ pub fn requested_move(
     group: u64,
     wanted: Move,
 ) -> Result<Option<Shard>, Rejection> {
-    let shard = view.shard(group).ok_or_else(|| reply::not_found(format!("there is no shard {group}")))?;
+    let shard = view
+        .shard(group)
+        .ok_or_else(|| reply::not_found(format!("there is no shard {group}")))?;
     if shard.pinned_moves.contains(&wanted) && is_in_effect(wanted, &planned_voters(shard)) {
         return Ok(None);
     }
     let unavailable = |message: String| reply::plain(reply::code::UNAVAILABLE, message);
-    let actual =
-        observed.shards.get(&group).ok_or_else(|| unavailable(format!("shard {group} has no leader; retry")))?;
+    let actual = observed
+        .shards
+        .get(&group)
+        .ok_or_else(|| unavailable(format!("shard {group} has no leader; retry")))?;
     let (from, to) = (view.node_label(wanted.source), view.node_label(wanted.target));
     if let Some(reason) = Plan::new(view, observed).0.objection(shard, actual, wanted) {
         let message = format!("shard {group} cannot move from {from} to {to}: {reason}");
         return Err(reply::failed_precondition(message));
     }
     if actual.holders.contains(&wanted.target) {
-        return Err(unavailable(format!("{to} is deleting an old replica of shard {group}; retry")));
+        return Err(unavailable(format!(
+            "{to} is deleting an old replica of shard {group}; retry"
+        )));
     }
     let pinned_moves = pins(view, shard).iter().copied().chain([wanted]).collect();
     let pinned_until_node = view.cluster.next_node_id;
-    Ok(Some(Shard { current_move: Some(wanted), pinned_until_node, pinned_moves, ..Shard::clone(shard) }))
+    Ok(Some(Shard {
+        current_move: Some(wanted),
+        pinned_until_node,
+        pinned_moves,
+        ..Shard::clone(shard)
+    }))
 }
 
 /// Returns the moves of a shard that balancing must not undo.
 fn pins<'a>(view: &MetaView, shard: &'a Shard) -> &'a [Move] {
-    if view.cluster.next_node_id <= shard.pinned_until_node { shard.pinned_moves.as_slice() } else { &[] }
+    if view.cluster.next_node_id <= shard.pinned_until_node {
+        shard.pinned_moves.as_slice()
+    } else {
+        &[]
+    }
 }
 
 fn is_in_effect(change: Move, planned: &BTreeSet<u64>) -> bool {
@@ -162,12 +177,21 @@ impl<'a> Plan<'a> {
 
     /// Records a shard's actual voters, and completes, abandons or adjusts its move. A pin ends with its effect.
     fn revised(&mut self, stored: &Shard) -> Shard {
-        let Some(actual) = self.actual(stored) else { return stored.clone() };
+        let Some(actual) = self.actual(stored) else {
+            return stored.clone();
+        };
         let replicas = actual.voters.iter().copied().collect();
-        let mut shard = Shard { replicas, current_move: None, ..stored.clone() };
+        let mut shard = Shard {
+            replicas,
+            current_move: None,
+            ..stored.clone()
+        };
         if let Some(remaining) = remaining_move(self.view, stored, &actual.voters) {
-            let allowed =
-                |current: Move| self.split_allows(stored, actual, current).then_some(current).ok_or("obsolete");
+            let allowed = |current: Move| {
+                self.split_allows(stored, actual, current)
+                    .then_some(current)
+                    .ok_or("obsolete")
+            };
             let continued = self.continued(&shard, actual, remaining).and_then(allowed);
             match continued {
                 Ok(current) => shard.current_move = Some(current),
@@ -189,7 +213,11 @@ impl<'a> Plan<'a> {
         let (Move { source, target }, Observed { live, expected, .. }) = (current, self.observed);
         if target == 0 {
             let is_wrong_voter = shard.replicas.len() > self.factor() && !self.can_spare(shard, actual, source);
-            return if self.is_surplus(shard, source) && !is_wrong_voter { Ok(current) } else { Err("obsolete") };
+            return if self.is_surplus(shard, source) && !is_wrong_voter {
+                Ok(current)
+            } else {
+                Err("obsolete")
+            };
         }
         if !self.view.keeps_replicas(target) {
             return Err("target_leaving");
@@ -226,7 +254,9 @@ impl<'a> Plan<'a> {
     pub fn start_moves(&mut self, shards: &mut [Shard], choose: impl Fn(&Self, &Shard, &ObservedShard) -> Choice) {
         for shard in shards.iter_mut().filter(|shard| shard.current_move.is_none()) {
             let Some(actual) = self.actual(shard) else { continue };
-            let Some((chosen, reason)) = choose(self, shard, actual) else { continue };
+            let Some((chosen, reason)) = choose(self, shard, actual) else {
+                continue;
+            };
             let busiest = self.load(actual.leader).sending.max(self.load(chosen.target).receiving);
             if self.split_allows(shard, actual, chosen) && (chosen.target == 0 || busiest < MOVES_PER_NODE_MAX) {
                 let weight = self.weight(shard);
@@ -259,7 +289,11 @@ impl<'a> Plan<'a> {
             (Ordering::Equal, Some(source)) if self.view.keeps_replicas(source) => swap(source, URGENT, "rebuild"),
             (Ordering::Equal, Some(source)) => swap(source, PLANNED, "leave"),
             (Ordering::Equal, None) if shard.replicas.iter().any(|node| self.is_active(*node)) => {
-                let full = shard.replicas.iter().copied().filter(|node| self.needs_rescue(*node, actual));
+                let full = shard
+                    .replicas
+                    .iter()
+                    .copied()
+                    .filter(|node| self.needs_rescue(*node, actual));
                 let rank = |(change, _): &(Move, _)| {
                     (
                         self.works(change.source, actual),
@@ -300,7 +334,10 @@ impl<'a> Plan<'a> {
         targets.retain(|node| is_relieved(*node) || places.insert(self.domains.place(*node)));
 
         let before = self.domains.crowding(shard.replicas.iter().copied());
-        let all = shard.replicas.iter().flat_map(|&source| targets.iter().map(move |&target| Move { source, target }));
+        let all = shard
+            .replicas
+            .iter()
+            .flat_map(|&source| targets.iter().map(move |&target| Move { source, target }));
         let useful = all.filter_map(|candidate| {
             let after = self.crowding_after(shard, candidate);
             match after.cmp(&before) {
@@ -313,7 +350,11 @@ impl<'a> Plan<'a> {
         let (_, best, reason) = useful.min_by_key(|&(after, Move { source, .. }, reason)| {
             // Among equals, take the node after the leader, so that shards with different leaders relieve different
             // nodes.
-            let rank = (self.load(source).weight, !leads(source), actual.leader.wrapping_sub(source));
+            let rank = (
+                self.load(source).weight,
+                !leads(source),
+                actual.leader.wrapping_sub(source),
+            );
             (after, reason != "disk", Reverse(rank))
         })?;
         (may_move_leader || !leads(best.source)).then_some((best, reason))
@@ -321,18 +362,30 @@ impl<'a> Plan<'a> {
 
     /// Returns why a move that keeps the spread is worth making, if it is.
     fn benefit(&self, shard: &Shard, actual: &ObservedShard, Move { source, target }: Move) -> Option<&'static str> {
-        let (from, to) = (self.free_percent(source, 0), self.free_percent(target, actual.data_bytes));
+        let (from, to) = (
+            self.free_percent(source, 0),
+            self.free_percent(target, actual.data_bytes),
+        );
         // If other files have filled the disk, emptying the node would gain nothing.
-        let makes_a_difference = self.disk(source).is_some_and(|(_, size)| self.load(source).bytes >= size / 100);
+        let makes_a_difference = self
+            .disk(source)
+            .is_some_and(|(_, size)| self.load(source).bytes >= size / 100);
         let needs_relief = from < DISK_SHORT_PERCENT && !self.load(source).is_releasing;
         if needs_relief && makes_a_difference && to >= DISK_ROOMY_PERCENT {
             return Some("disk");
         }
         // Slots never flow from a roomy disk to one that is not, or this would undo the relief of a disk.
-        let has_roomy = || self.observed.live.iter().any(|node| self.free_percent(*node, 0) >= DISK_ROOMY_PERCENT);
+        let has_roomy = || {
+            self.observed
+                .live
+                .iter()
+                .any(|node| self.free_percent(*node, 0) >= DISK_ROOMY_PERCENT)
+        };
         let is_relieved = to < DISK_SHORT_PERCENT && has_roomy();
         let suits_disks = to >= DISK_ROOMY_PERCENT || (from < DISK_ROOMY_PERCENT && to + 1 >= from && !is_relieved);
-        let is_pinned = pins(self.view, shard).iter().any(|pin| pin.target == source || pin.source == target);
+        let is_pinned = pins(self.view, shard)
+            .iter()
+            .any(|pin| pin.target == source || pin.source == target);
         let is_more_even = self.load(source).weight > self.load(target).weight + self.weight(shard);
         (suits_disks && !is_pinned && is_more_even).then_some("balance")
     }
@@ -343,8 +396,10 @@ impl<'a> Plan<'a> {
         let (from, to) = (self.view.node_label(source), self.view.node_label(target));
         let remaining = || shard.replicas.iter().copied().filter(|node| *node != source);
         let able = remaining().filter(|node| self.works(*node, actual)).count() + 1;
-        let (before, after) =
-            (self.domains.crowding(shard.replicas.iter().copied()), self.crowding_after(shard, wanted));
+        let (before, after) = (
+            self.domains.crowding(shard.replicas.iter().copied()),
+            self.crowding_after(shard, wanted),
+        );
         let reason = if shard.current_split.is_some() {
             "the shard is splitting".to_string()
         } else if shard.current_move.is_some() || !actual.voters.iter().eq(&shard.replicas) {
@@ -394,8 +449,20 @@ impl<'a> Plan<'a> {
         let must_wait = |node: u64| !self.is_live(node) || is_deleting(node);
         let rank = |&target: &u64| {
             let is_last_resort = (actual.unreachable.contains(&target), self.load(target).is_stuck);
-            let crowding = self.crowding_after(shard, Move { source: source.unwrap_or(0), target });
-            (is_last_resort, crowding, !self.is_active(target), must_wait(target), self.burden(target, actual))
+            let crowding = self.crowding_after(
+                shard,
+                Move {
+                    source: source.unwrap_or(0),
+                    target,
+                },
+            );
+            (
+                is_last_resort,
+                crowding,
+                !self.is_active(target),
+                must_wait(target),
+                self.burden(target, actual),
+            )
         };
         candidates.min_by_key(rank).filter(|node| !must_wait(*node))
     }
@@ -403,7 +470,11 @@ impl<'a> Plan<'a> {
     /// Ranks the nodes that are equally good for the spread. Less is better.
     fn burden(&self, node: u64, actual: &ObservedShard) -> (bool, usize, u32) {
         let load = self.load(node);
-        (self.free_percent(node, actual.data_bytes) < DISK_ROOMY_PERCENT, load.weight, load.busy)
+        (
+            self.free_percent(node, actual.data_bytes) < DISK_ROOMY_PERCENT,
+            load.weight,
+            load.busy,
+        )
     }
 
     /// Returns the voter that is next to go because it is leaving or lost. The leader goes last.
@@ -434,8 +505,11 @@ impl<'a> Plan<'a> {
     /// Returns whether `voter` can go without a replacement. A leaving one can only if no other member could ever
     /// take its replica, so a member that is merely down costs no redundancy.
     fn is_surplus(&self, shard: &Shard, voter: u64) -> bool {
-        let mut staying =
-            self.view.members().map(|member| member.node_id).filter(|node| self.view.keeps_replicas(*node));
+        let mut staying = self
+            .view
+            .members()
+            .map(|member| member.node_id)
+            .filter(|node| self.view.keeps_replicas(*node));
         shard.replicas.len() > self.factor()
             || (!self.view.keeps_replicas(voter) && staying.all(|node| shard.replicas.contains(&node)))
     }
@@ -448,7 +522,10 @@ impl<'a> Plan<'a> {
 
     /// Returns whether all of a shard's voters work and stay.
     pub fn is_sound(&self, shard: &Shard, actual: &ObservedShard) -> bool {
-        shard.replicas.iter().all(|node| self.works(*node, actual) && self.view.keeps_replicas(*node))
+        shard
+            .replicas
+            .iter()
+            .all(|node| self.works(*node, actual) && self.view.keeps_replicas(*node))
     }
 
     /// Returns whether a shard's replica on `node` is live.
@@ -461,25 +538,40 @@ impl<'a> Plan<'a> {
     }
 
     fn crowding_after(&self, shard: &Shard, Move { source, target }: Move) -> Crowding {
-        self.domains.crowding(shard.replicas.iter().copied().chain([target]).filter(|node| ![0, source].contains(node)))
+        self.domains.crowding(
+            shard
+                .replicas
+                .iter()
+                .copied()
+                .chain([target])
+                .filter(|node| ![0, source].contains(node)),
+        )
     }
 
     /// Returns whether a node's disk can take a replica of a shard, and keep `room`.
     fn fits(&self, node: u64, actual: &ObservedShard, room: Room) -> bool {
         let incoming = self.load(node).receiving_bytes;
-        let missing = self.observed.nodes.get(&node).map(|disk| disk.missing_bytes(incoming, actual.data_bytes, room));
+        let missing = self
+            .observed
+            .nodes
+            .get(&node)
+            .map(|disk| disk.missing_bytes(incoming, actual.data_bytes, room));
         missing.unwrap_or(0) == 0 && !self.is_full(node)
     }
 
     /// Returns the percentage of a node's disk that is free once it has also stored `bytes`.
     fn free_percent(&self, node: u64, bytes: u64) -> u64 {
-        self.disk(node).map_or(100, |(free, size)| free.saturating_sub(bytes) / size.div_ceil(100))
+        self.disk(node)
+            .map_or(100, |(free, size)| free.saturating_sub(bytes) / size.div_ceil(100))
     }
 
     /// Returns the bytes that are free once a node's moves have ended, and the size of its disk.
     fn disk(&self, node: u64) -> Option<(u64, u64)> {
         let known = self.observed.nodes.get(&node).filter(|known| known.disk_bytes > 0)?;
-        Some((known.free_bytes.saturating_sub(self.load(node).receiving_bytes), known.disk_bytes))
+        Some((
+            known.free_bytes.saturating_sub(self.load(node).receiving_bytes),
+            known.disk_bytes,
+        ))
     }
 
     /// Adds a shard to the loads of its nodes.
@@ -488,7 +580,9 @@ impl<'a> Plan<'a> {
         for node in planned_voters(shard) {
             self.loads.entry(node).or_default().weight += weight;
         }
-        let Some(Move { source, target }) = shard.current_move.filter(|current| current.target != 0) else { return };
+        let Some(Move { source, target }) = shard.current_move.filter(|current| current.target != 0) else {
+            return;
+        };
         // A shard without a leader copies nothing, and must not delay the others.
         let Some(actual) = self.actual(shard) else { return };
         let load = self.loads.entry(target).or_default();

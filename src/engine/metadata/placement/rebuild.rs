@@ -25,7 +25,12 @@ pub fn lost(view: &MetaView, observed: &Observed) -> BTreeSet<u64> {
         return BTreeSet::new();
     }
     let delay = rebuild_after(&view.cluster);
-    observed.silent.iter().filter(|(_, silence)| **silence >= delay).map(|(node, _)| *node).collect()
+    observed
+        .silent
+        .iter()
+        .filter(|(_, silence)| **silence >= delay)
+        .map(|(node, _)| *node)
+        .collect()
 }
 
 /// Describes the outage that prevents rebuilds, if there is one: more than a third of the members are silent, or all
@@ -45,9 +50,15 @@ pub fn outage(view: &MetaView, observed: &Observed) -> Option<String> {
             (_, zone) => format!("all nodes of zone {zone} are silent"),
         });
     }
-    let (nodes, silent) = zones.values().fold((0, 0), |sum, zone| (sum.0 + zone.0, sum.1 + zone.1));
+    let (nodes, silent) = zones
+        .values()
+        .fold((0, 0), |sum, zone| (sum.0 + zone.0, sum.1 + zone.1));
     let is_empty = |node: u64| view.shards().all(|shard| !shard.replicas.contains(&node));
-    let rebuilt = observed.silent.keys().filter(|node| view.keeps_replicas(**node) && is_empty(**node)).count();
+    let rebuilt = observed
+        .silent
+        .keys()
+        .filter(|node| view.keeps_replicas(**node) && is_empty(**node))
+        .count();
     let (nodes, silent) = (nodes - rebuilt, silent - rebuilt);
     (silent * 3 > nodes).then(|| format!("{silent} of {nodes} nodes are silent, which is more than a third"))
 }
@@ -56,12 +67,22 @@ pub fn outage(view: &MetaView, observed: &Observed) -> Option<String> {
 pub fn silences_to_save(view: &MetaView, observed: &Observed) -> Option<SaveSilences> {
     let delay = rebuild_after(&view.cluster).as_secs();
     let step = (delay / SAVED_STEPS).max(1);
-    let rounded = observed.silent.iter().map(|(node, time)| (*node, (time.as_secs() / step * step).min(delay)));
+    let rounded = observed
+        .silent
+        .iter()
+        .map(|(node, time)| (*node, (time.as_secs() / step * step).min(delay)));
     let silent_seconds: BTreeMap<u64, u64> = rounded.filter(|(_, seconds)| *seconds > 0).collect();
     (silent_seconds != view.cluster.silent_seconds).then_some(SaveSilences { silent_seconds })
 }
 
 /// Replaces the saved silences. This is idempotent.
 pub(in crate::metadata) fn save_silences(view: &MetaView, rows: &mut BatchBuilder, save: SaveSilences) {
-    rows.put_row(META_SLOT, &Key::Cluster, &Cluster { silent_seconds: save.silent_seconds, ..view.cluster.clone() });
+    rows.put_row(
+        META_SLOT,
+        &Key::Cluster,
+        &Cluster {
+            silent_seconds: save.silent_seconds,
+            ..view.cluster.clone()
+        },
+    );
 }

@@ -21,23 +21,38 @@ const REBUILD_AFTER_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// Returns a cluster's placement settings, with the defaults filled in.
 pub fn settings(cluster: &Cluster) -> Placement {
-    Placement { rebuild_after: rebuild_after(cluster).try_into().ok(), ..cluster.placement.clone().unwrap_or_default() }
+    Placement {
+        rebuild_after: rebuild_after(cluster).try_into().ok(),
+        ..cluster.placement.clone().unwrap_or_default()
+    }
 }
 
 /// Returns whether the cluster has a preferred region, and `node` is in it.
 pub fn is_home(view: &MetaView, node: u64) -> bool {
-    let preferred = view.cluster.placement.as_ref().map_or("", |placement| placement.preferred_region.as_str());
-    !preferred.is_empty() && view.member(node).is_some_and(|member| locality::region(member) == preferred)
+    let preferred = view
+        .cluster
+        .placement
+        .as_ref()
+        .map_or("", |placement| placement.preferred_region.as_str());
+    !preferred.is_empty()
+        && view
+            .member(node)
+            .is_some_and(|member| locality::region(member) == preferred)
 }
 
 pub(super) fn is_frozen(view: &MetaView) -> bool {
-    view.cluster.placement.as_ref().is_some_and(|placement| placement.is_frozen)
+    view.cluster
+        .placement
+        .as_ref()
+        .is_some_and(|placement| placement.is_frozen)
 }
 
 /// Returns for how long a replica may be down or stalled before it is rebuilt.
 pub fn rebuild_after(cluster: &Cluster) -> Duration {
     let configured = cluster.placement.as_ref().and_then(|placement| placement.rebuild_after);
-    configured.and_then(|time| Duration::try_from(time).ok()).unwrap_or(REBUILD_AFTER_DEFAULT)
+    configured
+        .and_then(|time| Duration::try_from(time).ok())
+        .unwrap_or(REBUILD_AFTER_DEFAULT)
 }
 
 /// Applies the settings that `change` has, and returns the cluster record. This is idempotent.
@@ -48,9 +63,14 @@ pub(in crate::metadata) fn configure(
 ) -> Result<Cluster, Rejection> {
     let mut cluster = view.cluster.clone();
     let staying = || view.members().filter(|member| view.keeps_replicas(member.node_id));
-    if let Some(factor) = change.replication_factor.filter(|factor| *factor != view.cluster.replication_factor) {
+    if let Some(factor) = change
+        .replication_factor
+        .filter(|factor| *factor != view.cluster.replication_factor)
+    {
         if ![1, 3, 5].contains(&factor) {
-            return Err(reply::invalid_argument(format!("the replication factor must be 1, 3 or 5, not {factor}")));
+            return Err(reply::invalid_argument(format!(
+                "the replication factor must be 1, 3 or 5, not {factor}"
+            )));
         }
         if factor == 1 && !change.force {
             return Err(reply::failed_precondition(
@@ -73,7 +93,11 @@ pub(in crate::metadata) fn configure(
         let mut regions: BTreeSet<&str> = staying().map(|member| locality::region(member)).collect();
         regions.remove("");
         if !region.is_empty() && !regions.contains(region.as_str()) {
-            let known = if regions.is_empty() { "none".to_string() } else { Vec::from_iter(regions).join(", ") };
+            let known = if regions.is_empty() {
+                "none".to_string()
+            } else {
+                Vec::from_iter(regions).join(", ")
+            };
             return Err(reply::failed_precondition(format!(
                 "no member is in the region {region} (existing regions: {known}); a node gets its region from --locality region=NAME"
             )));

@@ -60,9 +60,20 @@ pub(super) fn plan(plan: &Plan<'_>, shards: &mut [Shard]) -> Sizing {
         return Sizing::default();
     }
     let (stable_for, wait) = (plan.observed.stable_for, wait_for_nodes(plan));
-    let (count, running) = (shards.len(), shards.iter().filter(|shard| shard.current_split.is_some()).count());
-    let advances = |shard: &Shard| plan.observed.shards.get(&shard.group_id).is_some_and(|actual| !actual.cannot_split);
-    let advancing = shards.iter().filter(|shard| shard.current_split.is_some() && advances(shard)).count();
+    let (count, running) = (
+        shards.len(),
+        shards.iter().filter(|shard| shard.current_split.is_some()).count(),
+    );
+    let advances = |shard: &Shard| {
+        plan.observed
+            .shards
+            .get(&shard.group_id)
+            .is_some_and(|actual| !actual.cannot_split)
+    };
+    let advancing = shards
+        .iter()
+        .filter(|shard| shard.current_split.is_some() && advances(shard))
+        .count();
     let cores: usize = plan.observed.nodes.values().map(|node| node.cores as usize).sum();
     let reason = |shard: &Shard, actual: &ObservedShard| {
         if shard.current_move.is_some() || actual.cannot_split || !plan.is_sound(shard, actual) {
@@ -76,12 +87,18 @@ pub(super) fn plan(plan: &Plan<'_>, shards: &mut [Shard]) -> Sizing {
             (is_busy && count + running < cores).then_some("load")
         }
     };
-    let mut due: Vec<(&'static str, &mut Shard)> =
-        shards.iter_mut().filter_map(|shard| Some((reason(shard, plan.actual(shard)?)?, shard))).collect();
+    let mut due: Vec<(&'static str, &mut Shard)> = shards
+        .iter_mut()
+        .filter_map(|shard| Some((reason(shard, plan.actual(shard)?)?, shard)))
+        .collect();
     due.retain(|(_, shard)| !waits_for_base(plan) && splits::cut_of(plan.view, shard).is_ok());
     due.sort_by_key(|(_, shard)| Reverse(width(shard)));
     due.truncate(SPLITS_MAX.saturating_sub(advancing));
-    due.truncate(UNFINISHED_SPLITS_MAX.min(splits::SHARDS_MAX.saturating_sub(count)).saturating_sub(running));
+    due.truncate(
+        UNFINISHED_SPLITS_MAX
+            .min(splits::SHARDS_MAX.saturating_sub(count))
+            .saturating_sub(running),
+    );
 
     let is_imminent = !due.is_empty() || (wait.is_some() && stable_for < SETTLE_TIME);
     let is_under_way = plan
@@ -127,7 +144,14 @@ pub(super) fn waits_for_base(plan: &Plan<'_>) -> bool {
 /// Records that the shards suit `nodes` nodes, so that no smaller number of nodes splits them.
 pub(in crate::metadata) fn record_size(view: &MetaView, rows: &mut BatchBuilder, nodes: u32) {
     if nodes > view.cluster.sized_for_nodes {
-        rows.put_row(META_SLOT, &Key::Cluster, &Cluster { sized_for_nodes: nodes, ..view.cluster.clone() });
+        rows.put_row(
+            META_SLOT,
+            &Key::Cluster,
+            &Cluster {
+                sized_for_nodes: nodes,
+                ..view.cluster.clone()
+            },
+        );
     }
 }
 

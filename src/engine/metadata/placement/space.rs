@@ -42,9 +42,14 @@ pub fn check_space(view: &MetaView, observed: &Observed, proposal: Proposal) -> 
         return Ok(());
     }
     let mib = |bytes: u64| bytes.div_ceil(1 << 20);
-    let nodes = after.iter().map(|(node, bytes)| format!("{} MiB on {}", mib(*bytes), view.node_label(*node)));
+    let nodes = after
+        .iter()
+        .map(|(node, bytes)| format!("{} MiB on {}", mib(*bytes), view.node_label(*node)));
     let replicas = match proposal {
-        Proposal::Without(node) => format!("the replicas of {} do not fit on the other nodes", view.node_label(node)),
+        Proposal::Without(node) => format!(
+            "the replicas of {} do not fit on the other nodes",
+            view.node_label(node)
+        ),
         Proposal::Factor(factor) => format!("{factor} replicas of each shard do not fit on the nodes"),
     };
     Err(reply::failed_precondition(format!(
@@ -61,19 +66,34 @@ fn missing_bytes(mut end: Rehearsal) -> BTreeMap<u64, u64> {
     let (plan, shards) = Plan::new(view, observed);
     let (mut added, mut missing) = (BTreeMap::<u64, u64>::new(), BTreeMap::<u64, u64>::new());
     for shard in &shards {
-        let Some(bytes) = plan.actual(shard).map(|actual| actual.data_bytes) else { continue };
+        let Some(bytes) = plan.actual(shard).map(|actual| actual.data_bytes) else {
+            continue;
+        };
         let staying = shard.replicas.iter().filter(|node| view.keeps_replicas(**node)).count();
-        let room = if staying < shard.replicas.len() { PLANNED } else { URGENT };
+        let room = if staying < shard.replicas.len() {
+            PLANNED
+        } else {
+            URGENT
+        };
         let is_free = |node: &u64| view.keeps_replicas(*node) && !shard.replicas.contains(node);
         let lacks = |node: u64| {
             let added = added.get(&node).copied().unwrap_or(0);
-            (observed.nodes.get(&node).map_or(0, |disk| disk.missing_bytes(added, bytes, room)), node)
+            (
+                observed
+                    .nodes
+                    .get(&node)
+                    .map_or(0, |disk| disk.missing_bytes(added, bytes, room)),
+                node,
+            )
         };
         let mut targets: Vec<(u64, u64)> = observed.live.iter().copied().filter(is_free).map(lacks).collect();
         targets.sort_unstable();
         for (lacking, node) in targets.into_iter().take(plan.factor().saturating_sub(staying)) {
             *added.entry(node).or_default() += bytes;
-            missing.entry(node).and_modify(|most| *most = lacking.max(*most)).or_insert(lacking);
+            missing
+                .entry(node)
+                .and_modify(|most| *most = lacking.max(*most))
+                .or_insert(lacking);
         }
     }
     missing.retain(|_, bytes| *bytes > 0);
@@ -86,6 +106,10 @@ impl ObservedNode {
     pub(super) fn missing_bytes(&self, incoming: u64, bytes: u64, room: Room) -> u64 {
         let needed = incoming.saturating_add(bytes.saturating_mul(2));
         let needed = needed.saturating_add(room.free_bytes(self.disk_bytes, self.working_bytes));
-        if self.disk_bytes == 0 { 0 } else { needed.saturating_sub(self.free_bytes) }
+        if self.disk_bytes == 0 {
+            0
+        } else {
+            needed.saturating_sub(self.free_bytes)
+        }
     }
 }

@@ -49,7 +49,11 @@ pub(crate) struct Domains {
 
 impl Domains {
     pub fn of(view: &MetaView) -> Self {
-        let home = view.members().map(|member| member.node_id).filter(|node| is_home(view, *node)).collect();
+        let home = view
+            .members()
+            .map(|member| member.node_id)
+            .filter(|node| is_home(view, *node))
+            .collect();
         Self::new(view.members().map(|member| &**member), home)
     }
 
@@ -72,7 +76,10 @@ impl Domains {
     }
 
     pub(super) fn crowding(&self, voters: impl IntoIterator<Item = u64>) -> Crowding {
-        let mut crowding = Crowding { lacks_home: true, ..Crowding::default() };
+        let mut crowding = Crowding {
+            lacks_home: true,
+            ..Crowding::default()
+        };
         let mut seen: Vec<Place> = Vec::new();
         for node in voters {
             let place = self.place(node);
@@ -89,8 +96,12 @@ impl Domains {
         let places: Vec<Place> = voters.iter().map(|node| self.place(*node)).collect();
         let is_minority = |count: usize| count * 2 < places.len();
         (
-            places.iter().all(|place| is_minority(places.iter().filter(|other| other.0 == place.0).count())),
-            places.iter().all(|place| is_minority(places.iter().filter(|other| *other == place).count())),
+            places
+                .iter()
+                .all(|place| is_minority(places.iter().filter(|other| other.0 == place.0).count())),
+            places
+                .iter()
+                .all(|place| is_minority(places.iter().filter(|other| *other == place).count())),
         )
     }
 
@@ -99,7 +110,9 @@ impl Domains {
         let mut chosen: Vec<u64> = Vec::new();
         while chosen.len() < count {
             let with = |node: &u64| self.crowding(chosen.iter().copied().chain([*node]));
-            let Some(best) = candidates.iter().copied().min_by_key(with) else { break };
+            let Some(best) = candidates.iter().copied().min_by_key(with) else {
+                break;
+            };
             candidates.retain(|node| *node != best);
             chosen.push(best);
         }

@@ -26,15 +26,36 @@ impl Model {
     /// Returns a settled cluster that grew from one node.
     fn new(nodes: u64, shards: u64, replication_factor: u32) -> Self {
         let mut model = Self::default();
-        model.write(&Key::Cluster, &Cluster { replication_factor, ..Cluster::default() });
+        model.write(
+            &Key::Cluster,
+            &Cluster {
+                replication_factor,
+                ..Cluster::default()
+            },
+        );
         model.set(1..=nodes, Active);
         for group in SHARD..SHARD + shards {
-            let shard = Shard { group_id: group, replicas: vec![1], preferred_leader: 1, ..Shard::default() };
+            let shard = Shard {
+                group_id: group,
+                replicas: vec![1],
+                preferred_leader: 1,
+                ..Shard::default()
+            };
             model.write(&Key::Shard { group }, &shard);
-            model.observed.shards.insert(group, ObservedShard { leader: 1, voters: [1].into(), ..Default::default() });
+            model.observed.shards.insert(
+                group,
+                ObservedShard {
+                    leader: 1,
+                    voters: [1].into(),
+                    ..Default::default()
+                },
+            );
         }
         model.settle();
-        Self { leader_changes: 0, ..model }
+        Self {
+            leader_changes: 0,
+            ..model
+        }
     }
 
     /// Returns one shard on nodes 1 to 3, which is moving from the leaving node 3 to node 4. Node 5 is empty.
@@ -53,8 +74,19 @@ impl Model {
 
     fn set(&mut self, nodes: impl IntoIterator<Item = u64>, state: State) {
         for node in nodes {
-            let known = self.view.member(node).map(|known| Member::clone(known)).unwrap_or_default();
-            self.write(&Key::Member { node }, &Member { node_id: node, state: state.into(), ..known });
+            let known = self
+                .view
+                .member(node)
+                .map(|known| Member::clone(known))
+                .unwrap_or_default();
+            self.write(
+                &Key::Member { node },
+                &Member {
+                    node_id: node,
+                    state: state.into(),
+                    ..known
+                },
+            );
             self.observed.live.insert(node);
         }
     }
@@ -71,21 +103,33 @@ impl Model {
 
     /// Plans one round, and returns whether anything changed.
     fn plan(&mut self) -> bool {
-        let Changes { shards, splits, sized_for_nodes, .. } = changes(&self.view, &self.observed);
+        let Changes {
+            shards,
+            splits,
+            sized_for_nodes,
+            ..
+        } = changes(&self.view, &self.observed);
         let splits = splits.into_iter().map(|(shard, _)| Kind::BeginSplit(shard));
-        let calls =
-            shards.into_iter().map(Kind::PutShard).chain(splits).chain(sized_for_nodes.map(Kind::SizedForNodes));
+        let calls = shards
+            .into_iter()
+            .map(Kind::PutShard)
+            .chain(splits)
+            .chain(sized_for_nodes.map(Kind::SizedForNodes));
         calls.map(|call| self.call(call).unwrap()).fold(false, |_, ()| true)
     }
 
     fn finish_splits(&mut self) {
         let shards: Vec<Shard> = self.view.shards().map(|shard| Shard::clone(shard)).collect();
         let splitting = shards.iter().filter(|shard| shard.current_split.is_some());
-        let advancing = splitting.filter(|shard| !self.observed.shards[&shard.group_id].cannot_split).count();
+        let advancing = splitting
+            .filter(|shard| !self.observed.shards[&shard.group_id].cannot_split)
+            .count();
         assert!(advancing <= sizing::SPLITS_MAX);
         for shard in shards {
             let actual = self.observed.shards.get_mut(&shard.group_id).unwrap();
-            let Some(split) = shard.current_split.filter(|_| !actual.cannot_split) else { continue };
+            let Some(split) = shard.current_split.filter(|_| !actual.cannot_split) else {
+                continue;
+            };
             (actual.data_bytes, actual.load) = (actual.data_bytes / 2, actual.load / 2.0);
             let half = actual.clone();
             self.observed.shards.insert(split.child_group_id, half);
@@ -103,7 +147,9 @@ impl Model {
 
     fn next_move(&mut self) -> Option<(u64, u64)> {
         self.plan();
-        self.shard().current_move.map(|current| (current.source, current.target))
+        self.shard()
+            .current_move
+            .map(|current| (current.source, current.target))
     }
 
     /// Alternates between planning all that is possible and carrying it out, and checks the limits on moves, and
@@ -116,13 +162,25 @@ impl Model {
             self.finish_splits();
             let domains = Domains::of(&self.view);
             for shard in self.view.shards() {
-                let (actual, planned) = (self.observed.shards.get_mut(&shard.group_id).unwrap(), planned_voters(shard));
-                assert!((&planned - &actual.voters).len() <= 1 && (&actual.voters - &planned).len() <= 1, "{shard:?}");
+                let (actual, planned) = (
+                    self.observed.shards.get_mut(&shard.group_id).unwrap(),
+                    planned_voters(shard),
+                );
+                assert!(
+                    (&planned - &actual.voters).len() <= 1 && (&actual.voters - &planned).len() <= 1,
+                    "{shard:?}"
+                );
                 let stays = |node: &u64| self.view.state_of(*node) == Active && self.observed.live.contains(node);
                 if planned.len() == actual.voters.len() && actual.voters.iter().all(stays) {
-                    assert!(domains.crowding(planned.clone()) <= domains.crowding(actual.voters.clone()), "{shard:?}");
+                    assert!(
+                        domains.crowding(planned.clone()) <= domains.crowding(actual.voters.clone()),
+                        "{shard:?}"
+                    );
                 }
-                for end in planned.difference(&actual.voters).flat_map(|to| [("to", *to), ("from", actual.leader)]) {
+                for end in planned
+                    .difference(&actual.voters)
+                    .flat_map(|to| [("to", *to), ("from", actual.leader)])
+                {
                     *transfers.entry(end).or_insert(0) += 1;
                 }
                 let leaders = [shard.preferred_leader, actual.leader, *planned.first().unwrap()];
@@ -130,7 +188,10 @@ impl Model {
                 self.leader_changes += usize::from(leader != actual.leader);
                 (actual.leader, actual.voters) = (leader, planned);
             }
-            assert!(transfers.values().all(|count| *count <= MOVES_PER_NODE_MAX), "{transfers:?}");
+            assert!(
+                transfers.values().all(|count| *count <= MOVES_PER_NODE_MAX),
+                "{transfers:?}"
+            );
             if before == format!("{:?}", self.observed) {
                 return;
             }
@@ -140,14 +201,26 @@ impl Model {
 
     /// Returns the number of replicas and of leaders on a node.
     fn share(&self, node: u64) -> (usize, usize) {
-        let held = self.observed.shards.values().filter(|shard| shard.voters.contains(&node));
+        let held = self
+            .observed
+            .shards
+            .values()
+            .filter(|shard| shard.voters.contains(&node));
         (held.clone().count(), held.filter(|shard| shard.leader == node).count())
     }
 }
 
 #[test]
 fn any_number_of_joins_and_leaves_ends_balanced() {
-    let sizes = [(3, 3, 0), (3, 3, 3), (3, 9, 1), (12, 0, 9), (5, 1, 5), (3, 0, 1), (1, 4, 0)];
+    let sizes = [
+        (3, 3, 0),
+        (3, 3, 3),
+        (3, 9, 1),
+        (12, 0, 9),
+        (5, 1, 5),
+        (3, 0, 1),
+        (1, 4, 0),
+    ];
     for (nodes, joining, leaving) in sizes {
         for (shards, factor) in [(3, 3), (32, 3), (10, 1), (7, 5)] {
             let mut model = Model::new(nodes, shards, factor);
@@ -156,9 +229,17 @@ fn any_number_of_joins_and_leaves_ends_balanced() {
             model.settle();
             let (held, led): (Vec<_>, Vec<_>) = (leaving + 1..=nodes + joining).map(|node| model.share(node)).unzip();
             assert!((1..=leaving).all(|node| model.share(node) == (0, 0)));
-            assert!(model.view.shards().all(|shard| shard.replicas.len() == held.len().min(factor as usize)));
+            assert!(
+                model
+                    .view
+                    .shards()
+                    .all(|shard| shard.replicas.len() == held.len().min(factor as usize))
+            );
             for counts in [held, led] {
-                assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1, "{counts:?}");
+                assert!(
+                    counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1,
+                    "{counts:?}"
+                );
             }
         }
     }
@@ -175,9 +256,17 @@ fn doubling_a_cluster_of_three_shards_changes_no_leader() {
 #[test]
 fn a_record_that_differs_from_the_voters_is_cut_down_to_one_move() {
     let mut model = Model::new(6, 1, 3);
-    model.put(Shard { replicas: vec![4, 5, 6], ..model.shard() }).unwrap();
+    model
+        .put(Shard {
+            replicas: vec![4, 5, 6],
+            ..model.shard()
+        })
+        .unwrap();
     model.plan();
-    assert_eq!((model.shard().replicas, planned_voters(&model.shard())), ([1, 2, 3].into(), [2, 3, 4].into()));
+    assert_eq!(
+        (model.shard().replicas, planned_voters(&model.shard())),
+        ([1, 2, 3].into(), [2, 3, 4].into())
+    );
 }
 
 #[test]
@@ -212,7 +301,10 @@ fn a_move_outlasts_a_restart_of_its_target_and_an_election() {
     let mut model = Model::moving();
     (model.observed.live, model.observed.expected) = ([1, 2, 3, 5].into(), [4].into());
     assert!(!model.plan());
-    model.observed = Observed { live: [5].into(), ..Observed::default() };
+    model.observed = Observed {
+        live: [5].into(),
+        ..Observed::default()
+    };
     assert!(!model.plan());
 }
 
@@ -272,10 +364,25 @@ fn a_shard_whose_voters_are_all_drained_gets_one_that_may_lead() {
 fn rejects_a_stale_record_an_unknown_shard_and_a_move_to_a_leaving_node() {
     let mut model = Model::new(4, 1, 3);
     let stale = model.shard();
-    model.put(Shard { preferred_leader: 2, ..stale.clone() }).unwrap();
+    model
+        .put(Shard {
+            preferred_leader: 2,
+            ..stale.clone()
+        })
+        .unwrap();
     model.set([4], Leaving);
-    let late = Shard { current_move: new_move(Some(3), Some(4)), ..model.shard() };
-    for shard in [stale, Shard { group_id: 9, ..model.shard() }, late] {
+    let late = Shard {
+        current_move: new_move(Some(3), Some(4)),
+        ..model.shard()
+    };
+    for shard in [
+        stale,
+        Shard {
+            group_id: 9,
+            ..model.shard()
+        },
+        late,
+    ] {
         model.put(shard).unwrap_err();
     }
 }
@@ -286,7 +393,11 @@ fn meta_voters_are_odd_in_number_and_are_replaced_only_by_ready_learners() {
         let mut model = Model::default();
         (1..).zip(states).for_each(|(node, state)| model.set([node], *state));
         let [voters, ready, expected] = [voters, ready, expected].map(|nodes| nodes.iter().copied().collect());
-        assert_eq!(meta_voters(&model.view, 1, &voters, &ready, &BTreeSet::new()), expected, "{states:?}");
+        assert_eq!(
+            meta_voters(&model.view, 1, &voters, &ready, &BTreeSet::new()),
+            expected,
+            "{states:?}"
+        );
     };
     let all = &[1, 2, 3, 4, 5, 6];
     check(&[Active; 2], &[1], all, &[1, 2]);
@@ -294,7 +405,17 @@ fn meta_voters_are_odd_in_number_and_are_replaced_only_by_ready_learners() {
     check(&[Active; 4], &[1, 2, 3, 4], &[1, 3, 4], &[1, 3, 4]);
     check(&[Active; 6], &[1, 2, 3], &[1, 2, 3, 4], &[1, 2, 3]);
     check(&[Active; 6], &[1, 2, 3], all, &[1, 2, 3, 4, 5]);
-    check(&[Active, Removed, Active, Active, Active], &[1, 2, 3, 4, 5], all, &[1, 3, 4]);
-    check(&[Leaving, Leaving, Leaving, Active, Active, Active], &[1, 2, 3], &[1, 2, 3, 4], &[1, 2, 4]);
+    check(
+        &[Active, Removed, Active, Active, Active],
+        &[1, 2, 3, 4, 5],
+        all,
+        &[1, 3, 4],
+    );
+    check(
+        &[Leaving, Leaving, Leaving, Active, Active, Active],
+        &[1, 2, 3],
+        &[1, 2, 3, 4],
+        &[1, 2, 4],
+    );
     check(&[Draining, Draining, Draining, Active], &[1, 2, 3], all, &[1, 2, 4]);
 }

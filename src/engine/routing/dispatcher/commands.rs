@@ -22,11 +22,16 @@ const ATTEMPT_TIME: Duration = Duration::from_secs(10);
 impl TaskDispatcher {
     /// Tells the worker that polls `queue` to cancel these attempts. Gives up after a few tries.
     pub(crate) async fn cancel_activities(&self, namespace_id: &str, queue: &str, attempts: &[ActivityTaskToken]) {
-        let Some(namespace) = self.router.meta().namespace_by_id(namespace_id).cloned() else { return };
+        let Some(namespace) = self.router.meta().namespace_by_id(namespace_id).cloned() else {
+            return;
+        };
         let request = self.cancel_request(attempts);
         let mut outcome = "failed";
         for _ in 0..ATTEMPTS_MAX {
-            match self.dispatch_nexus(&namespace.record, queue, request.clone(), Instant::now() + ATTEMPT_TIME).await {
+            match self
+                .dispatch_nexus(&namespace.record, queue, request.clone(), Instant::now() + ATTEMPT_TIME)
+                .await
+            {
                 Ok(_) => outcome = "success",
                 Err(error) if error.is_retryable() => continue,
                 Err(_) => {}
@@ -39,8 +44,12 @@ impl TaskDispatcher {
 
     fn cancel_request(&self, attempts: &[ActivityTaskToken]) -> Request {
         // A worker finds the attempt by comparing bytes. Sealing is deterministic, so these are the bytes that it has.
-        let cancel = |token: &ActivityTaskToken| CancelActivityCommand { task_token: self.tokens.seal(token) };
-        let command = |cancel| WorkerCommand { r#type: Some(worker_command::Type::CancelActivity(cancel)) };
+        let cancel = |token: &ActivityTaskToken| CancelActivityCommand {
+            task_token: self.tokens.seal(token),
+        };
+        let command = |cancel| WorkerCommand {
+            r#type: Some(worker_command::Type::CancelActivity(cancel)),
+        };
         let commands = attempts.iter().map(cancel).map(command).collect();
         let payload = Payload {
             metadata: [("encoding".to_owned(), Bytes::from_static(b"binary/protobuf"))].into(),
@@ -53,6 +62,9 @@ impl TaskDispatcher {
             payload: Some(payload),
             ..StartOperationRequest::default()
         };
-        Request { variant: Some(request::Variant::StartOperation(start)), ..Request::default() }
+        Request {
+            variant: Some(request::Variant::StartOperation(start)),
+            ..Request::default()
+        }
     }
 }

@@ -33,7 +33,11 @@ impl TaskDispatcher {
         let mut described = BTreeMap::new();
         for (broker, queues) in by_broker {
             let mut statuses = by_node.remove(&broker).into_iter().flatten();
-            described.extend(queues.into_iter().map(|queue| (queue.name, statuses.next().ok_or(broker))));
+            described.extend(
+                queues
+                    .into_iter()
+                    .map(|queue| (queue.name, statuses.next().ok_or(broker))),
+            );
         }
         described
     }
@@ -62,7 +66,12 @@ impl TaskDispatcher {
         if broker == self.router.node_id() {
             return Ok(self.queues.describe_limits(&request).statuses);
         }
-        match self.router.peers().ask(broker, request::Kind::DescribeLimits(request), deadline).await {
+        match self
+            .router
+            .peers()
+            .ask(broker, request::Kind::DescribeLimits(request), deadline)
+            .await
+        {
             Ok(Some(response::Kind::Limits(limits))) => Ok(limits.statuses),
             other => {
                 let reason = reason_of(other);

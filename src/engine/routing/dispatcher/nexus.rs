@@ -47,17 +47,28 @@ impl TaskDispatcher {
         let settings = self.dynamic.for_namespace(&namespace.name);
         let (settings, now) = (&settings.nexus_tasks, Instant::now());
         let margin = Duration::from_millis(settings.deadline_margin_ms.unsigned_abs());
-        let wait = deadline.saturating_duration_since(now).saturating_sub(margin).min(WAIT_MAX);
+        let wait = deadline
+            .saturating_duration_since(now)
+            .saturating_sub(margin)
+            .min(WAIT_MAX);
         if wait.is_zero() {
             return Err(nexus::worker::timeout());
         }
         prepare(&mut request, settings);
         let _charge = (self.history.memory().requests)
-            .try_charge(Tenant::of(&namespace.id), weigh(&request) + TASK_EXTRA_BYTES, Priority::Waiter)
+            .try_charge(
+                Tenant::of(&namespace.id),
+                weigh(&request) + TASK_EXTRA_BYTES,
+                Priority::Waiter,
+            )
             .map_err(|exhausted| HandlerError::concealing(&exhausted.into()))?;
         let is_cancel = matches!(request.variant, Some(Variant::CancelOperation(_)));
         let operation_deadline = operation_timeout(&request).and_then(|timeout| now.checked_add(timeout));
-        let task = NexusTask { request, deadline: now + wait, operation_deadline };
+        let task = NexusTask {
+            request,
+            deadline: now + wait,
+            operation_deadline,
+        };
         match timeout_at(task.deadline, self.run_nexus_task(&namespace.id, queue, task)).await {
             Ok(Some(outcome)) => nexus::worker::reply(outcome, is_cancel),
             Ok(None) | Err(_) => Err(nexus::worker::timeout()),
@@ -74,8 +85,12 @@ impl TaskDispatcher {
         poll: Poll,
         deadline: Instant,
     ) -> Result<Option<PollNexusTaskQueueResponse>> {
-        let Some(delivered) = self.poll(namespace, TaskKind::Nexus, poll, deadline).await? else { return Ok(None) };
-        let deliver::Task::Nexus(task) = delivered.task else { return Ok(None) };
+        let Some(delivered) = self.poll(namespace, TaskKind::Nexus, poll, deadline).await? else {
+            return Ok(None);
+        };
+        let deliver::Task::Nexus(task) = delivered.task else {
+            return Ok(None);
+        };
         Ok(Some(PollNexusTaskQueueResponse {
             task_token: self.tokens.seal(&task.token.unwrap_or_default()),
             request: task.request,
@@ -91,11 +106,15 @@ impl TaskDispatcher {
     /// is overloaded, or `DEADLINE_EXCEEDED`.
     pub async fn respond_nexus_task(&self, token: NexusTaskToken, outcome: Outcome, deadline: Instant) -> Result<()> {
         let node = token.node_id;
-        let result = NexusTaskResult { token: Some(token), outcome: Some(outcome) };
+        let result = NexusTaskResult {
+            token: Some(token),
+            outcome: Some(outcome),
+        };
         let response = if node == self.router.node_id() {
             Some(self.serve_nexus_result(result))
         } else {
-            self.forward_result(node, request::Kind::NexusTaskResult(Box::new(result)), deadline).await?
+            self.forward_result(node, request::Kind::NexusTaskResult(Box::new(result)), deadline)
+                .await?
         };
         match response {
             Some(response::Kind::Done(_)) => Ok(()),
@@ -126,7 +145,11 @@ impl TaskDispatcher {
         };
         let mut meta = self.router.metadata().watch();
         let mut version = target(&meta.borrow_and_update());
-        let key = QueueKey { namespace_id: namespace_id.into(), name: queue.into(), kind: TaskKind::Nexus.into() };
+        let key = QueueKey {
+            namespace_id: namespace_id.into(),
+            name: queue.into(),
+            kind: TaskKind::Nexus.into(),
+        };
         let mut pending = self.queues.add_nexus_task(key, version.clone(), task);
         loop {
             tokio::select! {
@@ -146,7 +169,12 @@ impl TaskDispatcher {
 /// Gives a request the form that it would have after a trip over HTTP, and removes the denied headers.
 #[expect(deprecated, reason = "older SDKs read the token from the operation id")]
 fn prepare(request: &mut Request, settings: &NexusTaskSettings) {
-    let is_denied = |name: &str| settings.denied_headers.iter().any(|pattern| validate::matches_glob(name, pattern));
+    let is_denied = |name: &str| {
+        settings
+            .denied_headers
+            .iter()
+            .any(|pattern| validate::matches_glob(name, pattern))
+    };
     header::lower_case(&mut request.header);
     request.header.retain(|name, _| !is_denied(name));
     match &mut request.variant {

@@ -23,18 +23,28 @@ impl TaskDispatcher {
         request: RespondQueryTaskCompletedRequest,
         deadline: Instant,
     ) -> Result<()> {
-        let entity =
-            EntityId { namespace_id: token.namespace_id, encoded_id: token.workflow_id, namespace: String::new() };
-        let result = QueryTaskResult { query_id: token.query_id, request: Some(request), entity: Some(entity) };
+        let entity = EntityId {
+            namespace_id: token.namespace_id,
+            encoded_id: token.workflow_id,
+            namespace: String::new(),
+        };
+        let result = QueryTaskResult {
+            query_id: token.query_id,
+            request: Some(request),
+            entity: Some(entity),
+        };
         let response = if token.node_id == self.router.node_id() {
             Some(self.serve_query_result(result).await)
         } else {
-            self.forward_result(token.node_id, request::Kind::QueryTaskResult(result), deadline).await?
+            self.forward_result(token.node_id, request::Kind::QueryTaskResult(result), deadline)
+                .await?
         };
         match response {
             Some(
                 response::Kind::Failed(rejection)
-                | response::Kind::Reply(Reply { kind: Some(ReplyKind::Rejected(rejection)) }),
+                | response::Kind::Reply(Reply {
+                    kind: Some(ReplyKind::Rejected(rejection)),
+                }),
             ) => Err(rejection),
             Some(response::Kind::Reply(_)) => Ok(()),
             _ => Err(query_not_found()),
@@ -47,7 +57,10 @@ impl TaskDispatcher {
         let Some(shard) = self.router.local_shards().of_entity(&entity) else {
             return response::Kind::Failed(query_not_found());
         };
-        match shard.answer_query(entity, result.query_id, result.request.unwrap_or_default()).await {
+        match shard
+            .answer_query(entity, result.query_id, result.request.unwrap_or_default())
+            .await
+        {
             Ok(reply) => response::Kind::Reply(reply),
             Err(CallError::OverBudget(exhausted)) => response::Kind::Failed(exhausted.into()),
             Err(error @ CallError::Busy) => response::Kind::Failed(overloaded(&error.to_string())),

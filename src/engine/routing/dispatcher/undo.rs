@@ -29,12 +29,24 @@ impl TaskDispatcher {
     }
 
     async fn undo_start(&self, undelivered: &Undelivered) {
-        let Undelivered { entity: Some(entity), undo: Some(Input { kind: Some(undo), .. }), .. } = undelivered else {
+        let Undelivered {
+            entity: Some(entity),
+            undo: Some(Input { kind: Some(undo), .. }),
+            ..
+        } = undelivered
+        else {
             return;
         };
         let deadline = Instant::now() + UNDO_TIMEOUT;
         let send = || self.router.send(entity, undo.clone(), deadline);
-        if RETRY.begin().until(deadline).run(send, is_transient).await.as_ref().is_err_and(is_transient) {
+        if RETRY
+            .begin()
+            .until(deadline)
+            .run(send, is_transient)
+            .await
+            .as_ref()
+            .is_err_and(is_transient)
+        {
             metrics::counter!("task_undos_failed").increment(1);
         }
     }

@@ -79,7 +79,11 @@ pub(super) struct Reader<'a> {
 impl ChunkSize {
     /// Returns the size of chunks of `events` events, which allows 1 KiB for each.
     pub fn of(events: usize) -> Self {
-        Self { events, bytes: events << 10, reads: 32 }
+        Self {
+            events,
+            bytes: events << 10,
+            reads: 32,
+        }
     }
 
     fn is_reached(self, amount: Amount) -> bool {
@@ -97,8 +101,15 @@ impl Chunk {
     pub fn into_histories(self, base_run_id: &str) -> Vec<RunHistory> {
         let mut copied = Some(self.copied);
         let history = |(run_id, events): (String, Vec<HistoryEvent>)| {
-            let batches = copied.take_if(|_| run_id == base_run_id).into_iter().flatten().chain([History { events }]);
-            RunHistory { batches: batches.map(|batch| batch.encode_to_vec().into()).collect(), run_id }
+            let batches = copied
+                .take_if(|_| run_id == base_run_id)
+                .into_iter()
+                .flatten()
+                .chain([History { events }]);
+            RunHistory {
+                batches: batches.map(|batch| batch.encode_to_vec().into()).collect(),
+                run_id,
+            }
         };
         self.later.into_iter().map(history).collect()
     }
@@ -106,8 +117,13 @@ impl Chunk {
     /// For the last chunk, returns a history that only says where the last run has ended.
     pub fn end_of_last_run(&self) -> Option<RunHistory> {
         let (run_id, events) = self.later.last()?;
-        let end = History { events: vec![events.last()?.clone()] };
-        Some(RunHistory { run_id: run_id.clone(), batches: vec![end.encode_to_vec().into()] })
+        let end = History {
+            events: vec![events.last()?.clone()],
+        };
+        Some(RunHistory {
+            run_id: run_id.clone(),
+            batches: vec![end.encode_to_vec().into()],
+        })
     }
 
     fn push_later(&mut self, run_id: &str, event: HistoryEvent) {
@@ -148,7 +164,9 @@ impl<'a> Reader<'a> {
             page_charge: budget.responses.charge(tenant, 0),
             chunk_charge: budget.requests.charge(tenant, 0),
         };
-        reader.move_to(request.workflow_execution.clone().unwrap_or_default().run_id, 1).await?;
+        reader
+            .move_to(request.workflow_execution.clone().unwrap_or_default().run_id, 1)
+            .await?;
         reader.base_run_id.clone_from(&reader.run.run_id);
         Ok(reader)
     }
@@ -160,7 +178,10 @@ impl<'a> Reader<'a> {
 
     /// Returns where the next chunk begins.
     pub fn position(&self) -> HistoryPosition {
-        HistoryPosition { run_id: self.run.run_id.clone(), event_id: self.next_event_id }
+        HistoryPosition {
+            run_id: self.run.run_id.clone(),
+            event_id: self.next_event_id,
+        }
     }
 
     /// Returns whether all events to copy have been read.
@@ -221,7 +242,11 @@ impl<'a> Reader<'a> {
                 self.next_event_id = id;
                 self.fetch(1).await?;
             }
-            let encoded = self.page.front().map(|(encoded, _)| encoded.clone()).unwrap_or_default();
+            let encoded = self
+                .page
+                .front()
+                .map(|(encoded, _)| encoded.clone())
+                .unwrap_or_default();
             bytes += encoded.len();
             if bytes > MESSAGE_BYTES_MAX {
                 let message = "Too many bytes are on their way to other workflows at the reset point; choose another.";
@@ -240,9 +265,16 @@ impl<'a> Reader<'a> {
     }
 
     async fn move_to(&mut self, run_id: String, event_id: i64) -> Result<()> {
-        let execution = WorkflowExecution { workflow_id: self.entity.encoded_id.clone(), run_id };
+        let execution = WorkflowExecution {
+            workflow_id: self.entity.encoded_id.clone(),
+            run_id,
+        };
         // The reset point may be a workflow task that has only just started.
-        let head = HistoryHead { execution: Some(execution), with_start: true, ..HistoryHead::default() };
+        let head = HistoryHead {
+            execution: Some(execution),
+            with_start: true,
+            ..HistoryHead::default()
+        };
         self.run = self.history.history_end(self.entity, head, None, self.deadline).await?;
         (self.next_event_id, self.is_at_end) = (event_id, false);
         self.page.clear();
@@ -252,17 +284,27 @@ impl<'a> Reader<'a> {
     /// Records where and how the run ends, and moves to its successor if it has one.
     async fn end_run(&mut self, chunk: &mut Chunk) -> Result<()> {
         let event_id = self.run.next_event_id - 1;
-        let (mut last, mut successor) = (HistoryEvent { event_id, ..HistoryEvent::default() }, None);
+        let (mut last, mut successor) = (
+            HistoryEvent {
+                event_id,
+                ..HistoryEvent::default()
+            },
+            None,
+        );
         if !self.run.running {
             // All other ways to close are alike for a reset.
             last.set_event_type(EventType::WorkflowExecutionTerminated);
-            if let Some(Attributes::WorkflowExecutionContinuedAsNewEventAttributes(continued)) =
-                self.history.read_event(self.entity, &self.run.run_id, event_id, self.deadline).await?
+            if let Some(Attributes::WorkflowExecutionContinuedAsNewEventAttributes(continued)) = self
+                .history
+                .read_event(self.entity, &self.run.run_id, event_id, self.deadline)
+                .await?
             {
                 let new_execution_run_id = continued.new_execution_run_id;
                 successor = Some(new_execution_run_id.clone());
-                let continued =
-                    WorkflowExecutionContinuedAsNewEventAttributes { new_execution_run_id, ..Default::default() };
+                let continued = WorkflowExecutionContinuedAsNewEventAttributes {
+                    new_execution_run_id,
+                    ..Default::default()
+                };
                 last.set_event_type(EventType::WorkflowExecutionContinuedAsNew);
                 last.attributes = Some(Attributes::WorkflowExecutionContinuedAsNewEventAttributes(continued));
             }
@@ -279,7 +321,11 @@ impl<'a> Reader<'a> {
 
     /// Fills the empty page with at least one event.
     async fn fetch(&mut self, events: usize) -> Result<()> {
-        let (first, end, events) = (self.next_event_id, self.run.next_event_id, u32::try_from(events).unwrap_or(1));
+        let (first, end, events) = (
+            self.next_event_id,
+            self.run.next_event_id,
+            u32::try_from(events).unwrap_or(1),
+        );
         let read = self.history.read_events(
             self.entity,
             &self.run.run_id,
@@ -290,7 +336,8 @@ impl<'a> Reader<'a> {
             self.deadline,
         );
         let batches = read.await?.batches;
-        self.page_charge.try_resize(batches.iter().map(Bytes::len).sum(), Priority::Normal)?;
+        self.page_charge
+            .try_resize(batches.iter().map(Bytes::len).sum(), Priority::Normal)?;
         let mut next_id = None;
         for batch in &batches {
             let (mut rest, mut begins_batch) = (&batch[..], true);
@@ -298,7 +345,11 @@ impl<'a> Reader<'a> {
                 let encoded = batch.slice_ref(encoded);
                 let id = match next_id {
                     Some(id) => id,
-                    None => HistoryEvent::decode(encoded.clone()).map_err(|error| corrupt_history(&error))?.event_id,
+                    None => {
+                        HistoryEvent::decode(encoded.clone())
+                            .map_err(|error| corrupt_history(&error))?
+                            .event_id
+                    }
                 };
                 if (first..end).contains(&id) {
                     self.page.push_back((encoded, begins_batch));
@@ -306,7 +357,11 @@ impl<'a> Reader<'a> {
                 (next_id, begins_batch) = (Some(id + 1), false);
             }
         }
-        if self.page.is_empty() { Err(missing(first)) } else { Ok(()) }
+        if self.page.is_empty() {
+            Err(missing(first))
+        } else {
+            Ok(())
+        }
     }
 
     /// Moves events from the page to the chunk, until the page is empty or the chunk is full.
@@ -317,7 +372,11 @@ impl<'a> Reader<'a> {
             if in_base_run && self.next_event_id == finish && !begins_batch {
                 return Err(not_at_boundary(finish));
             }
-            if self.size.is_reached(if is_copied && !begins_batch { chunk.last_batch } else { chunk.total }) {
+            if self.size.is_reached(if is_copied && !begins_batch {
+                chunk.last_batch
+            } else {
+                chunk.total
+            }) {
                 break;
             }
             let (charged, event) = (self.chunk_charge.bytes(), self.decode(&encoded)?);
@@ -355,5 +414,8 @@ impl<'a> Reader<'a> {
 }
 
 fn missing(event_id: i64) -> bristlecone_proto::entity::Rejection {
-    reply::plain(reply::code::DATA_LOSS, format!("the stored history lacks event {event_id}"))
+    reply::plain(
+        reply::code::DATA_LOSS,
+        format!("the stored history lacks event {event_id}"),
+    )
 }

@@ -58,7 +58,10 @@ impl VisibilityClient {
                 position.unfinished.push(keys::one_slot(position.next_slot).start);
                 position.next_slot += 1;
             }
-            let slices = position.unfinished.iter().map(|from| self.audit_slice(namespace_id, from, rebuild, deadline));
+            let slices = position
+                .unfinished
+                .iter()
+                .map(|from| self.audit_slice(namespace_id, from, rebuild, deadline));
             let mut reports = try_join_all(slices).await?;
             let next = reports.iter_mut().map(|report| std::mem::take(&mut report.next));
             position.unfinished = next.filter(|next| !next.is_empty()).collect();
@@ -83,9 +86,19 @@ impl VisibilityClient {
         let slot = keys::slot_of_key(from).filter(|slot| *slot < SLOTS);
         let slot = slot.ok_or_else(invalid_position)?;
         let (group_id, namespace_id) = (self.router.owner_of(slot)?, namespace_id.to_owned());
-        let request = AuditVisibility { group_id, slot: slot.into(), namespace_id, rebuild, from: from.clone() };
+        let request = AuditVisibility {
+            group_id,
+            slot: slot.into(),
+            namespace_id,
+            rebuild,
+            from: from.clone(),
+        };
         let serve = |request| self.serve_audit(request, deadline);
-        match self.router.ask_leader(group_id, request, request::Kind::AuditVisibility, serve, deadline).await? {
+        match self
+            .router
+            .ask_leader(group_id, request, request::Kind::AuditVisibility, serve, deadline)
+            .await?
+        {
             response::Kind::VisibilityReport(report) => Ok(report),
             _ => Err(unexpected_response(group_id)),
         }
@@ -108,7 +121,11 @@ impl VisibilityClient {
             let scope = Scope {
                 namespaces: meta.namespaces().map(|entry| entry.record.id.clone()).collect(),
                 only: request.namespace_id.clone(),
-                index_version: if request.rebuild { INDEX_VERSION } else { meta.cluster.index_version },
+                index_version: if request.rebuild {
+                    INDEX_VERSION
+                } else {
+                    meta.cluster.index_version
+                },
                 rows_max: if is_first { SLICE_ROWS } else { usize::MAX },
             };
             let audited_range = range.clone();
@@ -141,8 +158,14 @@ impl VisibilityClient {
 
 /// Rewrites the rows that an audit has found to be wrong. Returns `None` if the shard did not.
 async fn reindex(shard: &Shard, slot: Slot, audit: Audit, deadline: Instant) -> Option<()> {
-    let records = audit.suspects.chunks(REINDEX_RECORDS_MAX).map(|suspects| Reindex::Records(suspects.to_vec()));
-    let counts = audit.miscounted.into_iter().map(|namespace_id| Reindex::Counts { namespace_id });
+    let records = audit
+        .suspects
+        .chunks(REINDEX_RECORDS_MAX)
+        .map(|suspects| Reindex::Records(suspects.to_vec()));
+    let counts = audit
+        .miscounted
+        .into_iter()
+        .map(|namespace_id| Reindex::Counts { namespace_id });
     let reindexes: Vec<Reindex> = records.chain(counts).collect();
     for reindex in reindexes {
         shard.reindex(slot, reindex, deadline).await.ok()?;

@@ -128,7 +128,9 @@ impl VisibilityClient {
                 Err(SearchError::TooLong | SearchError::Canceled | SearchError::OverBudget) => None,
             };
             *cost = state.as_ref().map_or(*cost, |search| search.cost());
-            let is_cheap = state.as_ref().is_some_and(|search| search.expected_cost() <= CHEAP_COST_MAX);
+            let is_cheap = state
+                .as_ref()
+                .is_some_and(|search| search.expected_cost() <= CHEAP_COST_MAX);
             let was_slow = is_slow;
             is_slow |= !is_cheap || began.elapsed() >= FIRST_SLICE.1;
             if let Some((before, left)) = slots_before.zip(state.as_ref().map(|search| search.rest().len()))
@@ -137,9 +139,13 @@ impl VisibilityClient {
             {
                 return Err(too_expensive(true));
             }
-            let waiting_bytes = state.as_ref().map_or(0, |search| WAITING_BYTES + search_bytes + search.memory_bytes());
+            let waiting_bytes = state
+                .as_ref()
+                .map_or(0, |search| WAITING_BYTES + search_bytes + search.memory_bytes());
             let waiting =
-                self.memory.responses.try_charge(Tenant::of(&list.namespace_id), waiting_bytes, Priority::Waiter);
+                self.memory
+                    .responses
+                    .try_charge(Tenant::of(&list.namespace_id), waiting_bytes, Priority::Waiter);
             match waiting {
                 // Without the memory to wait in, a slow search keeps its turn, and another one starts over.
                 Err(_) if was_slow => continue,
@@ -156,7 +162,10 @@ impl VisibilityClient {
 impl Pools {
     pub fn new() -> Self {
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        Self { first: Pool::new(cores), slow: Pool::new(cores.div_ceil(2)) }
+        Self {
+            first: Pool::new(cores),
+            slow: Pool::new(cores.div_ceil(2)),
+        }
     }
 
     fn of(&self, is_slow: bool) -> &Pool {
@@ -166,7 +175,10 @@ impl Pools {
 
 impl Pool {
     fn new(threads: usize) -> Self {
-        Self { permits: Arc::new(Semaphore::new(threads)), namespaces: Mutex::default() }
+        Self {
+            permits: Arc::new(Semaphore::new(threads)),
+            namespaces: Mutex::default(),
+        }
     }
 
     /// Waits for a permit. The result is always `Some`, because the semaphore is never closed.
@@ -197,15 +209,32 @@ impl Forecast {
         let number = |slots: usize| u32::try_from(slots).unwrap_or(u32::MAX);
         self.slices += 1;
         // The fastest counts, because one workflow id can put most of the runs into a single slot.
-        self.fastest_slot = self.fastest_slot.into_iter().chain(time.checked_div(number(slots))).min();
-        self.fastest_slot.filter(|_| self.slices >= SLICES_BEFORE_FORECAST).unwrap_or_default() * number(left)
+        self.fastest_slot = self
+            .fastest_slot
+            .into_iter()
+            .chain(time.checked_div(number(slots)))
+            .min();
+        self.fastest_slot
+            .filter(|_| self.slices >= SLICES_BEFORE_FORECAST)
+            .unwrap_or_default()
+            * number(left)
     }
 }
 
 fn slice(is_slow: bool, cancel: &CancelOnDrop) -> Slice {
     let (now, (cost, time)) = (Instant::now(), if is_slow { SLOW_SLICE } else { FIRST_SLICE });
-    let hard = (!is_slow).then(|| Limit { cost: 2 * CHEAP_COST_MAX, until: now + 2 * time });
-    Slice { soft: Limit { cost, until: now + time }, hard, is_canceled: Arc::clone(&cancel.0) }
+    let hard = (!is_slow).then(|| Limit {
+        cost: 2 * CHEAP_COST_MAX,
+        until: now + 2 * time,
+    });
+    Slice {
+        soft: Limit {
+            cost,
+            until: now + time,
+        },
+        hard,
+        is_canceled: Arc::clone(&cancel.0),
+    }
 }
 
 /// Begins or continues a search, on those of its slots that the group owns in `view`.
@@ -217,15 +246,27 @@ fn run_slice(
     state: Option<Box<ShardSearch>>,
     slice: &Slice,
 ) -> std::result::Result<Outcome, SearchError> {
-    let asked = state.as_ref().map(|search| search.rest()).or(list.slots.map(slots::of_message));
+    let asked = state
+        .as_ref()
+        .map(|search| search.rest())
+        .or(list.slots.map(slots::of_message));
     let mut search = match (state, owned_slots(view, group_id, asked)?) {
         (None, None) => return Ok(Outcome::NotOwner),
         (None, Some(owned)) => {
             // Thousands of searches may be queued, and a parsed filter takes many times more memory than its text.
-            let Ok(filter) = Filter::from_text(&list.query) else { return Ok(Outcome::InvalidQuery) };
+            let Ok(filter) = Filter::from_text(&list.query) else {
+                return Ok(Outcome::InvalidQuery);
+            };
             Box::new(
-                ShardSearch::new(filter, VisibilityQuery { query: String::new(), ..list.clone() }, owned)
-                    .with_routing(meta),
+                ShardSearch::new(
+                    filter,
+                    VisibilityQuery {
+                        query: String::new(),
+                        ..list.clone()
+                    },
+                    owned,
+                )
+                .with_routing(meta),
             )
         }
         // The shard has split meanwhile. The caller asks the new owner for the rest.
@@ -272,7 +313,14 @@ mod tests {
     #[test]
     fn one_large_slot_does_not_end_a_count() {
         let mut forecast = Forecast::default();
-        let mut after = |millis, slots| forecast.after_slice(Duration::from_millis(millis), slots, 100).as_millis();
-        assert_eq!([after(5_000, 1), after(60, 2), after(50, 5), after(900, 1)], [0, 0, 0, 1_000]);
+        let mut after = |millis, slots| {
+            forecast
+                .after_slice(Duration::from_millis(millis), slots, 100)
+                .as_millis()
+        };
+        assert_eq!(
+            [after(5_000, 1), after(60, 2), after(50, 5), after(900, 1)],
+            [0, 0, 0, 1_000]
+        );
     }
 }

@@ -20,7 +20,11 @@ impl Actor {
             return reject(message, CallError::NotLeader { hint: None });
         }
         self.pending.fence(self.ctx.metadata.applied());
-        if let Body::Input { respond: ReplyTo::Caller(respond), .. } = message.body {
+        if let Body::Input {
+            respond: ReplyTo::Caller(respond),
+            ..
+        } = message.body
+        {
             let fenced = Kind::Fenced(slots::to_message(&self.slots));
             self.pending.reply(respond, reply::of(fenced));
         }
@@ -28,7 +32,9 @@ impl Actor {
 
     /// Blocks a message, and its entity's later messages, until a metadata read barrier has passed.
     pub(super) fn await_barrier(&mut self, key: &EntityKey, message: ShardMessage) {
-        let Some(waiting) = self.entities.block(key) else { return self.admit(message) };
+        let Some(waiting) = self.entities.block(key) else {
+            return self.admit(message);
+        };
         waiting.push_back(message);
         let key = key.clone();
         self.background.after_barrier(move |passed| Event::Barrier(key, passed));
@@ -36,7 +42,9 @@ impl Actor {
 
     /// Unblocks an entity after its barrier. If the barrier failed, rejects the message that needed it.
     pub(super) fn barrier_ended(&mut self, key: &EntityKey, passed: bool) {
-        let Some(mut waiting) = self.entities.unblock(key) else { return };
+        let Some(mut waiting) = self.entities.unblock(key) else {
+            return;
+        };
         let failed = if passed { None } else { waiting.pop_front() };
         if let Some(cached) = self.entities.loaded(key) {
             let ready = if passed { Turn::ReadyAfterBarrier } else { Turn::Ready };

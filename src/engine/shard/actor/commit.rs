@@ -59,15 +59,21 @@ impl Actor {
             audit = Some((log, first));
         }
         let began_at = self.ctx.clocks.wall();
-        let is_saving_cpu = self.commits.begin(effects.touched.len(), || self.ctx.cpu_pressure(), Instant::now());
-        let traced = effects.requests().any(|trace| trace.is_some()).then(|| (Instant::now(), rows.bytes_len()));
+        let is_saving_cpu = self
+            .commits
+            .begin(effects.touched.len(), || self.ctx.cpu_pressure(), Instant::now());
+        let traced = effects
+            .requests()
+            .any(|trace| trace.is_some())
+            .then(|| (Instant::now(), rows.bytes_len()));
         let proposed_at = (!rows.is_empty()).then(Instant::now);
         let commit = self.proposer.commit(rows, meta_index, self.time.last());
         if !is_saving_cpu {
             self.offer_early();
         }
         let outcome = self.load_during(commit).await;
-        self.commits.end(outcome.is_ok() && has_change(&self.ready), Instant::now());
+        self.commits
+            .end(outcome.is_ok() && has_change(&self.ready), Instant::now());
         if let Some((log, first)) = audit {
             log.finish_removals(first, &effects.audited, outcome.is_ok());
         }
@@ -121,7 +127,18 @@ impl Actor {
     }
 
     fn perform(&mut self, effects: Effects) {
-        let Effects { actions, touched, delivered, due_changes, calls, closed, metrics, runs, counted, .. } = effects;
+        let Effects {
+            actions,
+            touched,
+            delivered,
+            due_changes,
+            calls,
+            closed,
+            metrics,
+            runs,
+            counted,
+            ..
+        } = effects;
         if let Some(log) = self.ctx.audit.as_ref().filter(|_| !counted.is_empty()) {
             log.count_removals(counted);
         }
@@ -142,7 +159,11 @@ impl Actor {
             match action {
                 // The caller may have stopped waiting.
                 PostCommit::Reply { respond, reply } => drop(respond.send(Ok(*reply))),
-                PostCommit::CancelActivities { namespace_id, queue, attempts } => {
+                PostCommit::CancelActivities {
+                    namespace_id,
+                    queue,
+                    attempts,
+                } => {
                     let cluster = Arc::clone(&self.ctx.cluster);
                     self.ctx
                         .tasks
@@ -151,20 +172,34 @@ impl Actor {
                 PostCommit::OfferQuery(id) => self.offer_query(id),
                 PostCommit::Requeue(message) => self.ready.push_back(*message),
                 PostCommit::CountQuarantined => self.quarantine_counter.request(&self.background, self.slots.clone()),
-                PostCommit::Claim { claim, outcome, delivery } => {
-                    finish_claim(&self.ctx, &self.mailbox, self.proposer.group().id(), *claim, outcome, delivery);
+                PostCommit::Claim {
+                    claim,
+                    outcome,
+                    delivery,
+                } => {
+                    finish_claim(
+                        &self.ctx,
+                        &self.mailbox,
+                        self.proposer.group().id(),
+                        *claim,
+                        outcome,
+                        delivery,
+                    );
                 }
             }
         }
         for (sender, sequence, target) in delivered {
-            self.ctx.tasks.spawn(outbox::forget(Arc::clone(&self.ctx), sender, sequence, target));
+            self.ctx
+                .tasks
+                .spawn(outbox::forget(Arc::clone(&self.ctx), sender, sequence, target));
         }
         self.dispatch();
     }
 
     /// Sends pending task offers and outbox messages. Call this only when the batch has no unapplied rows.
     pub(super) fn dispatch(&mut self) {
-        self.reoffer.set_active(!self.backlog.is_idle() || self.permits.bytes() > 0 || !self.queries.is_empty());
+        self.reoffer
+            .set_active(!self.backlog.is_idle() || self.permits.bytes() > 0 || !self.queries.is_empty());
         if self.is_held {
             return;
         }
@@ -175,7 +210,9 @@ impl Actor {
         for (sender, sequence, send) in self.outbox.take_sendable(&self.ctx.dynamic, &self.slots, now) {
             let from = self.proposer.sender(Arc::clone(&self.ctx), self.mailbox.clone());
             let token = self.outbox.begin_delivery(&sender, sequence);
-            self.ctx.tasks.spawn(outbox::deliver(from, token, sender.to_id(), sequence, send));
+            self.ctx
+                .tasks
+                .spawn(outbox::deliver(from, token, sender.to_id(), sequence, send));
         }
     }
 }
@@ -183,7 +220,14 @@ impl Actor {
 /// Notes a batch's commit in the record of each traced request that waited for it.
 fn trace_commit(effects: &Effects, began: Instant, bytes: usize, outcome: &Result<Option<u64>, EpochEndReason>) {
     let (requests, index) = (effects.requests().count(), outcome.as_ref().ok().copied().flatten());
-    let commit = Commit { began, ended: Instant::now(), bytes, requests, index, is_failed: outcome.is_err() };
+    let commit = Commit {
+        began,
+        ended: Instant::now(),
+        bytes,
+        requests,
+        index,
+        is_failed: outcome.is_err(),
+    };
     for trace in effects.requests().flatten() {
         trace.set_commit(commit);
     }

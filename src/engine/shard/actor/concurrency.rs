@@ -15,10 +15,19 @@ use crate::shard::permits::{Permits, owner_key};
 impl Actor {
     /// Returns whether concurrency limits allow a claim to proceed. If its ticket is valid, adds a permit to `input`.
     pub(super) fn admit_claim(&mut self, key: &EntityKey, claim: &Claim, input: &mut Input) -> bool {
-        if !matches!(input.kind, Some(input::Kind::StartActivity(_) | input::Kind::DequeueWorkflow(_))) {
+        if !matches!(
+            input.kind,
+            Some(input::Kind::StartActivity(_) | input::Kind::DequeueWorkflow(_))
+        ) {
             return true;
         }
-        let limit = self.ctx.meta.borrow().concurrency_limits().of_queue(&claim.queue).cloned();
+        let limit = self
+            .ctx
+            .meta
+            .borrow()
+            .concurrency_limits()
+            .of_queue(&claim.queue)
+            .cloned();
         let is_valid = match (&limit, &claim.ticket) {
             (None, None) => return true,
             (Some(limit), Some(ticket)) => self.permits.permits(&LimitedQueue::of(&claim.queue), limit, ticket),
@@ -34,8 +43,13 @@ impl Actor {
             return true;
         }
         // Without a ticket, the claim can still be told that the task is gone or has started for its poll.
-        let run = self.entities.loaded(key).and_then(|cached| cached.entity.runs.get(&start.run_id));
-        let activity = run.filter(|run| run.is_running()).and_then(|run| run.activities.get(&start.scheduled_event_id));
+        let run = self
+            .entities
+            .loaded(key)
+            .and_then(|cached| cached.entity.runs.get(&start.run_id));
+        let activity = run
+            .filter(|run| run.is_running())
+            .and_then(|run| run.activities.get(&start.scheduled_event_id));
         let is_waiting = activity.is_some_and(|activity| activity.started_time.is_none());
         if is_waiting {
             metrics::counter!("concurrency_limit_claims_refused").increment(1);
@@ -55,20 +69,29 @@ impl Actor {
     /// Handles brokers' requests to count running attempts. A request that is ignored here is sent again.
     pub(super) fn count_permits(&mut self, requests: Vec<CountPermits>) {
         for CountPermits { queue, owner, .. } in self.permits.postpone_if_unread(requests) {
-            let (Some(key), Some(owner)) = (queue, owner) else { continue };
+            let (Some(key), Some(owner)) = (queue, owner) else {
+                continue;
+            };
             let view = self.ctx.meta.borrow().clone();
-            let is_current =
-                view.concurrency_limits().of_queue(&key).is_some_and(|it| it.generation == owner.generation);
+            let is_current = view
+                .concurrency_limits()
+                .of_queue(&key)
+                .is_some_and(|it| it.generation == owner.generation);
             if !is_current || self.is_batch_full() {
                 continue;
             }
             let queue = LimitedQueue::of(&key);
-            let is_first = self.permits.owner(&queue).is_none_or(|known| known.generation != owner.generation);
+            let is_first = self
+                .permits
+                .owner(&queue)
+                .is_none_or(|known| known.generation != owner.generation);
             if !self.permits.accept(&queue, owner) {
                 continue;
             }
             self.proposer.raise_feature_level(view.cluster.feature_level);
-            self.pending.rows().put_row(self.slots.start, &owner_key(&queue), &owner);
+            self.pending
+                .rows()
+                .put_row(self.slots.start, &owner_key(&queue), &owner);
             // A later leader that did not know of the limit would ignore it, and delete the owner.
             if is_first {
                 self.pending.fence(self.ctx.metadata.applied());
@@ -96,7 +119,8 @@ impl Actor {
 
     /// Updates the memory charge, and sends the pending reports. Call this only when the batch has no unapplied rows.
     pub(super) fn report_permits(&mut self) {
-        self.permits_charge.resize(self.permits.bytes() + self.backlog.spilled_bytes());
+        self.permits_charge
+            .resize(self.permits.bytes() + self.backlog.spilled_bytes());
         for (node, report) in self.permits.take_reports(self.extent) {
             self.ctx.queues.report_permits(node, report);
         }
@@ -115,17 +139,27 @@ impl Actor {
         let rows = if self.permits.is_unread() {
             // This is rare, and the deletions belong in the same batch, so read the entity's slot here.
             let stored = Permits::read(&*self.ctx.store, &[key.slot()]);
-            stored.inspect_err(|error| self.ctx.read_failures.report(error)).unwrap_or_default().deletions(key)
+            stored
+                .inspect_err(|error| self.ctx.read_failures.report(error))
+                .unwrap_or_default()
+                .deletions(key)
         } else {
             self.permits.deletions(key)
         };
         let limits = self.proposer.limits();
-        let Some(cached) = self.entities.loaded(key) else { return };
+        let Some(cached) = self.entities.loaded(key) else {
+            return;
+        };
         if let Err(error) = limits.append(key.slot(), &cached.entity, &rows, self.pending.rows()) {
             return tracing::error!(%error, workflow = key.workflow_id(), "failed to free a workflow's permits");
         }
         for row in rows {
-            if let Row::Permit { run_id, scheduled_event_id, .. } = row {
+            if let Row::Permit {
+                run_id,
+                scheduled_event_id,
+                ..
+            } = row
+            {
                 self.permits.on_row(key, &run_id, scheduled_event_id, None);
             }
         }
@@ -137,5 +171,9 @@ impl Actor {
 }
 
 fn permit_of(claim: &Claim) -> Permit {
-    Permit { task_queue: claim.queue.name.clone(), fairness_key: claim.task.fairness_key.clone(), ..Permit::default() }
+    Permit {
+        task_queue: claim.queue.name.clone(),
+        fairness_key: claim.task.fairness_key.clone(),
+        ..Permit::default()
+    }
 }

@@ -41,10 +41,16 @@ impl Actor {
     pub(super) fn decide(&mut self, message: ShardMessage) {
         let key = EntityKey::of(&message.entity);
         let [lower, upper] = &mut self.meters.decisions;
-        let half = if key.slot() < self.slots.start.midpoint(self.slots.end) { lower } else { upper };
+        let half = if key.slot() < self.slots.start.midpoint(self.slots.end) {
+            lower
+        } else {
+            upper
+        };
         *half += 1;
         // The entity may have been evicted or blocked since the message became ready.
-        let Some(cached) = self.entities.unblocked(&key) else { return self.admit(message) };
+        let Some(cached) = self.entities.unblocked(&key) else {
+            return self.admit(message);
+        };
         self.passed_barrier = std::mem::replace(&mut cached.turn, Turn::Idle) == Turn::ReadyAfterBarrier;
         // A soft deadline has no row from which it could be read again.
         if is_wake(&message.body) && self.deadlines.is_frozen(&key) && machine::deadline(&cached.entity).soft.is_none()
@@ -65,13 +71,19 @@ impl Actor {
         if matches!(&message.body, Body::Input { input, .. } if matches!(input.kind, Some(input::Kind::Fence(_)))) {
             return self.fence(&key, message);
         }
-        let Some(message) = self.pass_hold(&key, message) else { return };
-        let Some(message) = self.pass_migration(&key, message) else { return };
+        let Some(message) = self.pass_hold(&key, message) else {
+            return;
+        };
+        let Some(message) = self.pass_migration(&key, message) else {
+            return;
+        };
         self.passed_barrier |= planted!(StaleShardFinal);
         if !self.passed_barrier && !self.namespace_accepts(&message) {
             return self.await_barrier(&key, message);
         }
-        let Some(ShardMessage { entity, body, deadline }) = self.screen(&key, message) else { return };
+        let Some(ShardMessage { entity, body, deadline }) = self.screen(&key, message) else {
+            return;
+        };
         let trace = body.trace().cloned().inspect(RequestTrace::begin_step);
         match body {
             Body::Input { input, respond } => self.decide_input(&key, entity, *input, respond, deadline),
@@ -86,7 +98,11 @@ impl Actor {
                 };
                 self.route_query(&key, &entity, query);
             }
-            Body::AnswerQuery { query_id, answer, respond } => self.answer_query(query_id, *answer, respond),
+            Body::AnswerQuery {
+                query_id,
+                answer,
+                respond,
+            } => self.answer_query(query_id, *answer, respond),
             Body::QueryEvent { query_id, event } => match event {
                 QueryEvent::Undelivered if self.queries.give_back(query_id) => self.offer_query(query_id),
                 QueryEvent::StickyUnclaimed if self.queries.leave_sticky(query_id) => self.offer_off_sticky(query_id),
@@ -94,7 +110,11 @@ impl Actor {
                 QueryEvent::Undelivered | QueryEvent::StickyUnclaimed => {}
             },
             Body::AwaitHistory { head, respond } => {
-                let waiter = HistoryWaiter { head, respond, deadline: deadline.unwrap_or_else(Instant::now) };
+                let waiter = HistoryWaiter {
+                    head,
+                    respond,
+                    deadline: deadline.unwrap_or_else(Instant::now),
+                };
                 self.read_history_end(&key, &entity, waiter);
             }
             body @ Body::Reindex { .. } => self.admit(ShardMessage { entity, body, deadline }),
@@ -107,15 +127,18 @@ impl Actor {
     /// Returns whether the message's namespace exists and accepts it, according to this node's metadata.
     fn namespace_accepts(&self, message: &ShardMessage) -> bool {
         let meta = self.ctx.meta.borrow();
-        meta.namespace_by_id(&message.entity.namespace_id).is_some_and(|namespace| match &message.body {
-            Body::Input { input, .. } => accepts(namespace, &message.entity, input),
-            _ => !is_renamed(namespace, &message.entity),
-        })
+        meta.namespace_by_id(&message.entity.namespace_id)
+            .is_some_and(|namespace| match &message.body {
+                Body::Input { input, .. } => accepts(namespace, &message.entity, input),
+                _ => !is_renamed(namespace, &message.entity),
+            })
     }
 
     /// Requests any runs that the message needs and that are not in memory. Returns whether the message must wait.
     fn fetch_missing_runs(&mut self, key: &EntityKey, message: &ShardMessage) -> bool {
-        let Some(cached) = self.entities.loaded(key) else { return true };
+        let Some(cached) = self.entities.loaded(key) else {
+            return true;
+        };
         let record = cached.entity.record.as_ref();
         let needed = match &message.body {
             Body::Input { input, .. } => machine::entity::load::runs_needed(input, record),
@@ -172,7 +195,14 @@ impl Actor {
         let (mut reply, outcome) = match stepped {
             Ok(done) => done,
             Err(error) => {
-                let message = ShardMessage { entity, body: Body::Input { input: Box::new(input), respond }, deadline };
+                let message = ShardMessage {
+                    entity,
+                    body: Body::Input {
+                        input: Box::new(input),
+                        respond,
+                    },
+                    deadline,
+                };
                 return self.input_failed(key, message, error);
             }
         };
@@ -189,13 +219,18 @@ impl Actor {
             completed.next_queries = self.attach_queries(key, &completed.run_id);
             if let (Some(next), Some(cached)) = (&completed.next, self.entities.loaded(key)) {
                 // The caller reads the events itself if they need more than one page.
-                let page = cached.recent.page(&completed.run_id, next.first_event_id, next.next_event_id, PAGE_EVENTS);
+                let page = cached
+                    .recent
+                    .page(&completed.run_id, next.first_event_id, next.next_event_id, PAGE_EVENTS);
                 completed.next_batches = page.filter(|(_, rest)| *rest == 0).unwrap_or_default().0;
             }
         }
         if let Some(input::Kind::UndoWorkflowTaskStart(undo)) = &input.kind {
             // An undo can arrive twice, and the task may have been started for another poll in between.
-            let run = self.entities.loaded(key).and_then(|cached| cached.entity.runs.get(&undo.run_id));
+            let run = self
+                .entities
+                .loaded(key)
+                .and_then(|cached| cached.entity.runs.get(&undo.run_id));
             if run.is_none_or(|run| run.soft_start.is_none()) {
                 self.backlog.give_back(&undo.run_id, undo.scheduled_event_id);
             }
@@ -203,7 +238,8 @@ impl Actor {
         let ReplyTo::Caller(respond) = respond else { return };
         let config = &self.ctx.dynamic;
         if let Some(respond) =
-            self.update_waits.wait(&mut self.entities, config, key, (&input, &reply), respond, deadline)
+            self.update_waits
+                .wait(&mut self.entities, config, key, (&input, &reply), respond, deadline)
         {
             self.pending.reply(respond, reply);
         }
@@ -232,7 +268,12 @@ impl Actor {
             match &input.kind {
                 Some(input::Kind::Wake(_)) => {
                     let is_full = matches!(error, CallError::NoRoom(_));
-                    let retry_at = self.now() + if is_full { WAKE_RETRY_NANOS_NO_ROOM } else { WAKE_RETRY_NANOS };
+                    let retry_at = self.now()
+                        + if is_full {
+                            WAKE_RETRY_NANOS_NO_ROOM
+                        } else {
+                            WAKE_RETRY_NANOS
+                        };
                     self.deadlines.retry_at(key, retry_at);
                 }
                 Some(input::Kind::OutboxReply(answer)) => self.outbox.resend(key, answer.sequence),
@@ -247,7 +288,11 @@ impl Actor {
 /// applied twice. The calls of clients and batch jobs do not expire.
 fn valid_until(body: &Body) -> Option<UnixNanos> {
     let Body::Input { input, .. } = body else { return None };
-    input.origin.as_ref().map(|origin| origin.valid_until).filter(|until| *until != 0)
+    input
+        .origin
+        .as_ref()
+        .map(|origin| origin.valid_until)
+        .filter(|until| *until != 0)
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -264,7 +309,10 @@ fn accepts(namespace: &NamespaceEntry, id: &EntityId, input: &Input) -> bool {
     // that used to have it. Internal messages are exempt, because they keep the name under which they were written.
     let is_internal = || {
         input.internal_origin().is_some()
-            || matches!(input.kind, Some(input::Kind::DropReceipt(_) | input::Kind::PersistTaskStart(_)))
+            || matches!(
+                input.kind,
+                Some(input::Kind::DropReceipt(_) | input::Kind::PersistTaskStart(_))
+            )
     };
     if is_renamed(namespace, id) && !is_internal() {
         return false;

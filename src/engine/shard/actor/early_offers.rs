@@ -38,8 +38,18 @@ pub(super) struct EarlyOffers {
 impl EarlyOffers {
     /// Keeps a message until the commit ends if it claims one of the tasks. Otherwise returns it.
     pub fn keep_claim(&mut self, message: ShardMessage) -> Option<ShardMessage> {
-        let Body::Input { respond: ReplyTo::Claim(claim), .. } = &message.body else { return Some(message) };
-        if !claim.task.is_early || !self.tasks.remove(&(claim.task.run_id.clone(), claim.task.scheduled_event_id)) {
+        let Body::Input {
+            respond: ReplyTo::Claim(claim),
+            ..
+        } = &message.body
+        else {
+            return Some(message);
+        };
+        if !claim.task.is_early
+            || !self
+                .tasks
+                .remove(&(claim.task.run_id.clone(), claim.task.scheduled_event_id))
+        {
             return Some(message);
         }
         self.claims.push(message);
@@ -48,7 +58,8 @@ impl EarlyOffers {
 
     /// Returns when the claims have waited too long, or `None` if there are none.
     pub fn release_at(&self) -> Option<Instant> {
-        self.until.filter(|_| !self.claims.is_empty() && !planted!(EarlyClaimsKept))
+        self.until
+            .filter(|_| !self.claims.is_empty() && !planted!(EarlyClaimsKept))
     }
 }
 
@@ -64,7 +75,9 @@ impl Actor {
         for mut offer in self.backlog.take_early_offers(self.proposer.group().id(), &meta) {
             for task in &mut offer.tasks {
                 task.is_early = true;
-                self.early_offers.tasks.insert((task.run_id.clone(), task.scheduled_event_id));
+                self.early_offers
+                    .tasks
+                    .insert((task.run_id.clone(), task.scheduled_event_id));
             }
             self.offer(offer);
         }
@@ -83,8 +96,13 @@ impl Actor {
     /// Frees the polls of the waiting claims for the tasks of other shards.
     pub(super) fn release_early_claims(&mut self) {
         for message in std::mem::take(&mut self.early_offers.claims) {
-            if let Body::Input { respond: ReplyTo::Claim(claim), .. } = message.body {
-                self.backlog.on_misrouted_claim(&message.entity.namespace_id, &claim.task_key());
+            if let Body::Input {
+                respond: ReplyTo::Claim(claim),
+                ..
+            } = message.body
+            {
+                self.backlog
+                    .on_misrouted_claim(&message.entity.namespace_id, &claim.task_key());
                 // The broker may have stopped waiting.
                 let _ = claim.done.send(Outcome::Misrouted);
             }
@@ -98,7 +116,10 @@ impl Actor {
         if !task.is_early || planted!(FailedOfferClaimed) {
             return false;
         }
-        let run = self.entities.loaded(key).and_then(|cached| cached.entity.runs.get(&task.run_id));
+        let run = self
+            .entities
+            .loaded(key)
+            .and_then(|cached| cached.entity.runs.get(&task.run_id));
         let waiting = run.and_then(|run| machine::waiting_task(key.workflow_id(), run, task.scheduled_event_id));
         waiting.is_some_and(|(row, _)| {
             row.queue != claim.queue.name

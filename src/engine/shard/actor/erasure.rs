@@ -50,7 +50,9 @@ impl Actor {
         key: &EntityKey,
         erasure: Result<Box<ErasurePlan>, Error>,
     ) -> Result<(), EpochEndReason> {
-        let Some(waiting) = self.entities.unblock(key) else { return Ok(()) };
+        let Some(waiting) = self.entities.unblock(key) else {
+            return Ok(());
+        };
         let erasure = erasure.map_err(|error| self.read_failed(&error))?;
         if let Some(cached) = self.entities.loaded(key) {
             cached.faults.erasure = Some(erasure);
@@ -61,7 +63,16 @@ impl Actor {
     }
 
     fn apply_erasure(&mut self, key: &EntityKey, erasure: ErasurePlan, message: ShardMessage) {
-        let ErasurePlan { target, rows, run_ids, tasks, dues, sends, usage, left } = erasure;
+        let ErasurePlan {
+            target,
+            rows,
+            run_ids,
+            tasks,
+            dues,
+            sends,
+            usage,
+            left,
+        } = erasure;
         let answer = match target {
             Target::Run(run_id) if run_ids.is_empty() => {
                 reply::rejected(reply::workflow_not_found(key.workflow_id(), &run_id))
@@ -92,7 +103,12 @@ impl Actor {
                 }
                 for due in dues {
                     let namespace_id = namespace_id.to_owned();
-                    self.pending.due_changed(DueChange { namespace_id, slot: key.slot(), due, is_due: false });
+                    self.pending.due_changed(DueChange {
+                        namespace_id,
+                        slot: key.slot(),
+                        due,
+                        is_due: false,
+                    });
                 }
                 for sequence in sends {
                     self.outbox.removed(key, sequence);
@@ -102,17 +118,28 @@ impl Actor {
                 reply::done()
             }
         };
-        if let Body::Input { respond: ReplyTo::Caller(respond), .. } = message.body {
+        if let Body::Input {
+            respond: ReplyTo::Caller(respond),
+            ..
+        } = message.body
+        {
             self.pending.reply(respond, answer);
         }
     }
 
     /// Describes an erasure for the audit log. If the entity's runs are unknown, the record has no run id.
     fn erased_runs(&self, message: &ShardMessage, run_ids: &BTreeSet<String>) -> Vec<Removal> {
-        let Body::Input { input, .. } = &message.body else { return Vec::new() };
+        let Body::Input { input, .. } = &message.body else {
+            return Vec::new();
+        };
         let meta = self.ctx.meta.borrow();
-        let run_ids = run_ids.iter().map(String::as_str).chain(run_ids.is_empty().then_some(""));
-        run_ids.map(|run_id| Removal::new(&meta, &message.entity, input, run_id, Effect::Deleted)).collect()
+        let run_ids = run_ids
+            .iter()
+            .map(String::as_str)
+            .chain(run_ids.is_empty().then_some(""));
+        run_ids
+            .map(|run_id| Removal::new(&meta, &message.entity, input, run_id, Effect::Deleted))
+            .collect()
     }
 
     fn append_erasure(&mut self, rows: BatchBuilder) -> Result<(), Unwritable> {
@@ -125,7 +152,9 @@ impl Actor {
 
     /// Updates the cached entity to match the erasure.
     fn forget_erased(&mut self, key: &EntityKey, run_ids: BTreeSet<String>, left: Option<Entity>) {
-        let Some(cached) = self.entities.loaded(key) else { return };
+        let Some(cached) = self.entities.loaded(key) else {
+            return;
+        };
         cached.in_flight = true;
         cached.failures = 0;
         self.pending.touch(key);

@@ -38,17 +38,26 @@ impl Actor {
     /// Returns the soft starts of an epoch that has ended. If its last batch failed, they are those from before that
     /// batch, which delivered no task and may have persisted none.
     pub fn take_soft_starts(&mut self) -> SoftStarts {
-        let cached =
-            self.entities.soft_started().map(|entity| (EntityKey::of(&entity.id), SoftStartedTask::of(entity)));
+        let cached = self
+            .entities
+            .soft_started()
+            .map(|entity| (EntityKey::of(&entity.id), SoftStartedTask::of(entity)));
         let known: HashMap<_, _> = cached.chain(self.starts_before_batch.drain()).collect();
-        known.into_iter().filter_map(|(key, task)| Some((key, task?))).chain(self.inherited_starts.drain()).collect()
+        known
+            .into_iter()
+            .filter_map(|(key, task)| Some((key, task?)))
+            .chain(self.inherited_starts.drain())
+            .collect()
     }
 
     /// Gives an entity that was just loaded its inherited soft start, if it has one.
     pub(super) fn restore_soft_start(&mut self, key: &EntityKey) {
-        let Some((task, cached)) = self.inherited_starts.remove(key).zip(self.entities.loaded(key)) else { return };
+        let Some((task, cached)) = self.inherited_starts.remove(key).zip(self.entities.loaded(key)) else {
+            return;
+        };
         for (task_key, task) in task.restore(&mut cached.entity) {
-            self.backlog.on_speculative(key.namespace_id(), key.workflow_id(), &task_key, task);
+            self.backlog
+                .on_speculative(key.namespace_id(), key.workflow_id(), &task_key, task);
         }
         self.deadlines.set_soft(key, machine::deadline(&cached.entity).soft);
     }
@@ -57,7 +66,11 @@ impl Actor {
     pub(super) async fn end_with_split(&mut self, due: Split) -> EpochEndReason {
         self.is_splitting = true;
         self.split.note_pause();
-        tracing::info!(group = self.proposer.group().id(), child = due.child, "pausing the shard for a split");
+        tracing::info!(
+            group = self.proposer.group().id(),
+            child = due.child,
+            "pausing the shard for a split"
+        );
         match self.persist_soft_starts().await {
             Ok(()) => split::commit(&self.ctx, &mut self.proposer, due).await,
             Err(reason) => reason,
@@ -69,8 +82,16 @@ impl Actor {
         let is_dropped = |entity: &Entity| {
             planted!(SpeculativeTaskNotHandedOver) && entity.current().is_some_and(|run| run.speculative.is_some())
         };
-        let ids: Vec<_> = self.entities.soft_started().filter(|it| !is_dropped(it)).map(|it| it.id.clone()).collect();
-        let input = Input { kind: Some(persist_start()), origin: None };
+        let ids: Vec<_> = self
+            .entities
+            .soft_started()
+            .filter(|it| !is_dropped(it))
+            .map(|it| it.id.clone())
+            .collect();
+        let input = Input {
+            kind: Some(persist_start()),
+            origin: None,
+        };
         for id in ids {
             if self.pending.bytes() >= self.proposer.limits().full {
                 self.commit().await?;

@@ -22,14 +22,29 @@ impl Actor {
 
     /// Returns the message, unless the hold rejects it or it has to wait for current metadata.
     pub(super) fn pass_hold(&mut self, key: &EntityKey, message: ShardMessage) -> Option<ShardMessage> {
-        let Body::Input { input, respond: ReplyTo::Caller(_) } = &message.body else { return Some(message) };
-        let hold = self.ctx.meta.borrow().hold().filter(|_| !planted!(HeldShardAcceptsWrites));
+        let Body::Input {
+            input,
+            respond: ReplyTo::Caller(_),
+        } = &message.body
+        else {
+            return Some(message);
+        };
+        let hold = self
+            .ctx
+            .meta
+            .borrow()
+            .hold()
+            .filter(|_| !planted!(HeldShardAcceptsWrites));
         let Some(hold) = hold.filter(|hold| rejected_from(input).is_some_and(|mildest| *hold >= mildest)) else {
             return Some(message);
         };
         if !self.passed_barrier && hold != HoldKind::Replaced {
             self.await_barrier(key, message);
-        } else if let Body::Input { respond: ReplyTo::Caller(respond), .. } = message.body {
+        } else if let Body::Input {
+            respond: ReplyTo::Caller(respond),
+            ..
+        } = message.body
+        {
             self.pending.reply(respond, reply::rejected(hold.rejection()));
         }
         None

@@ -18,7 +18,9 @@ impl Actor {
     /// Handles a message that must not reach the state machine because its entity is quarantined or its run is corrupt.
     /// Any other message is returned to the caller, to be decided normally.
     pub(super) fn screen(&mut self, key: &EntityKey, message: ShardMessage) -> Option<ShardMessage> {
-        let Some(cached) = self.entities.loaded(key) else { return Some(message) };
+        let Some(cached) = self.entities.loaded(key) else {
+            return Some(message);
+        };
         if let Some(reason) = cached.quarantine_reason().map(str::to_string) {
             // Corruption that was only just found has no row in the quarantine index yet.
             if !cached.faults.is_indexed() {
@@ -29,7 +31,11 @@ impl Actor {
         if let Body::Input { input, .. } = &message.body
             && let Some(Kind::Quarantine(request)) = &input.kind
         {
-            let error = cached.entity.record.is_some().then(|| self.quarantine(key, &request.reason));
+            let error = cached
+                .entity
+                .record
+                .is_some()
+                .then(|| self.quarantine(key, &request.reason));
             reject(message, error.unwrap_or(CallError::Busy));
             return None;
         }
@@ -60,7 +66,9 @@ impl Actor {
     /// Returns whether the entity's runs must be archived before retention purges them.
     fn is_archived_first(&self, id: &EntityId) -> bool {
         let meta = self.ctx.meta.borrow();
-        let archives = meta.namespace_by_id(&id.namespace_id).is_some_and(|entry| entry.for_machine.archives.any());
+        let archives = meta
+            .namespace_by_id(&id.namespace_id)
+            .is_some_and(|entry| entry.for_machine.archives.any());
         archives && id.kind() == EntityKind::Workflow
     }
 
@@ -80,18 +88,30 @@ impl Actor {
             return None;
         }
         match message.body {
-            Body::Input { respond: ReplyTo::Claim(claim), .. } if claim.task.query_id == 0 => {
+            Body::Input {
+                respond: ReplyTo::Claim(claim),
+                ..
+            } if claim.task.query_id == 0 => {
                 self.remove_tasks(key, vec![claim.task_key()]);
-                self.pending.defer(PostCommit::Claim { claim, outcome: Outcome::Stale, delivery: None });
+                self.pending.defer(PostCommit::Claim {
+                    claim,
+                    outcome: Outcome::Stale,
+                    delivery: None,
+                });
             }
-            Body::Input { input, respond: ReplyTo::Caller(respond) }
-                if is_corrupt && matches!(input.kind, Some(Kind::Release(_))) =>
-            {
+            Body::Input {
+                input,
+                respond: ReplyTo::Caller(respond),
+            } if is_corrupt && matches!(input.kind, Some(Kind::Release(_))) => {
                 let text = format!("the workflow cannot be released, only deleted: {reason}");
-                self.pending.reply(respond, reply::rejected(reply::failed_precondition(text)));
+                self.pending
+                    .reply(respond, reply::rejected(reply::failed_precondition(text)));
             }
             Body::Input { ref input, .. } if matches!(input.kind, Some(Kind::Release(_))) => return Some(message),
-            Body::Input { respond: ReplyTo::Claim(_), .. }
+            Body::Input {
+                respond: ReplyTo::Claim(_),
+                ..
+            }
             | Body::AnswerQuery { .. }
             | Body::QueryEvent { .. }
             | Body::Reindex { .. } => return Some(message),
@@ -110,9 +130,14 @@ impl Actor {
         let reason = quarantine::truncate_reason(reason);
         let error = CallError::Quarantined(reason.to_string());
         let limits = self.proposer.limits();
-        let Some(cached) = self.entities.loaded(key).filter(|cached| !cached.faults.is_indexed()) else { return error };
+        let Some(cached) = self.entities.loaded(key).filter(|cached| !cached.faults.is_indexed()) else {
+            return error;
+        };
         cached.enter_quarantine(key, reason, limits, self.pending.rows());
-        let tasks = machine::waiting_tasks(&cached.entity).into_iter().map(|(task, _)| task).collect();
+        let tasks = machine::waiting_tasks(&cached.entity)
+            .into_iter()
+            .map(|(task, _)| task)
+            .collect();
         self.remove_tasks(key, tasks);
         self.free_permits(key);
         self.cache_budget.reweigh(&mut self.entities, key, 0, 0);
@@ -128,7 +153,9 @@ impl Actor {
     /// Ends the quarantine of an entity that the batch releases or deletes, and resumes its timers and messages.
     pub(super) fn quarantine_ended(&mut self, key: &EntityKey) {
         let now = self.now();
-        let Some(cached) = self.entities.loaded(key) else { return };
+        let Some(cached) = self.entities.loaded(key) else {
+            return;
+        };
         cached.leave_quarantine(key, self.pending.rows());
         self.pending.defer(PostCommit::CountQuarantined);
         self.deadlines.retry_at(key, now);
@@ -141,10 +168,21 @@ impl Actor {
     /// Deletes task rows, which would otherwise permanently occupy their queue's offer window.
     fn remove_tasks(&mut self, key: &EntityKey, tasks: Vec<TaskKey>) {
         let limits = self.proposer.limits();
-        let Some(cached) = self.entities.loaded(key) else { return };
-        let rows: Vec<Row> = tasks.iter().map(|task| Row::Task { key: task.clone(), task: None }).collect();
+        let Some(cached) = self.entities.loaded(key) else {
+            return;
+        };
+        let rows: Vec<Row> = tasks
+            .iter()
+            .map(|task| Row::Task {
+                key: task.clone(),
+                task: None,
+            })
+            .collect();
         // If they do not fit into this batch, each is deleted when it is claimed.
-        if limits.append(key.slot(), &cached.entity, &rows, self.pending.rows()).is_ok() {
+        if limits
+            .append(key.slot(), &cached.entity, &rows, self.pending.rows())
+            .is_ok()
+        {
             for task in &tasks {
                 self.backlog.on_row(key.namespace_id(), key.workflow_id(), task, None);
             }

@@ -17,8 +17,11 @@ pub(super) struct Meters {
 
 impl Meters {
     pub fn new() -> Self {
-        let cache =
-            [("cache_type", "mutablestate"), ("operation", "HistoryCacheGetOrCreate"), ("service_name", "history")];
+        let cache = [
+            ("cache_type", "mutablestate"),
+            ("operation", "HistoryCacheGetOrCreate"),
+            ("service_name", "history"),
+        ];
         Self {
             cache_requests: counter!("cache_requests", &cache),
             cache_misses: counter!("cache_miss", &cache),

@@ -36,14 +36,25 @@ impl Actor {
         // An export waits until no message is in flight, and busy schedules would keep sending some.
         if is_wake(&message.body)
             && message.entity.kind() == EntityKind::Schedule
-            && self.ctx.meta.borrow().namespace_by_id(key.namespace_id()).map(|entry| entry.record.migration_phase())
+            && self
+                .ctx
+                .meta
+                .borrow()
+                .namespace_by_id(key.namespace_id())
+                .map(|entry| entry.record.migration_phase())
                 == Some(Phase::ExportQuiescing)
         {
             self.wakes.finished();
             self.retry_later(key, message, CallError::Busy);
             return None;
         }
-        let Body::Input { input, respond: ReplyTo::Caller(_) } = &message.body else { return Some(message) };
+        let Body::Input {
+            input,
+            respond: ReplyTo::Caller(_),
+        } = &message.body
+        else {
+            return Some(message);
+        };
         let (refused, is_sealed) = {
             let meta = self.ctx.meta.borrow();
             let namespace = meta.namespace_by_id(key.namespace_id()).map(|entry| &**entry);
@@ -62,7 +73,11 @@ impl Actor {
                 return None;
             }
         };
-        if let Body::Input { respond: ReplyTo::Caller(respond), .. } = message.body {
+        if let Body::Input {
+            respond: ReplyTo::Caller(respond),
+            ..
+        } = message.body
+        {
             self.pending.reply(respond, refused);
         }
         None
@@ -77,7 +92,10 @@ impl Actor {
     /// Stops the timers of the frozen namespaces. When one is no longer frozen, offers its tasks again, whose claims
     /// were refused, and lets the heartbeats that waited for it arrive before any timer fires.
     pub(super) fn follow_frozen_namespaces(&mut self) {
-        if self.deadlines.set_frozen(self.ctx.meta.borrow().frozen_namespaces(), &self.slots) {
+        if self
+            .deadlines
+            .set_frozen(self.ctx.meta.borrow().frozen_namespaces(), &self.slots)
+        {
             self.reoffer.request_all();
             self.wakes.restart_grace_period();
         }
@@ -86,7 +104,9 @@ impl Actor {
     /// Drops what the cache knew about the entity's runs before an import, which brings its own run id.
     pub(super) fn forget_before_import(&mut self, key: &EntityKey) {
         if let Some(cached) = self.entities.loaded(key) {
-            cached.unknown_runs.retain(|run_id| cached.entity.any_run(run_id).is_none());
+            cached
+                .unknown_runs
+                .retain(|run_id| cached.entity.any_run(run_id).is_none());
             cached.recent = RecentEvents::default();
         }
     }
@@ -94,13 +114,21 @@ impl Actor {
     /// Returns the refusal of an import whose run id another entity has. The keys of a run's rows name only its slot,
     /// so the import would overwrite them.
     fn reserve_run_id(&mut self, key: &EntityKey, input: &Input) -> Result<Option<Reply>, CallError> {
-        let Some(Kind::Import(import)) = &input.kind else { return Ok(None) };
-        let Some(import::Kind::Run(part)) = &import.kind else { return Ok(None) };
+        let Some(Kind::Import(import)) = &input.kind else {
+            return Ok(None);
+        };
+        let Some(import::Kind::Run(part)) = &import.kind else {
+            return Ok(None);
+        };
         let cached = self.entities.loaded(key).ok_or(CallError::Busy)?;
         if cached.entity.any_run(&part.run_id).is_some() {
             return Ok(None);
         }
-        let is_stored = match self.ctx.store.get(&Key::run(&part.run_id, RunRow::Head).encode(key.slot())) {
+        let is_stored = match self
+            .ctx
+            .store
+            .get(&Key::run(&part.run_id, RunRow::Head).encode(key.slot()))
+        {
             Ok(head) => head.is_some(),
             Err(error) => {
                 self.ctx.read_failures.report(&error);
@@ -144,7 +172,10 @@ fn refusal(namespace: Option<&NamespaceEntry>, entity: &EntityId, input: &Input)
             let is_change = Properties::of(input).writer != Writer::Internal
                 || input.internal_origin().is_some()
                 || matches!(kind, Kind::NexusCallResult(_));
-            let message = format!("the namespace is held for a migration, in phase {}; retry", phase.label());
+            let message = format!(
+                "the namespace is held for a migration, in phase {}; retry",
+                phase.label()
+            );
             is_change.then(|| reply::rejected(reply::plain(code::UNAVAILABLE, message)))
         }
     }
@@ -171,18 +202,38 @@ mod tests {
 
     #[test]
     fn only_the_owner_of_a_namespace_changes_its_runs() {
-        let import = |is_copy| Kind::Import(Box::new(Import { is_copy, ..Import::default() }));
+        let import = |is_copy| {
+            Kind::Import(Box::new(Import {
+                is_copy,
+                ..Import::default()
+            }))
+        };
         for (phase, kind, reason) in [
             (Phase::Watching, import(true), "is not being copied"),
             (Phase::ExportCopying, import(false), "is being exported"),
             (Phase::Copying, import(false), "is held for a migration"),
-            (Phase::ExportHeld, Kind::Signal(Default::default()), "is held for a migration"),
+            (
+                Phase::ExportHeld,
+                Kind::Signal(Default::default()),
+                "is held for a migration",
+            ),
         ] {
-            let migration = Some(Box::new(Migration { phase: phase.into(), ..Migration::default() }));
-            let namespace = Namespace { id: "id".into(), name: "shop".into(), migration, ..Namespace::default() };
+            let migration = Some(Box::new(Migration {
+                phase: phase.into(),
+                ..Migration::default()
+            }));
+            let namespace = Namespace {
+                id: "id".into(),
+                name: "shop".into(),
+                migration,
+                ..Namespace::default()
+            };
             let (rows, _) = decide(&MetaView::default(), meta_call::Kind::PutNamespace(namespace), 0).unwrap();
             let view = MetaView::default().after(1, &rows.finish().unwrap()).unwrap();
-            let input = Input { kind: Some(kind), origin: None };
+            let input = Input {
+                kind: Some(kind),
+                origin: None,
+            };
             let reply = refusal(Some(view.namespace_by_id("id").unwrap()), &EntityId::default(), &input);
             let Some(ReplyKind::Rejected(rejection)) = reply.and_then(|reply| reply.kind) else {
                 panic!("accepted in {phase:?}")

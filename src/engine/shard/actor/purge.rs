@@ -32,7 +32,11 @@ impl Actor {
     /// Reads the next page, with the current metadata.
     pub(super) fn sweep(&mut self) {
         // A test that skips a month must still find the workflows that closed before.
-        let now = if self.ctx.test_clock.is_some() { self.ctx.clocks.wall() } else { self.now() };
+        let now = if self.ctx.test_clock.is_some() {
+            self.ctx.clocks.wall()
+        } else {
+            self.now()
+        };
         let meta = self.ctx.meta.borrow().clone();
         self.sweeper.start(&self.background, meta, self.slots.clone(), now);
     }

@@ -64,7 +64,13 @@ impl Actor {
         deadlines.set_frozen(ctx.meta.borrow().frozen_namespaces(), &slots);
         let scan = deadlines.first_scan(slots.clone(), now);
         let outbox = Outbox::unread(slots.clone());
-        let Channels { mailbox, reoffer, split, stop, monitor } = channels;
+        let Channels {
+            mailbox,
+            reoffer,
+            split,
+            stop,
+            monitor,
+        } = channels;
         let is_held = ctx.meta.borrow().is_held();
         let permits_charge = ctx.memory.backlogs.charge(Tenant::numbered(group.id()), 0);
         let mut actor = Self {
@@ -115,11 +121,21 @@ impl Actor {
             ctx,
         };
         actor.quarantine_counter.request(&actor.background, actor.slots.clone());
-        actor.background.read_rows(move |store| Event::Deadlines(scan.read(store)));
+        actor
+            .background
+            .read_rows(move |store| Event::Deadlines(scan.read(store)));
         let slots: Vec<Slot> = actor.slots.clone().collect();
-        actor.background.read_rows(move |store| Event::Permits(Permits::read(store, &slots).map(Box::new)));
+        actor
+            .background
+            .read_rows(move |store| Event::Permits(Permits::read(store, &slots).map(Box::new)));
         // The test clock may know of steps that the last epoch did not commit, and a wake corrects that.
-        for key in actor.ctx.test_clock.as_ref().map(|clock| clock.tracked()).unwrap_or_default() {
+        for key in actor
+            .ctx
+            .test_clock
+            .as_ref()
+            .map(|clock| clock.tracked())
+            .unwrap_or_default()
+        {
             actor.wake_now(&key);
         }
         Some(actor)

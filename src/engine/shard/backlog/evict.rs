@@ -59,7 +59,11 @@ impl Evicted {
     /// Returns the levels at which a queue may have evicted rows.
     pub fn levels<'a>(&'a self, key: &'a QueueKey) -> impl Iterator<Item = &'a LevelKey> + 'a {
         let is_set = |(byte, bit): (usize, u8)| self.filter.get(byte).is_some_and(|byte| byte & bit != 0);
-        let of_namespace = self.namespaces.get(&key.namespace_id).into_iter().flat_map(|it| &it.levels);
+        let of_namespace = self
+            .namespaces
+            .get(&key.namespace_id)
+            .into_iter()
+            .flat_map(|it| &it.levels);
         of_namespace.filter(move |level| self.bits(key, level).into_iter().all(is_set))
     }
 
@@ -72,7 +76,11 @@ impl Evicted {
         if self.filter.is_empty() {
             self.filter = vec![0; (share_bytes / 32).clamp(FILTER_BYTES_MIN, FILTER_BYTES_MAX)];
         }
-        self.namespaces.entry(key.namespace_id.clone()).or_default().levels.insert(level.clone());
+        self.namespaces
+            .entry(key.namespace_id.clone())
+            .or_default()
+            .levels
+            .insert(level.clone());
         for (byte, bit) in self.bits(key, level) {
             if let Some(byte) = self.filter.get_mut(byte) {
                 *byte |= bit;
@@ -84,13 +92,21 @@ impl Evicted {
     fn bits(&self, key: &QueueKey, level: &LevelKey) -> [(usize, u8); 2] {
         let seed = (u64::from(key.kind.cast_unsigned()) << 8) | u64::from(level.priority);
         let parts = [&key.namespace_id, &key.name, &level.version];
-        let hash = parts.into_iter().fold(seed, |seed, part| xxh3_64_with_seed(part.as_bytes(), seed));
+        let hash = parts
+            .into_iter()
+            .fold(seed, |seed, part| xxh3_64_with_seed(part.as_bytes(), seed));
         [hash as u32, (hash >> 32) as u32]
             .map(|half| ((half >> 3) as usize % self.filter.len().max(1), 1 << (half & 7)))
     }
 
     fn bytes(&self) -> usize {
-        self.filter.len() + self.namespaces.values().flat_map(|it| &it.waiting).map(key_bytes).sum::<usize>()
+        self.filter.len()
+            + self
+                .namespaces
+                .values()
+                .flat_map(|it| &it.waiting)
+                .map(key_bytes)
+                .sum::<usize>()
     }
 }
 
@@ -130,7 +146,9 @@ impl Backlog {
     pub(super) fn begin_reloads(&mut self) {
         let mut begun = Vec::new();
         for namespace in self.evicted.namespaces.values_mut() {
-            namespace.reloading.retain(|key| self.queues.get(key).is_some_and(Queue::is_reading));
+            namespace
+                .reloading
+                .retain(|key| self.queues.get(key).is_some_and(Queue::is_reading));
             while namespace.reloading.len() < RELOADING_MAX
                 && let Some(key) = namespace.waiting.pop_front()
             {
@@ -157,7 +175,12 @@ impl Backlog {
             let Some(excess) = self.share.excess(bytes) else { break };
             let entries = self.queues.iter().map(|(key, queue)| {
                 let bytes = queue.weight.unwrap_or_default();
-                (key.namespace_id.as_str(), (!queue.is_worth_narrowing(), queue.used), bytes, key)
+                (
+                    key.namespace_id.as_str(),
+                    (!queue.is_worth_narrowing(), queue.used),
+                    bytes,
+                    key,
+                )
             });
             for key in victims(entries, excess) {
                 evictions += u64::from(self.shrink(&key));
@@ -191,7 +214,9 @@ impl Backlog {
     /// Narrows or evicts a queue. Returns `false` if it cannot be shrunk now.
     fn shrink(&mut self, key: &QueueKey) -> bool {
         // Rows that are being read have to be offered first, or a polled queue might never make progress.
-        let Some(queue) = self.queues.get_mut(key).filter(|queue| !queue.is_reading()) else { return false };
+        let Some(queue) = self.queues.get_mut(key).filter(|queue| !queue.is_reading()) else {
+            return false;
+        };
         queue.weight = None;
         // Each reload would have to pass all spilled rows again.
         if queue.is_worth_narrowing() || is_never_evicted(key) || queue.has_spilled_flows() {

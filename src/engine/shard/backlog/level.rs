@@ -111,7 +111,10 @@ pub(super) struct FlowRead {
 impl Level {
     /// Creates an empty level whose tasks go to `route`.
     pub fn new(route: Route) -> Self {
-        Self { route, ..Self::default() }
+        Self {
+            route,
+            ..Self::default()
+        }
     }
 
     /// Returns whether the level has no tasks, held or unread.
@@ -158,7 +161,16 @@ impl Level {
             for position in flow.offered.into_iter().chain(flow.waiting) {
                 if let Some(held) = self.held.remove(&position) {
                     let is_ramped = is_in_ramp(&held.task.workflow_id, self.route.ramp_percentage);
-                    self.insert(position, Held { flow: FlowId { is_ramped, key: id.key.clone() }, ..held });
+                    self.insert(
+                        position,
+                        Held {
+                            flow: FlowId {
+                                is_ramped,
+                                key: id.key.clone(),
+                            },
+                            ..held
+                        },
+                    );
                 }
             }
         }
@@ -168,7 +180,13 @@ impl Level {
         let percentage = self.route.ramp_percentage;
         for (is_ramped, has_tasks) in [(false, percentage < 100.0), (true, percentage > 0.0)] {
             if has_tasks {
-                self.flows.entry(FlowId { is_ramped, key: key.cloned() }).or_default().leave_unread(position.clone());
+                self.flows
+                    .entry(FlowId {
+                        is_ramped,
+                        key: key.cloned(),
+                    })
+                    .or_default()
+                    .leave_unread(position.clone());
             }
         }
     }
@@ -193,12 +211,23 @@ impl Level {
     pub fn put_without_row(&mut self, position: TaskPosition, task: Task) {
         self.release(&position);
         self.count_added(&task);
-        self.insert(position, Held { flow: self.flow_of(&task), task, has_row: false });
+        self.insert(
+            position,
+            Held {
+                flow: self.flow_of(&task),
+                task,
+                has_row: false,
+            },
+        );
     }
 
     fn count_added(&mut self, task: &Task) {
         let is_ramped = is_in_ramp(&task.workflow_id, self.route.ramp_percentage);
-        let added = if is_ramped { &mut self.added.1 } else { &mut self.added.0 };
+        let added = if is_ramped {
+            &mut self.added.1
+        } else {
+            &mut self.added.0
+        };
         *added = added.saturating_add(1);
     }
 
@@ -213,8 +242,13 @@ impl Level {
     /// Marks a task as taken by a worker, and returns whether it is held. A task that was not in memory is inserted
     /// from `row`, so that a later read does not offer it again.
     pub fn take(&mut self, position: &TaskPosition, row: Option<Task>) -> bool {
-        let held =
-            self.release(position).or_else(|| row.map(|task| Held { task, flow: FlowId::default(), has_row: true }));
+        let held = self.release(position).or_else(|| {
+            row.map(|task| Held {
+                task,
+                flow: FlowId::default(),
+                has_row: true,
+            })
+        });
         held.map(|held| self.held.insert(position.clone(), held)).is_some()
     }
 
@@ -226,7 +260,13 @@ impl Level {
     /// Returns a taken task to its flow.
     pub fn give_back(&mut self, position: TaskPosition) {
         if let Some(held) = self.release(&position) {
-            self.insert(position, Held { flow: self.flow_of(&held.task), ..held });
+            self.insert(
+                position,
+                Held {
+                    flow: self.flow_of(&held.task),
+                    ..held
+                },
+            );
         }
     }
 
@@ -256,7 +296,11 @@ impl Level {
     /// each, with the version that it goes to.
     pub fn offer(&mut self, is_ramped: bool, mut visit: impl FnMut(&TaskPosition, &Task, &str)) {
         let shares = self.shares();
-        let target = if is_ramped { &self.route.ramping } else { &self.route.current };
+        let target = if is_ramped {
+            &self.route.ramping
+        } else {
+            &self.route.current
+        };
         for (id, flow) in self.flows.iter_mut().filter(|(id, _)| id.is_ramped == is_ramped) {
             while flow.offered.len() < shares.offered(id)
                 && let Some(position) = flow.waiting.pop_first()
@@ -272,9 +316,15 @@ impl Level {
     /// Returns the tasks on offer, each with the version that it goes to.
     pub fn offered(&self) -> impl Iterator<Item = (&TaskPosition, &Task, &str)> {
         self.flows.iter().flat_map(move |(id, flow)| {
-            let target = if id.is_ramped { &self.route.ramping } else { &self.route.current };
+            let target = if id.is_ramped {
+                &self.route.ramping
+            } else {
+                &self.route.current
+            };
             let version = target.version.as_str();
-            flow.offered.iter().filter_map(move |position| Some((position, &self.held.get(position)?.task, version)))
+            flow.offered
+                .iter()
+                .filter_map(move |position| Some((position, &self.held.get(position)?.task, version)))
         })
     }
 
@@ -288,7 +338,12 @@ impl Level {
     /// Returns the backlog of each side of the ramp that has tasks or new ones, with the version that it goes to. Taken
     /// tasks are not counted.
     pub fn backlogs(&self) -> impl Iterator<Item = (&str, LevelBacklog)> {
-        let flows = |is_ramped| self.flows.iter().filter(move |(id, _)| id.is_ramped == is_ramped).map(|(_, it)| it);
+        let flows = |is_ramped| {
+            self.flows
+                .iter()
+                .filter(move |(id, _)| id.is_ramped == is_ramped)
+                .map(|(_, it)| it)
+        };
         let has_unread = |is_ramped| {
             flows(is_ramped).any(|flow| flow.frontier().is_some()) || self.oldest_spilled(is_ramped).is_some()
         };
@@ -302,15 +357,26 @@ impl Level {
             }
         };
         let side = |is_ramped, unread: u64, added| {
-            let held: usize = flows(is_ramped).map(|flow| flow.offered.len() + flow.waiting.len()).sum();
+            let held: usize = flows(is_ramped)
+                .map(|flow| flow.offered.len() + flow.waiting.len())
+                .sum();
             let firsts = flows(is_ramped).flat_map(|it| [it.offered.first(), it.waiting.first(), it.frontier()]);
-            let times = firsts.flatten().map(|position| position.scheduled).chain(self.oldest_spilled(is_ramped));
+            let times = firsts
+                .flatten()
+                .map(|position| position.scheduled)
+                .chain(self.oldest_spilled(is_ramped));
             let oldest = times.filter(|at| ![UnixNanos::MIN, UnixNanos::MAX].contains(at)).min();
-            LevelBacklog { count: held as u64 + unread, oldest: oldest.unwrap_or_default(), added }
+            LevelBacklog {
+                count: held as u64 + unread,
+                oldest: oldest.unwrap_or_default(),
+                added,
+            }
         };
         let current = (self.route.current.version.as_str(), side(false, unread.0, self.added.0));
         let ramping = (self.route.ramping.version.as_str(), side(true, unread.1, self.added.1));
-        [current, ramping].into_iter().filter(|(_, backlog)| backlog.count > 0 || backlog.added > 0)
+        [current, ramping]
+            .into_iter()
+            .filter(|(_, backlog)| backlog.count > 0 || backlog.added > 0)
     }
 
     /// Records that the broker has been sent [`Level::backlogs`].
@@ -332,11 +398,21 @@ impl Level {
             return None;
         }
         self.changed_while_reading = Some(BTreeMap::new());
-        let unread = self.flows.iter_mut().filter(|(_, flow)| needs_scan && flow.unread.is_some());
+        let unread = self
+            .flows
+            .iter_mut()
+            .filter(|(_, flow)| needs_scan && flow.unread.is_some());
         let wanted = unread.map(|(id, flow)| {
             flow.reading = flow.unread.take();
             let rows = limit(id).saturating_sub(flow.waiting.len());
-            (id.clone(), FlowRead { from: flow.reading.clone(), rows, found: BTreeMap::new() })
+            (
+                id.clone(),
+                FlowRead {
+                    from: flow.reading.clone(),
+                    rows,
+                    found: BTreeMap::new(),
+                },
+            )
         });
         Some((wanted.collect(), recalls))
     }
@@ -344,7 +420,10 @@ impl Level {
     /// Merges the results of a read with the changes made while it was in flight.
     pub fn end_reading(&mut self, read: BTreeMap<FlowId, FlowRead>, recalls: Vec<Recall>) {
         let changed_while_reading = self.changed_while_reading.take().unwrap_or_default();
-        let mut rows: Vec<_> = recalls.into_iter().map(|recall| (recall.id.clone(), self.end_recall(recall))).collect();
+        let mut rows: Vec<_> = recalls
+            .into_iter()
+            .map(|recall| (recall.id.clone(), self.end_recall(recall)))
+            .collect();
         for (id, FlowRead { from, found, .. }) in read {
             let flow = self.flows.entry(id.clone()).or_default();
             flow.reading = None;
@@ -399,7 +478,11 @@ impl Level {
         let id = self.flow_of(&task);
         let limit = self.shares().waiting(&id);
         let is_behind = |flow: &Flow| flow.frontier().is_some_and(|frontier| *frontier <= position);
-        let Some(flow) = self.flows.get_mut(&id).filter(|flow| is_behind(flow) || flow.waiting.len() >= limit) else {
+        let Some(flow) = self
+            .flows
+            .get_mut(&id)
+            .filter(|flow| is_behind(flow) || flow.waiting.len() >= limit)
+        else {
             return self.hold(id, position, task);
         };
         self.unread.add(&task.workflow_id);
@@ -432,8 +515,10 @@ impl Level {
         let shares = self.shares();
         for (id, flow) in &mut self.flows {
             let excess = flow.waiting.iter().skip(shares.waiting(id));
-            let excess: Vec<TaskPosition> =
-                excess.filter(|at| self.held.get(at).is_some_and(|it| it.has_row)).cloned().collect();
+            let excess: Vec<TaskPosition> = excess
+                .filter(|at| self.held.get(at).is_some_and(|it| it.has_row))
+                .cloned()
+                .collect();
             for position in excess {
                 flow.waiting.remove(&position);
                 if let Some(held) = self.held.remove(&position) {
@@ -500,7 +585,10 @@ impl Level {
     }
 
     fn shares(&self) -> Shares {
-        Shares { flows: self.flows.len() + self.spilled(), divisor: if self.is_narrow { NARROWING } else { 1 } }
+        Shares {
+            flows: self.flows.len() + self.spilled(),
+            divisor: if self.is_narrow { NARROWING } else { 1 },
+        }
     }
 
     fn flow_of(&self, task: &Task) -> FlowId {
@@ -513,11 +601,22 @@ impl Level {
     }
 
     fn hold(&mut self, flow: FlowId, position: TaskPosition, task: Task) {
-        self.insert(position, Held { task, flow, has_row: true });
+        self.insert(
+            position,
+            Held {
+                task,
+                flow,
+                has_row: true,
+            },
+        );
     }
 
     fn insert(&mut self, position: TaskPosition, held: Held) {
-        self.flows.entry(held.flow.clone()).or_default().waiting.insert(position.clone());
+        self.flows
+            .entry(held.flow.clone())
+            .or_default()
+            .waiting
+            .insert(position.clone());
         self.held.insert(position, held);
     }
 
@@ -552,12 +651,18 @@ impl Level {
 impl FlowId {
     /// Returns the flow of a task's own fairness key.
     pub fn of(task: &Task, ramp_percentage: f32) -> Self {
-        Self { is_ramped: is_in_ramp(&task.workflow_id, ramp_percentage), key: Some(task.fairness_key.as_str().into()) }
+        Self {
+            is_ramped: is_in_ramp(&task.workflow_id, ramp_percentage),
+            key: Some(task.fairness_key.as_str().into()),
+        }
     }
 
     /// Returns the overflow flow on the same side of the ramp.
     pub fn overflow(&self) -> Self {
-        Self { is_ramped: self.is_ramped, key: None }
+        Self {
+            is_ramped: self.is_ramped,
+            key: None,
+        }
     }
 }
 
@@ -594,7 +699,11 @@ impl Shares {
     /// Returns one flow's share of a window of `all` tasks. The overflow flow may contain most of the tasks, so it gets
     /// a whole window.
     fn of(self, id: &FlowId, all: usize, least: usize) -> usize {
-        let share = if id.key.is_some() { (all / self.flows.max(1)).max(least) } else { all };
+        let share = if id.key.is_some() {
+            (all / self.flows.max(1)).max(least)
+        } else {
+            all
+        };
         share.div_ceil(self.divisor)
     }
 }

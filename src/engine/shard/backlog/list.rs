@@ -61,7 +61,12 @@ impl Backlog {
                 }
             }
         });
-        WaitingQueues { page: listing.into_page(), silent_attempts, slots, is_complete }
+        WaitingQueues {
+            page: listing.into_page(),
+            silent_attempts,
+            slots,
+            is_complete,
+        }
     }
 }
 
@@ -78,7 +83,12 @@ pub fn scan_queues(
     known: QueuePage,
 ) -> Result<QueuePage, Error> {
     let mut cursor = rows.cursor(&keys::slot_range(slots.start, slots.end))?;
-    let mut scan = Scan { meta, selection, listing: Listing::new(selection.clone()), rows_left: ROWS_MAX };
+    let mut scan = Scan {
+        meta,
+        selection,
+        listing: Listing::new(selection.clone()),
+        rows_left: ROWS_MAX,
+    };
     let first = selection.after_name.as_str().max(&selection.name_prefix);
     for (slot, kind) in slots.flat_map(|slot| [(slot, TaskKind::Workflow), (slot, TaskKind::Activity)]) {
         let mut rest = Some(keys::tasks_from_queue(slot, &selection.namespace_id, kind as u8, first));
@@ -88,8 +98,13 @@ pub fn scan_queues(
     }
     let mut page = scan.listing.into_page();
     for held in known.queues {
-        let found = page.queues.binary_search_by(|queue| (&queue.name, queue.kind).cmp(&(&held.name, held.kind)));
-        if let Some(queue) = found.ok().and_then(|at| page.queues.get_mut(at)).filter(|queue| queue.is_lower_bound)
+        let found = page
+            .queues
+            .binary_search_by(|queue| (&queue.name, queue.kind).cmp(&(&held.name, held.kind)));
+        if let Some(queue) = found
+            .ok()
+            .and_then(|at| page.queues.get_mut(at))
+            .filter(|queue| queue.is_lower_bound)
             && sum_of_loads(queue.versions.values()).backlog_count < sum_of_loads(held.versions.values()).backlog_count
         {
             queue.versions = held.versions;
@@ -102,10 +117,23 @@ impl Scan<'_> {
     /// Counts the rows in `range` until it has to skip the rest of a group. Returns the range that follows that group.
     fn read(&mut self, cursor: &mut dyn Cursor, range: &KeyRange, kind: TaskKind) -> Result<Option<KeyRange>, Error> {
         let namespace_id = self.selection.namespace_id.as_str();
-        let mut queue_key = QueueKey { namespace_id: namespace_id.to_owned(), name: String::new(), kind: kind.into() };
+        let mut queue_key = QueueKey {
+            namespace_id: namespace_id.to_owned(),
+            name: String::new(),
+            kind: kind.into(),
+        };
         let (mut key_version, mut route, mut counted, mut rest) = (String::new(), Route::default(), 0, None);
         cursor.scan(range, Direction::Forward, &mut |key, value| {
-            let Ok((slot, Key::Task { queue, version, scheduled, .. })) = Key::parse(key) else {
+            let Ok((
+                slot,
+                Key::Task {
+                    queue,
+                    version,
+                    scheduled,
+                    ..
+                },
+            )) = Key::parse(key)
+            else {
                 return ControlFlow::Continue(());
             };
             let (name, version) = (&*queue, &*version);
@@ -116,7 +144,9 @@ impl Scan<'_> {
                 (queue_key.name, key_version, counted) = (name.to_owned(), version.to_owned(), 0);
                 route = Route::of_tasks(self.meta, namespace_id, kind, name, version);
             }
-            let Some(task) = decode(value) else { return ControlFlow::Continue(()) };
+            let Some(task) = decode(value) else {
+                return ControlFlow::Continue(());
+            };
             if !task.sticky && self.listing.admits(&queue_key) {
                 if counted == 0 || (counted < GROUP_ROWS_MAX && self.rows_left > 0) {
                     (counted, self.rows_left) = (counted + 1, self.rows_left.saturating_sub(1));

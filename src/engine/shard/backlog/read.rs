@@ -33,7 +33,9 @@ impl Refill {
     /// Fails if the store cannot be read. The frontiers are then unchanged.
     pub fn read(&mut self, rows: &(impl Read + ?Sized), slots: Range<Slot>) -> Result<(), Error> {
         self.read_recalls(rows)?;
-        let Some(first) = self.active_reads().filter_map(|wanted| wanted.from.as_ref()).min() else { return Ok(()) };
+        let Some(first) = self.active_reads().filter_map(|wanted| wanted.from.as_ref()).min() else {
+            return Ok(());
+        };
         // Seek to the frontier, because deleted rows before it leave tombstones until compaction.
         let from = (self.level.priority, first.scheduled);
         let kind = u8::try_from(self.queue.kind).unwrap_or_default();
@@ -48,11 +50,25 @@ impl Refill {
                 }
                 seen += 1;
                 match Key::parse(key) {
-                    Ok((_, Key::Task { priority, scheduled, run, event, .. }))
-                        if priority == self.level.priority && scheduled <= until =>
-                    {
+                    Ok((
+                        _,
+                        Key::Task {
+                            priority,
+                            scheduled,
+                            run,
+                            event,
+                            ..
+                        },
+                    )) if priority == self.level.priority && scheduled <= until => {
                         if let Some(task) = decode(value) {
-                            self.consider(TaskPosition { scheduled, run_id: run.to_string().into(), event }, task);
+                            self.consider(
+                                TaskPosition {
+                                    scheduled,
+                                    run_id: run.to_string().into(),
+                                    event,
+                                },
+                                task,
+                            );
                         }
                         ControlFlow::Continue(())
                     }
@@ -61,7 +77,11 @@ impl Refill {
             })?;
         }
         for wanted in self.flows.values_mut().filter(|wanted| wanted.rows > 0) {
-            let next = if wanted.found.len() > wanted.rows { wanted.found.pop_last() } else { None };
+            let next = if wanted.found.len() > wanted.rows {
+                wanted.found.pop_last()
+            } else {
+                None
+            };
             wanted.from = next.map(|(position, _)| position);
         }
         Ok(())
@@ -80,11 +100,23 @@ impl Refill {
                 };
                 let range = KeyRange::new(from(location.start()), from(location.end()));
                 rows.scan(&range, Direction::Forward, &mut |key, value| {
-                    if let Ok((_, Key::Task { scheduled, run, event, .. })) = Key::parse(key)
+                    if let Ok((
+                        _,
+                        Key::Task {
+                            scheduled, run, event, ..
+                        },
+                    )) = Key::parse(key)
                         && let Some(task) = decode(value)
                         && FlowId::of(&task, self.ramp_percentage) == recall.id
                     {
-                        found.insert(TaskPosition { scheduled, run_id: run.to_string().into(), event }, task);
+                        found.insert(
+                            TaskPosition {
+                                scheduled,
+                                run_id: run.to_string().into(),
+                                event,
+                            },
+                            task,
+                        );
                     }
                     if found.len() > LOCATIONS_MAX + 1 {
                         found.pop_last();
@@ -116,7 +148,9 @@ impl Refill {
         let overflow = own.overflow();
         for id in [own, overflow] {
             let is_unread = |wanted: &&mut FlowRead| wanted.from.as_ref().is_some_and(|from| *from <= position);
-            let Some(wanted) = self.flows.get_mut(&id).filter(is_unread) else { continue };
+            let Some(wanted) = self.flows.get_mut(&id).filter(is_unread) else {
+                continue;
+            };
             if wanted.rows > 0 {
                 wanted.found.insert(position, task);
             }
@@ -130,5 +164,7 @@ impl Refill {
 
 /// Decodes a task row, and reports it if it is corrupt.
 pub(super) fn decode(value: &[u8]) -> Option<Task> {
-    Task::decode(value).map_err(|error| report_undecodable("task", &error)).ok()
+    Task::decode(value)
+        .map_err(|error| report_undecodable("task", &error))
+        .ok()
 }

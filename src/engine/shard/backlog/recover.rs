@@ -82,12 +82,17 @@ impl Backlog {
         if recovery.changes > CHANGES_MAX {
             (recovery.changed, recovery.changes) = (HashMap::new(), 0);
         }
-        Some(TaskPage { scan, groups: Vec::new() })
+        Some(TaskPage {
+            scan,
+            groups: Vec::new(),
+        })
     }
 
     /// Adds the rows of a page.
     pub fn add_page(&mut self, page: TaskPage) {
-        let Some(mut recovery) = self.recovery.take() else { return };
+        let Some(mut recovery) = self.recovery.take() else {
+            return;
+        };
         let changed_before = self.changed.len();
         for Group { level, mut tasks } in page.groups {
             if let Some(changed) = recovery.changed.get(&level) {
@@ -116,8 +121,17 @@ impl Backlog {
 
     pub(super) fn unread_in_pages(slots: Range<Slot>, share: CacheShare, page_rows: usize) -> Self {
         let scan = Some(TableScan::new(slots.map(keys::tasks), level_end, page_rows));
-        let recovery = Recovery { scan, changed: HashMap::new(), changes: 0, pages: 0 };
-        Self { share, recovery: Some(recovery), ..Self::default() }
+        let recovery = Recovery {
+            scan,
+            changed: HashMap::new(),
+            changes: 0,
+            pages: 0,
+        };
+        Self {
+            share,
+            recovery: Some(recovery),
+            ..Self::default()
+        }
     }
 
     fn add_found(&mut self, (key, level): (QueueKey, LevelKey), tasks: Vec<(TaskPosition, Task)>) {
@@ -162,24 +176,57 @@ impl TaskPage {
     pub fn read(mut self, rows: &(impl Read + ?Sized)) -> Result<Self, Error> {
         let (groups, mut last_namespace) = (&mut self.groups, None);
         self.scan.read_page(rows, |key, value| {
-            let Ok((_, Key::Task { namespace, kind, queue, version, priority, scheduled, run, event })) =
-                Key::parse(key)
+            let Ok((
+                _,
+                Key::Task {
+                    namespace,
+                    kind,
+                    queue,
+                    version,
+                    priority,
+                    scheduled,
+                    run,
+                    event,
+                },
+            )) = Key::parse(key)
             else {
                 return;
             };
             let Some(task) = decode(value) else { return };
-            let found = (TaskPosition { scheduled, run_id: run.to_string().into(), event }, task);
+            let found = (
+                TaskPosition {
+                    scheduled,
+                    run_id: run.to_string().into(),
+                    event,
+                },
+                task,
+            );
             let (namespace, kind) = (namespace.into_owned(), i32::from(kind));
-            if let Some(Group { level: (last, level), tasks }) = groups.last_mut()
+            if let Some(Group {
+                level: (last, level),
+                tasks,
+            }) = groups.last_mut()
                 && last_namespace.as_ref() == Some(&namespace)
                 && (last.kind, last.name.as_str()) == (kind, &*queue)
                 && (level.priority, level.version.as_str()) == (priority, &*version)
             {
                 return tasks.push(found);
             }
-            let key = QueueKey { namespace_id: namespace.to_string(), name: queue.into_owned(), kind };
-            groups
-                .push(Group { level: (key, LevelKey { version: version.into_owned(), priority }), tasks: vec![found] });
+            let key = QueueKey {
+                namespace_id: namespace.to_string(),
+                name: queue.into_owned(),
+                kind,
+            };
+            groups.push(Group {
+                level: (
+                    key,
+                    LevelKey {
+                        version: version.into_owned(),
+                        priority,
+                    },
+                ),
+                tasks: vec![found],
+            });
             last_namespace = Some(namespace);
         })?;
         Ok(self)
@@ -188,7 +235,20 @@ impl TaskPage {
 
 /// Returns the first key after the rows that have the same slot and level as `key`.
 fn level_end(key: &[u8]) -> Option<Bytes> {
-    let Ok((slot, Key::Task { namespace, kind, queue, version, priority, .. })) = Key::parse(key) else { return None };
+    let Ok((
+        slot,
+        Key::Task {
+            namespace,
+            kind,
+            queue,
+            version,
+            priority,
+            ..
+        },
+    )) = Key::parse(key)
+    else {
+        return None;
+    };
     let next = (priority.saturating_add(1), i64::MIN);
     let later = keys::tasks_from(slot, &namespace.to_string(), kind, (&*queue, &*version), next);
     Some(if priority == u8::MAX { later.end } else { later.start })

@@ -21,7 +21,10 @@ impl Backlog {
     /// Reports all spilled flows of a queue again, because its broker has begun a new count.
     pub fn report_all_spilled(&mut self, key: &QueueKey) {
         if self.queues.contains_key(key) {
-            self.queue(key.clone()).levels.values_mut().for_each(|level| level.report_all_spilled());
+            self.queue(key.clone())
+                .levels
+                .values_mut()
+                .for_each(|level| level.report_all_spilled());
         }
     }
 
@@ -52,13 +55,25 @@ impl Queue {
                     priority: level_key.priority.into(),
                     is_ramped: id.is_ramped,
                 };
-                SpilledFlow { flow: Some(flow), tasks }
+                SpilledFlow {
+                    flow: Some(flow),
+                    tasks,
+                }
             }));
         }
     }
 }
 
 fn locate(flow: FlowKey) -> (LevelKey, FlowId) {
-    let level = LevelKey { version: flow.key_version, priority: u8::try_from(flow.priority).unwrap_or(u8::MAX) };
-    (level, FlowId { is_ramped: flow.is_ramped, key: Some(flow.fairness_key.into()) })
+    let level = LevelKey {
+        version: flow.key_version,
+        priority: u8::try_from(flow.priority).unwrap_or(u8::MAX),
+    };
+    (
+        level,
+        FlowId {
+            is_ramped: flow.is_ramped,
+            key: Some(flow.fairness_key.into()),
+        },
+    )
 }

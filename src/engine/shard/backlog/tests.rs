@@ -37,7 +37,15 @@ struct Shard {
 
 fn key(priority: u8, number: i64) -> TaskKey {
     let (kind, queue, run_id) = (TaskKind::Workflow, "q".into(), "r".into());
-    TaskKey { kind, queue, version: String::new(), priority, scheduled: number / 3, run_id, scheduled_event_id: number }
+    TaskKey {
+        kind,
+        queue,
+        version: String::new(),
+        priority,
+        scheduled: number / 3,
+        run_id,
+        scheduled_event_id: number,
+    }
 }
 
 impl Shard {
@@ -46,26 +54,48 @@ impl Shard {
     }
 
     fn within(bytes_max: usize) -> Self {
-        let backlog = Backlog { share: CacheShare::alone(bytes_max), ..Backlog::default() };
+        let backlog = Backlog {
+            share: CacheShare::alone(bytes_max),
+            ..Backlog::default()
+        };
         let store = RocksStore::in_memory(RocksOptions::small()).unwrap();
-        Self { store, backlog, in_flight_refills: Vec::new(), reported: BTreeMap::new(), bytes_max }
+        Self {
+            store,
+            backlog,
+            in_flight_refills: Vec::new(),
+            reported: BTreeMap::new(),
+            bytes_max,
+        }
     }
 
     fn write(&mut self, priority: u8, number: i64, fairness_key: Option<&str>) {
-        let task = fairness_key.map(|name| record::Task { fairness_key: name.into(), ..record::Task::default() });
+        let task = fairness_key.map(|name| record::Task {
+            fairness_key: name.into(),
+            ..record::Task::default()
+        });
         self.write_in("n", key(priority, number), task);
     }
 
     fn write_in(&mut self, namespace: &str, key: TaskKey, task: Option<record::Task>) {
         let (number, mut batch) = (key.scheduled_event_id, BatchBuilder::new());
         self.backlog.on_row(namespace, &number.to_string(), &key, task.clone());
-        let entity = EntityId { namespace_id: namespace.into(), ..EntityId::default() };
-        rows::write((number % i64::from(SLOTS)) as Slot, &entity, &Row::Task { key, task }, &mut batch);
+        let entity = EntityId {
+            namespace_id: namespace.into(),
+            ..EntityId::default()
+        };
+        rows::write(
+            (number % i64::from(SLOTS)) as Slot,
+            &entity,
+            &Row::Task { key, task },
+            &mut batch,
+        );
         self.store.write(&[batch.finish().unwrap()]).unwrap();
     }
 
     fn fill(&mut self, priority: u8, numbers: impl IntoIterator<Item = i64>, fairness_key: &str) {
-        numbers.into_iter().for_each(|number| self.write(priority, number, Some(fairness_key)));
+        numbers
+            .into_iter()
+            .for_each(|number| self.write(priority, number, Some(fairness_key)));
     }
 
     fn begin_epoch(&mut self) {
@@ -137,7 +167,12 @@ impl Shard {
     }
 
     fn held(&self) -> usize {
-        self.backlog.queues.values().flat_map(|queue| queue.levels.values()).map(|level| level.held()).sum()
+        self.backlog
+            .queues
+            .values()
+            .flat_map(|queue| queue.levels.values())
+            .map(|level| level.held())
+            .sum()
     }
 }
 
@@ -152,15 +187,42 @@ fn ramp(percentage: f32) -> Arc<MetaView> {
         ramping_version_percentage_changed_time: Some(timestamp(1)),
         ..RoutingConfig::default()
     };
-    let queue = |kind| VersionTaskQueueInfo { name: "q".into(), r#type: task_kind(kind).into() };
+    let queue = |kind| VersionTaskQueueInfo {
+        name: "q".into(),
+        r#type: task_kind(kind).into(),
+    };
     let task_queue_infos = [TaskKind::Workflow, TaskKind::Activity].map(queue).into();
-    let info = Some(WorkerDeploymentVersionInfo { task_queue_infos, ..Default::default() });
+    let info = Some(WorkerDeploymentVersionInfo {
+        task_queue_infos,
+        ..Default::default()
+    });
     let mut batch = BatchBuilder::new();
-    let deployment = record::Deployment { routing: Some(routing), ..Default::default() };
-    batch.put_row(META_SLOT, &Key::Deployment { namespace: Id::new("n"), name: "shop".into() }, &deployment);
+    let deployment = record::Deployment {
+        routing: Some(routing),
+        ..Default::default()
+    };
+    batch.put_row(
+        META_SLOT,
+        &Key::Deployment {
+            namespace: Id::new("n"),
+            name: "shop".into(),
+        },
+        &deployment,
+    );
     for build in ["1", "2"] {
-        let key = Key::DeploymentVersion { namespace: Id::new("n"), name: "shop".into(), build: build.into() };
-        batch.put_row(META_SLOT, &key, &record::DeploymentVersion { info: info.clone(), ..Default::default() });
+        let key = Key::DeploymentVersion {
+            namespace: Id::new("n"),
+            name: "shop".into(),
+            build: build.into(),
+        };
+        batch.put_row(
+            META_SLOT,
+            &key,
+            &record::DeploymentVersion {
+                info: info.clone(),
+                ..Default::default()
+            },
+        );
     }
     Arc::new(MetaView::default().after(1, &batch.finish().unwrap()).unwrap())
 }
@@ -170,8 +232,16 @@ fn a_version_without_workers_delays_no_other() {
     for fails_over in [false, true] {
         let mut shard = Shard::new();
         shard.backlog.reroute(&ramp(0.0));
-        let task = |number: i64| Some(record::Task { workflow_id: number.to_string(), ..record::Task::default() });
-        let pinned = |number| TaskKey { version: "shop:0".into(), ..key(1, number) };
+        let task = |number: i64| {
+            Some(record::Task {
+                workflow_id: number.to_string(),
+                ..record::Task::default()
+            })
+        };
+        let pinned = |number| TaskKey {
+            version: "shop:0".into(),
+            ..key(1, number)
+        };
         (0..600).for_each(|number| shard.write_in("n", pinned(number), task(number)));
         (600..MANY).for_each(|number| shard.write_in("n", key(3, number), task(number)));
         if fails_over {
@@ -195,7 +265,10 @@ fn a_version_without_workers_delays_no_other() {
                 }
             }
             let in_ramp = (600..MANY).filter(|number| is_in_ramp(&number.to_string(), percentage));
-            assert!(percentage == 60.0 || served.iter().copied().eq(in_ramp), "{percentage} %");
+            assert!(
+                percentage == 60.0 || served.iter().copied().eq(in_ramp),
+                "{percentage} %"
+            );
         }
     }
 }
@@ -204,7 +277,12 @@ fn a_version_without_workers_delays_no_other() {
 fn each_version_reports_its_own_tasks_also_of_those_that_are_not_in_memory() {
     let mut shard = Shard::new();
     shard.backlog.reroute(&ramp(0.0));
-    let task = |number: i64| Some(record::Task { workflow_id: number.to_string(), ..record::Task::default() });
+    let task = |number: i64| {
+        Some(record::Task {
+            workflow_id: number.to_string(),
+            ..record::Task::default()
+        })
+    };
     (0..MANY).for_each(|number| shard.write_in("n", key(3, number), task(number)));
     let mut left = BTreeSet::from_iter(0..MANY);
     for percentage in [10.0, 50.0, 0.5, 100.0] {
@@ -216,7 +294,10 @@ fn each_version_reports_its_own_tasks_also_of_those_that_are_not_in_memory() {
             shard.write(3, number, None);
         }
         let offer = shard.backlog.take_work(1);
-        let counts = offer.0[0].version_backlogs.iter().map(|it| it.backlog.unwrap().count as usize);
+        let counts = offer.0[0]
+            .version_backlogs
+            .iter()
+            .map(|it| it.backlog.unwrap().count as usize);
         let ramped = left.iter().filter(|number| is_ramped(number)).count();
         let expected = [left.len() - ramped, ramped].into_iter().filter(|count| *count > 0);
         assert_eq!(Vec::from_iter(counts), Vec::from_iter(expected), "{percentage} %");
@@ -243,17 +324,45 @@ fn only_tasks_that_vanish_without_a_dispatch_are_reported() {
 fn a_scan_lists_every_shared_queue_and_counts_a_long_one_in_part() {
     let mut shard = Shard::new();
     shard.fill(3, 0..MANY, "");
-    for (number, name, sticky) in [(1, "a", false), (2, "b", true), (3, "r", false), (4, "r", false), (5, "s", false)] {
-        let task = record::Task { sticky, ..record::Task::default() };
-        shard.write_in("n", TaskKey { queue: name.into(), ..key(3, number) }, Some(task));
+    for (number, name, sticky) in [
+        (1, "a", false),
+        (2, "b", true),
+        (3, "r", false),
+        (4, "r", false),
+        (5, "s", false),
+    ] {
+        let task = record::Task {
+            sticky,
+            ..record::Task::default()
+        };
+        shard.write_in(
+            "n",
+            TaskKey {
+                queue: name.into(),
+                ..key(3, number)
+            },
+            Some(task),
+        );
     }
-    let selection =
-        bristlecone_proto::node::QueueSelection { namespace_id: "n".into(), limit: 3, ..Default::default() };
-    let held = shard.backlog.list(selection.clone(), 0..SLOTS, &crate::shard::permits::Permits::default()).page;
+    let selection = bristlecone_proto::node::QueueSelection {
+        namespace_id: "n".into(),
+        limit: 3,
+        ..Default::default()
+    };
+    let held = shard
+        .backlog
+        .list(selection.clone(), 0..SLOTS, &crate::shard::permits::Permits::default())
+        .page;
     for (known, count) in [(Default::default(), 256 * u64::from(SLOTS)), (held, MANY as u64)] {
         let page = scan_queues(&shard.store, 0..SLOTS, &MetaView::default(), &selection, known).unwrap();
-        let listed = page.queues.iter().map(|it| (it.name.as_str(), it.versions[""].backlog_count, it.is_lower_bound));
-        assert_eq!(Vec::from_iter(listed), [("a", 1, false), ("q", count, true), ("r", 2, false)]);
+        let listed = page
+            .queues
+            .iter()
+            .map(|it| (it.name.as_str(), it.versions[""].backlog_count, it.is_lower_bound));
+        assert_eq!(
+            Vec::from_iter(listed),
+            [("a", 1, false), ("q", count, true), ("r", 2, false)]
+        );
         assert!(page.has_more);
     }
 }
@@ -316,8 +425,16 @@ fn counts_unoffered_tasks_by_priority() {
     shard.offers();
     shard.fill(4, 3 * MANY..5 * MANY, "");
     assert!(shard.offers().is_empty());
-    let urgent = LevelBacklog { count: MANY as u64, oldest: 0, added: 0 };
-    let other = LevelBacklog { count: 2 * MANY as u64, oldest: MANY, added: 2 * MANY as u32 };
+    let urgent = LevelBacklog {
+        count: MANY as u64,
+        oldest: 0,
+        added: 0,
+    };
+    let other = LevelBacklog {
+        count: 2 * MANY as u64,
+        oldest: MANY,
+        added: 2 * MANY as u32,
+    };
     assert_eq!(shard.reported, [(1, urgent), (4, other)].into());
 }
 
@@ -325,7 +442,9 @@ fn counts_unoffered_tasks_by_priority() {
 fn a_speculative_task_is_not_forgotten_in_a_long_queue() {
     let mut shard = Shard::new();
     shard.fill(3, 0..MANY, "");
-    shard.backlog.on_speculative("n", "", &key(3, MANY), Some(record::Task::default()));
+    shard
+        .backlog
+        .on_speculative("n", "", &key(3, MANY), Some(record::Task::default()));
     assert!(shard.drain().contains(&MANY));
 }
 
@@ -357,7 +476,10 @@ fn the_first_page_offers_the_oldest_tasks_of_every_queue_and_the_last_completes_
     shard.write_in("other", key(3, MANY + 3), None);
     let page = shard.read_page().unwrap();
     shard.backlog.add_page(page);
-    assert!(shard.step().is_empty() && shard.reported[&3].count > WAITING_MAX as u64, "each page raises the count");
+    assert!(
+        shard.step().is_empty() && shard.reported[&3].count > WAITING_MAX as u64,
+        "each page raises the count"
+    );
     shard.fill(3, MANY..MANY + 100, "");
     shard.finish_recovery();
     shard.offers();
@@ -382,7 +504,14 @@ fn a_late_page_offers_no_task_that_was_deleted_or_taken() {
 async fn many_recovered_queues_are_offered_at_the_rate_of_a_round_and_announced() {
     let mut shard = Shard::new();
     for number in 0..1_000 {
-        shard.write_in("n", TaskKey { queue: number.to_string(), ..key(3, number) }, Some(record::Task::default()));
+        shard.write_in(
+            "n",
+            TaskKey {
+                queue: number.to_string(),
+                ..key(3, number)
+            },
+            Some(record::Task::default()),
+        );
     }
     shard.fail_over();
     assert_eq!(shard.numbers().len(), REOFFER_QUEUES);
@@ -393,7 +522,14 @@ async fn many_recovered_queues_are_offered_at_the_rate_of_a_round_and_announced(
 async fn a_polled_queue_waits_neither_for_a_round_nor_for_the_end_of_a_long_scan() {
     let mut shard = Shard::new();
     for number in 0..1_000 {
-        shard.write_in("n", TaskKey { queue: number.to_string(), ..key(3, number) }, Some(record::Task::default()));
+        shard.write_in(
+            "n",
+            TaskKey {
+                queue: number.to_string(),
+                ..key(3, number)
+            },
+            Some(record::Task::default()),
+        );
     }
     // Slot 2 is read once the backlog has too many queues to offer at once.
     shard.write_in("polled", key(3, 1_003), Some(record::Task::default()));
@@ -421,7 +557,11 @@ fn a_queue_that_is_evicted_and_reloaded_during_a_scan_offers_each_task_once() {
         shard.backlog.on_poll(&queue("n", "q"));
         let tasks = shard.offers();
         for task in &tasks {
-            assert!(claimed.insert(task.scheduled_event_id), "{} is offered again", task.scheduled_event_id);
+            assert!(
+                claimed.insert(task.scheduled_event_id),
+                "{} is offered again",
+                task.scheduled_event_id
+            );
             shard.write(task.priority as u8, task.scheduled_event_id, None);
         }
         match page {
@@ -443,7 +583,11 @@ fn offers_exactly_the_stored_rows() {
             let page = shard.read_page();
             for _ in 0..1_500 {
                 let number = rng.random_range(0..(round + 1) * 1_000);
-                let name = if rng.random_bool(0.5) { 0 } else { rng.random_range(0..keys) };
+                let name = if rng.random_bool(0.5) {
+                    0
+                } else {
+                    rng.random_range(0..keys)
+                };
                 if rng.random_bool(0.7) {
                     rows.insert(number);
                     shard.write(3, number, Some(&name.to_string()));
@@ -465,7 +609,11 @@ fn offers_exactly_the_stored_rows() {
                     _ => {}
                 }
             }
-            if round == 40 { shard.begin_epoch() } else { shard.backlog.reoffer() }
+            if round == 40 {
+                shard.begin_epoch()
+            } else {
+                shard.backlog.reoffer()
+            }
         }
         assert!(!shard.backlog.is_recovering());
         let mut drained = shard.drain();
@@ -480,14 +628,19 @@ async fn reoffers_are_rate_limited_and_fair_between_namespaces() {
     let mut backlog = Backlog::default();
     for (namespace, queues) in [("busy", 1_000), ("quiet", 3)] {
         for number in 0..queues {
-            let key = TaskKey { queue: number.to_string(), ..key(3, number) };
+            let key = TaskKey {
+                queue: number.to_string(),
+                ..key(3, number)
+            };
             backlog.on_row(namespace, "", &key, Some(record::Task::default()));
         }
     }
     assert_eq!(backlog.take_work(1).0.len(), 1_003, "new tasks are offered immediately");
     backlog.reoffer();
     let first = backlog.take_work(1).0;
-    let quiet = first.iter().filter(|offer| offer.queue.as_ref().unwrap().namespace_id == "quiet");
+    let quiet = first
+        .iter()
+        .filter(|offer| offer.queue.as_ref().unwrap().namespace_id == "quiet");
     assert_eq!((first.len(), quiet.count()), (REOFFER_QUEUES, 3));
     assert!(backlog.take_work(1).0.is_empty(), "the next ones wait");
     let mut offered = vec![first.len()];
@@ -506,7 +659,12 @@ async fn a_digest_replaces_the_offers_unless_they_are_sticky_or_a_full_round_is_
             "n",
             "",
             &key(2, 9),
-            Some(record::Task { sticky, attempt: 4, stamp: 5, ..record::Task::default() }),
+            Some(record::Task {
+                sticky,
+                attempt: 4,
+                stamp: 5,
+                ..record::Task::default()
+            }),
         );
         backlog.take_work(1);
         if is_full {
@@ -514,7 +672,14 @@ async fn a_digest_replaces_the_offers_unless_they_are_sticky_or_a_full_round_is_
         }
         backlog.send_digests();
         let offer = backlog.take_work(1).0.pop().unwrap();
-        let identity = TaskIdentity { run_id: "r", event: 9, scheduled: 3, priority: 2, attempt: 4, stamp: 5 };
+        let identity = TaskIdentity {
+            run_id: "r",
+            event: 9,
+            scheduled: 3,
+            priority: 2,
+            attempt: 4,
+            stamp: 5,
+        };
         assert_eq!(offer.digest, vec![identity.fingerprint(""); 1 - offered_again]);
         assert_eq!((offer.tasks.len(), offer.backlog[&2].count), (offered_again, 1));
     }
@@ -539,7 +704,10 @@ fn a_task_that_is_offered_early_is_not_offered_again_unless_its_claim_is_release
     backlog.reroute(&meta);
     for (number, is_released) in [(1, false), (2, true)] {
         backlog.on_row("n", "", &key(3, number), Some(record::Task::default()));
-        assert_eq!(backlog.take_early_offers(1, &meta).pop().map(|offer| offer.tasks.len()), Some(1));
+        assert_eq!(
+            backlog.take_early_offers(1, &meta).pop().map(|offer| offer.tasks.len()),
+            Some(1)
+        );
         if is_released {
             backlog.on_misrouted_claim("n", &key(3, number));
         }
@@ -562,7 +730,11 @@ async fn other_tasks_run_during_a_walk_of_many_queues() {
 }
 
 fn queue(namespace: &str, name: &str) -> QueueKey {
-    QueueKey { namespace_id: namespace.into(), name: name.into(), kind: task_kind(TaskKind::Workflow).into() }
+    QueueKey {
+        namespace_id: namespace.into(),
+        name: name.into(),
+        kind: task_kind(TaskKind::Workflow).into(),
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -573,7 +745,10 @@ async fn many_queues_stay_within_the_share_and_each_is_offered_when_it_is_polled
         let mut shard = Shard::within(BYTES_MAX);
         shard.write_in("quiet", key(3, 0), Some(record::Task::default()));
         for number in 1..600 {
-            let key = TaskKey { queue: name(number), ..key(1 + (number % 5) as u8, number) };
+            let key = TaskKey {
+                queue: name(number),
+                ..key(1 + (number % 5) as u8, number)
+            };
             shard.write_in("n", key, Some(record::Task::default()));
             assert!(shard.numbers().contains(&number), "a new task is always offered");
             assert!(shard.backlog.bytes() <= BYTES_MAX / 8 * 9);
@@ -585,7 +760,10 @@ async fn many_queues_stay_within_the_share_and_each_is_offered_when_it_is_polled
         }
         assert!(shard.backlog.bytes() <= BYTES_MAX / 8 * 9);
         assert!(shard.numbers().contains(&0), "the other namespace keeps its queue");
-        assert_eq!(shard.backlog.take_announcement(), if fails_over { vec!["n", "quiet"] } else { vec!["n"] });
+        assert_eq!(
+            shard.backlog.take_announcement(),
+            if fails_over { vec!["n", "quiet"] } else { vec!["n"] }
+        );
         for number in 1..600 {
             shard.backlog.reoffer_queue(&queue("n", &name(number)));
             shard.backlog.on_poll(&queue("n", &name(number)));
@@ -615,7 +793,9 @@ fn a_queue_that_never_fits_is_drained_by_its_claims() {
     for number in 0..1_500 {
         shard.write(1 + (number % 2) as u8, number, Some(&(number % 700).to_string()));
     }
-    shard.backlog.on_speculative("n", "", &key(3, 1_500), Some(record::Task::default()));
+    shard
+        .backlog
+        .on_speculative("n", "", &key(3, 1_500), Some(record::Task::default()));
     let mut claimed = BTreeSet::new();
     loop {
         let tasks = shard.offers();
@@ -627,7 +807,9 @@ fn a_queue_that_never_fits_is_drained_by_its_claims() {
             assert!(claimed.insert(number), "{number} is offered again after its start");
             shard.backlog.on_poll(&queue("n", "q"));
             if number % 10 == 0 {
-                shard.backlog.take("n", key(priority, number), || Some(record::Task::default()));
+                shard
+                    .backlog
+                    .take("n", key(priority, number), || Some(record::Task::default()));
             } else {
                 shard.write(priority, number, None);
             }
@@ -639,14 +821,42 @@ fn a_queue_that_never_fits_is_drained_by_its_claims() {
 #[test]
 fn a_key_at_its_rate_limit_blocks_neither_lower_priorities_nor_the_overflow_flow() {
     let mut shard = Shard::new();
-    let limit = RateLimitConfig { rate_limit: Some(RateLimit { requests_per_second: 1.0 }), ..Default::default() };
-    let config = TaskQueueConfig { fairness_keys_rate_limit_default: Some(limit), ..Default::default() };
+    let limit = RateLimitConfig {
+        rate_limit: Some(RateLimit {
+            requests_per_second: 1.0,
+        }),
+        ..Default::default()
+    };
+    let config = TaskQueueConfig {
+        fairness_keys_rate_limit_default: Some(limit),
+        ..Default::default()
+    };
     let (mut batch, kind) = (BatchBuilder::new(), task_kind(TaskKind::Activity) as u8);
-    batch.put_row(META_SLOT, &Key::QueueConfig { namespace: Id::new("n"), kind, queue: "q".into() }, &config);
-    shard.backlog.reroute(&Arc::new(MetaView::default().after(1, &batch.finish().unwrap()).unwrap()));
+    batch.put_row(
+        META_SLOT,
+        &Key::QueueConfig {
+            namespace: Id::new("n"),
+            kind,
+            queue: "q".into(),
+        },
+        &config,
+    );
+    shard.backlog.reroute(&Arc::new(
+        MetaView::default().after(1, &batch.finish().unwrap()).unwrap(),
+    ));
     let write = |shard: &mut Shard, priority, number, name: Option<String>| {
-        let task = name.map(|fairness_key| record::Task { fairness_key, ..record::Task::default() });
-        shard.write_in("n", TaskKey { kind: TaskKind::Activity, ..key(priority, number) }, task);
+        let task = name.map(|fairness_key| record::Task {
+            fairness_key,
+            ..record::Task::default()
+        });
+        shard.write_in(
+            "n",
+            TaskKey {
+                kind: TaskKind::Activity,
+                ..key(priority, number)
+            },
+            task,
+        );
     };
     let flows = FLOWS_MAX as i64;
     (0..flows).for_each(|number| write(&mut shard, 1, number, Some(format!("key-{number}"))));
@@ -655,7 +865,11 @@ fn a_key_at_its_rate_limit_blocks_neither_lower_priorities_nor_the_overflow_flow
     write(&mut shard, 2, MANY + 1, Some("less urgent".into()));
 
     let mut offered = shard.offers();
-    assert!([MANY, MANY + 1].iter().all(|number| offered.iter().any(|task| task.scheduled_event_id == *number)));
+    assert!(
+        [MANY, MANY + 1]
+            .iter()
+            .all(|number| offered.iter().any(|task| task.scheduled_event_id == *number))
+    );
     assert!(shard.held() < WAITING_MAX);
     let mut left: BTreeSet<i64> = (0..MANY + 2).collect();
     while !offered.is_empty() {

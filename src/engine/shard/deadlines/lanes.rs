@@ -28,7 +28,11 @@ pub(super) struct Lanes {
 
 impl Lanes {
     pub fn new(bytes_max: usize) -> Self {
-        Self { shared: Near::new(bytes_max), own: Vec::new(), namespaces: Vec::new() }
+        Self {
+            shared: Near::new(bytes_max),
+            own: Vec::new(),
+            namespaces: Vec::new(),
+        }
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Near> {
@@ -73,7 +77,11 @@ impl Lanes {
 
     /// Ends a lane that has caught up, and begins one if the shared lane is late. No scan may be in flight.
     pub fn regroup(&mut self, now: UnixNanos) {
-        let is_late = |lane: &Near| lane.rows().first().is_some_and(|(due, _)| *due < now.saturating_sub(LATENESS_MAX));
+        let is_late = |lane: &Near| {
+            lane.rows()
+                .first()
+                .is_some_and(|(due, _)| *due < now.saturating_sub(LATENESS_MAX))
+        };
         if let Some(at) = self.own.iter().position(|lane| !is_late(lane) && !lane.has_evicted()) {
             self.namespaces.remove(at);
             self.shared.merge(self.own.remove(at));
@@ -83,7 +91,13 @@ impl Lanes {
             return;
         }
         let mut counts = BTreeMap::<&str, usize>::new();
-        for (_, entity) in self.shared.rows().iter().take(WAKES_MAX).take_while(|(due, _)| *due <= now) {
+        for (_, entity) in self
+            .shared
+            .rows()
+            .iter()
+            .take(WAKES_MAX)
+            .take_while(|(due, _)| *due <= now)
+        {
             *counts.entry(entity.namespace_id()).or_default() += 1;
         }
         // With fewer, the rows are late for another reason, or belong to too many namespaces.
@@ -103,5 +117,8 @@ impl Lanes {
 
 /// Returns the position of a namespace's lane, given the `namespaces` that have their own.
 pub(super) fn lane_of(namespaces: &[String], namespace_id: &str) -> usize {
-    namespaces.iter().position(|id| id == namespace_id).map_or(0, |at| at + 1)
+    namespaces
+        .iter()
+        .position(|id| id == namespace_id)
+        .map_or(0, |at| at + 1)
 }

@@ -33,7 +33,14 @@ pub(super) struct Near {
 impl Near {
     /// Creates an empty set that holds at most `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
-        Self { rows: BTreeSet::new(), bytes: 0, bytes_max, evicted: BTreeMap::new(), evicted_due: None, evictions: 0 }
+        Self {
+            rows: BTreeSet::new(),
+            bytes: 0,
+            bytes_max,
+            evicted: BTreeMap::new(),
+            evicted_due: None,
+            evictions: 0,
+        }
     }
 
     /// Returns the rows in memory, earliest first.
@@ -62,7 +69,10 @@ impl Near {
     pub fn resize(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max;
         while self.bytes > bytes_max
-            && self.rows.last().is_some_and(|row| self.bytes - row_bytes(row) > bytes_max / 2)
+            && self
+                .rows
+                .last()
+                .is_some_and(|row| self.bytes - row_bytes(row) > bytes_max / 2)
             && let Some(row) = self.rows.pop_last()
         {
             self.bytes -= row_bytes(&row);
@@ -89,7 +99,8 @@ impl Near {
     /// Returns whether evicted rows should be reloaded: there is space for them, or they are due before all held rows.
     pub fn needs_reload(&self) -> bool {
         let is_next = |due| self.rows.first().is_none_or(|(first, _)| due < *first);
-        self.evicted_due.is_some_and(|due| self.bytes <= self.bytes_max / 2 || is_next(due))
+        self.evicted_due
+            .is_some_and(|due| self.bytes <= self.bytes_max / 2 || is_next(due))
     }
 
     /// Takes the first evicted row of each slot. The caller must reload from there.
@@ -105,10 +116,19 @@ impl Near {
 
     /// Moves a namespace's rows to a new set. Either set may have had any evicted row, so both must reload.
     pub fn split_off(&mut self, namespace_id: &str) -> Self {
-        let rows: BTreeSet<Row> = self.rows.extract_if(.., |row| row.1.namespace_id() == namespace_id).collect();
+        let rows: BTreeSet<Row> = self
+            .rows
+            .extract_if(.., |row| row.1.namespace_id() == namespace_id)
+            .collect();
         let bytes = rows.iter().map(row_bytes).sum();
         self.bytes -= bytes;
-        Self { rows, bytes, evicted: self.evicted.clone(), evictions: 0, ..*self }
+        Self {
+            rows,
+            bytes,
+            evicted: self.evicted.clone(),
+            evictions: 0,
+            ..*self
+        }
     }
 
     /// Records that the row's slot must be read again, from that row on.

@@ -61,9 +61,22 @@ pub(super) fn record(batch: &mut BatchMetrics, transition: &Transition<'_>, seri
     // Built at most once, because one step can time out thousands of activities.
     let mut closing_events: Option<BTreeMap<i64, Outcome>> = None;
     for row in &transition.step.rows {
-        let Row::Activity { run_id, scheduled_event_id: id, activity: after } = row else { continue };
-        let before = transition.before.runs.get(run_id).and_then(|run| run.activities.get(id));
-        let (Some(activity), Some(run)) = (before, transition.run(run_id)) else { continue };
+        let Row::Activity {
+            run_id,
+            scheduled_event_id: id,
+            activity: after,
+        } = row
+        else {
+            continue;
+        };
+        let before = transition
+            .before
+            .runs
+            .get(run_id)
+            .and_then(|run| run.activities.get(id));
+        let (Some(activity), Some(run)) = (before, transition.run(run_id)) else {
+            continue;
+        };
         let outcome = match (after, transition.input()) {
             (Some(after), Some(Kind::StartActivity(_))) if activity.started_time.is_none() => {
                 if let (Some(scheduled), Some(started)) = (&after.scheduled_time, &after.started_time) {
@@ -83,19 +96,39 @@ pub(super) fn record(batch: &mut BatchMetrics, transition: &Transition<'_>, seri
             }
         };
         if let Some(outcome) = outcome {
-            record_end(batch, transition, series, &Ended { run, activity, outcome, is_last: after.is_none() });
+            record_end(
+                batch,
+                transition,
+                series,
+                &Ended {
+                    run,
+                    activity,
+                    outcome,
+                    is_last: after.is_none(),
+                },
+            );
         }
     }
 }
 
 fn record_end(batch: &mut BatchMetrics, transition: &Transition<'_>, series: &StepSeries, ended: &Ended<'_>) {
-    let (namespace, &Ended { run, activity, outcome, is_last }) = (transition.namespace, ended);
+    let (
+        namespace,
+        &Ended {
+            run,
+            activity,
+            outcome,
+            is_last,
+        },
+    ) = (transition.namespace, ended);
     let chosen = [
         ("taskqueue", activity.task_queue.as_str()),
         ("workflowType", workflow_type(run)),
         ("activityType", activity.activity_type.as_str()),
     ];
-    let Some(outcomes) = namespace.group::<Outcomes>(&[], &chosen) else { return };
+    let Some(outcomes) = namespace.group::<Outcomes>(&[], &chosen) else {
+        return;
+    };
     let operation = match outcome {
         Outcome::Completed => {
             batch.count(&outcomes.completed, 1);
@@ -111,7 +144,9 @@ fn record_end(batch: &mut BatchMetrics, transition: &Transition<'_>, series: &St
             FAILED
         }
         Outcome::TimedOut(timeout) => {
-            let Some((of_namespace, timeout_type)) = series.activity_timeout(timeout) else { return };
+            let Some((of_namespace, timeout_type)) = series.activity_timeout(timeout) else {
+                return;
+            };
             let [operation, service] = history(ACTIVITY_TIMEOUT);
             let fixed = [operation, service, ("timeout_type", timeout_type)];
             batch.count(of_namespace, 1);
@@ -120,7 +155,9 @@ fn record_end(batch: &mut BatchMetrics, transition: &Transition<'_>, series: &St
             ACTIVITY_TIMEOUT
         }
     };
-    let Some(latencies) = namespace.group::<Latencies>(&history(operation), &chosen) else { return };
+    let Some(latencies) = namespace.group::<Latencies>(&history(operation), &chosen) else {
+        return;
+    };
     let now = run.virtual_time(transition.now);
     if let Some(started) = activity.started_time.as_ref().filter(|_| operation != ACTIVITY_TIMEOUT) {
         batch.duration(&latencies.attempt, nanos(started), now);

@@ -41,11 +41,15 @@ pub(super) fn record(
     events: &[HistoryEvent],
 ) {
     let namespace = transition.namespace;
-    let skips =
-        events.iter().filter(|event| event.event_type() == EventType::WorkflowExecutionTimeSkippingTransitioned);
+    let skips = events
+        .iter()
+        .filter(|event| event.event_type() == EventType::WorkflowExecutionTimeSkippingTransitioned);
     let skips = skips.count() as u64;
     if skips > 0 && !matches!(transition.input(), Some(Kind::Reset(_))) {
-        batch.count(&namespace.counter("execution_time_skipping_transitioned_count", &[], &[]), skips);
+        batch.count(
+            &namespace.counter("execution_time_skipping_transitioned_count", &[], &[]),
+            skips,
+        );
     }
     let last = events.last().map(HistoryEvent::event_type);
     let outcome = OUTCOMES.iter().position(|(event_type, _)| Some(*event_type) == last);
@@ -54,10 +58,16 @@ pub(super) fn record(
         return;
     }
     let Some(run) = transition.run(run_id) else { return };
-    let (fixed, chosen) =
-        (history("CompletionStats"), [("taskqueue", task_queue(run)), ("workflowType", workflow_type(run))]);
-    let Some(series) = namespace.group::<TypeSeries>(&fixed, &chosen) else { return };
-    let Some(counter) = outcome.and_then(|outcome| series.outcomes.get(outcome)) else { return };
+    let (fixed, chosen) = (
+        history("CompletionStats"),
+        [("taskqueue", task_queue(run)), ("workflowType", workflow_type(run))],
+    );
+    let Some(series) = namespace.group::<TypeSeries>(&fixed, &chosen) else {
+        return;
+    };
+    let Some(counter) = outcome.and_then(|outcome| series.outcomes.get(outcome)) else {
+        return;
+    };
     batch.count(counter, 1);
     batch.duration(&series.latency, run.start_time, run.virtual_time(transition.now));
     if let Some(sizes) = namespace.group::<SizeSeries>(&fixed, &[]) {
@@ -68,7 +78,11 @@ pub(super) fn record(
 
 /// Counts a run that a step has marked as stuck.
 pub(super) fn record_stuck(batch: &mut BatchMetrics, transition: &Transition<'_>, run_id: &str) {
-    let was_stuck = transition.before.runs.get(run_id).is_some_and(|run| !run.head.stuck.is_empty());
+    let was_stuck = transition
+        .before
+        .runs
+        .get(run_id)
+        .is_some_and(|run| !run.head.stuck.is_empty());
     if !was_stuck && transition.run(run_id).is_some_and(|run| !run.head.stuck.is_empty()) {
         batch.count(&transition.namespace.counter("workflow_stuck", &[], &[]), 1);
     }
@@ -85,6 +99,9 @@ impl Group for TypeSeries {
 
 impl Group for SizeSeries {
     fn new(registrar: &mut Registrar<'_>) -> Self {
-        Self { bytes: registrar.histogram("history_size", &[]), events: registrar.histogram("history_count", &[]) }
+        Self {
+            bytes: registrar.histogram("history_size", &[]),
+            events: registrar.histogram("history_count", &[]),
+        }
     }
 }

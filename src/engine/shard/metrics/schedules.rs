@@ -25,9 +25,19 @@ pub fn announce_counters(namespace: &Namespace) {
 
 /// Adds the actions that a step took or missed, and the removal of an idle schedule.
 pub(super) fn record(batch: &mut BatchMetrics, transition: &Transition<'_>) {
-    let Transition { namespace, before, input, step, .. } = transition;
+    let Transition {
+        namespace,
+        before,
+        input,
+        step,
+        ..
+    } = transition;
     let after = step.next.as_ref().and_then(|next| next.schedule.as_ref());
-    let counts = before.schedule.as_ref().zip(after).map(|(old, new)| new.head.action_count - old.head.action_count);
+    let counts = before
+        .schedule
+        .as_ref()
+        .zip(after)
+        .map(|(old, new)| new.head.action_count - old.head.action_count);
     let started = usize::try_from(counts.unwrap_or(0)).unwrap_or(0);
     let is_removed = before.schedule.is_some()
         && step.next.is_some()
@@ -42,7 +52,9 @@ pub(super) fn record(batch: &mut BatchMetrics, transition: &Transition<'_>) {
     } else if started == 0 && step.missed.is_empty() {
         return;
     }
-    let Some(series) = namespace.group::<Series>(&[], &[]) else { return };
+    let Some(series) = namespace.group::<Series>(&[], &[]) else {
+        return;
+    };
     for missed in &step.missed {
         let counter = match missed {
             Missed::Late => &series.late,
@@ -54,9 +66,16 @@ pub(super) fn record(batch: &mut BatchMetrics, transition: &Transition<'_>) {
     }
     batch.count(&series.started, started as u64);
     batch.count(&series.removed, is_removed.into());
-    for action in after.iter().flat_map(|schedule| schedule.head.recent_actions.iter().rev().take(started)) {
+    for action in after
+        .iter()
+        .flat_map(|schedule| schedule.head.recent_actions.iter().rev().take(started))
+    {
         if let (Some(due), Some(actual)) = (&action.schedule_time, &action.actual_time) {
-            batch.duration(&namespace.histogram("schedule_action_delay", &[], &[]), nanos(due), nanos(actual));
+            batch.duration(
+                &namespace.histogram("schedule_action_delay", &[], &[]),
+                nanos(due),
+                nanos(actual),
+            );
         }
     }
 }

@@ -79,7 +79,14 @@ fn record_completion(
     request: &RespondWorkflowTaskCompletedRequest,
 ) {
     batch.count(&series.completed, 1);
-    batch.count(if request.sticky_attributes.is_some() { &series.sticky } else { &series.not_sticky }, 1);
+    batch.count(
+        if request.sticky_attributes.is_some() {
+            &series.sticky
+        } else {
+            &series.not_sticky
+        },
+        1,
+    );
     if request.commands.is_empty() {
         batch.count(&series.empty, 1);
     }
@@ -89,10 +96,15 @@ fn record_completion(
     };
     let mut has_markers = false;
     for same in request.commands.chunk_by(|a, b| a.command_type == b.command_type) {
-        let Some(command_type) = same.first().map(Command::command_type) else { continue };
+        let Some(command_type) = same.first().map(Command::command_type) else {
+            continue;
+        };
         let ([operation, service], (name, actions)) = (history(COMPLETED), labels_of(command_type));
         let count = same.len() as u64;
-        batch.count(&namespace.counter("command", &[operation, service, ("commandType", name)], &[]), count);
+        batch.count(
+            &namespace.counter("command", &[operation, service, ("commandType", name)], &[]),
+            count,
+        );
         for action_type in actions {
             batch.count(&action(*action_type), count);
         }
@@ -143,7 +155,10 @@ fn labels_of(command_type: CommandType) -> (&'static str, &'static [&'static str
         CommandType::RequestCancelNexusOperation => action!("RequestCancelNexusOperation"),
         CommandType::StartChildWorkflowExecution => (
             "StartChildWorkflowExecution",
-            &["command_StartChildWorkflowExecution", "command_StartChildWorkflowExecution_Extra"],
+            &[
+                "command_StartChildWorkflowExecution",
+                "command_StartChildWorkflowExecution_Extra",
+            ],
         ),
         CommandType::RecordMarker => ("RecordMarker", &[]),
         CommandType::RequestCancelActivityTask => ("RequestCancelActivityTask", &[]),

@@ -31,7 +31,13 @@ pub(super) struct BlockedReports<'a> {
 
 impl<'a> BlockedReports<'a> {
     pub fn new(sender: &'a EntityId, sequence: u64, send: &'a Send) -> Self {
-        Self { sender, sequence, send, since: Instant::now(), last_obstacle: None }
+        Self {
+            sender,
+            sequence,
+            send,
+            since: Instant::now(),
+            last_obstacle: None,
+        }
     }
 
     /// Records a failed attempt, and sends a report if one is due.
@@ -50,12 +56,18 @@ impl<'a> BlockedReports<'a> {
             message: rejection.message.clone(),
         };
         // The next report makes up for one that is shed.
-        drop(mailbox.push(ShardMessage::one_way(self.sender.clone(), input::Kind::DeliveryBlocked(report))));
+        drop(mailbox.push(ShardMessage::one_way(
+            self.sender.clone(),
+            input::Kind::DeliveryBlocked(report),
+        )));
     }
 }
 
 fn obstacle(rejection: &Rejection) -> Obstacle {
-    let detail = rejection.detail.as_ref().filter(|_| rejection.code == code::RESOURCE_EXHAUSTED);
+    let detail = rejection
+        .detail
+        .as_ref()
+        .filter(|_| rejection.code == code::RESOURCE_EXHAUSTED);
     let exhausted = detail.and_then(|detail| ResourceExhaustedFailure::decode(&*detail.value).ok());
     match exhausted.map(|failure| failure.cause()) {
         Some(ResourceExhaustedCause::BusyWorkflow) => Obstacle::Rejected,

@@ -54,9 +54,18 @@ pub struct OutboxPage {
 impl Outbox {
     /// Creates the outbox of a new epoch, which has yet to read the rows of `slots`.
     pub fn unread(slots: Range<Slot>) -> Self {
-        let scan = Some((TableScan::new(slots.map(keys::outbox), namespace_end, PAGE_ROWS), Instant::now()));
-        let recovery = Recovery { scan, deleted: HashSet::new() };
-        Self { recovery: (!planted!(OutboxForgotten)).then_some(recovery), ..Self::default() }
+        let scan = Some((
+            TableScan::new(slots.map(keys::outbox), namespace_end, PAGE_ROWS),
+            Instant::now(),
+        ));
+        let recovery = Recovery {
+            scan,
+            deleted: HashSet::new(),
+        };
+        Self {
+            recovery: (!planted!(OutboxForgotten)).then_some(recovery),
+            ..Self::default()
+        }
     }
 
     /// Queues the stored messages of an entity that was just loaded, if the scan may not have found them yet.
@@ -79,12 +88,18 @@ impl Outbox {
         let recovery = self.recovery.as_mut()?;
         let (scan, _) = recovery.scan.take_if(|(_, at)| *at <= Instant::now())?;
         recovery.deleted.clear();
-        Some(OutboxPage { scan, sends: Vec::new(), corrupt_senders: BTreeSet::new() })
+        Some(OutboxPage {
+            scan,
+            sends: Vec::new(),
+            corrupt_senders: BTreeSet::new(),
+        })
     }
 
     /// Queues the messages of a page. Returns the senders that have a corrupt row.
     pub fn add_page(&mut self, budget: &Budget, page: OutboxPage) -> BTreeSet<EntityKey> {
-        let Some(mut recovery) = self.recovery.take() else { return BTreeSet::new() };
+        let Some(mut recovery) = self.recovery.take() else {
+            return BTreeSet::new();
+        };
         for (sender, sequence, send) in page.sends {
             // A sender's other messages must not overtake a corrupt one.
             if !page.corrupt_senders.contains(&sender) && !recovery.deleted.contains(&(sender.clone(), sequence)) {
@@ -92,7 +107,11 @@ impl Outbox {
             }
         }
         if !page.scan.is_finished() {
-            let pause = if self.targets.len() > PAGE_ROWS { PAGE_PAUSE } else { Duration::ZERO };
+            let pause = if self.targets.len() > PAGE_ROWS {
+                PAGE_PAUSE
+            } else {
+                Duration::ZERO
+            };
             recovery.scan = Some((page.scan, Instant::now() + pause));
             self.recovery = Some(recovery);
         }
@@ -123,7 +142,17 @@ impl OutboxPage {
     /// Fails if the store cannot be read.
     pub fn read(mut self, rows: &(impl Read + ?Sized)) -> Result<Self, Error> {
         self.scan.read_page(rows, |key, value| {
-            let Ok((_, Key::Outbox { namespace, workflow, sequence })) = Key::parse(key) else { return };
+            let Ok((
+                _,
+                Key::Outbox {
+                    namespace,
+                    workflow,
+                    sequence,
+                },
+            )) = Key::parse(key)
+            else {
+                return;
+            };
             let sender = EntityKey::new(&namespace.to_string(), &workflow);
             match Send::decode(value) {
                 Ok(send) => self.sends.push((sender, sequence, send)),
@@ -139,7 +168,9 @@ impl OutboxPage {
 
 /// Returns the first key after the rows that have the same slot and namespace as `key`.
 pub fn namespace_end(key: &[u8]) -> Option<Bytes> {
-    let Ok((slot, Key::Outbox { namespace, .. })) = Key::parse(key) else { return None };
+    let Ok((slot, Key::Outbox { namespace, .. })) = Key::parse(key) else {
+        return None;
+    };
     Some(keys::outbox_of_namespace(slot, &namespace.to_string()).end)
 }
 
@@ -154,11 +185,25 @@ mod tests {
 
     #[test]
     fn a_late_page_neither_reorders_messages_nor_brings_one_back() {
-        let (store, mut batch) = (RocksStore::in_memory(RocksOptions::small()).unwrap(), BatchBuilder::new());
+        let (store, mut batch) = (
+            RocksStore::in_memory(RocksOptions::small()).unwrap(),
+            BatchBuilder::new(),
+        );
         let (budget, sender) = (Budget::new(Plan::development()), EntityKey::new("n", "sender"));
-        let send = Send { target: Some(EntityKey::new("n", "receiver").to_id()), ..Send::default() };
+        let send = Send {
+            target: Some(EntityKey::new("n", "receiver").to_id()),
+            ..Send::default()
+        };
         for sequence in [1, 2] {
-            rows::write(0, &sender.to_id(), &Row::Send { sequence, send: Some(send.clone().into()) }, &mut batch);
+            rows::write(
+                0,
+                &sender.to_id(),
+                &Row::Send {
+                    sequence,
+                    send: Some(send.clone().into()),
+                },
+                &mut batch,
+            );
         }
         rows::write(0, &sender.to_id(), &Row::Entity(Some(Default::default())), &mut batch);
         store.write(&[batch.finish().unwrap()]).unwrap();
@@ -166,7 +211,11 @@ mod tests {
         let page = outbox.next_page().unwrap().read(&store).unwrap();
 
         // The reply to the first message arrives from the previous epoch, and the sender adds a third.
-        outbox.adopt(&budget, &sender, &crate::loader::entity(&store, 0, &sender.to_id()).unwrap());
+        outbox.adopt(
+            &budget,
+            &sender,
+            &crate::loader::entity(&store, 0, &sender.to_id()).unwrap(),
+        );
         outbox.removed(&sender, 1);
         outbox.added(&sender, 3, send);
         assert!(outbox.add_page(&budget, page).is_empty() && outbox.recovery.is_none());

@@ -48,16 +48,29 @@ fn entity() -> EntityKey {
 impl Cluster {
     fn new(seed: u64) -> Self {
         let (queue_max, key_default_max) = (Some(QUEUE_MAX as u32), Some(KEY_MAX as u32));
-        let limit = Arc::new(ConcurrencyLimit { queue_max, key_default_max, ..ConcurrencyLimit::default() });
+        let limit = Arc::new(ConcurrencyLimit {
+            queue_max,
+            key_default_max,
+            ..ConcurrencyLimit::default()
+        });
         let now = Instant::now();
         let limiter = |node_id| Limiter::new(Arc::clone(&limit), Ballot { term: 1, node_id }, &GROUPS, now);
-        let extent = |(group_id, (first_slot, end_slot))| Extent { group_id, generation: 1, first_slot, end_slot };
+        let extent = |(group_id, (first_slot, end_slot))| Extent {
+            group_id,
+            generation: 1,
+            first_slot,
+            end_slot,
+        };
         Self {
             limiters: vec![limiter(0), limiter(1)],
             limit,
             queue: LimitedQueue::new("n", "q"),
             shards: GROUPS.iter().map(|_| Permits::default()).collect(),
-            extents: GROUPS.into_iter().zip([(0, 341), (341, 682), (682, 1024)]).map(extent).collect(),
+            extents: GROUPS
+                .into_iter()
+                .zip([(0, 341), (341, 682), (682, 1024)])
+                .map(extent)
+                .collect(),
             network: Vec::new(),
             rng: StdRng::seed_from_u64(seed),
             now,
@@ -78,7 +91,10 @@ impl Cluster {
                 self.claim(node, group, key);
             }
             30..36 => self.end_one(group),
-            36 => self.shards[group].queues.values_mut().for_each(|queue| queue.stream = None),
+            36 => self.shards[group]
+                .queues
+                .values_mut()
+                .for_each(|queue| queue.stream = None),
             37..40 => self.shards[group].announce(|_| node as u64),
             40 => self.limiters[node].recount(group as u64),
             _ if self.network.is_empty() => {}
@@ -97,9 +113,12 @@ impl Cluster {
 
     fn ask(&mut self, node: usize, after: Duration) {
         self.now += after;
-        let Some(request) = self.limiters[node].take_request(&self.queue, self.now) else { return };
+        let Some(request) = self.limiters[node].take_request(&self.queue, self.now) else {
+            return;
+        };
         let asked = (0..self.shards.len()).filter(|group| is_asked_to_count(&request, *group as u64));
-        self.network.extend(asked.map(|group| Message::Count(group, request.owner.unwrap())));
+        self.network
+            .extend(asked.map(|group| Message::Count(group, request.owner.unwrap())));
     }
 
     /// Gives the upper slots of a shard to a new one, with a copy of the owner and every other running attempt.
@@ -115,15 +134,25 @@ impl Cluster {
         }
         let whole = self.extents[group];
         let (cut, generation) = (whole.first_slot.midpoint(whole.end_slot), whole.generation + 1);
-        self.extents[group] = Extent { end_slot: cut, generation, ..whole };
-        self.extents.push(Extent { group_id: self.shards.len() as u64, first_slot: cut, generation, ..whole });
+        self.extents[group] = Extent {
+            end_slot: cut,
+            generation,
+            ..whole
+        };
+        self.extents.push(Extent {
+            group_id: self.shards.len() as u64,
+            first_slot: cut,
+            generation,
+            ..whole
+        });
         self.shards.push(child);
     }
 
     fn claim(&mut self, node: usize, group: usize, key: &'static str) {
         let limiter = &mut self.limiters[node];
         if limiter.queue_throttle() == Throttle::None && limiter.has_room_for(key) && limiter.trusts(group as u64) {
-            self.network.push(Message::Claim(group, key, limiter.issue(group as u64, key)));
+            self.network
+                .push(Message::Claim(group, key, limiter.issue(group as u64, key)));
         }
     }
 
@@ -140,7 +169,11 @@ impl Cluster {
             }
             Message::Claim(group, key, ticket) if self.shards[group].permits(&self.queue, &self.limit, &ticket) => {
                 self.starts += 1;
-                let permit = Permit { task_queue: "q".into(), fairness_key: key.into(), ..Permit::default() };
+                let permit = Permit {
+                    task_queue: "q".into(),
+                    fairness_key: key.into(),
+                    ..Permit::default()
+                };
                 self.shards[group].on_row(&entity(), "r", self.starts, Some(permit));
                 self.shards[group].redeem(self.queue.clone(), &ticket);
             }
@@ -151,8 +184,12 @@ impl Cluster {
 
     fn send_reports(&mut self) {
         for (shard, extent) in self.shards.iter_mut().zip(&self.extents) {
-            self.network
-                .extend(shard.take_reports(*extent).into_iter().map(|(to, report)| Message::Report(to, report)));
+            self.network.extend(
+                shard
+                    .take_reports(*extent)
+                    .into_iter()
+                    .map(|(to, report)| Message::Report(to, report)),
+            );
         }
     }
 
@@ -167,7 +204,9 @@ impl Cluster {
 
     fn running(&self, key: Option<&str>) -> usize {
         let permits = self.shards.iter().flat_map(|shard| shard.granted.values());
-        permits.filter(|permit| key.is_none_or(|key| permit.fairness_key == key)).count()
+        permits
+            .filter(|permit| key.is_none_or(|key| permit.fairness_key == key))
+            .count()
     }
 }
 
@@ -180,7 +219,10 @@ fn no_start_exceeds_a_limit_and_no_permit_leaks() {
         for _ in 0..3_000 {
             cluster.random_step();
             assert!(cluster.running(None) <= QUEUE_MAX, "seed {seed}");
-            assert!(KEYS.iter().all(|key| cluster.running(Some(key)) <= KEY_MAX), "seed {seed}");
+            assert!(
+                KEYS.iter().all(|key| cluster.running(Some(key)) <= KEY_MAX),
+                "seed {seed}"
+            );
         }
         starts += cluster.starts;
         // Node 0 remains as the broker. It has seen the claims that were lost time out.
@@ -252,7 +294,11 @@ fn a_permit_that_is_freed_during_the_read_is_not_counted() {
             &entity(),
             "r",
             event,
-            Some(Permit { task_queue: "q".into(), fairness_key: "a".into(), ..Permit::default() }),
+            Some(Permit {
+                task_queue: "q".into(),
+                fairness_key: "a".into(),
+                ..Permit::default()
+            }),
         );
     }
     permits.on_row(&entity(), "r", 5, None);
@@ -264,11 +310,24 @@ fn a_permit_that_is_freed_during_the_read_is_not_counted() {
 #[test]
 fn freeing_a_permit_twice_frees_no_other() {
     let mut permits = Permits::default();
-    let (permit, other) =
-        (Permit { task_queue: "q".into(), fairness_key: "a".into(), ..Permit::default() }, EntityKey::new("n", "x"));
+    let (permit, other) = (
+        Permit {
+            task_queue: "q".into(),
+            fairness_key: "a".into(),
+            ..Permit::default()
+        },
+        EntityKey::new("n", "x"),
+    );
     permits.on_row(&entity(), "r", 5, Some(permit.clone()));
     permits.on_row(&other, "s", 5, Some(permit));
-    assert_eq!(permits.deletions(&entity()), [Row::Permit { run_id: "r".into(), scheduled_event_id: 5, permit: None }]);
+    assert_eq!(
+        permits.deletions(&entity()),
+        [Row::Permit {
+            run_id: "r".into(),
+            scheduled_event_id: 5,
+            permit: None
+        }]
+    );
     permits.on_row(&entity(), "r", 5, None);
     permits.on_row(&entity(), "r", 5, None);
     assert_eq!(permits.queues[&LimitedQueue::new("n", "q")].running["a"], 1);
@@ -285,7 +344,12 @@ fn silent_attempts_are_bounded_for_each_worker_and_each_version() {
         for event in 0..=i64::from(SILENT_ATTEMPTS_MAX) {
             if permits.wants_silent_attempt(&queue, "v1", &worker) {
                 let (busy_version, busy_worker) = (Some("v1".into()), worker.clone());
-                let permit = Permit { task_queue: "q".into(), busy_version, busy_worker, ..Permit::default() };
+                let permit = Permit {
+                    task_queue: "q".into(),
+                    busy_version,
+                    busy_worker,
+                    ..Permit::default()
+                };
                 permits.on_row(&entity(), &worker, event, Some(permit));
                 granted.push((worker.clone(), event));
             }
@@ -298,5 +362,8 @@ fn silent_attempts_are_bounded_for_each_worker_and_each_version() {
         assert!(!permits.wants_silent_attempt(&queue, "v1", "new"));
         permits.on_row(&entity(), worker, *event, None);
     }
-    assert!(permits.wants_silent_attempt(&queue, "v1", "new"), "a worker's attempts have all ended");
+    assert!(
+        permits.wants_silent_attempt(&queue, "v1", "new"),
+        "a worker's attempts have all ended"
+    );
 }

@@ -42,7 +42,9 @@ impl Floors {
     /// Returns the floor of an index, or the earliest time if it is unknown.
     pub fn of(&self, namespace_id: &str, policy: &Policy, index: usize) -> UnixNanos {
         let known = self.0.get(namespace_id).filter(|(known, _)| known == policy);
-        known.and_then(|(_, times)| times.get(index).copied()).unwrap_or(UnixNanos::MIN)
+        known
+            .and_then(|(_, times)| times.get(index).copied())
+            .unwrap_or(UnixNanos::MIN)
     }
 
     /// Records that an index may have runs that closed at `time`.
@@ -58,7 +60,11 @@ impl Floors {
         };
         for (known, time) in known.iter_mut().zip(times) {
             // Under another policy, the sweep has read other indexes in some slots.
-            *known = if *known_policy == policy { time.min(*known) } else { UnixNanos::MIN };
+            *known = if *known_policy == policy {
+                time.min(*known)
+            } else {
+                UnixNanos::MIN
+            };
         }
     }
 }
@@ -66,7 +72,12 @@ impl Floors {
 impl FloorTracker {
     pub fn new() -> Self {
         let expires = Instant::now() + LIFETIME;
-        Self { current: Arc::default(), found: Floors::default(), written: UnixNanos::MAX, expires }
+        Self {
+            current: Arc::default(),
+            found: Floors::default(),
+            written: UnixNanos::MAX,
+            expires,
+        }
     }
 
     /// Records that the store has a new run which closed at `time`.
@@ -80,7 +91,11 @@ impl FloorTracker {
             *self = Self::new();
         }
         let written = std::mem::replace(&mut self.written, UnixNanos::MAX);
-        for time in Arc::make_mut(&mut self.current).0.values_mut().flat_map(|(_, times)| times) {
+        for time in Arc::make_mut(&mut self.current)
+            .0
+            .values_mut()
+            .flat_map(|(_, times)| times)
+        {
             *time = written.min(*time);
         }
         Arc::clone(&self.current)
@@ -101,7 +116,12 @@ impl FloorTracker {
         let mut found = std::mem::take(&mut self.found);
         for namespace_id in partly_read {
             found.0.remove(namespace_id);
-            found.0.extend(self.current.0.get(namespace_id).map(|kept| (namespace_id.clone(), *kept)));
+            found.0.extend(
+                self.current
+                    .0
+                    .get(namespace_id)
+                    .map(|kept| (namespace_id.clone(), *kept)),
+            );
         }
         self.current = Arc::new(found);
     }

@@ -25,12 +25,18 @@ fn run(number: usize, closed: Option<i64>) -> (String, Visibility) {
 }
 
 fn uniform(retention: i64, archives: bool) -> Policy {
-    Policy { retentions: OUTCOMES.map(|(status, _)| (status, retention)), archives }
+    Policy {
+        retentions: OUTCOMES.map(|(status, _)| (status, retention)),
+        archives,
+    }
 }
 
 /// Reads one page of the slots 6 to 8, in which every namespace has `policy`.
 fn sweep(store: &ModelStore, policy: Policy, now: UnixNanos, after: Option<Position>, owed: usize) -> Swept {
-    Page::new(store, &(6..9), now, owed, &Skipped::default()).unwrap().read(6..9, &|_| Some(policy), after).unwrap()
+    Page::new(store, &(6..9), now, owed, &Skipped::default())
+        .unwrap()
+        .read(6..9, &|_| Some(policy), after)
+        .unwrap()
 }
 
 #[test]
@@ -40,10 +46,15 @@ fn only_runs_that_closed_long_enough_ago_are_found() {
     for (run_id, record) in [run(1, Some(100)), run(2, Some(500)), run(3, None), run(4, Some(50))] {
         crate::visibility::index::write(7, NAMESPACE, &run_id, None, Some(&record), &mut batch);
     }
-    store.write(&[batch.finish().expect("a batch")]).expect("write succeeds");
+    store
+        .write(&[batch.finish().expect("a batch")])
+        .expect("write succeeds");
     let found = |retention, now| {
         let expired = sweep(&store, uniform(retention, false), now, None, 0).expired;
-        expired.into_iter().map(|expired| expired.entity.encoded_id).collect::<Vec<_>>()
+        expired
+            .into_iter()
+            .map(|expired| expired.entity.encoded_id)
+            .collect::<Vec<_>>()
     };
     assert_eq!(found(300, 401), ["w4", "w1"]);
     assert_eq!(found(300, 400), ["w4"]);
@@ -56,9 +67,14 @@ fn a_run_that_skipped_time_expires_by_its_real_close_time() {
     let store = ModelStore::new(Arc::new(ModelVfs::new(1)), ModelOptions::default());
     let mut batch = BatchBuilder::default();
     let (run_id, record) = run(1, Some(9_100));
-    let record = Visibility { close_time_offset: 9_000, ..record };
+    let record = Visibility {
+        close_time_offset: 9_000,
+        ..record
+    };
     crate::visibility::index::write(7, NAMESPACE, &run_id, None, Some(&record), &mut batch);
-    store.write(&[batch.finish().expect("a batch")]).expect("write succeeds");
+    store
+        .write(&[batch.finish().expect("a batch")])
+        .expect("write succeeds");
     let found = |now| sweep(&store, uniform(300, false), now, None, 0).expired.len();
     assert_eq!([found(400), found(401)], [0, 1]);
 }
@@ -73,19 +89,41 @@ fn runs_that_are_kept_for_longer_cost_nothing_unless_they_skipped_time() {
         let mut batch = BatchBuilder::default();
         for number in 0..KEPT + EXPIRED {
             let (run_id, record) = run(number, Some(number as i64 + offset));
-            let status = if number < KEPT { Status::Failed } else { [Status::Completed, Status::TimedOut][number % 2] };
-            let record = Visibility { status: status.into(), close_time_offset: offset, ..record };
+            let status = if number < KEPT {
+                Status::Failed
+            } else {
+                [Status::Completed, Status::TimedOut][number % 2]
+            };
+            let record = Visibility {
+                status: status.into(),
+                close_time_offset: offset,
+                ..record
+            };
             crate::visibility::index::write(7, NAMESPACE, &run_id, None, Some(&record), &mut batch);
         }
-        store.write(&[batch.finish().expect("a batch")]).expect("write succeeds");
+        store
+            .write(&[batch.finish().expect("a batch")])
+            .expect("write succeeds");
         let (mut found, mut after, mut pages) = (Vec::new(), None, 0);
         while pages == 0 || after.is_some() {
-            let swept = sweep(&store, Policy { retentions, archives: false }, 10_000, after, 0);
+            let swept = sweep(
+                &store,
+                Policy {
+                    retentions,
+                    archives: false,
+                },
+                10_000,
+                after,
+                0,
+            );
             found.extend(swept.expired.into_iter().map(|expired| expired.run_id));
             (after, pages) = (swept.next, pages + 1);
         }
         found.sort();
-        assert_eq!(found, Vec::from_iter((KEPT..KEPT + EXPIRED).map(|number| run(number, None).0)));
+        assert_eq!(
+            found,
+            Vec::from_iter((KEPT..KEPT + EXPIRED).map(|number| run(number, None).0))
+        );
         assert_eq!(pages, pages_expected);
     }
 }
@@ -100,7 +138,9 @@ fn runs_that_are_never_purged_do_not_hide_the_others() {
         let slot = if number < PAGE_WEIGHT + 50 { 6 } else { 8 };
         crate::visibility::index::write(slot, NAMESPACE, &run_id, None, Some(&record), &mut batch);
     }
-    store.write(&[batch.finish().expect("a batch")]).expect("write succeeds");
+    store
+        .write(&[batch.finish().expect("a batch")])
+        .expect("write succeeds");
     let (mut found, mut after) = (std::collections::BTreeSet::new(), None);
     for _ in 0..3 {
         let swept = sweep(&store, uniform(1, false), 10_000, after, 0);
@@ -119,11 +159,16 @@ fn runs_that_wait_for_archival_do_not_use_up_the_sweep() {
         let (run_id, record) = run(number, Some(100 + number as i64));
         // Slot 7 has one due run, followed by three archived ones.
         let slot = if number < DUE - 1 { 6 } else { 7 };
-        let head = Head { archive_due: i64::from(number < DUE), ..Head::default() };
+        let head = Head {
+            archive_due: i64::from(number < DUE),
+            ..Head::default()
+        };
         batch.put_row(slot, &Key::run(&run_id, RunRow::Head), &head);
         crate::visibility::index::write(slot, NAMESPACE, &run_id, None, Some(&record), &mut batch);
     }
-    store.write(&[batch.finish().expect("a batch")]).expect("write succeeds");
+    store
+        .write(&[batch.finish().expect("a batch")])
+        .expect("write succeeds");
     let swept = sweep(&store, uniform(1, true), 10_000, None, 0);
     assert_eq!((swept.expired.len(), swept.next), (3, None));
 }
@@ -136,13 +181,18 @@ fn store_with(runs: usize, namespaces: usize) -> ModelStore {
         let ((run_id, record), namespace) = (run(number, Some(number as i64)), (number % namespaces).to_string());
         crate::visibility::index::write(7, &namespace, &run_id, None, Some(&record), &mut batch);
     }
-    store.write(&[batch.finish().expect("a batch")]).expect("write succeeds");
+    store
+        .write(&[batch.finish().expect("a batch")])
+        .expect("write succeeds");
     store
 }
 
 #[test]
 fn a_page_visits_a_limited_number_of_namespaces_and_the_next_continues() {
-    let (store, policy) = (store_with(PAGE_VISITS_MAX + 10, PAGE_VISITS_MAX + 10), uniform(1, false));
+    let (store, policy) = (
+        store_with(PAGE_VISITS_MAX + 10, PAGE_VISITS_MAX + 10),
+        uniform(1, false),
+    );
     let first = sweep(&store, policy, 0, None, 0);
     assert!(first.expired.is_empty() && first.next.is_some());
     let second = sweep(&store, policy, 10_000, first.next, 0);
@@ -154,12 +204,25 @@ async fn only_a_sweep_over_many_namespaces_lengthens_the_pause() {
     let mut sweeper = Sweeper::after_failover(Arc::new(DynamicConfig::fixed(Default::default())));
     let (interval, took) = (sweeper.interval(), Duration::from_secs(2));
     let mut pause_after = |next| {
-        sweeper.page_read(Swept { next, ..Swept::default() }, took);
+        sweeper.page_read(
+            Swept {
+                next,
+                ..Swept::default()
+            },
+            took,
+        );
         sweeper.page_purged();
         sweeper.next_at().unwrap() - Instant::now()
     };
     assert_eq!(pause_after(None), interval);
-    assert_eq!(pause_after(Some(Position { slot: 7, namespace_id: NAMESPACE.into(), key: None })), PAGE_PAUSE_MIN);
+    assert_eq!(
+        pause_after(Some(Position {
+            slot: 7,
+            namespace_id: NAMESPACE.into(),
+            key: None
+        })),
+        PAGE_PAUSE_MIN
+    );
     assert_eq!(pause_after(None), took * PAUSE_FACTOR);
 }
 
@@ -169,7 +232,10 @@ async fn a_sweep_pauses_on_a_quiet_shard_and_outpaces_a_busy_one() {
     let mut sweeper = Sweeper::after_failover(Arc::new(DynamicConfig::fixed(Default::default())));
     let mut page = |closed| {
         let found = read_page(&mut sweeper, &store, policy, 10_000).len();
-        sweeper.count_closed(ClosedRuns { count: closed, earliest: None });
+        sweeper.count_closed(ClosedRuns {
+            count: closed,
+            earliest: None,
+        });
         sweeper.page_purged();
         (found, sweeper.take_due(Instant::now()))
     };
@@ -191,10 +257,16 @@ fn read_page(sweeper: &mut Sweeper, store: &dyn Read, policy: Policy, now: UnixN
 fn set_runs(store: &dyn StateStore, (slot, namespace): (Slot, &str), numbers: Range<usize>, exist: bool) {
     let mut batch = BatchBuilder::default();
     for (run_id, record) in numbers.map(|number| run(number, Some(number as i64))) {
-        let (before, now) = if exist { (None, Some(&record)) } else { (Some(&record), None) };
+        let (before, now) = if exist {
+            (None, Some(&record))
+        } else {
+            (Some(&record), None)
+        };
         crate::visibility::index::write(slot, namespace, &run_id, before, now, &mut batch);
     }
-    store.write(&[batch.finish().expect("a batch")]).expect("write succeeds");
+    store
+        .write(&[batch.finish().expect("a batch")])
+        .expect("write succeeds");
 }
 
 #[tokio::test(start_paused = true)]
@@ -211,11 +283,19 @@ async fn a_namespace_with_many_expired_runs_takes_turns_with_the_others() {
         sweeper.page_purged();
         tokio::time::advance(TURN_MIN / 4).await;
     }
-    let waited = found.iter().position(|run| run.entity.namespace_id == "small").expect("it has expired");
+    let waited = found
+        .iter()
+        .position(|run| run.entity.namespace_id == "small")
+        .expect("it has expired");
     assert!(waited <= 5 * PAGE_WEIGHT, "{waited}");
     // Nothing was purged, so a namespace that started over would have been found twice.
     found.retain(|run| run.entity.namespace_id == "large");
-    assert!(found.into_iter().map(|expired| expired.run_id).eq((0..MANY).map(|number| run(number, None).0)));
+    assert!(
+        found
+            .into_iter()
+            .map(|expired| expired.run_id)
+            .eq((0..MANY).map(|number| run(number, None).0))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -234,10 +314,16 @@ async fn a_sweep_skips_the_tombstones_of_earlier_purges_but_no_run() {
         let found = read_page(sweeper, &store, policy, PURGED as i64).len();
         (found, store.activity().unwrap().read_rows - before)
     };
-    let (first, second) = (sweep(&mut sweeper, uniform(1, false)), sweep(&mut sweeper, uniform(1, false)));
+    let (first, second) = (
+        sweep(&mut sweeper, uniform(1, false)),
+        sweep(&mut sweeper, uniform(1, false)),
+    );
     assert!(first.1 > PURGED as u64 && second.1 < 100, "{first:?}, {second:?}");
 
-    assert!(sweep(&mut sweeper, uniform(PURGED as i64, false)).1 < PURGED as u64 / 4, "with a longer retention");
+    assert!(
+        sweep(&mut sweeper, uniform(PURGED as i64, false)).1 < PURGED as u64 / 4,
+        "with a longer retention"
+    );
     sweep(&mut sweeper, uniform(1, false));
 
     // An import of a run that closed long ago.
@@ -258,9 +344,18 @@ fn a_sweep_reads_no_more_from_a_store_with_ten_times_the_runs() {
         store.flush().unwrap();
         let (skipped, before) = (Skipped::default(), store.activity().unwrap());
         let page = Page::new(&store, &(6..9), 21, 0, &skipped).unwrap();
-        assert_eq!(page.read(6..9, &|_| Some(uniform(1, false)), None).unwrap().expired.len(), 20);
+        assert_eq!(
+            page.read(6..9, &|_| Some(uniform(1, false)), None)
+                .unwrap()
+                .expired
+                .len(),
+            20
+        );
         let after = store.activity().unwrap();
         [after.read_rows - before.read_rows, after.read_bytes - before.read_bytes]
     });
-    assert!(large[0] < 2 * small[0] && large[1] < 2 * small[1], "{small:?} rows and bytes became {large:?}");
+    assert!(
+        large[0] < 2 * small[0] && large[1] < 2 * small[1],
+        "{small:?} rows and bytes became {large:?}"
+    );
 }

@@ -50,9 +50,17 @@ impl Counts {
 
     pub fn add_record(&mut self, filter: &Filter, run: &Visibility) {
         self.add(Some(run.status()), 1);
-        let fields = run.search_attributes.as_ref().map(|attributes| &attributes.indexed_fields);
-        let reasons = fields.and_then(|fields| fields.get(STUCK)).filter(|_| filter.group_by == Some(GroupBy::Stuck));
-        for reason in reasons.map(|reasons| decode_payload(reasons, Kind::KeywordList)).unwrap_or_default() {
+        let fields = run
+            .search_attributes
+            .as_ref()
+            .map(|attributes| &attributes.indexed_fields);
+        let reasons = fields
+            .and_then(|fields| fields.get(STUCK))
+            .filter(|_| filter.group_by == Some(GroupBy::Stuck));
+        for reason in reasons
+            .map(|reasons| decode_payload(reasons, Kind::KeywordList))
+            .unwrap_or_default()
+        {
             if let Value::Text(reason) = reason {
                 add_to_group(&mut self.page, &reason, 1);
             }
@@ -67,18 +75,33 @@ impl Counts {
         filter: &Filter,
     ) -> Result<(), SearchError> {
         meter.spend(SEEK_COST)?;
-        visit(cursor, &keys::run_counts(slot, namespace_id), Direction::Forward, &mut |key, value| {
-            meter.spend(RECORD_COST / 4)?;
-            if let (Ok((_, Key::RunCount { division, status, workflow_type, .. })), Ok(runs)) =
-                (Key::parse(key), value.try_into())
-            {
-                let (runs, run) = (i64::from_le_bytes(runs), counted(division, status, workflow_type));
-                if runs != 0 && filter.matches(&run) {
-                    self.add(Some(run.status()), runs);
+        visit(
+            cursor,
+            &keys::run_counts(slot, namespace_id),
+            Direction::Forward,
+            &mut |key, value| {
+                meter.spend(RECORD_COST / 4)?;
+                if let (
+                    Ok((
+                        _,
+                        Key::RunCount {
+                            division,
+                            status,
+                            workflow_type,
+                            ..
+                        },
+                    )),
+                    Ok(runs),
+                ) = (Key::parse(key), value.try_into())
+                {
+                    let (runs, run) = (i64::from_le_bytes(runs), counted(division, status, workflow_type));
+                    if runs != 0 && filter.matches(&run) {
+                        self.add(Some(run.status()), runs);
+                    }
                 }
-            }
-            Ok(ControlFlow::Continue(()))
-        })
+                Ok(ControlFlow::Continue(()))
+            },
+        )
     }
 
     /// Counts a slot's stuck workflows by reason. Internal workflows are never stuck.
@@ -96,7 +119,14 @@ impl Counts {
             &mut |key, mark| {
                 meter.spend(1)?;
                 if mark.is_empty()
-                    && let Ok((_, Key::Index { value: IndexValue::Keyword { value }, run, .. })) = Key::parse(key)
+                    && let Ok((
+                        _,
+                        Key::Index {
+                            value: IndexValue::Keyword { value },
+                            run,
+                            ..
+                        },
+                    )) = Key::parse(key)
                 {
                     self.page.count += i64::from(runs.insert(run.into_owned()));
                     add_to_group(&mut self.page, &value, 1);
@@ -120,13 +150,20 @@ impl Counts {
 fn counted(division: Option<Text<'_>>, status: u8, workflow_type: Text<'_>) -> Visibility {
     let attribute = |division: Text<'_>| {
         let data = serde_json::Value::from(&*division).to_string();
-        (NAMESPACE_DIVISION.to_owned(), Payload { data: data.into(), ..Payload::default() })
+        (
+            NAMESPACE_DIVISION.to_owned(),
+            Payload {
+                data: data.into(),
+                ..Payload::default()
+            },
+        )
     };
     Visibility {
         workflow_type: workflow_type.into_owned(),
         status: status.into(),
-        search_attributes: division
-            .map(|division| SearchAttributes { indexed_fields: [attribute(division)].into_iter().collect() }),
+        search_attributes: division.map(|division| SearchAttributes {
+            indexed_fields: [attribute(division)].into_iter().collect(),
+        }),
         ..Visibility::default()
     }
 }

@@ -80,7 +80,11 @@ enum Runs {
 
 impl<'a> KeyFilter<'a> {
     pub fn new(filter: &'a Filter, index_version: u32) -> Self {
-        let mut tests = Tests { all: Vec::new(), statuses: Vec::new(), index_version };
+        let mut tests = Tests {
+            all: Vec::new(),
+            statuses: Vec::new(),
+            index_version,
+        };
         for status in CLOSED_STATUSES.into_iter().chain([Status::Paused]) {
             let is_indexed = status != Status::Paused || index_version >= 1;
             let probes = is_indexed.then(|| vec![Probe::Is(Value::Status(status))]);
@@ -88,8 +92,17 @@ impl<'a> KeyFilter<'a> {
             let test = (status != Status::Completed).then(&mut add);
             tests.statuses.push((status, query::status_name(status), test));
         }
-        let root = filter.condition.as_ref().map_or(Node::And(Vec::new()), |condition| tests.compile(condition));
-        Self { root, tests, skips_marked: filter.excludes_divisions(), undecided_cost: 0, tried_at: 0 }
+        let root = filter
+            .condition
+            .as_ref()
+            .map_or(Node::And(Vec::new()), |condition| tests.compile(condition));
+        Self {
+            root,
+            tests,
+            skips_marked: filter.excludes_divisions(),
+            undecided_cost: 0,
+            tried_at: 0,
+        }
     }
 
     /// Forgets the runs of the previous slot.
@@ -100,7 +113,11 @@ impl<'a> KeyFilter<'a> {
 
     /// Returns whether the run of an index row matches, or `None` if that is not known yet. `mark` is the row's value.
     pub fn matches(&mut self, row: &Key<'_>, mark: &[u8]) -> Option<bool> {
-        if self.skips_marked && !mark.is_empty() { Some(false) } else { self.tests.decide(&self.root, row) }
+        if self.skips_marked && !mark.is_empty() {
+            Some(false)
+        } else {
+            self.tests.decide(&self.root, row)
+        }
     }
 
     /// Returns the status of the run of an index row, if that is known.
@@ -121,7 +138,12 @@ impl<'a> KeyFilter<'a> {
             return Ok(());
         }
         self.tried_at = self.undecided_cost;
-        let mut wanted: Vec<_> = self.tests.all.iter_mut().filter(|test| matches!(test.runs, Runs::Wanted)).collect();
+        let mut wanted: Vec<_> = self
+            .tests
+            .all
+            .iter_mut()
+            .filter(|test| matches!(test.runs, Runs::Wanted))
+            .collect();
         let mut left = self.undecided_cost / 2;
         while let Some(test) = wanted.pop() {
             let (began, share) = (meter.cost, left / (wanted.len() as u64 + 1));
@@ -164,14 +186,33 @@ impl<'a> Tests<'a> {
     }
 
     fn add(&mut self, name: &'a str, kind: Kind, check: &'a Check, probes: Option<Vec<Probe>>) -> usize {
-        let access = |probe| Access::Index { name: name.to_owned(), probe };
+        let access = |probe| Access::Index {
+            name: name.to_owned(),
+            probe,
+        };
         let plan = probes.map(|probes| probes.into_iter().map(access).collect());
-        self.all.push(Test { attribute: index::attribute(name), kind, check, plan, last: None, runs: Runs::Unread });
+        self.all.push(Test {
+            attribute: index::attribute(name),
+            kind,
+            check,
+            plan,
+            last: None,
+            runs: Runs::Unread,
+        });
         self.all.len() - 1
     }
 
     fn decide(&mut self, node: &Node<'_>, row: &Key<'_>) -> Option<bool> {
-        let Key::Index { attribute, close, start, run, .. } = row else { return None };
+        let Key::Index {
+            attribute,
+            close,
+            start,
+            run,
+            ..
+        } = row
+        else {
+            return None;
+        };
         // These rows are of closed runs, but lack the close time.
         let has_close = *attribute != Attribute::StatusByStart;
         let is_open = has_close && *close == OPEN;
@@ -196,15 +237,32 @@ impl<'a> Tests<'a> {
     }
 
     fn status(&mut self, row: &Key<'_>) -> Option<Status> {
-        let Key::Index { attribute, value, close, run, .. } = row else { return None };
+        let Key::Index {
+            attribute,
+            value,
+            close,
+            run,
+            ..
+        } = row
+        else {
+            return None;
+        };
         if let (Attribute::ExecutionStatus | Attribute::StatusByStart, IndexValue::Keyword { value }) =
             (attribute, value)
         {
-            return self.statuses.iter().find(|(_, name, _)| name == value).map(|(status, ..)| *status);
+            return self
+                .statuses
+                .iter()
+                .find(|(_, name, _)| name == value)
+                .map(|(status, ..)| *status);
         }
         let is_open = *close == OPEN;
         let mut usual = Some(if is_open { Status::Running } else { Status::Completed });
-        for (status, _, test) in self.statuses.iter().filter(|(status, ..)| (*status == Status::Paused) == is_open) {
+        for (status, _, test) in self
+            .statuses
+            .iter()
+            .filter(|(status, ..)| (*status == Status::Paused) == is_open)
+        {
             match test.and_then(|at| self.all.get_mut(at)).map(|test| test.contains(run)) {
                 Some(Some(true)) => return Some(*status),
                 Some(None) => usual = None,
@@ -217,7 +275,12 @@ impl<'a> Tests<'a> {
 
 impl Test<'_> {
     fn decide(&mut self, row: &Key<'_>) -> Option<bool> {
-        let Key::Index { attribute, value, run, .. } = row else { return None };
+        let Key::Index {
+            attribute, value, run, ..
+        } = row
+        else {
+            return None;
+        };
         if *attribute == self.attribute {
             match self.passes(value) {
                 Some(true) => return Some(true),
@@ -255,7 +318,11 @@ impl Test<'_> {
 
     fn contains(&mut self, run: &Id<'_>) -> Option<bool> {
         let Runs::Read(runs) = &self.runs else {
-            self.runs = if self.plan.is_some() { Runs::Wanted } else { Runs::Unread };
+            self.runs = if self.plan.is_some() {
+                Runs::Wanted
+            } else {
+                Runs::Unread
+            };
             return None;
         };
         match runs.get(runs.partition_point(|(other, _)| other < run)) {
@@ -272,7 +339,12 @@ impl Test<'_> {
         budget: u64,
         skips_marked: bool,
     ) -> Result<(), SearchError> {
-        let all: Vec<_> = self.plan.iter().flatten().flat_map(|access| ranges.of(slot, access)).collect();
+        let all: Vec<_> = self
+            .plan
+            .iter()
+            .flatten()
+            .flat_map(|access| ranges.of(slot, access))
+            .collect();
         let (mut runs, end) = (Vec::new(), meter.cost + budget);
         if all.len() as u64 * SEEK_COST > budget {
             return Ok(());
@@ -287,7 +359,11 @@ impl Test<'_> {
                 {
                     runs.push((run.into_owned(), passes.is_none()));
                 }
-                Ok(if meter.cost > end { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+                Ok(if meter.cost > end {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                })
             })?;
             if meter.cost > end {
                 return Ok(());

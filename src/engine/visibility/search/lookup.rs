@@ -46,7 +46,10 @@ struct Span {
 impl Lookup {
     /// Sorts the key ranges of `plan`, and groups a long list of workflow ids by slot. A short plan is left as it is.
     pub(super) fn new(ranges: &Ranges<'_>, namespace_id: &str, plan: &[Access]) -> Self {
-        let mut lookup = Self { ranges: Vec::new(), ids: BTreeMap::new() };
+        let mut lookup = Self {
+            ranges: Vec::new(),
+            ids: BTreeMap::new(),
+        };
         if plan.len() <= SHORT_PLAN {
             return lookup;
         }
@@ -58,7 +61,12 @@ impl Lookup {
             }
             for rows in ranges.of(0, access) {
                 let (start, end) = (without_slot(&rows.range.start), without_slot(&rows.range.end));
-                lookup.ranges.push(Span { start, end, farthest: 0, access: at });
+                lookup.ranges.push(Span {
+                    start,
+                    end,
+                    farthest: 0,
+                    access: at,
+                });
             }
         }
         lookup.ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
@@ -98,7 +106,13 @@ impl Lookup {
             // contains it or is empty.
             let (started, later) = rest.split_at(rest.partition_point(|span| span.start <= found).max(1));
             let empty = started.partition_point(|span| self.reach(span) <= found.as_slice());
-            present.extend(started.iter().skip(empty).filter(|span| span.end > found).map(|span| span.access));
+            present.extend(
+                started
+                    .iter()
+                    .skip(empty)
+                    .filter(|span| span.end > found)
+                    .map(|span| span.access),
+            );
             rest = later;
         }
         present.sort_unstable();
@@ -108,13 +122,18 @@ impl Lookup {
 
     /// Returns the greatest end among this range and the earlier ones.
     fn reach(&self, span: &Span) -> &[u8] {
-        self.ranges.get(span.farthest).map_or(&[], |farthest| farthest.end.as_slice())
+        self.ranges
+            .get(span.farthest)
+            .map_or(&[], |farthest| farthest.end.as_slice())
     }
 }
 
 fn workflow_id(access: &Access) -> Option<&str> {
     match access {
-        Access::Index { name, probe: Probe::Is(Value::Text(id)) } if name == "WorkflowId" => Some(id),
+        Access::Index {
+            name,
+            probe: Probe::Is(Value::Text(id)),
+        } if name == "WorkflowId" => Some(id),
         _ => None,
     }
 }

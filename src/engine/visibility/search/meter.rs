@@ -50,7 +50,12 @@ impl Limit {
 
 impl<'a> Meter<'a> {
     pub fn new(slice: &'a Slice) -> Self {
-        Self { slice, cost: 0, budget_end: u64::MAX, check_at: COST_PER_CHECK }
+        Self {
+            slice,
+            cost: 0,
+            budget_end: u64::MAX,
+            check_at: COST_PER_CHECK,
+        }
     }
 
     pub fn spend(&mut self, cost: u64) -> Result<(), SearchError> {

@@ -26,7 +26,10 @@ pub fn rows_in_page<T>(rows: &[T], bytes: impl Fn(&T) -> usize) -> usize {
 /// Returns the bytes that a row counts towards the page limit. This is its encoded length, or more if the record has
 /// so many elements that it is much larger when decoded.
 pub fn page_bytes(sort_key: &[u8], record: &[u8]) -> usize {
-    sort_key.len() + record.len().max(weigh_encoded::<Visibility>(record) / PAGE_MEMORY_FACTOR)
+    sort_key.len()
+        + record
+            .len()
+            .max(weigh_encoded::<Visibility>(record) / PAGE_MEMORY_FACTOR)
 }
 
 /// The best rows that a search has found so far.
@@ -50,7 +53,10 @@ enum End {
 
 impl Page {
     pub fn new(rows_max: u32) -> Self {
-        Self { rows_max: usize::try_from(rows_max).unwrap_or(usize::MAX), ..Self::default() }
+        Self {
+            rows_max: usize::try_from(rows_max).unwrap_or(usize::MAX),
+            ..Self::default()
+        }
     }
 
     /// Returns whether the page has a last possible sort key.
@@ -81,7 +87,9 @@ impl Page {
             if !is_too_long && (self.bytes <= PAGE_BYTES_MAX || self.rows.len() == 1) {
                 return;
             }
-            let Some((key, (_, bytes))) = self.rows.pop_last() else { return };
+            let Some((key, (_, bytes))) = self.rows.pop_last() else {
+                return;
+            };
             self.bytes -= bytes;
             if !is_too_long {
                 self.end = Some((key, End::Bytes));
@@ -94,7 +102,12 @@ impl Page {
         // No run has this key, so the next page cannot mistake it for that of a run which it has already returned.
         last.push(0);
         if !self.excludes(&last) {
-            self.bytes -= self.rows.split_off(&last).values().map(|(_, bytes)| bytes).sum::<usize>();
+            self.bytes -= self
+                .rows
+                .split_off(&last)
+                .values()
+                .map(|(_, bytes)| bytes)
+                .sum::<usize>();
             self.end = Some((last, End::Horizon));
         }
     }
@@ -109,12 +122,22 @@ impl Page {
             Some((key, End::Horizon)) if self.rows.len() < self.rows_max => (false, key.into()),
             Some((_, End::Horizon)) | None => (false, Bytes::new()),
         };
-        let row = |(key, run)| list_page::Row { sort_key: Bytes::from(key), visibility: Some(run) };
-        ListPage { rows: self.into_rows().map(row).collect(), is_truncated, horizon, ..ListPage::default() }
+        let row = |(key, run)| list_page::Row {
+            sort_key: Bytes::from(key),
+            visibility: Some(run),
+        };
+        ListPage {
+            rows: self.into_rows().map(row).collect(),
+            is_truncated,
+            horizon,
+            ..ListPage::default()
+        }
     }
 
     fn bound(&self) -> Option<&[u8]> {
         let last = self.rows.last_key_value().filter(|_| self.rows.len() >= self.rows_max);
-        last.map(|(key, _)| key).or(self.end.as_ref().map(|(key, _)| key)).map(Vec::as_slice)
+        last.map(|(key, _)| key)
+            .or(self.end.as_ref().map(|(key, _)| key))
+            .map(Vec::as_slice)
     }
 }

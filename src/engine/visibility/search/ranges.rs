@@ -99,7 +99,11 @@ impl Walk {
 
 impl Rows {
     fn unsorted(range: KeyRange) -> Self {
-        Self { range, walk: Walk::Unsorted, lead: Lead::Unknown }
+        Self {
+            range,
+            walk: Walk::Unsorted,
+            lead: Lead::Unknown,
+        }
     }
 }
 
@@ -117,10 +121,17 @@ impl<'a> Ranges<'a> {
 
     /// Returns the ranges that `access` must scan in a slot for the current page. None is empty.
     pub fn of(&self, slot: Slot, access: &Access) -> Vec<Rows> {
-        let all = Indexed { slot, attribute: &Attribute::All, value: &IndexValue::Absent };
+        let all = Indexed {
+            slot,
+            attribute: &Attribute::All,
+            value: &IndexValue::Absent,
+        };
         let mut ranges = match access {
             Access::Run(run_id) => {
-                let key = Key::Visibility { namespace: Id::new(self.namespace_id), run: Id::new(run_id) };
+                let key = Key::Visibility {
+                    namespace: Id::new(self.namespace_id),
+                    run: Id::new(run_id),
+                };
                 vec![Rows::unsorted(KeyRange::one(key.encode(slot)))]
             }
             Access::Runs => self.of_records(slot),
@@ -131,9 +142,10 @@ impl<'a> Ranges<'a> {
             }
             Access::Closed(closed) => self.of_value(&all, self.lead_of_value(None), None, Some(*closed)),
             Access::Started(Some(status), started) => self.of_status_by_start(slot, *status, *started),
-            Access::Index { name, probe } if name == WAITING_FOR => {
-                waiting::task_rows(slot, self.namespace_id, probe).map(Rows::unsorted).into_iter().collect()
-            }
+            Access::Index { name, probe } if name == WAITING_FOR => waiting::task_rows(slot, self.namespace_id, probe)
+                .map(Rows::unsorted)
+                .into_iter()
+                .collect(),
             Access::Index { name, probe } => self.of_probe(slot, &index::attribute(name), probe),
         };
         ranges.retain(|rows| !rows.range.is_empty());
@@ -143,11 +155,28 @@ impl<'a> Ranges<'a> {
     /// Returns the first key of the value that the index row `last` has, that value's lead, and those of its rows that
     /// earlier pages have not returned.
     pub fn of_last_value(&self, last: &[u8]) -> Option<(Bytes, Vec<u8>, Rows)> {
-        let Ok((slot, Key::Index { attribute, value, .. })) = Key::parse(last) else { return None };
-        let (all, lead) = (keys::index_of(slot, self.namespace_id, &attribute, &value), self.key_of(Some(&value)));
+        let Ok((slot, Key::Index { attribute, value, .. })) = Key::parse(last) else {
+            return None;
+        };
+        let (all, lead) = (
+            keys::index_of(slot, self.namespace_id, &attribute, &value),
+            self.key_of(Some(&value)),
+        );
         let first = all.start.clone();
-        let range = if is_exact(&value) { self.rest(&first, &lead, all) } else { all };
-        Some((first, lead, Rows { range, walk: Walk::InOrder, lead: Lead::Value }))
+        let range = if is_exact(&value) {
+            self.rest(&first, &lead, all)
+        } else {
+            all
+        };
+        Some((
+            first,
+            lead,
+            Rows {
+                range,
+                walk: Walk::InOrder,
+                lead: Lead::Value,
+            },
+        ))
     }
 
     /// Returns what a row of `rows` tells about the position of its run.
@@ -159,13 +188,22 @@ impl<'a> Ranges<'a> {
             (Lead::Close, Key::Index { close: OPEN, .. }) => (self.key_of(None), true),
             (Lead::Close, Key::Index { close, .. }) => (time(close.0), true),
             (Lead::Value, Key::Index { value, .. }) => (self.key_of(Some(value)), is_exact(value)),
-            (Lead::RunId, Key::Visibility { run, .. }) => {
-                (self.key_of(Some(&IndexValue::Keyword { value: run.to_string().into() })), true)
-            }
+            (Lead::RunId, Key::Visibility { run, .. }) => (
+                self.key_of(Some(&IndexValue::Keyword {
+                    value: run.to_string().into(),
+                })),
+                true,
+            ),
             _ => (Vec::new(), false),
         };
         let (lead_len, mut is_whole) = (key.len(), false);
-        if let Key::Index { attribute, close, start, run, .. } = row
+        if let Key::Index {
+            attribute,
+            close,
+            start,
+            run,
+            ..
+        } = row
             && is_whole_lead
             && !self.has_further_keys
             && *attribute != Attribute::StatusByStart
@@ -180,7 +218,11 @@ impl<'a> Ranges<'a> {
             (Walk::Unsorted | Walk::ByLatestStart | Walk::ValuesDescending, _) => None,
         };
         let is_on_earlier_page = key.as_slice() <= self.after && (is_whole || !self.after.starts_with(&key));
-        Place { key, is_on_earlier_page, floor }
+        Place {
+            key,
+            is_on_earlier_page,
+            floor,
+        }
     }
 
     fn is_sorted_by(&self, name: &str) -> bool {
@@ -210,24 +252,54 @@ impl<'a> Ranges<'a> {
     /// Returns the ranges of one value, for the open runs that started and the closed runs that closed at these times.
     fn of_value(&self, of: &Indexed<'_>, lead: Lead, open: Option<Times>, closed: Option<Times>) -> Vec<Rows> {
         let (Indexed { slot, attribute, value }, namespace_id) = (*of, self.namespace_id);
-        let open = open.filter(|_| self.bounds.allows(&OPEN_STATUSES)).map(|times| overlap(times, self.bounds.start));
+        let open = open
+            .filter(|_| self.bounds.allows(&OPEN_STATUSES))
+            .map(|times| overlap(times, self.bounds.start));
         let closed = closed.filter(|_| self.bounds.allows(&CLOSED_STATUSES));
         let closed = closed.map(|times| overlap(overlap(times, self.bounds.close), CLOSED));
         let started = |(from, to)| keys::index_started(slot, namespace_id, attribute, value, from, to);
         let ended = |(from, to)| keys::index_closed(slot, namespace_id, attribute, value, from, to);
         let with_lead = |lead: &Lead, range: KeyRange| match lead {
             Lead::Fixed(fixed) => {
-                let range = self.rest(&keys::index_of(slot, namespace_id, attribute, value).start, fixed, range);
-                Rows { range, walk: Walk::InOrder, lead: lead.clone() }
+                let range = self.rest(
+                    &keys::index_of(slot, namespace_id, attribute, value).start,
+                    fixed,
+                    range,
+                );
+                Rows {
+                    range,
+                    walk: Walk::InOrder,
+                    lead: lead.clone(),
+                }
             }
-            _ => Rows { range, walk: Walk::Unsorted, lead: lead.clone() },
+            _ => Rows {
+                range,
+                walk: Walk::Unsorted,
+                lead: lead.clone(),
+            },
         };
-        let walk = if self.is_descending() { Walk::InOrder } else { Walk::ByLead(Direction::Reverse) };
-        let by_time = |range| Rows { range, walk, lead: lead.clone() };
+        let walk = if self.is_descending() {
+            Walk::InOrder
+        } else {
+            Walk::ByLead(Direction::Reverse)
+        };
+        let by_time = |range| Rows {
+            range,
+            walk,
+            lead: lead.clone(),
+        };
         let parts = match (&lead, open, closed) {
             (Lead::Start, ..) => {
-                let walk = if self.is_descending() { Walk::ByLatestStart } else { Walk::Unsorted };
-                let closed = closed.map(|times| Rows { range: ended(times), walk, lead: Lead::Start });
+                let walk = if self.is_descending() {
+                    Walk::ByLatestStart
+                } else {
+                    Walk::Unsorted
+                };
+                let closed = closed.map(|times| Rows {
+                    range: ended(times),
+                    walk,
+                    lead: Lead::Start,
+                });
                 [open.map(|times| by_time(started(self.times_left(times)))), closed]
             }
             (Lead::Close, ..) => {
@@ -235,9 +307,10 @@ impl<'a> Ranges<'a> {
                 [closed.map(|times| by_time(ended(self.times_left(times)))), open]
             }
             // One seek serves both parts, because nothing lies between them.
-            (_, Some(open), Some(closed)) if open.0 == i64::MIN && closed.1 == CLOSED.1 && closed.0 <= closed.1 => {
-                [Some(with_lead(&lead, KeyRange::new(started(open).start, ended(closed).end))), None]
-            }
+            (_, Some(open), Some(closed)) if open.0 == i64::MIN && closed.1 == CLOSED.1 && closed.0 <= closed.1 => [
+                Some(with_lead(&lead, KeyRange::new(started(open).start, ended(closed).end))),
+                None,
+            ],
             _ => [open.map(started), closed.map(ended)].map(|range| Some(with_lead(&lead, range?))),
         };
         parts.into_iter().flatten().collect()
@@ -253,31 +326,59 @@ impl<'a> Ranges<'a> {
         if self.lead_of_value(None) != Lead::Start {
             return vec![Rows::unsorted(range(started))];
         }
-        let walk = Walk::ByLead(if self.is_descending() { Direction::Forward } else { Direction::Reverse });
-        vec![Rows { range: range(self.times_left(started)), walk, lead: Lead::Start }]
+        let walk = Walk::ByLead(if self.is_descending() {
+            Direction::Forward
+        } else {
+            Direction::Reverse
+        });
+        vec![Rows {
+            range: range(self.times_left(started)),
+            walk,
+            lead: Lead::Start,
+        }]
     }
 
     fn of_probe(&self, slot: Slot, attribute: &Attribute<'_>, probe: &Probe) -> Vec<Rows> {
         let namespace_id = self.namespace_id;
         let of = |value: &IndexValue<'_>| keys::index_of(slot, namespace_id, attribute, value);
         let one = |value: &IndexValue<'_>, lead| {
-            self.of_value(&Indexed { slot, attribute, value }, lead, Some(ALL_TIMES), Some(ALL_TIMES))
+            self.of_value(
+                &Indexed { slot, attribute, value },
+                lead,
+                Some(ALL_TIMES),
+                Some(ALL_TIMES),
+            )
         };
         let range = match probe {
             Probe::Is(value) => {
                 let value = index_value(value.clone());
                 return one(&value, self.lead_of_value(Some(&value)));
             }
-            Probe::Word(word) => return one(&IndexValue::Word { value: Text::from(word) }, self.lead_of_value(None)),
+            Probe::Word(word) => {
+                return one(
+                    &IndexValue::Word {
+                        value: Text::from(word),
+                    },
+                    self.lead_of_value(None),
+                );
+            }
             Probe::Several => return one(&IndexValue::Absent, Lead::Unknown),
             Probe::Words { first, last } => {
-                let word = |value: &str| of(&IndexValue::Word { value: Text::from(value) });
+                let word = |value: &str| {
+                    of(&IndexValue::Word {
+                        value: Text::from(value),
+                    })
+                };
                 KeyRange::new(word(first).start, word(&format!("{last}{}", char::MAX)).end)
             }
             Probe::StartsWith(start) => keys::index_starting(slot, namespace_id, attribute, start),
             Probe::Except(values) => {
                 let KeyRange { mut start, end } = keys::index(slot, namespace_id, attribute);
-                let skipped = values.iter().map(|value| of(&IndexValue::Keyword { value: Text::from(value) }));
+                let skipped = values.iter().map(|value| {
+                    of(&IndexValue::Keyword {
+                        value: Text::from(value),
+                    })
+                });
                 let gaps = skipped.chain([KeyRange::new(end.clone(), end)]);
                 let gap = |skipped: KeyRange| KeyRange::new(std::mem::replace(&mut start, skipped.end), skipped.start);
                 return gaps.map(gap).map(|range| self.across_values(range)).collect();
@@ -290,23 +391,39 @@ impl<'a> Ranges<'a> {
                 KeyRange::new(start.clone(), end.max(start))
             }
         };
-        if self.is_in_order { self.by_value(range, of).into_iter().collect() } else { vec![self.across_values(range)] }
+        if self.is_in_order {
+            self.by_value(range, of).into_iter().collect()
+        } else {
+            vec![self.across_values(range)]
+        }
     }
 
     /// Scans a range of values of another attribute than that of the order.
     fn across_values(&self, range: KeyRange) -> Rows {
         match self.lead_of_value(None) {
             // The row's position is known, but says nothing about the next row.
-            lead @ (Lead::Fixed(_) | Lead::Start | Lead::Close) => Rows { range, walk: Walk::Unsorted, lead },
+            lead @ (Lead::Fixed(_) | Lead::Start | Lead::Close) => Rows {
+                range,
+                walk: Walk::Unsorted,
+                lead,
+            },
             Lead::Unknown | Lead::Value | Lead::RunId => Rows::unsorted(range),
         }
     }
 
     /// Scans a range of values in the requested order. `of` returns the rows of a value.
     fn by_value(&self, range: KeyRange, of: impl Fn(&IndexValue<'_>) -> KeyRange) -> Option<Rows> {
-        let walk = if self.is_descending() { Walk::ValuesDescending } else { Walk::InOrder };
+        let walk = if self.is_descending() {
+            Walk::ValuesDescending
+        } else {
+            Walk::InOrder
+        };
         if self.after.is_empty() {
-            return Some(Rows { range, walk, lead: Lead::Value });
+            return Some(Rows {
+                range,
+                walk,
+                lead: Lead::Value,
+            });
         }
         // Runs without a value come last.
         let shown = self.first?.value_in(self.after)?;
@@ -317,7 +434,11 @@ impl<'a> Ranges<'a> {
             value if is_exact(value) => from(self.rest(&all.start, &self.key_of(Some(value)), all.clone()), &range),
             _ => from(all, &range),
         };
-        Some(Rows { range: range.within(&rest), walk, lead: Lead::Value })
+        Some(Rows {
+            range: range.within(&rest),
+            walk,
+            lead: Lead::Value,
+        })
     }
 
     fn of_records(&self, slot: Slot) -> Vec<Rows> {
@@ -325,17 +446,37 @@ impl<'a> Ranges<'a> {
         if !self.is_in_order {
             return vec![Rows::unsorted(all)];
         }
-        let key = |run| Key::Visibility { namespace: Id::new(self.namespace_id), run }.encode(slot);
+        let key = |run| {
+            Key::Visibility {
+                namespace: Id::new(self.namespace_id),
+                run,
+            }
+            .encode(slot)
+        };
         let other = Bytes::from(key(Id::Other("".into())));
         let mut uuids = KeyRange::new(all.start, other.clone());
         if let Some(IndexValue::Keyword { value }) = self.first.and_then(|sort| sort.value_in(self.after))
             && let shown @ Id::Uuid(_) = Id::new(&value)
         {
             let shown = KeyRange::one(key(shown.into_owned()));
-            if self.is_descending() { uuids.end = shown.end } else { uuids.start = shown.start }
+            if self.is_descending() {
+                uuids.end = shown.end
+            } else {
+                uuids.start = shown.start
+            }
         }
-        let walk = Walk::ByLead(if self.is_descending() { Direction::Reverse } else { Direction::Forward });
-        [uuids, KeyRange::new(other, all.end)].map(|range| Rows { range, walk, lead: Lead::RunId }).into()
+        let walk = Walk::ByLead(if self.is_descending() {
+            Direction::Reverse
+        } else {
+            Direction::Forward
+        });
+        [uuids, KeyRange::new(other, all.end)]
+            .map(|range| Rows {
+                range,
+                walk,
+                lead: Lead::RunId,
+            })
+            .into()
     }
 
     /// Trims rows that share `lead` to those that earlier pages have not returned. Their keys continue after `prefix`
@@ -375,9 +516,11 @@ pub(super) fn may_repeat(plan: &[Access]) -> bool {
         let statuses = match access {
             Access::Started(None, _) => bits(&OPEN_STATUSES),
             Access::Closed(_) => bits(&CLOSED_STATUSES),
-            Access::Started(Some(status), _) | Access::Index { probe: Probe::Is(Value::Status(status)), .. } => {
-                bits(&[*status])
-            }
+            Access::Started(Some(status), _)
+            | Access::Index {
+                probe: Probe::Is(Value::Status(status)),
+                ..
+            } => bits(&[*status]),
             Access::Index { name, probe } if name == WAITING_FOR || is_range_of_list(name, probe) => return true,
             Access::Run(_) | Access::Runs | Access::Index { .. } => u16::MAX,
         };
@@ -410,8 +553,14 @@ fn from(first: KeyRange, range: &KeyRange) -> KeyRange {
 fn all_of_kind(slot: Slot, namespace_id: &str, attribute: &Attribute<'_>, kind: Kind) -> KeyRange {
     let (first, last) = match kind {
         Kind::Int => (IndexValue::Int { value: i64::MIN }, IndexValue::Int { value: i64::MAX }),
-        Kind::Datetime => (IndexValue::Datetime { value: i64::MIN }, IndexValue::Datetime { value: i64::MAX }),
-        Kind::Double => (index_value(Value::Double(f64::NEG_INFINITY)), index_value(Value::Double(f64::INFINITY))),
+        Kind::Datetime => (
+            IndexValue::Datetime { value: i64::MIN },
+            IndexValue::Datetime { value: i64::MAX },
+        ),
+        Kind::Double => (
+            index_value(Value::Double(f64::NEG_INFINITY)),
+            index_value(Value::Double(f64::INFINITY)),
+        ),
         Kind::Bool => (IndexValue::Bool { value: false }, IndexValue::Bool { value: true }),
         Kind::Keyword | Kind::KeywordList => return keys::index_starting(slot, namespace_id, attribute, ""),
         Kind::Text | Kind::Unspecified => return keys::index(slot, namespace_id, attribute),

@@ -40,7 +40,11 @@ pub(super) fn scan(
         return Ok(ListPage::default());
     };
     // A position in the middle of a slot adds a filter that is valid only for that slot, so the page must end there.
-    let end = if from.workflow_id.is_empty() { Slot::try_from(scan.end_slot).unwrap_or(Slot::MAX) } else { first + 1 };
+    let end = if from.workflow_id.is_empty() {
+        Slot::try_from(scan.end_slot).unwrap_or(Slot::MAX)
+    } else {
+        first + 1
+    };
     let end = end.clamp(first + 1, slots.end);
     let filter = rest_of_slot(filter, &from);
     let list = VisibilityQuery {
@@ -64,13 +68,21 @@ pub(super) fn scan(
         }
         let found = std::mem::take(&mut search.found.page);
         let is_full = found.is_bounded();
-        let slot_scan = SlotScan { rows, slot, namespace_id: &list.namespace_id, scan };
+        let slot_scan = SlotScan {
+            rows,
+            slot,
+            namespace_id: &list.namespace_id,
+            scan,
+        };
         let last = slot_scan.select(found.into_rows(), &mut page)?;
         if is_full {
             page.next = Some(last);
             break;
         }
-        page.next = Some(ScanPosition { slot: u32::from(slot) + 1, ..ScanPosition::default() });
+        page.next = Some(ScanPosition {
+            slot: u32::from(slot) + 1,
+            ..ScanPosition::default()
+        });
         if page.rows.len() >= page_size || search.meter.is_slice_over() {
             break;
         }
@@ -80,13 +92,27 @@ pub(super) fn scan(
 
 /// Returns the filter in scan order, excluding the workflows before `from`.
 fn rest_of_slot(filter: &Filter, from: &ScanPosition) -> Filter {
-    let attribute = Attribute { name: "WorkflowId".into(), kind: Kind::Keyword };
-    let order_by = vec![Sort { attribute, descending: false }];
-    let filter = Filter { condition: filter.condition.clone(), order_by, ..Filter::default() };
+    let attribute = Attribute {
+        name: "WorkflowId".into(),
+        kind: Kind::Keyword,
+    };
+    let order_by = vec![Sort {
+        attribute,
+        descending: false,
+    }];
+    let filter = Filter {
+        condition: filter.condition.clone(),
+        order_by,
+        ..Filter::default()
+    };
     if from.workflow_id.is_empty() {
         return filter;
     }
-    let order = if from.sort_key.is_empty() { Order::Greater } else { Order::GreaterEqual };
+    let order = if from.sort_key.is_empty() {
+        Order::Greater
+    } else {
+        Order::GreaterEqual
+    };
     filter.and("WorkflowId", Check::Order(order, Value::Text(from.workflow_id.clone())))
 }
 
@@ -104,18 +130,40 @@ impl SlotScan<'_> {
         matches: impl IntoIterator<Item = (Vec<u8>, Visibility)>,
         page: &mut ListPage,
     ) -> Result<ScanPosition, Error> {
-        let mut at = ScanPosition { slot: self.slot.into(), ..ScanPosition::default() };
+        let mut at = ScanPosition {
+            slot: self.slot.into(),
+            ..ScanPosition::default()
+        };
         for (sort_key, run) in matches {
             if at.workflow_id == run.workflow_id && at.sort_key.is_empty() {
                 continue;
             }
             let is_selected = self.had_started(&run)?;
             at.workflow_id.clone_from(&run.workflow_id);
-            at.sort_key = if is_selected && !self.scan.every_run { Bytes::new() } else { sort_key.into() };
+            at.sort_key = if is_selected && !self.scan.every_run {
+                Bytes::new()
+            } else {
+                sort_key.into()
+            };
             if is_selected {
-                let Visibility { workflow_id, run_id, status, start_time, .. } = run;
-                let visibility = Visibility { workflow_id, run_id, status, start_time, ..Visibility::default() };
-                page.rows.push(list_page::Row { sort_key: Bytes::new(), visibility: Some(visibility) });
+                let Visibility {
+                    workflow_id,
+                    run_id,
+                    status,
+                    start_time,
+                    ..
+                } = run;
+                let visibility = Visibility {
+                    workflow_id,
+                    run_id,
+                    status,
+                    start_time,
+                    ..Visibility::default()
+                };
+                page.rows.push(list_page::Row {
+                    sort_key: Bytes::new(),
+                    visibility: Some(visibility),
+                });
             }
         }
         Ok(at)
@@ -127,7 +175,11 @@ impl SlotScan<'_> {
         if in_time(run) {
             return Ok(true);
         }
-        let entity = loader::record(self.rows, self.slot, &audit::entity_id(self.namespace_id, &run.workflow_id))?;
+        let entity = loader::record(
+            self.rows,
+            self.slot,
+            &audit::entity_id(self.namespace_id, &run.workflow_id),
+        )?;
         let Some(first_run_id) = entity.map(|entity| entity.first_run_id).filter(|id| !id.is_empty()) else {
             return Ok(false);
         };

@@ -32,13 +32,19 @@ fn custom() -> BTreeMap<String, i32> {
         ("Flag", Kind::Bool),
         ("At", Kind::Datetime),
     ];
-    kinds.into_iter().map(|(name, kind)| (name.to_owned(), kind.into())).collect()
+    kinds
+        .into_iter()
+        .map(|(name, kind)| (name.to_owned(), kind.into()))
+        .collect()
 }
 
 fn payload(kind: Kind, json: String) -> Payload {
     let metadata = [("encoding", "json/plain".to_owned()), ("type", format!("{kind:?}"))];
     Payload {
-        metadata: metadata.into_iter().map(|(key, value)| (key.to_owned(), Bytes::from(value))).collect(),
+        metadata: metadata
+            .into_iter()
+            .map(|(key, value)| (key.to_owned(), Bytes::from(value)))
+            .collect(),
         data: json.into(),
         ..Payload::default()
     }
@@ -50,8 +56,19 @@ fn attributes() -> impl Strategy<Value = BTreeMap<String, Payload>> {
     let some = |kind: Kind, name: &str, json: Option<String>| json.map(|json| (name.to_owned(), payload(kind, json)));
     (
         text(&["red", "rose", "blue", ""]),
-        proptest::option::of(proptest::collection::vec(proptest::sample::select(vec!["x", "y", "z"]), 0..3)),
-        text(&["Hello there", "hello", "THERE you are", "—", "Héllo_there", "he\u{301}llo", "Ḥello"]),
+        proptest::option::of(proptest::collection::vec(
+            proptest::sample::select(vec!["x", "y", "z"]),
+            0..3,
+        )),
+        text(&[
+            "Hello there",
+            "hello",
+            "THERE you are",
+            "—",
+            "Héllo_there",
+            "he\u{301}llo",
+            "Ḥello",
+        ]),
         proptest::option::of(prop_oneof![
         4 => (-2..5_i64).prop_map(|size| size.to_string()),
         1 => proptest::collection::vec(-2..5_i64, 0..3).prop_map(|sizes| format!("{sizes:?}")),
@@ -75,10 +92,18 @@ fn attributes() -> impl Strategy<Value = BTreeMap<String, Payload>> {
                 some(Kind::Int, "Size", size),
                 some(Kind::Double, "Weight", weight.map(|weight: f64| format!("{weight:?}"))),
                 // As if the attribute had been removed, and added again with another type.
-                some(Kind::Int, "Weight", weight.filter(|weight| *weight == 2.5).map(|_| "2".to_owned())),
+                some(
+                    Kind::Int,
+                    "Weight",
+                    weight.filter(|weight| *weight == 2.5).map(|_| "2".to_owned()),
+                ),
                 some(Kind::Bool, "Flag", flag.map(|flag| flag.to_string())),
                 some(Kind::Datetime, "At", at.map(|at| format!("{at:?}"))),
-                some(Kind::Keyword, NAMESPACE_DIVISION, division.map(|text| format!("{text:?}"))),
+                some(
+                    Kind::Keyword,
+                    NAMESPACE_DIVISION,
+                    division.map(|text| format!("{text:?}")),
+                ),
             ]
             .into_iter()
             .flatten()
@@ -87,35 +112,67 @@ fn attributes() -> impl Strategy<Value = BTreeMap<String, Payload>> {
 }
 
 fn run() -> impl Strategy<Value = Visibility> {
-    let statuses = vec![Status::Running, Status::Completed, Status::Completed, Status::Failed, Status::Paused];
-    let times = (0..20_i64, prop_oneof![3 => Just(0), 1 => 1..9_i64], 0..10_i64, proptest::sample::select(statuses));
+    let statuses = vec![
+        Status::Running,
+        Status::Completed,
+        Status::Completed,
+        Status::Failed,
+        Status::Paused,
+    ];
+    let times = (
+        0..20_i64,
+        prop_oneof![3 => Just(0), 1 => 1..9_i64],
+        0..10_i64,
+        proptest::sample::select(statuses),
+    );
     let numbers = (0..4_u8, 0..3_u8, 0..2_u8, 0..3_i32, 0..4_i64);
-    (numbers, times, proptest::option::of(0..4_u8), attributes(), any::<u128>()).prop_map(
-        |((id, kind, queue, priority_key, length), (start, delay, lasts, status), parent, indexed_fields, run_id)| {
-            let open = matches!(status, Status::Running | Status::Paused);
-            let run_id = uuid::Uuid::from_u128(run_id).to_string();
-            let parent_id = parent.map(|parent| format!("w{parent}")).unwrap_or_default();
-            let parent_run_id = parent.map(|parent| format!("r{parent}")).unwrap_or_default();
-            Visibility {
-                workflow_id: format!("w{id}"),
-                workflow_type: format!("T{kind}"),
-                task_queue: format!("q{queue}"),
-                status: status.into(),
-                start_time: Some(timestamp(start)),
-                execution_time: Some(timestamp(start + delay)),
-                close_time: (!open).then(|| timestamp(start + lasts)),
-                history_length: length,
-                priority_key,
-                root_workflow_id: if parent.is_some() { parent_id.clone() } else { format!("w{id}") },
-                root_run_id: if parent.is_some() { parent_run_id.clone() } else { run_id.clone() },
-                parent_workflow_id: parent_id,
-                parent_run_id,
-                run_id,
-                search_attributes: Some(SearchAttributes { indexed_fields }),
-                ..Visibility::default()
-            }
-        },
+    (
+        numbers,
+        times,
+        proptest::option::of(0..4_u8),
+        attributes(),
+        any::<u128>(),
     )
+        .prop_map(
+            |(
+                (id, kind, queue, priority_key, length),
+                (start, delay, lasts, status),
+                parent,
+                indexed_fields,
+                run_id,
+            )| {
+                let open = matches!(status, Status::Running | Status::Paused);
+                let run_id = uuid::Uuid::from_u128(run_id).to_string();
+                let parent_id = parent.map(|parent| format!("w{parent}")).unwrap_or_default();
+                let parent_run_id = parent.map(|parent| format!("r{parent}")).unwrap_or_default();
+                Visibility {
+                    workflow_id: format!("w{id}"),
+                    workflow_type: format!("T{kind}"),
+                    task_queue: format!("q{queue}"),
+                    status: status.into(),
+                    start_time: Some(timestamp(start)),
+                    execution_time: Some(timestamp(start + delay)),
+                    close_time: (!open).then(|| timestamp(start + lasts)),
+                    history_length: length,
+                    priority_key,
+                    root_workflow_id: if parent.is_some() {
+                        parent_id.clone()
+                    } else {
+                        format!("w{id}")
+                    },
+                    root_run_id: if parent.is_some() {
+                        parent_run_id.clone()
+                    } else {
+                        run_id.clone()
+                    },
+                    parent_workflow_id: parent_id,
+                    parent_run_id,
+                    run_id,
+                    search_attributes: Some(SearchAttributes { indexed_fields }),
+                    ..Visibility::default()
+                }
+            },
+        )
 }
 
 const PREDICATES: &[&str] = &[
@@ -238,8 +295,15 @@ fn query() -> impl Strategy<Value = String> {
 
 /// Returns a slice that ends after the first slot at which it has cost `cost`.
 fn slice(cost: u64) -> Slice {
-    let soft = Limit { cost, until: Instant::now() + Duration::from_secs(3_600) };
-    Slice { soft, hard: None, is_canceled: Default::default() }
+    let soft = Limit {
+        cost,
+        until: Instant::now() + Duration::from_secs(3_600),
+    };
+    Slice {
+        soft,
+        hard: None,
+        is_canceled: Default::default(),
+    }
 }
 
 /// Searches with one slice for each slot.
@@ -259,7 +323,12 @@ fn list_all(store: &dyn StateStore, filter: &Filter, mut list: VisibilityQuery, 
         assert!(page.rows.len() <= list.page_size as usize);
         let last = page.rows.last().filter(|_| page.rows.len() == list.page_size as usize);
         let next = last.map_or(page.horizon, |last| last.sort_key.clone());
-        found.extend(page.rows.into_iter().filter_map(|row| row.visibility).map(|run| run.run_id));
+        found.extend(
+            page.rows
+                .into_iter()
+                .filter_map(|row| row.visibility)
+                .map(|run| run.run_id),
+        );
         if next.is_empty() {
             return found;
         }
@@ -269,7 +338,9 @@ fn list_all(store: &dyn StateStore, filter: &Filter, mut list: VisibilityQuery, 
 }
 
 fn run_plan(store: &dyn StateStore, filter: &Filter, list: &VisibilityQuery, plan: Option<&Plan>) -> ListPage {
-    let Some(plan) = plan else { return run_search(store, filter, list) };
+    let Some(plan) = plan else {
+        return run_search(store, filter, list);
+    };
     let (view, slice) = (store.view(), slice(u64::MAX));
     let mut search = ShardSearch::new(filter.clone(), list.clone(), SLOTS);
     search.plan = Some(Search::new(&*view, filter, list, None, &mut Meter::new(&slice)).prepare(plan.clone()));
@@ -291,7 +362,9 @@ fn unbuild(store: &RocksStore, runs: &[Visibility]) {
             batch.single_delete(&row.encode(SLOTS.start + Slot::try_from(at).expect("few") % 4));
         }
     }
-    store.write(&[batch.finish().expect("a small batch")]).expect("write succeeds");
+    store
+        .write(&[batch.finish().expect("a small batch")])
+        .expect("write succeeds");
 }
 
 fn fill(runs: &[Visibility]) -> RocksStore {
@@ -300,7 +373,11 @@ fn fill(runs: &[Visibility]) -> RocksStore {
     for (at, run) in runs.iter().enumerate() {
         let slot = SLOTS.start + Slot::try_from(at).expect("few") % 4;
         // Write the run as open first and then in its final state, as the shard does.
-        let open = Visibility { status: Status::Running.into(), close_time: None, ..run.clone() };
+        let open = Visibility {
+            status: Status::Running.into(),
+            close_time: None,
+            ..run.clone()
+        };
         index::write(slot, NAMESPACE, &run.run_id, None, Some(&open), &mut batch);
         index::write(slot, NAMESPACE, &run.run_id, Some(&open), Some(run), &mut batch);
         // Add and delete another run, which must leave no trace.
@@ -308,13 +385,23 @@ fn fill(runs: &[Visibility]) -> RocksStore {
         index::write(slot, NAMESPACE, &gone, None, Some(run), &mut batch);
         index::write(slot, NAMESPACE, &gone, Some(run), None, &mut batch);
     }
-    store.write(&[batch.finish().expect("a small batch")]).expect("write succeeds");
+    store
+        .write(&[batch.finish().expect("a small batch")])
+        .expect("write succeeds");
     store
 }
 
 fn list(filter: &Filter, page_size: u32, after: Bytes, count_only: bool) -> VisibilityQuery {
     let (namespace_id, query, index_version) = (NAMESPACE.to_owned(), filter.to_string(), INDEX_VERSION);
-    VisibilityQuery { namespace_id, query, page_size, after, count_only, index_version, ..VisibilityQuery::default() }
+    VisibilityQuery {
+        namespace_id,
+        query,
+        page_size,
+        after,
+        count_only,
+        index_version,
+        ..VisibilityQuery::default()
+    }
 }
 
 fn sort_key(filter: &Filter, run: &Visibility) -> Vec<u8> {
@@ -400,22 +487,50 @@ proptest! {
 #[test]
 fn a_scan_skips_nothing_when_records_are_too_large_for_one_page() {
     let run = |at: u8| {
-        let fields = [("m".to_owned(), Payload { data: vec![0; 800 << 10].into(), ..Payload::default() })].into();
+        let fields = [(
+            "m".to_owned(),
+            Payload {
+                data: vec![0; 800 << 10].into(),
+                ..Payload::default()
+            },
+        )]
+        .into();
         let memo = Some(bristlecone_proto::temporal::api::common::v1::Memo { fields });
         let run_id = uuid::Uuid::from_u128(at.into()).to_string();
-        Visibility { workflow_id: format!("w{at}"), run_id, memo, ..Visibility::default() }
+        Visibility {
+            workflow_id: format!("w{at}"),
+            run_id,
+            memo,
+            ..Visibility::default()
+        }
     };
     let store = RocksStore::in_memory(RocksOptions::small()).expect("in memory");
     for run in (0..7).map(run) {
         let mut batch = BatchBuilder::new();
         index::write(SLOTS.start, NAMESPACE, &run.run_id, None, Some(&run), &mut batch);
-        store.write(&[batch.finish().expect("one record")]).expect("write succeeds");
+        store
+            .write(&[batch.finish().expect("one record")])
+            .expect("write succeeds");
     }
     let (filter, mut found) = (Filter::default(), 0);
-    let mut from = ScanPosition { slot: SLOTS.start.into(), ..ScanPosition::default() };
+    let mut from = ScanPosition {
+        slot: SLOTS.start.into(),
+        ..ScanPosition::default()
+    };
     while from.slot < SLOTS.end.into() {
-        let scan = Some(Scan { from: Some(from), end_slot: SLOTS.end.into(), ..Scan::default() });
-        let page = run_search(&store, &filter, &VisibilityQuery { scan, ..list(&filter, 50, Bytes::new(), false) });
+        let scan = Some(Scan {
+            from: Some(from),
+            end_slot: SLOTS.end.into(),
+            ..Scan::default()
+        });
+        let page = run_search(
+            &store,
+            &filter,
+            &VisibilityQuery {
+                scan,
+                ..list(&filter, 50, Bytes::new(), false)
+            },
+        );
         found += page.rows.len();
         from = page.next.expect("the shard owns the slot");
     }
@@ -427,19 +542,42 @@ fn a_long_value_list_costs_in_proportion_to_stored_rows() {
     const RUNS: u32 = 200;
     let store = RocksStore::in_memory(RocksOptions::small()).expect("in memory");
     let mut batch = BatchBuilder::new();
-    let (workflow_id, run_id) = (|at: u32| format!("w{at}"), |at: u32| uuid::Uuid::from_u128(at.into()).to_string());
+    let (workflow_id, run_id) = (
+        |at: u32| format!("w{at}"),
+        |at: u32| uuid::Uuid::from_u128(at.into()).to_string(),
+    );
     for at in (0..RUNS).map(|at| at * 7) {
         let indexed_fields = [("Size".to_owned(), payload(Kind::Int, at.to_string()))].into();
         let search_attributes = Some(SearchAttributes { indexed_fields });
-        let run =
-            Visibility { workflow_id: workflow_id(at), run_id: run_id(at), search_attributes, ..Visibility::default() };
-        index::write(keys::slot_of(NAMESPACE, &run.workflow_id), NAMESPACE, &run.run_id, None, Some(&run), &mut batch);
+        let run = Visibility {
+            workflow_id: workflow_id(at),
+            run_id: run_id(at),
+            search_attributes,
+            ..Visibility::default()
+        };
+        index::write(
+            keys::slot_of(NAMESPACE, &run.workflow_id),
+            NAMESPACE,
+            &run.run_id,
+            None,
+            Some(&run),
+            &mut batch,
+        );
     }
-    store.write(&[batch.finish().expect("a small batch")]).expect("write succeeds");
+    store
+        .write(&[batch.finish().expect("a small batch")])
+        .expect("write succeeds");
     let even = |value: &dyn Fn(u32) -> String| {
-        (0..8_000).map(|at| format!("'{}'", value(2 * at))).collect::<Vec<_>>().join(",")
+        (0..8_000)
+            .map(|at| format!("'{}'", value(2 * at)))
+            .collect::<Vec<_>>()
+            .join(",")
     };
-    let lists = [("WorkflowId", even(&workflow_id)), ("RunId", even(&run_id)), ("Size", even(&|at| at.to_string()))];
+    let lists = [
+        ("WorkflowId", even(&workflow_id)),
+        ("RunId", even(&run_id)),
+        ("Size", even(&|at| at.to_string())),
+    ];
     for (name, values) in lists {
         let filter = Filter::parse(&format!("{name} IN ({values})"), &custom()).expect("a valid query");
         let (rows, count, slice) = (store.view(), list(&filter, 0, Bytes::new(), true), slice(u64::MAX));
@@ -465,11 +603,21 @@ fn sorts_by_attribute_with_missing_values_last() {
         }),
         ..Visibility::default()
     };
-    let store = fill(&[run(1, Some(5)), run(2, None), run(3, Some(-7)), run(4, Some(12)), run(5, None)]);
+    let store = fill(&[
+        run(1, Some(5)),
+        run(2, None),
+        run(3, Some(-7)),
+        run(4, Some(12)),
+        run(5, None),
+    ]);
     let ids = |order: &str| {
         let filter = Filter::parse(order, &custom()).expect("a valid query");
         let page = run_search(&store, &filter, &list(&filter, 10, Bytes::new(), false));
-        page.rows.into_iter().filter_map(|row| row.visibility).map(|run| run.workflow_id).collect::<Vec<_>>()
+        page.rows
+            .into_iter()
+            .filter_map(|row| row.visibility)
+            .map(|run| run.workflow_id)
+            .collect::<Vec<_>>()
     };
     assert_eq!(ids("ORDER BY Size"), ["w3", "w1", "w4", "w5", "w2"]);
     assert_eq!(ids("ORDER BY Size DESC"), ["w4", "w1", "w3", "w5", "w2"]);
@@ -482,7 +630,10 @@ fn large_rows_end_a_page_early_and_none_is_lost() {
     use bristlecone_proto::temporal::api::common::v1::Memo;
     let run = |at: u32| {
         let bytes = [100, 700_000, 100, PAGE_BYTES_MAX + 1, 100, 100, 900_000][at as usize % 7];
-        let memo = Payload { data: vec![0; bytes].into(), ..Payload::default() };
+        let memo = Payload {
+            data: vec![0; bytes].into(),
+            ..Payload::default()
+        };
         Visibility {
             workflow_id: format!("w{at}"),
             workflow_type: "T".into(),
@@ -490,20 +641,29 @@ fn large_rows_end_a_page_early_and_none_is_lost() {
             status: Status::Running.into(),
             run_id: uuid::Uuid::from_u128(at.into()).to_string(),
             start_time: Some(timestamp(i64::from(at))),
-            memo: Some(Memo { fields: [("m".to_owned(), memo)].into() }),
+            memo: Some(Memo {
+                fields: [("m".to_owned(), memo)].into(),
+            }),
             ..Visibility::default()
         }
     };
     let runs: Vec<Visibility> = (0..10).map(run).collect();
     let store = fill(&runs);
-    for order in ["", "ORDER BY StartTime", "ORDER BY WorkflowId DESC", "ORDER BY Size DESC, Color"] {
+    for order in [
+        "",
+        "ORDER BY StartTime",
+        "ORDER BY WorkflowId DESC",
+        "ORDER BY Size DESC, Color",
+    ] {
         let filter = Filter::parse(order, &custom()).expect("a valid query");
         let (mut found, mut after) = (Vec::new(), Bytes::new());
         loop {
             let page = run_search(&store, &filter, &list(&filter, 100, after, false));
             assert!(page.rows.len() == 1 || page.encoded_len() < PAGE_BYTES_MAX, "{order}");
             found.extend(page.rows.iter().map(|row| row.sort_key.to_vec()));
-            let Some(last) = page.rows.last().filter(|_| page.is_truncated) else { break };
+            let Some(last) = page.rows.last().filter(|_| page.is_truncated) else {
+                break;
+            };
             after = last.sort_key.clone();
         }
         let expected: BTreeSet<_> = runs.iter().map(|run| sort_key(&filter, run)).collect();
@@ -525,7 +685,9 @@ fn chooses_the_cheapest_plan() {
         }),
         ..Visibility::default()
     };
-    let runs: Vec<Visibility> = (0..200).map(|at| run(at, if at % 50 == 0 { "rare" } else { "common" })).collect();
+    let runs: Vec<Visibility> = (0..200)
+        .map(|at| run(at, if at % 50 == 0 { "rare" } else { "common" }))
+        .collect();
     let store = fill(&runs);
     let chosen = |query: &str| {
         let filter = Filter::parse(query, &custom()).expect("a valid query");
@@ -533,18 +695,33 @@ fn chooses_the_cheapest_plan() {
         search.run(&*store.view(), &slice(1)).expect("search succeeds");
         search.plan.expect("a plan").0.accesses
     };
-    let index = |name: &str, value| Access::Index { name: name.into(), probe: Probe::Is(value) };
+    let index = |name: &str, value| Access::Index {
+        name: name.into(),
+        probe: Probe::Is(value),
+    };
     let rare = index("Color", Value::Text("rare".into()));
-    assert_eq!(chosen("WorkflowType = 'T' AND ExecutionStatus = 'Completed' AND Color = 'rare'"), [rare]);
+    assert_eq!(
+        chosen("WorkflowType = 'T' AND ExecutionStatus = 'Completed' AND Color = 'rare'"),
+        [rare]
+    );
     let workflow = index("WorkflowId", Value::Text("w7".into()));
     assert_eq!(chosen("Color = 'common' AND WorkflowId = 'w7'"), [workflow]);
-    assert_eq!(chosen("Color > 'a' AND CloseTime > 190"), [Access::Closed((190, i64::MAX))]);
-    assert_eq!(chosen("Color != 'common'"), [Access::Started(None, ALL_TIMES), Access::Closed(ALL_TIMES)]);
+    assert_eq!(
+        chosen("Color > 'a' AND CloseTime > 190"),
+        [Access::Closed((190, i64::MAX))]
+    );
+    assert_eq!(
+        chosen("Color != 'common'"),
+        [Access::Started(None, ALL_TIMES), Access::Closed(ALL_TIMES)]
+    );
 }
 
 #[test]
 fn a_canceled_search_stops_within_its_slot() {
-    let run = |at: u32| Visibility { run_id: uuid::Uuid::from_u128(at.into()).to_string(), ..Visibility::default() };
+    let run = |at: u32| Visibility {
+        run_id: uuid::Uuid::from_u128(at.into()).to_string(),
+        ..Visibility::default()
+    };
     let (store, slice) = (fill(&(0..200).map(run).collect::<Vec<_>>()), slice(u64::MAX));
     let filter = Filter::parse("Note != 'x'", &custom()).expect("a valid query");
     let mut search = ShardSearch::new(filter.clone(), list(&filter, 0, Bytes::new(), true), SLOTS);

@@ -30,12 +30,17 @@ type Tasks = BTreeSet<(TaskKind, String, String)>;
 
 /// Returns the value of [`WAITING_FOR`] for a queue, or `None` if tasks of this kind have none.
 pub fn waiting_value(kind: TaskKind, queue: &str) -> Option<String> {
-    PREFIXES.iter().find(|(known, _)| *known == kind).map(|(_, prefix)| format!("{prefix}{queue}"))
+    PREFIXES
+        .iter()
+        .find(|(known, _)| *known == kind)
+        .map(|(_, prefix)| format!("{prefix}{queue}"))
 }
 
 /// The inverse of [`waiting_value`].
 pub fn queue_of_value(value: &str) -> Option<(TaskKind, &str)> {
-    PREFIXES.iter().find_map(|(kind, prefix)| Some((*kind, value.strip_prefix(prefix)?)))
+    PREFIXES
+        .iter()
+        .find_map(|(kind, prefix)| Some((*kind, value.strip_prefix(prefix)?)))
 }
 
 /// Returns whether a search would find a loaded run, once the entity's state is stored.
@@ -65,7 +70,12 @@ impl<'a> Waiting<'a> {
     pub(super) fn new(filter: &Filter, routing: Option<&'a MetaView>) -> Self {
         let probes = filter.probes_of(WAITING_FOR);
         let is_routed = |probe: &Probe| matches!(probe, Probe::Is(Value::Text(it)) if split_routed_value(it).is_some());
-        Self { routing: routing.filter(|_| probes.iter().any(is_routed)), probes, slot: None, values: BTreeMap::new() }
+        Self {
+            routing: routing.filter(|_| probes.iter().any(is_routed)),
+            probes,
+            slot: None,
+            values: BTreeMap::new(),
+        }
     }
 
     /// Removes the internal values from a record that is about to be returned.
@@ -105,11 +115,24 @@ impl<'a> Waiting<'a> {
         self.values.clear();
         self.slot = None;
         let mut cursor = store.cursor(&keys::one_slot(slot))?;
-        for range in self.probes.iter().filter_map(|probe| task_rows(slot, namespace_id, probe)) {
+        for range in self
+            .probes
+            .iter()
+            .filter_map(|probe| task_rows(slot, namespace_id, probe))
+        {
             meter.spend(SEEK_COST)?;
             visit(&mut *cursor, &range, Direction::Forward, &mut |key, _| {
                 meter.spend(1)?;
-                if let Ok((_, Key::Task { kind, queue, version, run, .. })) = Key::parse(key)
+                if let Ok((
+                    _,
+                    Key::Task {
+                        kind,
+                        queue,
+                        version,
+                        run,
+                        ..
+                    },
+                )) = Key::parse(key)
                     && let Ok(kind) = TaskKind::try_from(i32::from(kind))
                 {
                     let tasks = self.values.entry(run.into_owned()).or_default();
@@ -125,7 +148,9 @@ impl<'a> Waiting<'a> {
 
 /// Returns the task rows that stand for the index rows of `probe`, or `None` if its value names no kind of task.
 pub(super) fn task_rows(slot: Slot, namespace_id: &str, probe: &Probe) -> Option<KeyRange> {
-    let Probe::Is(Value::Text(value)) = probe else { return Some(keys::namespace_tasks(slot, namespace_id, None)) };
+    let Probe::Is(Value::Text(value)) = probe else {
+        return Some(keys::namespace_tasks(slot, namespace_id, None));
+    };
     let (kind, queue) = queue_of_value(split_routed_value(value).map_or(value.as_str(), |(_, queue)| queue))?;
     Some(keys::namespace_tasks(slot, namespace_id, Some((kind as u8, queue))))
 }
@@ -133,7 +158,9 @@ pub(super) fn task_rows(slot: Slot, namespace_id: &str, probe: &Probe) -> Option
 fn set_attribute(run: &mut Visibility, tasks: &Tasks, namespace_id: &str, routing: Option<&MetaView>) {
     let mut values = Vec::new();
     for (kind, queue, key_version) in tasks {
-        let Some(value) = waiting_value(*kind, queue) else { continue };
+        let Some(value) = waiting_value(*kind, queue) else {
+            continue;
+        };
         if let Some(meta) = routing {
             let target = Route::of_tasks(meta, namespace_id, *kind, queue, key_version).target(meta, &run.workflow_id);
             values.push(routed_value(&value, &target.version));
@@ -141,6 +168,9 @@ fn set_attribute(run: &mut Visibility, tasks: &Tasks, namespace_id: &str, routin
         values.push(value);
     }
     if !values.is_empty() {
-        run.search_attributes.get_or_insert_default().indexed_fields.insert(WAITING_FOR.into(), keyword_list(&values));
+        run.search_attributes
+            .get_or_insert_default()
+            .indexed_fields
+            .insert(WAITING_FOR.into(), keyword_list(&values));
     }
 }

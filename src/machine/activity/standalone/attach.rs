@@ -31,12 +31,25 @@ pub(crate) fn attach(mut draft: Draft<'_>, run_id: &str, request: Attachment<'_>
     let options = request.options;
     let run = draft.run(run_id);
     let limits = draft.ctx().limits;
-    let is_retry = run.head.standalone.iter().flat_map(|it| &it.link_request_ids).any(|id| id == request.request_id);
-    let new_links = if options.attach_links && !is_retry { request.links } else { &[] };
+    let is_retry = run
+        .head
+        .standalone
+        .iter()
+        .flat_map(|it| &it.link_request_ids)
+        .any(|id| id == request.request_id);
+    let new_links = if options.attach_links && !is_retry {
+        request.links
+    } else {
+        &[]
+    };
     if !options.attach_request_id && new_links.is_empty() {
         return draft.unchanged(reply);
     }
-    let callbacks = if options.attach_completion_callbacks { request.callbacks } else { &[] };
+    let callbacks = if options.attach_completion_callbacks {
+        request.callbacks
+    } else {
+        &[]
+    };
     if !callbacks.is_empty()
         && let Err(rejection) = callback::check_room(run, callbacks, request.subject, limits)
     {
@@ -53,7 +66,11 @@ pub(crate) fn attach(mut draft: Draft<'_>, run_id: &str, request: Attachment<'_>
         let event_type = EventType::WorkflowExecutionOptionsUpdated.into();
         head.request_ids.insert(
             request.request_id.into(),
-            record::RequestIdInfo { event_type, event_id: SCHEDULED_EVENT_ID, ..Default::default() },
+            record::RequestIdInfo {
+                event_type,
+                event_id: SCHEDULED_EVENT_ID,
+                ..Default::default()
+            },
         );
     }
     let stored = head.standalone.get_or_insert_default();
@@ -73,7 +90,10 @@ pub(crate) fn attach(mut draft: Draft<'_>, run_id: &str, request: Attachment<'_>
 
 /// Returns the links that were attached to the run after it started.
 pub(super) fn links(run: &Run) -> &[Link] {
-    run.head.standalone.as_ref().map_or(&[], |stored| &stored.attached_links)
+    run.head
+        .standalone
+        .as_ref()
+        .map_or(&[], |stored| &stored.attached_links)
 }
 
 /// Checks that a run with `attached` links has room for the `new` ones.
@@ -90,7 +110,11 @@ pub(crate) fn check_link_count(
     if new.is_empty() || attached + new.len() <= limit {
         return Ok(());
     }
-    let owner = if subject == Subject::Activity { "an activity" } else { "a nexus operation" };
+    let owner = if subject == Subject::Activity {
+        "an activity"
+    } else {
+        "a nexus operation"
+    };
     Err(reply::failed_precondition(format!(
         "cannot attach more than {limit} links to {owner} ({attached} links already attached) \
          (setting: chasm.maxLinksPerComponent)"

@@ -44,7 +44,12 @@ fn callbacks(draft: &Draft<'_>, run_id: &str) -> Vec<CallbackInfo> {
     let variant = callback_info::trigger::Variant::ActivityClosed(callback_info::ActivityClosed {});
     let trigger = Some(callback_info::Trigger { variant: Some(variant) });
     let infos = crate::callback::describe(draft, run_id).into_iter();
-    infos.map(|(_, info)| CallbackInfo { trigger, info: Some(info) }).collect()
+    infos
+        .map(|(_, info)| CallbackInfo {
+            trigger,
+            info: Some(info),
+        })
+        .collect()
 }
 
 /// Returns the run's result or failure, or `None` while it is open.
@@ -55,7 +60,10 @@ fn outcome(run: &Run) -> Option<ActivityExecutionOutcome> {
         (None, Some(failure)) => Value::Failure(failure.clone()),
         (None, None) => return None,
     };
-    Some(ActivityExecutionOutcome { value: Some(value), retry_state: stored.retry_state })
+    Some(ActivityExecutionOutcome {
+        value: Some(value),
+        retry_state: stored.retry_state,
+    })
 }
 
 fn info(
@@ -73,19 +81,30 @@ fn info(
     let first = activity.first_scheduled_time.as_ref().map_or(run.start_time, nanos);
     let to_close = duration_nanos(activity.schedule_to_close_timeout.as_ref());
     let close = run.head.close_time.as_ref();
-    let worker = if activity.identity.is_empty() { &activity.last_worker_identity } else { &activity.identity };
+    let worker = if activity.identity.is_empty() {
+        &activity.last_worker_identity
+    } else {
+        &activity.identity
+    };
     let state = match pending {
         Some(pending) => activity_state(pending, started),
         None => PendingActivityState::Unspecified,
     };
-    let next_attempt = activity.scheduled_time.filter(|at| state == PendingActivityState::Scheduled && nanos(at) > now);
+    let next_attempt = activity
+        .scheduled_time
+        .filter(|at| state == PendingActivityState::Scheduled && nanos(at) > now);
     let last_worker = stored.last_worker.clone().unwrap_or_default();
     let own_bytes = run.started.encoded_len() + run.head.encoded_len();
     ActivityExecutionInfo {
         activity_id: entity.business_id().into(),
         run_id: run.id.clone(),
         activity_type: Some(activity_type(run)),
-        status: status(if is_paused(run) { Status::Paused } else { run.head.status() }).into(),
+        status: status(if is_paused(run) {
+            Status::Paused
+        } else {
+            run.head.status()
+        })
+        .into(),
         run_state: state.into(),
         task_queue: activity.task_queue.clone(),
         schedule_to_close_timeout: activity.schedule_to_close_timeout,
@@ -93,7 +112,10 @@ fn info(
         start_to_close_timeout: activity.start_to_close_timeout,
         heartbeat_timeout: activity.heartbeat_timeout,
         retry_policy: activity.retry_policy.clone(),
-        heartbeat_details: activity.heartbeat_details.clone().filter(|_| request.include_heartbeat_details),
+        heartbeat_details: activity
+            .heartbeat_details
+            .clone()
+            .filter(|_| request.include_heartbeat_details),
         last_heartbeat_time: activity.last_heartbeat_time,
         last_started_time: activity.started_time.or(stored.last_started_time),
         attempt: activity.attempt.max(1),
@@ -117,7 +139,10 @@ fn info(
         total_heartbeat_count: stored.heartbeats,
         start_delay: stored.start_delay,
         execution_time: Some(timestamp(first)),
-        state_size_bytes: run.head.state_bytes.saturating_add(i64::try_from(own_bytes).unwrap_or(i64::MAX)),
+        state_size_bytes: run
+            .head
+            .state_bytes
+            .saturating_add(i64::try_from(own_bytes).unwrap_or(i64::MAX)),
         propagated_nexus_serialization_context: run.started.propagated_nexus_serialization_context.clone(),
         eager_execution_accepted: run.started.eager_execution_accepted,
         started_by_principal: resolved(stored.started_by.as_ref()),
@@ -129,7 +154,10 @@ fn info(
 }
 
 fn resolved(principal: Option<&Principal>) -> Option<ResolvedPrincipal> {
-    principal.map(|it| ResolvedPrincipal { r#type: it.r#type.clone(), name_at_write_time: it.name.clone() })
+    principal.map(|it| ResolvedPrincipal {
+        r#type: it.r#type.clone(),
+        name_at_write_time: it.name.clone(),
+    })
 }
 
 /// Converts the status in a run's visibility record to the status of its standalone activity.

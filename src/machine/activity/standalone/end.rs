@@ -24,8 +24,22 @@ use crate::{Step, payload, reply};
 /// Requests cancellation. A started attempt is notified in its next heartbeat response. Otherwise the activity is
 /// canceled immediately. The request replaces a pause or a reset. A retry succeeds even after the run has closed.
 pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelActivityExecutionRequest) -> Step {
-    let RequestCancelActivityExecutionRequest { activity_id, run_id, request_id, identity, reason, .. } = request;
-    let command = ActivityCommand { activity_id, run_id, request_id, identity, reason, jitter: None };
+    let RequestCancelActivityExecutionRequest {
+        activity_id,
+        run_id,
+        request_id,
+        identity,
+        reason,
+        ..
+    } = request;
+    let command = ActivityCommand {
+        activity_id,
+        run_id,
+        request_id,
+        identity,
+        reason,
+        jitter: None,
+    };
     let run_id = match command.check(draft.ctx().limits).and_then(|()| draft.find_run(run_id)) {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
@@ -67,8 +81,22 @@ pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelActivi
 
 /// Terminates the run. A retry with the same request id succeeds without effect.
 pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateActivityExecutionRequest) -> Step {
-    let TerminateActivityExecutionRequest { activity_id, run_id, request_id, identity, reason, .. } = request;
-    let command = ActivityCommand { activity_id, run_id, request_id, identity, reason, jitter: None };
+    let TerminateActivityExecutionRequest {
+        activity_id,
+        run_id,
+        request_id,
+        identity,
+        reason,
+        ..
+    } = request;
+    let command = ActivityCommand {
+        activity_id,
+        run_id,
+        request_id,
+        identity,
+        reason,
+        jitter: None,
+    };
     let run_id = match command.check(draft.ctx().limits).and_then(|()| draft.find_run(run_id)) {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
@@ -94,7 +122,10 @@ pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateActivityExecuti
         identity: request.identity.clone(),
         ..WorkflowExecutionTerminatedEventAttributes::default()
     };
-    draft.add(&run_id, Attributes::WorkflowExecutionTerminatedEventAttributes(attributes));
+    draft.add(
+        &run_id,
+        Attributes::WorkflowExecutionTerminatedEventAttributes(attributes),
+    );
     draft.finish(reply::done())
 }
 
@@ -115,7 +146,10 @@ fn stored(run: &Run) -> Option<&record::Standalone> {
 
 fn invalid_transition(run: &Run) -> Rejection {
     let state = crate::workflow::command::camel(
-        run.head.status().as_str_name().trim_start_matches("WORKFLOW_EXECUTION_STATUS_"),
+        run.head
+            .status()
+            .as_str_name()
+            .trim_start_matches("WORKFLOW_EXECUTION_STATUS_"),
     );
     reply::failed_precondition(format!("invalid transition from {state}"))
 }

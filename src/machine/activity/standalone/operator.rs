@@ -61,13 +61,17 @@ pub(crate) fn pause(mut draft: Draft<'_>, request: &PauseActivityExecutionReques
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
-    if is_retry(draft.run(&run_id), &request.request_id, |stored| &stored.pause_request_id) {
+    if is_retry(draft.run(&run_id), &request.request_id, |stored| {
+        &stored.pause_request_id
+    }) {
         return draft.unchanged(reply::done());
     }
     match state(draft.run(&run_id)) {
         State::Scheduled | State::Started => {}
         state => {
-            return draft.reject(reply::failed_precondition(format!("activity is in non-pausable state {state:?}")));
+            return draft.reject(reply::failed_precondition(format!(
+                "activity is in non-pausable state {state:?}"
+            )));
         }
     }
     let now = timestamp(draft.now());
@@ -96,7 +100,9 @@ pub(crate) fn unpause(mut draft: Draft<'_>, request: &UnpauseActivityExecutionRe
     let state = state(run);
     if !matches!(state, State::Paused | State::PauseRequested) {
         let kind = if run.is_running() { "non-unpausable" } else { "terminal" };
-        return draft.reject(reply::failed_precondition(format!("activity is in {kind} state {state:?}")));
+        return draft.reject(reply::failed_precondition(format!(
+            "activity is in {kind} state {state:?}"
+        )));
     }
     let (now, jitter) = (draft.now(), draft.random_below(duration_nanos(request.jitter.as_ref())));
     change(&mut draft, &run_id, |activity, stored| {
@@ -113,7 +119,9 @@ pub(crate) fn reset(mut draft: Draft<'_>, request: &ResetActivityExecutionReques
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
-    if is_retry(draft.run(&run_id), &request.request_id, |stored| &stored.reset_request_id) {
+    if is_retry(draft.run(&run_id), &request.request_id, |stored| {
+        &stored.reset_request_id
+    }) {
         return draft.unchanged(reply::done());
     }
     let problem = match state(draft.run(&run_id)) {
@@ -225,7 +233,12 @@ fn state(run: &Run) -> State {
 }
 
 fn is_retry(run: &Run, request_id: &str, last: fn(&Standalone) -> &String) -> bool {
-    !request_id.is_empty() && run.head.standalone.as_deref().is_some_and(|stored| last(stored) == request_id)
+    !request_id.is_empty()
+        && run
+            .head
+            .standalone
+            .as_deref()
+            .is_some_and(|stored| last(stored) == request_id)
 }
 
 /// Begins a transition, and changes the pending activity and the rest of its state.
@@ -246,9 +259,17 @@ fn schedule(activity: &mut Activity, now: UnixNanos, jitter: i64) {
     if is_started(activity) {
         return;
     }
-    let backoff = activity.last_attempt_complete_time.as_ref().zip(activity.current_retry_interval.as_ref());
-    let retry_time = backoff.map_or(0, |(ended, interval)| nanos(ended).saturating_add(duration_nanos(Some(interval))));
-    let at = now.saturating_add(jitter).max(retry_time).max(activity.first_scheduled_time.as_ref().map_or(0, nanos));
+    let backoff = activity
+        .last_attempt_complete_time
+        .as_ref()
+        .zip(activity.current_retry_interval.as_ref());
+    let retry_time = backoff.map_or(0, |(ended, interval)| {
+        nanos(ended).saturating_add(duration_nanos(Some(interval)))
+    });
+    let at = now
+        .saturating_add(jitter)
+        .max(retry_time)
+        .max(activity.first_scheduled_time.as_ref().map_or(0, nanos));
     activity.scheduled_time = Some(timestamp(at));
     activity.offered = !activity.paused && at <= now;
     activity.reset_requested = false;
@@ -263,10 +284,15 @@ fn updated_options(
     limits: &Limits,
 ) -> Result<ActivityOptions, Rejection> {
     let state = state(run);
-    let pending = run.activities.get(&SCHEDULED_EVENT_ID).zip(run.head.standalone.as_deref());
+    let pending = run
+        .activities
+        .get(&SCHEDULED_EVENT_ID)
+        .zip(run.head.standalone.as_deref());
     let Some((activity, stored)) = pending.filter(|_| !matches!(state, State::CancelRequested | State::ResetRequested))
     else {
-        return Err(reply::failed_precondition(format!("Cannot update options for activity in state {state:?}")));
+        return Err(reply::failed_precondition(format!(
+            "Cannot update options for activity in state {state:?}"
+        )));
     };
     let Some(given) = request.activity_options.as_ref().filter(|_| !request.restore_original) else {
         return Ok(original_options(activity, stored));
@@ -274,7 +300,10 @@ fn updated_options(
     let paths = options::paths(request.update_mask.as_ref());
     let mut updated = merge(activity, stored, given, &paths, limits).map_err(reply::invalid_argument)?;
     if paths.contains("startDelay") {
-        let is_delayed = activity.first_scheduled_time.as_ref().is_some_and(|first| nanos(first) > now);
+        let is_delayed = activity
+            .first_scheduled_time
+            .as_ref()
+            .is_some_and(|first| nanos(first) > now);
         if has_run(activity) || !(is_delayed || activity.paused) {
             let text = "cannot update start_delay: the first activity attempt has already been dispatched";
             return Err(reply::failed_precondition(text));
@@ -322,21 +351,34 @@ fn has_run(activity: &Activity) -> bool {
 /// Returns the backoff before the current attempt according to the retry policy.
 fn policy_interval(activity: &Activity) -> Option<prost_types::Duration> {
     let policy = activity.retry_policy.as_ref()?;
-    Some(duration(retry::capped_exponential(policy, activity.attempt.saturating_sub(1).max(1))))
+    Some(duration(retry::capped_exponential(
+        policy,
+        activity.attempt.saturating_sub(1).max(1),
+    )))
 }
 
 fn all_options(activity: &Activity, stored: &Standalone) -> ActivityOptions {
-    ActivityOptions { start_delay: stored.start_delay, ..current_options(activity) }
+    ActivityOptions {
+        start_delay: stored.start_delay,
+        ..current_options(activity)
+    }
 }
 
 fn original_options(activity: &Activity, stored: &Standalone) -> ActivityOptions {
-    activity.original_options.clone().unwrap_or_else(|| all_options(activity, stored))
+    activity
+        .original_options
+        .clone()
+        .unwrap_or_else(|| all_options(activity, stored))
 }
 
 fn options_reply(run: &Run) -> Reply {
-    let mut options = latest(run).zip(run.head.standalone.as_deref()).map(|(it, stored)| all_options(it, stored));
+    let mut options = latest(run)
+        .zip(run.head.standalone.as_deref())
+        .map(|(it, stored)| all_options(it, stored));
     if let Some(queue) = options.as_mut().and_then(|options| options.task_queue.as_mut()) {
         queue.set_kind(TaskQueueKind::Normal);
     }
-    reply::of(Kind::ActivityOptions(UpdateActivityOptionsResponse { activity_options: options }))
+    reply::of(Kind::ActivityOptions(UpdateActivityOptionsResponse {
+        activity_options: options,
+    }))
 }

@@ -49,19 +49,37 @@ pub(crate) fn record_outcome(draft: &mut Draft<'_>, run_id: &str, event: History
         Some(A::ActivityTaskFailedEventAttributes(a)) => {
             let retry_state = a.retry_state();
             // Without a failure, a client would conclude that the run is still open.
-            let missing =
-                || Failure { message: "activity task failed without failure details".into(), ..Failure::default() };
-            failed(Status::Failed, Some(a.failure.unwrap_or_else(missing)), retry_state, true, Some(a.identity))
+            let missing = || Failure {
+                message: "activity task failed without failure details".into(),
+                ..Failure::default()
+            };
+            failed(
+                Status::Failed,
+                Some(a.failure.unwrap_or_else(missing)),
+                retry_state,
+                true,
+                Some(a.identity),
+            )
         }
         Some(A::ActivityTaskTimedOutEventAttributes(a)) => {
-            let ended_by_attempt =
-                matches!(timeout_type(a.failure.as_ref()), TimeoutType::StartToClose | TimeoutType::Heartbeat);
+            let ended_by_attempt = matches!(
+                timeout_type(a.failure.as_ref()),
+                TimeoutType::StartToClose | TimeoutType::Heartbeat
+            );
             let retry_state = a.retry_state();
             failed(Status::TimedOut, a.failure, retry_state, ended_by_attempt, None)
         }
         Some(A::ActivityTaskCanceledEventAttributes(a)) => {
-            let asked = draft.run(run_id).head.standalone.as_deref().map(|stored| stored.cancel_identity.clone());
-            let info = CanceledFailureInfo { details: a.details, identity: asked.unwrap_or_default() };
+            let asked = draft
+                .run(run_id)
+                .head
+                .standalone
+                .as_deref()
+                .map(|stored| stored.cancel_identity.clone());
+            let info = CanceledFailureInfo {
+                details: a.details,
+                identity: asked.unwrap_or_default(),
+            };
             let failure = Failure {
                 message: "Activity canceled".into(),
                 failure_info: Some(FailureInfo::CanceledFailureInfo(info)),

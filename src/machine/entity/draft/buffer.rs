@@ -57,7 +57,10 @@ impl Draft<'_> {
         }
         let (run, writing) = self.run_and_history(run_id);
         let arrivals: Vec<i64> = run.buffered.iter().map(|(arrival, _)| *arrival).collect();
-        let events = arrivals.iter().filter_map(|arrival| run.buffered.remove(arrival)).map(Arc::unwrap_or_clone);
+        let events = arrivals
+            .iter()
+            .filter_map(|arrival| run.buffered.remove(arrival))
+            .map(Arc::unwrap_or_clone);
         let (last, first): (Vec<_>, Vec<_>) = events.partition(|event| event::is_flushed_last(event.event_type()));
         run.head.buffered_count = 0;
         run.head.buffered_bytes = 0;

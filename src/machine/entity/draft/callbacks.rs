@@ -20,7 +20,12 @@ impl Draft<'_> {
 
     /// Removes the due callbacks of the runs whose ids `is_dropped` selects.
     pub fn drop_due_callbacks(&mut self, is_dropped: impl Fn(&str) -> bool) {
-        let keys = self.entity.due_callbacks.iter().map(|(key, _)| key).filter(|(run_id, _)| is_dropped(run_id));
+        let keys = self
+            .entity
+            .due_callbacks
+            .iter()
+            .map(|(key, _)| key)
+            .filter(|(run_id, _)| is_dropped(run_id));
         for key in keys.cloned().collect::<Vec<_>>() {
             self.entity.due_callbacks.remove(&key);
         }
@@ -29,7 +34,11 @@ impl Draft<'_> {
     /// Stores a result. It is deleted with the last due callback that refers to it.
     pub fn add_callback_result(&mut self, run_id: &str, number: i64, result: record::CallbackResult) {
         let result = Some(result.into());
-        self.callback_results.push(Row::CallbackResult { run_id: run_id.to_string(), number, result });
+        self.callback_results.push(Row::CallbackResult {
+            run_id: run_id.to_string(),
+            number,
+            result,
+        });
     }
 
     /// Appends the changes to the due callbacks, their calls and their results.
@@ -40,7 +49,11 @@ impl Draft<'_> {
         }
         rows.append(&mut self.callback_results);
         for ((run_id, number), callback) in due.writes() {
-            rows.push(Row::DueCallback { run_id: run_id.clone(), number: *number, callback });
+            rows.push(Row::DueCallback {
+                run_id: run_id.clone(),
+                number: *number,
+                callback,
+            });
         }
         let mut released = BTreeSet::new();
         for ((run_id, number), before, now) in due.changes() {
@@ -55,7 +68,11 @@ impl Draft<'_> {
             released.remove(&(run_id, row.result));
         }
         for (run_id, number) in released {
-            rows.push(Row::CallbackResult { run_id: run_id.clone(), number, result: None });
+            rows.push(Row::CallbackResult {
+                run_id: run_id.clone(),
+                number,
+                result: None,
+            });
         }
     }
 }

@@ -26,7 +26,11 @@ impl Draft<'_> {
         self.align_record();
         self.make_closed_runs_due();
         self.list_priorities();
-        rows.extend(Some(self.count_usage()).filter(|change| !change.is_zero()).map(Row::Usage));
+        rows.extend(
+            Some(self.count_usage())
+                .filter(|change| !change.is_zero())
+                .map(Row::Usage),
+        );
         for (run_id, writing) in core::mem::take(&mut self.writing) {
             self.index_due(&run_id);
             self.run_rows(&run_id, writing, &mut rows);
@@ -36,8 +40,14 @@ impl Draft<'_> {
         }
         self.schedule_rows(&mut rows);
         self.callback_rows(&mut rows);
-        rows.extend(self.entity.sends.writes().map(|(sequence, send)| Row::Send { sequence: *sequence, send }));
-        rows.extend(self.entity.receipts.writes().map(|(key, receipt)| Row::Receipt { key: key.clone(), receipt }));
+        rows.extend(self.entity.sends.writes().map(|(sequence, send)| Row::Send {
+            sequence: *sequence,
+            send,
+        }));
+        rows.extend(self.entity.receipts.writes().map(|(key, receipt)| Row::Receipt {
+            key: key.clone(),
+            receipt,
+        }));
         self.deadline_rows(&mut rows);
         self.drop_empty_record();
         if self.entity.record != self.before.record {
@@ -62,7 +72,9 @@ impl Draft<'_> {
             record.request_ids.clear();
             return;
         }
-        let Some(run) = self.entity.runs.get(&record.current_run_id) else { return };
+        let Some(run) = self.entity.runs.get(&record.current_run_id) else {
+            return;
+        };
         record.current_status = run.head.status;
         if !run.is_running() {
             record.last_task_id = run.last_task_id();
@@ -94,7 +106,9 @@ impl Draft<'_> {
     /// Copies the priority and fairness keys of each changed run to where its visibility record is derived from.
     fn list_priorities(&mut self) {
         for run_id in self.writing.keys() {
-            let Some(run) = self.entity.runs.get_mut(run_id) else { continue };
+            let Some(run) = self.entity.runs.get_mut(run_id) else {
+                continue;
+            };
             let (priority, fairness) = visibility::priority_keys(run);
             if run.head.listed_priority_key != priority || run.head.listed_fairness_key != fairness {
                 let keys = (priority, String::from(fairness));
@@ -109,7 +123,9 @@ impl Draft<'_> {
         let of = |run: Option<&Arc<Run>>| run.map(|run| Usage::of_run(&run.head)).unwrap_or_default();
         let mut change = Usage::default();
         for run_id in self.writing.keys().filter(|run_id| !self.purged.contains(run_id)) {
-            let Some(run) = self.entity.runs.get_mut(run_id) else { continue };
+            let Some(run) = self.entity.runs.get_mut(run_id) else {
+                continue;
+            };
             Arc::make_mut(run).head.counted_bytes = usage::run_bytes(&run.head);
             change += of(Some(run)) - of(self.before.runs.get(run_id));
         }
@@ -135,7 +151,9 @@ impl Draft<'_> {
 
     /// Updates the run's index of due times for the activities, timers and Nexus operations that changed.
     pub(super) fn index_due(&mut self, run_id: &str) {
-        let Some(run) = self.entity.runs.get_mut(run_id) else { return };
+        let Some(run) = self.entity.runs.get_mut(run_id) else {
+            return;
+        };
         let activities = run.activities.changes().map(|(id, before, now)| {
             let due = |activity: &record::Activity| activity::due(activity);
             (DueKind::Activity, *id, before.and_then(due), now.and_then(due))
@@ -145,10 +163,18 @@ impl Draft<'_> {
             (DueKind::Timer, *id, before.and_then(due), now.and_then(due))
         });
         let operations = run.nexus_operations.changes().map(|(id, before, now)| {
-            (DueKind::NexusOperation, *id, before.and_then(nexus::due), now.and_then(nexus::due))
+            (
+                DueKind::NexusOperation,
+                *id,
+                before.and_then(nexus::due),
+                now.and_then(nexus::due),
+            )
         });
-        let changed: Vec<_> =
-            activities.chain(timers).chain(operations).filter(|(.., before, now)| before != now).collect();
+        let changed: Vec<_> = activities
+            .chain(timers)
+            .chain(operations)
+            .filter(|(.., before, now)| before != now)
+            .collect();
         if changed.is_empty() {
             return;
         }
@@ -164,7 +190,9 @@ impl Draft<'_> {
     }
 
     fn run_rows(&self, run_id: &str, writing: PendingHistory, rows: &mut Vec<Row>) {
-        let Some(run) = self.entity.runs.get(run_id) else { return };
+        let Some(run) = self.entity.runs.get(run_id) else {
+            return;
+        };
         let before = self.before.runs.get(run_id).map(|run| &**run);
         self.own_rows(run, writing, rows);
         let call = |operation| nexus::pending_call(run, operation);
@@ -174,7 +202,12 @@ impl Draft<'_> {
         self.task_rows(before, run, rows);
         permits::change(before, run, rows);
         self.visibility_row(before, run, rows);
-        archive_due_rows(&run.id, before.map_or(0, |run| run.head.archive_due), run.head.archive_due, rows);
+        archive_due_rows(
+            &run.id,
+            before.map_or(0, |run| run.head.archive_due),
+            run.head.archive_due,
+            rows,
+        );
     }
 
     /// Adds the changes of the run's history and state, without the rows that are derived from them.
@@ -182,45 +215,95 @@ impl Draft<'_> {
         let (run_id, before) = (run.id.as_str(), self.before.any_run(&run.id));
         for events in writing.finished {
             let first_event_id = events.first().map_or(0, |event| event.event_id);
-            rows.push(Row::History { run_id: run_id.to_string(), first_event_id, events });
+            rows.push(Row::History {
+                run_id: run_id.to_string(),
+                first_event_id,
+                events,
+            });
         }
         let run_id = || run_id.to_string();
-        rows.push(Row::Head { run_id: run_id(), head: Some(run.head.share()) });
+        rows.push(Row::Head {
+            run_id: run_id(),
+            head: Some(run.head.share()),
+        });
         // Most runs have no memo or search attributes, and get no row for them.
         let stored = before.map(|before| Arc::clone(&before.fields)).unwrap_or_default();
         if !Arc::ptr_eq(&stored, &run.fields) && stored != run.fields {
-            rows.push(Row::Fields { run_id: run_id(), fields: Some(run.fields.clone()) });
+            rows.push(Row::Fields {
+                run_id: run_id(),
+                fields: Some(run.fields.clone()),
+            });
         }
         for (id, activity) in run.activities.writes() {
-            rows.push(Row::Activity { run_id: run_id(), scheduled_event_id: *id, activity });
+            rows.push(Row::Activity {
+                run_id: run_id(),
+                scheduled_event_id: *id,
+                activity,
+            });
         }
         for (id, timer) in run.timers.writes() {
-            rows.push(Row::Timer { run_id: run_id(), started_event_id: *id, timer });
+            rows.push(Row::Timer {
+                run_id: run_id(),
+                started_event_id: *id,
+                timer,
+            });
         }
         for (id, child) in run.children.writes() {
-            rows.push(Row::Child { run_id: run_id(), initiated_event_id: *id, child });
+            rows.push(Row::Child {
+                run_id: run_id(),
+                initiated_event_id: *id,
+                child,
+            });
         }
         for (id, external) in run.external_signals.writes() {
-            rows.push(Row::ExternalSignal { run_id: run_id(), initiated_event_id: *id, external });
+            rows.push(Row::ExternalSignal {
+                run_id: run_id(),
+                initiated_event_id: *id,
+                external,
+            });
         }
         for (id, external) in run.external_cancels.writes() {
-            rows.push(Row::ExternalCancel { run_id: run_id(), initiated_event_id: *id, external });
+            rows.push(Row::ExternalCancel {
+                run_id: run_id(),
+                initiated_event_id: *id,
+                external,
+            });
         }
         for (id, operation) in run.nexus_operations.writes() {
-            rows.push(Row::NexusOperation { run_id: run_id(), scheduled_event_id: *id, operation });
+            rows.push(Row::NexusOperation {
+                run_id: run_id(),
+                scheduled_event_id: *id,
+                operation,
+            });
         }
         for (arrival, event) in run.buffered.writes() {
-            rows.push(Row::Buffered { run_id: run_id(), arrival: *arrival, event });
+            rows.push(Row::Buffered {
+                run_id: run_id(),
+                arrival: *arrival,
+                event,
+            });
         }
         for (request_id, request) in run.signal_requests.writes() {
             let request_id = request_id.clone();
-            rows.push(Row::SignalRequest { run_id: run_id(), request_id, request: request.as_deref().copied() });
+            rows.push(Row::SignalRequest {
+                run_id: run_id(),
+                request_id,
+                request: request.as_deref().copied(),
+            });
         }
         for (update_id, update) in run.updates.writes() {
-            rows.push(Row::Update { run_id: run_id(), update_id: update_id.clone(), update });
+            rows.push(Row::Update {
+                run_id: run_id(),
+                update_id: update_id.clone(),
+                update,
+            });
         }
         for (number, callback) in run.callbacks.writes() {
-            rows.push(Row::Callback { run_id: run_id(), number: *number, callback });
+            rows.push(Row::Callback {
+                run_id: run_id(),
+                number: *number,
+                callback,
+            });
         }
         rows.extend(writing.cold);
     }
@@ -260,7 +343,11 @@ impl Draft<'_> {
         let before = before.map(|run| visibility::of(&self.entity.id, run));
         let record = visibility::of(&self.entity.id, now);
         if before.as_ref() != Some(&record) {
-            rows.push(Row::Visibility { run_id: now.id.clone(), before, now: Some(record) });
+            rows.push(Row::Visibility {
+                run_id: now.id.clone(),
+                before,
+                now: Some(record),
+            });
         }
     }
 
@@ -287,10 +374,14 @@ impl Draft<'_> {
 
     fn schedule_rows(&self, rows: &mut Vec<Row>) {
         let (before, now) = (self.before.schedule.as_ref(), self.entity.schedule.as_ref());
-        let Some(run_id) = now.or(before).map(|schedule| schedule.definition.run_id.clone()) else { return };
+        let Some(run_id) = now.or(before).map(|schedule| schedule.definition.run_id.clone()) else {
+            return;
+        };
         // A schedule that was deleted and recreated in one step is treated as new.
         let before = before.filter(|before| now.is_none_or(|now| now.definition.run_id == before.definition.run_id));
-        let is_shared = before.zip(now).is_some_and(|(before, now)| Arc::ptr_eq(&before.definition, &now.definition));
+        let is_shared = before
+            .zip(now)
+            .is_some_and(|(before, now)| Arc::ptr_eq(&before.definition, &now.definition));
         let new_definition = !is_shared && before.map(|s| &s.definition) != now.map(|s| &s.definition);
         if new_definition {
             rows.push(Row::Schedule(now.map(|s| s.definition.clone())));
@@ -383,7 +474,11 @@ fn rerouted_activity_rows(workflow_id: &str, before: &Run, now: &Run, rows: &mut
 fn archive_due_rows(run_id: &str, before: i64, now: i64, rows: &mut Vec<Row>) {
     for (due, is_due) in [(before, false), (now, true)] {
         if due != 0 && before != now {
-            rows.push(Row::ArchiveDue { run_id: run_id.to_string(), due, is_due });
+            rows.push(Row::ArchiveDue {
+                run_id: run_id.to_string(),
+                due,
+                is_due,
+            });
         }
     }
 }

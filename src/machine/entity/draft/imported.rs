@@ -37,7 +37,10 @@ impl Draft<'_> {
     /// Makes the run visible, if it is not yet. If it becomes the current run, the previous one must be closed.
     pub fn publish_imported(&mut self, run_id: &str, is_current: bool) {
         let first_run_id = self.run(run_id).started.first_execution_run_id.clone();
-        let previous = self.entity.current().filter(|it| it.started.first_execution_run_id == first_run_id);
+        let previous = self
+            .entity
+            .current()
+            .filter(|it| it.started.first_execution_run_id == first_run_id);
         let follows_parent = is_current && previous.is_some_and(|it| it.head.is_parent);
         let head = &mut self.run_mut(run_id).head;
         head.is_staged = false;

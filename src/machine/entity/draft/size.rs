@@ -28,8 +28,15 @@ impl Draft<'_> {
 
     /// Returns the size in bytes of the run's largest new event batch. All batches must have ended.
     pub(super) fn batch_bytes(&self, run_id: &str) -> i64 {
-        let batches = self.writing.get(run_id).into_iter().flat_map(|writing| &writing.finished);
-        batches.map(|batch| batch.iter().map(super::buffer::encoded_len).sum::<i64>()).max().unwrap_or(0)
+        let batches = self
+            .writing
+            .get(run_id)
+            .into_iter()
+            .flat_map(|writing| &writing.finished);
+        batches
+            .map(|batch| batch.iter().map(super::buffer::encoded_len).sum::<i64>())
+            .max()
+            .unwrap_or(0)
     }
 
     /// Returns the change in the run's state size in this step, in bytes.
@@ -68,7 +75,11 @@ pub(crate) fn state_size(run: &Run) -> i64 {
     fn rows<K: Ord + Clone, V: Clone + Message>(rows: &Rows<K, V>) -> i64 {
         rows.iter().map(|(_, row)| bytes(row.encoded_len())).sum()
     }
-    let requests = run.signal_requests.iter().map(|(request_id, _)| bytes(request_id.len())).sum::<i64>();
+    let requests = run
+        .signal_requests
+        .iter()
+        .map(|(request_id, _)| bytes(request_id.len()))
+        .sum::<i64>();
     rows(&run.activities)
         + rows(&run.timers)
         + rows(&run.children)

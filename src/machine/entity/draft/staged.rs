@@ -20,7 +20,10 @@ impl Draft<'_> {
 
     /// Returns the progress of the staged run for modification. There must be one.
     pub fn staging_mut(&mut self) -> &mut record::Staging {
-        self.record_mut().staging.as_mut().expect("the caller has found the staging")
+        self.record_mut()
+            .staging
+            .as_mut()
+            .expect("the caller has found the staging")
     }
 
     /// Lets this step change the staged run like any other, and end with [`Draft::finish_chunk`] or
@@ -63,7 +66,12 @@ impl Draft<'_> {
         self.spend(batch.len() * budget::EVENT_WORK);
         let limits = self.ctx.limits;
         let (run, writing) = self.run_and_history(run_id);
-        if batch.is_empty() || batch.iter().zip(run.head.next_event_id..).any(|(event, id)| event.event_id != id) {
+        if batch.is_empty()
+            || batch
+                .iter()
+                .zip(run.head.next_event_id..)
+                .any(|(event, id)| event.event_id != id)
+        {
             return Err(reply::invalid_argument("the events do not continue the staged history"));
         }
         rebuild::fold_batch(run, &batch, limits, &mut writing.deferred);
@@ -98,7 +106,9 @@ impl Draft<'_> {
     /// Makes the opened staged run the current run. The previous current run must be closed, at the latest in this
     /// step. From here on, the step treats the run as one that it has created.
     pub fn publish_staged(&mut self) {
-        let Some(staging) = self.record_mut().staging.take() else { return };
+        let Some(staging) = self.record_mut().staging.take() else {
+            return;
+        };
         let mut run = self.run(&staging.run_id).clone();
         run.head.is_staged = false;
         start_queue::enroll(self, &mut run, self.before.current());

@@ -107,7 +107,9 @@ impl Draft<'_> {
         if let Some(routed) = soft.routed.as_deref().filter(|_| run.head.workflow_task.is_some()) {
             routing::apply_start(run, routed, limits);
         }
-        let Some(task) = &mut run.head.workflow_task else { return };
+        let Some(task) = &mut run.head.workflow_task else {
+            return;
+        };
         if task.attempt > 1 {
             task.started_event_id = soft.started_event.event_id;
             task.started_time = soft.started_event.event_time;
@@ -137,7 +139,9 @@ impl Draft<'_> {
         identity: &str,
         binary_checksum: &str,
     ) {
-        let Some(task) = &self.run(run_id).head.workflow_task else { return };
+        let Some(task) = &self.run(run_id).head.workflow_task else {
+            return;
+        };
         if task.attempt > 1 {
             let limits = self.ctx.limits;
             fold::workflow_task::retry_failed(self.run_mut(run_id), cause, limits);
@@ -160,10 +164,16 @@ impl Draft<'_> {
 pub(crate) fn current_queue(run: &Run) -> TaskQueue {
     let normal = normal_queue(run).to_string();
     match &run.head.sticky {
-        Some(sticky) => {
-            TaskQueue { name: sticky.queue.clone(), kind: TaskQueueKind::Sticky.into(), normal_name: normal }
-        }
-        None => TaskQueue { name: normal, kind: TaskQueueKind::Normal.into(), ..TaskQueue::default() },
+        Some(sticky) => TaskQueue {
+            name: sticky.queue.clone(),
+            kind: TaskQueueKind::Sticky.into(),
+            normal_name: normal,
+        },
+        None => TaskQueue {
+            name: normal,
+            kind: TaskQueueKind::Normal.into(),
+            ..TaskQueue::default()
+        },
     }
 }
 
@@ -182,6 +192,8 @@ pub(super) fn start_to_close_timeout(run: &Run, attempt: i32, limits: &Limits) -
         return duration(base);
     }
     let doublings = u32::try_from(attempt - FREE_ATTEMPTS - 1).unwrap_or(0).min(32);
-    let extra_ms = FIRST_EXTRA_MS.saturating_mul(1 << doublings).min(limits.workflow_task_retry_ms_max);
+    let extra_ms = FIRST_EXTRA_MS
+        .saturating_mul(1 << doublings)
+        .min(limits.workflow_task_retry_ms_max);
     duration(base.saturating_add(extra_ms.saturating_mul(NANOS_PER_MS)))
 }

@@ -47,7 +47,12 @@ pub(crate) fn describe(draft: Draft<'_>, request: &DescribeNexusOperationExecuti
     let response = DescribeNexusOperationExecutionResponse {
         info: info(draft.id(), run, draft.now()),
         input: input(&run.started).filter(|_| request.include_input),
-        outcome: run.head.standalone.as_deref().filter(|_| request.include_outcome).and_then(outcome),
+        outcome: run
+            .head
+            .standalone
+            .as_deref()
+            .filter(|_| request.include_outcome)
+            .and_then(outcome),
         completion_callbacks: callbacks(&draft, &run_id),
         run_id,
         ..DescribeNexusOperationExecutionResponse::default()
@@ -58,7 +63,13 @@ pub(crate) fn describe(draft: Draft<'_>, request: &DescribeNexusOperationExecuti
 fn callbacks(draft: &Draft<'_>, run_id: &str) -> Vec<CallbackInfo> {
     let variant = callback_info::trigger::Variant::OperationCompleted(callback_info::OperationCompleted {});
     let trigger = Some(callback_info::Trigger { variant: Some(variant) });
-    callback::describe(draft, run_id).into_iter().map(|(_, info)| CallbackInfo { trigger, info: Some(info) }).collect()
+    callback::describe(draft, run_id)
+        .into_iter()
+        .map(|(_, info)| CallbackInfo {
+            trigger,
+            info: Some(info),
+        })
+        .collect()
 }
 
 fn outcome(stored: &record::Standalone) -> Option<Outcome> {
@@ -102,7 +113,10 @@ fn info(entity: &EntityId, run: &Run, now: UnixNanos) -> Option<NexusOperationEx
         user_metadata: run.user_metadata.as_deref().cloned(),
         links: run.links.iter().chain(&stored.attached_links).cloned().collect(),
         identity: run.started.identity.clone(),
-        state_size_bytes: run.head.state_bytes.saturating_add(i64::try_from(own_bytes).unwrap_or(i64::MAX)),
+        state_size_bytes: run
+            .head
+            .state_bytes
+            .saturating_add(i64::try_from(own_bytes).unwrap_or(i64::MAX)),
         ..NexusOperationExecutionInfo::default()
     })
 }

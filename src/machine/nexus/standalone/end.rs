@@ -32,15 +32,34 @@ struct EndRequest<'a> {
 /// Requests cancellation. The handler is asked once the operation has started, and decides how it ends. A retry with
 /// the same request id succeeds, even after the operation has closed.
 pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelNexusOperationExecutionRequest) -> Step {
-    let RequestCancelNexusOperationExecutionRequest { operation_id, run_id, request_id, identity, reason, .. } =
-        request;
-    let run_id = match find(&draft, &EndRequest { operation_id, run_id, request_id, identity, reason }) {
+    let RequestCancelNexusOperationExecutionRequest {
+        operation_id,
+        run_id,
+        request_id,
+        identity,
+        reason,
+        ..
+    } = request;
+    let run_id = match find(
+        &draft,
+        &EndRequest {
+            operation_id,
+            run_id,
+            request_id,
+            identity,
+            reason,
+        },
+    ) {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
     let run = draft.run(&run_id);
     let is_requested = operation(run).is_some_and(|operation| operation.cancellation.is_some());
-    let first = run.head.standalone.as_ref().map_or("", |stored| &stored.cancel_request_id);
+    let first = run
+        .head
+        .standalone
+        .as_ref()
+        .map_or("", |stored| &stored.cancel_request_id);
     if is_requested && first == request_id {
         return draft.unchanged(reply::done());
     }
@@ -60,19 +79,41 @@ pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelNexusO
         scheduled_event_id: SCHEDULED_EVENT_ID,
         workflow_task_completed_event_id: 0,
     };
-    draft.add(&run_id, Attributes::NexusOperationCancelRequestedEventAttributes(attributes));
+    draft.add(
+        &run_id,
+        Attributes::NexusOperationCancelRequestedEventAttributes(attributes),
+    );
     draft.finish(reply::done())
 }
 
 /// Terminates the run without notifying the handler. A retry with the same request id succeeds without effect.
 pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateNexusOperationExecutionRequest) -> Step {
-    let TerminateNexusOperationExecutionRequest { operation_id, run_id, request_id, identity, reason, .. } = request;
-    let run_id = match find(&draft, &EndRequest { operation_id, run_id, request_id, identity, reason }) {
+    let TerminateNexusOperationExecutionRequest {
+        operation_id,
+        run_id,
+        request_id,
+        identity,
+        reason,
+        ..
+    } = request;
+    let run_id = match find(
+        &draft,
+        &EndRequest {
+            operation_id,
+            run_id,
+            request_id,
+            identity,
+            reason,
+        },
+    ) {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
     let head = &draft.run(&run_id).head;
-    let first = head.standalone.as_ref().map_or("", |stored| &stored.terminate_request_id);
+    let first = head
+        .standalone
+        .as_ref()
+        .map_or("", |stored| &stored.terminate_request_id);
     let problem = match head.status() {
         Status::Running => None,
         Status::Terminated if first == request_id => return draft.unchanged(reply::done()),
@@ -87,13 +128,22 @@ pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateNexusOperationE
         return draft.reject(reply::failed_precondition(text));
     }
     draft.begin_transition(&run_id);
-    draft.run_mut(&run_id).head.standalone.get_or_insert_default().terminate_request_id.clone_from(request_id);
+    draft
+        .run_mut(&run_id)
+        .head
+        .standalone
+        .get_or_insert_default()
+        .terminate_request_id
+        .clone_from(request_id);
     let attributes = WorkflowExecutionTerminatedEventAttributes {
         reason: reason.clone(),
         identity: identity.clone(),
         details: None,
     };
-    draft.add(&run_id, Attributes::WorkflowExecutionTerminatedEventAttributes(attributes));
+    draft.add(
+        &run_id,
+        Attributes::WorkflowExecutionTerminatedEventAttributes(attributes),
+    );
     draft.finish(reply::done())
 }
 
@@ -115,9 +165,19 @@ pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteNexusOperationExecuti
 /// Validates the request, and returns the id of the run that it refers to.
 fn find(draft: &Draft<'_>, request: &EndRequest<'_>) -> Result<String, Rejection> {
     let limits = draft.ctx().limits;
-    check_length(request.request_id, "request_id", limits.id_bytes_max, "limit.maxIDLength")?;
+    check_length(
+        request.request_id,
+        "request_id",
+        limits.id_bytes_max,
+        "limit.maxIDLength",
+    )?;
     check_ids(request.operation_id, request.run_id, limits)?;
     check_length(request.identity, "identity", limits.id_bytes_max, "limit.maxIDLength")?;
-    check_length(request.reason, "reason", limits.nexus.reason_bytes_max, "nexusoperation.limit.reasonLength")?;
+    check_length(
+        request.reason,
+        "reason",
+        limits.nexus.reason_bytes_max,
+        "nexusoperation.limit.reasonLength",
+    )?;
     draft.find_run(request.run_id)
 }

@@ -19,7 +19,11 @@ use crate::workflow::fold;
 pub(crate) fn record_event(draft: &mut Draft<'_>, run_id: &str, mut event: HistoryEvent) {
     let now = draft.now();
     let run = draft.run_mut(run_id);
-    run.head.standalone.get_or_insert_default().attached_links.append(&mut event.links);
+    run.head
+        .standalone
+        .get_or_insert_default()
+        .attached_links
+        .append(&mut event.links);
     // The failure that wraps the cause only names the operation, which the client already knows.
     let cause = |failure: Option<Failure>| *failure.and_then(|failure| failure.cause).unwrap_or_default();
     let (status, outcome) = match event.attributes {
@@ -29,7 +33,14 @@ pub(crate) fn record_event(draft: &mut Draft<'_>, run_id: &str, mut event: Histo
         Some(A::NexusOperationTimedOutEventAttributes(a)) => (Status::TimedOut, Err(cause(a.failure))),
         Some(A::WorkflowExecutionTerminatedEventAttributes(a)) => {
             let info = FailureInfo::TerminatedFailureInfo(TerminatedFailureInfo { identity: a.identity });
-            (Status::Terminated, Err(Failure { message: a.reason, failure_info: Some(info), ..Failure::default() }))
+            (
+                Status::Terminated,
+                Err(Failure {
+                    message: a.reason,
+                    failure_info: Some(info),
+                    ..Failure::default()
+                }),
+            )
         }
         attributes => return fold::nexus::apply(run, &HistoryEvent { attributes, ..event }, SCHEDULED_EVENT_ID),
     };
@@ -37,10 +48,19 @@ pub(crate) fn record_event(draft: &mut Draft<'_>, run_id: &str, mut event: Histo
 }
 
 fn close(run: &mut Run, now: UnixNanos, status: Status, outcome: Result<Option<Payload>, Failure>) {
-    let mut closed = run.nexus_operations.remove(&SCHEDULED_EVENT_ID).as_deref().cloned().unwrap_or_default();
+    let mut closed = run
+        .nexus_operations
+        .remove(&SCHEDULED_EVENT_ID)
+        .as_deref()
+        .cloned()
+        .unwrap_or_default();
     let ended_by_attempt = closed.started_time.is_none() && matches!(status, Status::Failed | Status::Canceled);
     if ended_by_attempt {
-        calls::finish(closed.start.get_or_insert_default(), now, outcome.as_ref().err().cloned());
+        calls::finish(
+            closed.start.get_or_insert_default(),
+            now,
+            outcome.as_ref().err().cloned(),
+        );
     }
     run.head.status = status.into();
     run.head.close_time = Some(timestamp(now));

@@ -38,29 +38,52 @@ const EVENTS: usize = 49_000;
 #[test]
 fn completions_with_the_most_commands() {
     let cancel_timer = |number: usize| {
-        let attributes = CancelTimerCommandAttributes { timer_id: number.to_string() };
-        command(CommandType::CancelTimer, Attributes::CancelTimerCommandAttributes(attributes))
+        let attributes = CancelTimerCommandAttributes {
+            timer_id: number.to_string(),
+        };
+        command(
+            CommandType::CancelTimer,
+            Attributes::CancelTimerCommandAttributes(attributes),
+        )
     };
     let cancel_activity = |number: usize| {
-        let attributes = RequestCancelActivityTaskCommandAttributes { scheduled_event_id: 5 + 2 * number as i64 };
+        let attributes = RequestCancelActivityTaskCommandAttributes {
+            scheduled_event_id: 5 + 2 * number as i64,
+        };
         command(
             CommandType::RequestCancelActivityTask,
             Attributes::RequestCancelActivityTaskCommandAttributes(attributes),
         )
     };
     let marker = |_| {
-        let attributes = RecordMarkerCommandAttributes { marker_name: "m".into(), ..Default::default() };
-        command(CommandType::RecordMarker, Attributes::RecordMarkerCommandAttributes(attributes))
+        let attributes = RecordMarkerCommandAttributes {
+            marker_name: "m".into(),
+            ..Default::default()
+        };
+        command(
+            CommandType::RecordMarker,
+            Attributes::RecordMarkerCommandAttributes(attributes),
+        )
     };
     let pairs = || 0..COMMANDS / 2;
     let cases: [(&str, &dyn Fn() -> Vec<Command>); 7] = [
         ("timers", &|| (0..COMMANDS).map(timer).collect()),
-        ("timers, canceled", &|| pairs().map(timer).chain(pairs().map(cancel_timer)).collect()),
-        ("activities, canceled", &|| pairs().flat_map(|at| [activity(at), cancel_activity(at)]).collect()),
+        ("timers, canceled", &|| {
+            pairs().map(timer).chain(pairs().map(cancel_timer)).collect()
+        }),
+        ("activities, canceled", &|| {
+            pairs().flat_map(|at| [activity(at), cancel_activity(at)]).collect()
+        }),
         ("markers", &|| (0..COMMANDS).map(marker).collect()),
-        ("memo upserts", &|| (0..COMMANDS).map(|at| memo([(at.to_string(), payload("1"))])).collect()),
-        ("attribute upserts", &|| (0..COMMANDS).map(|at| upsert("A", &format!("\"{at}\""))).collect()),
-        ("2,000 of each pending kind", &|| (0..PENDING).flat_map(pending).collect()),
+        ("memo upserts", &|| {
+            (0..COMMANDS).map(|at| memo([(at.to_string(), payload("1"))])).collect()
+        }),
+        ("attribute upserts", &|| {
+            (0..COMMANDS).map(|at| upsert("A", &format!("\"{at}\""))).collect()
+        }),
+        ("2,000 of each pending kind", &|| {
+            (0..PENDING).flat_map(pending).collect()
+        }),
     ];
     for (what, commands) in cases {
         let mut fixture = Fixture::workflow();
@@ -68,7 +91,10 @@ fn completions_with_the_most_commands() {
         (fixture.limits.transaction_bytes_max, fixture.limits.history_events_max) = (i64::MAX, i64::MAX);
         assert_eq!(rejection(&fixture.commands(commands())), None, "{what}");
         fixture.report(what);
-        let terminate = TerminateWorkflowExecutionRequest { workflow_execution: execution(), ..Default::default() };
+        let terminate = TerminateWorkflowExecutionRequest {
+            workflow_execution: execution(),
+            ..Default::default()
+        };
         assert_eq!(rejection(&fixture.send(Kind::Terminate(terminate))), None);
         fixture.report("    then terminated");
     }
@@ -78,13 +104,24 @@ fn completions_with_the_most_commands() {
 fn a_completion_with_the_most_messages() {
     let id = |number: usize| format!("{number:0>400}");
     let message = |number: usize| {
-        let rejection = update::v1::Rejection { rejected_request: Some(Default::default()), ..Default::default() };
+        let rejection = update::v1::Rejection {
+            rejected_request: Some(Default::default()),
+            ..Default::default()
+        };
         let body = prost_types::Any::from_msg(&rejection).ok();
-        protocol::v1::Message { id: id(number), protocol_instance_id: number.to_string(), body, ..Default::default() }
+        protocol::v1::Message {
+            id: id(number),
+            protocol_instance_id: number.to_string(),
+            body,
+            ..Default::default()
+        }
     };
     let name = |number: usize| {
         let attributes = ProtocolMessageCommandAttributes { message_id: id(number) };
-        command(CommandType::ProtocolMessage, Attributes::ProtocolMessageCommandAttributes(attributes))
+        command(
+            CommandType::ProtocolMessage,
+            Attributes::ProtocolMessageCommandAttributes(attributes),
+        )
     };
     let mut fixture = Fixture::workflow();
     let step = fixture.complete(RespondWorkflowTaskCompletedRequest {
@@ -93,8 +130,11 @@ fn a_completion_with_the_most_messages() {
         ..Default::default()
     });
     fixture.report("update messages");
-    let order: Vec<usize> =
-        step.update_changes.iter().map(|change| change.update_id.parse().expect("a number")).collect();
+    let order: Vec<usize> = step
+        .update_changes
+        .iter()
+        .map(|change| change.update_id.parse().expect("a number"))
+        .collect();
     assert_eq!(order, (20..MESSAGES_MAX).rev().chain(0..20).collect::<Vec<_>>());
 }
 
@@ -108,7 +148,13 @@ fn a_reset_touches_each_activity_once_however_often_the_run_was_paused() {
     base.append(toggle.into_iter().cycle().take(EVENTS + 1));
     let point = base.append(task(Default::default()));
     let run = base.reset("reset over pauses", point);
-    assert_eq!(run.activities.iter().filter(|(_, activity)| activity.stamp == 1).count(), PENDING);
+    assert_eq!(
+        run.activities
+            .iter()
+            .filter(|(_, activity)| activity.stamp == 1)
+            .count(),
+        PENDING
+    );
     assert!(run.is_paused() && attribute(&run, "TemporalPauseInfo").contains("Workflow:wf"));
 }
 
@@ -120,7 +166,13 @@ fn a_reset_touches_each_activity_once_however_often_the_options_changed() {
         base.append((0..EVENTS - 600).map(options));
         let late = base.append(task(Default::default()));
         let run = base.reset("reset over option changes", if is_reapplied { early } else { late });
-        assert_eq!(run.activities.iter().filter(|(_, activity)| activity.stamp == 1).count(), PENDING);
+        assert_eq!(
+            run.activities
+                .iter()
+                .filter(|(_, activity)| activity.stamp == 1)
+                .count(),
+            PENDING
+        );
         assert!(attribute(&run, "BuildIds").starts_with(&format!("[\"pinned:d:{}\",", EVENTS - 601)));
     }
 }
@@ -144,22 +196,52 @@ fn a_reset_limits_its_operations_and_what_it_reapplies() {
     let point = base.append(task(Default::default()));
     base.append((0..101).map(options));
     base.fixture.limits.history_events_max = 100;
-    assert_rejected(&base.try_reset(point, Vec::new()), code::INVALID_ARGUMENT, "reapply more than 100 events");
+    assert_rejected(
+        &base.try_reset(point, Vec::new()),
+        code::INVALID_ARGUMENT,
+        "reapply more than 100 events",
+    );
     let operations = vec![PostResetOperation::default(); RESET_OPERATIONS_MAX + 1];
-    assert_rejected(&base.try_reset(point, operations), code::INVALID_ARGUMENT, "101 post-reset operations");
+    assert_rejected(
+        &base.try_reset(point, operations),
+        code::INVALID_ARGUMENT,
+        "101 post-reset operations",
+    );
 }
 
 #[test]
 fn links_are_counted_before_they_are_compared() {
     let links = |prefix: &str| -> Vec<Link> {
-        let job = |number| link::Variant::BatchJob(link::BatchJob { job_id: format!("{prefix}{number:06}") });
-        (0..100_000).map(|number| Link { variant: Some(job(number)) }).collect()
+        let job = |number| {
+            link::Variant::BatchJob(link::BatchJob {
+                job_id: format!("{prefix}{number:06}"),
+            })
+        };
+        (0..100_000)
+            .map(|number| Link {
+                variant: Some(job(number)),
+            })
+            .collect()
     };
-    let nexus = callback::Nexus { url: "temporal://system".into(), ..Default::default() };
-    let callback = Callback { variant: Some(callback::Variant::Nexus(nexus)), links: links("a") };
-    let request = StartWorkflowExecutionRequest { links: links("b"), completion_callbacks: vec![callback], ..start() };
+    let nexus = callback::Nexus {
+        url: "temporal://system".into(),
+        ..Default::default()
+    };
+    let callback = Callback {
+        variant: Some(callback::Variant::Nexus(nexus)),
+        links: links("a"),
+    };
+    let request = StartWorkflowExecutionRequest {
+        links: links("b"),
+        completion_callbacks: vec![callback],
+        ..start()
+    };
     let mut fixture = Fixture::new("wf");
-    assert_rejected(&fixture.send(Kind::Start(request.into())), code::INVALID_ARGUMENT, "more than 10 links");
+    assert_rejected(
+        &fixture.send(Kind::Start(request.into())),
+        code::INVALID_ARGUMENT,
+        "more than 10 links",
+    );
     fixture.report("200,000 links");
 }
 
@@ -171,7 +253,9 @@ fn an_update_mask_is_limited() {
         fixture.send(Kind::UpdateActivityOptions(UpdateActivityOptionsRequest {
             execution: execution(),
             activity_options: Some(Default::default()),
-            update_mask: Some(prost_types::FieldMask { paths: (0..paths).map(|path| path.to_string()).collect() }),
+            update_mask: Some(prost_types::FieldMask {
+                paths: (0..paths).map(|path| path.to_string()).collect(),
+            }),
             activity: Some(update_activity_options_request::Activity::MatchAll(true)),
             ..Default::default()
         }))
@@ -183,9 +267,19 @@ fn an_update_mask_is_limited() {
 #[test]
 fn limits_state_that_every_step_copies() {
     let long = "x".repeat(4_001);
-    let request = RespondWorkflowTaskCompletedRequest { binary_checksum: long.clone(), ..Default::default() };
-    assert_rejected(&Fixture::workflow().complete(request), code::INVALID_ARGUMENT, "BinaryChecksum length");
-    let request = StartWorkflowExecutionRequest { versioning_override: pinned(long), ..start() };
+    let request = RespondWorkflowTaskCompletedRequest {
+        binary_checksum: long.clone(),
+        ..Default::default()
+    };
+    assert_rejected(
+        &Fixture::workflow().complete(request),
+        code::INVALID_ARGUMENT,
+        "BinaryChecksum length",
+    );
+    let request = StartWorkflowExecutionRequest {
+        versioning_override: pinned(long),
+        ..start()
+    };
     assert_rejected(
         &Fixture::new("wf").send(Kind::Start(request.into())),
         code::INVALID_ARGUMENT,
@@ -198,7 +292,10 @@ fn limits_state_that_every_step_copies() {
         let request = StartWorkflowExecutionRequest {
             request_id: id.repeat(1_000),
             workflow_id_conflict_policy: WorkflowIdConflictPolicy::UseExisting.into(),
-            on_conflict_options: Some(OnConflictOptions { attach_request_id: true, ..Default::default() }),
+            on_conflict_options: Some(OnConflictOptions {
+                attach_request_id: true,
+                ..Default::default()
+            }),
             ..start()
         };
         fixture.send(Kind::Start(request.into()))
@@ -217,12 +314,21 @@ struct Base {
 impl Base {
     fn new() -> Self {
         let mut fixture = Fixture::new("wf");
-        let steps = [fixture.send(Kind::Start(start().into())), fixture.commands((0..PENDING).map(activity))];
-        let batches = steps.into_iter().flat_map(|step| step.rows).filter_map(|row| match row {
-            Row::History { events, .. } => Some(events),
-            _ => None,
-        });
-        Self { batches: batches.collect(), fixture }
+        let steps = [
+            fixture.send(Kind::Start(start().into())),
+            fixture.commands((0..PENDING).map(activity)),
+        ];
+        let batches = steps
+            .into_iter()
+            .flat_map(|step| step.rows)
+            .filter_map(|row| match row {
+                Row::History { events, .. } => Some(events),
+                _ => None,
+            });
+        Self {
+            batches: batches.collect(),
+            fixture,
+        }
     }
 
     /// Appends each event as its own batch and returns the id of the last one.
@@ -251,8 +357,15 @@ impl Base {
             post_reset_operations,
             ..Default::default()
         };
-        let runs = vec![RunHistory { run_id, batches: self.batches.iter().map(encode).collect() }];
-        self.fixture.send(Kind::Reset(Reset { request: Some(request), runs, ..Default::default() }))
+        let runs = vec![RunHistory {
+            run_id,
+            batches: self.batches.iter().map(encode).collect(),
+        }];
+        self.fixture.send(Kind::Reset(Reset {
+            request: Some(request),
+            runs,
+            ..Default::default()
+        }))
     }
 
     /// Resets the run and returns the new run.
@@ -279,8 +392,14 @@ fn task(completed: WorkflowTaskCompletedEventAttributes) -> [Event; 3] {
 fn by_build(number: usize) -> WorkflowTaskCompletedEventAttributes {
     WorkflowTaskCompletedEventAttributes {
         binary_checksum: number.to_string(),
-        worker_version: Some(WorkerVersionStamp { build_id: number.to_string(), use_versioning: false }),
-        deployment_version: Some(WorkerDeploymentVersion { deployment_name: "d".into(), build_id: number.to_string() }),
+        worker_version: Some(WorkerVersionStamp {
+            build_id: number.to_string(),
+            use_versioning: false,
+        }),
+        deployment_version: Some(WorkerDeploymentVersion {
+            deployment_name: "d".into(),
+            build_id: number.to_string(),
+        }),
         ..Default::default()
     }
 }
@@ -288,7 +407,10 @@ fn by_build(number: usize) -> WorkflowTaskCompletedEventAttributes {
 /// Changes both the priority and the versioning override.
 fn options(number: usize) -> Event {
     Event::WorkflowExecutionOptionsUpdatedEventAttributes(WorkflowExecutionOptionsUpdatedEventAttributes {
-        priority: Some(Priority { fairness_key: number.to_string(), ..Default::default() }),
+        priority: Some(Priority {
+            fairness_key: number.to_string(),
+            ..Default::default()
+        }),
         versioning_override: pinned(number.to_string()),
         ..Default::default()
     })
@@ -297,9 +419,15 @@ fn options(number: usize) -> Event {
 fn pinned(build_id: String) -> Option<VersioningOverride> {
     let pinned = versioning_override::PinnedOverride {
         behavior: versioning_override::PinnedOverrideBehavior::Pinned.into(),
-        version: Some(WorkerDeploymentVersion { deployment_name: "d".into(), build_id }),
+        version: Some(WorkerDeploymentVersion {
+            deployment_name: "d".into(),
+            build_id,
+        }),
     };
-    Some(VersioningOverride { r#override: Some(versioning_override::Override::Pinned(pinned)), ..Default::default() })
+    Some(VersioningOverride {
+        r#override: Some(versioning_override::Override::Pinned(pinned)),
+        ..Default::default()
+    })
 }
 
 /// Returns commands that leave an activity, a child, a signal and a cancellation pending.
@@ -315,8 +443,10 @@ fn pending(number: usize) -> [Command; 4] {
         signal_name: "s".into(),
         ..Default::default()
     };
-    let cancel =
-        RequestCancelExternalWorkflowExecutionCommandAttributes { workflow_id: "other".into(), ..Default::default() };
+    let cancel = RequestCancelExternalWorkflowExecutionCommandAttributes {
+        workflow_id: "other".into(),
+        ..Default::default()
+    };
     [
         activity(number),
         command(
@@ -335,10 +465,17 @@ fn pending(number: usize) -> [Command; 4] {
 }
 
 fn attribute(run: &Run, name: &str) -> String {
-    let payload = run.fields.search_attributes.as_ref().and_then(|attributes| attributes.indexed_fields.get(name));
+    let payload = run
+        .fields
+        .search_attributes
+        .as_ref()
+        .and_then(|attributes| attributes.indexed_fields.get(name));
     String::from_utf8_lossy(&payload.expect("the attribute is set").data).into_owned()
 }
 
 fn execution() -> Option<WorkflowExecution> {
-    Some(WorkflowExecution { workflow_id: "wf".into(), run_id: String::new() })
+    Some(WorkflowExecution {
+        workflow_id: "wf".into(),
+        run_id: String::new(),
+    })
 }

@@ -137,10 +137,20 @@ impl Commands {
             "current" | "ramp" | "not-polled" | "versions" => self.versions(line),
             "limit" => self.limit(line),
             "workflow-limit" => {
-                let (limits, name) = (&mut self.shell.lookup.workflow_limits.workflow_types, line.or("type", ""));
+                let (limits, name) = (
+                    &mut self.shell.lookup.workflow_limits.workflow_types,
+                    line.or("type", ""),
+                );
                 let key_max: BTreeMap<_, _> = line.value("key").map(|key| (key.to_owned(), 1)).into_iter().collect();
                 let queue_max = key_max.is_empty().then_some(1);
-                limits.insert(name.clone(), record::ConcurrencyLimit { queue_max, key_max, ..Default::default() });
+                limits.insert(
+                    name.clone(),
+                    record::ConcurrencyLimit {
+                        queue_max,
+                        key_max,
+                        ..Default::default()
+                    },
+                );
                 limits.retain(|known, _| *known != name || !line.has("unset"));
                 "set\n".into()
             }
@@ -187,7 +197,10 @@ impl Commands {
             "refuse" => {
                 let messages = self.shell.outbox();
                 let refuse = |(sender, sequence, _): &(String, u64, String)| {
-                    print::outcome(&self.shell.report_blocked(sender, *sequence, Obstacle::Quota), &mut self.names)
+                    print::outcome(
+                        &self.shell.report_blocked(sender, *sequence, Obstacle::Quota),
+                        &mut self.names,
+                    )
                 };
                 messages.iter().map(refuse).collect()
             }
@@ -200,16 +213,26 @@ impl Commands {
             }
             "drop-receipt" => {
                 let (sender, target, reply_message) = self.delivered.clone().expect("a message was delivered");
-                let drop_receipt = DropReceipt { sender: Some(entity_id(&sender)), sequence: reply_message.sequence };
+                let drop_receipt = DropReceipt {
+                    sender: Some(entity_id(&sender)),
+                    sequence: reply_message.sequence,
+                };
                 let outcome = self.shell.send(&target, of(input::Kind::DropReceipt(drop_receipt)));
                 print::outcome(&outcome, &mut self.names)
             }
             _ => {
-                let kind = self.input(step).unwrap_or_else(|| panic!("{script}: unknown command {line:?}"));
+                let kind = self
+                    .input(step)
+                    .unwrap_or_else(|| panic!("{script}: unknown command {line:?}"));
                 let entity = schedules::entity_of(line).unwrap_or_else(|| entity_of(line));
                 let job = line.or("job", "0").parse().expect("the number of a batch job");
-                let principal =
-                    line.value("by").map(|name| Principal { name: name.into(), ..Principal::default() }.into());
+                let principal = line.value("by").map(|name| {
+                    Principal {
+                        name: name.into(),
+                        ..Principal::default()
+                    }
+                    .into()
+                });
                 let origin = (job != 0 || principal.is_some()).then(|| Origin {
                     batch_job: job,
                     principal,
@@ -224,17 +247,24 @@ impl Commands {
 
     fn input(&mut self, step: &Step) -> Option<input::Kind> {
         let line = &step.command;
-        let other =
-            self.standalone_input(line).or_else(|| self.nexus_input(line)).or_else(|| self.schedule_input(line));
-        if let Some(kind) = other.or_else(|| self.import_input(line)).or_else(|| self.client_input(line)) {
+        let other = self
+            .standalone_input(line)
+            .or_else(|| self.nexus_input(line))
+            .or_else(|| self.schedule_input(line));
+        if let Some(kind) = other
+            .or_else(|| self.import_input(line))
+            .or_else(|| self.client_input(line))
+        {
             return Some(kind);
         }
         Some(match line.name() {
             "wake" => input::Kind::Wake(bristlecone_proto::entity::Wake {}),
-            "persist-task-start" => {
-                input::Kind::PersistTaskStart(PersistTaskStart { run_id: self.names.id(&line.or("run", "")) })
-            }
-            "purge" => input::Kind::PurgeRun(PurgeRun { run_id: self.names.id(&line.or("run", "")) }),
+            "persist-task-start" => input::Kind::PersistTaskStart(PersistTaskStart {
+                run_id: self.names.id(&line.or("run", "")),
+            }),
+            "purge" => input::Kind::PurgeRun(PurgeRun {
+                run_id: self.names.id(&line.or("run", "")),
+            }),
             "archived" => input::Kind::Archived(Archived {
                 run_id: self.names.id(&line.or("run", "")),
                 history: line.has("history"),
@@ -244,17 +274,29 @@ impl Commands {
             }),
             "callback-attempted" => self.callback_attempted(line),
             "purge-entity" => input::Kind::PurgeEntity(PurgeEntity {}),
-            "problems" => input::Kind::DescribeProblems(DescribeProblems { execution: self.execution(line) }),
-            "retry-task" => input::Kind::RetryWorkflowTask(RetryWorkflowTask { execution: self.execution(line) }),
+            "problems" => input::Kind::DescribeProblems(DescribeProblems {
+                execution: self.execution(line),
+            }),
+            "retry-task" => input::Kind::RetryWorkflowTask(RetryWorkflowTask {
+                execution: self.execution(line),
+            }),
             "take" => self.take(line),
             "dequeue" => {
                 let tasks = self.shell.offered(&entity_of(line));
-                let (key, task) =
-                    tasks.iter().find(|(key, _)| key.kind == TaskKind::StartQueue).expect("a waiting run");
+                let (key, task) = tasks
+                    .iter()
+                    .find(|(key, _)| key.kind == TaskKind::StartQueue)
+                    .expect("a waiting run");
                 let (run_id, scheduled_event_id) = (key.run_id.clone(), key.scheduled_event_id);
-                input::Kind::DequeueWorkflow(DequeueWorkflow { run_id, scheduled_event_id, stamp: task.stamp })
+                input::Kind::DequeueWorkflow(DequeueWorkflow {
+                    run_id,
+                    scheduled_event_id,
+                    stamp: task.stamp,
+                })
             }
-            "count" => input::Kind::CountWorkflow(CountWorkflow { run_id: self.names.id(&line.or("run", "")) }),
+            "count" => input::Kind::CountWorkflow(CountWorkflow {
+                run_id: self.names.id(&line.or("run", "")),
+            }),
             "undo" => {
                 let token = self.tasks.get(line.arg()).expect("a poll of that name").clone();
                 input::Kind::UndoWorkflowTaskStart(UndoWorkflowTaskStart {
@@ -307,13 +349,21 @@ impl Commands {
     }
 
     fn poll(&self, line: &Line) -> Poll {
-        let kind = if line.has("sticky") { TaskQueueKind::Sticky } else { TaskQueueKind::Normal };
+        let kind = if line.has("sticky") {
+            TaskQueueKind::Sticky
+        } else {
+            TaskQueueKind::Normal
+        };
         Poll {
             node_id: 1,
             poll_id: 1,
             request_id: line.or("request", line.value("as").unwrap_or("poll")),
             identity: line.or("identity", "worker"),
-            queue: Some(TaskQueue { name: line.or("poll", line.arg()), kind: kind.into(), ..TaskQueue::default() }),
+            queue: Some(TaskQueue {
+                name: line.or("poll", line.arg()),
+                kind: kind.into(),
+                ..TaskQueue::default()
+            }),
             deployment: versions::worker_options(line),
             worker_version: line.or("version", ""),
             ..Poll::default()
@@ -374,7 +424,11 @@ impl Commands {
                     self.keep_task(&name, next);
                 }
                 for started in &completed.eager_activities {
-                    let id = started.token.as_ref().map(|token| token.activity_id.clone()).unwrap_or_default();
+                    let id = started
+                        .token
+                        .as_ref()
+                        .map(|token| token.activity_id.clone())
+                        .unwrap_or_default();
                     self.activities.insert(id, started.clone());
                 }
             }
@@ -389,18 +443,29 @@ impl Commands {
     }
 
     fn keep_task(&mut self, name: &str, started: &WorkflowTaskStarted) {
-        self.tasks.insert(name.to_string(), started.token.clone().expect("a started task has a token"));
+        self.tasks.insert(
+            name.to_string(),
+            started.token.clone().expect("a started task has a token"),
+        );
     }
 
     fn deliver(&mut self) -> String {
         const ROUNDS_MAX: usize = 100;
         let mut out = String::new();
         for _ in 0..ROUNDS_MAX {
-            let Some((sender, sequence, _)) = self.shell.outbox().into_iter().next() else { return out };
+            let Some((sender, sequence, _)) = self.shell.outbox().into_iter().next() else {
+                return out;
+            };
             let (target, outcome) = self.shell.deliver(&sender, sequence);
-            out.push_str(&format!("{sender} ⇒ {target}\n{}", print::outcome(&outcome, &mut self.names)));
+            out.push_str(&format!(
+                "{sender} ⇒ {target}\n{}",
+                print::outcome(&outcome, &mut self.names)
+            ));
             let outcome = self.shell.deliver_reply(&sender, sequence, &target, outcome.reply);
-            out.push_str(&format!("{target} replies to {sender}\n{}", print::outcome(&outcome, &mut self.names)));
+            out.push_str(&format!(
+                "{target} replies to {sender}\n{}",
+                print::outcome(&outcome, &mut self.names)
+            ));
         }
         panic!("the outboxes did not drain:\n{out}");
     }
@@ -410,10 +475,17 @@ impl Commands {
             sender == line.arg() && line.value("to").is_none_or(|wanted| wanted == target)
         };
         let (sender, sequence, _) = self.shell.outbox().into_iter().find(fits).expect("a pending message");
-        let run_id = self.shell.entity(&sender).and_then(|entity| Some(entity.sends.get(&sequence)?.run_id.clone()));
+        let run_id = self
+            .shell
+            .entity(&sender)
+            .and_then(|entity| Some(entity.sends.get(&sequence)?.run_id.clone()));
         let (target, outcome) = self.shell.deliver(&sender, sequence);
         let reply = Some(outcome.reply.clone().into());
-        let reply_message = OutboxReply { sequence, run_id: run_id.unwrap_or_default(), reply };
+        let reply_message = OutboxReply {
+            sequence,
+            run_id: run_id.unwrap_or_default(),
+            reply,
+        };
         let printed = format!("{sender} ⇒ {target}\n{}", print::outcome(&outcome, &mut self.names));
         self.delivered = Some((sender, target, reply_message));
         printed
@@ -422,7 +494,11 @@ impl Commands {
     fn blocked(&mut self, line: &Line) -> String {
         let fits = |(_, _, target): &(String, u64, String)| line.value("to").is_none_or(|wanted| wanted == target);
         let (sender, sequence, _) = self.shell.outbox().into_iter().find(fits).expect("a pending message");
-        let obstacle = if line.has("quarantine") { Obstacle::Quarantine } else { Obstacle::Quota };
+        let obstacle = if line.has("quarantine") {
+            Obstacle::Quarantine
+        } else {
+            Obstacle::Quota
+        };
         print::outcome(&self.shell.report_blocked(&sender, sequence, obstacle), &mut self.names)
     }
 
@@ -468,7 +544,10 @@ impl Commands {
             "nexus_signal_with_start" => limits.nexus.signal_with_start = number != 0,
             "priority_levels" => limits.priority_levels = number as u8,
             "levels_of_queue_urgent" => {
-                let levels = QueueLevels { workflow: number as u8, activity: number as u8 };
+                let levels = QueueLevels {
+                    workflow: number as u8,
+                    activity: number as u8,
+                };
                 limits.queue_priority_levels.insert("urgent".into(), levels);
             }
             "signal_backlinks" => limits.signal_backlinks = number != 0,
@@ -487,12 +566,16 @@ impl Commands {
     }
 
     fn execution(&self, line: &Line) -> Option<WorkflowExecution> {
-        Some(WorkflowExecution { workflow_id: entity_of(line), run_id: self.names.id(&line.or("run", "")) })
+        Some(WorkflowExecution {
+            workflow_id: entity_of(line),
+            run_id: self.names.id(&line.or("run", "")),
+        })
     }
 
     fn request_id(&mut self, line: &Line) -> String {
         self.requests += 1;
-        line.value("request").map_or_else(|| format!("request-{}", self.requests), str::to_string)
+        line.value("request")
+            .map_or_else(|| format!("request-{}", self.requests), str::to_string)
     }
 }
 
@@ -500,21 +583,37 @@ impl Commands {
 pub fn payload(text: &str) -> Payload {
     let encoding: &'static [u8] = if text.is_empty() { b"binary/null" } else { b"json/plain" };
     let encoding = ("encoding".to_string(), Bytes::from_static(encoding));
-    Payload { metadata: [encoding].into(), data: Bytes::from(text.to_string()), ..Payload::default() }
+    Payload {
+        metadata: [encoding].into(),
+        data: Bytes::from(text.to_string()),
+        ..Payload::default()
+    }
 }
 
 pub fn update_request(id: &str, args: Option<&str>) -> Request {
     Request {
-        meta: Some(Meta { update_id: id.into(), identity: "client".into() }),
-        input: Some(UpdateInput { name: "up".into(), args: payloads(args), ..UpdateInput::default() }),
+        meta: Some(Meta {
+            update_id: id.into(),
+            identity: "client".into(),
+        }),
+        input: Some(UpdateInput {
+            name: "up".into(),
+            args: payloads(args),
+            ..UpdateInput::default()
+        }),
         ..Request::default()
     }
 }
 
 pub fn payloads(text: Option<&str>) -> Option<Payloads> {
-    text.map(|text| Payloads { payloads: vec![payload(text)] })
+    text.map(|text| Payloads {
+        payloads: vec![payload(text)],
+    })
 }
 
 pub fn duration(nanos: Option<i64>) -> Option<Duration> {
-    nanos.map(|nanos| Duration { seconds: nanos / SECOND, nanos: (nanos % SECOND) as i32 })
+    nanos.map(|nanos| Duration {
+        seconds: nanos / SECOND,
+        nanos: (nanos % SECOND) as i32,
+    })
 }

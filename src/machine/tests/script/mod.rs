@@ -89,7 +89,10 @@ impl Line {
         }
         words.push(word);
         words.retain(|word| !word.is_empty());
-        Self { text: text.to_string(), words }
+        Self {
+            text: text.to_string(),
+            words,
+        }
     }
 
     pub fn name(&self) -> &str {
@@ -106,7 +109,9 @@ impl Line {
     }
 
     pub fn value(&self, key: &str) -> Option<&str> {
-        self.words.iter().find_map(|word| word.strip_prefix(key)?.strip_prefix('='))
+        self.words
+            .iter()
+            .find_map(|word| word.strip_prefix(key)?.strip_prefix('='))
     }
 
     pub fn or(&self, key: &str, default: &str) -> String {
@@ -114,17 +119,24 @@ impl Line {
     }
 
     pub fn number(&self, key: &str) -> Option<i64> {
-        self.value(key).map(|value| value.parse().unwrap_or_else(|_| panic!("invalid number {value} in {}", self.text)))
+        self.value(key).map(|value| {
+            value
+                .parse()
+                .unwrap_or_else(|_| panic!("invalid number {value} in {}", self.text))
+        })
     }
 
     /// Parses a duration such as `1.5s`, `2m` or `1h` into nanoseconds.
     pub fn nanos(&self, key: &str) -> Option<i64> {
-        self.value(key).map(|value| span(value).unwrap_or_else(|| panic!("invalid duration {value} in {}", self.text)))
+        self.value(key)
+            .map(|value| span(value).unwrap_or_else(|| panic!("invalid duration {value} in {}", self.text)))
     }
 }
 
 pub fn span(text: &str) -> Option<i64> {
     let units = [("ms", 1_000_000.0), ("s", 1e9), ("m", 60e9), ("h", 3_600e9)];
-    let (number, unit) = units.iter().find_map(|(name, unit)| Some((text.strip_suffix(name)?, unit)))?;
+    let (number, unit) = units
+        .iter()
+        .find_map(|(name, unit)| Some((text.strip_suffix(name)?, unit)))?;
     number.parse::<f64>().ok().map(|number| (number * unit).round() as i64)
 }

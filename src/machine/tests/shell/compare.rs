@@ -26,7 +26,11 @@ pub fn assert_stored(memory: &Entity, stored: &Entity) {
         assert_eq!(run.head, other.head, "head of {}", run.id);
         assert_eq!(run.fields, other.fields, "fields");
         assert_eq!(run.started, other.started, "first event");
-        assert_eq!((run.start_time, &run.links), (other.start_time, &other.links), "first event");
+        assert_eq!(
+            (run.start_time, &run.links),
+            (other.start_time, &other.links),
+            "first event"
+        );
         assert_eq!(run.user_metadata, other.user_metadata, "first event");
         assert_rows("activities", &run.activities, &other.activities);
         assert_rows("timers", &run.timers, &other.timers);
@@ -54,11 +58,20 @@ fn assert_rows<K: Ord + Clone + Debug, V: Clone + Debug + PartialEq>(what: &str,
 pub fn assert_replayed(run: &Run, batches: &[Vec<HistoryEvent>], limits: &Limits) {
     let ids: Vec<i64> = batches.iter().flatten().map(|event| event.event_id).collect();
     assert_eq!(ids, (1..run.head.next_event_id).collect::<Vec<_>>(), "event ids");
-    assert!(batches.iter().flatten().is_sorted_by(|a, b| a.task_id < b.task_id), "task ids of {}", run.id);
+    assert!(
+        batches.iter().flatten().is_sorted_by(|a, b| a.task_id < b.task_id),
+        "task ids of {}",
+        run.id
+    );
     let buffered: Vec<HistoryEvent> = run.buffered.iter().map(|(_, event)| event.clone()).collect();
     let replayed = rebuild(&run.id, batches, &buffered, limits).expect("history begins with a first event");
     let is_limited = run.head.start_queue.is_some();
-    assert_eq!(replayable_head(run, is_limited), replayable_head(&replayed, is_limited), "head of {}", run.id);
+    assert_eq!(
+        replayable_head(run, is_limited),
+        replayable_head(&replayed, is_limited),
+        "head of {}",
+        run.id
+    );
     assert_eq!(replayable_fields(run), replayable_fields(&replayed), "fields");
     // A reset offers pending activities again, which changes their first scheduled time.
     let was_reset = run.head.reset_start_time.is_some();
@@ -78,17 +91,28 @@ pub fn assert_replayed(run: &Run, batches: &[Vec<HistoryEvent>], limits: &Limits
     assert_rows("children", &run.children, &replayed.children);
     assert_rows("external signals", &run.external_signals, &replayed.external_signals);
     assert_rows("external cancels", &run.external_cancels, &replayed.external_cancels);
-    let operations =
-        |run: &Run| run.nexus_operations.iter().map(|(_, op)| replayable_operation(op)).collect::<Vec<_>>();
+    let operations = |run: &Run| {
+        run.nexus_operations
+            .iter()
+            .map(|(_, op)| replayable_operation(op))
+            .collect::<Vec<_>>()
+    };
     assert_eq!(operations(run), operations(&replayed), "Nexus operations");
     // If an update was admitted by a reset and later rejected, history has only its admitted event.
     let accepted = |run: &Run| {
         let accepted = run.updates.iter().filter(|(_, update)| update.accepted_event_id != 0);
-        accepted.map(|(id, update)| (id.clone(), update.clone())).collect::<Vec<_>>()
+        accepted
+            .map(|(id, update)| (id.clone(), update.clone()))
+            .collect::<Vec<_>>()
     };
-    let (resident, cold): (Vec<_>, Vec<_>) =
-        accepted(&replayed).into_iter().partition(|(id, _)| run.updates.contains(id));
-    assert_eq!((accepted(run), run.head.cold_updates), (resident, cold.len() as u64), "updates");
+    let (resident, cold): (Vec<_>, Vec<_>) = accepted(&replayed)
+        .into_iter()
+        .partition(|(id, _)| run.updates.contains(id));
+    assert_eq!(
+        (accepted(run), run.head.cold_updates),
+        (resident, cold.len() as u64),
+        "updates"
+    );
 }
 
 /// Returns the run's head without the fields that history does not record.
@@ -122,7 +146,10 @@ fn replayable_head(run: &Run, is_limited: bool) -> record::Head {
         close_attempted: false,
         awaits_parent: false,
         // An imported child gets its first task from a deadline that has passed.
-        first_task_backoff_until: run.head.first_task_backoff_until.filter(|at| nanos(at) > run.start_time),
+        first_task_backoff_until: run
+            .head
+            .first_task_backoff_until
+            .filter(|at| nanos(at) > run.start_time),
         start_queue: None,
         depth: 0,
         is_parent: false,
@@ -141,17 +168,21 @@ fn replayable_head(run: &Run, is_limited: bool) -> record::Head {
         (versioning.version_transition, versioning.revision_number) = (None, 0);
     }
     head.versioning.take_if(|versioning| *versioning == Default::default());
-    head.request_ids.retain(|_, info| info.event_type == EventType::WorkflowExecutionOptionsUpdated as i32);
+    head.request_ids
+        .retain(|_, info| info.event_type == EventType::WorkflowExecutionOptionsUpdated as i32);
     // The events of a retried workflow task are written only when it completes.
-    head.workflow_task = head.workflow_task.filter(|task| task.attempt == 1).map(|task| record::WorkflowTask {
-        // Leaving the start queue moves it.
-        scheduled_time: task.scheduled_time.filter(|_| !is_limited),
-        original_scheduled_time: None,
-        queue: None,
-        schedule_to_start_timeout: None,
-        is_imported: false,
-        ..task
-    });
+    head.workflow_task = head
+        .workflow_task
+        .filter(|task| task.attempt == 1)
+        .map(|task| record::WorkflowTask {
+            // Leaving the start queue moves it.
+            scheduled_time: task.scheduled_time.filter(|_| !is_limited),
+            original_scheduled_time: None,
+            queue: None,
+            schedule_to_start_timeout: None,
+            is_imported: false,
+            ..task
+        });
     head
 }
 
@@ -161,15 +192,22 @@ fn replayable_fields(run: &Run) -> record::Fields {
     if let Some(attributes) = &mut fields.search_attributes {
         attributes.indexed_fields.remove("TemporalReportedProblems");
         attributes.indexed_fields.remove("TemporalPauseInfo");
-        attributes.indexed_fields.remove(bristlecone_machine::start_queue::WAITS_ATTRIBUTE);
+        attributes
+            .indexed_fields
+            .remove(bristlecone_machine::start_queue::WAITS_ATTRIBUTE);
     }
-    fields.search_attributes = fields.search_attributes.filter(|attributes| !attributes.indexed_fields.is_empty());
+    fields.search_attributes = fields
+        .search_attributes
+        .filter(|attributes| !attributes.indexed_fields.is_empty());
     fields
 }
 
 /// Returns the operation without the attempts of its calls. The result of the cancel call may not be recorded either.
 fn replayable_operation(operation: &record::NexusOperation) -> record::NexusOperation {
-    let mut operation = record::NexusOperation { start: None, ..operation.clone() };
+    let mut operation = record::NexusOperation {
+        start: None,
+        ..operation.clone()
+    };
     if let Some(cancellation) = &mut operation.cancellation {
         cancellation.call = None;
         cancellation.outcome = 0;

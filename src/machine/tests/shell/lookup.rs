@@ -68,6 +68,8 @@ impl NamespaceLookup for Lookup {
     }
 
     fn version_has_queue(&self, _: &str, version: &WorkerDeploymentVersion, _: TaskKind, queue: &str) -> bool {
-        !self.missing_queues.contains(&(version_string(version), queue.to_owned()))
+        !self
+            .missing_queues
+            .contains(&(version_string(version), queue.to_owned()))
     }
 }

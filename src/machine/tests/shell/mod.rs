@@ -102,11 +102,14 @@ impl Shell {
     /// Sends an input to an entity, applies the resulting rows and checks the invariants.
     pub fn send(&mut self, workflow_id: &str, input: Input) -> Outcome {
         self.inputs += 1;
-        let slot = self.entities.entry(workflow_id.to_string()).or_insert_with(|| EntitySlot {
-            entity: Entity::new(entity_id(workflow_id)),
-            store: Store::default(),
-            offers: BTreeMap::new(),
-        });
+        let slot = self
+            .entities
+            .entry(workflow_id.to_string())
+            .or_insert_with(|| EntitySlot {
+                entity: Entity::new(entity_id(workflow_id)),
+                store: Store::default(),
+                offers: BTreeMap::new(),
+            });
         let needed = runs_needed(&input, slot.entity.record.as_ref());
         slot.load(&needed);
         let look_up = |(run_id, id): (String, _)| {
@@ -115,12 +118,20 @@ impl Shell {
         };
         let lookups = cold::missing(&slot.entity, &input).into_iter().map(look_up).collect();
         cold::insert(&mut slot.entity, lookups);
-        let other = Namespace { id: "other-namespace-id".into(), name: "other".into(), ..Namespace::default() };
+        let other = Namespace {
+            id: "other-namespace-id".into(),
+            name: "other".into(),
+            ..Namespace::default()
+        };
         let ctx = StepContext {
             now: bristlecone_machine::time::RealTime(self.now),
             seed: self.inputs,
             limits: &self.limits,
-            namespace: if workflow_id.starts_with(OTHER) { &other } else { &self.namespace },
+            namespace: if workflow_id.starts_with(OTHER) {
+                &other
+            } else {
+                &self.namespace
+            },
             namespaces: &self.lookup,
             caller_timeout_ms: self.caller_timeout_ms,
             schedule_starts_max: self.schedule_starts_max,
@@ -135,14 +146,21 @@ impl Shell {
                 None => assert!(slot.offers.remove(key).is_some(), "no such offer: {key:?}"),
             }
         }
-        assert!(changed || step.rows.is_empty(), "rows without a change: {:?}", step.rows);
+        assert!(
+            changed || step.rows.is_empty(),
+            "rows without a change: {:?}",
+            step.rows
+        );
         if let Some(mut next) = step.next {
             next.settle();
             slot.store.apply(&step.rows);
             slot.entity = next;
         }
         if let Err(violation) = check(&slot.entity) {
-            panic!("{violation:?}\nafter {input:?}\nrows {:#?}\nentity {:#?}", step.rows, slot.entity);
+            panic!(
+                "{violation:?}\nafter {input:?}\nrows {:#?}\nentity {:#?}",
+                step.rows, slot.entity
+            );
         }
         slot.verify(&self.limits);
         Outcome {
@@ -182,17 +200,36 @@ impl Shell {
 
     /// Delivers one outbox message, and returns its target and the outcome there.
     pub fn deliver(&mut self, sender: &str, sequence: u64) -> (String, Outcome) {
-        let send = self.entities[sender].entity.sends.get(&sequence).expect("a pending message").clone();
+        let send = self.entities[sender]
+            .entity
+            .sends
+            .get(&sequence)
+            .expect("a pending message")
+            .clone();
         let target = name_of(&send.target.expect("a message has a target"));
-        let origin = Origin { sender: Some(entity_id(sender)), sequence, ..Origin::default() };
-        let mut input = Input { origin: Some(origin), ..send.input.expect("a message has an input") };
+        let origin = Origin {
+            sender: Some(entity_id(sender)),
+            sequence,
+            ..Origin::default()
+        };
+        let mut input = Input {
+            origin: Some(origin),
+            ..send.input.expect("a message has an input")
+        };
         if let Some(input::Kind::Reset(reset)) = &mut input.kind {
-            let execution = reset.request.as_ref().and_then(|request| request.workflow_execution.clone());
+            let execution = reset
+                .request
+                .as_ref()
+                .and_then(|request| request.workflow_execution.clone());
             reset.runs = self.histories(&target, &execution.unwrap_or_default().run_id);
         }
         let mut outcome = self.send(&target, input);
         if let Some(reply::Kind::ChildOutcome(child)) = &mut outcome.reply.kind {
-            let mut events = self.entities[&target].store.batches(&child.run_id).into_iter().flatten();
+            let mut events = self.entities[&target]
+                .store
+                .batches(&child.run_id)
+                .into_iter()
+                .flatten();
             let close_event = events.find(|event| event.event_id == child.close_event_id);
             child.close_event = close_event.unwrap_or_default().encode_to_vec().into();
         }
@@ -201,12 +238,23 @@ impl Shell {
 
     /// Delivers a reply to the sender of an outbox message. If that completes the message, drops the receipt.
     pub fn deliver_reply(&mut self, sender: &str, sequence: u64, target: &str, reply: Reply) -> Outcome {
-        let run_id =
-            self.entities[sender].entity.sends.get(&sequence).map(|send| send.run_id.clone()).unwrap_or_default();
-        let reply_message = OutboxReply { sequence, run_id, reply: Some(reply.into()) };
+        let run_id = self.entities[sender]
+            .entity
+            .sends
+            .get(&sequence)
+            .map(|send| send.run_id.clone())
+            .unwrap_or_default();
+        let reply_message = OutboxReply {
+            sequence,
+            run_id,
+            reply: Some(reply.into()),
+        };
         let outcome = self.send(sender, of(input::Kind::OutboxReply(reply_message)));
         if self.entities[sender].entity.sends.get(&sequence).is_none() {
-            let drop_receipt = DropReceipt { sender: Some(entity_id(sender)), sequence };
+            let drop_receipt = DropReceipt {
+                sender: Some(entity_id(sender)),
+                sequence,
+            };
             self.send(target, of(input::Kind::DropReceipt(drop_receipt)));
         }
         outcome
@@ -214,9 +262,18 @@ impl Shell {
 
     /// Tells the sender of an outbox message that it cannot be delivered.
     pub fn report_blocked(&mut self, sender: &str, sequence: u64, obstacle: Obstacle) -> Outcome {
-        let run_id = self.entities[sender].entity.sends.get(&sequence).map(|send| send.run_id.clone());
+        let run_id = self.entities[sender]
+            .entity
+            .sends
+            .get(&sequence)
+            .map(|send| send.run_id.clone());
         let (run_id, message) = (run_id.unwrap_or_default(), "over the quota".into());
-        let report = DeliveryBlocked { sequence, run_id, obstacle: obstacle.into(), message };
+        let report = DeliveryBlocked {
+            sequence,
+            run_id,
+            obstacle: obstacle.into(),
+            message,
+        };
         self.send(sender, of(input::Kind::DeliveryBlocked(report)))
     }
 
@@ -224,7 +281,12 @@ impl Shell {
     pub fn with_all_runs(&self, workflow_id: &str) -> Option<Entity> {
         let slot = self.entities.get(workflow_id)?;
         let mut loader = Loader::onto(slot.entity.clone());
-        for run_id in slot.store.run_ids().iter().filter(|id| !slot.entity.runs.contains_key(*id)) {
+        for run_id in slot
+            .store
+            .run_ids()
+            .iter()
+            .filter(|id| !slot.entity.runs.contains_key(*id))
+        {
             slot.store.run_rows(run_id).into_iter().for_each(|row| loader.row(row));
         }
         Some(loader.finish())
@@ -237,9 +299,18 @@ impl Shell {
 
     /// Returns whether the entity has a receipt for this outbox message.
     pub fn has_receipt(&self, workflow_id: &str, sender: &str, sequence: u64) -> bool {
-        let EntityId { namespace_id, encoded_id: sender, .. } = entity_id(sender);
-        let key = ReceiptKey { namespace_id, workflow_id: sender, sequence };
-        self.entity(workflow_id).is_some_and(|entity| entity.receipts.contains(&key))
+        let EntityId {
+            namespace_id,
+            encoded_id: sender,
+            ..
+        } = entity_id(sender);
+        let key = ReceiptKey {
+            namespace_id,
+            workflow_id: sender,
+            sequence,
+        };
+        self.entity(workflow_id)
+            .is_some_and(|entity| entity.receipts.contains(&key))
     }
 
     pub fn entity(&self, workflow_id: &str) -> Option<&Entity> {
@@ -252,26 +323,43 @@ impl Shell {
 
     /// Returns the tasks that are available to workers, both stored and in memory.
     pub fn offered(&self, workflow_id: &str) -> BTreeMap<TaskKey, record::Task> {
-        let Some(slot) = self.entities.get(workflow_id) else { return BTreeMap::new() };
+        let Some(slot) = self.entities.get(workflow_id) else {
+            return BTreeMap::new();
+        };
         let durable = slot.store.tasks.iter().map(|(key, task)| (key.clone(), task.clone()));
         durable.chain(slot.offers.clone()).collect()
     }
 
     /// Returns the histories of a run and its continue-as-new successors. An empty `run_id` means the current run.
     pub fn histories(&self, workflow_id: &str, run_id: &str) -> Vec<RunHistory> {
-        let Some(slot) = self.entities.get(workflow_id) else { return Vec::new() };
+        let Some(slot) = self.entities.get(workflow_id) else {
+            return Vec::new();
+        };
         let current = slot.entity.record.as_ref().map_or("", |record| &record.current_run_id);
-        let mut run_id = if run_id.is_empty() { current.to_string() } else { run_id.to_string() };
+        let mut run_id = if run_id.is_empty() {
+            current.to_string()
+        } else {
+            run_id.to_string()
+        };
         let mut runs = Vec::new();
         while !run_id.is_empty() {
             let batches = slot.store.batches(&run_id);
-            let last = batches.last().and_then(|batch| batch.last()).and_then(|event| event.attributes.clone());
-            let encoded = batches.into_iter().map(|events| History { events }.encode_to_vec().into()).collect();
+            let last = batches
+                .last()
+                .and_then(|batch| batch.last())
+                .and_then(|event| event.attributes.clone());
+            let encoded = batches
+                .into_iter()
+                .map(|events| History { events }.encode_to_vec().into())
+                .collect();
             let next = match last {
                 Some(Attributes::WorkflowExecutionContinuedAsNewEventAttributes(a)) => a.new_execution_run_id,
                 _ => String::new(),
             };
-            runs.push(RunHistory { run_id: std::mem::replace(&mut run_id, next), batches: encoded });
+            runs.push(RunHistory {
+                run_id: std::mem::replace(&mut run_id, next),
+                batches: encoded,
+            });
         }
         runs
     }
@@ -305,7 +393,12 @@ impl EntitySlot {
         compare::assert_stored(&self.entity, &loader.finish());
         // A standalone activity's history records only its start, so it cannot be replayed. A copy that is being
         // continued may have applied buffered events that it does not have yet.
-        for run in self.entity.runs.values().filter(|run| run.head.standalone.is_none() && !run.head.is_unsettled) {
+        for run in self
+            .entity
+            .runs
+            .values()
+            .filter(|run| run.head.standalone.is_none() && !run.head.is_unsettled)
+        {
             compare::assert_replayed(run, &self.store.batches(&run.id), limits);
         }
         self.store.assert_derived(&self.entity);
@@ -314,18 +407,33 @@ impl EntitySlot {
 
 /// The inverse of [`entity_id`].
 fn name_of(entity: &EntityId) -> String {
-    let prefix = if entity.namespace_id == "other-namespace-id" { OTHER } else { "" };
+    let prefix = if entity.namespace_id == "other-namespace-id" {
+        OTHER
+    } else {
+        ""
+    };
     format!("{prefix}{}", entity.encoded_id)
 }
 
 pub fn entity_id(workflow_id: &str) -> EntityId {
     if let Some(workflow_id) = workflow_id.strip_prefix(OTHER) {
         let (namespace_id, namespace) = ("other-namespace-id".into(), "other".into());
-        return EntityId { namespace_id, encoded_id: workflow_id.into(), namespace };
+        return EntityId {
+            namespace_id,
+            encoded_id: workflow_id.into(),
+            namespace,
+        };
     }
-    EntityId { namespace_id: "namespace-id".into(), encoded_id: workflow_id.into(), namespace: "default".into() }
+    EntityId {
+        namespace_id: "namespace-id".into(),
+        encoded_id: workflow_id.into(),
+        namespace: "default".into(),
+    }
 }
 
 pub fn of(kind: input::Kind) -> Input {
-    Input { kind: Some(kind), origin: None }
+    Input {
+        kind: Some(kind),
+        origin: None,
+    }
 }

@@ -39,7 +39,9 @@ impl Names {
                     at += 36;
                 }
                 None => {
-                    let end = (at + 1..=text.len()).find(|end| text.is_char_boundary(*end)).unwrap_or(text.len());
+                    let end = (at + 1..=text.len())
+                        .find(|end| text.is_char_boundary(*end))
+                        .unwrap_or(text.len());
                     out.push_str(&text[at..end]);
                     at = end;
                 }
@@ -95,7 +97,11 @@ pub fn outcome(outcome: &Outcome, names: &mut Names) -> String {
     }
     let relative = |at: Option<i64>| at.map_or("none".into(), time);
     if outcome.changed {
-        let soft = outcome.deadlines.soft.map(|at| format!(" soft {}", time(at))).unwrap_or_default();
+        let soft = outcome
+            .deadlines
+            .soft
+            .map(|at| format!(" soft {}", time(at)))
+            .unwrap_or_default();
         lines.push(format!("deadline {}{soft}", relative(outcome.deadlines.durable)));
     }
     lines.iter().map(|line| names.shorten(line) + "\n").collect()
@@ -108,12 +114,16 @@ fn reply_text(reply: &Reply) -> String {
             format!("ChildOutcome in event {} of {}", child.close_event_id, child.run_id)
         }
         // The mark shows up as a row.
-        Some(reply::Kind::Imported(progress)) => {
-            compact(&ImportProgress { dirty_marker: None, ..(**progress).clone() })
-        }
+        Some(reply::Kind::Imported(progress)) => compact(&ImportProgress {
+            dirty_marker: None,
+            ..(**progress).clone()
+        }),
         Some(reply::Kind::IsDirty(is_marked)) => format!("marked {is_marked}"),
         Some(reply::Kind::Rejected(rejection)) => {
-            let detail = rejection.detail.as_ref().map(|d| d.type_url.rsplit('.').next().unwrap_or("").to_string());
+            let detail = rejection
+                .detail
+                .as_ref()
+                .map(|d| d.type_url.rsplit('.').next().unwrap_or("").to_string());
             let detail = detail.map(|detail| format!(" [{detail}]")).unwrap_or_default();
             format!("REJECTED {} {:?}{detail}", rejection.code, rejection.message)
         }
@@ -131,8 +141,15 @@ fn reply_text(reply: &Reply) -> String {
 
 pub fn event_line(event: &HistoryEvent) -> String {
     let attributes = event.attributes.as_ref().map(compact).unwrap_or_default();
-    let attributes = attributes.split_once('{').map(|(_, rest)| format!("{{{rest}")).unwrap_or_default();
-    let mut line = format!("{} {} {attributes}", event.event_id, &event.event_type().as_str_name()[11..]);
+    let attributes = attributes
+        .split_once('{')
+        .map(|(_, rest)| format!("{{{rest}"))
+        .unwrap_or_default();
+    let mut line = format!(
+        "{} {} {attributes}",
+        event.event_id,
+        &event.event_type().as_str_name()[11..]
+    );
     if let Some(metadata) = &event.user_metadata {
         line.push_str(&format!(" metadata {}", compact(metadata)));
     }
@@ -177,7 +194,11 @@ fn row_lines(row: &Row) -> Vec<String> {
             Some(result) => vec![format!("+{}", compact(&**result))],
             None => vec!["-schedule result".into()],
         },
-        Row::Activity { scheduled_event_id, activity, .. } => match activity {
+        Row::Activity {
+            scheduled_event_id,
+            activity,
+            ..
+        } => match activity {
             Some(a) => {
                 let mut line = format!("+activity {scheduled_event_id} attempt {}", a.attempt);
                 if a.offered {
@@ -205,20 +226,49 @@ fn row_lines(row: &Row) -> Vec<String> {
             }
             None => vec![format!("-activity {scheduled_event_id}")],
         },
-        Row::Timer { started_event_id, timer, .. } => {
+        Row::Timer {
+            started_event_id,
+            timer,
+            ..
+        } => {
             vec![format!("{}timer {started_event_id}", sign(timer.is_some()))]
         }
-        Row::Child { initiated_event_id, child, .. } => {
+        Row::Child {
+            initiated_event_id,
+            child,
+            ..
+        } => {
             vec![format!("{}child {initiated_event_id}", sign(child.is_some()))]
         }
-        Row::ExternalSignal { initiated_event_id, external, .. } => {
-            vec![format!("{}external signal {initiated_event_id}", sign(external.is_some()))]
+        Row::ExternalSignal {
+            initiated_event_id,
+            external,
+            ..
+        } => {
+            vec![format!(
+                "{}external signal {initiated_event_id}",
+                sign(external.is_some())
+            )]
         }
-        Row::ExternalCancel { initiated_event_id, external, .. } => {
-            vec![format!("{}external cancel {initiated_event_id}", sign(external.is_some()))]
+        Row::ExternalCancel {
+            initiated_event_id,
+            external,
+            ..
+        } => {
+            vec![format!(
+                "{}external cancel {initiated_event_id}",
+                sign(external.is_some())
+            )]
         }
-        Row::NexusOperation { scheduled_event_id, operation, .. } => {
-            vec![format!("{}nexus operation {scheduled_event_id}", sign(operation.is_some()))]
+        Row::NexusOperation {
+            scheduled_event_id,
+            operation,
+            ..
+        } => {
+            vec![format!(
+                "{}nexus operation {scheduled_event_id}",
+                sign(operation.is_some())
+            )]
         }
         Row::Update { update_id, update, .. } => match update {
             Some(u) => vec![format!(
@@ -228,7 +278,9 @@ fn row_lines(row: &Row) -> Vec<String> {
             None => vec![format!("-update {update_id}")],
         },
         Row::Cold { id, .. } => vec![format!("+cold {id:?}")],
-        Row::SignalRequest { request_id, request, .. } => {
+        Row::SignalRequest {
+            request_id, request, ..
+        } => {
             vec![format!("{}signal request {request_id}", sign(request.is_some()))]
         }
         Row::Task { key, task } => {
@@ -236,14 +288,33 @@ fn row_lines(row: &Row) -> Vec<String> {
                 TaskKind::Workflow => "workflow",
                 TaskKind::Activity => "activity",
                 TaskKind::StartQueue => {
-                    return vec![format!("{}start queue task in lane {}", sign(task.is_some()), key.version)];
+                    return vec![format!(
+                        "{}start queue task in lane {}",
+                        sign(task.is_some()),
+                        key.version
+                    )];
                 }
             };
-            let attempt = task.as_ref().map(|task| format!(" attempt {}", task.attempt)).unwrap_or_default();
-            let priority = if key.priority == 3 { String::new() } else { format!(" priority {}", key.priority) };
+            let attempt = task
+                .as_ref()
+                .map(|task| format!(" attempt {}", task.attempt))
+                .unwrap_or_default();
+            let priority = if key.priority == 3 {
+                String::new()
+            } else {
+                format!(" priority {}", key.priority)
+            };
             let id = key.scheduled_event_id;
-            let version = if key.version.is_empty() { String::new() } else { format!(" for {}", key.version) };
-            vec![format!("{}task {kind} {id} on {}{version}{attempt}{priority}", sign(task.is_some()), key.queue)]
+            let version = if key.version.is_empty() {
+                String::new()
+            } else {
+                format!(" for {}", key.version)
+            };
+            vec![format!(
+                "{}task {kind} {id} on {}{version}{attempt}{priority}",
+                sign(task.is_some()),
+                key.queue
+            )]
         }
         Row::Call { key, is_due } => {
             vec![format!(
@@ -260,7 +331,11 @@ fn row_lines(row: &Row) -> Vec<String> {
             None => vec![format!("-callback {number}")],
         },
         Row::DueCallback { number, callback, .. } => match callback {
-            Some(due) => vec![format!("+due callback {number} of result {}, link {}", due.result, compact(&due.link))],
+            Some(due) => vec![format!(
+                "+due callback {number} of result {}, link {}",
+                due.result,
+                compact(&due.link)
+            )],
             None => vec![format!("-due callback {number}")],
         },
         Row::CallbackResult { number, result, .. } => match result {
@@ -270,8 +345,17 @@ fn row_lines(row: &Row) -> Vec<String> {
         Row::Deadline { due, armed } => vec![format!("{}deadline row {}", sign(*armed), time(*due))],
         Row::Send { sequence, send } => match send {
             Some(send) => {
-                let target = send.target.as_ref().map(|target| target.encoded_id.as_str()).unwrap_or_default();
-                let kind = send.input.as_ref().and_then(|input| input.kind.as_ref()).map(compact).unwrap_or_default();
+                let target = send
+                    .target
+                    .as_ref()
+                    .map(|target| target.encoded_id.as_str())
+                    .unwrap_or_default();
+                let kind = send
+                    .input
+                    .as_ref()
+                    .and_then(|input| input.kind.as_ref())
+                    .map(compact)
+                    .unwrap_or_default();
                 match send.state() {
                     State::Pending => vec![format!("+send {} to {target}: {kind}", sequence_text(*sequence))],
                     state => vec![format!("send {} to {target} is {state:?}", sequence_text(*sequence))],
@@ -281,29 +365,64 @@ fn row_lines(row: &Row) -> Vec<String> {
         },
         Row::Receipt { key, receipt } => {
             let sequence = sequence_text(key.sequence);
-            vec![format!("{}receipt {} {sequence}", sign(receipt.is_some()), key.workflow_id)]
+            vec![format!(
+                "{}receipt {} {sequence}",
+                sign(receipt.is_some()),
+                key.workflow_id
+            )]
         }
         Row::Visibility { before, now, .. } => {
             let status = |visibility: &Option<_>| {
                 visibility
                     .as_ref()
-                    .map_or("–".to_string(), |v: &bristlecone_proto::record::Visibility| status_name(v.status))
+                    .map_or("–".to_string(), |v: &bristlecone_proto::record::Visibility| {
+                        status_name(v.status)
+                    })
             };
             let attributes = now.as_ref().and_then(|now| now.search_attributes.as_ref());
             let stuck = attributes.and_then(|all| all.indexed_fields.get(bristlecone_machine::stuck::ATTRIBUTE));
             let stuck = stuck.map(|reasons| format!(" stuck {}", String::from_utf8_lossy(&reasons.data)));
-            vec![format!("visibility {} → {}{}", status(before), status(now), stuck.unwrap_or_default())]
+            vec![format!(
+                "visibility {} → {}{}",
+                status(before),
+                status(now),
+                stuck.unwrap_or_default()
+            )]
         }
-        Row::Permit { run_id, scheduled_event_id: 0, permit: Some(permit) } => {
-            let parent =
-                permit.parent_at_depth.map(|depth| format!(" as a parent at depth {depth}")).unwrap_or_default();
-            vec![format!("+permit {run_id} {:?} {:?}{parent}", permit.workflow_type, permit.fairness_key)]
+        Row::Permit {
+            run_id,
+            scheduled_event_id: 0,
+            permit: Some(permit),
+        } => {
+            let parent = permit
+                .parent_at_depth
+                .map(|depth| format!(" as a parent at depth {depth}"))
+                .unwrap_or_default();
+            vec![format!(
+                "+permit {run_id} {:?} {:?}{parent}",
+                permit.workflow_type, permit.fairness_key
+            )]
         }
-        Row::Permit { run_id, scheduled_event_id: 0, permit: None } => vec![format!("-permit {run_id}")],
-        Row::Permit { scheduled_event_id, permit: Some(permit), .. } => {
-            vec![format!("+permit {scheduled_event_id} {} {:?}", permit.task_queue, permit.fairness_key)]
+        Row::Permit {
+            run_id,
+            scheduled_event_id: 0,
+            permit: None,
+        } => vec![format!("-permit {run_id}")],
+        Row::Permit {
+            scheduled_event_id,
+            permit: Some(permit),
+            ..
+        } => {
+            vec![format!(
+                "+permit {scheduled_event_id} {} {:?}",
+                permit.task_queue, permit.fairness_key
+            )]
         }
-        Row::Permit { scheduled_event_id, permit: None, .. } => vec![format!("-permit {scheduled_event_id}")],
+        Row::Permit {
+            scheduled_event_id,
+            permit: None,
+            ..
+        } => vec![format!("-permit {scheduled_event_id}")],
         Row::ArchiveDue { run_id, is_due, .. } => vec![format!("{}archive {run_id}", if *is_due { '+' } else { '-' })],
         Row::Usage(_) | Row::DropUsage => Vec::new(),
         Row::DropRunCounts => vec!["-counts".to_string()],
@@ -319,7 +438,10 @@ fn sequence_text(sequence: u64) -> String {
 
 fn status_name(status: i32) -> String {
     let status = WorkflowExecutionStatus::try_from(status).expect("a status of the API");
-    status.as_str_name().trim_start_matches("WORKFLOW_EXECUTION_STATUS_").to_string()
+    status
+        .as_str_name()
+        .trim_start_matches("WORKFLOW_EXECUTION_STATUS_")
+        .to_string()
 }
 
 /// Formats a time relative to the start of the script.
@@ -439,7 +561,10 @@ impl Parser<'_> {
     }
 
     fn word(&mut self) -> String {
-        let end = self.rest.find([',', ':', '{', '}', '[', ']', '(', ')', ' ']).unwrap_or(self.rest.len());
+        let end = self
+            .rest
+            .find([',', ':', '{', '}', '[', ']', '(', ')', ' '])
+            .unwrap_or(self.rest.len());
         let (word, rest) = self.rest.split_at(end);
         self.rest = rest;
         word.to_string()
@@ -468,12 +593,18 @@ fn print(tree: &Tree) -> String {
         Tree::Tuple(name, items) => {
             let items: Vec<String> = items.iter().map(print).collect();
             let inner = items.join(", ");
-            if inner.starts_with(char::is_uppercase) { inner } else { format!("{name}({inner})") }
+            if inner.starts_with(char::is_uppercase) {
+                inner
+            } else {
+                format!("{name}({inner})")
+            }
         }
         Tree::List(items) => format!("[{}]", items.iter().map(print).collect::<Vec<_>>().join(", ")),
         Tree::Map(entries) => {
-            let entries: Vec<String> =
-                entries.iter().map(|(key, value)| format!("{}: {}", print(key), print(value))).collect();
+            let entries: Vec<String> = entries
+                .iter()
+                .map(|(key, value)| format!("{}: {}", print(key), print(value)))
+                .collect();
             format!("{{{}}}", entries.join(", "))
         }
         Tree::Struct(name, fields) => print_struct(name, fields),
@@ -492,7 +623,9 @@ fn print_struct(name: &str, fields: &[(String, Tree)]) -> String {
         "WorkflowTaskToken" => return format!("token{{transitions: {}}}", number("transitions").unwrap_or(0)),
         "Payload" => {
             let data = fields.iter().find(|(name, _)| name == "data");
-            return data.map(|(_, tree)| format!("‹{}›", print(tree).trim_matches('"'))).unwrap_or_default();
+            return data
+                .map(|(_, tree)| format!("‹{}›", print(tree).trim_matches('"')))
+                .unwrap_or_default();
         }
         _ => {}
     }
@@ -504,7 +637,9 @@ fn print_struct(name: &str, fields: &[(String, Tree)]) -> String {
     match (name, kept.len()) {
         ("Payloads" | "WorkflowType" | "ActivityType", 1) => {
             let only = kept.remove(0);
-            only.split_once(": ").map(|(_, value)| value.to_string()).unwrap_or(only)
+            only.split_once(": ")
+                .map(|(_, value)| value.to_string())
+                .unwrap_or(only)
         }
         _ => format!("{name}{{{}}}", kept.join(", ")),
     }

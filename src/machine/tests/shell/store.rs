@@ -63,9 +63,17 @@ impl Store {
                 self.tasks.insert(key.clone(), task.clone());
             }
             Row::Task { key, task: None } => assert!(self.tasks.remove(key).is_some(), "no such task: {key:?}"),
-            Row::Permit { run_id, scheduled_event_id, permit } => {
+            Row::Permit {
+                run_id,
+                scheduled_event_id,
+                permit,
+            } => {
                 let key = (run_id.clone(), *scheduled_event_id);
-                let changed = if permit.is_some() { self.permits.insert(key) } else { self.permits.remove(&key) };
+                let changed = if permit.is_some() {
+                    self.permits.insert(key)
+                } else {
+                    self.permits.remove(&key)
+                };
                 // A run's own permit is rewritten when its children or its limits change.
                 let is_rewritten = *scheduled_event_id == 0 && permit.is_some();
                 assert!(changed || is_rewritten, "a permit was taken or freed twice: {row:?}");
@@ -84,14 +92,20 @@ impl Store {
             Row::DirtyMarker(marker) => self.dirty_marker.clone_from(marker),
             Row::ArchiveDue { .. } | Row::Usage(_) | Row::DropUsage | Row::DropRunCounts => {}
             Row::PurgeRun { run_id } => {
-                assert!(self.permits.iter().all(|(run, _)| run != run_id), "a purged run holds a permit");
+                assert!(
+                    self.permits.iter().all(|(run, _)| run != run_id),
+                    "a purged run holds a permit"
+                );
                 self.rows.retain(|(run, _), _| run != run_id);
             }
             row => {
                 let (run_id, key, is_put) = locate(row);
                 if is_put {
                     let known = self.rows.insert((run_id, key.clone()), row.clone());
-                    assert!(!matches!(key, Key::History(_)) || known.is_none(), "history was rewritten: {row:?}");
+                    assert!(
+                        !matches!(key, Key::History(_)) || known.is_none(),
+                        "history was rewritten: {row:?}"
+                    );
                 } else {
                     let known = self.rows.remove(&(run_id, key));
                     assert!(known.is_some(), "deleted a row that does not exist: {row:?}");
@@ -105,12 +119,20 @@ impl Store {
     }
 
     pub fn run_rows(&self, run_id: &str) -> Vec<Row> {
-        self.rows.iter().filter(|((run, _), _)| run == run_id).map(|(_, row)| row.clone()).collect()
+        self.rows
+            .iter()
+            .filter(|((run, _), _)| run == run_id)
+            .map(|(_, row)| row.clone())
+            .collect()
     }
 
     pub fn cold_row(&self, run_id: &str, id: &ColdId) -> Option<record::Update> {
         let row = self.rows.get(&(run_id.to_string(), Key::Cold(id.clone())))?;
-        if let Row::Cold { update, .. } = row { Some(update.clone()) } else { None }
+        if let Row::Cold { update, .. } = row {
+            Some(update.clone())
+        } else {
+            None
+        }
     }
 
     pub fn run_ids(&self) -> Vec<String> {
@@ -136,7 +158,11 @@ impl Store {
         let stored = self.calls.iter().filter(|key| key.kind == CallKind::Callback).cloned();
         assert_eq!(stored.collect::<BTreeSet<_>>(), calls.collect(), "calls");
         let results = due().map(|((run_id, _), row)| Key::CallbackResult(run_id.clone(), row.result));
-        let stored = self.rows.keys().map(|(_, key)| key.clone()).filter(|key| matches!(key, Key::CallbackResult(..)));
+        let stored = self
+            .rows
+            .keys()
+            .map(|(_, key)| key.clone())
+            .filter(|key| matches!(key, Key::CallbackResult(..)));
         assert_eq!(stored.collect::<BTreeSet<_>>(), results.collect(), "results");
     }
 
@@ -145,30 +171,56 @@ impl Store {
         let row = entity.record.as_ref().map_or(0, |record| record.deadline_row);
         let expected: BTreeSet<i64> = [row].into_iter().filter(|due| *due != 0).collect();
         assert_eq!(self.deadlines, expected);
-        assert_eq!(self.dirty_marker, entity.record.as_ref().and_then(|record| record.dirty_marker.clone()));
+        assert_eq!(
+            self.dirty_marker,
+            entity.record.as_ref().and_then(|record| record.dirty_marker.clone())
+        );
         self.assert_callback_rows(entity);
         for run in entity.runs.values() {
             let offered = |kind: TaskKind| {
-                let of_run = self.tasks.keys().filter(move |key| key.kind == kind && key.run_id == run.id);
+                let of_run = self
+                    .tasks
+                    .keys()
+                    .filter(move |key| key.kind == kind && key.run_id == run.id);
                 of_run.map(|key| key.scheduled_event_id)
             };
             let waits =
                 |task: &&record::WorkflowTask| task.started_event_id == 0 && run.is_running() && !run.is_paused();
             let task = run.head.workflow_task.as_ref().filter(waits);
             assert_eq!(
-                offered(if run.waits_for_limit() { TaskKind::StartQueue } else { TaskKind::Workflow })
-                    .collect::<Vec<_>>(),
+                offered(if run.waits_for_limit() {
+                    TaskKind::StartQueue
+                } else {
+                    TaskKind::Workflow
+                })
+                .collect::<Vec<_>>(),
                 task.map(|task| task.scheduled_event_id).into_iter().collect::<Vec<_>>()
             );
             let is_held = run.is_changing_version() || run.waits_for_limit();
             let is_offered = |it: &record::Activity| it.offered && !run.holds_back(it) && !is_held;
-            let activities: BTreeSet<i64> =
-                run.activities.iter().filter(|(_, it)| is_offered(it)).map(|(id, _)| *id).collect();
+            let activities: BTreeSet<i64> = run
+                .activities
+                .iter()
+                .filter(|(_, it)| is_offered(it))
+                .map(|(id, _)| *id)
+                .collect();
             assert_eq!(offered(TaskKind::Activity).collect::<BTreeSet<_>>(), activities);
             let holds = |it: &record::Activity| run.is_running() && it.started_time.is_some() && it.permit.is_some();
-            let own = run.head.start_queue.iter().filter(|it| it.has_permit && run.is_running()).map(|_| &0);
+            let own = run
+                .head
+                .start_queue
+                .iter()
+                .filter(|it| it.has_permit && run.is_running())
+                .map(|_| &0);
             let holders = own.chain(run.activities.iter().filter(|(_, it)| holds(it)).map(|(id, _)| id));
-            assert!(self.permits.iter().filter(|(id, _)| *id == run.id).map(|(_, id)| id).eq(holders), "wrong permits");
+            assert!(
+                self.permits
+                    .iter()
+                    .filter(|(id, _)| *id == run.id)
+                    .map(|(_, id)| id)
+                    .eq(holders),
+                "wrong permits"
+            );
         }
     }
 }
@@ -185,36 +237,70 @@ fn locate(row: &Row) -> (String, Key, bool) {
         Row::Receipt { key, receipt } => (String::new(), Key::Receipt(key.clone()), receipt.is_some()),
         Row::Head { run_id, head } => of(run_id, Key::Head, head.is_some()),
         Row::Fields { run_id, fields } => of(run_id, Key::Fields, fields.is_some()),
-        Row::History { run_id, first_event_id, .. } => of(run_id, Key::History(*first_event_id), true),
-        Row::Activity { run_id, scheduled_event_id, activity } => {
-            of(run_id, Key::Activity(*scheduled_event_id), activity.is_some())
-        }
-        Row::Timer { run_id, started_event_id, timer } => of(run_id, Key::Timer(*started_event_id), timer.is_some()),
-        Row::Child { run_id, initiated_event_id, child } => {
-            of(run_id, Key::Child(*initiated_event_id), child.is_some())
-        }
-        Row::ExternalSignal { run_id, initiated_event_id, external } => {
-            of(run_id, Key::ExternalSignal(*initiated_event_id), external.is_some())
-        }
-        Row::ExternalCancel { run_id, initiated_event_id, external } => {
-            of(run_id, Key::ExternalCancel(*initiated_event_id), external.is_some())
-        }
-        Row::NexusOperation { run_id, scheduled_event_id, operation } => {
-            of(run_id, Key::NexusOperation(*scheduled_event_id), operation.is_some())
-        }
+        Row::History {
+            run_id, first_event_id, ..
+        } => of(run_id, Key::History(*first_event_id), true),
+        Row::Activity {
+            run_id,
+            scheduled_event_id,
+            activity,
+        } => of(run_id, Key::Activity(*scheduled_event_id), activity.is_some()),
+        Row::Timer {
+            run_id,
+            started_event_id,
+            timer,
+        } => of(run_id, Key::Timer(*started_event_id), timer.is_some()),
+        Row::Child {
+            run_id,
+            initiated_event_id,
+            child,
+        } => of(run_id, Key::Child(*initiated_event_id), child.is_some()),
+        Row::ExternalSignal {
+            run_id,
+            initiated_event_id,
+            external,
+        } => of(run_id, Key::ExternalSignal(*initiated_event_id), external.is_some()),
+        Row::ExternalCancel {
+            run_id,
+            initiated_event_id,
+            external,
+        } => of(run_id, Key::ExternalCancel(*initiated_event_id), external.is_some()),
+        Row::NexusOperation {
+            run_id,
+            scheduled_event_id,
+            operation,
+        } => of(run_id, Key::NexusOperation(*scheduled_event_id), operation.is_some()),
         Row::Buffered { run_id, arrival, event } => of(run_id, Key::Buffered(*arrival), event.is_some()),
-        Row::Update { run_id, update_id, update } => of(run_id, Key::Update(update_id.clone()), update.is_some()),
-        Row::SignalRequest { run_id, request_id, request } => {
-            of(run_id, Key::SignalRequest(request_id.clone()), request.is_some())
-        }
+        Row::Update {
+            run_id,
+            update_id,
+            update,
+        } => of(run_id, Key::Update(update_id.clone()), update.is_some()),
+        Row::SignalRequest {
+            run_id,
+            request_id,
+            request,
+        } => of(run_id, Key::SignalRequest(request_id.clone()), request.is_some()),
         Row::Cold { run_id, id, .. } => of(run_id, Key::Cold(id.clone()), true),
-        Row::Callback { run_id, number, callback } => of(run_id, Key::Callback(*number), callback.is_some()),
-        Row::DueCallback { run_id, number, callback } => {
-            (String::new(), Key::DueCallback(run_id.clone(), *number), callback.is_some())
-        }
-        Row::CallbackResult { run_id, number, result } => {
-            (String::new(), Key::CallbackResult(run_id.clone(), *number), result.is_some())
-        }
+        Row::Callback {
+            run_id,
+            number,
+            callback,
+        } => of(run_id, Key::Callback(*number), callback.is_some()),
+        Row::DueCallback {
+            run_id,
+            number,
+            callback,
+        } => (
+            String::new(),
+            Key::DueCallback(run_id.clone(), *number),
+            callback.is_some(),
+        ),
+        Row::CallbackResult { run_id, number, result } => (
+            String::new(),
+            Key::CallbackResult(run_id.clone(), *number),
+            result.is_some(),
+        ),
         Row::Task { .. }
         | Row::DirtyMarker(_)
         | Row::Permit { .. }

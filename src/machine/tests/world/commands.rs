@@ -38,7 +38,10 @@ pub fn name(workflow: u8) -> String {
 }
 
 pub fn queue() -> TaskQueue {
-    TaskQueue { name: "q".into(), ..TaskQueue::default() }
+    TaskQueue {
+        name: "q".into(),
+        ..TaskQueue::default()
+    }
 }
 
 pub fn workflow_type() -> WorkflowType {
@@ -50,7 +53,11 @@ fn some_seconds(seconds: i64) -> Option<prost_types::Duration> {
 }
 
 fn retry_policy(attempts: i32) -> RetryPolicy {
-    RetryPolicy { maximum_attempts: attempts, initial_interval: some_seconds(1), ..RetryPolicy::default() }
+    RetryPolicy {
+        maximum_attempts: attempts,
+        initial_interval: some_seconds(1),
+        ..RetryPolicy::default()
+    }
 }
 
 /// Builds an operator request, selected by `what`, for the workflow or all of its activities.
@@ -91,7 +98,10 @@ pub fn rule(what: u8) -> Option<Rule> {
     let (workflow, activity) = match what {
         0 => (None, attempts(1)),
         1 => (None, attempts(2)),
-        2 => (Some(test(Field::WorkflowId, Predicate::Text(Compare::Equal, name(0)))), attempts(1)),
+        2 => (
+            Some(test(Field::WorkflowId, Predicate::Text(Compare::Equal, name(0)))),
+            attempts(1),
+        ),
         _ => return None,
     };
     Some(Rule {
@@ -114,22 +124,37 @@ pub fn pause_workflow(workflow_id: String) -> Kind {
 }
 
 pub fn unpause_workflow(workflow_id: String) -> Kind {
-    Kind::UnpauseWorkflow(UnpauseWorkflowExecutionRequest { workflow_id, ..UnpauseWorkflowExecutionRequest::default() })
+    Kind::UnpauseWorkflow(UnpauseWorkflowExecutionRequest {
+        workflow_id,
+        ..UnpauseWorkflowExecutionRequest::default()
+    })
 }
 
 /// Builds a request that changes the priority or the versioning override.
 fn update_options(execution: Option<WorkflowExecution>, what: u8) -> Kind {
-    let path = if what.is_multiple_of(2) { "priority" } else { "versioning_override" };
-    let upgrade = VersioningOverride { r#override: Some(Override::AutoUpgrade(true)), ..VersioningOverride::default() };
+    let path = if what.is_multiple_of(2) {
+        "priority"
+    } else {
+        "versioning_override"
+    };
+    let upgrade = VersioningOverride {
+        r#override: Some(Override::AutoUpgrade(true)),
+        ..VersioningOverride::default()
+    };
     let options = WorkflowExecutionOptions {
-        priority: Some(Priority { priority_key: i32::from(what) - 10, ..Priority::default() }),
+        priority: Some(Priority {
+            priority_key: i32::from(what) - 10,
+            ..Priority::default()
+        }),
         versioning_override: (what == 11).then_some(upgrade),
         ..WorkflowExecutionOptions::default()
     };
     Kind::UpdateWorkflowOptions(UpdateWorkflowExecutionOptionsRequest {
         workflow_execution: execution,
         workflow_execution_options: Some(options),
-        update_mask: Some(FieldMask { paths: vec![path.into()] }),
+        update_mask: Some(FieldMask {
+            paths: vec![path.into()],
+        }),
         ..UpdateWorkflowExecutionOptionsRequest::default()
     })
 }
@@ -155,12 +180,17 @@ pub fn start(
         workflow_run_timeout: some_seconds(options.run_timeout_s),
         workflow_execution_timeout: some_seconds(options.execution_timeout_s),
         retry_policy: options.retries.then(|| retry_policy(3)),
-        cron_schedule: if options.cron { "@every 5s".into() } else { String::new() },
+        cron_schedule: if options.cron {
+            "@every 5s".into()
+        } else {
+            String::new()
+        },
         workflow_start_delay: some_seconds(options.delay_s),
         request_eager_execution: options.eager,
-        on_conflict_options: options
-            .attach
-            .then(|| OnConflictOptions { attach_request_id: true, ..Default::default() }),
+        on_conflict_options: options.attach.then(|| OnConflictOptions {
+            attach_request_id: true,
+            ..Default::default()
+        }),
         ..StartWorkflowExecutionRequest::default()
     }
 }
@@ -169,11 +199,18 @@ pub fn start(
 /// worker knows about.
 pub fn command(cmd: &Cmd, pending: &[i64]) -> Command {
     let (command_type, attributes) = match cmd {
-        Cmd::Activity { id, timeouts: [close, start, work, heartbeat], attempts, eager } => (
+        Cmd::Activity {
+            id,
+            timeouts: [close, start, work, heartbeat],
+            attempts,
+            eager,
+        } => (
             CommandType::ScheduleActivityTask,
             Attributes::ScheduleActivityTaskCommandAttributes(ScheduleActivityTaskCommandAttributes {
                 activity_id: format!("a{id}"),
-                activity_type: Some(ActivityType { name: ACTIVITY_TYPE.into() }),
+                activity_type: Some(ActivityType {
+                    name: ACTIVITY_TYPE.into(),
+                }),
                 task_queue: Some(queue()),
                 schedule_to_close_timeout: some_seconds(*close),
                 schedule_to_start_timeout: some_seconds(*start),
@@ -209,9 +246,17 @@ pub fn command(cmd: &Cmd, pending: &[i64]) -> Command {
         ),
         Cmd::CancelTimer { id } => (
             CommandType::CancelTimer,
-            Attributes::CancelTimerCommandAttributes(CancelTimerCommandAttributes { timer_id: format!("t{id}") }),
+            Attributes::CancelTimerCommandAttributes(CancelTimerCommandAttributes {
+                timer_id: format!("t{id}"),
+            }),
         ),
-        Cmd::Child { workflow, policy, reuse, run_timeout_s, retries } => (
+        Cmd::Child {
+            workflow,
+            policy,
+            reuse,
+            run_timeout_s,
+            retries,
+        } => (
             CommandType::StartChildWorkflowExecution,
             Attributes::StartChildWorkflowExecutionCommandAttributes(StartChildWorkflowExecutionCommandAttributes {
                 workflow_id: name(*workflow),
@@ -234,7 +279,10 @@ fn end_or_message(cmd: &Cmd) -> Command {
             CommandType::SignalExternalWorkflowExecution,
             Attributes::SignalExternalWorkflowExecutionCommandAttributes(
                 SignalExternalWorkflowExecutionCommandAttributes {
-                    execution: Some(WorkflowExecution { workflow_id: name(*workflow), ..WorkflowExecution::default() }),
+                    execution: Some(WorkflowExecution {
+                        workflow_id: name(*workflow),
+                        ..WorkflowExecution::default()
+                    }),
                     signal_name: "s".into(),
                     child_workflow_only: *child_only,
                     ..SignalExternalWorkflowExecutionCommandAttributes::default()
@@ -259,8 +307,13 @@ fn end_or_message(cmd: &Cmd) -> Command {
             }),
         ),
         Cmd::UpsertMemo { key } => {
-            let payload = Payload { data: b"1".to_vec().into(), ..Payload::default() };
-            let upserted_memo = Some(Memo { fields: [(format!("k{key}"), payload)].into_iter().collect() });
+            let payload = Payload {
+                data: b"1".to_vec().into(),
+                ..Payload::default()
+            };
+            let upserted_memo = Some(Memo {
+                fields: [(format!("k{key}"), payload)].into_iter().collect(),
+            });
             of(
                 CommandType::ModifyWorkflowProperties,
                 Attributes::ModifyWorkflowPropertiesCommandAttributes(ModifyWorkflowPropertiesCommandAttributes {
@@ -271,7 +324,10 @@ fn end_or_message(cmd: &Cmd) -> Command {
         Cmd::Fail => of(
             CommandType::FailWorkflowExecution,
             Attributes::FailWorkflowExecutionCommandAttributes(FailWorkflowExecutionCommandAttributes {
-                failure: Some(Failure { message: "no".into(), ..Failure::default() }),
+                failure: Some(Failure {
+                    message: "no".into(),
+                    ..Failure::default()
+                }),
             }),
         ),
         Cmd::CancelSelf => of(
@@ -291,7 +347,9 @@ fn end_or_message(cmd: &Cmd) -> Command {
 /// Builds a command that completes, fails or cancels the workflow.
 pub fn last(which: u64) -> Command {
     let ends = [Cmd::Complete, Cmd::Fail, Cmd::CancelSelf];
-    let end = usize::try_from(which).ok().and_then(|which| ends.get(which % ends.len()));
+    let end = usize::try_from(which)
+        .ok()
+        .and_then(|which| ends.get(which % ends.len()));
     command(end.unwrap_or(&Cmd::Complete), &[])
 }
 
@@ -303,13 +361,21 @@ fn complete() -> Command {
 }
 
 fn of(command_type: CommandType, attributes: Attributes) -> Command {
-    Command { command_type: command_type.into(), attributes: Some(attributes), ..Command::default() }
+    Command {
+        command_type: command_type.into(),
+        attributes: Some(attributes),
+        ..Command::default()
+    }
 }
 
 /// Picks an item, usually one of the last three. May return `None` if there are fewer than three.
 pub fn pick_recent<T>(items: &[T], which: u8) -> Option<&T> {
     const RECENT: u8 = 3;
-    if which.is_multiple_of(4) { pick(items, which) } else { items.iter().rev().nth(usize::from(which % RECENT)) }
+    if which.is_multiple_of(4) {
+        pick(items, which)
+    } else {
+        items.iter().rev().nth(usize::from(which % RECENT))
+    }
 }
 
 /// Picks an item. Returns `None` if there are none.

@@ -25,7 +25,9 @@ enum Needed {
 
 pub fn check(shell: &Shell) {
     for workflow_id in shell.workflow_ids() {
-        let Some(store) = shell.store(&workflow_id) else { continue };
+        let Some(store) = shell.store(&workflow_id) else {
+            continue;
+        };
         for run_id in store.run_ids() {
             let events: Vec<HistoryEvent> = store.batches(&run_id).concat();
             check_one(&events);
@@ -38,14 +40,26 @@ fn check_one(events: &[HistoryEvent]) {
     let mut ended = BTreeSet::new();
     for (at, event) in events.iter().enumerate() {
         let attributes = event.attributes.as_ref().expect("an event has attributes");
-        assert!(!is_end(attributes) || at + 1 == events.len(), "an event follows the close event: {events:#?}");
-        if let Some(References { ends: (id, kind), start }) = references(attributes) {
+        assert!(
+            !is_end(attributes) || at + 1 == events.len(),
+            "an event follows the close event: {events:#?}"
+        );
+        if let Some(References {
+            ends: (id, kind),
+            start,
+        }) = references(attributes)
+        {
             assert_eq!(types.get(&id), Some(&kind), "event {} ends {id}", event.event_id);
             assert!(ended.insert(id), "event {} ends {id} again", event.event_id);
             if let Some((start, kind, needed)) = start
                 && (start != 0 || needed == Needed::Always)
             {
-                assert_eq!(types.get(&start), Some(&kind), "event {} refers to started event {start}", event.event_id);
+                assert_eq!(
+                    types.get(&start),
+                    Some(&kind),
+                    "event {} refers to started event {start}",
+                    event.event_id
+                );
             }
         }
         types.insert(event.event_id, event.event_type());
@@ -78,12 +92,19 @@ fn references(attributes: &A) -> Option<References> {
         ends: (initiated, E::StartChildWorkflowExecutionInitiated),
         start: Some((started, E::ChildWorkflowExecutionStarted, Always)),
     };
-    let alone = |id: i64, kind: E| References { ends: (id, kind), start: None };
+    let alone = |id: i64, kind: E| References {
+        ends: (id, kind),
+        start: None,
+    };
     Some(match attributes {
         A::WorkflowTaskCompletedEventAttributes(a) => task(a.scheduled_event_id, a.started_event_id, Always),
         A::WorkflowTaskFailedEventAttributes(a) => {
             let is_pause = a.cause() == WorkflowTaskFailedCause::WorkflowPauseRequestedBeforeTaskStarted;
-            task(a.scheduled_event_id, a.started_event_id, if is_pause { IfAny } else { Always })
+            task(
+                a.scheduled_event_id,
+                a.started_event_id,
+                if is_pause { IfAny } else { Always },
+            )
         }
         A::WorkflowTaskTimedOutEventAttributes(a) => task(a.scheduled_event_id, a.started_event_id, IfAny),
         A::ActivityTaskCompletedEventAttributes(a) => activity(a.scheduled_event_id, a.started_event_id, Always),

@@ -12,8 +12,12 @@ use crate::shell::Shell;
 
 pub fn check(shell: &Shell) {
     for workflow_id in shell.workflow_ids() {
-        let Some(entity) = shell.with_all_runs(&workflow_id) else { continue };
-        let Some(run) = entity.current().filter(|run| run.is_running()) else { continue };
+        let Some(entity) = shell.with_all_runs(&workflow_id) else {
+            continue;
+        };
+        let Some(run) = entity.current().filter(|run| run.is_running()) else {
+            continue;
+        };
         check_deadlines(shell, &workflow_id, &entity, run);
         check_children(shell, &entity, run);
         check_first_task(shell, &workflow_id, run);
@@ -24,23 +28,41 @@ pub fn check(shell: &Shell) {
 fn check_deadlines(shell: &Shell, workflow_id: &str, entity: &Entity, run: &Run) {
     let deadlines = deadline(entity);
     let deadline = deadlines.durable.unwrap_or(i64::MAX);
-    let row = shell.store(workflow_id).and_then(|store| store.deadlines.first().copied()).unwrap_or(i64::MAX);
+    let row = shell
+        .store(workflow_id)
+        .and_then(|store| store.deadlines.first().copied())
+        .unwrap_or(i64::MAX);
     assert!(row <= deadline, "the deadline {deadline} has no row: {row}");
     for (id, timer) in run.timers.iter() {
         let due = timer.due.as_ref().map_or(0, nanos);
-        assert!(deadline <= due, "timer {id} is due at {due}, but the entity wakes at {deadline}");
+        assert!(
+            deadline <= due,
+            "timer {id} is due at {due}, but the entity wakes at {deadline}"
+        );
     }
     for (id, activity) in run.activities.iter() {
         let by = next_due(activity);
-        assert!(deadline <= by, "activity {id} is due at {by}, but the entity wakes at {deadline}");
+        assert!(
+            deadline <= by,
+            "activity {id} is due at {by}, but the entity wakes at {deadline}"
+        );
     }
     let Some(task) = run.pending_task() else { return };
-    assert!(run.speculative.is_none() || deadlines.soft.is_some(), "a speculative task has no deadline");
+    assert!(
+        run.speculative.is_none() || deadlines.soft.is_some(),
+        "a speculative task has no deadline"
+    );
     if let Some(soft) = &run.soft_start {
-        assert!(deadlines.soft.is_some_and(|at| at <= soft.persist_by), "a soft start is not persisted in time");
+        assert!(
+            deadlines.soft.is_some_and(|at| at <= soft.persist_by),
+            "a soft start is not persisted in time"
+        );
     } else if let Some(started) = task.started_time.as_ref().filter(|_| task.started_event_id != 0) {
         let by = nanos(started) + duration_nanos(task.start_to_close_timeout.as_ref());
-        assert!(deadline <= by, "the workflow task times out at {by}, but the entity wakes at {deadline}");
+        assert!(
+            deadline <= by,
+            "the workflow task times out at {by}, but the entity wakes at {deadline}"
+        );
     }
 }
 
@@ -56,9 +78,14 @@ fn next_due(activity: &record::Activity) -> i64 {
     let whole = after(activity.first_scheduled_time, activity.schedule_to_close_timeout);
     let own = match (activity.started_time, activity.offered) {
         (Some(started), _) => {
-            let heartbeat = activity.last_heartbeat_time.filter(|heartbeat| nanos(heartbeat) > nanos(&started));
+            let heartbeat = activity
+                .last_heartbeat_time
+                .filter(|heartbeat| nanos(heartbeat) > nanos(&started));
             let alive = after(heartbeat.or(Some(started)), activity.heartbeat_timeout);
-            alive.into_iter().chain(after(Some(started), activity.start_to_close_timeout)).min()
+            alive
+                .into_iter()
+                .chain(after(Some(started), activity.start_to_close_timeout))
+                .min()
         }
         (None, true) => after(activity.scheduled_time, activity.schedule_to_start_timeout),
         (None, false) => activity.scheduled_time.as_ref().map(nanos),
@@ -69,7 +96,9 @@ fn next_due(activity: &record::Activity) -> i64 {
 /// Checks that each started child is running, or that a message is pending which reports or requests its result.
 fn check_children(shell: &Shell, parents: &Entity, parent: &Run) {
     for (id, child) in parent.children.iter().filter(|(_, child)| child.started_event_id != 0) {
-        let Some(entity) = shell.with_all_runs(&child.workflow_id) else { panic!("child {id} does not exist") };
+        let Some(entity) = shell.with_all_runs(&child.workflow_id) else {
+            panic!("child {id} does not exist")
+        };
         let runs = entity
             .current()
             .is_some_and(|run| run.is_running() && run.started.first_execution_run_id == child.first_run_id);
@@ -81,7 +110,10 @@ fn check_children(shell: &Shell, parents: &Entity, parent: &Run) {
         });
         let is_awaited = sends(parents)
             .any(|(_, kind)| matches!(kind, input::Kind::AwaitChild(m) if m.first_run_id == child.first_run_id));
-        assert!(runs || is_notified || is_awaited, "the parent will never get the result of child {id}: {child:?}");
+        assert!(
+            runs || is_notified || is_awaited,
+            "the parent will never get the result of child {id}: {child:?}"
+        );
     }
 }
 
@@ -90,10 +122,19 @@ fn check_first_task(shell: &Shell, workflow_id: &str, run: &Run) {
     if !run.head.awaits_parent || run.head.workflow_task.is_some() {
         return;
     }
-    let parent = run.started.parent_workflow_execution.as_ref().expect("only a child waits for its parent");
-    let Some(entity) = shell.entity(&parent.workflow_id) else { panic!("the parent does not exist") };
+    let parent = run
+        .started
+        .parent_workflow_execution
+        .as_ref()
+        .expect("only a child waits for its parent");
+    let Some(entity) = shell.entity(&parent.workflow_id) else {
+        panic!("the parent does not exist")
+    };
     let is_notified = sends(entity).any(|(send, kind)| {
-        let here = send.target.as_ref().is_some_and(|target| target.encoded_id == workflow_id);
+        let here = send
+            .target
+            .as_ref()
+            .is_some_and(|target| target.encoded_id == workflow_id);
         let initiated = run.started.parent_initiated_event_id;
         // Accept a message from any run, because the parent may have started a new run since.
         here && match kind {
@@ -109,7 +150,10 @@ fn check_first_task(shell: &Shell, workflow_id: &str, run: &Run) {
 }
 
 fn sends(entity: &Entity) -> impl Iterator<Item = (&Send, &input::Kind)> {
-    entity.sends.iter().filter_map(|(_, send)| Some((send, send.input.as_ref()?.kind.as_ref()?)))
+    entity
+        .sends
+        .iter()
+        .filter_map(|(_, send)| Some((send, send.input.as_ref()?.kind.as_ref()?)))
 }
 
 /// Asserts that no run is open and that no messages, receipts, tasks or deadlines remain.
@@ -120,9 +164,25 @@ pub fn assert_finished(shell: &Shell) {
         };
         let open = entity.current().filter(|run| run.is_running());
         assert!(open.is_none(), "{workflow_id} is still running: {open:?}");
-        assert!(entity.sends.is_empty(), "messages of {workflow_id} are left: {:?}", entity.sends);
-        assert!(entity.receipts.is_empty(), "receipts of {workflow_id} are left: {:?}", entity.receipts);
-        assert!(store.tasks.is_empty(), "tasks of {workflow_id} are left: {:?}", store.tasks);
-        assert!(store.deadlines.is_empty(), "deadlines of {workflow_id} are left: {:?}", store.deadlines);
+        assert!(
+            entity.sends.is_empty(),
+            "messages of {workflow_id} are left: {:?}",
+            entity.sends
+        );
+        assert!(
+            entity.receipts.is_empty(),
+            "receipts of {workflow_id} are left: {:?}",
+            entity.receipts
+        );
+        assert!(
+            store.tasks.is_empty(),
+            "tasks of {workflow_id} are left: {:?}",
+            store.tasks
+        );
+        assert!(
+            store.deadlines.is_empty(),
+            "deadlines of {workflow_id} are left: {:?}",
+            store.deadlines
+        );
     }
 }

@@ -24,21 +24,36 @@ impl World {
                 import(copy, &workflow_id, import::Kind::Remove(run_id));
             }
             let current = source.current().map(|run| &run.id);
-            for run_id in source.runs.keys().filter(|run_id| Some(*run_id) != current).chain(current) {
+            for run_id in source
+                .runs
+                .keys()
+                .filter(|run_id| Some(*run_id) != current)
+                .chain(current)
+            {
                 let inspect = input::Kind::InspectImport(InspectImport { run_id: run_id.clone() });
                 let from = progress(copy, &workflow_id, inspect).next_event_id;
                 let mut run = self.shell.export(&workflow_id, run_id, from);
                 while is_chunked && run.batches.len() > 1 {
                     let batches = vec![run.batches.remove(0)];
-                    let part = ImportRun { run_id: run_id.clone(), batches, ..ImportRun::default() };
+                    let part = ImportRun {
+                        run_id: run_id.clone(),
+                        batches,
+                        ..ImportRun::default()
+                    };
                     import(copy, &workflow_id, import::Kind::Run(part.into()));
                 }
                 import(copy, &workflow_id, import::Kind::Run(run.into()));
                 let histories = [&self.shell, &*copy].map(|shell| Some(shell.store(&workflow_id)?.batches(run_id)));
                 assert_eq!(histories[0], histories[1], "the history of {run_id}");
                 let entity = copy.with_all_runs(&workflow_id).expect("the copied entity");
-                assert_same(source.runs.get(run_id).expect("the run"), entity.runs.get(run_id).expect("its copy"));
-                assert!(entity.sends.is_empty() && entity.due_callbacks.is_empty(), "a copy sends something");
+                assert_same(
+                    source.runs.get(run_id).expect("the run"),
+                    entity.runs.get(run_id).expect("its copy"),
+                );
+                assert!(
+                    entity.sends.is_empty() && entity.due_callbacks.is_empty(),
+                    "a copy sends something"
+                );
             }
             let entity = copy.with_all_runs(&workflow_id);
             assert!(current.is_none() || current == entity.as_ref().and_then(|it| Some(&it.current()?.id)));
@@ -58,7 +73,10 @@ impl World {
             self.replies.clear();
             self.closed.clear();
             for workflow_id in self.shell.workflow_ids() {
-                assert!(self.current(&workflow_id).is_none_or(|run| !run.head.is_unsettled), "{workflow_id}");
+                assert!(
+                    self.current(&workflow_id).is_none_or(|run| !run.head.is_unsettled),
+                    "{workflow_id}"
+                );
             }
         }
     }
@@ -66,8 +84,19 @@ impl World {
 
 /// Sends an import twice, as its sender does after an unknown outcome.
 fn import(copy: &mut Shell, workflow_id: &str, kind: import::Kind) {
-    let import = input::Kind::Import(Import { id: 1, is_copy: true, marker_counter: 0, kind: Some(kind) }.into());
-    assert_eq!(progress(copy, workflow_id, import.clone()), progress(copy, workflow_id, import));
+    let import = input::Kind::Import(
+        Import {
+            id: 1,
+            is_copy: true,
+            marker_counter: 0,
+            kind: Some(kind),
+        }
+        .into(),
+    );
+    assert_eq!(
+        progress(copy, workflow_id, import.clone()),
+        progress(copy, workflow_id, import)
+    );
 }
 
 fn progress(copy: &mut Shell, workflow_id: &str, kind: input::Kind) -> ImportProgress {
@@ -81,9 +110,20 @@ fn progress(copy: &mut Shell, workflow_id: &str, kind: input::Kind) -> ImportPro
 fn assert_same(source: &Run, copy: &Run) {
     let buffered = |run: &Run| run.buffered.iter().map(|(_, event)| event.clone()).collect::<Vec<_>>();
     assert_eq!(buffered(source), buffered(copy));
-    let origin = |run: &Run| (run.head.transitions, run.head.request_ids.clone(), run.head.reset_run_id.clone());
+    let origin = |run: &Run| {
+        (
+            run.head.transitions,
+            run.head.request_ids.clone(),
+            run.head.reset_run_id.clone(),
+        )
+    };
     assert_eq!(origin(source), origin(copy));
-    assert!(source.signal_requests.iter().all(|(id, _)| copy.signal_requests.contains(id) || copy.has_cold_rows()));
+    assert!(
+        source
+            .signal_requests
+            .iter()
+            .all(|(id, _)| copy.signal_requests.contains(id) || copy.has_cold_rows())
+    );
     if !source.is_running() {
         return;
     }
@@ -100,7 +140,10 @@ fn assert_same(source: &Run, copy: &Run) {
             imported_start: None,
             ..it.clone()
         };
-        run.activities.iter().map(|(_, activity)| moved(activity)).collect::<Vec<_>>()
+        run.activities
+            .iter()
+            .map(|(_, activity)| moved(activity))
+            .collect::<Vec<_>>()
     };
     assert_eq!(activities(source), activities(copy));
 }

@@ -81,7 +81,13 @@ struct Closed {
 impl World {
     pub fn apply(&mut self, op: &Op) {
         match op {
-            Op::Start { workflow, request, conflict, reuse, options } => {
+            Op::Start {
+                workflow,
+                request,
+                conflict,
+                reuse,
+                options,
+            } => {
                 let start = commands::start(*workflow, *request, *conflict, *reuse, options);
                 self.send(&name(*workflow), input::Kind::Start(start.into()));
             }
@@ -97,19 +103,35 @@ impl World {
             }
             Op::RequestCancel { workflow } => {
                 let workflow_execution = Some(execution(*workflow));
-                let cancel = RequestCancelWorkflowExecutionRequest { workflow_execution, ..Default::default() };
+                let cancel = RequestCancelWorkflowExecutionRequest {
+                    workflow_execution,
+                    ..Default::default()
+                };
                 self.send(&name(*workflow), input::Kind::RequestCancel(cancel));
             }
             Op::Terminate { workflow } => self.terminate(&name(*workflow)),
             Op::ResetSticky { workflow } => {
-                let reset = ResetStickyTaskQueueRequest { execution: Some(execution(*workflow)), ..Default::default() };
+                let reset = ResetStickyTaskQueueRequest {
+                    execution: Some(execution(*workflow)),
+                    ..Default::default()
+                };
                 self.send(&name(*workflow), input::Kind::ResetSticky(reset));
             }
             Op::Update { workflow, update } => self.update(*workflow, *update),
-            Op::UpdateWithStart { workflow, update, request, conflict } => {
+            Op::UpdateWithStart {
+                workflow,
+                update,
+                request,
+                conflict,
+            } => {
                 self.update_with_start(*workflow, *update, *request, *conflict);
             }
-            Op::Reset { workflow, point, request, former } => self.reset(*workflow, *point, *request, *former),
+            Op::Reset {
+                workflow,
+                point,
+                request,
+                former,
+            } => self.reset(*workflow, *point, *request, *former),
             Op::Operate { workflow, what } => {
                 self.send(&name(*workflow), commands::operate(execution(*workflow), *what));
             }
@@ -119,7 +141,13 @@ impl World {
                     self.poll_workflow(&workflow, &key, &task, *again);
                 }
             }
-            Op::CompleteWorkflow { which, commands, force, return_next, sticky } => {
+            Op::CompleteWorkflow {
+                which,
+                commands,
+                force,
+                return_next,
+                sticky,
+            } => {
                 if let Some(token) = pick_recent(&self.workflow_tokens, *which).cloned() {
                     let request = RespondWorkflowTaskCompletedRequest {
                         force_create_new_workflow_task: *force,
@@ -129,14 +157,25 @@ impl World {
                     self.complete_workflow(token, request);
                 }
             }
-            Op::Work { which, commands, force, sticky } => {
+            Op::Work {
+                which,
+                commands,
+                force,
+                sticky,
+            } => {
                 if let Some((workflow, key, task)) = pick(&self.waiting(TaskKind::Workflow), *which).cloned() {
                     self.poll_workflow(&workflow, &key, &task, false);
-                    let token = self.workflow_tokens.last().filter(|token| token.run_id == key.run_id).cloned();
+                    let token = self
+                        .workflow_tokens
+                        .last()
+                        .filter(|token| token.run_id == key.run_id)
+                        .cloned();
                     if let Some(token) = token {
                         let request = self.build_response(&token, commands, *sticky);
-                        let request =
-                            RespondWorkflowTaskCompletedRequest { force_create_new_workflow_task: *force, ..request };
+                        let request = RespondWorkflowTaskCompletedRequest {
+                            force_create_new_workflow_task: *force,
+                            ..request
+                        };
                         self.complete_workflow(token, request);
                     }
                 }
@@ -160,14 +199,22 @@ impl World {
                     }
                 }
             }
-            Op::ReportNexus { which, report, is_cancel, attempt } => {
+            Op::ReportNexus {
+                which,
+                report,
+                is_cancel,
+                attempt,
+            } => {
                 self.report_nexus(*which, *report, *is_cancel, *attempt);
             }
             Op::UndoActivity { which } => self.undo_activity(*which),
             Op::UndoWorkflow { workflow } => self.undo_workflow(&name(*workflow)),
             Op::StickyUnavailable { workflow } => self.sticky_unavailable(&name(*workflow)),
             Op::PersistTaskStart { workflow } => {
-                self.send(&name(*workflow), input::Kind::PersistTaskStart(PersistTaskStart::default()));
+                self.send(
+                    &name(*workflow),
+                    input::Kind::PersistTaskStart(PersistTaskStart::default()),
+                );
             }
             Op::AdvanceTime { ms } => self.advance_time(i64::from(*ms) * 1_000_000),
             Op::NextDeadline => self.next_deadline(),
@@ -199,7 +246,11 @@ impl World {
             }
             Op::FailOver => self.shell.fail_over(),
             Op::PurgeRun { workflow } => self.purge(&name(*workflow)),
-            Op::InvalidInput { workflow, kind, about_current } => {
+            Op::InvalidInput {
+                workflow,
+                kind,
+                about_current,
+            } => {
                 let run_id = self.current(&name(*workflow)).map(|run| run.id.clone());
                 let run_id = run_id.filter(|_| *about_current).unwrap_or_default();
                 self.send(&name(*workflow), invalid_inputs::input(*kind, &run_id));
@@ -212,7 +263,13 @@ impl World {
     pub fn event_types(&self) -> BTreeSet<EventType> {
         let stores = self.shell.workflow_ids().into_iter().filter_map(|workflow_id| {
             let store = self.shell.store(&workflow_id)?;
-            Some(store.run_ids().into_iter().flat_map(|run_id| store.batches(&run_id)).collect::<Vec<_>>())
+            Some(
+                store
+                    .run_ids()
+                    .into_iter()
+                    .flat_map(|run_id| store.batches(&run_id))
+                    .collect::<Vec<_>>(),
+            )
         });
         stores.flatten().flatten().map(|event| event.event_type()).collect()
     }
@@ -230,7 +287,9 @@ impl World {
                 self.closed.remove(&(workflow_id.to_string(), run_id.clone()));
             }
         }
-        let Some((entity, store)) = self.shell.entity(workflow_id).zip(self.shell.store(workflow_id)) else { return };
+        let Some((entity, store)) = self.shell.entity(workflow_id).zip(self.shell.store(workflow_id)) else {
+            return;
+        };
         for run in entity.runs.values().filter(|run| !run.is_running()) {
             let closed = Closed {
                 status: run.head.status,
@@ -238,8 +297,15 @@ impl World {
                 successor: run.head.successor_run_id.clone(),
                 batches: store.batches(&run.id).len(),
             };
-            let known = self.closed.entry((workflow_id.to_string(), run.id.clone())).or_insert_with(|| closed.clone());
-            assert_eq!(*known, closed, "run {} of {workflow_id} changed after it closed", run.id);
+            let known = self
+                .closed
+                .entry((workflow_id.to_string(), run.id.clone()))
+                .or_insert_with(|| closed.clone());
+            assert_eq!(
+                *known, closed,
+                "run {} of {workflow_id} changed after it closed",
+                run.id
+            );
         }
         let open = entity.runs.values().filter(|run| run.is_running()).count();
         assert!(open <= 1, "{open} open runs of {workflow_id}");
@@ -248,12 +314,22 @@ impl World {
     /// Checks that each attempt ends only once. Activity attempts are also keyed by the poll that started them, because
     /// an operator can reset the attempt counter.
     fn end(&mut self, kind: TaskKind, run_id: &str, scheduled_event_id: i64, attempt: i32, poll: &str) {
-        let attempt = Attempt { kind, run_id: run_id.into(), scheduled_event_id, attempt, poll: poll.into() };
+        let attempt = Attempt {
+            kind,
+            run_id: run_id.into(),
+            scheduled_event_id,
+            attempt,
+            poll: poll.into(),
+        };
         assert!(self.ended.insert(attempt.clone()), "ended twice: {attempt:?}");
     }
 
     fn run(&self, workflow_id: &str, run_id: &str) -> Option<Run> {
-        self.shell.with_all_runs(workflow_id)?.runs.get(run_id).map(|run| (**run).clone())
+        self.shell
+            .with_all_runs(workflow_id)?
+            .runs
+            .get(run_id)
+            .map(|run| (**run).clone())
     }
 
     fn current(&self, workflow_id: &str) -> Option<Run> {
@@ -265,7 +341,9 @@ impl World {
         let of = |workflow_id: &String| {
             let tasks = self.shell.offered(workflow_id);
             let tasks = tasks.into_iter().filter(move |(key, _)| key.kind == kind);
-            tasks.map(|(key, task)| (workflow_id.clone(), key, task)).collect::<Vec<_>>()
+            tasks
+                .map(|(key, task)| (workflow_id.clone(), key, task))
+                .collect::<Vec<_>>()
         };
         self.shell.workflow_ids().iter().flat_map(of).collect()
     }
@@ -277,7 +355,11 @@ impl World {
         Poll {
             request_id: format!("poll-{}", self.polls),
             identity: "worker".into(),
-            queue: Some(TaskQueue { name: name.into(), kind: kind.into(), ..TaskQueue::default() }),
+            queue: Some(TaskQueue {
+                name: name.into(),
+                kind: kind.into(),
+                ..TaskQueue::default()
+            }),
             ..Poll::default()
         }
     }
@@ -297,8 +379,14 @@ impl World {
     }
 
     fn terminate(&mut self, workflow_id: &str) {
-        let workflow_execution = Some(WorkflowExecution { workflow_id: workflow_id.into(), ..Default::default() });
-        let terminate = TerminateWorkflowExecutionRequest { workflow_execution, ..Default::default() };
+        let workflow_execution = Some(WorkflowExecution {
+            workflow_id: workflow_id.into(),
+            ..Default::default()
+        });
+        let terminate = TerminateWorkflowExecutionRequest {
+            workflow_execution,
+            ..Default::default()
+        };
         self.send(workflow_id, input::Kind::Terminate(terminate));
     }
 
@@ -312,7 +400,11 @@ impl World {
     // ------------------------------------------------------------ workers
 
     fn poll_workflow(&mut self, workflow_id: &str, key: &TaskKey, task: &record::Task, again: bool) {
-        let kind = if task.sticky { TaskQueueKind::Sticky } else { TaskQueueKind::Normal };
+        let kind = if task.sticky {
+            TaskQueueKind::Sticky
+        } else {
+            TaskQueueKind::Normal
+        };
         let claim = StartWorkflowTask {
             run_id: key.run_id.clone(),
             scheduled_event_id: key.scheduled_event_id,
@@ -336,9 +428,15 @@ impl World {
         let run = self.run(&token.workflow_id, &token.run_id);
         let known = run.as_ref().map(pending).unwrap_or_default();
         RespondWorkflowTaskCompletedRequest {
-            commands: commands.iter().map(|command| commands::command(command, &known)).collect(),
+            commands: commands
+                .iter()
+                .map(|command| commands::command(command, &known))
+                .collect(),
             sticky_attributes: sticky.then(sticky_attributes),
-            messages: run.as_ref().map(|run| updates::messages(run, self.polls)).unwrap_or_default(),
+            messages: run
+                .as_ref()
+                .map(|run| updates::messages(run, self.polls))
+                .unwrap_or_default(),
             capabilities: Some(updates::capabilities(self.polls)),
             ..RespondWorkflowTaskCompletedRequest::default()
         }
@@ -346,27 +444,59 @@ impl World {
 
     fn complete_workflow(&mut self, token: WorkflowTaskToken, request: RespondWorkflowTaskCompletedRequest) {
         let workflow_id = token.workflow_id.clone();
-        let input = CompleteWorkflowTask { token: Some(token.clone()), request: Some(request.into()) };
+        let input = CompleteWorkflowTask {
+            token: Some(token.clone()),
+            request: Some(request.into()),
+        };
         let outcome = self.send(&workflow_id, input::Kind::CompleteWorkflowTask(input));
         if let Some(reply::Kind::WorkflowTaskCompleted(completed)) = outcome.reply.kind {
             // A discarded speculative task writes no events, and later tasks reuse its ids.
             let ends = |event: &HistoryEvent| event.event_type() == EventType::WorkflowTaskCompleted;
-            if outcome.rows.iter().any(|row| matches!(row, Row::History { events, .. } if events.iter().any(ends))) {
-                self.end(TaskKind::Workflow, &token.run_id, token.scheduled_event_id, token.attempt, "");
+            if outcome
+                .rows
+                .iter()
+                .any(|row| matches!(row, Row::History { events, .. } if events.iter().any(ends)))
+            {
+                self.end(
+                    TaskKind::Workflow,
+                    &token.run_id,
+                    token.scheduled_event_id,
+                    token.attempt,
+                    "",
+                );
             }
             self.workflow_tokens.extend(completed.next.and_then(|next| next.token));
-            self.activity_tokens.extend(completed.eager_activities.into_iter().filter_map(|started| started.token));
+            self.activity_tokens.extend(
+                completed
+                    .eager_activities
+                    .into_iter()
+                    .filter_map(|started| started.token),
+            );
         }
     }
 
     fn fail_workflow(&mut self, which: u8) {
-        let Some(token) = pick_recent(&self.workflow_tokens, which).cloned() else { return };
+        let Some(token) = pick_recent(&self.workflow_tokens, which).cloned() else {
+            return;
+        };
         let cause = WorkflowTaskFailedCause::WorkflowWorkerUnhandledFailure.into();
-        let request = RespondWorkflowTaskFailedRequest { cause, ..Default::default() };
-        let input = FailWorkflowTask { token: Some(token.clone()), request: Some(request.into()) };
+        let request = RespondWorkflowTaskFailedRequest {
+            cause,
+            ..Default::default()
+        };
+        let input = FailWorkflowTask {
+            token: Some(token.clone()),
+            request: Some(request.into()),
+        };
         let outcome = self.send(&token.workflow_id, input::Kind::FailWorkflowTask(input));
         if is_done(&outcome) {
-            self.end(TaskKind::Workflow, &token.run_id, token.scheduled_event_id, token.attempt, "");
+            self.end(
+                TaskKind::Workflow,
+                &token.run_id,
+                token.scheduled_event_id,
+                token.attempt,
+                "",
+            );
         }
     }
 
@@ -410,16 +540,26 @@ impl World {
         let outcome = self.send(workflow_id, input::Kind::StartActivity(claim.clone()));
         if let Some(reply::Kind::ActivityStarted(started)) = outcome.reply.kind {
             let repeated = self.send(workflow_id, input::Kind::StartActivity(claim));
-            assert_eq!(repeated.reply.kind, Some(reply::Kind::ActivityStarted(started.clone())), "the replies differ");
+            assert_eq!(
+                repeated.reply.kind,
+                Some(reply::Kind::ActivityStarted(started.clone())),
+                "the replies differ"
+            );
             assert!(!repeated.changed, "a retried claim must not change the state");
             self.activity_tokens.extend(started.token);
         }
     }
 
     fn undo_activity(&mut self, which: u8) {
-        let Some(token) = pick_recent(&self.activity_tokens, which).cloned() else { return };
-        let Some(run) = self.run(&token.workflow_id, &token.run_id) else { return };
-        let Some(activity) = run.activities.get(&token.scheduled_event_id) else { return };
+        let Some(token) = pick_recent(&self.activity_tokens, which).cloned() else {
+            return;
+        };
+        let Some(run) = self.run(&token.workflow_id, &token.run_id) else {
+            return;
+        };
+        let Some(activity) = run.activities.get(&token.scheduled_event_id) else {
+            return;
+        };
         let undo = UndoActivityStart {
             run_id: token.run_id.clone(),
             scheduled_event_id: token.scheduled_event_id,
@@ -446,18 +586,23 @@ impl World {
             .unwrap_or_default();
         let activity = Some(reference);
         let kind = match how {
-            End::Complete => {
-                input::Kind::CompleteActivity(CompleteActivity { activity, ..CompleteActivity::default() })
-            }
+            End::Complete => input::Kind::CompleteActivity(CompleteActivity {
+                activity,
+                ..CompleteActivity::default()
+            }),
             End::Fail { retryable, delay_s } => input::Kind::FailActivity(FailActivity {
                 activity,
                 failure: Some(failure(retryable, delay_s)),
                 ..FailActivity::default()
             }),
-            End::Cancel => input::Kind::CancelActivity(CancelActivity { activity, ..CancelActivity::default() }),
-            End::Heartbeat => {
-                input::Kind::HeartbeatActivity(HeartbeatActivity { activity, ..HeartbeatActivity::default() })
-            }
+            End::Cancel => input::Kind::CancelActivity(CancelActivity {
+                activity,
+                ..CancelActivity::default()
+            }),
+            End::Heartbeat => input::Kind::HeartbeatActivity(HeartbeatActivity {
+                activity,
+                ..HeartbeatActivity::default()
+            }),
         };
         let outcome = self.send(&token.workflow_id, kind);
         let accepted = !matches!(outcome.reply.kind, Some(reply::Kind::Rejected(_)) | None);
@@ -476,9 +621,16 @@ impl World {
 
     /// Returns the run id, scheduled event id and attempt of the pending activity that `activity` refers to.
     fn resolve_activity(&self, workflow_id: &str, activity: &ActivityRef) -> Option<(String, i64, i32)> {
-        let run = if activity.by_id { self.current(workflow_id) } else { self.run(workflow_id, &activity.run_id) }?;
-        let id =
-            if activity.by_id { *run.activity_ids.get(&activity.activity_id)? } else { activity.scheduled_event_id };
+        let run = if activity.by_id {
+            self.current(workflow_id)
+        } else {
+            self.run(workflow_id, &activity.run_id)
+        }?;
+        let id = if activity.by_id {
+            *run.activity_ids.get(&activity.activity_id)?
+        } else {
+            activity.scheduled_event_id
+        };
         Some((run.id.clone(), id, run.activities.get(&id)?.attempt))
     }
 
@@ -502,7 +654,10 @@ impl World {
 
     /// Returns when a shard would wake the entity: at its deadline row, which may be early, or its soft deadline.
     fn wakes_at(&self, workflow_id: &str) -> Option<i64> {
-        let row = self.shell.store(workflow_id).and_then(|store| store.deadlines.first().copied());
+        let row = self
+            .shell
+            .store(workflow_id)
+            .and_then(|store| store.deadlines.first().copied());
         row.into_iter().chain(self.shell.deadlines(workflow_id).soft).min()
     }
 
@@ -518,11 +673,16 @@ impl World {
     }
 
     fn deliver(&mut self, which: u8) {
-        let Some((sender, sequence, target)) = pick(&self.deliverable(), which).cloned() else { return };
+        let Some((sender, sequence, target)) = pick(&self.deliverable(), which).cloned() else {
+            return;
+        };
         let repeated = self.shell.has_receipt(&target, &sender, sequence);
         let (_, outcome) = self.shell.deliver(&sender, sequence);
         self.observe(&target, &outcome);
-        assert!(!(repeated && outcome.changed), "a redelivered message changed the state: {sender} {sequence}");
+        assert!(
+            !(repeated && outcome.changed),
+            "a redelivered message changed the state: {sender} {sequence}"
+        );
         self.replies.push((sender, sequence, target, outcome.reply));
     }
 
@@ -531,7 +691,11 @@ impl World {
             return;
         }
         let (sender, sequence, target, reply) = self.replies.remove(usize::from(which) % self.replies.len());
-        let reply_message = OutboxReply { sequence, reply: Some(reply.clone().into()), ..OutboxReply::default() };
+        let reply_message = OutboxReply {
+            sequence,
+            reply: Some(reply.clone().into()),
+            ..OutboxReply::default()
+        };
         let outcome = self.shell.deliver_reply(&sender, sequence, &target, reply);
         self.observe(&sender, &outcome);
         self.old_replies.push((sender, reply_message));
@@ -593,7 +757,10 @@ impl World {
             if self.open_run(&workflow_id).as_ref().is_some_and(paused) {
                 self.send(
                     &workflow_id,
-                    commands::unpause(WorkflowExecution { workflow_id: workflow_id.clone(), ..Default::default() }),
+                    commands::unpause(WorkflowExecution {
+                        workflow_id: workflow_id.clone(),
+                        ..Default::default()
+                    }),
                 );
                 busy = true;
             }
@@ -614,13 +781,24 @@ impl World {
     fn close_workflows(&mut self, parents: bool) -> bool {
         let mut tasks = self.waiting(TaskKind::Workflow);
         tasks.retain(|(workflow_id, key, _)| {
-            parents || self.run(workflow_id, &key.run_id).is_some_and(|run| run.children.is_empty())
+            parents
+                || self
+                    .run(workflow_id, &key.run_id)
+                    .is_some_and(|run| run.children.is_empty())
         });
         for (workflow_id, key, task) in &tasks {
             self.poll_workflow(workflow_id, key, task, false);
-            if let Some(token) = self.workflow_tokens.last().filter(|token| token.run_id == key.run_id).cloned() {
+            if let Some(token) = self
+                .workflow_tokens
+                .last()
+                .filter(|token| token.run_id == key.run_id)
+                .cloned()
+            {
                 let commands = vec![commands::last(self.polls)];
-                let request = RespondWorkflowTaskCompletedRequest { commands, ..Default::default() };
+                let request = RespondWorkflowTaskCompletedRequest {
+                    commands,
+                    ..Default::default()
+                };
                 self.complete_workflow(token, request);
             }
         }
@@ -636,12 +814,21 @@ impl World {
         let mut ids = self.shell.workflow_ids();
         ids.retain(|workflow_id| self.open_run(workflow_id).as_ref().is_some_and(idle));
         for workflow_id in &ids {
-            let workflow_execution =
-                Some(WorkflowExecution { workflow_id: workflow_id.clone(), ..WorkflowExecution::default() });
-            let signal =
-                SignalWorkflowExecutionRequest { workflow_execution, signal_name: "end".into(), ..Default::default() };
+            let workflow_execution = Some(WorkflowExecution {
+                workflow_id: workflow_id.clone(),
+                ..WorkflowExecution::default()
+            });
+            let signal = SignalWorkflowExecutionRequest {
+                workflow_execution,
+                signal_name: "end".into(),
+                ..Default::default()
+            };
             let outcome = self.send(workflow_id, input::Kind::Signal(signal));
-            assert!(outcome.changed, "an idle workflow did not accept a signal: {:?}", outcome.reply);
+            assert!(
+                outcome.changed,
+                "an idle workflow did not accept a signal: {:?}",
+                outcome.reply
+            );
         }
         !ids.is_empty()
     }
@@ -652,21 +839,34 @@ impl World {
     }
 
     fn has_deadline(&self) -> bool {
-        self.shell.workflow_ids().iter().any(|workflow_id| self.wakes_at(workflow_id).is_some())
+        self.shell
+            .workflow_ids()
+            .iter()
+            .any(|workflow_id| self.wakes_at(workflow_id).is_some())
     }
 }
 
 fn execution(workflow: u8) -> WorkflowExecution {
-    WorkflowExecution { workflow_id: name(workflow), ..WorkflowExecution::default() }
+    WorkflowExecution {
+        workflow_id: name(workflow),
+        ..WorkflowExecution::default()
+    }
 }
 
 fn pending(run: &Run) -> Vec<i64> {
-    run.activities.iter().map(|(id, _)| *id).chain(run.nexus_operations.iter().map(|(id, _)| *id)).collect()
+    run.activities
+        .iter()
+        .map(|(id, _)| *id)
+        .chain(run.nexus_operations.iter().map(|(id, _)| *id))
+        .collect()
 }
 
 fn sticky_attributes() -> StickyExecutionAttributes {
     StickyExecutionAttributes {
-        worker_task_queue: Some(TaskQueue { name: STICKY.into(), ..TaskQueue::default() }),
+        worker_task_queue: Some(TaskQueue {
+            name: STICKY.into(),
+            ..TaskQueue::default()
+        }),
         schedule_to_start_timeout: Some(bristlecone_machine::time::duration(3 * SECOND)),
     }
 }
@@ -677,7 +877,10 @@ fn failure(retryable: bool, delay_s: i64) -> Failure {
         next_retry_delay: (delay_s > 0).then(|| bristlecone_machine::time::duration(delay_s * SECOND)),
         ..ApplicationFailureInfo::default()
     };
-    Failure { failure_info: Some(FailureInfo::ApplicationFailureInfo(info)), ..Failure::default() }
+    Failure {
+        failure_info: Some(FailureInfo::ApplicationFailureInfo(info)),
+        ..Failure::default()
+    }
 }
 
 fn is_done(outcome: &Outcome) -> bool {
@@ -687,5 +890,8 @@ fn is_done(outcome: &Outcome) -> bool {
 /// Returns whether a rejection with this code leaves the message in the outbox to be retried.
 fn is_temporary(code: i32) -> bool {
     use bristlecone_machine::reply::code;
-    !matches!(code, code::NOT_FOUND | code::ALREADY_EXISTS | code::INVALID_ARGUMENT | code::PERMISSION_DENIED)
+    !matches!(
+        code,
+        code::NOT_FOUND | code::ALREADY_EXISTS | code::INVALID_ARGUMENT | code::PERMISSION_DENIED
+    )
 }

@@ -37,8 +37,15 @@ pub fn schedule(timeouts: [i64; 3]) -> ScheduleNexusOperationCommandAttributes {
 impl World {
     pub(super) fn report_nexus(&mut self, which: u8, report: Report, is_cancel: bool, attempt: i32) {
         self.see_nexus_operations();
-        let Some(seen) = pick_recent(&self.nexus_operations, which).cloned() else { return };
-        let Seen { workflow_id, run_id, scheduled_event_id, request_id } = seen;
+        let Some(seen) = pick_recent(&self.nexus_operations, which).cloned() else {
+            return;
+        };
+        let Seen {
+            workflow_id,
+            run_id,
+            scheduled_event_id,
+            request_id,
+        } = seen;
         let outcome = |fails: bool, is_canceled| NexusOutcome {
             result: None,
             failure: fails.then(|| failure(false, 0)),
@@ -51,14 +58,24 @@ impl World {
             Report::Outcome { fails } => CallResult::Outcome(outcome(fails, false)),
             Report::Completion { fails } => {
                 let outcome = Some(outcome(fails, is_cancel));
-                let completion =
-                    CompleteNexusOperation { scheduled_event_id, request_id, outcome, ..Default::default() };
+                let completion = CompleteNexusOperation {
+                    scheduled_event_id,
+                    request_id,
+                    outcome,
+                    ..Default::default()
+                };
                 self.send(&workflow_id, input::Kind::CompleteNexusOperation(completion.into()));
                 return;
             }
         };
-        let result =
-            NexusCallResult { run_id, scheduled_event_id, is_cancel, attempt, result: Some(result), links: Vec::new() };
+        let result = NexusCallResult {
+            run_id,
+            scheduled_event_id,
+            is_cancel,
+            attempt,
+            result: Some(result),
+            links: Vec::new(),
+        };
         self.send(&workflow_id, input::Kind::NexusCallResult(result.clone().into()));
         let repeated = self.send(&workflow_id, input::Kind::NexusCallResult(result.into()));
         assert!(!repeated.changed, "a repeated result changed the state");
@@ -66,7 +83,9 @@ impl World {
 
     fn see_nexus_operations(&mut self) {
         for workflow_id in (0..WORKFLOWS).map(name) {
-            let Some(run) = self.current(&workflow_id) else { continue };
+            let Some(run) = self.current(&workflow_id) else {
+                continue;
+            };
             for (id, operation) in run.nexus_operations.iter() {
                 let seen = Seen {
                     workflow_id: workflow_id.clone(),

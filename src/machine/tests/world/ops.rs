@@ -167,17 +167,47 @@ pub struct StartOptions {
 
 #[derive(Debug, Clone)]
 pub enum Cmd {
-    Activity { id: u8, timeouts: [i64; 4], attempts: i32, eager: bool },
-    CancelActivity { which: u8 },
-    Timer { id: u8, seconds: i64 },
-    CancelTimer { id: u8 },
-    Child { workflow: u8, policy: i32, reuse: i32, run_timeout_s: i64, retries: bool },
-    Signal { workflow: u8, child_only: bool },
-    Cancel { workflow: u8, child_only: bool },
-    Nexus { timeouts: [i64; 3] },
-    CancelNexus { which: u8 },
+    Activity {
+        id: u8,
+        timeouts: [i64; 4],
+        attempts: i32,
+        eager: bool,
+    },
+    CancelActivity {
+        which: u8,
+    },
+    Timer {
+        id: u8,
+        seconds: i64,
+    },
+    CancelTimer {
+        id: u8,
+    },
+    Child {
+        workflow: u8,
+        policy: i32,
+        reuse: i32,
+        run_timeout_s: i64,
+        retries: bool,
+    },
+    Signal {
+        workflow: u8,
+        child_only: bool,
+    },
+    Cancel {
+        workflow: u8,
+        child_only: bool,
+    },
+    Nexus {
+        timeouts: [i64; 3],
+    },
+    CancelNexus {
+        which: u8,
+    },
     Marker,
-    UpsertMemo { key: u8 },
+    UpsertMemo {
+        key: u8,
+    },
     Complete,
     Fail,
     CancelSelf,
@@ -292,8 +322,8 @@ fn start() -> impl Strategy<Value = Op> {
         prop::bool::weighted(0.2),
         any::<bool>(),
     );
-    let options =
-        options.prop_map(|(run_timeout_s, execution_timeout_s, retries, cron, delay_s, eager, attach)| StartOptions {
+    let options = options.prop_map(
+        |(run_timeout_s, execution_timeout_s, retries, cron, delay_s, eager, attach)| StartOptions {
             run_timeout_s,
             execution_timeout_s,
             retries,
@@ -301,7 +331,8 @@ fn start() -> impl Strategy<Value = Op> {
             delay_s: if cron { 0 } else { delay_s },
             eager,
             attach,
-        });
+        },
+    );
     (id(), 0..6_u8, 0..=3_i32, 0..=4_i32, options).prop_map(|(workflow, request, conflict, reuse, options)| Op::Start {
         workflow,
         request,
@@ -314,13 +345,29 @@ fn start() -> impl Strategy<Value = Op> {
 fn complete() -> impl Strategy<Value = Op> {
     let flags = (any::<bool>(), prop::bool::weighted(0.3), any::<bool>());
     (any::<u8>(), vec(command(), 0..4), flags).prop_map(|(which, commands, (force, return_next, sticky))| {
-        Op::CompleteWorkflow { which, commands, force, return_next, sticky }
+        Op::CompleteWorkflow {
+            which,
+            commands,
+            force,
+            return_next,
+            sticky,
+        }
     })
 }
 
 fn work() -> impl Strategy<Value = Op> {
-    (any::<u8>(), vec(command(), 1..4), prop::bool::weighted(0.3), any::<bool>())
-        .prop_map(|(which, commands, force, sticky)| Op::Work { which, commands, force, sticky })
+    (
+        any::<u8>(),
+        vec(command(), 1..4),
+        prop::bool::weighted(0.3),
+        any::<bool>(),
+    )
+        .prop_map(|(which, commands, force, sticky)| Op::Work {
+            which,
+            commands,
+            force,
+            sticky,
+        })
 }
 
 fn command() -> impl Strategy<Value = Cmd> {

@@ -34,9 +34,15 @@ impl World {
 
     pub(super) fn reset(&mut self, workflow: u8, point: u8, request: u8, former: bool) {
         let workflow_id = name(workflow);
-        let Some(store) = self.shell.store(&workflow_id) else { return };
+        let Some(store) = self.shell.store(&workflow_id) else {
+            return;
+        };
         let current = self.current(&workflow_id).map(|run| run.id.clone()).unwrap_or_default();
-        let run_id = store.run_ids().into_iter().find(|id| former && *id != current).unwrap_or(current);
+        let run_id = store
+            .run_ids()
+            .into_iter()
+            .find(|id| former && *id != current)
+            .unwrap_or(current);
         let is_reset_point = |kind: EventType| {
             matches!(
                 kind,
@@ -47,25 +53,44 @@ impl World {
             )
         };
         let events = store.batches(&run_id).concat();
-        let points: Vec<i64> = events.iter().filter(|e| is_reset_point(e.event_type())).map(|e| e.event_id).collect();
-        let Some(point) = points.get(usize::from(point) % points.len().max(1)) else { return };
+        let points: Vec<i64> = events
+            .iter()
+            .filter(|e| is_reset_point(e.event_type()))
+            .map(|e| e.event_id)
+            .collect();
+        let Some(point) = points.get(usize::from(point) % points.len().max(1)) else {
+            return;
+        };
         let reset = ResetWorkflowExecutionRequest {
-            workflow_execution: Some(WorkflowExecution { workflow_id: workflow_id.clone(), run_id: run_id.clone() }),
+            workflow_execution: Some(WorkflowExecution {
+                workflow_id: workflow_id.clone(),
+                run_id: run_id.clone(),
+            }),
             reason: "again".into(),
             workflow_task_finish_event_id: *point,
             request_id: format!("reset-{request}"),
             ..ResetWorkflowExecutionRequest::default()
         };
         let runs = self.shell.histories(&workflow_id, &run_id);
-        let reset = Reset { request: Some(reset), runs, ..Reset::default() };
-        let staged = self.stages_resets.then(|| self.shell.stage(&workflow_id, &reset)).flatten();
+        let reset = Reset {
+            request: Some(reset),
+            runs,
+            ..Reset::default()
+        };
+        let staged = self
+            .stages_resets
+            .then(|| self.shell.stage(&workflow_id, &reset))
+            .flatten();
         self.send(&workflow_id, input::Kind::Reset(staged.unwrap_or(reset)));
         self.shell.discard_staged(&workflow_id);
     }
 
     /// Returns a world that treats every run as a large one: resets are staged, and all ids go to cold rows.
     pub fn with_large_runs() -> Self {
-        let mut world = Self { stages_resets: true, ..Self::default() };
+        let mut world = Self {
+            stages_resets: true,
+            ..Self::default()
+        };
         world.shell.limits.resident_ids_max = 0;
         world
     }
@@ -75,8 +100,14 @@ fn request(workflow: u8, update: u8) -> UpdateWorkflowExecutionRequest {
     UpdateWorkflowExecutionRequest {
         workflow_execution: Some(execution(workflow)),
         request: Some(Request {
-            meta: Some(Meta { update_id: format!("u{update}"), ..Meta::default() }),
-            input: Some(Input { name: "up".into(), ..Input::default() }),
+            meta: Some(Meta {
+                update_id: format!("u{update}"),
+                ..Meta::default()
+            }),
+            input: Some(Input {
+                name: "up".into(),
+                ..Input::default()
+            }),
             ..Request::default()
         }),
         ..UpdateWorkflowExecutionRequest::default()
@@ -113,7 +144,9 @@ pub(super) fn messages(run: &Run, chance: u64) -> Vec<Message> {
 }
 
 pub(super) fn capabilities(chance: u64) -> Capabilities {
-    Capabilities { discard_speculative_workflow_task_with_events: !chance.is_multiple_of(4) }
+    Capabilities {
+        discard_speculative_workflow_task_with_events: !chance.is_multiple_of(4),
+    }
 }
 
 fn accept(id: &str) -> Message {
@@ -127,13 +160,26 @@ fn accept(id: &str) -> Message {
 
 fn respond(id: &str) -> Message {
     let response = Response {
-        meta: Some(Meta { update_id: id.into(), ..Meta::default() }),
-        outcome: Some(Outcome { value: Some(outcome::Value::Success(Default::default())) }),
+        meta: Some(Meta {
+            update_id: id.into(),
+            ..Meta::default()
+        }),
+        outcome: Some(Outcome {
+            value: Some(outcome::Value::Success(Default::default())),
+        }),
     };
     message(id, &response)
 }
 
 fn message<M: Name>(id: &str, body: &M) -> Message {
-    let body = Any { type_url: format!("type.googleapis.com/{}", M::full_name()), value: body.encode_to_vec() };
-    Message { id: format!("{id}/{}", M::NAME), protocol_instance_id: id.into(), body: Some(body), ..Message::default() }
+    let body = Any {
+        type_url: format!("type.googleapis.com/{}", M::full_name()),
+        value: body.encode_to_vec(),
+    };
+    Message {
+        id: format!("{id}/{}", M::NAME),
+        protocol_instance_id: id.into(),
+        body: Some(body),
+        ..Message::default()
+    }
 }

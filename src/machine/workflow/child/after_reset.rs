@@ -33,7 +33,11 @@ const OUTCOME_LOST: &str = "the child workflow closed before its parent was rese
 
 /// On the parent: sends `AwaitChild` to every child whose start the new run has recorded.
 pub(crate) fn await_children(draft: &mut Draft<'_>, run_id: &str) {
-    let started = draft.run(run_id).children.iter().filter(|(_, child)| child.started_event_id != 0);
+    let started = draft
+        .run(run_id)
+        .children
+        .iter()
+        .filter(|(_, child)| child.started_event_id != 0);
     let children: Vec<record::Child> = started.map(|(_, child)| child.clone()).collect();
     for child in children {
         send_await_child(draft, run_id, child, String::new());
@@ -42,7 +46,9 @@ pub(crate) fn await_children(draft: &mut Draft<'_>, run_id: &str) {
 
 /// On the child: reports that it is still open, or where its outcome is stored.
 pub(crate) fn await_child(draft: Draft<'_>, input: &AwaitChild) -> Step {
-    let Some(parent) = &input.parent else { return draft.unchanged(reply::done()) };
+    let Some(parent) = &input.parent else {
+        return draft.unchanged(reply::done());
+    };
     let is_awaited = |run: &&Run| is_child_of(run, parent) && draft.belongs_to_chain(&run.id, &input.first_run_id);
     let current = draft.entity().current().filter(is_awaited);
     if current.is_some_and(Run::is_running) {
@@ -53,10 +59,16 @@ pub(crate) fn await_child(draft: Draft<'_>, input: &AwaitChild) -> Step {
         matches!(kind, Some(input::Kind::ChildClosed(message)) if message.first_run_id == input.first_run_id)
     });
     if is_in_flight {
-        return draft
-            .reject(reply::plain(reply::code::ABORTED, "the child's outcome is being delivered to its parent"));
+        return draft.reject(reply::plain(
+            reply::code::ABORTED,
+            "the child's outcome is being delivered to its parent",
+        ));
     }
-    let run = if input.run_id.is_empty() { current } else { draft.get(&input.run_id).filter(is_awaited) };
+    let run = if input.run_id.is_empty() {
+        current
+    } else {
+        draft.get(&input.run_id).filter(is_awaited)
+    };
     let outcome = match run {
         Some(run) => outcome_of(run),
         None if input.run_id.is_empty() && !input.first_run_id.is_empty() => continue_at(&input.first_run_id),
@@ -75,22 +87,34 @@ pub(crate) fn on_await_reply(
     let run_id = &run_with_started_child(draft, message.initiated_event_id, &message.first_run_id)
         .unwrap_or_else(|| run_id.into());
     let run = draft.get(run_id).filter(|run| run.is_running());
-    let child = run.and_then(|run| run.children.get(&message.initiated_event_id)).cloned();
-    let Some(child) = child.filter(|child| child.first_run_id == message.first_run_id) else { return };
+    let child = run
+        .and_then(|run| run.children.get(&message.initiated_event_id))
+        .cloned();
+    let Some(child) = child.filter(|child| child.first_run_id == message.first_run_id) else {
+        return;
+    };
     let (child_run_id, end) = match response {
         Ok(ReplyKind::ChildOutcome(outcome)) if !outcome.next_run_id.is_empty() => {
             return send_await_child(draft, run_id, child, outcome.next_run_id.clone());
         }
         Ok(ReplyKind::ChildOutcome(outcome)) => {
-            let end = HistoryEvent::decode(outcome.close_event.clone()).ok().and_then(|event| event.attributes);
+            let end = HistoryEvent::decode(outcome.close_event.clone())
+                .ok()
+                .and_then(|event| event.attributes);
             (&outcome.run_id, end.unwrap_or_else(|| failed(OUTCOME_LOST)))
         }
         Ok(_) => return,
         Err(rejection) => (&child.run_id, failed(&rejection.message)),
     };
-    let execution = WorkflowExecution { workflow_id: child.workflow_id.clone(), run_id: child_run_id.clone() };
-    let closed_child =
-        ClosedChild { child: &child, execution: &execution, started_event_id: child.started_event_id.max(0) };
+    let execution = WorkflowExecution {
+        workflow_id: child.workflow_id.clone(),
+        run_id: child_run_id.clone(),
+    };
+    let closed_child = ClosedChild {
+        child: &child,
+        execution: &execution,
+        started_event_id: child.started_event_id.max(0),
+    };
     let Some(event) = closed_child.event(&end) else { return };
     draft.begin_transition(run_id);
     draft.add(run_id, event);
@@ -98,9 +122,15 @@ pub(crate) fn on_await_reply(
 }
 
 fn send_await_child(draft: &mut Draft<'_>, run_id: &str, child: record::Child, child_run_id: String) {
-    let parent = RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() };
-    let target =
-        EntityId { namespace_id: child.namespace_id, encoded_id: child.workflow_id, namespace: child.namespace };
+    let parent = RunRef {
+        entity: Some(draft.id().clone()),
+        run_id: run_id.into(),
+    };
+    let target = EntityId {
+        namespace_id: child.namespace_id,
+        encoded_id: child.workflow_id,
+        namespace: child.namespace,
+    };
     let message = AwaitChild {
         parent: Some(parent),
         initiated_event_id: child.initiated_event_id,
@@ -114,16 +144,24 @@ fn send_await_child(draft: &mut Draft<'_>, run_id: &str, child: record::Child, c
 /// `run` in a reset, or otherwise its successor. Both are newer than `run`, so the search terminates.
 fn outcome_of(run: &Run) -> ChildOutcome {
     let head = &run.head;
-    match [&head.reset_run_id, &head.successor_run_id].into_iter().find(|run_id| !run_id.is_empty()) {
+    match [&head.reset_run_id, &head.successor_run_id]
+        .into_iter()
+        .find(|run_id| !run_id.is_empty())
+    {
         Some(next) => continue_at(next),
-        None => {
-            ChildOutcome { run_id: run.id.clone(), close_event_id: head.next_event_id - 1, ..ChildOutcome::default() }
-        }
+        None => ChildOutcome {
+            run_id: run.id.clone(),
+            close_event_id: head.next_event_id - 1,
+            ..ChildOutcome::default()
+        },
     }
 }
 
 fn continue_at(run_id: &str) -> ChildOutcome {
-    ChildOutcome { next_run_id: run_id.into(), ..ChildOutcome::default() }
+    ChildOutcome {
+        next_run_id: run_id.into(),
+        ..ChildOutcome::default()
+    }
 }
 
 /// Builds a failure to use in place of a child's close event that cannot be read, so that the parent does not wait

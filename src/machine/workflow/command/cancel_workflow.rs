@@ -19,6 +19,11 @@ pub(super) fn apply(
         workflow_task_completed_event_id: ctx.completed_event_id,
         details: attributes.details.clone(),
     };
-    close(draft, ctx, command, Attributes::WorkflowExecutionCanceledEventAttributes(canceled));
+    close(
+        draft,
+        ctx,
+        command,
+        Attributes::WorkflowExecutionCanceledEventAttributes(canceled),
+    );
     Ok(())
 }

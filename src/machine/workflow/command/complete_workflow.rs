@@ -31,7 +31,12 @@ pub(super) fn apply(
         workflow_task_completed_event_id: ctx.completed_event_id,
         new_execution_run_id: new_run_id.clone(),
     };
-    close(draft, ctx, command, Attributes::WorkflowExecutionCompletedEventAttributes(completed));
+    close(
+        draft,
+        ctx,
+        command,
+        Attributes::WorkflowExecutionCompletedEventAttributes(completed),
+    );
     if let Some(plan) = plan {
         successor::start_again(draft, &ctx.run_id, new_run_id, &plan, attributes.result.clone(), None);
     }

@@ -52,7 +52,12 @@ pub(super) fn apply(
         inherit_build_id: resolved.inherit_build_id,
         initial_versioning_behavior: resolved.initial_versioning_behavior,
     };
-    close(draft, ctx, command, Attributes::WorkflowExecutionContinuedAsNewEventAttributes(event));
+    close(
+        draft,
+        ctx,
+        command,
+        Attributes::WorkflowExecutionContinuedAsNewEventAttributes(event),
+    );
     successor::continue_as_new(draft, &ctx.run_id, new_run_id, &resolved);
     Ok(())
 }
@@ -68,7 +73,11 @@ fn validated(
     if command.workflow_type.as_ref().is_none_or(|t| t.name.is_empty()) {
         command.workflow_type.clone_from(&started.workflow_type);
     }
-    let name = command.workflow_type.as_ref().map(|t: &WorkflowType| t.name.clone()).unwrap_or_default();
+    let name = command
+        .workflow_type
+        .as_ref()
+        .map(|t: &WorkflowType| t.name.clone())
+        .unwrap_or_default();
     let (length, limit) = (name.len(), ctx.limits.id_bytes_max);
     if length > limit {
         return Err(bad(format!(
@@ -76,7 +85,10 @@ fn validated(
              WorkflowType={name} Length={length} Limit={limit} (setting: limit.maxIDLength)"
         )));
     }
-    let normal = TaskQueue { kind: TaskQueueKind::Normal.into(), ..TaskQueue::default() };
+    let normal = TaskQueue {
+        kind: TaskQueueKind::Normal.into(),
+        ..TaskQueue::default()
+    };
     let queue = command.task_queue.take().unwrap_or(normal);
     let queue = validate::inherited_queue(Some(&queue), normal_queue(run), ctx.limits).map_err(|error| {
         bad(format!(
@@ -85,7 +97,10 @@ fn validated(
             queue.name
         ))
     })?;
-    let error_ctx = ErrorContext { workflow_type: &name, task_queue: &queue.name };
+    let error_ctx = ErrorContext {
+        workflow_type: &name,
+        task_queue: &queue.name,
+    };
     let run_timeout = error_ctx.timeout(command.workflow_run_timeout, "WorkflowRunTimeout")?;
     let task_timeout = error_ctx.timeout(command.workflow_task_timeout, "WorkflowTaskTimeout")?;
     command.backoff_start_interval = error_ctx.timeout(command.backoff_start_interval, "BackoffStartInterval")?;
@@ -97,8 +112,9 @@ fn validated(
     command.workflow_run_timeout = Some(run_timeout);
     if let Some(policy) = &command.retry_policy {
         let policy = validate::retry_policy::complete(policy, &ctx.limits.workflow_retries).map_err(|error| {
-            bad(error_ctx
-                .text(&format!("invalid WorkflowRetryPolicy on ContinueAsNewWorkflowExecutionCommand: {error}")))
+            bad(error_ctx.text(&format!(
+                "invalid WorkflowRetryPolicy on ContinueAsNewWorkflowExecutionCommand: {error}"
+            )))
         })?;
         command.retry_policy = Some(policy);
     }
@@ -110,7 +126,9 @@ fn validated(
         CommandFailure::new(Cause::BadSearchAttributes, error_ctx.text(&text))
     })?;
     if command.inherit_build_id && queue.name != normal_queue(run) {
-        return Err(bad("ContinueAsNew with UseCompatibleVersion cannot run on different task queue.".into()));
+        return Err(bad(
+            "ContinueAsNew with UseCompatibleVersion cannot run on different task queue.".into(),
+        ));
     }
     if command.initiator() == ContinueAsNewInitiator::Unspecified {
         command.set_initiator(ContinueAsNewInitiator::Workflow);
@@ -144,7 +162,11 @@ fn bad(message: String) -> CommandFailure {
 }
 
 fn nonzero_or(requested: Option<Duration>, default: Option<Duration>) -> Option<Duration> {
-    if duration_nanos(requested.as_ref()) == 0 { default } else { requested }
+    if duration_nanos(requested.as_ref()) == 0 {
+        default
+    } else {
+        requested
+    }
 }
 
 /// The workflow type and task queue that are appended to validation errors.
@@ -155,12 +177,17 @@ struct ErrorContext<'a> {
 
 impl ErrorContext<'_> {
     fn text(&self, message: &str) -> String {
-        format!("{message}. WorkflowType={} TaskQueue={}", self.workflow_type, self.task_queue)
+        format!(
+            "{message}. WorkflowType={} TaskQueue={}",
+            self.workflow_type, self.task_queue
+        )
     }
 
     fn timeout(&self, value: Option<Duration>, what: &str) -> Result<Option<Duration>, CommandFailure> {
         validate::duration(value.as_ref()).map_err(|error| {
-            bad(self.text(&format!("Invalid {what} on ContinueAsNewWorkflowExecutionCommand: {error}")))
+            bad(self.text(&format!(
+                "Invalid {what} on ContinueAsNewWorkflowExecutionCommand: {error}"
+            )))
         })
     }
 }

@@ -20,7 +20,10 @@ pub(super) fn apply(
     const CAUSE: Cause = Cause::BadFailWorkflowExecutionAttributes;
     check_no_buffered_events(ctx)?;
     let Some(failure) = &attributes.failure else {
-        return Err(CommandFailure::new(CAUSE, "Failure is not set on FailWorkflowExecutionCommand."));
+        return Err(CommandFailure::new(
+            CAUSE,
+            "Failure is not set on FailWorkflowExecutionCommand.",
+        ));
     };
     if !validate::blob_fits(validate::encoded_len(Some(failure)), draft.ctx().limits) {
         let message =
@@ -35,14 +38,26 @@ pub(super) fn apply(
         workflow_task_completed_event_id: ctx.completed_event_id,
         new_execution_run_id: new_run_id.clone(),
     };
-    close(draft, ctx, command, Attributes::WorkflowExecutionFailedEventAttributes(failed));
+    close(
+        draft,
+        ctx,
+        command,
+        Attributes::WorkflowExecutionFailedEventAttributes(failed),
+    );
     if let Some(plan) = plan {
         // A cron run inherits the last successful result. A retry does not.
         let last_result = match plan.initiator {
             ContinueAsNewInitiator::CronSchedule => draft.run(&ctx.run_id).started.last_completion_result.clone(),
             _ => None,
         };
-        successor::start_again(draft, &ctx.run_id, new_run_id, &plan, last_result, Some(failure.clone()));
+        successor::start_again(
+            draft,
+            &ctx.run_id,
+            new_run_id,
+            &plan,
+            last_result,
+            Some(failure.clone()),
+        );
     }
     Ok(())
 }

@@ -19,10 +19,16 @@ pub(super) fn apply(
     const CAUSE: Cause = Cause::BadModifyWorkflowPropertiesAttributes;
     let limits = draft.ctx().limits;
     let Some(upserted) = &attributes.upserted_memo else {
-        return Err(CommandFailure::new(CAUSE, "UpsertedMemo is not set on ModifyWorkflowPropertiesCommand."));
+        return Err(CommandFailure::new(
+            CAUSE,
+            "UpsertedMemo is not set on ModifyWorkflowPropertiesCommand.",
+        ));
     };
     if upserted.fields.is_empty() {
-        return Err(CommandFailure::new(CAUSE, "UpsertedMemo.Fields is not set on ModifyWorkflowPropertiesCommand."));
+        return Err(CommandFailure::new(
+            CAUSE,
+            "UpsertedMemo.Fields is not set on ModifyWorkflowPropertiesCommand.",
+        ));
     }
     if !validate::blob_fits(map_bytes(&upserted.fields), limits) {
         let message = "ModifyWorkflowPropertiesCommandAttributes exceeds size limit. (setting: limit.blobSize.error)";

@@ -22,7 +22,10 @@ pub(super) fn apply(
     let limits = draft.ctx().limits;
     let name = &attributes.marker_name;
     if name.is_empty() {
-        return Err(CommandFailure::new(CAUSE, "MarkerName is not set on RecordMarkerCommand."));
+        return Err(CommandFailure::new(
+            CAUSE,
+            "MarkerName is not set on RecordMarkerCommand.",
+        ));
     }
     let (length, limit) = (name.len(), limits.id_bytes_max);
     if length > limit {
@@ -34,8 +37,11 @@ pub(super) fn apply(
             ),
         ));
     }
-    let bytes: usize =
-        attributes.details.iter().map(|(key, payloads)| key.len() + validate::encoded_len(Some(payloads))).sum();
+    let bytes: usize = attributes
+        .details
+        .iter()
+        .map(|(key, payloads)| key.len() + validate::encoded_len(Some(payloads)))
+        .sum();
     if !validate::blob_fits(bytes, limits) {
         return Err(CommandFailure::fatal(
             CAUSE,

@@ -31,7 +31,11 @@ pub(crate) fn apply(
         Some(activity) => !activity.cancel_requested,
         None => {
             let buffered = draft.run(&ctx.run_id).buffered.iter();
-            let closed = || buffered.filter_map(|(_, event)| closed_activity(event.attributes.as_ref()?)).collect();
+            let closed = || {
+                buffered
+                    .filter_map(|(_, event)| closed_activity(event.attributes.as_ref()?))
+                    .collect()
+            };
             ctx.cache.closed_activities.get_or_insert_with(closed).contains(&id)
         }
     };

@@ -52,7 +52,10 @@ pub(crate) fn apply(
     let initiated = Attributes::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes(initiated);
     let initiated_event_id = draft.add_command_event(&ctx.run_id, initiated, command.user_metadata.as_ref());
     let message = CancelExternal {
-        sender: Some(RunRef { entity: Some(draft.id().clone()), run_id: ctx.run_id.clone() }),
+        sender: Some(RunRef {
+            entity: Some(draft.id().clone()),
+            run_id: ctx.run_id.clone(),
+        }),
         initiated_event_id,
         run_id: attributes.run_id.clone(),
         child_workflow_only: attributes.child_workflow_only,
@@ -85,7 +88,9 @@ fn check(
         ));
     }
     if !run_id.is_empty() && !ids::is_uuid(run_id) {
-        return Err(format!("Invalid RunId set on RequestCancelExternalWorkflowExecutionCommand. {details}"));
+        return Err(format!(
+            "Invalid RunId set on RequestCancelExternalWorkflowExecutionCommand. {details}"
+        ));
     }
     if ctx.children.contains(workflow_id) {
         return Err(format!(

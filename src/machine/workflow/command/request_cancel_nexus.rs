@@ -18,17 +18,29 @@ pub(crate) fn apply(
     command: &Command,
     attributes: &RequestCancelNexusOperationCommandAttributes,
 ) -> Result<(), CommandFailure> {
-    let bad = |message| Err(CommandFailure::new(Cause::BadRequestCancelNexusOperationAttributes, message));
+    let bad = |message| {
+        Err(CommandFailure::new(
+            Cause::BadRequestCancelNexusOperationAttributes,
+            message,
+        ))
+    };
     let id = attributes.scheduled_event_id;
     let run = draft.run(&ctx.run_id);
     match run.nexus_operations.get(&id) {
         Some(operation) if operation.cancellation.is_some() => {
-            return bad(format!("cancelation was already requested for an operation with scheduled event ID {id}"));
+            return bad(format!(
+                "cancelation was already requested for an operation with scheduled event ID {id}"
+            ));
         }
         Some(_) => {}
         // The workflow has not seen a closing event that is still buffered, and needs its command's event to replay.
         None => {
-            let buffered = || run.buffered.iter().filter_map(|(_, event)| closed_operation(event)).collect();
+            let buffered = || {
+                run.buffered
+                    .iter()
+                    .filter_map(|(_, event)| closed_operation(event))
+                    .collect()
+            };
             if !ctx.cache.closed_operations.get_or_insert_with(buffered).contains(&id) {
                 return bad(format!(
                     "requested cancelation for a non-existing or already completed operation with scheduled event ID \

@@ -29,7 +29,9 @@ pub(crate) fn apply(
     let activity = validate::activity::complete(&requested, run_timeout, workflow_queue, limits).map_err(bad)?;
     let queue = activity.task_queue.as_ref().map_or("", |queue| queue.name.as_str());
     if activity.use_workflow_build_id && queue != workflow_queue {
-        return Err(bad("Activity with UseCompatibleVersion cannot run on different task queue.".into()));
+        return Err(bad(
+            "Activity with UseCompatibleVersion cannot run on different task queue.".into(),
+        ));
     }
     if !validate::payloads_fit(activity.input.as_ref(), limits) {
         let message = "ScheduleActivityTaskCommandAttributes.Input exceeds size limit. (setting: limit.blobSize.error)";

@@ -107,7 +107,9 @@ fn check_names(requested: &Requested, limits: &NexusLimits) -> Result<(), Comman
         ),
     ] {
         if name.len() > limit {
-            return Err(bad_field(&format!("{field} exceeds length limit of {limit} (setting: {setting})")));
+            return Err(bad_field(&format!(
+                "{field} exceeds length limit of {limit} (setting: {setting})"
+            )));
         }
     }
     Ok(())

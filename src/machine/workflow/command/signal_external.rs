@@ -61,7 +61,10 @@ pub(crate) fn apply(
     let initiated = Attributes::SignalExternalWorkflowExecutionInitiatedEventAttributes(initiated);
     let initiated_event_id = draft.add_command_event(&ctx.run_id, initiated, command.user_metadata.as_ref());
     let message = SignalExternal {
-        sender: Some(RunRef { entity: Some(draft.id().clone()), run_id: ctx.run_id.clone() }),
+        sender: Some(RunRef {
+            entity: Some(draft.id().clone()),
+            run_id: ctx.run_id.clone(),
+        }),
         initiated_event_id,
         run_id: target.run_id.clone(),
         signal_name: attributes.signal_name.clone(),

@@ -50,12 +50,20 @@ pub(crate) fn apply(
     )?;
 
     let mut initiated = initiated(target, ctx, attributes);
-    (initiated.time_skipping_config, initiated.time_skipping_state_propagation) =
-        time_skipping::for_child(draft.run(&ctx.run_id));
+    (
+        initiated.time_skipping_config,
+        initiated.time_skipping_state_propagation,
+    ) = time_skipping::for_child(draft.run(&ctx.run_id));
     let event = Attributes::StartChildWorkflowExecutionInitiatedEventAttributes(initiated.clone());
     let initiated_event_id = draft.add_command_event(&ctx.run_id, event, command.user_metadata.as_ref());
     ctx.children.insert(initiated.workflow_id.clone());
-    send(draft, &ctx.run_id, initiated_event_id, initiated, command.user_metadata.clone());
+    send(
+        draft,
+        &ctx.run_id,
+        initiated_event_id,
+        initiated,
+        command.user_metadata.clone(),
+    );
     Ok(())
 }
 
@@ -69,14 +77,20 @@ pub(crate) fn send(
 ) {
     let depth = start_queue::add_child(draft, run_id);
     let run = draft.run(run_id);
-    let itself = WorkflowExecution { workflow_id: draft.id().encoded_id.clone(), run_id: run_id.into() };
+    let itself = WorkflowExecution {
+        workflow_id: draft.id().encoded_id.clone(),
+        run_id: run_id.into(),
+    };
     let target = EntityId {
         namespace_id: initiated.namespace_id.clone(),
         encoded_id: initiated.workflow_id.clone(),
         namespace: initiated.namespace.clone(),
     };
     let message = StartChild {
-        parent: Some(RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() }),
+        parent: Some(RunRef {
+            entity: Some(draft.id().clone()),
+            run_id: run_id.into(),
+        }),
         initiated_event_id,
         root: Some(run.started.root_workflow_execution.clone().unwrap_or(itself)),
         user_metadata,
@@ -138,14 +152,21 @@ fn check(
     let step_ctx = draft.ctx();
     let namespace = &target.namespace;
     let workflow_id = command.workflow_id.clone();
-    let workflow_type = command.workflow_type.as_ref().map(|t| t.name.clone()).unwrap_or_default();
+    let workflow_type = command
+        .workflow_type
+        .as_ref()
+        .map(|t| t.name.clone())
+        .unwrap_or_default();
     let bad = |message: String| CommandFailure::new(CAUSE, message);
     let details = format!("WorkflowId={workflow_id} WorkflowType={workflow_type} Namespace={namespace}");
     check_ids(&workflow_id, &workflow_type, namespace, step_ctx.limits.id_bytes_max).map_err(bad)?;
 
     let timeout = |value: Option<Duration>, what: &str| {
-        validate::duration(value.as_ref())
-            .map_err(|error| bad(format!("Invalid {what} on StartChildWorkflowExecutionCommand: {error}. {details}")))
+        validate::duration(value.as_ref()).map_err(|error| {
+            bad(format!(
+                "Invalid {what} on StartChildWorkflowExecutionCommand: {error}. {details}"
+            ))
+        })
     };
     command.workflow_execution_timeout = timeout(command.workflow_execution_timeout, "WorkflowExecutionTimeout")?;
     command.workflow_run_timeout = timeout(command.workflow_run_timeout, "WorkflowRunTimeout")?;
@@ -196,9 +217,18 @@ fn check_search_attributes(
     if target.namespace_id == draft.id().namespace_id {
         return validate::search_attributes::check(attributes, ctx);
     }
-    let bare = Namespace { name: target.namespace.clone(), ..Namespace::default() };
+    let bare = Namespace {
+        name: target.namespace.clone(),
+        ..Namespace::default()
+    };
     let namespace = ctx.namespaces.by_id(&target.namespace_id).unwrap_or(&bare);
-    validate::search_attributes::check(attributes, &StepContext { namespace, ..ctx.clone() })
+    validate::search_attributes::check(
+        attributes,
+        &StepContext {
+            namespace,
+            ..ctx.clone()
+        },
+    )
 }
 
 fn check_ids(workflow_id: &str, workflow_type: &str, namespace: &str, limit: usize) -> Result<(), String> {

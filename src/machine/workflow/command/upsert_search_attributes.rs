@@ -25,10 +25,14 @@ pub(super) fn apply(
     let step_ctx = draft.ctx();
     let bad = |message: String| CommandFailure::new(CAUSE, message);
     let Some(upserted) = &attributes.search_attributes else {
-        return Err(bad("SearchAttributes is not set on UpsertWorkflowSearchAttributesCommand.".into()));
+        return Err(bad(
+            "SearchAttributes is not set on UpsertWorkflowSearchAttributesCommand.".into(),
+        ));
     };
     if upserted.indexed_fields.is_empty() {
-        return Err(bad("IndexedFields is not set on UpsertWorkflowSearchAttributesCommand.".into()));
+        return Err(bad(
+            "IndexedFields is not set on UpsertWorkflowSearchAttributesCommand.".into(),
+        ));
     }
     search_attributes::check(Some(upserted), step_ctx).map_err(bad)?;
     if !validate::blob_fits(map_bytes(&upserted.indexed_fields), step_ctx.limits) {
@@ -41,7 +45,9 @@ pub(super) fn apply(
         .map_err(|text| CommandFailure::fatal(CAUSE, text))?;
     let event = UpsertWorkflowSearchAttributesEventAttributes {
         workflow_task_completed_event_id: ctx.completed_event_id,
-        search_attributes: Some(SearchAttributes { indexed_fields: upserted.indexed_fields.clone() }),
+        search_attributes: Some(SearchAttributes {
+            indexed_fields: upserted.indexed_fields.clone(),
+        }),
     };
     let event = Attributes::UpsertWorkflowSearchAttributesEventAttributes(event);
     draft.add_command_event(&ctx.run_id, event, command.user_metadata.as_ref());

@@ -50,7 +50,9 @@ pub fn scheduled(
 
 /// Marks the activity as started.
 pub fn started(run: &mut Run, event: &HistoryEvent, a: &ActivityTaskStartedEventAttributes) {
-    let Some(activity) = run.activities.get_mut(&a.scheduled_event_id) else { return };
+    let Some(activity) = run.activities.get_mut(&a.scheduled_event_id) else {
+        return;
+    };
     activity.started_time = event.event_time;
     activity.attempt = a.attempt;
     activity.request_id.clone_from(&a.request_id);
@@ -60,7 +62,9 @@ pub fn started(run: &mut Run, event: &HistoryEvent, a: &ActivityTaskStartedEvent
 
 /// Records that the workflow has requested cancellation of the activity.
 pub fn cancel_requested(run: &mut Run, event: &HistoryEvent, a: &ActivityTaskCancelRequestedEventAttributes) {
-    let Some(activity) = run.activities.get_mut(&a.scheduled_event_id) else { return };
+    let Some(activity) = run.activities.get_mut(&a.scheduled_event_id) else {
+        return;
+    };
     activity.cancel_requested = true;
     activity.cancel_requested_event_id = event.event_id;
 }
@@ -80,7 +84,11 @@ pub fn closed(run: &mut Run, scheduled_event_id: i64) {
 /// activities, so it runs once per step instead of once per activity.
 pub(crate) fn update_pause_info_if_changed(run: &mut Run) {
     let is_paused = |activity: Option<&record::Activity>| activity.is_some_and(|activity| activity.paused);
-    if run.activities.changes().any(|(_, before, now)| is_paused(before) != is_paused(now)) {
+    if run
+        .activities
+        .changes()
+        .any(|(_, before, now)| is_paused(before) != is_paused(now))
+    {
         update_pause_info(run);
     }
 }
@@ -95,9 +103,13 @@ pub(crate) fn update_pause_info(run: &mut Run) {
             entries.push(format!("Reason:{}", pause.reason));
         }
     }
-    let paused = run.activities.iter().filter(|(_, activity)| activity.paused && !activity.is_standalone_pause);
-    let types: BTreeSet<String> =
-        paused.map(|(_, activity)| format!("property:activityType={}", activity.activity_type)).collect();
+    let paused = run
+        .activities
+        .iter()
+        .filter(|(_, activity)| activity.paused && !activity.is_standalone_pause);
+    let types: BTreeSet<String> = paused
+        .map(|(_, activity)| format!("property:activityType={}", activity.activity_type))
+        .collect();
     entries.extend(types);
     let entries: Vec<&str> = entries.iter().map(String::as_str).collect();
     let value = (!entries.is_empty()).then(|| payload::keyword_list(&entries));
@@ -106,7 +118,12 @@ pub(crate) fn update_pause_info(run: &mut Run) {
 
 /// Increments the stamp of the selected activities, which invalidates their outstanding offers.
 pub fn restamp(run: &mut Run, which: impl Fn(&record::Activity) -> bool) {
-    let ids: Vec<i64> = run.activities.iter().filter(|(_, activity)| which(activity)).map(|(id, _)| *id).collect();
+    let ids: Vec<i64> = run
+        .activities
+        .iter()
+        .filter(|(_, activity)| which(activity))
+        .map(|(id, _)| *id)
+        .collect();
     for id in ids {
         if let Some(activity) = run.activities.get_mut(&id) {
             activity.stamp = activity.stamp.wrapping_add(1);

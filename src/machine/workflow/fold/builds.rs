@@ -47,9 +47,18 @@ impl Builds {
         completed: &WorkflowTaskCompletedEventAttributes,
         limits: &Limits,
     ) {
-        self.record_worker(run, completed.worker_version.as_ref(), &completed.worker_deployment_name, limits);
-        let Some(version) = completed.deployment_version.as_ref().map(version_string) else { return };
-        let used = self.used_versions.get_or_insert_with(|| KeywordList::of(run, USED_VERSIONS));
+        self.record_worker(
+            run,
+            completed.worker_version.as_ref(),
+            &completed.worker_deployment_name,
+            limits,
+        );
+        let Some(version) = completed.deployment_version.as_ref().map(version_string) else {
+            return;
+        };
+        let used = self
+            .used_versions
+            .get_or_insert_with(|| KeywordList::of(run, USED_VERSIONS));
         if !used.entries.contains(&version) {
             used.extend_ends(None, Some(version), limits);
         }
@@ -63,7 +72,9 @@ impl Builds {
     /// Sets `BinaryChecksums` to the checksums of the run's reset points.
     pub(super) fn record_checksums(&mut self, run: &Run) {
         let points = run.head.auto_reset_points.iter().flat_map(|points| &points.points);
-        let checksums = points.map(|point| &point.binary_checksum).filter(|checksum| !checksum.is_empty());
+        let checksums = points
+            .map(|point| &point.binary_checksum)
+            .filter(|checksum| !checksum.is_empty());
         self.checksums = Some(checksums.cloned().collect());
     }
 
@@ -76,8 +87,16 @@ impl Builds {
 
     /// Writes the changes to the run's search attributes.
     pub(super) fn store(&mut self, run: &mut Run) {
-        for (name, list) in [(BUILD_IDS, &mut self.build_ids), (USED_VERSIONS, &mut self.used_versions)] {
-            if let Some(KeywordList { entries, is_changed: true, .. }) = list.take() {
+        for (name, list) in [
+            (BUILD_IDS, &mut self.build_ids),
+            (USED_VERSIONS, &mut self.used_versions),
+        ] {
+            if let Some(KeywordList {
+                entries,
+                is_changed: true,
+                ..
+            }) = list.take()
+            {
                 set_attribute(run, name, (!entries.is_empty()).then(|| encode(&entries)));
             }
         }
@@ -107,16 +126,24 @@ impl Builds {
             list.extend_ends(sentinel, new, limits);
         }
 
-        let name = version.as_ref().map_or(deployment, |version| &version.deployment_name).to_string();
-        let behavior =
-            if behavior == VersioningBehavior::Unspecified { String::new() } else { format!("{behavior:?}") };
+        let name = version
+            .as_ref()
+            .map_or(deployment, |version| &version.deployment_name)
+            .to_string();
+        let behavior = if behavior == VersioningBehavior::Unspecified {
+            String::new()
+        } else {
+            format!("{behavior:?}")
+        };
         self.deployment = Some([name, version.as_ref().map(version_string).unwrap_or_default(), behavior]);
     }
 }
 
 /// Returns the name of the run's deployment. Unversioned workers may report one too.
 pub fn deployment_name(run: &Run) -> String {
-    attribute(run, DEPLOYMENT).and_then(|name| payload::words(name).pop()).unwrap_or_default()
+    attribute(run, DEPLOYMENT)
+        .and_then(|name| payload::words(name).pop())
+        .unwrap_or_default()
 }
 
 /// A decoded keyword list, oldest entry first.
@@ -131,8 +158,15 @@ struct KeywordList {
 impl KeywordList {
     fn of(run: &Run, name: &str) -> Self {
         let entries = attribute(run, name).map(payload::words).unwrap_or_default();
-        let bytes = 1 + entries.iter().map(|entry| payload::list_entry_len(entry)).sum::<usize>();
-        Self { entries: entries.into(), bytes, is_changed: false }
+        let bytes = 1 + entries
+            .iter()
+            .map(|entry| payload::list_entry_len(entry))
+            .sum::<usize>();
+        Self {
+            entries: entries.into(),
+            bytes,
+            is_changed: false,
+        }
     }
 
     /// Returns whether `sentinel`, if given, is the first entry, and no other entry is a sentinel.
@@ -152,14 +186,20 @@ impl KeywordList {
     /// Prepends `first` and appends `last`, then drops the oldest entries until the list fits in a search attribute.
     fn extend_ends(&mut self, first: Option<String>, last: Option<String>, limits: &Limits) {
         self.is_changed = true;
-        self.bytes += first.iter().chain(&last).map(|entry| payload::list_entry_len(entry)).sum::<usize>();
+        self.bytes += first
+            .iter()
+            .chain(&last)
+            .map(|entry| payload::list_entry_len(entry))
+            .sum::<usize>();
         if let Some(first) = first {
             self.entries.push_front(first);
         }
         self.entries.extend(last);
         while self.bytes > limits.search_attribute_bytes_max {
             let keeps_first = self.entries.len() > 1 && self.entries.front().is_some_and(|first| is_sentinel(first));
-            let Some(oldest) = self.entries.remove(usize::from(keeps_first)) else { break };
+            let Some(oldest) = self.entries.remove(usize::from(keeps_first)) else {
+                break;
+            };
             self.bytes -= payload::list_entry_len(&oldest);
         }
     }

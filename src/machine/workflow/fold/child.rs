@@ -30,8 +30,14 @@ pub fn initiated(
 
 /// Marks the child as started and records its run id.
 pub fn started(run: &mut Run, event: &HistoryEvent, a: &ChildWorkflowExecutionStartedEventAttributes) {
-    let Some(child) = run.children.get_mut(&a.initiated_event_id) else { return };
-    child.started_event_id = if event.event_id == 0 { BUFFERED_EVENT_ID } else { event.event_id };
+    let Some(child) = run.children.get_mut(&a.initiated_event_id) else {
+        return;
+    };
+    child.started_event_id = if event.event_id == 0 {
+        BUFFERED_EVENT_ID
+    } else {
+        event.event_id
+    };
     if let Some(execution) = &a.workflow_execution {
         child.run_id.clone_from(&execution.run_id);
     }

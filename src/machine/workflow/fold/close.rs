@@ -34,7 +34,11 @@ pub fn closed(run: &mut Run, event: &HistoryEvent, status: Status, successor_run
 }
 
 fn withdraw(activities: &mut Rows<i64, record::Activity>) {
-    let offered: Vec<i64> = activities.iter().filter(|(_, activity)| activity.offered).map(|(id, _)| *id).collect();
+    let offered: Vec<i64> = activities
+        .iter()
+        .filter(|(_, activity)| activity.offered)
+        .map(|(id, _)| *id)
+        .collect();
     for id in offered {
         if let Some(activity) = activities.get_mut(&id) {
             activity.offered = false;

@@ -16,7 +16,13 @@ pub fn signal_initiated(
     event: &HistoryEvent,
     a: &SignalExternalWorkflowExecutionInitiatedEventAttributes,
 ) {
-    let external = pending(event.event_id, &a.namespace, &a.namespace_id, a.workflow_execution.as_ref(), &a.control);
+    let external = pending(
+        event.event_id,
+        &a.namespace,
+        &a.namespace_id,
+        a.workflow_execution.as_ref(),
+        &a.control,
+    );
     run.external_signals.put(event.event_id, external);
 }
 
@@ -31,7 +37,13 @@ pub fn cancel_initiated(
     event: &HistoryEvent,
     a: &RequestCancelExternalWorkflowExecutionInitiatedEventAttributes,
 ) {
-    let external = pending(event.event_id, &a.namespace, &a.namespace_id, a.workflow_execution.as_ref(), &a.control);
+    let external = pending(
+        event.event_id,
+        &a.namespace,
+        &a.namespace_id,
+        a.workflow_execution.as_ref(),
+        &a.control,
+    );
     run.external_cancels.put(event.event_id, external);
 }
 
@@ -47,7 +59,9 @@ fn pending(
     execution: Option<&WorkflowExecution>,
     control: &str,
 ) -> record::External {
-    let (workflow_id, run_id) = execution.map(|e| (e.workflow_id.clone(), e.run_id.clone())).unwrap_or_default();
+    let (workflow_id, run_id) = execution
+        .map(|e| (e.workflow_id.clone(), e.run_id.clone()))
+        .unwrap_or_default();
     record::External {
         initiated_event_id,
         namespace: namespace.into(),

@@ -21,8 +21,11 @@ pub fn timer_started(run: &mut Run, event: &HistoryEvent, a: &TimerStartedEventA
     let started = event.event_time.as_ref().map_or(0, nanos);
     let length_min = limits.timer_ms_min.saturating_mul(NANOS_PER_MS);
     let due = started.saturating_add(duration_nanos(a.start_to_fire_timeout.as_ref()).max(length_min));
-    let timer =
-        record::Timer { timer_id: a.timer_id.clone(), started_event_id: event.event_id, due: Some(timestamp(due)) };
+    let timer = record::Timer {
+        timer_id: a.timer_id.clone(),
+        started_event_id: event.event_id,
+        due: Some(timestamp(due)),
+    };
     run.timer_ids.put(a.timer_id.clone(), event.event_id);
     run.timers.put(event.event_id, timer);
 }
@@ -46,14 +49,24 @@ pub fn signaled(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionSignal
             0 => BUFFERED_EVENT_ID,
             id => id,
         };
-        run.signal_requests.put(a.request_id.clone(), record::SignalRequest { event_id });
+        run.signal_requests
+            .put(a.request_id.clone(), record::SignalRequest { event_id });
     }
 }
 
 /// Completes the back-link of a signal that was buffered.
 pub fn signal_numbered(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionSignaledEventAttributes) {
-    if run.signal_requests.get(&a.request_id).is_some_and(|request| request.event_id == BUFFERED_EVENT_ID) {
-        run.signal_requests.put(a.request_id.clone(), record::SignalRequest { event_id: event.event_id });
+    if run
+        .signal_requests
+        .get(&a.request_id)
+        .is_some_and(|request| request.event_id == BUFFERED_EVENT_ID)
+    {
+        run.signal_requests.put(
+            a.request_id.clone(),
+            record::SignalRequest {
+                event_id: event.event_id,
+            },
+        );
     }
 }
 

@@ -32,7 +32,12 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64) {
             cancel_call_ended(run, a.scheduled_event_id, time, None);
         }
         A::NexusOperationCancelRequestFailedEventAttributes(a) => {
-            cancel_call_ended(run, a.scheduled_event_id, time, Some(a.failure.clone().unwrap_or_default()));
+            cancel_call_ended(
+                run,
+                a.scheduled_event_id,
+                time,
+                Some(a.failure.clone().unwrap_or_default()),
+            );
         }
         other => {
             if let Some((scheduled_event_id, _)) = nexus::closed_by(other) {
@@ -65,8 +70,14 @@ pub fn scheduled(run: &mut Run, event: &HistoryEvent, a: &NexusOperationSchedule
 /// Records the end of the cancel call, with its failure if the handler did not accept it.
 pub fn cancel_call_ended(run: &mut Run, scheduled_event_id: i64, time: UnixNanos, failure: Option<Failure>) {
     let operation = run.nexus_operations.get_mut(&scheduled_event_id);
-    let Some(cancellation) = operation.and_then(|operation| operation.cancellation.as_mut()) else { return };
-    cancellation.set_outcome(if failure.is_some() { Outcome::Failed } else { Outcome::Accepted });
+    let Some(cancellation) = operation.and_then(|operation| operation.cancellation.as_mut()) else {
+        return;
+    };
+    cancellation.set_outcome(if failure.is_some() {
+        Outcome::Failed
+    } else {
+        Outcome::Accepted
+    });
     calls::finish(cancellation.call.get_or_insert_default(), time, failure);
 }
 
@@ -74,8 +85,13 @@ pub fn cancel_call_ended(run: &mut Run, scheduled_event_id: i64, time: UnixNanos
 pub fn stop_calls(run: &mut Run) {
     let ids: Vec<i64> = run.nexus_operations.iter().map(|(id, _)| *id).collect();
     for id in ids {
-        let Some(operation) = run.nexus_operations.get_mut(&id) else { continue };
-        let cancel = operation.cancellation.as_mut().and_then(|cancellation| cancellation.call.as_mut());
+        let Some(operation) = run.nexus_operations.get_mut(&id) else {
+            continue;
+        };
+        let cancel = operation
+            .cancellation
+            .as_mut()
+            .and_then(|cancellation| cancellation.call.as_mut());
         for call in operation.start.as_mut().into_iter().chain(cancel) {
             call.due = None;
         }
@@ -83,7 +99,9 @@ pub fn stop_calls(run: &mut Run) {
 }
 
 fn started(run: &mut Run, event: &HistoryEvent, a: &NexusOperationStartedEventAttributes) {
-    let Some(operation) = run.nexus_operations.get_mut(&a.scheduled_event_id) else { return };
+    let Some(operation) = run.nexus_operations.get_mut(&a.scheduled_event_id) else {
+        return;
+    };
     let time = event.event_time.as_ref().map_or(0, nanos);
     operation.started_time = event.event_time;
     operation.operation_token.clone_from(&a.operation_token);
@@ -94,7 +112,9 @@ fn started(run: &mut Run, event: &HistoryEvent, a: &NexusOperationStartedEventAt
 }
 
 fn cancel_requested(run: &mut Run, event: &HistoryEvent, scheduled_event_id: i64) {
-    let Some(operation) = run.nexus_operations.get_mut(&scheduled_event_id) else { return };
+    let Some(operation) = run.nexus_operations.get_mut(&scheduled_event_id) else {
+        return;
+    };
     let time = event.event_time.as_ref().map_or(0, nanos);
     operation.cancellation = Some(Box::new(NexusCancellation {
         requested_event_id: event.event_id,

@@ -26,9 +26,19 @@ pub fn updated(
         };
         run.head.request_ids.insert(a.attached_request_id.clone(), info);
     }
-    callback::attach_to_close(run, &a.attached_request_id, event.event_time, &a.attached_completion_callbacks);
+    callback::attach_to_close(
+        run,
+        &a.attached_request_id,
+        event.event_time,
+        &a.attached_completion_callbacks,
+    );
     for it in &a.workflow_update_options {
-        update::attach(run, event, (&it.update_id, &it.attached_request_id), &it.attached_completion_callbacks);
+        update::attach(
+            run,
+            event,
+            (&it.update_id, &it.attached_request_id),
+            &it.attached_completion_callbacks,
+        );
     }
     let before = effective(run.head.versioning.as_ref());
     if a.unset_versioning_override {
@@ -68,7 +78,14 @@ fn offer_again(run: &mut Run) {
     let queue = crate::entity::draft::current_queue(run);
     let priority = run.head.priority.clone();
     let is_sticky = run.head.sticky.is_some();
-    let Some(task) = run.head.workflow_task.as_mut().filter(|task| task.started_event_id == 0) else { return };
+    let Some(task) = run
+        .head
+        .workflow_task
+        .as_mut()
+        .filter(|task| task.started_event_id == 0)
+    else {
+        return;
+    };
     task.priority = priority;
     if !is_sticky {
         task.queue = Some(queue);

@@ -40,7 +40,10 @@ pub fn unpaused(run: &mut Run, request_id: &str, deferred: &mut Deferred) {
 
 /// Clears the activities' exemptions from the workflow pause. An exemption lasts for only one pause.
 pub(super) fn end_exemptions(run: &mut Run) {
-    let exempt = run.activities.iter().filter(|(_, activity)| activity.exempt_from_workflow_pause);
+    let exempt = run
+        .activities
+        .iter()
+        .filter(|(_, activity)| activity.exempt_from_workflow_pause);
     for id in exempt.map(|(id, _)| *id).collect::<Vec<i64>>() {
         if let Some(activity) = run.activities.get_mut(&id) {
             activity.exempt_from_workflow_pause = false;

@@ -22,7 +22,9 @@ use crate::workflow::event;
 /// Returns the run that `event` starts, or `None` if it is not a WorkflowExecutionStarted event. The event is not
 /// counted yet, so `next_event_id` is 1.
 pub fn run(id: &str, event: &HistoryEvent, limits: &Limits) -> Option<Run> {
-    let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) = &event.attributes else { return None };
+    let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) = &event.attributes else {
+        return None;
+    };
     let start_time = event.event_time.as_ref().map_or(0, nanos);
     let backoff = duration_nanos(started.first_workflow_task_backoff.as_ref());
     let head = record::Head {
@@ -61,11 +63,17 @@ pub fn assemble(
     head: Shared<record::Head>,
     fields: Arc<record::Fields>,
 ) -> Option<Run> {
-    let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) = &event.attributes else { return None };
+    let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) = &event.attributes else {
+        return None;
+    };
     Some(Run {
         id: id.to_string(),
         started: Arc::new(started.clone()),
-        start_time: head.reset_start_time.as_ref().or(event.event_time.as_ref()).map_or(0, nanos),
+        start_time: head
+            .reset_start_time
+            .as_ref()
+            .or(event.event_time.as_ref())
+            .map_or(0, nanos),
         first_event_time: event.event_time.as_ref().map_or(0, nanos),
         links: event.links.clone().into(),
         user_metadata: event.user_metadata.clone().map(Arc::new),
@@ -107,7 +115,10 @@ pub fn first_event(run: &Run) -> HistoryEvent {
 /// Returns the run's override and the version that it inherited, if it has either.
 fn versioning(started: &WorkflowExecutionStartedEventAttributes) -> Option<WorkflowExecutionVersioningInfo> {
     let versioning_override = started.versioning_override.clone();
-    let mut info = WorkflowExecutionVersioningInfo { versioning_override, ..Default::default() };
+    let mut info = WorkflowExecutionVersioningInfo {
+        versioning_override,
+        ..Default::default()
+    };
     if let Some(pinned) = &started.inherited_pinned_version {
         info.set_behavior(VersioningBehavior::Pinned);
         info.deployment_version = Some(pinned.clone());
@@ -123,7 +134,12 @@ fn versioning(started: &WorkflowExecutionStartedEventAttributes) -> Option<Workf
 
 /// Returns the upgrade that the previous run declined, which matters only if this run stays on the same version.
 fn routing(started: &WorkflowExecutionStartedEventAttributes) -> Option<Box<record::RunRouting>> {
-    let declined =
-        started.declined_target_version_upgrade.clone().filter(|_| started.inherited_pinned_version.is_some())?;
-    Some(Box::new(record::RunRouting { declined_target: Some(declined), ..Default::default() }))
+    let declined = started
+        .declined_target_version_upgrade
+        .clone()
+        .filter(|_| started.inherited_pinned_version.is_some())?;
+    Some(Box::new(record::RunRouting {
+        declined_target: Some(declined),
+        ..Default::default()
+    }))
 }

@@ -41,20 +41,34 @@ pub fn configured(run: &mut Run, event: &HistoryEvent, config: Option<TimeSkippi
     if config.is_none() && run.head.time_skipping.is_none() {
         return;
     }
-    run.head.time_skipping = Some(session(config, run.time_offset(), event.event_time.as_ref().map_or(0, nanos)));
+    run.head.time_skipping = Some(session(
+        config,
+        run.time_offset(),
+        event.event_time.as_ref().map_or(0, nanos),
+    ));
 }
 
 /// Returns the state after new settings, for a clock that is `offset` ahead of real time and shows `now`.
 pub fn session(config: Option<TimeSkippingConfig>, offset: i64, now: UnixNanos) -> Box<TimeSkipping> {
     let fast_forward_target = fast_forward_target(config.as_ref(), now);
-    Box::new(TimeSkipping { config, offset, fast_forward_target, fast_forward_completed: false, skip_count: 0 })
+    Box::new(TimeSkipping {
+        config,
+        offset,
+        fast_forward_target,
+        fast_forward_completed: false,
+        skip_count: 0,
+    })
 }
 
 /// Advances the clock to the event's target, and stops skipping after the fast-forward or the last allowed skip.
 pub fn transitioned(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionTimeSkippingTransitionedEventAttributes) {
-    let Some(skipping) = &mut run.head.time_skipping else { return };
+    let Some(skipping) = &mut run.head.time_skipping else {
+        return;
+    };
     if let (Some(target), Some(time)) = (&a.target_time, &event.event_time) {
-        skipping.offset = skipping.offset.saturating_add(nanos(target).saturating_sub(nanos(time)));
+        skipping.offset = skipping
+            .offset
+            .saturating_add(nanos(target).saturating_sub(nanos(time)));
     }
     if a.disabled_after_fast_forward {
         complete_fast_forward(skipping);
@@ -73,7 +87,9 @@ pub fn count_skip(skipping: &mut TimeSkipping) {
 
 fn fast_forward_target(config: Option<&TimeSkippingConfig>, from: UnixNanos) -> Option<Timestamp> {
     let fast_forward = config?.fast_forward_config.as_ref()?;
-    Some(timestamp(from.saturating_add(duration_nanos(fast_forward.duration.as_ref()))))
+    Some(timestamp(
+        from.saturating_add(duration_nanos(fast_forward.duration.as_ref())),
+    ))
 }
 
 /// Marks the fast-forward as completed, which stops skipping.

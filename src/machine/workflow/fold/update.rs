@@ -17,10 +17,16 @@ use crate::entity::Run;
 
 /// Records that an update was admitted.
 pub fn admitted(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionUpdateAdmittedEventAttributes) {
-    let Some(id) = update_id(a.request.as_ref()) else { return };
+    let Some(id) = update_id(a.request.as_ref()) else {
+        return;
+    };
     let mut update = run.updates.get(&id.into()).cloned().unwrap_or_default();
     update.serialization_context = serialization_context(a.request.as_ref());
-    update.admitted_event_id = if event.event_id == 0 { BUFFERED_EVENT_ID } else { event.event_id };
+    update.admitted_event_id = if event.event_id == 0 {
+        BUFFERED_EVENT_ID
+    } else {
+        event.event_id
+    };
     run.updates.put(id.into(), update);
     attach_own(run, event, id, a.request.as_ref());
 }
@@ -41,9 +47,16 @@ pub fn accepted(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionUpdate
     let serialization_context = match &a.accepted_request {
         Some(request) => serialization_context(Some(request)),
         // The request is in the admitted event.
-        None => run.updates.get(&a.protocol_instance_id).and_then(|update| update.serialization_context.clone()),
+        None => run
+            .updates
+            .get(&a.protocol_instance_id)
+            .and_then(|update| update.serialization_context.clone()),
     };
-    let update = record::Update { accepted_event_id: event.event_id, serialization_context, ..Default::default() };
+    let update = record::Update {
+        accepted_event_id: event.event_id,
+        serialization_context,
+        ..Default::default()
+    };
     run.updates.put(a.protocol_instance_id.clone(), update);
     attach_own(run, event, &a.protocol_instance_id, a.accepted_request.as_ref());
 }
@@ -59,7 +72,11 @@ pub fn completed(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionUpdat
 /// Records that `event` registers a request for an update, with the request's callbacks.
 pub fn attach(run: &mut Run, event: &HistoryEvent, (update_id, request_id): (&str, &str), callbacks: &[Callback]) {
     if !request_id.is_empty() {
-        let info = record::RequestIdInfo { event_type: event.event_type, event_id: event.event_id, signal_hash: 0 };
+        let info = record::RequestIdInfo {
+            event_type: event.event_type,
+            event_id: event.event_id,
+            signal_hash: 0,
+        };
         run.head.request_ids.entry(request_id.into()).or_insert(info);
     }
     callback::attach_to_update(run, (update_id, request_id), event.event_time, callbacks);
@@ -67,7 +84,11 @@ pub fn attach(run: &mut Run, event: &HistoryEvent, (update_id, request_id): (&st
 
 /// Records the id assigned to a buffered event that registered a request.
 pub fn number_request(run: &mut Run, event: &HistoryEvent, request_id: &str) {
-    if run.head.request_ids.get(request_id).is_some_and(|info| info.event_id == 0)
+    if run
+        .head
+        .request_ids
+        .get(request_id)
+        .is_some_and(|info| info.event_id == 0)
         && let Some(info) = run.head.request_ids.get_mut(request_id)
     {
         info.event_id = event.event_id;
@@ -78,7 +99,12 @@ pub fn number_request(run: &mut Run, event: &HistoryEvent, request_id: &str) {
 /// and each id enlarges the head.
 fn attach_own(run: &mut Run, event: &HistoryEvent, update_id: &str, request: Option<&Request>) {
     if let Some(request) = request.filter(|it| !it.completion_callbacks.is_empty() || !it.links.is_empty()) {
-        attach(run, event, (update_id, &request.request_id), &request.completion_callbacks);
+        attach(
+            run,
+            event,
+            (update_id, &request.request_id),
+            &request.completion_callbacks,
+        );
     }
 }
 

@@ -23,7 +23,10 @@ use crate::workflow::command::cause_name;
 
 /// Sets the run's pending workflow task.
 pub fn scheduled(run: &mut Run, event: &HistoryEvent, a: &WorkflowTaskScheduledEventAttributes) {
-    let sticky = a.task_queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
+    let sticky = a
+        .task_queue
+        .as_ref()
+        .is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
     run.head.first_task_backoff_until = None;
     run.head.awaits_parent = false;
     run.head.workflow_task = Some(record::WorkflowTask {
@@ -34,7 +37,10 @@ pub fn scheduled(run: &mut Run, event: &HistoryEvent, a: &WorkflowTaskScheduledE
         start_to_close_timeout: a.start_to_close_timeout,
         queue: a.task_queue.clone(),
         schedule_to_start_timeout: if sticky {
-            run.head.sticky.as_ref().and_then(|sticky| sticky.schedule_to_start_timeout)
+            run.head
+                .sticky
+                .as_ref()
+                .and_then(|sticky| sticky.schedule_to_start_timeout)
         } else {
             None
         },
@@ -45,7 +51,9 @@ pub fn scheduled(run: &mut Run, event: &HistoryEvent, a: &WorkflowTaskScheduledE
 
 /// Marks the pending workflow task as started.
 pub fn started(run: &mut Run, event: &HistoryEvent, a: &WorkflowTaskStartedEventAttributes) {
-    let Some(task) = &mut run.head.workflow_task else { return };
+    let Some(task) = &mut run.head.workflow_task else {
+        return;
+    };
     task.started_event_id = event.event_id;
     task.started_time = event.event_time;
     task.request_id.clone_from(&a.request_id);
@@ -83,13 +91,17 @@ pub fn completed(
 fn copy_versioning(head: &mut record::Head, a: &WorkflowTaskCompletedEventAttributes) {
     let has_behavior = a.versioning_behavior != VersioningBehavior::Unspecified as i32;
     if let Some(versioning) = &mut head.versioning {
-        versioning.version_transition.take_if(|transition| match &transition.deployment_version {
-            // An unversioned worker may name a deployment, but its event never has a behavior.
-            None if !has_behavior => true,
-            target => *target == a.deployment_version,
-        });
+        versioning
+            .version_transition
+            .take_if(|transition| match &transition.deployment_version {
+                // An unversioned worker may name a deployment, but its event never has a behavior.
+                None if !has_behavior => true,
+                target => *target == a.deployment_version,
+            });
         versioning.versioning_override.take_if(|current| {
-            let Some(Override::OneTime(once)) = &current.r#override else { return false };
+            let Some(Override::OneTime(once)) = &current.r#override else {
+                return false;
+            };
             once.target_deployment_version == a.deployment_version
         });
     }
@@ -106,7 +118,9 @@ fn copy_versioning(head: &mut record::Head, a: &WorkflowTaskCompletedEventAttrib
     versioning.deployment_version.clone_from(&a.deployment_version);
     // Older tools display this deprecated field.
     let version = a.deployment_version.as_ref();
-    versioning.version = version.map(|v| format!("{}.{}", v.deployment_name, v.build_id)).unwrap_or_default();
+    versioning.version = version
+        .map(|v| format!("{}.{}", v.deployment_name, v.build_id))
+        .unwrap_or_default();
 }
 
 /// Adds a reset point if this is the first completion by the worker's build. Returns whether it added one.
@@ -123,7 +137,10 @@ fn add_reset_point(
     };
     let resettable = run.children.is_empty() && run.external_cancels.is_empty() && run.external_signals.is_empty();
     let points = &mut run.head.auto_reset_points.get_or_insert_default().points;
-    if points.iter().any(|point| point.binary_checksum == a.binary_checksum && point.build_id == *build_id) {
+    if points
+        .iter()
+        .any(|point| point.binary_checksum == a.binary_checksum && point.build_id == *build_id)
+    {
         return false;
     }
     points.push(ResetPointInfo {
@@ -169,8 +186,10 @@ fn lacks_cause(run: &Run) -> bool {
 
 fn record_cause(run: &mut Run, cause: WorkflowTaskFailedCause) {
     if is_problem(cause) {
-        run.head.last_problem =
-            format!("category=WorkflowTaskFailed,cause=WorkflowTaskFailedCause{}", cause_name(cause));
+        run.head.last_problem = format!(
+            "category=WorkflowTaskFailed,cause=WorkflowTaskFailedCause{}",
+            cause_name(cause)
+        );
     }
 }
 
@@ -243,7 +262,10 @@ mod tests {
     fn an_unversioned_worker_that_names_a_deployment_ends_the_transition_to_unversioned_workers() {
         let ends = |target: &str, behavior: VersioningBehavior| {
             let mut head = record::Head::default();
-            let transition = DeploymentVersionTransition { deployment_version: parse(target), ..Default::default() };
+            let transition = DeploymentVersionTransition {
+                deployment_version: parse(target),
+                ..Default::default()
+            };
             head.versioning.get_or_insert_default().version_transition = Some(transition);
             let completed = WorkflowTaskCompletedEventAttributes {
                 deployment_version: parse("shop:1"),
@@ -251,7 +273,8 @@ mod tests {
                 ..Default::default()
             };
             copy_versioning(&mut head, &completed);
-            head.versioning.is_some_and(|versioning| versioning.version_transition.is_none())
+            head.versioning
+                .is_some_and(|versioning| versioning.version_transition.is_none())
         };
         assert!(ends("", VersioningBehavior::Unspecified));
         assert!(!ends("", VersioningBehavior::AutoUpgrade));

@@ -26,8 +26,13 @@ impl Draft<'_> {
         {
             return;
         }
-        let Some((point, reason)) = bad_point(self.run(run_id), self.ctx()) else { return };
-        let execution = WorkflowExecution { workflow_id: self.id().encoded_id.clone(), run_id: point.run_id.clone() };
+        let Some((point, reason)) = bad_point(self.run(run_id), self.ctx()) else {
+            return;
+        };
+        let execution = WorkflowExecution {
+            workflow_id: self.id().encoded_id.clone(),
+            run_id: point.run_id.clone(),
+        };
         let request = ResetWorkflowExecutionRequest {
             namespace: self.id().namespace.clone(),
             workflow_execution: Some(execution),
@@ -36,7 +41,11 @@ impl Draft<'_> {
             request_id: self.new_id(),
             ..ResetWorkflowExecutionRequest::default()
         };
-        let reset = Reset { request: Some(request), bad_run_id: run_id.into(), ..Reset::default() };
+        let reset = Reset {
+            request: Some(request),
+            bad_run_id: run_id.into(),
+            ..Reset::default()
+        };
         let itself = self.id().clone();
         self.send(run_id, itself, Kind::Reset(reset));
     }
@@ -55,7 +64,10 @@ fn bad_point<'a>(run: &Run, ctx: &StepContext<'a>) -> Option<(ResetPointInfo, &'
     let points = &run.head.auto_reset_points.as_ref()?.points;
     points.iter().find_map(|point| {
         let reason = ctx.namespace.bad_binaries.get(&point.binary_checksum)?;
-        let expired = point.expire_time.as_ref().is_some_and(|expiry| nanos(expiry) < ctx.now.0);
+        let expired = point
+            .expire_time
+            .as_ref()
+            .is_some_and(|expiry| nanos(expiry) < ctx.now.0);
         (point.resettable && !expired).then(|| (point.clone(), reason.as_str()))
     })
 }

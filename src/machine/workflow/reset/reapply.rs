@@ -50,7 +50,11 @@ pub fn abridge(
     let is_needed = match event.attributes.as_ref()? {
         A::WorkflowExecutionStartedEventAttributes(_) => {
             let attributes = Some(A::WorkflowExecutionStartedEventAttributes(Default::default()));
-            return Some(HistoryEvent { event_id: event.event_id, attributes, ..HistoryEvent::default() });
+            return Some(HistoryEvent {
+                event_id: event.event_id,
+                attributes,
+                ..HistoryEvent::default()
+            });
         }
         A::WorkflowExecutionSignaledEventAttributes(_) => !excluded.signals,
         A::WorkflowExecutionOptionsUpdatedEventAttributes(_) => true,
@@ -101,9 +105,12 @@ pub(super) fn reapply(
             A::WorkflowExecutionUpdateAdmittedEventAttributes(a) if !excluded.updates => {
                 admitted(draft, run_id, a.request.as_ref(), a.origin())
             }
-            A::WorkflowExecutionUpdateAcceptedEventAttributes(a) if !excluded.updates => {
-                admitted(draft, run_id, a.accepted_request.as_ref(), UpdateAdmittedEventOrigin::Reapply)
-            }
+            A::WorkflowExecutionUpdateAcceptedEventAttributes(a) if !excluded.updates => admitted(
+                draft,
+                run_id,
+                a.accepted_request.as_ref(),
+                UpdateAdmittedEventOrigin::Reapply,
+            ),
             A::WorkflowExecutionOptionsUpdatedEventAttributes(a) => {
                 let known = draft.run(run_id).head.request_ids.contains_key(&a.attached_request_id);
                 let is_new = a.attached_completion_callbacks.is_empty() || !known;
@@ -149,12 +156,20 @@ fn excluded(request: &ResetWorkflowExecutionRequest) -> Excluded {
     let updates = has(Exclude::Update) || matches!(by_type, ResetReapplyType::None | ResetReapplyType::Signal);
     let nexus = has(Exclude::Nexus);
     let everything = signals && updates && nexus && has(Exclude::CancelRequest);
-    Excluded { signals, updates, nexus, everything }
+    Excluded {
+        signals,
+        updates,
+        nexus,
+        everything,
+    }
 }
 
 /// Copies a signal event, omitting the workflow that sent it.
 fn signaled(a: &WorkflowExecutionSignaledEventAttributes) -> A {
-    let attributes = WorkflowExecutionSignaledEventAttributes { external_workflow_execution: None, ..a.clone() };
+    let attributes = WorkflowExecutionSignaledEventAttributes {
+        external_workflow_execution: None,
+        ..a.clone()
+    };
     A::WorkflowExecutionSignaledEventAttributes(attributes)
 }
 
@@ -170,8 +185,10 @@ fn admitted(
     if draft.run(run_id).update(id).is_some() {
         return None;
     }
-    let attributes =
-        WorkflowExecutionUpdateAdmittedEventAttributes { request: Some(request.clone()), origin: origin.into() };
+    let attributes = WorkflowExecutionUpdateAdmittedEventAttributes {
+        request: Some(request.clone()),
+        origin: origin.into(),
+    };
     Some(A::WorkflowExecutionUpdateAdmittedEventAttributes(attributes))
 }
 
@@ -212,7 +229,9 @@ fn child_event(draft: &Draft<'_>, run_id: &str, attributes: &A) -> Option<A> {
             children.get(&a.initiated_event_id)?;
         }
         A::ChildWorkflowExecutionStartedEventAttributes(a) => {
-            children.get(&a.initiated_event_id).filter(|child| child.started_event_id == 0)?;
+            children
+                .get(&a.initiated_event_id)
+                .filter(|child| child.started_event_id == 0)?;
         }
         A::ChildWorkflowExecutionCompletedEventAttributes(a) => a.started_event_id = started(&a.initiated_event_id)?,
         A::ChildWorkflowExecutionFailedEventAttributes(a) => a.started_event_id = started(&a.initiated_event_id)?,

@@ -15,8 +15,19 @@ use crate::workflow::command::start_child;
 
 /// Returns the ids of the events that initiated the run's unanswered requests to other workflows.
 pub(crate) fn unanswered(run: &Run) -> BTreeSet<i64> {
-    let children = run.children.iter().filter(|(_, child)| child.started_event_id == 0).map(|(id, _)| *id);
-    children.chain(run.external_signals.iter().chain(run.external_cancels.iter()).map(|(id, _)| *id)).collect()
+    let children = run
+        .children
+        .iter()
+        .filter(|(_, child)| child.started_event_id == 0)
+        .map(|(id, _)| *id);
+    children
+        .chain(
+            run.external_signals
+                .iter()
+                .chain(run.external_cancels.iter())
+                .map(|(id, _)| *id),
+        )
+        .collect()
 }
 
 /// Resends each pending request from the new run. A `StartChild` that is still in flight is not resent, because its
@@ -35,9 +46,18 @@ pub(crate) fn resend(
     pending.retain(|id| !run.children.contains(id) || !in_flight.contains(id));
     for id in pending {
         let earlier = || staged.get(staged.binary_search_by_key(&id, |event| event.event_id).ok()?);
-        let event = draft.new_event(run_id, id).or_else(earlier).cloned().ok_or_else(staging::gone)?;
+        let event = draft
+            .new_event(run_id, id)
+            .or_else(earlier)
+            .cloned()
+            .ok_or_else(staging::gone)?;
         isolation::check_resend(draft, run_id, &event, access)?;
-        let sender = || Some(RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() });
+        let sender = || {
+            Some(RunRef {
+                entity: Some(draft.id().clone()),
+                run_id: run_id.into(),
+            })
+        };
         match &event.attributes {
             Some(A::StartChildWorkflowExecutionInitiatedEventAttributes(a)) => {
                 start_child::send(draft, run_id, id, a.clone(), event.user_metadata);
@@ -78,6 +98,14 @@ pub(crate) fn resend(
 
 /// Returns the target of an initiated event. An empty namespace name means the run's own namespace.
 fn entity_id(draft: &Draft<'_>, namespace_id: &str, namespace: &str, workflow_id: String) -> EntityId {
-    let namespace = if namespace.is_empty() { draft.id().namespace.as_str() } else { namespace };
-    EntityId { namespace_id: namespace_id.into(), encoded_id: workflow_id, namespace: namespace.into() }
+    let namespace = if namespace.is_empty() {
+        draft.id().namespace.as_str()
+    } else {
+        namespace
+    };
+    EntityId {
+        namespace_id: namespace_id.into(),
+        encoded_id: workflow_id,
+        namespace: namespace.into(),
+    }
 }

@@ -24,16 +24,27 @@ use crate::reply;
 
 /// Reapplies a chunk of events to the staged run. The first such chunk also fails the workflow task at the reset point.
 pub(crate) fn reapply_to_staged(draft: &mut Draft<'_>, run_id: &str, chunk: &Reapply) -> Result<(), Rejection> {
-    let request = chunk.request.as_ref().ok_or_else(|| reply::invalid_argument("Request is nil."))?;
+    let request = chunk
+        .request
+        .as_ref()
+        .ok_or_else(|| reply::invalid_argument("Request is nil."))?;
     let staging = draft.staging_mut().clone();
     if draft.run(run_id).head.reset_start_time.is_none() {
         let base_id = draft.find_run(&staging.source_run_id)?;
         if draft.run(run_id).head.next_event_id != request.workflow_task_finish_event_id {
-            return Err(reply::invalid_argument("the staged history does not end at the reset point"));
+            return Err(reply::invalid_argument(
+                "the staged history does not end at the reset point",
+            ));
         }
         draft.finish_folding(run_id);
         skip_delivered_callbacks(draft.run_mut(run_id));
-        branch(draft, request, (&base_id, run_id), draft.last_task_id(), &staging.started_activities)?;
+        branch(
+            draft,
+            request,
+            (&base_id, run_id),
+            draft.last_task_id(),
+            &staging.started_activities,
+        )?;
     }
     draft.set_time_offset(draft.run(run_id).time_offset());
     let reapplied = reapply::reapply(draft, run_id, chunk.events.clone(), request, position(&staging))?;
@@ -57,17 +68,28 @@ pub(super) fn publish(
     draft.open_staged(None)?;
     let run = draft.run(new_run_id);
     if run.head.reset_start_time.is_none() {
-        return Err(reply::invalid_argument("the staged history does not reach the reset point"));
+        return Err(reply::invalid_argument(
+            "the staged history does not reach the reset point",
+        ));
     }
     let before_point = 1..request.workflow_task_finish_event_id;
-    let children = run.children.iter().filter(|(_, child)| before_point.contains(&child.started_event_id));
+    let children = run
+        .children
+        .iter()
+        .filter(|(_, child)| before_point.contains(&child.started_event_id));
     let started: BTreeSet<String> = children.map(|(_, child)| child.first_run_id.clone()).collect();
     terminate_current(draft, request, (base_id, new_run_id), &started, &mut histories);
-    restart_clock(draft, new_run_id, draft.last_task_id().max(draft.run(base_id).last_task_id()));
+    restart_clock(
+        draft,
+        new_run_id,
+        draft.last_task_id().max(draft.run(base_id).last_task_id()),
+    );
     draft.publish_staged();
     // A request with another id may have staged the run.
     let request_ids = &mut draft.run_mut(new_run_id).head.request_ids;
-    let of_reset = request_ids.iter().find(|(_, info)| info.event_type == EventType::WorkflowTaskFailed as i32);
+    let of_reset = request_ids
+        .iter()
+        .find(|(_, info)| info.event_type == EventType::WorkflowTaskFailed as i32);
     if let Some((request_id, info)) = of_reset.map(|(id, info)| (id.clone(), *info)) {
         request_ids.remove(&request_id);
         request_ids.insert(request.request_id.clone(), info);
@@ -79,13 +101,25 @@ pub(super) fn publish(
 
 /// Returns whether the next event is one of the base run, and how many events have been reapplied.
 fn position(staging: &record::Staging) -> (bool, i64) {
-    (staging.cursor.as_ref().is_none_or(|at| at.run_id == staging.source_run_id), staging.reapplied)
+    (
+        staging
+            .cursor
+            .as_ref()
+            .is_none_or(|at| at.run_id == staging.source_run_id),
+        staging.reapplied,
+    )
 }
 
 /// Finishes the callbacks of completed updates. The run that the events come from has made them due.
 pub(crate) fn skip_delivered_callbacks(run: &mut Run) {
-    let is_completed = |update_id: &str| run.update(update_id).is_some_and(|update| update.completed_event_id != 0);
-    let delivered = run.callbacks.iter().filter(|(_, callback)| is_completed(&callback.update_id));
+    let is_completed = |update_id: &str| {
+        run.update(update_id)
+            .is_some_and(|update| update.completed_event_id != 0)
+    };
+    let delivered = run
+        .callbacks
+        .iter()
+        .filter(|(_, callback)| is_completed(&callback.update_id));
     for number in delivered.map(|(number, _)| *number).collect::<Vec<i64>>() {
         if let Some(callback) = run.callbacks.get_mut(&number) {
             callback.set_state(CallbackState::Succeeded);

@@ -55,28 +55,48 @@ pub(crate) fn for_continue_as_new(
 ) -> InheritedVersioning {
     // A run that was told about a new target and continues as new has either upgraded or declined to.
     let routing = run.head.routing.as_deref();
-    let declined_upgrade =
-        routing.and_then(|routing| routing.notified_target.clone().or_else(|| routing.declined_target.clone()));
+    let declined_upgrade = routing.and_then(|routing| {
+        routing
+            .notified_target
+            .clone()
+            .or_else(|| routing.declined_target.clone())
+    });
     if !is_in_version(draft, run, queue) {
-        return InheritedVersioning { declined_upgrade, ..InheritedVersioning::default() };
+        return InheritedVersioning {
+            declined_upgrade,
+            ..InheritedVersioning::default()
+        };
     }
-    InheritedVersioning { versioning_override: pinned_override(run), declined_upgrade, ..of_behavior(run, initial) }
+    InheritedVersioning {
+        versioning_override: pinned_override(run),
+        declined_upgrade,
+        ..of_behavior(run, initial)
+    }
 }
 
 /// Returns what the retry of a run inherits.
 pub(crate) fn for_retry(run: &Run) -> InheritedVersioning {
     let mut inherited = of_behavior(run, Initial::Unspecified);
-    inherited.pinned_version.take_if(|_| run.started.inherited_pinned_version.is_none());
+    inherited
+        .pinned_version
+        .take_if(|_| run.started.inherited_pinned_version.is_none());
     if let (Some(info), Some(versioning)) = (&mut inherited.auto_upgrade, &run.head.versioning) {
         info.continue_as_new_initial_versioning_behavior = versioning.continue_as_new_initial_versioning_behavior;
     }
     let declined_upgrade = run.started.declined_target_version_upgrade.clone();
-    InheritedVersioning { versioning_override: pinned_override(run), declined_upgrade, ..inherited }
+    InheritedVersioning {
+        versioning_override: pinned_override(run),
+        declined_upgrade,
+        ..inherited
+    }
 }
 
 /// Returns what the next run of a cron workflow inherits.
 pub(crate) fn for_cron(run: &Run) -> InheritedVersioning {
-    InheritedVersioning { versioning_override: pinned_override(run), ..InheritedVersioning::default() }
+    InheritedVersioning {
+        versioning_override: pinned_override(run),
+        ..InheritedVersioning::default()
+    }
 }
 
 /// Records inherited versioning in a run's first event.
@@ -89,11 +109,16 @@ pub(crate) fn apply(inherited: InheritedVersioning, started: &mut WorkflowExecut
 
 /// Returns the run's version as either a pinned one or the source of an auto-upgrade.
 fn of_behavior(run: &Run, initial: Initial) -> InheritedVersioning {
-    let revision = run.head.versioning.as_ref().map_or(0, |versioning| versioning.revision_number);
+    let revision = run
+        .head
+        .versioning
+        .as_ref()
+        .map_or(0, |versioning| versioning.revision_number);
     match effective(run) {
-        (VersioningBehavior::Pinned, pinned_version) if initial == Initial::Unspecified => {
-            InheritedVersioning { pinned_version, ..InheritedVersioning::default() }
-        }
+        (VersioningBehavior::Pinned, pinned_version) if initial == Initial::Unspecified => InheritedVersioning {
+            pinned_version,
+            ..InheritedVersioning::default()
+        },
         // Unlike Temporal, keep a request for the ramping version even if the run has no revision. A run that
         // inherited its pinned version has none.
         (VersioningBehavior::Pinned | VersioningBehavior::AutoUpgrade, Some(version))
@@ -104,7 +129,10 @@ fn of_behavior(run: &Run, initial: Initial) -> InheritedVersioning {
                 source_deployment_revision_number: revision,
                 continue_as_new_initial_versioning_behavior: initial.into(),
             };
-            InheritedVersioning { auto_upgrade: Some(info), ..InheritedVersioning::default() }
+            InheritedVersioning {
+                auto_upgrade: Some(info),
+                ..InheritedVersioning::default()
+            }
         }
         _ => InheritedVersioning::default(),
     }
@@ -112,7 +140,9 @@ fn of_behavior(run: &Run, initial: Initial) -> InheritedVersioning {
 
 /// Returns whether `queue` is the run's own task queue or another one of the run's version.
 fn is_in_version(draft: &Draft<'_>, run: &Run, queue: Option<&TaskQueue>) -> bool {
-    let Some(queue) = queue.filter(|queue| queue.name != normal_queue(run)) else { return true };
+    let Some(queue) = queue.filter(|queue| queue.name != normal_queue(run)) else {
+        return true;
+    };
     let Some(version) = effective(run).1 else { return false };
     let lookup = draft.ctx().namespaces;
     let has_queue = lookup.version_has_queue(&draft.id().namespace_id, &version, TaskKind::Workflow, &queue.name);

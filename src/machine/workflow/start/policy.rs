@@ -86,7 +86,11 @@ pub(crate) fn decide(
 fn check_spacing(draft: &Draft<'_>, record: &record::Entity, what: &str) -> Result<(), Rejection> {
     let limits = draft.ctx().limits;
     let interval_min = limits.successor_spacing_ms_min.saturating_mul(NANOS_PER_MS);
-    let elapsed = draft.ctx().now.0.saturating_sub(record.current_start_time.as_ref().map_or(0, nanos));
+    let elapsed = draft
+        .ctx()
+        .now
+        .0
+        .saturating_sub(record.current_start_time.as_ref().map_or(0, nanos));
     if !limits.starts_are_spaced || interval_min == 0 || interval_min < elapsed {
         return Ok(());
     }
@@ -98,7 +102,12 @@ fn check_spacing(draft: &Draft<'_>, record: &record::Entity, what: &str) -> Resu
 }
 
 fn already_started(record: &record::Entity, message: String) -> Rejection {
-    reply::already_started(message, &start_request_id(record), &record.current_run_id, &record.first_run_id)
+    reply::already_started(
+        message,
+        &start_request_id(record),
+        &record.current_run_id,
+        &record.first_run_id,
+    )
 }
 
 /// Returns the id of the request that started the current run.

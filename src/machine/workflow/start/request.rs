@@ -66,7 +66,9 @@ fn check_basic_fields(request: &mut StartWorkflowExecutionRequest, draft: &Draft
             Some(validate::retry_policy::complete(policy, &limits.workflow_retries).map_err(invalid)?);
     }
     if !request.cron_schedule.is_empty() && request.workflow_start_delay.is_some() {
-        return Err(reply::invalid_argument("CronSchedule and WorkflowStartDelay may not be used together."));
+        return Err(reply::invalid_argument(
+            "CronSchedule and WorkflowStartDelay may not be used together.",
+        ));
     }
     request.workflow_start_delay = timeout(request.workflow_start_delay, "WorkflowStartDelaySeconds")?;
     cron::validate(&request.cron_schedule, draft.now()).map_err(|error| reply::invalid_argument(error.text()))?;
@@ -112,7 +114,9 @@ fn check_policies(request: &StartWorkflowExecutionRequest) -> Result<(), Rejecti
     }
     let options = request.on_conflict_options.as_ref();
     if options.is_some_and(|options| options.attach_completion_callbacks && !options.attach_request_id) {
-        return Err(reply::invalid_argument("attaching request ID is required for attaching completion callbacks"));
+        return Err(reply::invalid_argument(
+            "attaching request ID is required for attaching completion callbacks",
+        ));
     }
     Ok(())
 }
@@ -128,5 +132,10 @@ fn check_attached(request: &mut StartWorkflowExecutionRequest, draft: &Draft<'_>
     validate::user_metadata(request.user_metadata.as_ref(), ctx.limits).map_err(invalid)?;
     validate::serialization_context(request.propagated_nexus_serialization_context.as_ref(), ctx.limits)
         .map_err(invalid)?;
-    callback::check(&mut request.completion_callbacks, &mut request.links, Subject::Workflow, ctx)
+    callback::check(
+        &mut request.completion_callbacks,
+        &mut request.links,
+        Subject::Workflow,
+        ctx,
+    )
 }

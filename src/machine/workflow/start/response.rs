@@ -55,7 +55,12 @@ pub fn already_started(draft: &Draft<'_>, request: &StartWorkflowExecutionReques
 pub fn attached(draft: &Draft<'_>, request: &StartWorkflowExecutionRequest) -> Reply {
     let (run_id, first_run_id, status) = current(draft);
     to_reply(StartWorkflowExecutionResponse {
-        link: Some(link_to_request(draft, &run_id, &request.request_id, EventType::WorkflowExecutionOptionsUpdated)),
+        link: Some(link_to_request(
+            draft,
+            &run_id,
+            &request.request_id,
+            EventType::WorkflowExecutionOptionsUpdated,
+        )),
         first_execution_run_id: first_run_id,
         run_id,
         started: false,
@@ -78,7 +83,10 @@ pub fn existing(draft: &Draft<'_>, run_id: &str) -> StartWorkflowExecutionRespon
 
 /// Returns the response for a newly started run without an eager workflow task.
 pub fn newly_started(draft: &Draft<'_>, run_id: &str) -> StartWorkflowExecutionResponse {
-    StartWorkflowExecutionResponse { started: true, ..existing(draft, run_id) }
+    StartWorkflowExecutionResponse {
+        started: true,
+        ..existing(draft, run_id)
+    }
 }
 
 /// Wraps the response in a reply.
@@ -88,7 +96,10 @@ pub fn to_reply(response: StartWorkflowExecutionResponse) -> Reply {
 
 /// Returns a link to the event that a request caused, which may still be buffered and so have no id.
 pub fn link_to_request(draft: &Draft<'_>, run_id: &str, request_id: &str, event_type: EventType) -> Link {
-    let reference = RequestIdReference { request_id: request_id.into(), event_type: event_type.into() };
+    let reference = RequestIdReference {
+        request_id: request_id.into(),
+        event_type: event_type.into(),
+    };
     link_to_event(draft, run_id, Reference::RequestIdRef(reference))
 }
 
@@ -96,13 +107,26 @@ pub fn link_to_request(draft: &Draft<'_>, run_id: &str, request_id: &str, event_
 fn current(draft: &Draft<'_>) -> (String, String, i32) {
     draft
         .record()
-        .map(|record| (record.current_run_id.clone(), record.first_run_id.clone(), record.current_status))
+        .map(|record| {
+            (
+                record.current_run_id.clone(),
+                record.first_run_id.clone(),
+                record.current_status,
+            )
+        })
         .unwrap_or_default()
 }
 
 fn link_to_first_event(draft: &Draft<'_>, run_id: &str) -> Link {
     let event_type = EventType::WorkflowExecutionStarted.into();
-    link_to_event(draft, run_id, Reference::EventRef(EventReference { event_id: 1, event_type }))
+    link_to_event(
+        draft,
+        run_id,
+        Reference::EventRef(EventReference {
+            event_id: 1,
+            event_type,
+        }),
+    )
 }
 
 fn link_to_event(draft: &Draft<'_>, run_id: &str, reference: Reference) -> Link {
@@ -112,7 +136,9 @@ fn link_to_event(draft: &Draft<'_>, run_id: &str, reference: Reference) -> Link 
         run_id: run_id.to_string(),
         reference: Some(reference),
     };
-    Link { variant: Some(link::Variant::WorkflowEvent(event)) }
+    Link {
+        variant: Some(link::Variant::WorkflowEvent(event)),
+    }
 }
 
 /// Returns the three events of an eager start, if the first attempt of its workflow task is still in progress.
@@ -123,7 +149,11 @@ fn first_events(run: &Run) -> Option<Vec<HistoryEvent>> {
         return None;
     }
     let started = task.started_event.clone()?;
-    Some(vec![fold::start::first_event(run), task_response::scheduled_event(run, task), started])
+    Some(vec![
+        fold::start::first_event(run),
+        task_response::scheduled_event(run, task),
+        started,
+    ])
 }
 
 fn eager_task(draft: &Draft<'_>, run: &Run, events: Vec<HistoryEvent>) -> Option<PollWorkflowTaskQueueResponse> {
@@ -132,7 +162,10 @@ fn eager_task(draft: &Draft<'_>, run: &Run, events: Vec<HistoryEvent>) -> Option
     let id = draft.id();
     Some(PollWorkflowTaskQueueResponse {
         task_token: started.token?.encode_to_vec().into(),
-        workflow_execution: Some(WorkflowExecution { workflow_id: id.encoded_id.clone(), run_id: run.id.clone() }),
+        workflow_execution: Some(WorkflowExecution {
+            workflow_id: id.encoded_id.clone(),
+            run_id: run.id.clone(),
+        }),
         workflow_type: run.started.workflow_type.clone(),
         started_event_id: started.started_event_id,
         attempt: started.attempt,

@@ -51,14 +51,22 @@ pub(super) fn admit(
         return status(run, id).ok_or_else(reply::workflow_completed);
     }
     if run.is_paused() {
-        return Err(reply::failed_precondition("Workflow is paused. Cannot update the workflow."));
+        return Err(reply::failed_precondition(
+            "Workflow is paused. Cannot update the workflow.",
+        ));
     }
-    if run.pending_task().map_or(run.head.next_workflow_task_attempt, |task| task.attempt) >= FAILING_ATTEMPT {
+    if run
+        .pending_task()
+        .map_or(run.head.next_workflow_task_attempt, |task| task.attempt)
+        >= FAILING_ATTEMPT
+    {
         let message = "Unable to perform workflow execution update due to Workflow Task in failed state.";
         return Err(reply::workflow_not_ready(message));
     }
     if run.head.close_attempted && (run.has_started_task() || run.soft_start.is_some()) {
-        return Err(reply::busy_workflow("workflow operation can not be applied because workflow is closing"));
+        return Err(reply::busy_workflow(
+            "workflow operation can not be applied because workflow is closing",
+        ));
     }
     if let Some(known) = status(run, id) {
         if known.completed_event_id == 0 {
@@ -68,7 +76,12 @@ pub(super) fn admit(
     }
     check_limits(run, request, limits)?;
     callback::check_room_for_update(run, id, &request.completion_callbacks, limits)?;
-    let admitted = Admitted { id: id.into(), request: Arc::new(request.clone()), sent: false, attached: Vec::new() };
+    let admitted = Admitted {
+        id: id.into(),
+        request: Arc::new(request.clone()),
+        sent: false,
+        attached: Vec::new(),
+    };
     draft.soft_mut(run_id).admitted.push(admitted);
     draft.schedule_task_for_updates(run_id);
     status(draft.run(run_id), id).ok_or_else(|| reply::plain(reply::code::INTERNAL, "the update was not admitted"))
@@ -85,7 +98,11 @@ fn check_limits(run: &Run, request: &Request, limits: &Limits) -> Result<(), Rej
     }
     check_total(run, limits)?;
     let limit = limits.updates_in_flight_bytes_max;
-    let bytes = run.admitted.iter().map(|update| update.id.len() + update.request.encoded_len()).sum::<usize>();
+    let bytes = run
+        .admitted
+        .iter()
+        .map(|update| update.id.len() + update.request.encoded_len())
+        .sum::<usize>();
     if limit > 0 && bytes + request.encoded_len() >= limit {
         let text = format!(
             "limit on total payload size of in-flight updates has been reached ({limit} bytes) \
@@ -114,5 +131,9 @@ pub(super) fn check_total(run: &Run, limits: &Limits) -> Result<(), Rejection> {
 }
 
 fn too_many(message: alloc::string::String) -> Rejection {
-    reply::exhausted(ResourceExhaustedCause::ConcurrentLimit, ResourceExhaustedScope::Namespace, message)
+    reply::exhausted(
+        ResourceExhaustedCause::ConcurrentLimit,
+        ResourceExhaustedScope::Namespace,
+        message,
+    )
 }

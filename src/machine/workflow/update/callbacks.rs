@@ -32,7 +32,12 @@ pub(super) fn checked<'a>(request: &'a Request, ctx: &StepContext<'_>) -> Result
     let mut request = request.clone();
     validate::serialization_context(request.propagated_nexus_serialization_context.as_ref(), ctx.limits)
         .map_err(reply::invalid_argument)?;
-    callback::check(&mut request.completion_callbacks, &mut request.links, Subject::Update, ctx)?;
+    callback::check(
+        &mut request.completion_callbacks,
+        &mut request.links,
+        Subject::Update,
+        ctx,
+    )?;
     if !request.completion_callbacks.is_empty() && request.request_id.is_empty() {
         let message = "invalid *update.Request: request_id is required when completion_callbacks are set";
         return Err(reply::invalid_argument(message));
@@ -47,10 +52,14 @@ pub(super) fn checked<'a>(request: &'a Request, ctx: &StepContext<'_>) -> Result
 /// The update or the run would have too many callbacks.
 pub(super) fn attach(draft: &mut Draft<'_>, run_id: &str, update_id: &str, request: &Request) -> Result<(), Rejection> {
     let (run, request_id) = (draft.run(run_id), &request.request_id);
-    let is_known = run.admitted.iter().filter(|update| update.id == update_id).any(|update| {
-        update.request.request_id == *request_id
-            || update.attached.iter().any(|it| it.attached_request_id == *request_id)
-    });
+    let is_known = run
+        .admitted
+        .iter()
+        .filter(|update| update.id == update_id)
+        .any(|update| {
+            update.request.request_id == *request_id
+                || update.attached.iter().any(|it| it.attached_request_id == *request_id)
+        });
     if request.completion_callbacks.is_empty() || is_known || run.head.request_ids.contains_key(request_id) {
         return Ok(());
     }
@@ -60,7 +69,12 @@ pub(super) fn attach(draft: &mut Draft<'_>, run_id: &str, update_id: &str, reque
         attached_request_id: request_id.clone(),
         attached_completion_callbacks: request.completion_callbacks.clone(),
     };
-    match draft.soft_mut(run_id).admitted.iter_mut().find(|update| update.id == update_id) {
+    match draft
+        .soft_mut(run_id)
+        .admitted
+        .iter_mut()
+        .find(|update| update.id == update_id)
+    {
         Some(admitted) => admitted.attached.push(attachment),
         None => record(draft, run_id, attachment),
     }
@@ -74,7 +88,10 @@ pub(super) fn record(draft: &mut Draft<'_>, run_id: &str, attachment: WorkflowUp
         ..WorkflowExecutionOptionsUpdatedEventAttributes::default()
     };
     draft.begin_transition(run_id);
-    draft.add_ignorable(run_id, Attributes::WorkflowExecutionOptionsUpdatedEventAttributes(attributes));
+    draft.add_ignorable(
+        run_id,
+        Attributes::WorkflowExecutionOptionsUpdatedEventAttributes(attributes),
+    );
 }
 
 /// Returns the links of the event that accepts `request`.

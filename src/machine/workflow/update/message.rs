@@ -49,7 +49,9 @@ pub(crate) fn take(draft: &mut Draft<'_>, ctx: &mut CommandContext, message_id: 
     let first = ctx.messages.range(with_id).next().map(|(key, _)| key.clone());
     match first.and_then(|key| ctx.messages.remove(&key)) {
         Some(message) => apply(draft, &ctx.run_id, &message),
-        None => Err(bad(format!("ProtocolMessageCommand referenced absent message ID {message_id}"))),
+        None => Err(bad(format!(
+            "ProtocolMessageCommand referenced absent message ID {message_id}"
+        ))),
     }
 }
 
@@ -90,13 +92,17 @@ fn is<M: Name>(body: &Any) -> bool {
 }
 
 fn read(message: &ProtocolMessage, draft: &Draft<'_>) -> Result<Body, CommandFailure> {
-    let Some(body) = &message.body else { return Err(unidentified("nil message body")) };
+    let Some(body) = &message.body else {
+        return Err(unidentified("nil message body"));
+    };
     let name = body.type_url.rsplit('/').next().unwrap_or_default();
     if name.is_empty() {
         return Err(unidentified("no message name specified"));
     }
     let Some((protocol, message_type)) = name.rsplit_once('.') else {
-        return Err(unidentified(&format!("failed to extract protocol type: no . found in {name:?}")));
+        return Err(unidentified(&format!(
+            "failed to extract protocol type: no . found in {name:?}"
+        )));
     };
     if !validate::blob_fits(body.encoded_len(), draft.ctx().limits) {
         return Err(CommandFailure::fatal(
@@ -110,11 +116,17 @@ fn read(message: &ProtocolMessage, draft: &Draft<'_>) -> Result<Body, CommandFai
     let value = body.value.as_slice();
     let decode_error = |error: prost::DecodeError| bad(format!("unable to unmarshal request: {error}"));
     if is::<Acceptance>(body) {
-        Acceptance::decode(value).map(|acceptance| Body::Acceptance(acceptance.into())).map_err(decode_error)
+        Acceptance::decode(value)
+            .map(|acceptance| Body::Acceptance(acceptance.into()))
+            .map_err(decode_error)
     } else if is::<Rejection>(body) {
-        Rejection::decode(value).map(|rejection| Body::Rejection(rejection.into())).map_err(decode_error)
+        Rejection::decode(value)
+            .map(|rejection| Body::Rejection(rejection.into()))
+            .map_err(decode_error)
     } else if is::<Response>(body) {
-        Response::decode(value).map(|response| Body::Response(response.into())).map_err(decode_error)
+        Response::decode(value)
+            .map(|response| Body::Response(response.into()))
+            .map_err(decode_error)
     } else {
         Err(bad(format!("Message type *update.{message_type} not supported")))
     }
@@ -166,10 +178,17 @@ fn readmit(draft: &mut Draft<'_>, run_id: &str, id: &str, body: &Body) -> Result
     // The id becomes part of a key, and this request has not been through admission.
     validate::length(id, "UpdateId", draft.ctx().limits).map_err(bad)?;
     check_total(draft.run(run_id), draft.ctx().limits).map_err(CommandFailure::rejected)?;
-    let request = callbacks::checked(&request, draft.ctx()).map_err(|rejection| bad(rejection.message))?.into_owned();
+    let request = callbacks::checked(&request, draft.ctx())
+        .map_err(|rejection| bad(rejection.message))?
+        .into_owned();
     callback::check_room_for_update(draft.run(run_id), id, &request.completion_callbacks, draft.ctx().limits)
         .map_err(|rejection| bad(rejection.message))?;
-    let admitted = Admitted { id: id.into(), request: Arc::new(request), sent: true, attached: Vec::new() };
+    let admitted = Admitted {
+        id: id.into(),
+        request: Arc::new(request),
+        sent: true,
+        attached: Vec::new(),
+    };
     draft.soft_mut(run_id).admitted.push(admitted);
     Ok(())
 }
@@ -185,13 +204,19 @@ fn accept(
         return Err(invalid_transition(id, "Acceptance", state));
     }
     if acceptance.accepted_request_sequencing_event_id == 0 {
-        return Err(bad("invalid *update.Acceptance: accepted_request_sequencing_event_id is not set"));
+        return Err(bad(
+            "invalid *update.Acceptance: accepted_request_sequencing_event_id is not set",
+        ));
     }
     if acceptance.accepted_request_message_id.is_empty() {
-        return Err(bad("invalid *update.Acceptance: accepted_request_message_id is not set"));
+        return Err(bad(
+            "invalid *update.Acceptance: accepted_request_message_id is not set",
+        ));
     }
     let admitted = remove_admitted(draft, run_id, id);
-    let (accepted_request, attached) = admitted.map(|it| (Arc::unwrap_or_clone(it.request), it.attached)).unzip();
+    let (accepted_request, attached) = admitted
+        .map(|it| (Arc::unwrap_or_clone(it.request), it.attached))
+        .unzip();
     let links = callbacks::links(accepted_request.as_ref());
     let attributes = WorkflowExecutionUpdateAcceptedEventAttributes {
         protocol_instance_id: id.to_string(),
@@ -199,7 +224,11 @@ fn accept(
         accepted_request_sequencing_event_id: acceptance.accepted_request_sequencing_event_id,
         accepted_request,
     };
-    draft.add_linked(run_id, Attributes::WorkflowExecutionUpdateAcceptedEventAttributes(attributes), &links);
+    draft.add_linked(
+        run_id,
+        Attributes::WorkflowExecutionUpdateAcceptedEventAttributes(attributes),
+        &links,
+    );
     for attachment in attached.into_iter().flatten() {
         callbacks::record(draft, run_id, attachment);
     }
@@ -222,7 +251,11 @@ fn reject(
         draft.begin_transition(run_id);
         draft.run_mut(run_id).updates.remove(&id.to_string());
     }
-    draft.report_update(run_id, id, UpdateEvent::Completed(failed(rejection.failure.unwrap_or_default()).into()));
+    draft.report_update(
+        run_id,
+        id,
+        UpdateEvent::Completed(failed(rejection.failure.unwrap_or_default()).into()),
+    );
     Ok(())
 }
 
@@ -236,21 +269,32 @@ fn complete(
     if !matches!(state, State::ProvisionallyAccepted | State::Accepted) {
         return Err(invalid_transition(id, "Response", state));
     }
-    let Some(meta) = &response.meta else { return Err(bad("invalid *update.Response: meta is not set")) };
+    let Some(meta) = &response.meta else {
+        return Err(bad("invalid *update.Response: meta is not set"));
+    };
     if meta.update_id.is_empty() {
         return Err(bad("invalid *update.Response: meta.update_id is not set"));
     }
     if meta.update_id != id {
         return Err(bad(format!("invalid *update.Response: meta.update_id != {id}")));
     }
-    let Some(outcome) = response.outcome else { return Err(bad("invalid *update.Response: outcome is not set")) };
-    let accepted_event_id = draft.run(run_id).updates.get(&id.to_string()).map_or(0, |u| u.accepted_event_id);
+    let Some(outcome) = response.outcome else {
+        return Err(bad("invalid *update.Response: outcome is not set"));
+    };
+    let accepted_event_id = draft
+        .run(run_id)
+        .updates
+        .get(&id.to_string())
+        .map_or(0, |u| u.accepted_event_id);
     let attributes = WorkflowExecutionUpdateCompletedEventAttributes {
         meta: response.meta,
         accepted_event_id,
         outcome: Some(outcome.clone()),
     };
-    draft.add(run_id, Attributes::WorkflowExecutionUpdateCompletedEventAttributes(attributes));
+    draft.add(
+        run_id,
+        Attributes::WorkflowExecutionUpdateCompletedEventAttributes(attributes),
+    );
     draft.report_update(run_id, id, UpdateEvent::Completed(outcome.into()));
     Ok(())
 }

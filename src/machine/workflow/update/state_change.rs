@@ -52,17 +52,31 @@ impl Draft<'_> {
             return;
         }
         let continues = !run.head.successor_run_id.is_empty();
-        let accepted = run.updates.iter().filter(|(_, u)| u.accepted_event_id != 0 && u.completed_event_id == 0);
+        let accepted = run
+            .updates
+            .iter()
+            .filter(|(_, u)| u.accepted_event_id != 0 && u.completed_event_id == 0);
         let accepted: Vec<String> = accepted.map(|(id, _)| id.clone()).collect();
         for id in accepted {
             self.report_update(run_id, &id, UpdateEvent::Completed(failed(run_closed()).into()));
         }
         let run = self.run(run_id);
         // Updates that a reset admitted are stored in rows. The others are only in memory.
-        let waiting = run.updates.iter().filter(|(_, update)| update.accepted_event_id == 0).map(|(id, _)| id);
-        let waiting: Vec<String> = waiting.chain(run.admitted.iter().map(|update| &update.id)).cloned().collect();
+        let waiting = run
+            .updates
+            .iter()
+            .filter(|(_, update)| update.accepted_event_id == 0)
+            .map(|(id, _)| id);
+        let waiting: Vec<String> = waiting
+            .chain(run.admitted.iter().map(|update| &update.id))
+            .cloned()
+            .collect();
         for id in waiting {
-            let event = if continues { UpdateEvent::Continuing } else { UpdateEvent::Aborted(aborted_by_closing()) };
+            let event = if continues {
+                UpdateEvent::Continuing
+            } else {
+                UpdateEvent::Aborted(aborted_by_closing())
+            };
             self.report_update(run_id, &id, event);
         }
         if !self.run(run_id).admitted.is_empty() {
@@ -83,7 +97,11 @@ impl Draft<'_> {
     /// Rejects the updates that the worker received but did not process in its completion.
     pub(crate) fn reject_unprocessed_updates(&mut self, run_id: &str) {
         // Updates that a reset admitted were delivered to the worker as history events, so they count as received too.
-        let from_reset = self.run(run_id).updates.iter().filter(|(_, update)| update.accepted_event_id == 0);
+        let from_reset = self
+            .run(run_id)
+            .updates
+            .iter()
+            .filter(|(_, update)| update.accepted_event_id == 0);
         let from_reset: Vec<String> = from_reset.map(|(id, _)| id.clone()).collect();
         for id in &from_reset {
             self.begin_transition(run_id);

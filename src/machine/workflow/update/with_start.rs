@@ -24,7 +24,9 @@ use crate::{Step, reply};
 /// Handles ExecuteMultiOperation.
 pub(crate) fn update_with_start(mut draft: Draft<'_>, input: &UpdateWithStart) -> Step {
     let (Some(start), Some(update)) = (&input.start, &input.update) else {
-        return draft.reject(reply::invalid_argument("Operations have to be exactly [Start, Update]."));
+        return draft.reject(reply::invalid_argument(
+            "Operations have to be exactly [Start, Update].",
+        ));
     };
     let mut request = match start::checked(&draft, start, WorkflowIdConflictPolicy::Fail) {
         Ok(request) => request,
@@ -33,7 +35,11 @@ pub(crate) fn update_with_start(mut draft: Draft<'_>, input: &UpdateWithStart) -
     if request.request_id.is_empty() {
         request.request_id = draft.new_id();
     }
-    let id = update.request.as_ref().and_then(|request| request.meta.as_ref()).map_or("", |meta| &meta.update_id);
+    let id = update
+        .request
+        .as_ref()
+        .and_then(|request| request.meta.as_ref())
+        .map_or("", |meta| &meta.update_id);
     if let Ok(run_id) = draft.find_run("") {
         let run = draft.run(&run_id);
         let known = status(run, id);
@@ -61,20 +67,26 @@ pub(crate) fn update_with_start(mut draft: Draft<'_>, input: &UpdateWithStart) -
 }
 
 fn start_and_update(mut draft: Draft<'_>, request: StartWorkflowExecutionRequest, input: &UpdateWithStart) -> Step {
-    if draft.record().is_some_and(|record| record.request_ids.contains_key(&request.request_id)) {
+    if draft
+        .record()
+        .is_some_and(|record| record.request_ids.contains_key(&request.request_id))
+    {
         let message = "Workflow was not started: StartDeduped";
         return draft.reject(start_failed(reply::plain(reply::code::UNAVAILABLE, message)));
     }
-    let terminated =
-        match policy::decide(&draft, request.workflow_id_reuse_policy(), request.workflow_id_conflict_policy()) {
-            Ok(Decision::Create) => None,
-            Ok(Decision::TerminateExisting(run_id)) => Some(run_id),
-            Ok(Decision::UseExisting(_)) => {
-                let message = "Workflow was not started: StartReused";
-                return draft.reject(start_failed(reply::plain(reply::code::UNAVAILABLE, message)));
-            }
-            Err(rejection) => return draft.reject(start_failed(rejection)),
-        };
+    let terminated = match policy::decide(
+        &draft,
+        request.workflow_id_reuse_policy(),
+        request.workflow_id_conflict_policy(),
+    ) {
+        Ok(Decision::Create) => None,
+        Ok(Decision::TerminateExisting(run_id)) => Some(run_id),
+        Ok(Decision::UseExisting(_)) => {
+            let message = "Workflow was not started: StartReused";
+            return draft.reject(start_failed(reply::plain(reply::code::UNAVAILABLE, message)));
+        }
+        Err(rejection) => return draft.reject(start_failed(rejection)),
+    };
     let run_id = start::create_run(&mut draft, request, terminated.as_deref());
     let update = input.update.clone().unwrap_or_default();
     match admit::admit(&mut draft, &run_id, &update) {
@@ -93,7 +105,10 @@ fn started_by(run: &crate::entity::Run, request: &StartWorkflowExecutionRequest)
 }
 
 fn to_reply(start: StartWorkflowExecutionResponse, update: UpdateStatus) -> Reply {
-    reply::of(Kind::UpdateWithStart(UpdateWithStartStatus { start: Some(start), update: Some(update) }))
+    reply::of(Kind::UpdateWithStart(UpdateWithStartStatus {
+        start: Some(start),
+        update: Some(update),
+    }))
 }
 
 fn start_failed(rejection: Rejection) -> Rejection {

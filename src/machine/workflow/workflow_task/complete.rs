@@ -50,7 +50,11 @@ pub(crate) fn complete_workflow_task(draft: Draft<'_>, input: &CompleteWorkflowT
     if let Some(completed) = reply_for_retry(&draft, token).filter(|_| !request.intermediate_page) {
         return draft.unchanged(reply::of(Kind::WorkflowTaskCompleted(completed.into())));
     }
-    if pages::is_page(request) { take_page(draft, token, request) } else { complete(draft, token, request) }
+    if pages::is_page(request) {
+        take_page(draft, token, request)
+    } else {
+        complete(draft, token, request)
+    }
 }
 
 /// Keeps an intermediate page, or completes the task with all its pages.
@@ -73,13 +77,23 @@ fn take_page(mut draft: Draft<'_>, token: &WorkflowTaskToken, request: &Request)
     match pages::add(run, token, request, draft.ctx().limits.completion_pages_bytes_max) {
         Ok(Some(pages)) => {
             draft.soft_mut(&token.run_id).completion_pages = Some(pages.into());
-            let kept = WorkflowTaskCompleted { another_task: true, run_id: token.run_id.clone(), ..Default::default() };
+            let kept = WorkflowTaskCompleted {
+                another_task: true,
+                run_id: token.run_id.clone(),
+                ..Default::default()
+            };
             draft.finish(reply::of(Kind::WorkflowTaskCompleted(kept.into())))
         }
         Ok(None) => {
             let message = "workflow task completion buffer size exceeds the per-workflow limit \
                  (setting: history.workflowTaskCompletionBufferSizeLimit)";
-            fail(draft, token, request, &task, &CommandFailure::fatal(Cause::RequestTooLarge, message))
+            fail(
+                draft,
+                token,
+                request,
+                &task,
+                &CommandFailure::fatal(Cause::RequestTooLarge, message),
+            )
         }
         Err(rejection) => draft.reject(rejection),
     }
@@ -104,10 +118,17 @@ fn complete(mut draft: Draft<'_>, token: &WorkflowTaskToken, request: &Request) 
     }
     match apply_completion(&mut draft, token, request, &task) {
         Ok(ctx) => {
-            let original = if is_heartbeat { task.original_scheduled_time } else { None };
+            let original = if is_heartbeat {
+                task.original_scheduled_time
+            } else {
+                None
+            };
             finish_completion(draft, ctx, request, &task.request_id, original)
         }
-        Err(CommandFailure { rejection: Some(rejection), .. }) => draft.reject(rejection),
+        Err(CommandFailure {
+            rejection: Some(rejection),
+            ..
+        }) => draft.reject(rejection),
         Err(failure) => fail(draft.restart(), token, request, &task, &failure),
     }
 }
@@ -118,8 +139,13 @@ fn complete(mut draft: Draft<'_>, token: &WorkflowTaskToken, request: &Request) 
 /// the response had no tasks. The retry is then rejected like any other stale token.
 fn reply_for_retry(draft: &Draft<'_>, token: &WorkflowTaskToken) -> Option<WorkflowTaskCompleted> {
     let run = draft.get(&token.run_id).filter(|run| run.is_running())?;
-    let start = token.started_event.as_ref().filter(|start| start.event_time.is_some())?;
-    let Some(Attributes::WorkflowTaskStartedEventAttributes(attributes)) = &start.attributes else { return None };
+    let start = token
+        .started_event
+        .as_ref()
+        .filter(|start| start.event_time.is_some())?;
+    let Some(Attributes::WorkflowTaskStartedEventAttributes(attributes)) = &start.attributes else {
+        return None;
+    };
     let last = (run.head.previous_started_event_id, run.head.previous_started_time);
     if (start.event_id, start.event_time) != last {
         return None;
@@ -165,11 +191,20 @@ fn validate_completion(draft: &mut Draft<'_>, token: &WorkflowTaskToken, request
             "versioning behavior cannot be specified without deployment options being set with versioned mode",
         ));
     }
-    let used_versions = run.head.worker_version.as_ref().is_some_and(|version| version.use_versioning);
-    let uses_versions = request.worker_version_stamp.as_ref().is_some_and(|version| version.use_versioning);
+    let used_versions = run
+        .head
+        .worker_version
+        .as_ref()
+        .is_some_and(|version| version.use_versioning);
+    let uses_versions = request
+        .worker_version_stamp
+        .as_ref()
+        .is_some_and(|version| version.use_versioning);
     if used_versions && !uses_versions && !is_versioned && routing::effective(run).0 == VersioningBehavior::Unspecified
     {
-        return Err(reply::invalid_argument("Workflow using versioning must continue to use versioning."));
+        return Err(reply::invalid_argument(
+            "Workflow using versioning must continue to use versioning.",
+        ));
     }
     check_build_names(request, draft.ctx().limits).map_err(reply::invalid_argument)?;
     command::check_sequence(&request.commands).map_err(reply::invalid_argument)
@@ -178,8 +213,14 @@ fn validate_completion(draft: &mut Draft<'_>, token: &WorkflowTaskToken, request
 /// Checks the length of the deployment name, build id and binary checksum. They are stored in the run's head and search
 /// attributes, which later steps copy.
 fn check_build_names(request: &Request, limits: &Limits) -> Result<(), String> {
-    let deployment = request.deployment.iter().map(|deployment| (&deployment.series_name, &deployment.build_id));
-    let options = request.deployment_options.iter().map(|options| (&options.deployment_name, &options.build_id));
+    let deployment = request
+        .deployment
+        .iter()
+        .map(|deployment| (&deployment.series_name, &deployment.build_id));
+    let options = request
+        .deployment_options
+        .iter()
+        .map(|options| (&options.deployment_name, &options.build_id));
     for (name, build_id) in deployment.chain(options) {
         validate::length(name, "DeploymentName", limits)?;
         validate::length(build_id, "BuildId", limits)?;
@@ -189,7 +230,11 @@ fn check_build_names(request: &Request, limits: &Limits) -> Result<(), String> {
 
 /// Returns whether the worker has kept the workflow task alive with heartbeats for longer than the limit.
 fn heartbeat_limit_exceeded(draft: &Draft<'_>, task: &record::WorkflowTask) -> bool {
-    let limit = draft.ctx().limits.workflow_task_heartbeat_ms_max.saturating_mul(NANOS_PER_MS);
+    let limit = draft
+        .ctx()
+        .limits
+        .workflow_task_heartbeat_ms_max
+        .saturating_mul(NANOS_PER_MS);
     let original = task.original_scheduled_time.as_ref().map_or(0, nanos);
     original > 0 && draft.now() > original.saturating_add(limit) && draft.ctx().timeouts_postponed_until().is_none()
 }
@@ -205,9 +250,15 @@ fn heartbeat_timeout(mut draft: Draft<'_>, run_id: &str, request: &Request) -> S
     if returns_next_task(&draft, run_id, request) {
         start::start_now(&mut draft, run_id, worker(request));
     }
-    let failed =
-        Some(reply::not_found("workflow task heartbeat timeout (setting: history.workflowTaskHeartbeatTimeout)"));
-    let completed = WorkflowTaskCompleted { failed, another_task: true, run_id: run_id.into(), ..Default::default() };
+    let failed = Some(reply::not_found(
+        "workflow task heartbeat timeout (setting: history.workflowTaskHeartbeatTimeout)",
+    ));
+    let completed = WorkflowTaskCompleted {
+        failed,
+        another_task: true,
+        run_id: run_id.into(),
+        ..Default::default()
+    };
     draft.finish(reply::of(Kind::WorkflowTaskCompleted(completed.into())))
 }
 
@@ -223,11 +274,19 @@ fn apply_completion(
     let attributes = completed_attributes(request, scheduled_event_id, started_event_id);
     let was_changing_version = draft.run(run_id).is_changing_version();
     let completed_event_id = draft.add(run_id, Attributes::WorkflowTaskCompletedEventAttributes(attributes));
-    let held_for = (was_changing_version && !draft.run(run_id).is_changing_version())
-        .then(|| draft.now().saturating_sub(task.scheduled_time.as_ref().map_or(0, nanos)));
+    let held_for = (was_changing_version && !draft.run(run_id).is_changing_version()).then(|| {
+        draft
+            .now()
+            .saturating_sub(task.scheduled_time.as_ref().map_or(0, nanos))
+    });
     routing::note_completion(draft, run_id, &worker_version(request), held_for);
     set_sticky(draft, run_id, request);
-    if draft.ctx().namespace.bad_binaries.contains_key(&request.binary_checksum) {
+    if draft
+        .ctx()
+        .namespace
+        .bad_binaries
+        .contains_key(&request.binary_checksum)
+    {
         let message = format!("binary {} is marked as bad deployment", request.binary_checksum);
         return Err(CommandFailure::new(Cause::BadBinary, message));
     }
@@ -254,7 +313,11 @@ fn apply_completion(
             batch_bytes = 0;
         }
         command::apply(draft, &mut ctx, command)?;
-        batch_bytes += if pages::is_page(request) { command.encoded_len() } else { 0 };
+        batch_bytes += if pages::is_page(request) {
+            command.encoded_len()
+        } else {
+            0
+        };
     }
     let mut unreferenced: Vec<_> = core::mem::take(&mut ctx.messages).into_iter().collect();
     unreferenced.sort_unstable_by_key(|((_, at), _)| *at);
@@ -272,10 +335,21 @@ fn apply_completion(
 /// reject updates, and the worker can roll back the events that it received with the task.
 fn is_discardable(draft: &Draft<'_>, token: &WorkflowTaskToken, request: &Request) -> bool {
     const WORKFLOW_TASK_EVENTS: i64 = 2;
-    let Some(run) = draft.get(&token.run_id).filter(|run| token::matches_speculative(run, token)) else { return false };
-    let can_discard_events =
-        request.capabilities.as_ref().is_some_and(|c| c.discard_speculative_workflow_task_with_events);
-    let limit = if can_discard_events { draft.ctx().limits.speculative_events_max } else { 0 };
+    let Some(run) = draft
+        .get(&token.run_id)
+        .filter(|run| token::matches_speculative(run, token))
+    else {
+        return false;
+    };
+    let can_discard_events = request
+        .capabilities
+        .as_ref()
+        .is_some_and(|c| c.discard_speculative_workflow_task_with_events);
+    let limit = if can_discard_events {
+        draft.ctx().limits.speculative_events_max
+    } else {
+        0
+    };
     request.commands.is_empty()
         && !request.force_create_new_workflow_task
         && run.head.next_event_id <= run.head.previous_started_event_id + WORKFLOW_TASK_EVENTS + limit
@@ -347,7 +421,11 @@ fn completed_attributes(
         worker_version: request.worker_version_stamp.clone(),
         sdk_metadata: request.sdk_metadata.clone(),
         metering_metadata: request.metering_metadata,
-        versioning_behavior: if ignores_behavior { 0 } else { request.versioning_behavior },
+        versioning_behavior: if ignores_behavior {
+            0
+        } else {
+            request.versioning_behavior
+        },
         worker_deployment_name: deployment_name.or(series_name).cloned().unwrap_or_default(),
         deployment_version: deployment_version(request),
         ..WorkflowTaskCompletedEventAttributes::default()
@@ -370,7 +448,10 @@ fn worker_version(request: &Request) -> String {
         Some(options) => options.worker_versioning_mode() == WorkerVersioningMode::Versioned,
         None => {
             request.versioning_behavior() != VersioningBehavior::Unspecified
-                || request.worker_version_stamp.as_ref().is_some_and(|stamp| stamp.use_versioning)
+                || request
+                    .worker_version_stamp
+                    .as_ref()
+                    .is_some_and(|stamp| stamp.use_versioning)
         }
     };
     versioning::version_or_empty(deployment_version(request).filter(|_| is_versioned).as_ref())
@@ -381,7 +462,9 @@ fn worker_version(request: &Request) -> String {
 fn set_sticky(draft: &mut Draft<'_>, run_id: &str, request: &Request) {
     let stays = routing::stays_with(draft.run(run_id), &worker_version(request));
     let attributes = request.sticky_attributes.as_ref().filter(|_| stays);
-    let queue = attributes.and_then(|a| a.worker_task_queue.as_ref()).filter(|queue| !queue.name.is_empty());
+    let queue = attributes
+        .and_then(|a| a.worker_task_queue.as_ref())
+        .filter(|queue| !queue.name.is_empty());
     let sticky = queue.map(|queue| record::Sticky {
         queue: queue.name.clone(),
         schedule_to_start_timeout: attributes.and_then(|a| a.schedule_to_start_timeout),
@@ -404,7 +487,10 @@ fn finish_completion(
     let mut eager_activities = Vec::new();
     for scheduled_event_id in &ctx.eager_activities {
         let run = draft.run(run_id);
-        let queue = run.activities.get(scheduled_event_id).map_or("", |activity| &activity.task_queue);
+        let queue = run
+            .activities
+            .get(scheduled_event_id)
+            .map_or("", |activity| &activity.task_queue);
         if !routing::may_start_eagerly(&draft, run, queue, &worker_version(request)) {
             continue;
         }
@@ -414,7 +500,12 @@ fn finish_completion(
         }
         eager_activities.extend(started);
     }
-    activity::commands::set_queue(&mut draft, run_id, &eager_activities, &request.worker_control_task_queue);
+    activity::commands::set_queue(
+        &mut draft,
+        run_id,
+        &eager_activities,
+        &request.worker_control_task_queue,
+    );
     let wants_task = request.force_create_new_workflow_task || ctx.has_buffered || ctx.activity_canceled;
     let run = draft.run(run_id);
     let mut next = None;
@@ -446,7 +537,9 @@ const NEXT_REQUEST_ID: &str = "request-from-RespondWorkflowTaskCompleted";
 
 /// Returns whether the soft-started workflow task was delivered in the response to the previous task's completion.
 pub(crate) fn started_by_completion(run: &Run) -> bool {
-    run.soft_start.as_ref().is_some_and(|soft| soft.request_id == NEXT_REQUEST_ID)
+    run.soft_start
+        .as_ref()
+        .is_some_and(|soft| soft.request_id == NEXT_REQUEST_ID)
 }
 
 /// Returns whether the response carries the next workflow task: the worker has asked for it, and its version may start
@@ -490,7 +583,10 @@ fn next_for_updates(draft: &mut Draft<'_>, run_id: &str, request: &Request) -> O
 
 /// Describes the worker that gets the next task in the response. Its stamp is omitted if it uses build id versioning.
 fn worker(request: &Request) -> start::Worker<'_> {
-    let stamp = request.worker_version_stamp.clone().filter(|version| !version.use_versioning);
+    let stamp = request
+        .worker_version_stamp
+        .clone()
+        .filter(|version| !version.use_versioning);
     start::Worker {
         request_id: NEXT_REQUEST_ID,
         identity: &request.identity,
@@ -524,7 +620,13 @@ fn fail(
     }
     draft.abort_sent_updates(run_id);
     let failure = failure::server(&text, false);
-    draft.fail_workflow_task(run_id, command_failure.cause, Some(failure), &request.identity, &request.binary_checksum);
+    draft.fail_workflow_task(
+        run_id,
+        command_failure.cause,
+        Some(failure),
+        &request.identity,
+        &request.binary_checksum,
+    );
     if command_failure.terminate {
         // The workflow exceeded a size limit, so a retry would fail again.
         draft.flush_buffer(run_id);
@@ -552,8 +654,10 @@ mod tests {
     fn deployment_version_requires_name_and_build_id() {
         let version = |deployment: Option<(&str, &str)>, options: Option<(&str, &str, WorkerVersioningMode)>| {
             let request = Request {
-                deployment: deployment
-                    .map(|(name, build)| Deployment { series_name: name.into(), build_id: build.into() }),
+                deployment: deployment.map(|(name, build)| Deployment {
+                    series_name: name.into(),
+                    build_id: build.into(),
+                }),
                 deployment_options: options.map(|(name, build, mode)| WorkerDeploymentOptions {
                     deployment_name: name.into(),
                     build_id: build.into(),
@@ -577,7 +681,10 @@ mod tests {
     fn an_unversioned_worker_that_names_a_deployment_has_no_version() {
         let version = |mode: Option<WorkerVersioningMode>, behavior: VersioningBehavior| {
             worker_version(&Request {
-                deployment: Some(Deployment { series_name: "shop".into(), build_id: "1".into() }),
+                deployment: Some(Deployment {
+                    series_name: "shop".into(),
+                    build_id: "1".into(),
+                }),
                 deployment_options: mode.map(|mode| WorkerDeploymentOptions {
                     deployment_name: "shop".into(),
                     build_id: "1".into(),

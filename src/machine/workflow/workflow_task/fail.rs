@@ -26,8 +26,16 @@ pub(crate) fn fail_workflow_task(mut draft: Draft<'_>, input: &FailWorkflowTask)
     }
     let limits = draft.ctx().limits;
     let failure = request.failure.as_ref();
-    let failure = failure.and_then(|f| validate::failure::truncate_for_history(f, limits)).or_else(|| failure.cloned());
-    draft.fail_workflow_task(run_id, request.cause(), failure, &request.identity, &request.binary_checksum);
+    let failure = failure
+        .and_then(|f| validate::failure::truncate_for_history(f, limits))
+        .or_else(|| failure.cloned());
+    draft.fail_workflow_task(
+        run_id,
+        request.cause(),
+        failure,
+        &request.identity,
+        &request.binary_checksum,
+    );
     draft.schedule_workflow_task(run_id);
     draft.finish(reply::done())
 }

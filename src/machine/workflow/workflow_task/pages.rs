@@ -51,9 +51,14 @@ pub(super) fn add(
 ) -> Result<Option<CompletionPages>, Rejection> {
     check_number(request.page_number)?;
     if request.commands.is_empty() {
-        return Err(reply::invalid_argument("intermediate workflow task page must carry at least one command"));
+        return Err(reply::invalid_argument(
+            "intermediate workflow task page must carry at least one command",
+        ));
     }
-    let first = || CompletionPages { started_event: token.started_event.clone(), ..CompletionPages::default() };
+    let first = || CompletionPages {
+        started_event: token.started_event.clone(),
+        ..CompletionPages::default()
+    };
     let mut pages = of_task(run, token).cloned().unwrap_or_else(first);
     // A retry does not replace the page.
     pages.commands.entry(request.page_number).or_insert_with(|| {
@@ -80,7 +85,10 @@ pub(super) fn merge(run: &Run, token: &WorkflowTaskToken, request: &Request) -> 
         of_task(run, token).ok_or_else(|| lost(format!("lost for scheduled event {event} attempt {attempt}")))?;
     let mut commands = Vec::new();
     for number in 0..last {
-        let page = pages.commands.get(&number).ok_or_else(|| lost(format!("missing page {number} of {last}")))?;
+        let page = pages
+            .commands
+            .get(&number)
+            .ok_or_else(|| lost(format!("missing page {number} of {last}")))?;
         commands.extend_from_slice(page);
     }
     let mut merged = request.clone();
@@ -90,12 +98,19 @@ pub(super) fn merge(run: &Run, token: &WorkflowTaskToken, request: &Request) -> 
 
 /// Drops the pages of a task that is no longer in progress. The run's soft start must have been persisted.
 pub(crate) fn drop_stale(run: &mut Run) {
-    let started = run.head.workflow_task.as_ref().and_then(|task| task.started_event.as_ref());
-    run.completion_pages.take_if(|pages| pages.started_event.as_ref() != started);
+    let started = run
+        .head
+        .workflow_task
+        .as_ref()
+        .and_then(|task| task.started_event.as_ref());
+    run.completion_pages
+        .take_if(|pages| pages.started_event.as_ref() != started);
 }
 
 fn of_task<'a>(run: &'a Run, token: &WorkflowTaskToken) -> Option<&'a CompletionPages> {
-    run.completion_pages.as_deref().filter(|pages| pages.started_event == token.started_event)
+    run.completion_pages
+        .as_deref()
+        .filter(|pages| pages.started_event == token.started_event)
 }
 
 fn check_number(number: i32) -> Result<(), Rejection> {
@@ -104,5 +119,7 @@ fn check_number(number: i32) -> Result<(), Rejection> {
         PAGES_MAX.. => format!("supports at most {PAGES_MAX} pages"),
         _ => return Ok(()),
     };
-    Err(reply::invalid_argument(format!("workflow task completion pagination {problem}")))
+    Err(reply::invalid_argument(format!(
+        "workflow task completion pagination {problem}"
+    )))
 }

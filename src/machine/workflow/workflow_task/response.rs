@@ -57,7 +57,11 @@ fn build(
         previous_started_event_id: run.head.previous_started_event_id,
         started_event_id: started_event.event_id,
         attempt: task.attempt,
-        first_event_id: if is_sticky { run.head.previous_started_event_id + 1 } else { 1 },
+        first_event_id: if is_sticky {
+            run.head.previous_started_event_id + 1
+        } else {
+            1
+        },
         next_event_id: run.head.next_event_id,
         virtual_events: virtual_events(run, task, started_event, is_soft),
         task_queue: normal_queue(run).into(),
@@ -101,5 +105,7 @@ pub(crate) fn scheduled_event(run: &Run, task: &record::WorkflowTask) -> History
 
 /// Returns whether the task is assigned to a sticky queue.
 pub(crate) fn is_sticky(task: &record::WorkflowTask) -> bool {
-    task.queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky)
+    task.queue
+        .as_ref()
+        .is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky)
 }

@@ -24,7 +24,9 @@ pub(crate) fn retry_now(mut draft: Draft<'_>, input: &RetryWorkflowTask) -> Step
         Err(rejection) => return draft.reject(rejection),
     };
     let (run, answer) = (draft.run(&run_id), |is_retried| reply::of(Kind::IsRetried(is_retried)));
-    let Some(task) = failing_task(run) else { return draft.unchanged(answer(false)) };
+    let Some(task) = failing_task(run) else {
+        return draft.unchanged(answer(false));
+    };
     let usual = duration_nanos(run.started.workflow_task_timeout.as_ref());
     let timeout = timeout_start(run, task).map_or(usual, |at| draft.now().saturating_sub(at).max(usual.min(GRACE)));
     if timeout >= duration_nanos(task.start_to_close_timeout.as_ref()) {
@@ -44,11 +46,18 @@ pub(crate) fn next_attempt_time(run: &Run) -> Option<UnixNanos> {
 }
 
 fn failing_task(run: &Run) -> Option<&WorkflowTask> {
-    run.head.workflow_task.as_ref().filter(|task| task.attempt > 1 && run.is_running() && !run.is_paused())
+    run.head
+        .workflow_task
+        .as_ref()
+        .filter(|task| task.attempt > 1 && run.is_running() && !run.is_paused())
 }
 
 /// Returns the time from which the task's timeout counts, or `None` if no worker has the task.
 fn timeout_start(run: &Run, task: &WorkflowTask) -> Option<UnixNanos> {
-    let started = task.started_time.as_ref().map(nanos).or(run.soft_start.as_ref().map(|soft| soft.at))?;
+    let started = task
+        .started_time
+        .as_ref()
+        .map(nanos)
+        .or(run.soft_start.as_ref().map(|soft| soft.at))?;
     Some(started.max(task.extended_time))
 }

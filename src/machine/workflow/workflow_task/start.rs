@@ -39,25 +39,39 @@ pub(crate) struct Worker<'a> {
 impl<'a> Worker<'a> {
     fn of_poll(poll: &'a Poll) -> Self {
         let (stamp, version) = (version_of(poll), Some(poll.worker_version.clone()));
-        Self { request_id: &poll.request_id, identity: &poll.identity, stamp, version }
+        Self {
+            request_id: &poll.request_id,
+            identity: &poll.identity,
+            stamp,
+            version,
+        }
     }
 }
 
 /// Handles a broker's claim of a workflow task.
 pub(crate) fn start_workflow_task(draft: Draft<'_>, input: &StartWorkflowTask) -> Step {
-    let Some(poll) = &input.poll else { return draft.reject(reply::invalid_argument("Poll is not set.")) };
+    let Some(poll) = &input.poll else {
+        return draft.reject(reply::invalid_argument("Poll is not set."));
+    };
     let task = match claimed_task(&draft, input) {
         Ok(task) => task.clone(),
         Err(rejection) => return draft.reject(rejection),
     };
     let run = draft.run(&input.run_id);
     if let Some(soft) = &run.soft_start {
-        let original = (soft.request_id == poll.request_id).then(|| for_soft_start(draft.id(), run, soft)).flatten();
+        let original = (soft.request_id == poll.request_id)
+            .then(|| for_soft_start(draft.id(), run, soft))
+            .flatten();
         return respond_to_retry(draft, &input.run_id, original);
     }
-    let from_sticky = poll.queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
+    let from_sticky = poll
+        .queue
+        .as_ref()
+        .is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
     if task.started_event_id != 0 {
-        let mut original = (task.request_id == poll.request_id).then(|| for_durable_start(draft.id(), run)).flatten();
+        let mut original = (task.request_id == poll.request_id)
+            .then(|| for_durable_start(draft.id(), run))
+            .flatten();
         if let Some(original) = original.as_mut().filter(|_| !from_sticky) {
             // A speculative task can move to the normal queue while its run stays sticky. That worker has no history.
             original.first_event_id = 1;
@@ -68,7 +82,9 @@ pub(crate) fn start_workflow_task(draft: Draft<'_>, input: &StartWorkflowTask) -
     let durable = run.speculative.is_none();
     let moves_to_normal_queue = durable && run.head.sticky.as_ref().is_some_and(|sticky| sticky.queue != polled);
     if from_sticky && run.head.sticky.is_none() {
-        return draft.reject(reply::not_found("rejecting sticky poller because workflow has moved to normal queue"));
+        return draft.reject(reply::not_found(
+            "rejecting sticky poller because workflow has moved to normal queue",
+        ));
     }
     if !routing::may_start_workflow_task(&draft, run, &poll.worker_version) {
         return reject_misrouted(draft, &input.run_id, &task);
@@ -88,8 +104,12 @@ fn claimed_task<'a>(draft: &'a Draft<'_>, input: &StartWorkflowTask) -> Result<&
     if !run.is_running() {
         return Err(reply::workflow_completed());
     }
-    let task = run.pending_task().filter(|task| task.scheduled_event_id == input.scheduled_event_id);
-    let task = task.filter(|_| !run.waits_for_limit()).ok_or_else(reply::workflow_task_not_found)?;
+    let task = run
+        .pending_task()
+        .filter(|task| task.scheduled_event_id == input.scheduled_event_id);
+    let task = task
+        .filter(|_| !run.waits_for_limit())
+        .ok_or_else(reply::workflow_task_not_found)?;
     if input.stamp != run.head.workflow_task_stamp || input.attempt != task.attempt {
         return Err(reply::not_found("Workflow task stamp mismatch"));
     }
@@ -133,7 +153,10 @@ pub(crate) fn soft_start(draft: &mut Draft<'_>, run_id: &str, worker: Worker<'_>
         None => draft.ctx().limits.soft_start_ms_max.saturating_mul(NANOS_PER_MS),
     };
     let persist_by = now.saturating_add(soft_nanos);
-    let soft = SoftStart { persist_by, ..new_start(draft, run, worker) };
+    let soft = SoftStart {
+        persist_by,
+        ..new_start(draft, run, worker)
+    };
     let mut started = for_soft_start(draft.id(), run, &soft)?;
     draft.soft_mut(run_id).soft_start = Some(soft);
     started.messages = update::send(draft, run_id, started.started_event_id, false);
@@ -190,7 +213,10 @@ pub(crate) fn start_now(draft: &mut Draft<'_>, run_id: &str, worker: Worker<'_>)
 
 /// Builds a start of the pending workflow task that is due to be persisted now.
 fn new_start(draft: &Draft<'_>, run: &Run, worker: Worker<'_>) -> SoftStart {
-    let routed = worker.version.as_ref().and_then(|version| routing::routed_start(draft, run, version));
+    let routed = worker
+        .version
+        .as_ref()
+        .and_then(|version| routing::routed_start(draft, run, version));
     SoftStart {
         request_id: worker.request_id.to_string(),
         identity: worker.identity.to_string(),
@@ -207,7 +233,11 @@ fn started_event(ctx: &StepContext<'_>, run: &Run, worker: Worker<'_>, routed: O
     let task = run.pending_task();
     let scheduled_event_id = task.map_or(0, |task| task.scheduled_event_id);
     let is_virtual = run.speculative.is_some() || task.is_some_and(|task| task.attempt > 1);
-    let event_id = if is_virtual { scheduled_event_id + 1 } else { run.head.next_event_id };
+    let event_id = if is_virtual {
+        scheduled_event_id + 1
+    } else {
+        run.head.next_event_id
+    };
     let mut reasons = alloc::vec::Vec::new();
     if run.head.history_size >= ctx.limits.history_bytes_suggest {
         reasons.push(SuggestContinueAsNewReason::HistorySizeTooLarge.into());
@@ -234,7 +264,10 @@ fn started_event(ctx: &StepContext<'_>, run: &Run, worker: Worker<'_>, routed: O
     HistoryEvent {
         event_id,
         task_id: run.task_id(event_id),
-        ..event::new(run.virtual_time(ctx.now), Attributes::WorkflowTaskStartedEventAttributes(attributes))
+        ..event::new(
+            run.virtual_time(ctx.now),
+            Attributes::WorkflowTaskStartedEventAttributes(attributes),
+        )
     }
 }
 
@@ -244,9 +277,15 @@ fn version_of(poll: &Poll) -> Option<WorkerVersionStamp> {
     let is_versioned = options.is_some_and(|options| {
         options.worker_versioning_mode() == WorkerVersioningMode::Versioned && !options.deployment_name.is_empty()
     });
-    let version = poll.version.as_ref().filter(|version| !is_versioned && !version.build_id.is_empty())?;
+    let version = poll
+        .version
+        .as_ref()
+        .filter(|version| !is_versioned && !version.build_id.is_empty())?;
     if version.use_versioning && !version.deployment_series_name.is_empty() {
         return None;
     }
-    Some(WorkerVersionStamp { build_id: version.build_id.clone(), use_versioning: version.use_versioning })
+    Some(WorkerVersionStamp {
+        build_id: version.build_id.clone(),
+        use_versioning: version.use_versioning,
+    })
 }

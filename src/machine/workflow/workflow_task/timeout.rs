@@ -33,7 +33,9 @@ pub(crate) fn extend(draft: &mut Draft<'_>, run_id: &str, paging: &TaskPaging) -
 /// Records a schedule-to-start timeout, which applies to sticky tasks and to tasks that were scheduled for updates. The
 /// next task goes to the normal queue.
 pub(crate) fn schedule_to_start(draft: &mut Draft<'_>, run_id: &str) {
-    let Some(task) = &draft.run(run_id).head.workflow_task else { return };
+    let Some(task) = &draft.run(run_id).head.workflow_task else {
+        return;
+    };
     if task.started_event_id != 0 {
         return;
     }
@@ -47,7 +49,9 @@ pub(crate) fn schedule_to_start(draft: &mut Draft<'_>, run_id: &str) {
 
 /// Records a start-to-close timeout. Only a first attempt writes an event.
 pub(crate) fn start_to_close(draft: &mut Draft<'_>, run_id: &str) {
-    let Some(task) = &draft.run(run_id).head.workflow_task else { return };
+    let Some(task) = &draft.run(run_id).head.workflow_task else {
+        return;
+    };
     if task.started_event_id == 0 {
         return;
     }

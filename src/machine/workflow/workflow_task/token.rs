@@ -33,7 +33,11 @@ pub(crate) fn accept(draft: &mut Draft<'_>, token: &WorkflowTaskToken) -> Result
     }
     let soft = soft_start_of(run, token).ok_or_else(reply::workflow_task_not_found)?;
     let run = draft.soft_mut(run_id);
-    if run.soft_start.as_ref().is_none_or(|known| known.started_event != soft.started_event) {
+    if run
+        .soft_start
+        .as_ref()
+        .is_none_or(|known| known.started_event != soft.started_event)
+    {
         // The token is not from the soft start that is in memory. Its worker has not seen the updates that were sent
         // with that start, so resend them with the next task.
         run.admitted.iter_mut().for_each(|update| update.sent = false);
@@ -45,12 +49,23 @@ pub(crate) fn accept(draft: &mut Draft<'_>, token: &WorkflowTaskToken) -> Result
 
 /// Returns whether the token matches the start of the speculative task. A token from an earlier leader never does.
 pub(crate) fn matches_speculative(run: &Run, token: &WorkflowTaskToken) -> bool {
-    let started = run.soft_start.as_ref().filter(|_| run.speculative.is_some()).map(|soft| &soft.started_event);
+    let started = run
+        .soft_start
+        .as_ref()
+        .filter(|_| run.speculative.is_some())
+        .map(|soft| &soft.started_event);
     started.is_some() && started == token.started_event.as_ref()
 }
 
 fn matches_durable_start(run: &Run, token: &WorkflowTaskToken) -> bool {
-    let Some(task) = run.head.workflow_task.as_ref().filter(|task| task.started_event_id != 0) else { return false };
+    let Some(task) = run
+        .head
+        .workflow_task
+        .as_ref()
+        .filter(|task| task.started_event_id != 0)
+    else {
+        return false;
+    };
     if token.imported_started_event_id != 0 {
         // Only retries share their event ids. A task that has events is attempt 1 here, whatever it was at the source.
         return task.is_imported
@@ -66,9 +81,15 @@ fn matches_durable_start(run: &Run, token: &WorkflowTaskToken) -> bool {
 
 /// Reconstructs the soft start from the token, if the run has not changed since the token was issued.
 fn soft_start_of(run: &Run, token: &WorkflowTaskToken) -> Option<SoftStart> {
-    let task = run.head.workflow_task.as_ref().filter(|task| task.started_event_id == 0)?;
+    let task = run
+        .head
+        .workflow_task
+        .as_ref()
+        .filter(|task| task.started_event_id == 0)?;
     let event = token.started_event.as_ref()?;
-    let Some(Attributes::WorkflowTaskStartedEventAttributes(attributes)) = &event.attributes else { return None };
+    let Some(Attributes::WorkflowTaskStartedEventAttributes(attributes)) = &event.attributes else {
+        return None;
+    };
     let current = run.head.transitions == token.transitions
         && task.scheduled_event_id == token.scheduled_event_id
         && attributes.scheduled_event_id == token.scheduled_event_id

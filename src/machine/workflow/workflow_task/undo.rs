@@ -17,8 +17,14 @@ use crate::{Step, reply};
 /// waiting for its timeout.
 pub(crate) fn undo_workflow_task_start(mut draft: Draft<'_>, input: &UndoWorkflowTaskStart) -> Step {
     let run_id = &input.run_id;
-    let Some(run) = draft.get(run_id) else { return draft.unchanged(reply::done()) };
-    if run.soft_start.as_ref().is_some_and(|soft| soft.request_id == input.request_id) {
+    let Some(run) = draft.get(run_id) else {
+        return draft.unchanged(reply::done());
+    };
+    if run
+        .soft_start
+        .as_ref()
+        .is_some_and(|soft| soft.request_id == input.request_id)
+    {
         draft.soft_mut(run_id).soft_start = None;
         return draft.finish(reply::done());
     }
@@ -27,12 +33,20 @@ pub(crate) fn undo_workflow_task_start(mut draft: Draft<'_>, input: &UndoWorkflo
             && task.scheduled_event_id == input.scheduled_event_id
             && task.request_id == input.request_id
     });
-    let Some(task) = started.filter(|_| !input.may_be_delivered) else { return draft.unchanged(reply::done()) };
+    let Some(task) = started.filter(|_| !input.may_be_delivered) else {
+        return draft.unchanged(reply::done());
+    };
     let must_fail = task.attempt <= 1 || !run.buffered.is_empty();
     draft.begin_transition(run_id);
     if must_fail {
         let failure = failure::server("the poll ended before the workflow task reached its worker", false);
-        draft.fail_workflow_task(run_id, WorkflowTaskFailedCause::ForceCloseCommand, Some(failure), event::SERVER, "");
+        draft.fail_workflow_task(
+            run_id,
+            WorkflowTaskFailedCause::ForceCloseCommand,
+            Some(failure),
+            event::SERVER,
+            "",
+        );
         draft.schedule_workflow_task(run_id);
     } else if let Some(task) = &mut draft.run_mut(run_id).head.workflow_task {
         task.started_event_id = 0;
@@ -46,7 +60,9 @@ pub(crate) fn undo_workflow_task_start(mut draft: Draft<'_>, input: &UndoWorkflo
 
 /// Makes a soft start durable, together with its task if that is speculative.
 pub(crate) fn persist_task_start(mut draft: Draft<'_>, input: &PersistTaskStart) -> Step {
-    let Ok(run_id) = draft.find_run(&input.run_id) else { return draft.unchanged(reply::done()) };
+    let Ok(run_id) = draft.find_run(&input.run_id) else {
+        return draft.unchanged(reply::done());
+    };
     if draft.run(&run_id).soft_start.is_none() {
         return draft.unchanged(reply::done());
     }
@@ -57,7 +73,9 @@ pub(crate) fn persist_task_start(mut draft: Draft<'_>, input: &PersistTaskStart)
 /// Moves the task to the normal queue, without an event, because its sticky queue has no poller.
 pub(crate) fn sticky_unavailable(mut draft: Draft<'_>, input: &StickyUnavailable) -> Step {
     let run_id = &input.run_id;
-    let Some(run) = draft.get(run_id).filter(|run| run.is_running()) else { return draft.unchanged(reply::done()) };
+    let Some(run) = draft.get(run_id).filter(|run| run.is_running()) else {
+        return draft.unchanged(reply::done());
+    };
     let is_waiting = run.pending_task().is_some_and(|task| {
         task.scheduled_event_id == input.scheduled_event_id
             && task.attempt == input.attempt
@@ -86,7 +104,11 @@ fn offer_speculative_on_normal_queue(draft: &mut Draft<'_>, run_id: &str) {
     let wait = draft.ctx().limits.speculative_wait_ms_max.saturating_mul(NANOS_PER_MS);
     let name = normal_queue(draft.run(run_id)).into();
     if let Some(task) = &mut draft.soft_mut(run_id).speculative {
-        task.queue = Some(TaskQueue { name, kind: TaskQueueKind::Normal.into(), ..TaskQueue::default() });
+        task.queue = Some(TaskQueue {
+            name,
+            kind: TaskQueueKind::Normal.into(),
+            ..TaskQueue::default()
+        });
         task.schedule_to_start_timeout = Some(duration(wait));
     }
 }
@@ -111,7 +133,12 @@ pub(crate) fn leave_sticky_queue(draft: &mut Draft<'_>, run_id: &str) {
     let run = draft.run_mut(run_id);
     run.head.sticky = None;
     let normal = current_queue(run);
-    if let Some(task) = run.head.workflow_task.as_mut().filter(|task| task.started_event_id == 0) {
+    if let Some(task) = run
+        .head
+        .workflow_task
+        .as_mut()
+        .filter(|task| task.started_event_id == 0)
+    {
         task.queue = Some(normal);
     }
 }

@@ -31,8 +31,18 @@ pub(super) async fn make(
     mut permit: Permit,
 ) -> bool {
     let namespace_id = destination.namespace_id.to_string();
-    let entity = EntityId { namespace_id, encoded_id: due.encoded_id.clone(), namespace };
-    let mut call = Call { services: &epoch.services, entity, slot: due.slot, key: due.key.clone(), memory: None };
+    let entity = EntityId {
+        namespace_id,
+        encoded_id: due.encoded_id.clone(),
+        namespace,
+    };
+    let mut call = Call {
+        services: &epoch.services,
+        entity,
+        slot: due.slot,
+        key: due.key.clone(),
+        memory: None,
+    };
     let waited = Duration::from_nanos(epoch.calls.now().saturating_sub(due.key.due).try_into().unwrap_or(0));
     let began = Instant::now();
     let attempted = match due.key.kind {
@@ -40,7 +50,11 @@ pub(super) async fn make(
         CallKind::NexusStart | CallKind::NexusCancel => nexus::attempt(&mut call).await,
     };
     let reported = match attempted {
-        Ok(Attempted { input, is_destination_down, outcome }) => {
+        Ok(Attempted {
+            input,
+            is_destination_down,
+            outcome,
+        }) => {
             publish(&call, outcome, waited, began.elapsed());
             record(&call, destination, &mut permit, is_destination_down);
             // The permit is held until the outcome is applied, so that an overloaded shard slows its calls down.
@@ -50,9 +64,21 @@ pub(super) async fn make(
         Err(Skipped::Postponed(reason)) => Err(reason),
     };
     if let Err(reason) = &reported {
-        let EntityId { namespace, encoded_id: workflow, .. } = &call.entity;
-        tracing::warn!(namespace, workflow, destination = &*destination.name, reason, "outbound call postponed");
-        metrics_of(&call).counter("outbound_calls_postponed", &[], &[]).increment(1);
+        let EntityId {
+            namespace,
+            encoded_id: workflow,
+            ..
+        } = &call.entity;
+        tracing::warn!(
+            namespace,
+            workflow,
+            destination = &*destination.name,
+            reason,
+            "outbound call postponed"
+        );
+        metrics_of(&call)
+            .counter("outbound_calls_postponed", &[], &[])
+            .increment(1);
     }
     reported.is_ok()
 }
@@ -60,11 +86,20 @@ pub(super) async fn make(
 /// Tells the circuit breaker of an outcome.
 fn record(call: &Call<'_>, destination: &Destination, permit: &mut Permit, is_destination_down: bool) {
     let (ctx, namespace, name) = (&call.services.ctx, &call.entity.namespace, &*destination.name);
-    match permit.record(is_destination_down, &ctx.dynamic.for_destination(namespace, name).outbound.breaker) {
+    match permit.record(
+        is_destination_down,
+        &ctx.dynamic.for_destination(namespace, name).outbound.breaker,
+    ) {
         Some(Change::Opened { until }) => {
             ctx.open_circuits.open(destination, until);
-            tracing::warn!(namespace, destination = name, "circuit breaker opened; outbound calls are blocked");
-            metrics_of(call).counter("outbound_circuits_opened", &[], &[]).increment(1);
+            tracing::warn!(
+                namespace,
+                destination = name,
+                "circuit breaker opened; outbound calls are blocked"
+            );
+            metrics_of(call)
+                .counter("outbound_circuits_opened", &[], &[])
+                .increment(1);
         }
         Some(Change::Closed) => tracing::info!(namespace, destination = name, "circuit breaker closed"),
         None => {}
@@ -74,12 +109,23 @@ fn record(call: &Call<'_>, destination: &Destination, permit: &mut Permit, is_de
 /// Sends an outcome to the entity. Sending it twice is harmless, because it names the attempt.
 async fn report(epoch: &Epoch, call: &Call<'_>, outcome: input::Kind) -> Result<(), String> {
     // Without a name, the input is accepted even if the namespace has been renamed meanwhile.
-    let entity = EntityId { namespace: String::new(), ..call.entity.clone() };
-    let input = Input { kind: Some(outcome), origin: None };
+    let entity = EntityId {
+        namespace: String::new(),
+        ..call.entity.clone()
+    };
+    let input = Input {
+        kind: Some(outcome),
+        origin: None,
+    };
     let deadline = Instant::now() + REPORT_TIMEOUT;
     let mut retries = REPORT_RETRY.begin().until(deadline);
     loop {
-        match epoch.shard.call(entity.clone(), input.clone(), Some(deadline)).await.map(|reply| reply.kind) {
+        match epoch
+            .shard
+            .call(entity.clone(), input.clone(), Some(deadline))
+            .await
+            .map(|reply| reply.kind)
+        {
             Ok(Some(ReplyKind::Rejected(rejection))) => return Err(rejection.message),
             Ok(_) => return Ok(()),
             Err(CallError::Quarantined(reason)) => return Err(reason),
@@ -91,9 +137,13 @@ async fn report(epoch: &Epoch, call: &Call<'_>, outcome: input::Kind) -> Result<
 
 fn publish(call: &Call<'_>, outcome: &'static str, waited: Duration, took: Duration) {
     let (namespace, outcome) = (metrics_of(call), [("outcome", outcome)]);
-    namespace.histogram("outbound_schedule_latency", &[], &[]).record(waited);
+    namespace
+        .histogram("outbound_schedule_latency", &[], &[])
+        .record(waited);
     if call.key.kind == CallKind::Callback {
-        namespace.counter("callback_outbound_requests", &outcome, &[]).increment(1);
+        namespace
+            .counter("callback_outbound_requests", &outcome, &[])
+            .increment(1);
         namespace.histogram("callback_outbound_latency", &[], &[]).record(took);
     } else {
         namespace.counter("nexus_outbound_requests", &outcome, &[]).increment(1);

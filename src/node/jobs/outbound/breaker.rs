@@ -67,7 +67,10 @@ impl Breaker {
         match &mut self.state {
             State::Healthy | State::Failing { .. } => {}
             State::Open { until } if *until > now => return Err(Blocked::Until(*until)),
-            State::Open { .. } => self.enter(State::HalfOpen { allowed: 1, succeeded: 0 }),
+            State::Open { .. } => self.enter(State::HalfOpen {
+                allowed: 1,
+                succeeded: 0,
+            }),
             State::HalfOpen { allowed, .. } if *allowed >= settings.trials => return Err(Blocked::ByTrials),
             State::HalfOpen { allowed, .. } => *allowed += 1,
         }
@@ -93,9 +96,10 @@ impl Breaker {
         let is_recent = |since: Instant| interval.is_zero() || now.duration_since(since) < interval;
         self.state = match (self.state, failed) {
             (State::Open { .. }, _) => return None,
-            (State::HalfOpen { allowed, succeeded }, false) if succeeded + 1 < settings.trials => {
-                State::HalfOpen { allowed, succeeded: succeeded + 1 }
-            }
+            (State::HalfOpen { allowed, succeeded }, false) if succeeded + 1 < settings.trials => State::HalfOpen {
+                allowed,
+                succeeded: succeeded + 1,
+            },
             (State::HalfOpen { .. }, false) => {
                 self.enter(State::Healthy);
                 return Some(Change::Closed);
@@ -106,9 +110,15 @@ impl Breaker {
                 if failures + 1 >= FAILURES_TO_OPEN {
                     return Some(self.open(now + timeout));
                 }
-                State::Failing { failures: failures + 1, since }
+                State::Failing {
+                    failures: failures + 1,
+                    since,
+                }
             }
-            (State::Healthy | State::Failing { .. }, true) => State::Failing { failures: 1, since: now },
+            (State::Healthy | State::Failing { .. }, true) => State::Failing {
+                failures: 1,
+                since: now,
+            },
         };
         None
     }
@@ -154,17 +164,29 @@ mod tests {
         assert_eq!(breaker.allow(&settings, until).err(), Some(Blocked::ByTrials));
         assert_eq!(breaker.record(late, false, &settings, until), None);
         breaker.cancel(unused);
-        assert_eq!(call(&mut breaker, true, &settings, until), Some(Change::Opened { until: until + MINUTE }));
-        assert_eq!(call(&mut breaker, false, &settings, until + MINUTE), Some(Change::Closed));
+        assert_eq!(
+            call(&mut breaker, true, &settings, until),
+            Some(Change::Opened { until: until + MINUTE })
+        );
+        assert_eq!(
+            call(&mut breaker, false, &settings, until + MINUTE),
+            Some(Change::Closed)
+        );
         assert!(breaker.is_healthy());
     }
 
     #[test]
     fn forgets_failures_after_the_interval() {
-        let settings = BreakerSettings { interval_ms: 60_000, ..BreakerSettings::default() };
+        let settings = BreakerSettings {
+            interval_ms: 60_000,
+            ..BreakerSettings::default()
+        };
         let (mut breaker, start) = (Breaker::default(), Instant::now());
         for minutes in 0..20 {
-            assert_eq!(call(&mut breaker, true, &settings, start + MINUTE * (minutes / 5)), None);
+            assert_eq!(
+                call(&mut breaker, true, &settings, start + MINUTE * (minutes / 5)),
+                None
+            );
         }
     }
 }

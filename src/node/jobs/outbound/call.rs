@@ -131,7 +131,9 @@ impl Call<'_> {
         let account = &self.services.ctx.memory.outbound;
         let tenant = Tenant::of(&format!("{}/{}", self.entity.namespace_id, self.key.destination));
         self.memory = None;
-        self.memory = account.try_charge(tenant, bytes.min(account.capacity() / CHARGE_DIVISOR), Priority::Normal).ok();
+        self.memory = account
+            .try_charge(tenant, bytes.min(account.capacity() / CHARGE_DIVISOR), Priority::Normal)
+            .ok();
         self.memory.is_some()
     }
 }

@@ -74,8 +74,14 @@ impl_message!(OnCompleteRequest);
 /// Makes the attempt at the shard time `now`, and returns the input that records its outcome.
 pub(super) async fn attempt(call: &mut Call<'_>, now: UnixNanos) -> Result<Attempted, Skipped> {
     let Loaded { row, result, has_run } = call.read(load).await?;
-    let settings = call.services.ctx.dynamic.for_destination(&call.entity.namespace, &call.key.destination);
-    let mut failed = deliver(call, &row, result, settings.outbound.callback_timeout()).await.err();
+    let settings = call
+        .services
+        .ctx
+        .dynamic
+        .for_destination(&call.entity.namespace, &call.key.destination);
+    let mut failed = deliver(call, &row, result, settings.outbound.callback_timeout())
+        .await
+        .err();
     if let Some(failed) = &mut failed {
         let age = now.saturating_sub(row.trigger_time.as_ref().map_or(now, nanos));
         if failed.retryable && !has_run && age >= settings.outbound.callback_expiration_nanos() {
@@ -87,7 +93,9 @@ pub(super) async fn attempt(call: &mut Call<'_>, now: UnixNanos) -> Result<Attem
         run_id: call.key.run_id.clone(),
         number: call.key.number,
         attempt: row.call.map_or(0, |state| state.attempt),
-        error: failed.as_ref().map(|failed| failed.message.chars().take(MESSAGE_CHARS_MAX).collect()),
+        error: failed
+            .as_ref()
+            .map(|failed| failed.message.chars().take(MESSAGE_CHARS_MAX).collect()),
         retryable: failed.as_ref().is_some_and(|failed| failed.retryable),
     };
     Ok(Attempted {
@@ -145,9 +153,16 @@ async fn deliver(
 }
 
 async fn post(call: &Call<'_>, to: &callback::Nexus, completion: &Completion, timeout: Duration) -> Result<(), Failed> {
-    let request = completion.to_request(&to.url, &to.header).map_err(|error| Failed::for_good(error.to_string()))?;
+    let request = completion
+        .to_request(&to.url, &to.header)
+        .map_err(|error| Failed::for_good(error.to_string()))?;
     let source = UrlSource::Callback(&call.entity.namespace);
-    let (error, outcome) = match call.services.http.send(request, source, timeout, RESPONSE_BYTES_MAX).await {
+    let (error, outcome) = match call
+        .services
+        .http
+        .send(request, source, timeout, RESPONSE_BYTES_MAX)
+        .await
+    {
         Ok(response) => {
             return client::completion_reply(&response).map_err(|error| match error {
                 CallError::Handler(error) => Failed::by_handler(&error),
@@ -159,7 +174,10 @@ async fn post(call: &Call<'_>, to: &callback::Nexus, completion: &Completion, ti
         // An operator can allow the address, so this is retried too.
         Err(error @ HttpError::Forbidden(_)) => {
             let failed = Failed::no_response(error.to_string(), "address-not-allowed");
-            return Err(Failed { is_destination_down: false, ..failed });
+            return Err(Failed {
+                is_destination_down: false,
+                ..failed
+            });
         }
         Err(error @ (HttpError::Transport(_) | HttpError::ResponseTooLarge)) => (error, "unknown-error"),
     };
@@ -173,15 +191,30 @@ async fn complete_operation(
     timeout: Duration,
 ) -> Result<(), Failed> {
     // All operations share this destination, so the trouble of one shard must not open its breaker.
-    let failed = |error: HandlerError| Failed { is_destination_down: false, ..Failed::by_handler(&error) };
-    let token =
-        header.get(header::CALLBACK_TOKEN).and_then(|text| nexus::token::open(&call.services.tokens, text).ok());
+    let failed = |error: HandlerError| Failed {
+        is_destination_down: false,
+        ..Failed::by_handler(&error)
+    };
+    let token = header
+        .get(header::CALLBACK_TOKEN)
+        .and_then(|text| nexus::token::open(&call.services.tokens, text).ok());
     // Any reader of the handler's history can copy the token.
-    let token = token.filter(|it| it.handler_namespace_id.as_ref().is_none_or(|id| *id == call.entity.namespace_id));
+    let token = token.filter(|it| {
+        it.handler_namespace_id
+            .as_ref()
+            .is_none_or(|id| *id == call.entity.namespace_id)
+    });
     let token = token.ok_or_else(|| failed(HandlerError::new(ErrorType::BadRequest, "invalid callback token")))?;
     let operation_token = header.get(header::OPERATION_TOKEN).cloned().unwrap_or_default();
-    let completion = Completion { operation_token, ..completion };
-    let completed = call.services.router.complete_nexus_operation(&token, completion, Instant::now() + timeout).await;
+    let completion = Completion {
+        operation_token,
+        ..completion
+    };
+    let completed = call
+        .services
+        .router
+        .complete_nexus_operation(&token, completion, Instant::now() + timeout)
+        .await;
     completed.map_err(|rejection| failed(HandlerError::of_completion(&rejection)))
 }
 
@@ -192,7 +225,14 @@ async fn start_handler(
     completion: Completion,
     timeout: Duration,
 ) -> Result<(), Failed> {
-    let Some(namespace) = call.services.ctx.metadata.view().namespace_by_id(&call.entity.namespace_id).cloned() else {
+    let Some(namespace) = call
+        .services
+        .ctx
+        .metadata
+        .view()
+        .namespace_by_id(&call.entity.namespace_id)
+        .cloned()
+    else {
         return Err(Failed::for_good("the namespace no longer exists".into()));
     };
     let start = StartOperationRequest {
@@ -204,16 +244,28 @@ async fn start_handler(
         ..StartOperationRequest::default()
     };
     let request = Request {
-        capabilities: Some(Capabilities { temporal_failure_responses: true }),
+        capabilities: Some(Capabilities {
+            temporal_failure_responses: true,
+        }),
         variant: Some(Variant::StartOperation(start)),
         ..Request::default()
     };
     let (queue, deadline) = (&to.task_queue_name, Instant::now() + timeout);
-    match call.services.dispatcher.dispatch_nexus(&namespace.record, queue, request, deadline).await {
+    match call
+        .services
+        .dispatcher
+        .dispatch_nexus(&namespace.record, queue, request, deadline)
+        .await
+    {
         Ok(Reply::Completed { .. } | Reply::Started { .. } | Reply::CancelAccepted) => Ok(()),
         Ok(Reply::Unsuccessful(error)) => {
-            let message = error.cause().map_or_else(|malformed| malformed.to_string(), |cause| cause.message);
-            Err(Failed { outcome: "operation-unsuccessful", ..Failed::for_good(message) })
+            let message = error
+                .cause()
+                .map_or_else(|malformed| malformed.to_string(), |cause| cause.message);
+            Err(Failed {
+                outcome: "operation-unsuccessful",
+                ..Failed::for_good(message)
+            })
         }
         Err(error) => Err(Failed::by_handler(&error)),
     }
@@ -224,33 +276,74 @@ fn handler_input(outcome: Outcome, source_context: Option<Payload>) -> Payload {
         Outcome::Succeeded(result) => (Some(result), None),
         Outcome::Failed(failure) | Outcome::Canceled(failure) => (None, Some(*failure)),
     };
-    let request = OnCompleteRequest { success, failure, source_context };
+    let request = OnCompleteRequest {
+        success,
+        failure,
+        source_context,
+    };
     payload::system_message(&request, "temporal.api.notificationservice.v1.OnCompleteRequest")
 }
 
 /// Logs a failure without its message, in which the receiver may repeat a secret.
 fn log(call: &Call<'_>, &Failed { retryable, outcome, .. }: &Failed) {
-    let (EntityId { namespace, encoded_id: workflow, .. }, CallKey { run_id, destination, .. }) =
-        (&call.entity, &call.key);
+    let (
+        EntityId {
+            namespace,
+            encoded_id: workflow,
+            ..
+        },
+        CallKey {
+            run_id, destination, ..
+        },
+    ) = (&call.entity, &call.key);
     if retryable {
-        tracing::debug!(namespace, workflow, run_id, destination, outcome, "callback attempt failed; will retry");
+        tracing::debug!(
+            namespace,
+            workflow,
+            run_id,
+            destination,
+            outcome,
+            "callback attempt failed; will retry"
+        );
     } else {
-        tracing::warn!(namespace, workflow, run_id, destination, outcome, "callback failed and will not be retried");
+        tracing::warn!(
+            namespace,
+            workflow,
+            run_id,
+            destination,
+            outcome,
+            "callback failed and will not be retried"
+        );
     }
 }
 
 impl Failed {
     fn for_good(message: String) -> Self {
-        Self { message, retryable: false, is_destination_down: false, outcome: "invalid-request" }
+        Self {
+            message,
+            retryable: false,
+            is_destination_down: false,
+            outcome: "invalid-request",
+        }
     }
 
     fn no_response(message: String, outcome: &'static str) -> Self {
-        Self { message, retryable: true, is_destination_down: true, outcome }
+        Self {
+            message,
+            retryable: true,
+            is_destination_down: true,
+            outcome,
+        }
     }
 
     fn by_handler(error: &HandlerError) -> Self {
         let retryable = error.is_retryable();
         let outcome = if retryable { "handler-error" } else { "handler-rejected" };
-        Self { message: error.to_string(), retryable, is_destination_down: retryable, outcome }
+        Self {
+            message: error.to_string(),
+            retryable,
+            is_destination_down: retryable,
+            outcome,
+        }
     }
 }

@@ -118,7 +118,12 @@ impl HttpClient {
         meta: watch::Receiver<Arc<MetaView>>,
         own_ports: Vec<u16>,
     ) -> Self {
-        Self { transport, dynamic, meta, own_ports }
+        Self {
+            transport,
+            dynamic,
+            meta,
+            own_ports,
+        }
     }
 
     /// Returns the most requests that may be in flight at a time.
@@ -139,7 +144,9 @@ impl HttpClient {
         response_bytes_max: usize,
     ) -> Result<Response<Bytes>, HttpError> {
         if self.meta.borrow().is_isolated() {
-            return Err(forbidden("this cluster is a clone; see `bristlecone cluster resume --allow-outbound`"));
+            return Err(forbidden(
+                "this cluster is a clone; see `bristlecone cluster resume --allow-outbound`",
+            ));
         }
         let (head, body) = request.into_parts();
         let url = Url::parse(&head.uri.to_string()).map_err(|error| forbidden(&format!("invalid URL: {error}")))?;
@@ -162,12 +169,19 @@ impl HttpClient {
             url,
             headers,
             body,
-            policy: AddressPolicy { denied, allows_loopback, is_cluster_port, members },
+            policy: AddressPolicy {
+                denied,
+                allows_loopback,
+                is_cluster_port,
+                members,
+            },
             ca_file: settings.outbound.ca_file.clone(),
             response_bytes_max,
             needs_only_errors: source != UrlSource::Endpoint,
         });
-        tokio::time::timeout(timeout, exchange).await.unwrap_or(Err(HttpError::Timeout))
+        tokio::time::timeout(timeout, exchange)
+            .await
+            .unwrap_or(Err(HttpError::Timeout))
     }
 
     /// Returns whether any node uses the URL's port for its API or for other nodes, and the addresses of those that do.
@@ -175,9 +189,17 @@ impl HttpClient {
         let (port, view) = (url.port_or_known_default().unwrap_or(0), self.meta.borrow().clone());
         let (mut is_used, mut members) = (self.own_ports.contains(&port), Vec::new());
         let suffix = format!(":{port}");
-        for address in view.present_members().flat_map(|member| [&member.api_address, &member.internal_address]) {
-            let Some(host) = address.strip_suffix(&suffix) else { continue };
-            if url.host_str().is_some_and(|wanted| wanted.trim_end_matches('.').eq_ignore_ascii_case(host)) {
+        for address in view
+            .present_members()
+            .flat_map(|member| [&member.api_address, &member.internal_address])
+        {
+            let Some(host) = address.strip_suffix(&suffix) else {
+                continue;
+            };
+            if url
+                .host_str()
+                .is_some_and(|wanted| wanted.trim_end_matches('.').eq_ignore_ascii_case(host))
+            {
                 return Err(forbidden(policy::CLUSTER_PORT));
             }
             is_used = true;
@@ -193,7 +215,10 @@ impl HttpClient {
 fn check_allow_list(url: &Url, limits: &Limits) -> Result<bool, HttpError> {
     let entry = callback_url::matching_entry(url, limits).filter(|entry| entry.insecure || url.scheme() == "https");
     let entry = entry.ok_or_else(|| forbidden("the URL no longer matches component.callbacks.allowedAddresses"))?;
-    let host_pattern = entry.pattern.rsplit_once(':').map_or(entry.pattern.as_str(), |(host, _)| host);
+    let host_pattern = entry
+        .pattern
+        .rsplit_once(':')
+        .map_or(entry.pattern.as_str(), |(host, _)| host);
     let is_other_name = matches!(url.host(), Some(Host::Domain(name)) if name != "localhost");
     Ok(!is_other_name || host_pattern == "*" || !host_pattern.contains('*'))
 }

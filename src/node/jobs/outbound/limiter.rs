@@ -95,7 +95,9 @@ impl Limiter {
     ) -> Result<Vec<Permit>, Denied> {
         let acquire = || self.acquire_one(destination, settings, bypasses_breaker);
         let first = acquire()?;
-        Ok(std::iter::once(first).chain((1..count).map_while(|_| acquire().ok())).collect())
+        Ok(std::iter::once(first)
+            .chain((1..count).map_while(|_| acquire().ok()))
+            .collect())
     }
 
     fn acquire_one(
@@ -107,8 +109,14 @@ impl Limiter {
         let (mut state, now) = (self.state.lock(), Instant::now());
         let of_namespace = state.namespaces.get(&destination.namespace_id).copied().unwrap_or(0);
         let of_destination = state.destinations.get(destination).map_or(0, |usage| usage.in_flight);
-        let node_share = self.calls_max.saturating_sub(state.in_flight).saturating_sub(of_namespace);
-        let left = settings.namespace_calls_max.saturating_sub(of_namespace).min(node_share);
+        let node_share = self
+            .calls_max
+            .saturating_sub(state.in_flight)
+            .saturating_sub(of_namespace);
+        let left = settings
+            .namespace_calls_max
+            .saturating_sub(of_namespace)
+            .min(node_share);
         if of_destination >= settings.destination_calls_max.min(left) {
             return Err(Denied::Full);
         }
@@ -116,12 +124,17 @@ impl Limiter {
             state.destinations.retain(|_, usage| usage.in_flight > 0);
         }
         let usage = state.destinations.entry(destination.clone()).or_default();
-        let (spacing, paid_at) = (spacing(settings.destination_rps), usage.paid_at.map_or(now, |at| at.max(now)));
+        let (spacing, paid_at) = (
+            spacing(settings.destination_rps),
+            usage.paid_at.map_or(now, |at| at.max(now)),
+        );
         let allowed_at = paid_at.checked_sub(BURST.saturating_sub(spacing));
         if let Some(time) = allowed_at.filter(|time| *time > now && !spacing.is_zero()) {
             return Err(Denied::Until(time));
         }
-        let ticket = (!bypasses_breaker).then(|| usage.breaker.allow(&settings.breaker, now)).transpose();
+        let ticket = (!bypasses_breaker)
+            .then(|| usage.breaker.allow(&settings.breaker, now))
+            .transpose();
         let ticket = ticket.map_err(|blocked| match blocked {
             Blocked::Until(time) => Denied::Until(time),
             Blocked::ByTrials => Denied::Full,
@@ -130,7 +143,12 @@ impl Limiter {
         state.in_flight += 1;
         self.in_flight.set(state.in_flight as f64);
         *state.namespaces.entry(destination.namespace_id.clone()).or_default() += 1;
-        Ok(Permit { limiter: Arc::clone(self), destination: destination.clone(), ticket, spacing })
+        Ok(Permit {
+            limiter: Arc::clone(self),
+            destination: destination.clone(),
+            ticket,
+            spacing,
+        })
     }
 }
 
@@ -141,7 +159,9 @@ impl Permit {
         let ticket = self.ticket.take()?;
         let mut state = self.limiter.state.lock();
         let usage = state.destinations.get_mut(&self.destination)?;
-        usage.breaker.record(ticket, is_destination_down, settings, Instant::now())
+        usage
+            .breaker
+            .record(ticket, is_destination_down, settings, Instant::now())
     }
 }
 
@@ -158,7 +178,10 @@ impl Drop for Permit {
         }
         if let Some(usage) = state.destinations.get_mut(&self.destination) {
             usage.in_flight -= 1;
-            usage.paid_at = usage.paid_at.and_then(|at| at.checked_sub(self.spacing)).filter(|at| *at > Instant::now());
+            usage.paid_at = usage
+                .paid_at
+                .and_then(|at| at.checked_sub(self.spacing))
+                .filter(|at| *at > Instant::now());
             if let Some(ticket) = self.ticket {
                 usage.breaker.cancel(ticket);
             }
@@ -184,24 +207,37 @@ mod tests {
     use super::*;
 
     fn take_all(limiter: &Arc<Limiter>, namespace_id: &str, name: &str, settings: &OutboundSettings) -> Vec<Permit> {
-        limiter.acquire(&Destination::new(namespace_id, name), settings, usize::MAX, false).unwrap_or_default()
+        limiter
+            .acquire(&Destination::new(namespace_id, name), settings, usize::MAX, false)
+            .unwrap_or_default()
     }
 
     #[tokio::test(start_paused = true)]
     async fn destinations_that_hang_leave_room_for_others() {
         let (limiter, settings) = (Arc::new(Limiter::new(2_048)), OutboundSettings::default());
-        let held: Vec<_> = (0..14).map(|number| take_all(&limiter, "a", &number.to_string(), &settings)).collect();
-        assert_eq!(held.iter().map(Vec::len).collect::<Vec<_>>()[8..], [100, 50, 25, 13, 6, 3]);
+        let held: Vec<_> = (0..14)
+            .map(|number| take_all(&limiter, "a", &number.to_string(), &settings))
+            .collect();
+        assert_eq!(
+            held.iter().map(Vec::len).collect::<Vec<_>>()[8..],
+            [100, 50, 25, 13, 6, 3]
+        );
         assert_eq!(take_all(&limiter, "a", "healthy", &settings).len(), 2);
         assert_eq!(take_all(&limiter, "b", "0", &settings).len(), 100);
         drop(held);
         let state = limiter.state.lock();
-        assert_eq!((state.in_flight, state.namespaces.len(), state.destinations.len()), (0, 0, 0));
+        assert_eq!(
+            (state.in_flight, state.namespaces.len(), state.destinations.len()),
+            (0, 0, 0)
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_permits_that_were_used_count_towards_the_rate() {
-        let settings = OutboundSettings { destination_rps: 4.0, ..OutboundSettings::default() };
+        let settings = OutboundSettings {
+            destination_rps: 4.0,
+            ..OutboundSettings::default()
+        };
         let (limiter, destination) = (Arc::new(Limiter::new(2_048)), Destination::new("a", "d"));
         assert_eq!(take_all(&limiter, "a", "d", &settings).len(), 4);
         for mut permit in take_all(&limiter, "a", "d", &settings) {

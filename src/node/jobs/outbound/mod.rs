@@ -39,7 +39,13 @@ pub async fn run(services: Services, shards: Shards, mut epochs: mpsc::Unbounded
     let services = Arc::new(services);
     while let Some(CallEpoch { group_id, calls, ended }) = epochs.recv().await {
         let Some(shard) = shards.get(group_id) else { continue };
-        let epoch = Arc::new(Epoch { services: services.clone(), limiter: limiter.clone(), shard, calls, ended });
+        let epoch = Arc::new(Epoch {
+            services: services.clone(),
+            limiter: limiter.clone(),
+            shard,
+            calls,
+            ended,
+        });
         epoch.spawn(scheduler::serve(Arc::clone(&epoch)));
     }
 }

@@ -62,11 +62,21 @@ struct Attempt<'a> {
 pub async fn attempt(call: &mut Call<'_>) -> Result<Attempted, Skipped> {
     let loaded = call.read(load::load).await?;
     let ctx = &call.services.ctx;
-    let settings = ctx.dynamic.for_destination(&call.entity.namespace, &call.key.destination);
+    let settings = ctx
+        .dynamic
+        .for_destination(&call.entity.namespace, &call.key.destination);
     let (attempt, now) = (loaded.attempt, ctx.time().saturating_add(loaded.time_offset));
     let postponed = grace::timeouts_postponed_until(&ctx.metadata.view(), &call.entity.namespace_id, ctx.time());
     let grace_left = postponed.map_or(0, |until| until.saturating_sub(ctx.time()).max(0));
-    let report = Attempt { call, loaded, limits: &settings.core, now, grace_left }.perform().await?;
+    let report = Attempt {
+        call,
+        loaded,
+        limits: &settings.core,
+        now,
+        grace_left,
+    }
+    .perform()
+    .await?;
     let result = NexusCallResult {
         run_id: call.key.run_id.clone(),
         scheduled_event_id: call.key.number,
@@ -117,7 +127,10 @@ impl Attempt<'_> {
         if let Ok(target) = self.find_target(&metadata.view()) {
             return Ok(Ok(target));
         }
-        metadata.catch_up().await.map_err(|rejection| Skipped::Postponed(rejection.message))?;
+        metadata
+            .catch_up()
+            .await
+            .map_err(|rejection| Skipped::Postponed(rejection.message))?;
         Ok(self.find_target(&metadata.view()))
     }
 
@@ -126,25 +139,41 @@ impl Attempt<'_> {
         let (operation, caller) = (&self.loaded.operation, &self.call.entity);
         let by_id = view.endpoints().get(&operation.endpoint_id).map(AsRef::as_ref);
         let unknown = || HandlerError::new(ErrorType::NotFound, "endpoint not registered");
-        let endpoint = by_id.or_else(|| endpoints::find(view, &operation.endpoint)).ok_or_else(unknown)?;
+        let endpoint = by_id
+            .or_else(|| endpoints::find(view, &operation.endpoint))
+            .ok_or_else(unknown)?;
         // An operation that has started can still be cancelled. An imported history only claims that it has.
         let was_allowed = self.call.key.kind == CallKind::NexusCancel && !self.loaded.is_imported;
         if !was_allowed && !endpoints::allows(view, &endpoint.id, &caller.namespace_id) {
-            let message = format!("namespace {} may not call endpoint {}", caller.namespace, operation.endpoint);
+            let message = format!(
+                "namespace {} may not call endpoint {}",
+                caller.namespace, operation.endpoint
+            );
             return Err(HandlerError::new(ErrorType::Unauthorized, message));
         }
-        endpoint.spec.as_ref().and_then(|spec| spec.target.as_ref()?.variant.clone()).ok_or_else(unknown)
+        endpoint
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.target.as_ref()?.variant.clone())
+            .ok_or_else(unknown)
     }
 
     /// Builds the request. Returns `None` if it needs a callback URL and none is configured.
     fn request(&self, target: &Target) -> Option<Request> {
-        let Loaded { operation, input, header, .. } = &self.loaded;
+        let Loaded {
+            operation,
+            input,
+            header,
+            ..
+        } = &self.loaded;
         let (service, name, mut header) = (operation.service.clone(), operation.operation.clone(), header.clone());
         let is_start = self.call.key.kind == CallKind::NexusStart;
         let variant = if is_start {
             if let Some(timeout) = operation_timeout(operation, self.now) {
                 let timeout = timeout.max(Duration::from_nanos(self.grace_left.unsigned_abs()));
-                header.entry(header::OPERATION_TIMEOUT.into()).or_insert_with(|| header::format_duration(timeout));
+                header
+                    .entry(header::OPERATION_TIMEOUT.into())
+                    .or_insert_with(|| header::format_duration(timeout));
             }
             Variant::StartOperation(StartOperationRequest {
                 service,
@@ -177,7 +206,9 @@ impl Attempt<'_> {
     }
 
     fn completion_token(&self, target: &Target) -> String {
-        let Call { entity, key, services, .. } = self.call;
+        let Call {
+            entity, key, services, ..
+        } = self.call;
         let token = CompletionToken {
             namespace_id: entity.namespace_id.clone(),
             encoded_id: entity.encoded_id.clone(),
@@ -202,11 +233,19 @@ impl Attempt<'_> {
             return Report::of_handler(error);
         };
         let deadline = Instant::now() + timeout;
-        match services.dispatcher.dispatch_nexus(&namespace.record, &worker.task_queue, request, deadline).await {
+        match services
+            .dispatcher
+            .dispatch_nexus(&namespace.record, &worker.task_queue, request, deadline)
+            .await
+        {
             Ok(reply) => Report::of_reply(reply, self.limits),
-            Err(error) if planted!(NexusTimeoutMeansStarted) && error.is_retryable() => {
-                Report::of_reply(Reply::Started { token: "unknown".into(), links: Vec::new() }, self.limits)
-            }
+            Err(error) if planted!(NexusTimeoutMeansStarted) && error.is_retryable() => Report::of_reply(
+                Reply::Started {
+                    token: "unknown".into(),
+                    links: Vec::new(),
+                },
+                self.limits,
+            ),
             Err(error) => Report::of_handler(error),
         }
     }
@@ -217,15 +256,24 @@ impl Attempt<'_> {
             Err(malformed) => return Report::unusable(malformed.to_string(), "invalid-request"),
         };
         let bytes_max = self.limits.blob_bytes_max.saturating_add(RESPONSE_OVERHEAD_BYTES);
-        let response = match self.call.services.http.send(request, UrlSource::Endpoint, timeout, bytes_max).await {
+        let response = match self
+            .call
+            .services
+            .http
+            .send(request, UrlSource::Endpoint, timeout, bytes_max)
+            .await
+        {
             Ok(response) => response,
             Err(HttpError::ResponseTooLarge) => return Report::too_large(),
             Err(HttpError::Forbidden(message)) => return Report::misconfigured(message),
             Err(error @ HttpError::Timeout) => return Report::no_response(error.to_string(), "request-timeout"),
             Err(HttpError::Transport(message)) => return Report::no_response(message, "unknown-error"),
         };
-        let decode =
-            if self.call.key.kind == CallKind::NexusStart { client::start_reply } else { client::cancel_reply };
+        let decode = if self.call.key.kind == CallKind::NexusStart {
+            client::start_reply
+        } else {
+            client::cancel_reply
+        };
         match decode(&response) {
             Ok(reply) => Report::of_reply(reply, self.limits),
             Err(CallError::Handler(error)) => Report::of_handler(error),
@@ -237,9 +285,15 @@ impl Attempt<'_> {
 /// Returns how long the operation may run if it starts at `now`, or `None` if there is no limit.
 fn operation_timeout(operation: &NexusOperation, now: UnixNanos) -> Option<Duration> {
     let limit = |timeout| Some(duration_nanos(timeout)).filter(|timeout| *timeout > 0);
-    let elapsed = operation.scheduled_time.as_ref().map_or(0, |scheduled| now.saturating_sub(nanos(scheduled)).max(0));
+    let elapsed = operation
+        .scheduled_time
+        .as_ref()
+        .map_or(0, |scheduled| now.saturating_sub(nanos(scheduled)).max(0));
     let whole = limit(operation.schedule_to_close_timeout.as_ref()).map(|timeout| timeout - elapsed);
-    let left = whole.into_iter().chain(limit(operation.start_to_close_timeout.as_ref())).min()?;
+    let left = whole
+        .into_iter()
+        .chain(limit(operation.start_to_close_timeout.as_ref()))
+        .min()?;
     Some(Duration::from_nanos(left.max(0).unsigned_abs()))
 }
 
@@ -247,7 +301,11 @@ fn callback_url(limits: &NexusLimits, entity: &EntityId, target: &Target) -> Opt
     if limits.system_callbacks && matches!(target, Target::Worker(_)) {
         return Some(nexus::SYSTEM_CALLBACK_URL.into());
     }
-    machine::callback_url(&limits.callback_template, &nexus::link::escape(&entity.namespace), &entity.namespace_id)
+    machine::callback_url(
+        &limits.callback_template,
+        &nexus::link::escape(&entity.namespace),
+        &entity.namespace_id,
+    )
 }
 
 /// Returns the link to the event that scheduled the operation, or to the standalone operation.
@@ -255,11 +313,23 @@ fn link_to_caller(call: &Call<'_>) -> Link {
     let (namespace, id) = (call.entity.namespace.clone(), call.entity.business_id().to_owned());
     let run_id = call.key.run_id.clone();
     let variant = if call.entity.kind() == EntityKind::NexusOperation {
-        link::Variant::NexusOperation(link::NexusOperation { namespace, operation_id: id, run_id })
+        link::Variant::NexusOperation(link::NexusOperation {
+            namespace,
+            operation_id: id,
+            run_id,
+        })
     } else {
-        let event = EventReference { event_id: call.key.number, event_type: EventType::NexusOperationScheduled.into() };
+        let event = EventReference {
+            event_id: call.key.number,
+            event_type: EventType::NexusOperationScheduled.into(),
+        };
         let reference = Some(Reference::EventRef(event));
-        link::Variant::WorkflowEvent(link::WorkflowEvent { namespace, workflow_id: id, run_id, reference })
+        link::Variant::WorkflowEvent(link::WorkflowEvent {
+            namespace,
+            workflow_id: id,
+            run_id,
+            reference,
+        })
     };
     Link { variant: Some(variant) }
 }

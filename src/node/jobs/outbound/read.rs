@@ -71,13 +71,23 @@ pub(super) fn destinations(
     while found.len() < limit {
         let mut first = None;
         store.scan(&range, Direction::Forward, &mut |key, _| match Key::parse(key) {
-            Ok((slot, Key::Call { namespace, destination, due, .. })) => {
+            Ok((
+                slot,
+                Key::Call {
+                    namespace,
+                    destination,
+                    due,
+                    ..
+                },
+            )) => {
                 first = Some((slot, Destination::new(&namespace.to_string(), &destination), due));
                 ControlFlow::Break(())
             }
             _ => ControlFlow::Continue(()),
         })?;
-        let Some((slot, destination, due)) = first else { return Ok((found, None)) };
+        let Some((slot, destination, due)) = first else {
+            return Ok((found, None));
+        };
         range.start = keys::calls_from(slot, &destination.namespace_id, &destination.name, due).end;
         found.push((destination, due));
     }
@@ -85,9 +95,31 @@ pub(super) fn destinations(
 }
 
 fn parse(key: &[u8]) -> Option<DueCall> {
-    let Ok((slot, Key::Call { destination, due, run, kind, number, workflow, .. })) = Key::parse(key) else {
+    let Ok((
+        slot,
+        Key::Call {
+            destination,
+            due,
+            run,
+            kind,
+            number,
+            workflow,
+            ..
+        },
+    )) = Key::parse(key)
+    else {
         return None;
     };
     let (destination, run_id, kind) = (destination.into_owned(), run.to_string(), CallKind::from_tag(kind)?);
-    Some(DueCall { slot, encoded_id: workflow.into_owned(), key: CallKey { destination, due, run_id, kind, number } })
+    Some(DueCall {
+        slot,
+        encoded_id: workflow.into_owned(),
+        key: CallKey {
+            destination,
+            due,
+            run_id,
+            kind,
+            number,
+        },
+    })
 }

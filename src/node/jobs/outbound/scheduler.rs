@@ -54,7 +54,14 @@ struct Finished {
 
 /// Makes the epoch's calls, once the cluster is not held. Returns only if the node is stopping.
 pub(super) async fn serve(epoch: Arc<Epoch>) {
-    let is_stopping = epoch.services.ctx.meta.clone().wait_for(|view| !view.is_held()).await.is_err();
+    let is_stopping = epoch
+        .services
+        .ctx
+        .meta
+        .clone()
+        .wait_for(|view| !view.is_held())
+        .await
+        .is_err();
     if !is_stopping {
         tokio::join!(biased; schedule(Arc::clone(&epoch)), search(&epoch));
     }
@@ -63,7 +70,12 @@ pub(super) async fn serve(epoch: Arc<Epoch>) {
 async fn schedule(epoch: Arc<Epoch>) {
     let (calls, mut releases) = (Arc::clone(&epoch.calls), epoch.limiter.releases());
     let (sender, mut finished) = mpsc::unbounded_channel();
-    let mut scheduler = Scheduler { epoch, running: BTreeMap::new(), waiting: BTreeSet::new(), finished: sender };
+    let mut scheduler = Scheduler {
+        epoch,
+        running: BTreeMap::new(),
+        waiting: BTreeSet::new(),
+        finished: sender,
+    };
     loop {
         tokio::select! {
             biased;
@@ -94,11 +106,15 @@ async fn search_slot(epoch: &Epoch, slot: Slot) -> Result<(), Error> {
     let mut next = Some(keys::calls(slot));
     while let Some(range) = next {
         let found;
-        (found, next) = epoch.read(move |store| read::destinations(store, range, SEARCH_DESTINATIONS)).await?;
+        (found, next) = epoch
+            .read(move |store| read::destinations(store, range, SEARCH_DESTINATIONS))
+            .await?;
         for (destination, due) in found {
             // A blocked destination must not take the place of one that can be called.
             match epoch.services.ctx.open_circuits.open_until(&destination) {
-                Some(until) => epoch.calls.put_back(&destination, Floors::of(slot, due), epoch.time_at(until)),
+                Some(until) => epoch
+                    .calls
+                    .put_back(&destination, Floors::of(slot, due), epoch.time_at(until)),
                 None => epoch.calls.add(&destination, slot, due),
             }
         }
@@ -118,25 +134,39 @@ impl Scheduler {
             .namespace_by_id(&destination.namespace_id)
             .filter(|it| !it.is_frozen())
             .map(|it| it.record.name.clone());
-        let Some(namespace) = namespace else { return epoch.postpone(&floors) };
+        let Some(namespace) = namespace else {
+            return epoch.postpone(&floors);
+        };
         let settings = ctx.dynamic.for_destination(&namespace, &destination.name);
         // An open breaker must not keep callbacks from expiring, so calls that have waited that long bypass it.
         let expired = now.saturating_sub(settings.outbound.callback_expiration_nanos());
         let is_overdue = floors.oldest().is_some_and(|oldest| oldest <= expired);
-        let permits = match epoch.limiter.acquire(&destination, &settings.outbound, TURN_CALLS, is_overdue) {
+        let permits = match epoch
+            .limiter
+            .acquire(&destination, &settings.outbound, TURN_CALLS, is_overdue)
+        {
             Ok(permits) => permits,
             Err(Denied::Until(time)) => return epoch.calls.put_back(&destination, floors, epoch.time_at(time)),
             Err(Denied::Full) => {
                 // The pause lets a limit that was raised take effect.
-                epoch.calls.put_back(&destination, floors, epoch.time_after(RETRY.longest_pause_after(1)));
+                epoch
+                    .calls
+                    .put_back(&destination, floors, epoch.time_after(RETRY.longest_pause_after(1)));
                 self.waiting.insert(destination);
                 return;
             }
         };
         let running = self.running.get(&destination).cloned().unwrap_or_default();
-        let wanted = Wanted { horizon: if is_overdue { expired } else { now }, count: permits.len(), running };
+        let wanted = Wanted {
+            horizon: if is_overdue { expired } else { now },
+            count: permits.len(),
+            running,
+        };
         let (of, from) = (destination.clone(), floors.clone());
-        let Ok((calls, rest)) = epoch.read(move |store| read::due_calls(store, &of, &from, &wanted)).await else {
+        let Ok((calls, rest)) = epoch
+            .read(move |store| read::due_calls(store, &of, &from, &wanted))
+            .await
+        else {
             return epoch.postpone(&floors);
         };
         epoch.calls.put_back(&destination, rest, now);
@@ -146,16 +176,30 @@ impl Scheduler {
     }
 
     fn start(&mut self, destination: Destination, namespace: String, call: DueCall, permit: Permit) {
-        self.running.entry(destination.clone()).or_default().insert(call.clone());
+        self.running
+            .entry(destination.clone())
+            .or_default()
+            .insert(call.clone());
         let (epoch, finished) = (Arc::clone(&self.epoch), self.finished.clone());
         self.epoch.spawn(async move {
             let is_done = attempt::make(&epoch, &destination, namespace, &call, permit).await;
             // The scheduler is gone only if the epoch has ended.
-            drop(finished.send(Finished { destination, call, is_done }));
+            drop(finished.send(Finished {
+                destination,
+                call,
+                is_done,
+            }));
         });
     }
 
-    fn finish(&mut self, Finished { destination, call, is_done }: &Finished) {
+    fn finish(
+        &mut self,
+        Finished {
+            destination,
+            call,
+            is_done,
+        }: &Finished,
+    ) {
         if let Some(running) = self.running.get_mut(destination) {
             running.remove(call);
             if running.is_empty() {
@@ -200,7 +244,9 @@ impl Epoch {
     }
 
     fn time_after(&self, delay: Duration) -> UnixNanos {
-        self.calls.now().saturating_add(delay.as_nanos().try_into().unwrap_or(i64::MAX))
+        self.calls
+            .now()
+            .saturating_add(delay.as_nanos().try_into().unwrap_or(i64::MAX))
     }
 
     /// Runs `read` on a blocking thread, and reports its failure to the node.
@@ -210,6 +256,9 @@ impl Epoch {
     ) -> Result<T, Error> {
         let ctx = &self.services.ctx;
         let store = Arc::clone(&ctx.store);
-        ctx.tasks.blocking(move || read(&*store)).await.inspect_err(|error| ctx.read_failures.report(error))
+        ctx.tasks
+            .blocking(move || read(&*store))
+            .await
+            .inspect_err(|error| ctx.read_failures.report(error))
     }
 }

@@ -56,11 +56,21 @@ impl Reconciliation<'_> {
             let initiated_event_id = child.initiated_event_id;
             if current.is_some() || self.load_run(&id, &first_run_id)?.is_some() {
                 let sender = Some(run_ref(&parent.id, run));
-                let ask = AwaitChild { parent: sender, initiated_event_id, first_run_id, run_id: String::new() };
+                let ask = AwaitChild {
+                    parent: sender,
+                    initiated_event_id,
+                    first_run_id,
+                    run_id: String::new(),
+                };
                 self.send(&parent.id, &run.id, &id, Kind::AwaitChild(ask))?;
             } else {
                 // No child is left to send this, so the parent sends it to itself.
-                self.send(&parent.id, &run.id, &parent.id, Kind::ChildClosed(lost(run, child, first_run_id)))?;
+                self.send(
+                    &parent.id,
+                    &run.id,
+                    &parent.id,
+                    Kind::ChildClosed(lost(run, child, first_run_id)),
+                )?;
                 self.list(&parent.id, Problem::ChildLost, &child.workflow_id);
             }
         }
@@ -69,9 +79,15 @@ impl Reconciliation<'_> {
 
     /// Lists a closed run if a child that should have outlived it no longer exists. Nothing else would show that.
     pub(super) fn list_lost_children(&mut self, parent: &Entity, run: &Run) -> Result {
-        let Some(closed) = run.head.close_time.map(|time| run.real_time(nanos(&time)).0) else { return Ok(()) };
+        let Some(closed) = run.head.close_time.map(|time| run.real_time(nanos(&time)).0) else {
+            return Ok(());
+        };
         let outlives = [ParentClosePolicy::Abandon, ParentClosePolicy::RequestCancel];
-        for (_, child) in run.children.iter().filter(|(_, child)| outlives.contains(&child.parent_close_policy())) {
+        for (_, child) in run
+            .children
+            .iter()
+            .filter(|(_, child)| outlives.contains(&child.parent_close_policy()))
+        {
             let id = self.id(&child.namespace_id, &child.workflow_id);
             if !self.may_lack(&id, closed) {
                 continue;
@@ -94,12 +110,20 @@ impl Reconciliation<'_> {
 
     /// Makes sure that a child has heard what its parent has told it, and lists it if the parent does not know it.
     pub(super) fn check_parent(&mut self, entity: Entity, run: &Run) -> Result {
-        let Some(execution) = &run.started.parent_workflow_execution else { return Ok(()) };
+        let Some(execution) = &run.started.parent_workflow_execution else {
+            return Ok(());
+        };
         let parent_id = self.id(&run.started.parent_workflow_namespace_id, &execution.workflow_id);
         let initiated_event_id = run.started.parent_initiated_event_id;
         let parent = self.load_run(&parent_id, &execution.run_id)?;
-        let was_reset = parent.as_ref().is_some_and(|parent| !parent.head.reset_run_id.is_empty());
-        let parent = if was_reset { self.load_current(&parent_id)? } else { parent };
+        let was_reset = parent
+            .as_ref()
+            .is_some_and(|parent| !parent.head.reset_run_id.is_empty());
+        let parent = if was_reset {
+            self.load_current(&parent_id)?
+        } else {
+            parent
+        };
         let known = parent.as_ref().and_then(|parent| {
             let child = parent.children.get(&initiated_event_id)?;
             let is_same = child.first_run_id.is_empty() || child.first_run_id == run.started.first_execution_run_id;
@@ -132,7 +156,8 @@ impl Reconciliation<'_> {
             self.list(&entity.id, Problem::Orphaned, &parent_id.encoded_id);
             // The parent could mistake this outcome for that of the child that it starts next.
             if let Some(sequence) = pending_close(&entity, &run.started.first_execution_run_id) {
-                self.rows.set(&outbox_key(&entity.id, sequence).encode(slot_of(&entity.id)), None);
+                self.rows
+                    .set(&outbox_key(&entity.id, sequence).encode(slot_of(&entity.id)), None);
             }
         }
         Ok(())
@@ -153,9 +178,18 @@ impl Reconciliation<'_> {
         let (sender, initiated_event_id) = (Some(run_ref(parent_id, parent)), child.initiated_event_id);
         let kind = if !parent.is_running() && child.parent_close_policy() != ParentClosePolicy::Abandon {
             let (policy, first_run_id) = (child.parent_close_policy, child.first_run_id.clone());
-            Kind::ParentClosed(ParentClosed { parent: sender, policy, first_run_id, initiated_event_id })
+            Kind::ParentClosed(ParentClosed {
+                parent: sender,
+                policy,
+                first_run_id,
+                initiated_event_id,
+            })
         } else if run.head.awaits_parent && (child.started_event_id != 0 || !parent.is_running()) {
-            Kind::ParentRecorded(ParentRecorded { parent: sender, run_id: run.id.clone(), initiated_event_id })
+            Kind::ParentRecorded(ParentRecorded {
+                parent: sender,
+                run_id: run.id.clone(),
+                initiated_event_id,
+            })
         } else {
             return Ok(());
         };
@@ -166,9 +200,10 @@ impl Reconciliation<'_> {
     /// starts next.
     fn terminate(&mut self, mut entity: Entity, run: &Run) -> Result {
         let slot = slot_of(&entity.id);
-        let (Some(namespace), Some(reach)) =
-            (self.meta.namespace_by_id(&entity.id.namespace_id), self.reach.get(&slot))
-        else {
+        let (Some(namespace), Some(reach)) = (
+            self.meta.namespace_by_id(&entity.id.namespace_id),
+            self.reach.get(&slot),
+        ) else {
             return Ok(());
         };
         let context = StepContext {
@@ -192,14 +227,19 @@ impl Reconciliation<'_> {
             ..Default::default()
         };
         entity.runs.insert(run.id.clone(), run.clone().into());
-        let input = Input { kind: Some(Kind::Terminate(request)), origin: None };
+        let input = Input {
+            kind: Some(Kind::Terminate(request)),
+            origin: None,
+        };
         let mut batch = BatchBuilder::new();
         for row in bristlecone_machine::step(&entity, &input, &context).rows {
             if !matches!(row, Row::Send { .. }) {
                 rows::write(slot, &entity.id, &row, &mut batch);
             }
         }
-        Ok(self.rows.apply(&batch.finish().map_err(|error| LoadError::Corrupt(error.to_string()))?)?)
+        Ok(self
+            .rows
+            .apply(&batch.finish().map_err(|error| LoadError::Corrupt(error.to_string()))?)?)
     }
 }
 
@@ -211,7 +251,11 @@ fn already_started(parent: &Entity, child: &Child, entity: &Entity, current: Opt
         _ => None,
     })?;
     let (namespace_id, workflow_id) = (parent.id.namespace_id.clone(), parent.id.encoded_id.clone());
-    match entity.receipts.get(&ReceiptKey { namespace_id, workflow_id, sequence }) {
+    match entity.receipts.get(&ReceiptKey {
+        namespace_id,
+        workflow_id,
+        sequence,
+    }) {
         Some(receipt) => match Reply::decode(receipt.reply.clone()).ok()?.kind? {
             reply::Kind::ChildStarted(started) => Some(started.first_run_id),
             _ => None,
@@ -225,14 +269,22 @@ fn already_started(parent: &Entity, child: &Child, entity: &Entity, current: Opt
 /// Returns the sequence number of the undelivered `ChildClosed` for a chain of runs.
 fn pending_close(child: &Entity, first_run_id: &str) -> Option<u64> {
     let is_close = |kind: &Kind| matches!(kind, Kind::ChildClosed(closed) if closed.first_run_id == first_run_id);
-    outbox(child).find(|(_, kind)| is_close(kind)).map(|(sequence, _)| sequence)
+    outbox(child)
+        .find(|(_, kind)| is_close(kind))
+        .map(|(sequence, _)| sequence)
 }
 
 /// Returns the message that makes `parent` record a failure of a child that no longer exists.
 fn lost(parent: &Run, child: &Child, first_run_id: String) -> ChildClosed {
-    let failure_info = Some(FailureInfo::ServerFailureInfo(ServerFailureInfo { non_retryable: true }));
+    let failure_info = Some(FailureInfo::ServerFailureInfo(ServerFailureInfo {
+        non_retryable: true,
+    }));
     let failed = WorkflowExecutionFailedEventAttributes {
-        failure: Some(Failure { message: CHILD_LOST.into(), failure_info, ..Failure::default() }),
+        failure: Some(Failure {
+            message: CHILD_LOST.into(),
+            failure_info,
+            ..Failure::default()
+        }),
         retry_state: RetryState::NonRetryableFailure.into(),
         ..Default::default()
     };
@@ -240,13 +292,25 @@ fn lost(parent: &Run, child: &Child, first_run_id: String) -> ChildClosed {
     ChildClosed {
         parent_run_id: parent.id.clone(),
         initiated_event_id: child.initiated_event_id,
-        child: Some(WorkflowExecution { workflow_id: child.workflow_id.clone(), run_id: first_run_id.clone() }),
+        child: Some(WorkflowExecution {
+            workflow_id: child.workflow_id.clone(),
+            run_id: first_run_id.clone(),
+        }),
         first_run_id,
         workflow_type: child.workflow_type.clone(),
-        close_event: Some(HistoryEvent { attributes, ..HistoryEvent::default() }.into()),
+        close_event: Some(
+            HistoryEvent {
+                attributes,
+                ..HistoryEvent::default()
+            }
+            .into(),
+        ),
     }
 }
 
 fn run_ref(id: &EntityId, run: &Run) -> RunRef {
-    RunRef { entity: Some(id.clone()), run_id: run.id.clone() }
+    RunRef {
+        entity: Some(id.clone()),
+        run_id: run.id.clone(),
+    }
 }

@@ -26,8 +26,14 @@ impl Reconciliation<'_> {
 
     /// Has the visibility indexes built again if some slot may be from before their last build.
     pub(super) fn lower_index_version(&mut self) {
-        let Some(built) = self.meta.cluster.index_built.as_ref().map(nanos) else { return };
-        if self.reach.range(..SLOTS).any(|(_, reach)| reach.last_write < built.saturating_add(CLOCK_MARGIN_NANOS)) {
+        let Some(built) = self.meta.cluster.index_built.as_ref().map(nanos) else {
+            return;
+        };
+        if self
+            .reach
+            .range(..SLOTS)
+            .any(|(_, reach)| reach.last_write < built.saturating_add(CLOCK_MARGIN_NANOS))
+        {
             (self.meta.cluster.index_version, self.meta.cluster.index_built_slots) = (0, 0);
             self.put(META_SLOT, &Key::Cluster, &self.meta.cluster.clone());
         }
@@ -39,7 +45,9 @@ impl Reconciliation<'_> {
             let mut range = keys::table(*slot, VISIBILITY_TABLE);
             let first_row = Limit { rows: 1, bytes: 0 };
             while let Some((key, _)) = self.rows.page(&range, Direction::Forward, first_row)?.rows.pop() {
-                let Ok((_, Key::Visibility { namespace, .. })) = Key::parse(&key) else { break };
+                let Ok((_, Key::Visibility { namespace, .. })) = Key::parse(&key) else {
+                    break;
+                };
                 let id = namespace.to_string();
                 range.start = keys::visibility(*slot, &id).end;
                 if self.meta.namespace_by_id(&id).is_none() {

@@ -48,7 +48,10 @@ impl Reconciliation<'_> {
             let request_id = self.addressee(callback).map(|(token, _)| token.request_id);
             self.operations.answered.extend(request_id);
         }
-        let mut delivered = run.callbacks.iter().filter(|(_, row)| row.state() == CallbackState::Succeeded);
+        let mut delivered = run
+            .callbacks
+            .iter()
+            .filter(|(_, row)| row.state() == CallbackState::Succeeded);
         delivered.try_for_each(|(_, row)| self.complete_again(&entity.id, run, row))
     }
 
@@ -66,7 +69,9 @@ impl Reconciliation<'_> {
     /// Repeats a delivered callback if its caller still waits for it.
     fn complete_again(&mut self, handler: &EntityId, run: &Run, row: &record::Callback) -> Result {
         let addressee = row.callback.as_ref().and_then(|callback| self.addressee(callback));
-        let Some((token, operation_token)) = addressee else { return Ok(()) };
+        let Some((token, operation_token)) = addressee else {
+            return Ok(());
+        };
         let caller = self.id(&token.namespace_id, &token.encoded_id);
         let waiting = self.load_current(&caller)?.filter(|current| {
             let operation = current.nexus_operations.get(&token.scheduled_event_id);
@@ -74,9 +79,14 @@ impl Reconciliation<'_> {
         });
         let Some(waiting) = waiting else { return Ok(()) };
         let history = self.timeline(handler, run, 1)?.events;
-        let Some(result) = callback::delivered_result(run, &history, row) else { return Ok(()) };
+        let Some(result) = callback::delivered_result(run, &history, row) else {
+            return Ok(());
+        };
         let outcome = NexusOutcome {
-            result: result.failure.is_none().then(|| result.result.unwrap_or_else(payload::null)),
+            result: result
+                .failure
+                .is_none()
+                .then(|| result.result.unwrap_or_else(payload::null)),
             failure: result.failure,
             is_canceled: result.canceled,
         };
@@ -88,16 +98,26 @@ impl Reconciliation<'_> {
             operation_token,
             ..CompleteNexusOperation::default()
         };
-        self.send(&caller, &waiting.id, &caller, Kind::CompleteNexusOperation(completion.into()))
+        self.send(
+            &caller,
+            &waiting.id,
+            &caller,
+            Kind::CompleteNexusOperation(completion.into()),
+        )
     }
 
     /// Returns the completion token and the operation token of a callback for an operation of this cluster.
     fn addressee(&self, callback: &Callback) -> Option<(CompletionToken, String)> {
-        let Some(Variant::Nexus(to)) = &callback.variant else { return None };
+        let Some(Variant::Nexus(to)) = &callback.variant else {
+            return None;
+        };
         let sealed = to.header.get(header::CALLBACK_TOKEN)?;
         let tokens = Tokens::new(&[]);
         token_keys::apply(&tokens, &self.meta.cluster, i64::MIN);
         let token = token::open(&tokens, sealed).ok()?;
-        Some((token, to.header.get(header::OPERATION_TOKEN).cloned().unwrap_or_default()))
+        Some((
+            token,
+            to.header.get(header::OPERATION_TOKEN).cloned().unwrap_or_default(),
+        ))
     }
 }

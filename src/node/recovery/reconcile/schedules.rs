@@ -15,9 +15,18 @@ use crate::recovery::report::Problem;
 impl Reconciliation<'_> {
     /// Reconciles the schedule, if this is the row of a schedule's head.
     pub(super) fn check_schedule(&mut self, key: Key<'_>, value: Bytes) -> Result {
-        let Key::Entity { namespace, workflow, row: EntityRow::ScheduleHead } = &key else { return Ok(()) };
+        let Key::Entity {
+            namespace,
+            workflow,
+            row: EntityRow::ScheduleHead,
+        } = &key
+        else {
+            return Ok(());
+        };
         let id = self.id(&namespace.to_string(), workflow);
-        let Ok(mut head) = ScheduleHead::decode(value) else { return Ok(()) };
+        let Ok(mut head) = ScheduleHead::decode(value) else {
+            return Ok(());
+        };
         self.guarded(&id, |this| this.list_lost_runs(&id, &head))?;
         for running in &mut head.running {
             // The overlap policy sends these again if it still needs them.
@@ -40,7 +49,9 @@ impl Reconciliation<'_> {
     /// Lists the schedule for each of its recent actions whose workflow is lost. It will not take them again.
     fn list_lost_runs(&mut self, schedule: &EntityId, head: &ScheduleHead) -> Result {
         for action in &head.recent_actions {
-            let (Some(started), Some(time)) = (&action.start_workflow_result, &action.actual_time) else { continue };
+            let (Some(started), Some(time)) = (&action.start_workflow_result, &action.actual_time) else {
+                continue;
+            };
             let id = self.id(&schedule.namespace_id, &started.workflow_id);
             if self.may_lack(&id, nanos(time)) && !self.has_chain(&id, &started.run_id)? {
                 self.list(schedule, Problem::ScheduledRunLost, &started.workflow_id);
@@ -51,6 +62,11 @@ impl Reconciliation<'_> {
 
     fn watch(&mut self, schedule: &EntityId, workflow_id: &str, first_run_id: String) -> Result {
         let target = self.id(&schedule.namespace_id, workflow_id);
-        self.send(schedule, "", &target, Kind::ScheduledWatch(ScheduledWatch { first_run_id }))
+        self.send(
+            schedule,
+            "",
+            &target,
+            Kind::ScheduledWatch(ScheduledWatch { first_run_id }),
+        )
     }
 }

@@ -71,7 +71,9 @@ impl Reconciliation<'_> {
         let timeline = self.timeline(&entity.id, run, 1)?;
         self.list_forgotten_signals(&entity.id, &timeline.events);
         let mut delivered = self.delivered(entity, run, timeline);
-        let at_risk = delivered.iter().filter(|sent| self.may_lack(&sent.target, sent.confirmed));
+        let at_risk = delivered
+            .iter()
+            .filter(|sent| self.may_lack(&sent.target, sent.confirmed));
         let at_risk: BTreeSet<String> = at_risk.map(|sent| sent.target.encoded_id.clone()).collect();
         delivered.retain(|sent| at_risk.contains(&sent.target.encoded_id));
         for sent in delivered {
@@ -81,7 +83,9 @@ impl Reconciliation<'_> {
             {
                 self.list(&entity.id, Problem::SignalLost, &sent.target.encoded_id);
             }
-            let Some(problem) = self.match_with_inbox(&run.id, &sent)? else { continue };
+            let Some(problem) = self.match_with_inbox(&run.id, &sent)? else {
+                continue;
+            };
             if self.may_lack(&sent.target, sent.confirmed) {
                 self.list(&sent.target, problem, &entity.id.encoded_id);
                 self.send(&entity.id, &run.id, &sent.target, sent.message)?;
@@ -98,12 +102,20 @@ impl Reconciliation<'_> {
     /// the last write of the sender's shard, or so close to it that its receipt still exists.
     fn list_forgotten_signals(&mut self, id: &EntityId, events: &[HistoryEvent]) {
         for event in events {
-            let Some(A::WorkflowExecutionSignaledEventAttributes(signal)) = &event.attributes else { continue };
-            let Some(sender) = &signal.external_workflow_execution else { continue };
+            let Some(A::WorkflowExecutionSignaledEventAttributes(signal)) = &event.attributes else {
+                continue;
+            };
+            let Some(sender) = &signal.external_workflow_execution else {
+                continue;
+            };
             let reach = self.reach.get(&keys::slot_of(&id.namespace_id, &sender.workflow_id));
             let is_later =
                 reach.is_some_and(|reach| !reach.is_complete && time(event) > reach.last_write + MARGIN_NANOS);
-            if is_later || self.forgotten.contains(&(id.encoded_id.clone(), sender.workflow_id.clone())) {
+            if is_later
+                || self
+                    .forgotten
+                    .contains(&(id.encoded_id.clone(), sender.workflow_id.clone()))
+            {
                 self.list(id, Problem::SignalMayRepeat, &sender.workflow_id);
             }
         }
@@ -146,7 +158,12 @@ impl Reconciliation<'_> {
     /// history sends nothing to another namespace (`src/machine/entity/isolation.rs`).
     fn initiated(&self, id: &EntityId, run: &Run, event: HistoryEvent) -> Option<(i64, Delivered)> {
         let (initiated, initiated_event_id) = (time(&event), event.event_id);
-        let sender = || Some(RunRef { entity: Some(id.clone()), run_id: run.id.clone() });
+        let sender = || {
+            Some(RunRef {
+                entity: Some(id.clone()),
+                run_id: run.id.clone(),
+            })
+        };
         let (target, message) = match event.attributes? {
             A::SignalExternalWorkflowExecutionInitiatedEventAttributes(a) => {
                 let execution = a.workflow_execution?;
@@ -160,7 +177,10 @@ impl Reconciliation<'_> {
                     child_workflow_only: a.child_workflow_only,
                     request_id: String::new(),
                 };
-                (self.id(&a.namespace_id, &execution.workflow_id), Kind::SignalExternal(message))
+                (
+                    self.id(&a.namespace_id, &execution.workflow_id),
+                    Kind::SignalExternal(message),
+                )
             }
             A::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes(a) => {
                 let execution = a.workflow_execution?;
@@ -172,15 +192,30 @@ impl Reconciliation<'_> {
                     reason: a.reason,
                     request_id: String::new(),
                 };
-                (self.id(&a.namespace_id, &execution.workflow_id), Kind::CancelExternal(message))
+                (
+                    self.id(&a.namespace_id, &execution.workflow_id),
+                    Kind::CancelExternal(message),
+                )
             }
             _ => return None,
         };
         if run.head.has_imported_events() && target.namespace_id != id.namespace_id {
             return None;
         }
-        let confirmed = run.head.close_time.as_ref().map_or(initiated, |closed| run.real_time(nanos(closed)).0);
-        Some((initiated_event_id, Delivered { target, message, initiated, confirmed }))
+        let confirmed = run
+            .head
+            .close_time
+            .as_ref()
+            .map_or(initiated, |closed| run.real_time(nanos(closed)).0);
+        Some((
+            initiated_event_id,
+            Delivered {
+                target,
+                message,
+                initiated,
+                confirmed,
+            },
+        ))
     }
 
     /// Crosses a message off its target's inbox. Returns the problem if the target is open and lacks it.
@@ -190,12 +225,17 @@ impl Reconciliation<'_> {
             let inbox = self.read_inbox(&sent.target)?;
             self.inboxes.insert(key.clone(), inbox);
         }
-        let Some(Some(inbox)) = self.inboxes.get_mut(&key) else { return Ok(None) };
+        let Some(Some(inbox)) = self.inboxes.get_mut(&key) else {
+            return Ok(None);
+        };
         let Kind::SignalExternal(signal) = &sent.message else {
             let is_lost = inbox.cancellable_since.is_some_and(|since| sent.initiated > since);
             return Ok(is_lost.then_some(Problem::CancellationResent));
         };
-        let key = (sender_run_id.to_string(), digest(&signal.signal_name, signal.input.as_ref()));
+        let key = (
+            sender_run_id.to_string(),
+            digest(&signal.signal_name, signal.input.as_ref()),
+        );
         Ok(match inbox.signals.entry(key) {
             _ if sent.initiated <= inbox.since => None,
             Entry::Occupied(mut unmatched) if *unmatched.get() > 0 => {
@@ -207,7 +247,9 @@ impl Reconciliation<'_> {
     }
 
     fn read_inbox(&self, id: &EntityId) -> Result<Option<Inbox>> {
-        let Some(mut run) = self.load_current(id)?.filter(Run::is_running) else { return Ok(None) };
+        let Some(mut run) = self.load_current(id)?.filter(Run::is_running) else {
+            return Ok(None);
+        };
         let mut timeline = self.timeline(id, &run, 1)?;
         let cancellable_since = (!run.head.cancel_requested).then(|| reachable_since(&run, timeline.start_time));
         let mut signals = BTreeMap::new();
@@ -222,14 +264,20 @@ impl Reconciliation<'_> {
             }
             // A reset drops the senders from the signals that it reapplies, so earlier signals cannot be matched.
             let is_last = searched == RUNS_MAX || run.head.reset_start_time.is_some();
-            let Some(previous) = self.load_run(id, &run.started.continued_execution_run_id)?.filter(|_| !is_last)
+            let Some(previous) = self
+                .load_run(id, &run.started.continued_execution_run_id)?
+                .filter(|_| !is_last)
             else {
                 break;
             };
             run = previous;
             timeline = self.timeline(id, &run, 1)?;
         }
-        Ok(Some(Inbox { since: reachable_since(&run, timeline.start_time), cancellable_since, signals }))
+        Ok(Some(Inbox {
+            since: reachable_since(&run, timeline.start_time),
+            cancellable_since,
+            signals,
+        }))
     }
 
     /// Returns a run's events from the batch that starts with `first_event_id`, followed by the buffered ones.
@@ -240,11 +288,17 @@ impl Reconciliation<'_> {
             Direction::Forward,
             &mut |_, batch| {
                 decoded = history.merge_from(batch.reader());
-                if decoded.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                if decoded.is_ok() {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                }
             },
         )?;
         decoded.map_err(|error| LoadError::Corrupt(error.to_string()))?;
-        history.events.extend(run.buffered.iter().map(|(_, event)| event.clone()));
+        history
+            .events
+            .extend(run.buffered.iter().map(|(_, event)| event.clone()));
         Ok(Timeline::new(history.events, run.start_time, run.time_offset()))
     }
 }
@@ -277,11 +331,18 @@ fn confirm(delivered: &mut BTreeMap<i64, Delivered>, initiated_event_id: i64, re
 /// gets the benefit of the doubt about the sender's clock, because no earlier run could have taken the message.
 fn reachable_since(run: &Run, start_time: UnixNanos) -> UnixNanos {
     let is_first = run.started.continued_execution_run_id.is_empty() && run.head.reset_start_time.is_none();
-    if is_first { start_time - MARGIN_NANOS } else { start_time }
+    if is_first {
+        start_time - MARGIN_NANOS
+    } else {
+        start_time
+    }
 }
 
 fn digest(name: &str, input: Option<&Payloads>) -> u64 {
-    xxh3_64_with_seed(&input.map(Message::encode_to_vec).unwrap_or_default(), xxh3_64(name.as_bytes()))
+    xxh3_64_with_seed(
+        &input.map(Message::encode_to_vec).unwrap_or_default(),
+        xxh3_64(name.as_bytes()),
+    )
 }
 
 fn time(event: &HistoryEvent) -> UnixNanos {
@@ -297,12 +358,24 @@ mod tests {
     #[test]
     fn skipped_time_is_taken_out_of_a_timeline() {
         let event = |at, target: Option<UnixNanos>| {
-            let skip = target.map(|target| Skip { target_time: Some(timestamp(target)), ..Skip::default() });
+            let skip = target.map(|target| Skip {
+                target_time: Some(timestamp(target)),
+                ..Skip::default()
+            });
             let attributes = skip.map(A::WorkflowExecutionTimeSkippingTransitionedEventAttributes);
-            HistoryEvent { event_time: Some(timestamp(at)), attributes, ..HistoryEvent::default() }
+            HistoryEvent {
+                event_time: Some(timestamp(at)),
+                attributes,
+                ..HistoryEvent::default()
+            }
         };
         // The run inherits 100, skips 200, is created by a reset at 305, and skips another 400.
-        let events = vec![event(101, None), event(102, Some(302)), event(305, None), event(306, Some(706))];
+        let events = vec![
+            event(101, None),
+            event(102, Some(302)),
+            event(305, None),
+            event(306, Some(706)),
+        ];
         let timeline = Timeline::new(events, 305, 700);
         assert_eq!(timeline.events.iter().map(time).collect::<Vec<_>>(), [1, 2, 5, 6]);
         assert_eq!(timeline.start_time, 5);

@@ -14,7 +14,15 @@ const DATA: &str = "/data";
 
 async fn reopen(vfs: &ModelVfs, expect: Expect) -> Result<Log, LogError> {
     let tasks = Tasks::single_threaded();
-    Log::open_expecting(Arc::new(vfs.clone()), dir(), expect, SMALL, &tasks, &Sessions::default()).await
+    Log::open_expecting(
+        Arc::new(vfs.clone()),
+        dir(),
+        expect,
+        SMALL,
+        &tasks,
+        &Sessions::default(),
+    )
+    .await
 }
 
 fn image(vfs: &ModelVfs) -> Image {
@@ -27,7 +35,9 @@ async fn write(log: &Log, round: u64) {
     if round > 20 {
         log.purge(1, id(1, round - 20));
     }
-    done(|done| log.append(1, entries(1, round..round + 1, 5_000), done)).await.unwrap();
+    done(|done| log.append(1, entries(1, round..round + 1, 5_000), done))
+        .await
+        .unwrap();
 }
 
 /// Checks that the log either recovers fully or fails the same way on a retry. Returns whether it failed to open.
@@ -49,7 +59,11 @@ async fn recovers_or_fails(vfs: &ModelVfs, expect: Expect, path: &Path, contents
         Err(LogError::Corrupt(found)) => {
             assert!(found.file.starts_with(path), "{case}: {found}");
             assert!(image(vfs) == before, "{case}: a failed open must not change any file");
-            assert_eq!(reopen(vfs, expect).await.unwrap_err(), LogError::Corrupt(found), "{case}");
+            assert_eq!(
+                reopen(vfs, expect).await.unwrap_err(),
+                LogError::Corrupt(found),
+                "{case}"
+            );
             true
         }
         Err(other) => panic!("{case}: {other}"),
@@ -70,10 +84,18 @@ fn corrupting_a_file_or_the_directory_never_silently_loses_an_acknowledged_batch
             if rolled || round % 9 == 1 {
                 let contents = read_all(&log).unwrap();
                 // Older copies from the previous batch, the previous segment and the empty log.
-                let older_images = [&images[images.len() - 1], &images[images.len().saturating_sub(15)], &images[0]];
+                let older_images = [
+                    &images[images.len() - 1],
+                    &images[images.len().saturating_sub(15)],
+                    &images[0],
+                ];
                 for path in image(&vfs).paths().into_iter().chain([dir()]) {
                     for corruption in CorruptionKind::ALL {
-                        let copies = if corruption == CorruptionKind::OlderCopy { older_images.len() } else { 1 };
+                        let copies = if corruption == CorruptionKind::OlderCopy {
+                            older_images.len()
+                        } else {
+                            1
+                        };
                         for older in &older_images[..copies] {
                             let killed = vfs.fork(round);
                             killed.kill();
@@ -89,8 +111,14 @@ fn corrupting_a_file_or_the_directory_never_silently_loses_an_acknowledged_batch
             }
             images.push(image(&vfs));
         }
-        assert!(log.owner.shared.state.lock().segments.first() > Some(2), "files were recycled");
-        assert!(rejected > 300 && recovered > 50, "{rejected} rejected, {recovered} recovered");
+        assert!(
+            log.owner.shared.state.lock().segments.first() > Some(2),
+            "files were recycled"
+        );
+        assert!(
+            rejected > 300 && recovered > 50,
+            "{rejected} rejected, {recovered} recovered"
+        );
         println!("{rejected} rejected, {recovered} recovered");
     });
 }
@@ -122,8 +150,14 @@ fn watermark_covers_the_newest_segment_after_a_power_loss() {
                 cut.crash();
                 corruption.apply(&cut, &newest, &Image::default()).unwrap();
                 assert!(
-                    recovers_or_fails(&cut, Expect::LogAndWatermark, &newest, &contents, &format!("{corruption:?}"))
-                        .await
+                    recovers_or_fails(
+                        &cut,
+                        Expect::LogAndWatermark,
+                        &newest,
+                        &contents,
+                        &format!("{corruption:?}")
+                    )
+                    .await
                 );
             }
         }
@@ -147,14 +181,22 @@ fn watermark_is_exact_after_a_clean_close() {
 
 #[test]
 fn watermark_is_synced_in_the_background() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
     runtime.block_on(async {
         let (vfs, tasks, sessions) = (ModelVfs::new(1), Tasks::threaded(), Sessions::default());
-        let log = Log::open(Arc::new(vfs.clone()), dir(), SMALL, &tasks, &sessions).await.unwrap();
+        let log = Log::open(Arc::new(vfs.clone()), dir(), SMALL, &tasks, &sessions)
+            .await
+            .unwrap();
         let after_power_cut = |seed| -> Position {
             let cut = vfs.fork(seed);
             cut.crash();
-            sync_watermark::read(&cut, &sync_watermark_path(&dir()), Open::Existing, true).unwrap().unwrap()
+            sync_watermark::read(&cut, &sync_watermark_path(&dir()), Open::Existing, true)
+                .unwrap()
+                .unwrap()
         };
         // The first round may be covered by the sync that a new segment causes.
         for round in 1..=2 {
@@ -162,7 +204,10 @@ fn watermark_is_synced_in_the_background() {
             let synced = log.owner.shared.state.lock().synced;
             let deadline = Instant::now() + Duration::from_secs(60);
             while (0..20).any(|seed| after_power_cut(seed).batch != synced) {
-                assert!(Instant::now() < deadline, "timed out waiting for the watermark to be synced");
+                assert!(
+                    Instant::now() < deadline,
+                    "timed out waiting for the watermark to be synced"
+                );
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
@@ -195,8 +240,15 @@ fn operator_can_rebuild_a_lost_watermark() {
         let path = sync_watermark_path(&dir());
         vfs.remove(&path).unwrap();
         assert!(recovers_or_fails(&vfs, Expect::LogAndWatermark, &path, &contents, "removed").await);
-        vfs.open(&path, Open::CreateNew).unwrap().write_at(b"rebuild\n", 0).unwrap();
+        vfs.open(&path, Open::CreateNew)
+            .unwrap()
+            .write_at(b"rebuild\n", 0)
+            .unwrap();
         assert!(!recovers_or_fails(&vfs, Expect::LogAndWatermark, &path, &contents, "rebuilt").await);
-        assert!(sync_watermark::read(&vfs, &path, Open::Existing, true).unwrap().is_some());
+        assert!(
+            sync_watermark::read(&vfs, &path, Open::Existing, true)
+                .unwrap()
+                .is_some()
+        );
     });
 }

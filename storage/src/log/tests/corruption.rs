@@ -17,7 +17,11 @@ async fn sample() -> (ModelVfs, Reference, Vec<(PathBuf, u64)>) {
         }
         log.append(
             1,
-            entries(1, log.state(1).last.unwrap().index + 1..log.state(1).last.unwrap().index + 2, 2_000),
+            entries(
+                1,
+                log.state(1).last.unwrap().index + 1..log.state(1).last.unwrap().index + 2,
+                2_000,
+            ),
             ignore(),
         );
         log.save_vote(2, Bytes::from(format!("vote {round}")), ignore());
@@ -66,7 +70,11 @@ fn open_detects_every_flipped_bit() {
                 // Flip every header bit in the first and last sectors, and a random sample of the other bits.
                 let in_header = at % 512 < 64 && (at < 512 || at >= *end - 1024);
                 for bit in if in_header { 0..8 } else { 0..1 } {
-                    let bit = if in_header { bit } else { u8::try_from(rng.below(8)).unwrap() };
+                    let bit = if in_header {
+                        bit
+                    } else {
+                        u8::try_from(rng.below(8)).unwrap()
+                    };
                     assert!(vfs.flip(path, at, bit));
                     match open(&vfs, SMALL, &sessions).await {
                         Err(LogError::Corrupt(found)) => assert_eq!(found.file, *path, "{found}"),
@@ -79,7 +87,10 @@ fn open_detects_every_flipped_bit() {
             }
         }
         assert!(flips > 5_000, "{flips} flips");
-        assert_eq!(read_all(&open(&vfs, SMALL, &sessions).await.unwrap()).unwrap(), contents);
+        assert_eq!(
+            read_all(&open(&vfs, SMALL, &sessions).await.unwrap()).unwrap(),
+            contents
+        );
     });
 }
 
@@ -128,7 +139,16 @@ fn reads_and_segment_gc_detect_flipped_bits() {
 
         // The log stops when segment GC tries to relocate a corrupt entry.
         let location = log.owner.shared.state.lock().groups[&1].index.get(1).unwrap();
-        let path = log.owner.shared.state.lock().segments.file(location.segment).unwrap().path.clone();
+        let path = log
+            .owner
+            .shared
+            .state
+            .lock()
+            .segments
+            .file(location.segment)
+            .unwrap()
+            .path
+            .clone();
         vfs.flip(&path, u64::from(location.span.at) + 30, 0);
         let mut next = log.state(3).last.unwrap().index + 1;
         let error = loop {
@@ -156,7 +176,10 @@ fn unreadable_sectors_are_corruption() {
             matches!(open(&vfs, SMALL, &Sessions::default()).await, Err(LogError::Corrupt(found)) if found.file == *path)
         );
         vfs.heal_reads();
-        assert_eq!(read_all(&open(&vfs, SMALL, &Sessions::default()).await.unwrap()).unwrap(), contents);
+        assert_eq!(
+            read_all(&open(&vfs, SMALL, &Sessions::default()).await.unwrap()).unwrap(),
+            contents
+        );
     });
 }
 
@@ -198,19 +221,28 @@ fn gap_before_a_later_batch_is_corruption() {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         for index in 1..8 {
-            done(|done| log.append(1, entries(1, index..index + 1, 100), done)).await.unwrap();
+            done(|done| log.append(1, entries(1, index..index + 1, 100), done))
+                .await
+                .unwrap();
         }
         log.close().await;
         let path = dir().join("00000001.seg");
         // Skip the first batch, which starts the segment.
         for batch in 1..7 {
             let holed = vfs.fork(1);
-            holed.open(&path, crate::vfs::Open::Existing).unwrap().write_at(&[0; 512], batch * 512).unwrap();
+            holed
+                .open(&path, crate::vfs::Open::Existing)
+                .unwrap()
+                .write_at(&[0; 512], batch * 512)
+                .unwrap();
             assert!(open_error(&holed).await.contains("is corrupt"));
         }
         // The last batch was acknowledged too, but only the sync watermark can prove that.
         let torn = vfs.fork(1);
-        torn.open(&path, crate::vfs::Open::Existing).unwrap().write_at(&[0; 512], 7 * 512).unwrap();
+        torn.open(&path, crate::vfs::Open::Existing)
+            .unwrap()
+            .write_at(&[0; 512], 7 * 512)
+            .unwrap();
         assert!(open_error(&torn).await.contains("batch 8 was synced"));
     });
 }
@@ -231,8 +263,11 @@ fn batch_from_a_diverged_copy_is_corruption() {
             done(|done| log.append(1, entries(1, 3..4, len), done)).await.unwrap();
             log.close().await;
         }
-        let [here, there] =
-            histories.map(|vfs| vfs.open(&path, crate::vfs::Open::Existing).map(|file| (vfs, file)).unwrap());
+        let [here, there] = histories.map(|vfs| {
+            vfs.open(&path, crate::vfs::Open::Existing)
+                .map(|file| (vfs, file))
+                .unwrap()
+        });
         let mut batch = [0; 512];
         there.1.read_at(&mut batch, 1024).unwrap();
         here.1.write_at(&batch, 1024).unwrap();
@@ -248,21 +283,29 @@ fn truncated_segment_is_corruption() {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         for index in 1..4 {
-            done(|done| log.append(1, entries(1, index..index + 1, 1_400), done)).await.unwrap();
+            done(|done| log.append(1, entries(1, index..index + 1, 1_400), done))
+                .await
+                .unwrap();
         }
         log.close().await;
         let path = dir().join("00000001.seg");
         for len in (0..SMALL.segment_bytes).step_by(251) {
             let short = vfs.fork(1);
-            short.open(&path, crate::vfs::Open::Existing).unwrap().truncate(len).unwrap();
+            short
+                .open(&path, crate::vfs::Open::Existing)
+                .unwrap()
+                .truncate(len)
+                .unwrap();
             assert!(open_error(&short).await.contains("00000001.seg"), "cut to {len} bytes");
         }
     });
 }
 
 fn copy(vfs: &ModelVfs, from: &Path, to: &Path) {
-    let (from, to) =
-        (vfs.open(from, crate::vfs::Open::Existing).unwrap(), vfs.open(to, crate::vfs::Open::CreateNew).unwrap());
+    let (from, to) = (
+        vfs.open(from, crate::vfs::Open::Existing).unwrap(),
+        vfs.open(to, crate::vfs::Open::CreateNew).unwrap(),
+    );
     let mut bytes = vec![0; usize::try_from(from.len().unwrap()).unwrap()];
     from.read_at(&mut bytes, 0).unwrap();
     to.write_at(&bytes, 0).unwrap();

@@ -39,11 +39,20 @@ impl Harness {
 
     /// Reopens the log after a crash and checks that it matches the state after at least `acknowledged` calls.
     async fn reopen(&mut self, acknowledged: u64) -> Log {
-        let log = open(&self.vfs, SMALL, &self.sessions).await.expect("a crash does not corrupt the log");
+        let log = open(&self.vfs, SMALL, &self.sessions)
+            .await
+            .expect("a crash does not corrupt the log");
         let contents = read_all(&log).unwrap();
-        let found = self.states.iter().position(|(calls, state)| *calls >= acknowledged && *state == contents);
+        let found = self
+            .states
+            .iter()
+            .position(|(calls, state)| *calls >= acknowledged && *state == contents);
         let Some(found) = found else {
-            let earlier = self.states.iter().rfind(|(_, state)| *state == contents).map(|(calls, _)| calls);
+            let earlier = self
+                .states
+                .iter()
+                .rfind(|(_, state)| *state == contents)
+                .map(|(calls, _)| calls);
             let nearest = self.states.iter().rfind(|(calls, _)| *calls <= acknowledged);
             panic!(
                 "{acknowledged} calls acknowledged, but the log matches call {earlier:?}: {contents:#?} != {nearest:#?}"
@@ -251,16 +260,25 @@ fn torn_tails_lose_no_acknowledged_data() {
 #[test]
 fn a_segment_whose_first_batch_is_torn_stays_discarded() {
     let first_sectors = |vfs: &ModelVfs| -> BTreeMap<String, Vec<u8>> {
-        let segments = vfs.list(&dir()).unwrap().into_iter().filter(|name| name.ends_with(SEGMENT_EXTENSION));
+        let segments = vfs
+            .list(&dir())
+            .unwrap()
+            .into_iter()
+            .filter(|name| name.ends_with(SEGMENT_EXTENSION));
         let read = |name: String| (name.clone(), read_head(vfs, &dir().join(name), SECTOR).unwrap());
-        segments.map(read).filter(|(_, sector)| sector.iter().any(|byte| *byte != 0)).collect()
+        segments
+            .map(read)
+            .filter(|(_, sector)| sector.iter().any(|byte| *byte != 0))
+            .collect()
     };
     run(async {
         let mut discarded = 0;
         for seed in 0..600 {
             let (vfs, sessions) = (ModelVfs::new(seed), Sessions::default());
             let log = open(&vfs, SMALL, &sessions).await.unwrap();
-            done(|done| log.append(1, entries(1, 1..2, 40_000), done)).await.unwrap();
+            done(|done| log.append(1, entries(1, 1..2, 40_000), done))
+                .await
+                .unwrap();
             // This entry begins the next segment.
             vfs.cut_power_after(seed % 10);
             drop(done(|done| log.append(1, entries(1, 2..3, 40_000), done)).await);
@@ -299,7 +317,9 @@ fn sectors_from_different_torn_writes_are_never_combined() {
                 let failed = done(|done| log.append(1, new.clone(), done)).await;
                 assert!(matches!(failed, Err(LogError::Poisoned(_))));
                 vfs.crash();
-                let log = open(&vfs, SMALL, &sessions).await.expect("a crash does not corrupt the log");
+                let log = open(&vfs, SMALL, &sessions)
+                    .await
+                    .expect("a crash does not corrupt the log");
                 let found = log.read(1, last.index + 1..u64::MAX, usize::MAX).unwrap();
                 assert!(found.is_empty() || found == new);
                 torn += u32::from(found.is_empty());
@@ -319,11 +339,18 @@ fn random_workload_rolls_compacts_and_frees_segments() {
         flush(&log).await.unwrap();
         let state = log.owner.shared.state.lock();
         assert!(state.head > 20, "{} segments begun", state.head);
-        assert!(state.segments.first().unwrap() > 5, "the first live segment is {:?}", state.segments.first());
+        assert!(
+            state.segments.first().unwrap() > 5,
+            "the first live segment is {:?}",
+            state.segments.first()
+        );
         let mut locations = BTreeMap::new();
         for (index, location) in state.groups[&1].index.iter() {
             locations.insert(index, location.segment);
         }
-        assert!(!locations.values().is_sorted(), "entries of the group that is never purged were moved");
+        assert!(
+            !locations.values().is_sorted(),
+            "entries of the group that is never purged were moved"
+        );
     });
 }

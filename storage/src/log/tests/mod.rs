@@ -36,28 +36,42 @@ pub(super) struct Rng(pub(super) u64);
 
 impl Rng {
     pub(super) fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         let mixed = (self.0 ^ (self.0 >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         (mixed >> 32) % end
     }
 }
 
-pub(super) const SMALL: LogOptions =
-    LogOptions { segment_bytes: 64 << 10, spare_segments: 2, tail_bytes: 8 << 10, queued_bytes: 1 << 20 };
+pub(super) const SMALL: LogOptions = LogOptions {
+    segment_bytes: 64 << 10,
+    spare_segments: 2,
+    tail_bytes: 8 << 10,
+    queued_bytes: 1 << 20,
+};
 
 pub(super) fn dir() -> PathBuf {
     PathBuf::from("/data/log")
 }
 
 pub(super) fn id(term: u64, index: u64) -> LogId {
-    LogId { term, node_id: 1, index }
+    LogId {
+        term,
+        node_id: 1,
+        index,
+    }
 }
 
 /// Builds an entry whose payload starts with its term and index.
 pub(super) fn entry(term: u64, index: u64, len: usize) -> LogEntry {
     let mut bytes = format!("{term}/{index} ").into_bytes();
     bytes.resize(len.max(bytes.len()), u8::try_from(index % 251).unwrap());
-    LogEntry { id: id(term, index), bytes: Bytes::from(bytes) }
+    LogEntry {
+        id: id(term, index),
+        bytes: Bytes::from(bytes),
+    }
 }
 
 pub(super) fn entries(term: u64, indexes: std::ops::Range<u64>, len: usize) -> Vec<LogEntry> {
@@ -66,7 +80,11 @@ pub(super) fn entries(term: u64, indexes: std::ops::Range<u64>, len: usize) -> V
 
 /// Runs a future on a single-threaded runtime.
 pub(super) fn run<F: Future>(future: F) -> F::Output {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(future)
 }
 
 pub(super) async fn open(vfs: &ModelVfs, options: LogOptions, sessions: &Sessions) -> Result<Log, LogError> {
@@ -112,8 +130,11 @@ pub(super) struct ReferenceGroup {
 
 impl std::fmt::Debug for ReferenceGroup {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let lengths: Vec<_> =
-            self.entries.values().map(|entry| (entry.id.term, entry.id.index, entry.bytes.len())).collect();
+        let lengths: Vec<_> = self
+            .entries
+            .values()
+            .map(|entry| (entry.id.term, entry.id.index, entry.bytes.len()))
+            .collect();
         write!(f, "{:?} {lengths:?}", self.log)
     }
 }
@@ -173,7 +194,9 @@ pub(super) fn read_all(log: &Log) -> Result<Reference, LogError> {
             next = last.id.index + 1;
             entries.extend(page.into_iter().map(|entry| (entry.id.index, entry)));
         }
-        contents.groups.insert(group, Arc::new(ReferenceGroup { log: state, entries }));
+        contents
+            .groups
+            .insert(group, Arc::new(ReferenceGroup { log: state, entries }));
     }
     Ok(contents)
 }

@@ -102,11 +102,16 @@ fn invalid_operations_are_rejected_atomically() {
         done(|done| log.append(1, longest.clone(), done)).await.unwrap();
 
         let mut group = 2;
-        while done(|done| log.save_vote(group, Bytes::from_static(b"v"), done)).await.is_ok() {
+        while done(|done| log.save_vote(group, Bytes::from_static(b"v"), done))
+            .await
+            .is_ok()
+        {
             group += 1;
             assert!(group < 1_000, "the number of groups is limited");
         }
-        done(|done| log.save_vote(2, Bytes::from(vec![7; 256]), done)).await.unwrap();
+        done(|done| log.save_vote(2, Bytes::from(vec![7; 256]), done))
+            .await
+            .unwrap();
         done(|done| log.append(2, longest_of(&log), done)).await.unwrap();
         let before = read_all(&log).unwrap();
         vfs.crash();
@@ -123,11 +128,24 @@ fn longest_of(log: &Log) -> Vec<LogEntry> {
 fn reads_respect_the_byte_limit_from_cache_and_disk() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
-        let log = open(&vfs, LogOptions { tail_bytes: 1 << 20, ..SMALL }, &sessions).await.unwrap();
+        let log = open(
+            &vfs,
+            LogOptions {
+                tail_bytes: 1 << 20,
+                ..SMALL
+            },
+            &sessions,
+        )
+        .await
+        .unwrap();
         let all = entries(1, 1..200, 400);
         for part in all.chunks(7) {
             log.append(1, part.to_vec(), ignore());
-            log.append(2, entries(1, part[0].id.index..part[0].id.index + part.len() as u64, 30), ignore());
+            log.append(
+                2,
+                entries(1, part[0].id.index..part[0].id.index + part.len() as u64, 30),
+                ignore(),
+            );
         }
         flush(&log).await.unwrap();
         for released in [0, 50, 120, 199] {
@@ -147,7 +165,10 @@ fn reads_respect_the_byte_limit_from_cache_and_disk() {
         assert_eq!(log.read(4, 1..300, 9).unwrap(), []);
         log.purge(1, id(1, 20));
         let purged = log.read(1, 20..30, 9);
-        assert!(matches!(purged, Err(LogError::Purged { group: 1, index: 20 })), "{purged:?}");
+        assert!(
+            matches!(purged, Err(LogError::Purged { group: 1, index: 20 })),
+            "{purged:?}"
+        );
         assert_eq!(log.read(1, 21..22, 9).unwrap(), all[20..21]);
     });
 }
@@ -198,14 +219,29 @@ fn pending_operations_share_one_write_and_sync() {
         let before = vfs.counts();
         for number in 0..40 {
             let group = 1 + number % 4;
-            log.append(group, vec![entry(1, 1 + number / 4, 50)], record_result(&results, number));
+            log.append(
+                group,
+                vec![entry(1, 1 + number / 4, 50)],
+                record_result(&results, number),
+            );
         }
-        assert_eq!(log.read(1, 1..99, 9_999).unwrap().len(), 10, "readable before it is durable");
+        assert_eq!(
+            log.read(1, 1..99, 9_999).unwrap().len(),
+            10,
+            "readable before it is durable"
+        );
         assert_eq!(*results.lock(), []);
         flush(&log).await.unwrap();
         let after = vfs.counts();
-        assert_eq!((after.writes - before.writes, after.syncs - before.syncs), (2, 1), "the batch and the watermark");
-        assert_eq!(*results.lock(), (0..40).map(|number| (number, Ok(()))).collect::<Vec<_>>());
+        assert_eq!(
+            (after.writes - before.writes, after.syncs - before.syncs),
+            (2, 1),
+            "the batch and the watermark"
+        );
+        assert_eq!(
+            *results.lock(),
+            (0..40).map(|number| (number, Ok(()))).collect::<Vec<_>>()
+        );
 
         log.save_committed(1, Bytes::from_static(b"mark"));
         log.purge(2, id(1, 3));
@@ -232,7 +268,11 @@ fn slow_disk_produces_larger_batches() {
             tokio::task::yield_now().await;
         }
         for number in 1..100 {
-            log.append(1, entries(1, number + 1..number + 2, 9), record_result(&results, number));
+            log.append(
+                1,
+                entries(1, number + 1..number + 2, 9),
+                record_result(&results, number),
+            );
             tokio::task::yield_now().await;
         }
         assert_eq!(*results.lock(), [], "the disk is still busy");
@@ -246,7 +286,16 @@ fn slow_disk_produces_larger_batches() {
 fn wait_for_capacity_applies_backpressure() {
     run(async {
         let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
-        let log = open(&vfs, LogOptions { queued_bytes: 10_000, ..SMALL }, &sessions).await.unwrap();
+        let log = open(
+            &vfs,
+            LogOptions {
+                queued_bytes: 10_000,
+                ..SMALL
+            },
+            &sessions,
+        )
+        .await
+        .unwrap();
         log.wait_for_capacity().await;
         log.append(1, entries(1, 1..3, 9_000), ignore());
         assert!(log.stats().queued_bytes > 18_000);

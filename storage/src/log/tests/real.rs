@@ -7,17 +7,32 @@ use super::*;
 use crate::vfs::RealVfs;
 
 fn threads() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap()
 }
 
 async fn open_real(dir: &std::path::Path, options: LogOptions) -> Log {
     let tasks = Tasks::threaded();
-    Log::open(Arc::new(RealVfs), dir.join("log"), options, &tasks, &Sessions::default()).await.unwrap()
+    Log::open(
+        Arc::new(RealVfs),
+        dir.join("log"),
+        options,
+        &tasks,
+        &Sessions::default(),
+    )
+    .await
+    .unwrap()
 }
 
 #[test]
 fn concurrent_writers_share_syncs_and_survive_reopening() {
-    const OPTIONS: LogOptions = LogOptions { segment_bytes: 256 << 10, ..SMALL };
+    const OPTIONS: LogOptions = LogOptions {
+        segment_bytes: 256 << 10,
+        ..SMALL
+    };
     let dir = tempfile::tempdir().unwrap();
     threads().block_on(async {
         let log = open_real(dir.path(), OPTIONS).await;
@@ -28,7 +43,9 @@ fn concurrent_writers_share_syncs_and_survive_reopening() {
             writers.push(tokio::spawn(async move {
                 for index in 1..=100 {
                     log.wait_for_capacity().await;
-                    done(|done| log.append(group, entries(1, index..index + 1, 300), done)).await.unwrap();
+                    done(|done| log.append(group, entries(1, index..index + 1, 300), done))
+                        .await
+                        .unwrap();
                     if group > 1 && index > 10 {
                         log.purge(group, id(1, index - 10));
                     }
@@ -68,7 +85,9 @@ fn callbacks_run_in_order() {
         log.append(1, entries(1, index..index + 1, 100), Box::new(done));
     }
     for index in 1..=500 {
-        let received = receiver.recv_timeout(Duration::from_secs(30)).expect("the callback runs in time");
+        let received = receiver
+            .recv_timeout(Duration::from_secs(30))
+            .expect("the callback runs in time");
         assert_eq!(received, (index, Ok(())));
     }
     runtime.block_on(log.close());
@@ -82,7 +101,9 @@ fn old_segments_are_emptied_in_the_background() {
         let log = open_real(dir.path(), SMALL).await;
         log.append(9, entries(1, 1..30, 300), ignore());
         for round in 0..400 {
-            done(|done| log.append(1, entries(1, round * 5 + 1..round * 5 + 6, 1_000), done)).await.unwrap();
+            done(|done| log.append(1, entries(1, round * 5 + 1..round * 5 + 6, 1_000), done))
+                .await
+                .unwrap();
             log.purge(1, id(1, round * 5));
         }
         let mut rounds = 0;

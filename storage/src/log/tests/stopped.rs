@@ -40,14 +40,25 @@ fn assert_stops_after(failure: impl Fn(&ModelVfs), check: impl Fn(LogError) -> b
         }
         assert_eq!(vfs.counts(), counts, "nothing is retried");
         let results = std::mem::take(&mut *results.lock());
-        assert_eq!(results.first().map(|(number, _)| *number), Some(99), "the hook comes first");
-        assert!(results.iter().all(|(_, result)| result.clone().is_err_and(&check)), "{results:?}");
+        assert_eq!(
+            results.first().map(|(number, _)| *number),
+            Some(99),
+            "the hook comes first"
+        );
+        assert!(
+            results.iter().all(|(_, result)| result.clone().is_err_and(&check)),
+            "{results:?}"
+        );
         assert_eq!(results.last().map(|(number, _)| *number), Some(5));
         assert_eq!(log.read(1, 1..2, 99).unwrap(), entries(1, 1..2, 10), "reads still work");
         let late = CallbackResults::default();
         let hook = Arc::clone(&late);
         log.on_poisoned(Box::new(move |error| hook.lock().push((0, Err(error.clone())))));
-        assert_eq!(late.lock().len(), 1, "a hook registered after the failure runs immediately");
+        assert_eq!(
+            late.lock().len(),
+            1,
+            "a hook registered after the failure runs immediately"
+        );
         log.close().await;
     });
 }
@@ -59,7 +70,9 @@ fn failed_sync_stops_the_log() {
 
 #[test]
 fn failed_write_stops_the_log() {
-    assert_stops_after(ModelVfs::fail_next_write, |error| matches!(error, LogError::Poisoned(_)));
+    assert_stops_after(ModelVfs::fail_next_write, |error| {
+        matches!(error, LogError::Poisoned(_))
+    });
 }
 
 #[test]
@@ -97,7 +110,9 @@ fn full_disk_stops_the_log_but_allows_reopening() {
         };
         assert!(matches!(error, LogError::Full(_)), "{error:?}");
         vfs.crash();
-        let log = open(&vfs, SMALL, &sessions).await.expect("the log opens on a full disk");
+        let log = open(&vfs, SMALL, &sessions)
+            .await
+            .expect("the log opens on a full disk");
         assert_eq!(log.read(1, 1..next, usize::MAX).unwrap(), entries(1, 1..next, 9_000));
         // Purging frees space, provided that the purge record still fits in the last segment.
         log.purge(1, id(1, next - 1));
@@ -105,7 +120,9 @@ fn full_disk_stops_the_log_but_allows_reopening() {
         done(|done| log.save_vote(1, Bytes::new(), done)).await.unwrap();
         for index in next..next + 40 {
             log.purge(1, id(1, index - 1));
-            done(|done| log.append(1, entries(1, index..index + 1, 9_000), done)).await.unwrap();
+            done(|done| log.append(1, entries(1, index..index + 1, 9_000), done))
+                .await
+                .unwrap();
         }
     });
 }
@@ -113,21 +130,31 @@ fn full_disk_stops_the_log_but_allows_reopening() {
 /// In threaded mode too, the hook runs immediately and before any callback.
 #[test]
 fn failures_stop_the_threaded_log() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     let stopped_by = |stop: &dyn Fn(&ModelVfs, &Log)| {
         let vfs = ModelVfs::new(1);
         let (tasks, sessions) = (Tasks::threaded(), Sessions::default());
         let opened = Log::open(Arc::new(vfs.clone()), dir(), SMALL, &tasks, &sessions);
         let log = runtime.block_on(opened).unwrap();
-        runtime.block_on(done(|done| log.append(1, entries(1, 1..2, 10), done))).unwrap();
+        runtime
+            .block_on(done(|done| log.append(1, entries(1, 1..2, 10), done)))
+            .unwrap();
         let (sender, receiver) = channel();
         let send = |number| {
             let sender = sender.clone();
             move |result: Result<(), LogError>| sender.send((number, result)).unwrap()
         };
         let expect = |number| {
-            let received = receiver.recv_timeout(Duration::from_secs(30)).expect("the callback runs in time");
-            assert!(matches!(&received, (id, Err(LogError::Poisoned(_))) if *id == number), "{received:?}");
+            let received = receiver
+                .recv_timeout(Duration::from_secs(30))
+                .expect("the callback runs in time");
+            assert!(
+                matches!(&received, (id, Err(LogError::Poisoned(_))) if *id == number),
+                "{received:?}"
+            );
         };
         let hook = send(0);
         log.on_poisoned(Box::new(move |error| hook(Err(error.clone()))));
@@ -150,17 +177,26 @@ fn failures_stop_the_threaded_log() {
 
 #[test]
 fn no_callback_runs_before_the_hook_finishes() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     let (vfs, tasks, sessions) = (ModelVfs::new(1), Tasks::threaded(), Sessions::default());
-    let log = runtime.block_on(Log::open(Arc::new(vfs.clone()), dir(), SMALL, &tasks, &sessions)).unwrap();
+    let log = runtime
+        .block_on(Log::open(Arc::new(vfs.clone()), dir(), SMALL, &tasks, &sessions))
+        .unwrap();
     let ((started_tx, started_rx), (result_tx, result_rx), (raced_tx, raced_rx)) = (channel(), channel(), channel());
     log.on_poisoned(Box::new(move |_| {
         started_tx.send(()).unwrap();
-        raced_tx.send(result_rx.recv_timeout(Duration::from_millis(50)).is_ok()).unwrap();
+        raced_tx
+            .send(result_rx.recv_timeout(Duration::from_millis(50)).is_ok())
+            .unwrap();
     }));
     vfs.fail_next_sync();
     log.append(1, entries(1, 1..2, 10), ignore());
-    started_rx.recv_timeout(Duration::from_secs(30)).expect("the hook is called");
+    started_rx
+        .recv_timeout(Duration::from_secs(30))
+        .expect("the hook is called");
     log.save_vote(1, Bytes::new(), Box::new(move |result| drop(result_tx.send(result))));
     assert!(!raced_rx.recv().unwrap(), "a callback ran before the hook finished");
     runtime.block_on(log.close());
@@ -188,7 +224,9 @@ fn a_power_loss_after_the_recovery_from_any_earlier_fault_loses_nothing() {
                 vfs.crash();
             }
             let log = open(&vfs, SMALL, &sessions).await.unwrap();
-            done(|done| log.append(2, entries(1, 1..2, 25_000), done)).await.unwrap();
+            done(|done| log.append(2, entries(1, 1..2, 25_000), done))
+                .await
+                .unwrap();
             let seen = read_all(&log).unwrap();
             vfs.crash();
             assert_eq!(read_all(&open(&vfs, SMALL, &sessions).await.unwrap()).unwrap(), seen);

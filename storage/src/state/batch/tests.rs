@@ -89,7 +89,11 @@ fn rejects_truncated_and_unknown_operations() {
         &[9, 1, b'k'],
         &[2, 0x81, 0x00, b'k'],
     ] {
-        assert_eq!(Batch::decode(Bytes::copy_from_slice(bytes)), Err(Malformed::Operation { at: 0 }), "{bytes:?}");
+        assert_eq!(
+            Batch::decode(Bytes::copy_from_slice(bytes)),
+            Err(Malformed::Operation { at: 0 }),
+            "{bytes:?}"
+        );
     }
 }
 
@@ -98,7 +102,12 @@ fn enforces_limits_when_building_and_decoding() {
     let long = vec![7; KEY_BYTES_MAX + 1];
     let mut batch = BatchBuilder::new();
     batch.put(&long, b"");
-    assert_eq!(batch.finish(), Err(Malformed::KeyLength { bytes: KEY_BYTES_MAX + 1 }));
+    assert_eq!(
+        batch.finish(),
+        Err(Malformed::KeyLength {
+            bytes: KEY_BYTES_MAX + 1
+        })
+    );
 
     let mut batch = BatchBuilder::new();
     batch.delete(b"");
@@ -109,13 +118,22 @@ fn enforces_limits_when_building_and_decoding() {
     batch.delete_range(&KeyRange::new(&b"b"[..], &b"a"[..]));
     assert_eq!(batch.finish(), Err(Malformed::EmptyRange));
 
-    assert_eq!(Batch::decode(Bytes::from_static(&[2, 0])), Err(Malformed::KeyLength { bytes: 0 }));
-    assert_eq!(Batch::decode(Bytes::from_static(&[4, 1, b'a', 1, b'a'])), Err(Malformed::EmptyRange));
+    assert_eq!(
+        Batch::decode(Bytes::from_static(&[2, 0])),
+        Err(Malformed::KeyLength { bytes: 0 })
+    );
+    assert_eq!(
+        Batch::decode(Bytes::from_static(&[4, 1, b'a', 1, b'a'])),
+        Err(Malformed::EmptyRange)
+    );
 
     let mut batch = BatchBuilder::new();
     batch.put(b"k", &vec![0; BATCH_BYTES_MAX]);
     assert!(matches!(batch.finish(), Err(Malformed::TooLong { .. })));
-    assert!(matches!(Batch::decode(Bytes::from(vec![0; BATCH_BYTES_MAX + 1])), Err(Malformed::TooLong { .. })));
+    assert!(matches!(
+        Batch::decode(Bytes::from(vec![0; BATCH_BYTES_MAX + 1])),
+        Err(Malformed::TooLong { .. })
+    ));
 }
 
 #[test]
@@ -132,10 +150,20 @@ fn keys_are_checked_against_ranges() {
     assert!(Batch::default().is_within(&[]));
 
     batch.delete_range(&KeyRange::new(&b"b"[..], &b"c\0"[..]));
-    assert!(!batch.finish().expect("the batch is well-formed").is_within(&[low.clone(), high.clone()]));
+    assert!(
+        !batch
+            .finish()
+            .expect("the batch is well-formed")
+            .is_within(&[low.clone(), high.clone()])
+    );
     let mut batch = BatchBuilder::new();
     batch.put(b"c", b"the end is exclusive");
-    assert!(!batch.finish().expect("the batch is well-formed").is_within(&[low, high]));
+    assert!(
+        !batch
+            .finish()
+            .expect("the batch is well-formed")
+            .is_within(&[low, high])
+    );
 }
 
 #[test]
@@ -143,14 +171,30 @@ fn rows_are_encoded_in_place() {
     use crate::state::keys::{GROUP_SLOT, GroupRow, group_state};
     use bristlecone_raft_proto::record::{Cursor, GroupState};
 
-    let state = GroupState { cursor: Some(Cursor { number: 7, ..Cursor::default() }), ..GroupState::default() };
-    let key = Key::Group { group: 9, row: GroupRow::State };
+    let state = GroupState {
+        cursor: Some(Cursor {
+            number: 7,
+            ..Cursor::default()
+        }),
+        ..GroupState::default()
+    };
+    let key = Key::Group {
+        group: 9,
+        row: GroupRow::State,
+    };
     let mut batch = BatchBuilder::new();
-    batch.put_zeroed(GROUP_SLOT, &key, state.encoded_len()).copy_from_slice(&state.encode_to_vec());
+    batch
+        .put_zeroed(GROUP_SLOT, &key, state.encoded_len())
+        .copy_from_slice(&state.encode_to_vec());
     batch.delete_row(GROUP_SLOT, &key);
     let batch = batch.finish().expect("the batch is well-formed");
-    let expected =
-        [Op::Put { key: &group_state(9), value: &state.encode_to_vec() }, Op::Delete { key: &group_state(9) }];
+    let expected = [
+        Op::Put {
+            key: &group_state(9),
+            value: &state.encode_to_vec(),
+        },
+        Op::Delete { key: &group_state(9) },
+    ];
     assert!(batch.iter().eq(expected));
     assert_eq!(Batch::decode(batch.bytes().clone()), Ok(batch));
 }
@@ -163,6 +207,13 @@ fn encoding_is_stable() {
     batch.single_delete(b"s");
     batch.delete_range(&KeyRange::new(&b"a"[..], &b"b"[..]));
     let batch = batch.finish().expect("the batch is well-formed");
-    let expected = [&b"\x01\x03key\xC8\x01"[..], &[0xAA; 200], b"\x02\x01d", b"\x03\x01s", b"\x04\x01a\x01b"].concat();
+    let expected = [
+        &b"\x01\x03key\xC8\x01"[..],
+        &[0xAA; 200],
+        b"\x02\x01d",
+        b"\x03\x01s",
+        b"\x04\x01a\x01b",
+    ]
+    .concat();
     assert_eq!(batch.bytes()[..], expected[..]);
 }

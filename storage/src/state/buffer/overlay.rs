@@ -28,14 +28,18 @@ impl Overlay {
     /// Captures the current contents of the buffers.
     pub fn new(older: Option<&SharedBuffer>, newer: &SharedBuffer) -> Self {
         let part = |buffer: &SharedBuffer| (Arc::clone(buffer), buffer.read().bytes_len());
-        Self { parts: [older.map(part), Some(part(newer))] }
+        Self {
+            parts: [older.map(part), Some(part(newer))],
+        }
     }
 
     /// Returns whether any buffered operation is in `range`.
     pub fn touches(&self, range: &KeyRange) -> bool {
         self.parts.iter().flatten().any(|(buffer, length)| {
             let buffer = buffer.read();
-            buckets(range).flat_map(|bucket| buffer.ops(bucket, *length)).any(|op| range.contains(op.first_key()))
+            buckets(range)
+                .flat_map(|bucket| buffer.ops(bucket, *length))
+                .any(|op| range.contains(op.first_key()))
         })
     }
 
@@ -55,7 +59,11 @@ impl Overlay {
         visit: &mut Visitor<'_>,
         stored: impl FnOnce(&mut Visitor<'_>) -> Result<()>,
     ) -> Result<()> {
-        let mut merge = Merge { changes: self.changes(range, direction).peekable(), direction, visit };
+        let mut merge = Merge {
+            changes: self.changes(range, direction).peekable(),
+            direction,
+            visit,
+        };
         let mut outcome = Ok(ControlFlow::Continue(()));
         stored(&mut |key, value| {
             outcome = merge.stored_row(key, value);
@@ -72,7 +80,11 @@ impl Overlay {
         let mut buckets = buckets(range);
         let next_bucket = move || {
             let is_forward = direction == Direction::Forward;
-            let bucket = if is_forward { buckets.next() } else { buckets.next_back() }?;
+            let bucket = if is_forward {
+                buckets.next()
+            } else {
+                buckets.next_back()
+            }?;
             let mut changes = self.changes_in(bucket, |key| range.contains(key));
             if !is_forward {
                 changes.reverse();
@@ -84,15 +96,29 @@ impl Overlay {
 
     /// Copies the changes of the wanted keys in a bucket, so that no lock is held while they are visited.
     fn changes_in(&self, bucket: usize, is_wanted: impl Fn(&[u8]) -> bool) -> Vec<Change<Bytes>> {
-        let locked = self.parts.each_ref().map(|part| part.as_ref().map(|(buffer, length)| (buffer.read(), *length)));
-        let ops = locked.iter().flatten().flat_map(|(buffer, length)| buffer.ops(bucket, *length));
-        let copy = |Change { key, removal, put, added }: Change<&[u8]>| Change {
+        let locked = self
+            .parts
+            .each_ref()
+            .map(|part| part.as_ref().map(|(buffer, length)| (buffer.read(), *length)));
+        let ops = locked
+            .iter()
+            .flatten()
+            .flat_map(|(buffer, length)| buffer.ops(bucket, *length));
+        let copy = |Change {
+                        key,
+                        removal,
+                        put,
+                        added,
+                    }: Change<&[u8]>| Change {
             key: Bytes::copy_from_slice(key),
             removal,
             put: put.map(Bytes::copy_from_slice),
             added,
         };
-        changes(ops.filter(|op| is_wanted(op.first_key()))).into_iter().map(copy).collect()
+        changes(ops.filter(|op| is_wanted(op.first_key())))
+            .into_iter()
+            .map(copy)
+            .collect()
     }
 }
 
@@ -141,7 +167,11 @@ impl<I: Iterator<Item = Change<Bytes>>> Merge<'_, '_, I> {
 impl Change<Bytes> {
     /// Returns the row's value after the change.
     fn apply(&self, stored: impl FnOnce() -> Result<Option<Bytes>>) -> Result<Option<Bytes>> {
-        let value = if self.put.is_some() || self.removal.is_some() { self.put.clone() } else { stored()? };
+        let value = if self.put.is_some() || self.removal.is_some() {
+            self.put.clone()
+        } else {
+            stored()?
+        };
         let Some(amount) = self.added else { return Ok(value) };
         let sum = batch::sum(value.as_deref(), [amount]).ok_or_else(|| Error::Corrupt {
             file: "state".into(),

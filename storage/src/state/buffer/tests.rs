@@ -47,8 +47,16 @@ impl Versions {
 }
 
 /// Keys of several slots and pseudo-slots. Those that end in 1 are put once and removed by a single delete.
-const KEYS: [&[u8]; 8] =
-    [&[0], &[0, 0, 1], &[0, 0, 2], &[0, 1], &[3, 0xFF, 1], &[3, 0xFF, 2], &[0xFF, 0xFD, 1], &[0xFF, 0xFE, 2]];
+const KEYS: [&[u8]; 8] = [
+    &[0],
+    &[0, 0, 1],
+    &[0, 0, 2],
+    &[0, 1],
+    &[3, 0xFF, 1],
+    &[3, 0xFF, 2],
+    &[0xFF, 0xFD, 1],
+    &[0xFF, 0xFE, 2],
+];
 
 /// A key, a kind of operation and a number.
 type Choice = (usize, u8, i64);

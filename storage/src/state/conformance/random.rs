@@ -86,9 +86,15 @@ fn step() -> impl Strategy<Value = Step> {
 
 pub(super) fn run(make: &dyn Fn() -> Box<dyn Subject>, cases: u32) {
     // Honour proptest's standard override of the number of cases.
-    let asked = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok());
+    let asked = std::env::var("PROPTEST_CASES")
+        .ok()
+        .and_then(|cases| cases.parse().ok());
     let cases = asked.unwrap_or(cases);
-    let mut runner = TestRunner::new(Config { cases, failure_persistence: None, ..Config::default() });
+    let mut runner = TestRunner::new(Config {
+        cases,
+        failure_persistence: None,
+        ..Config::default()
+    });
     let tried = runner.run(&prop::collection::vec(step(), 1..60), |steps| {
         let mut subject = make();
         let mut trial = Trial::default();
@@ -231,7 +237,9 @@ impl Trial {
         }
         let left = all_rows(subject.store());
         let found = self.since_flush.iter().find(|state| plain(state) == left);
-        self.now = found.unwrap_or_else(|| panic!("no state since the last flush has these rows: {left:?}")).clone();
+        self.now = found
+            .unwrap_or_else(|| panic!("no state since the last flush has these rows: {left:?}"))
+            .clone();
         // Rows that survived a crash are durable.
         self.flushed();
     }
@@ -248,14 +256,18 @@ impl Trial {
             .expect("the scan succeeds");
         assert!(backwards.into_iter().eq(expected.clone().into_iter().rev()));
         let keys: Vec<Vec<u8>> = (0..4).flat_map(|slot| (0..6).map(move |row| vec![slot, row])).collect();
-        let found = store.multi_get(&keys.iter().map(|key| &key[..]).collect::<Vec<_>>()).expect("the read succeeds");
+        let found = store
+            .multi_get(&keys.iter().map(|key| &key[..]).collect::<Vec<_>>())
+            .expect("the read succeeds");
         for (key, found) in keys.iter().zip(found) {
             assert_eq!(found.as_ref(), expected.get(&key[..]));
             assert_eq!(store.get(key).expect("the read succeeds"), found);
         }
         let count = store.persisted(COUNT).expect("the read succeeds");
-        let known =
-            self.since_flush.iter().any(|state| state.rows.get(COUNT).map(|row| &row.0[..]) == count.as_deref());
+        let known = self
+            .since_flush
+            .iter()
+            .any(|state| state.rows.get(COUNT).map(|row| &row.0[..]) == count.as_deref());
         assert!(
             known || self.since_flush.is_empty(),
             "persisted count {count:?} matches no state since the last flush"
@@ -276,7 +288,11 @@ impl Reference {
 }
 
 fn plain(state: &Reference) -> Map {
-    state.rows.iter().map(|(key, (value, _))| (Bytes::from(key.clone()), Bytes::from(value.clone()))).collect()
+    state
+        .rows
+        .iter()
+        .map(|(key, (value, _))| (Bytes::from(key.clone()), Bytes::from(value.clone())))
+        .collect()
 }
 
 fn slot_range(slots: (u8, u8)) -> KeyRange {

@@ -23,7 +23,10 @@ pub fn group_rows(group: u64) -> KeyRange {
 
 /// Returns the range of an entity's rows, such as its record and receipts.
 pub fn entity_rows(slot: Slot, namespace_id: &str, workflow_id: &str) -> KeyRange {
-    Prefix::new(slot, 0x01).with(&Id::new(namespace_id)).with(&Text::from(workflow_id)).range()
+    Prefix::new(slot, 0x01)
+        .with(&Id::new(namespace_id))
+        .with(&Text::from(workflow_id))
+        .range()
 }
 
 /// Returns the key prefix that identifies the run or entity that owns the row, or `None` for tables without an owner.
@@ -86,7 +89,10 @@ pub fn tasks_from(
     (queue, version): (&str, &str),
     (priority, scheduled): (u8, i64),
 ) -> KeyRange {
-    let of_queue = Prefix::new(slot, 0x20).with(&Id::new(namespace_id)).with(&kind).with(&Text::from(queue));
+    let of_queue = Prefix::new(slot, 0x20)
+        .with(&Id::new(namespace_id))
+        .with(&kind)
+        .with(&Text::from(queue));
     let all = of_queue.with(&Text::from(version));
     all.clone().from(&all.with(&priority).with(&scheduled))
 }
@@ -112,7 +118,10 @@ pub fn outbox(slot: Slot) -> KeyRange {
 
 /// Returns the range of one entity's outbox messages, in sequence order.
 pub fn outbox_of(slot: Slot, namespace_id: &str, workflow_id: &str) -> KeyRange {
-    Prefix::new(slot, 0x23).with(&Id::new(namespace_id)).with(&Text::from(workflow_id)).range()
+    Prefix::new(slot, 0x23)
+        .with(&Id::new(namespace_id))
+        .with(&Text::from(workflow_id))
+        .range()
 }
 
 /// Returns the range of a slot's running attempts that count towards concurrency limits.
@@ -163,13 +172,18 @@ pub fn calls_of_namespace(slot: Slot, namespace_id: &str) -> KeyRange {
 
 /// Returns the range of a namespace's calls to one destination that are due at or after `due`, earliest first.
 pub fn calls_from(slot: Slot, namespace_id: &str, destination: &str, due: i64) -> KeyRange {
-    let queue = Prefix::new(slot, 0x26).with(&Id::new(namespace_id)).with(&Text::from(destination));
+    let queue = Prefix::new(slot, 0x26)
+        .with(&Id::new(namespace_id))
+        .with(&Text::from(destination));
     queue.clone().from(&queue.with(&due))
 }
 
 /// Returns the range of the results of an entity's due callbacks.
 pub fn callback_results(slot: Slot, namespace_id: &str, workflow_id: &str) -> KeyRange {
-    Prefix::new(slot, 0x27).with(&Id::new(namespace_id)).with(&Text::from(workflow_id)).range()
+    Prefix::new(slot, 0x27)
+        .with(&Id::new(namespace_id))
+        .with(&Text::from(workflow_id))
+        .range()
 }
 
 /// Returns the range of the entity rows of a namespace.
@@ -230,7 +244,11 @@ pub fn index_started(
     from: i64,
     to: i64,
 ) -> KeyRange {
-    between_times(&index_prefix(slot, namespace_id, attribute).with(value).with(&OPEN), from, to)
+    between_times(
+        &index_prefix(slot, namespace_id, attribute).with(value).with(&OPEN),
+        from,
+        to,
+    )
 }
 
 /// Returns the range of the index entries for `value`, starting at the position given by `close` and `start`.
@@ -262,7 +280,10 @@ pub fn index_between(
 /// Returns the range of the index entries whose keyword has the prefix `start`.
 pub fn index_starting(slot: Slot, namespace_id: &str, attribute: &Attribute<'_>, start: &str) -> KeyRange {
     let mut prefix = index_prefix(slot, namespace_id, attribute).0;
-    IndexValue::Keyword { value: Text::Borrowed("") }.write(&mut prefix);
+    IndexValue::Keyword {
+        value: Text::Borrowed(""),
+    }
+    .write(&mut prefix);
     // An empty keyword encodes as its tag and the terminator. Remove the terminator.
     prefix.pop();
     write_text_prefix(start, &mut prefix);

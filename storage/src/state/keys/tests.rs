@@ -27,7 +27,14 @@ fn number() -> impl Strategy<Value = i64> {
 }
 
 fn double() -> impl Strategy<Value = Double> {
-    prop_oneof![any::<f64>(), Just(-0.0), Just(0.0), Just(f64::NAN), Just(f64::NEG_INFINITY)].prop_map(Double)
+    prop_oneof![
+        any::<f64>(),
+        Just(-0.0),
+        Just(0.0),
+        Just(f64::NAN),
+        Just(f64::NEG_INFINITY)
+    ]
+    .prop_map(Double)
 }
 
 fn entity_row() -> impl Strategy<Value = EntityRow<'static>> {
@@ -37,7 +44,11 @@ fn entity_row() -> impl Strategy<Value = EntityRow<'static>> {
         sequence,
     });
     let schedule = [EntityRow::Schedule, EntityRow::ScheduleHead, EntityRow::ScheduleResult];
-    prop_oneof![Just(EntityRow::Record), receipt, prop::sample::select(schedule.to_vec())]
+    prop_oneof![
+        Just(EntityRow::Record),
+        receipt,
+        prop::sample::select(schedule.to_vec())
+    ]
 }
 
 fn run_row() -> impl Strategy<Value = RunRow<'static>> {
@@ -87,27 +98,37 @@ fn index_key() -> KeyStrategy {
 
 fn task_key() -> KeyStrategy {
     (id(), 0u8..3, text(), text(), 0u8..3, number(), id(), number())
-        .prop_map(|(namespace, kind, queue, version, priority, scheduled, run, event)| Key::Task {
-            namespace,
-            kind,
-            queue,
-            version,
-            priority,
-            scheduled,
-            run,
-            event,
-        })
+        .prop_map(
+            |(namespace, kind, queue, version, priority, scheduled, run, event)| Key::Task {
+                namespace,
+                kind,
+                queue,
+                version,
+                priority,
+                scheduled,
+                run,
+                event,
+            },
+        )
         .boxed()
 }
 
 fn key() -> impl Strategy<Value = Key<'static>> {
     let counts = (id(), prop::option::of(text()), 0u8..3, text());
     prop_oneof![
-        (id(), text(), entity_row()).prop_map(|(namespace, workflow, row)| Key::Entity { namespace, workflow, row }),
+        (id(), text(), entity_row()).prop_map(|(namespace, workflow, row)| Key::Entity {
+            namespace,
+            workflow,
+            row
+        }),
         (id(), run_row()).prop_map(|(run, row)| Key::Run { run, row }),
         (id(), number()).prop_map(|(run, first_event)| Key::History { run, first_event }),
         task_key(),
-        (number(), id(), text()).prop_map(|(due, namespace, workflow)| Key::Deadline { due, namespace, workflow }),
+        (number(), id(), text()).prop_map(|(due, namespace, workflow)| Key::Deadline {
+            due,
+            namespace,
+            workflow
+        }),
         (id(), text()).prop_map(|(namespace, workflow)| Key::Quarantine { namespace, workflow }),
         (id(), number(), id(), text()).prop_map(|(namespace, due, run, workflow)| Key::ArchiveDue {
             namespace,
@@ -122,7 +143,15 @@ fn key() -> impl Strategy<Value = Key<'static>> {
         }),
         (id(), text(), number(), id(), 0u8..3, number(), text()).prop_map(
             |(namespace, destination, due, run, kind, number, workflow)| {
-                Key::Call { namespace, destination, due, run, kind, number, workflow }
+                Key::Call {
+                    namespace,
+                    destination,
+                    due,
+                    run,
+                    kind,
+                    number,
+                    workflow,
+                }
             }
         ),
         (id(), id()).prop_map(|(namespace, run)| Key::Visibility { namespace, run }),
@@ -133,7 +162,10 @@ fn key() -> impl Strategy<Value = Key<'static>> {
             status,
             workflow_type
         }),
-        id().prop_map(|namespace| Key::Usage { namespace, row: UsageRow::OpenRuns }),
+        id().prop_map(|namespace| Key::Usage {
+            namespace,
+            row: UsageRow::OpenRuns
+        }),
         (id(), text(), id(), number()).prop_map(|(namespace, workflow, run, event)| Key::Permit {
             namespace,
             workflow,
@@ -167,7 +199,15 @@ fn key() -> impl Strategy<Value = Key<'static>> {
 }
 
 fn slot() -> impl Strategy<Value = Slot> {
-    prop_oneof![0u16..3, Just(255), Just(256), Just(SLOTS - 1), Just(META_SLOT), Just(GROUP_SLOT), Just(NODE_SLOT)]
+    prop_oneof![
+        0u16..3,
+        Just(255),
+        Just(256),
+        Just(SLOTS - 1),
+        Just(META_SLOT),
+        Just(GROUP_SLOT),
+        Just(NODE_SLOT)
+    ]
 }
 
 const TABLES: [u8; 35] = [
@@ -284,13 +324,21 @@ proptest! {
 
 #[test]
 fn ids_round_trip() {
-    for id in ["0e3a5b8c-0000-4000-8000-0123456789ab", "", "0E3A5B8C-0000-4000-8000-0123456789AB", "x\0y", "a-b"] {
+    for id in [
+        "0e3a5b8c-0000-4000-8000-0123456789ab",
+        "",
+        "0E3A5B8C-0000-4000-8000-0123456789AB",
+        "x\0y",
+        "a-b",
+    ] {
         assert_eq!(Id::new(id).to_string(), id);
     }
     assert!(matches!(Id::new("0e3a5b8c-0000-4000-8000-0123456789ab"), Id::Uuid(_)));
-    for other in
-        ["0e3a5b8c0-000-4000-8000-0123456789ab", "0e3a5b8c-0000-4000-8000-0123456789aB", "0e3a5b8c-0000-4000-8000-"]
-    {
+    for other in [
+        "0e3a5b8c0-000-4000-8000-0123456789ab",
+        "0e3a5b8c-0000-4000-8000-0123456789aB",
+        "0e3a5b8c-0000-4000-8000-",
+    ] {
         assert!(matches!(Id::new(other), Id::Other(_)), "{other}");
     }
     assert_eq!(
@@ -309,7 +357,10 @@ fn slot_assignment_is_stable() {
     for number in 0..102_400 {
         hits[usize::from(slot_of("default", &format!("workflow-{number}")))] += 1;
     }
-    assert!(hits.iter().all(|hits| (50..160).contains(hits)), "expected about 100 ids per slot: {hits:?}");
+    assert!(
+        hits.iter().all(|hits| (50..160).contains(hits)),
+        "expected about 100 ids per slot: {hits:?}"
+    );
 }
 
 #[test]
@@ -321,11 +372,23 @@ fn key_layouts_are_stable() {
             Key::run(run, RunRow::Activity { event: 5 }),
             "010210 01000102030405060708090a0b0c0d0e0f 10 8000000000000005",
         ),
-        (0x0102, Key::history(run, 1), "010211 01000102030405060708090a0b0c0d0e0f 8000000000000001"),
-        (3, Key::entity("ns", "w\u{1}", EntityRow::Record), "000301 026e7300 77010200 01"),
+        (
+            0x0102,
+            Key::history(run, 1),
+            "010211 01000102030405060708090a0b0c0d0e0f 8000000000000001",
+        ),
         (
             3,
-            Key::Deadline { due: -1, namespace: Id::new("n"), workflow: "w".into() },
+            Key::entity("ns", "w\u{1}", EntityRow::Record),
+            "000301 026e7300 77010200 01",
+        ),
+        (
+            3,
+            Key::Deadline {
+                due: -1,
+                namespace: Id::new("n"),
+                workflow: "w".into(),
+            },
             "000322 7fffffffffffffff 026e00 7700",
         ),
         (
@@ -357,8 +420,19 @@ fn key_layouts_are_stable() {
         (META_SLOT, Key::Cluster, "fffd60"),
         (META_SLOT, Key::PeerCredentials, "fffd68"),
         (META_SLOT, Key::Backup, "fffd69"),
-        (META_SLOT, Key::NexusEndpoint { endpoint: Id::new(run) }, "fffd66 01000102030405060708090a0b0c0d0e0f"),
-        (GROUP_SLOT, Key::Group { group: 258, row: GroupRow::Extent }, "fffe70 0000000000000102 02"),
+        (
+            META_SLOT,
+            Key::NexusEndpoint { endpoint: Id::new(run) },
+            "fffd66 01000102030405060708090a0b0c0d0e0f",
+        ),
+        (
+            GROUP_SLOT,
+            Key::Group {
+                group: 258,
+                row: GroupRow::Extent,
+            },
+            "fffe70 0000000000000102 02",
+        ),
     ];
     for (slot, key, expected) in fixtures {
         let hex: String = key.encode(slot).iter().map(|byte| format!("{byte:02x}")).collect();

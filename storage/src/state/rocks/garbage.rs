@@ -54,7 +54,11 @@ impl Sizes {
     /// Returns the current round. `files` lists the size of each blob file, oldest first. `is_urgent` says that rows
     /// were deleted in order to free space.
     pub fn round(&self, is_urgent: bool, files: impl FnOnce() -> Vec<u64>) -> Round {
-        let percent = if is_urgent { URGENT_BLOB_GARBAGE_PERCENT } else { BLOB_GARBAGE_PERCENT };
+        let percent = if is_urgent {
+            URGENT_BLOB_GARBAGE_PERCENT
+        } else {
+            BLOB_GARBAGE_PERCENT
+        };
         let is_needed = is_urgent && self.blob_garbage >= self.free / 4;
         if self.blob_garbage == 0 || (self.blob_garbage * 100 < self.blobs * percent && !is_needed) {
             return Round::default();
@@ -66,7 +70,10 @@ impl Sizes {
         });
         // Otherwise the round waits for the compactions that happen anyway.
         let is_forced = is_needed || self.blob_garbage * 100 >= self.tables * percent;
-        Round { files: fitting.count(), is_forced }
+        Round {
+            files: fitting.count(),
+            is_forced,
+        }
     }
 }
 
@@ -84,7 +91,10 @@ pub(super) fn purged(tables: impl Iterator<Item = Table>) -> (u64, u64) {
     }
     let entries = (u128::from(known_entries) * u128::from(bytes)).checked_div(known_bytes.into());
     let entries = entries.unwrap_or((bytes / USUAL_ENTRY_BYTES).into());
-    (tombstones, u64::try_from(u128::from(tombstones) * 100 / entries.max(1)).unwrap_or(u64::MAX))
+    (
+        tombstones,
+        u64::try_from(u128::from(tombstones) * 100 / entries.max(1)).unwrap_or(u64::MAX),
+    )
 }
 
 /// Returns whether a purge has advanced since it had left `before` tombstones.
@@ -106,20 +116,33 @@ mod tests {
     #[test]
     fn a_round_needs_garbage_and_does_not_grow_with_the_blobs() {
         let round = |tables, blob_garbage, free, is_urgent| {
-            let round =
-                Sizes { tables, blobs: 300 * GIB, blob_garbage, free }.round(is_urgent, || vec![GIB / 32; 9_600]);
+            let round = Sizes {
+                tables,
+                blobs: 300 * GIB,
+                blob_garbage,
+                free,
+            }
+            .round(is_urgent, || vec![GIB / 32; 9_600]);
             (round.files, round.is_forced)
         };
         assert_eq!(round(GIB / 8, 59 * GIB, 500 * GIB, false), (0, false));
         assert_eq!(round(GIB / 8, 60 * GIB, 500 * GIB, false), (16, true));
         assert_eq!(round(GIB / 8, 15 * GIB, 500 * GIB, true), (16, true));
         assert_eq!(round(GIB / 8, GIB, GIB / 2, true), (4, true), "a nearly full disk");
-        assert_eq!(round(400 * GIB, 60 * GIB, 40 * GIB, false), (320, false), "the tables outweigh the garbage");
+        assert_eq!(
+            round(400 * GIB, 60 * GIB, 40 * GIB, false),
+            (320, false),
+            "the tables outweigh the garbage"
+        );
     }
 
     #[test]
     fn only_purges_count_and_unread_files_are_estimated() {
-        let table = |bytes, entries, tombstones| Table { bytes, entries, tombstones };
+        let table = |bytes, entries, tombstones| Table {
+            bytes,
+            entries,
+            tombstones,
+        };
         let (purge, mixed, unread) = (table(10, 100, 100), table(100, 100, 50), table(900, 0, 0));
         assert_eq!(purged([purge, mixed, unread].into_iter()), (100, 10));
         assert_eq!(purged([purge, table(45_000, 0, 0)].into_iter()), (100, 10));
@@ -128,6 +151,9 @@ mod tests {
 
     #[test]
     fn steady_expiry_does_not_prolong_a_purge() {
-        assert_eq!([1_500_100, 1_600_000, 0].map(|now| has_advanced(1_500_000, now)), [false, true, true]);
+        assert_eq!(
+            [1_500_100, 1_600_000, 0].map(|now| has_advanced(1_500_000, now)),
+            [false, true, true]
+        );
     }
 }

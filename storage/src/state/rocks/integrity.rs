@@ -28,17 +28,23 @@ pub fn is_store_file(name: &str) -> bool {
     match stem.strip_prefix("MANIFEST-").or_else(|| stem.strip_prefix("OPTIONS-")) {
         Some(number) => is_number(number) && matches!(extension, "" | "dbtmp"),
         None if is_number(stem) => matches!(extension, "sst" | "blob" | "log" | "dbtmp"),
-        None => matches!(name, CURRENT | WATERMARK | super::scrub::POSITION_FILE | "IDENTITY" | "LOCK"),
+        None => matches!(
+            name,
+            CURRENT | WATERMARK | super::scrub::POSITION_FILE | "IDENTITY" | "LOCK"
+        ),
     }
 }
 
 /// Fails if RocksDB would mistake a foreign file for its own, and then delete it or report a misleading error.
 pub(super) fn check_foreign_files(directory: &Path) -> Result<()> {
-    let mut suspects =
-        ["sst", "ldb", "blob", "log", "dbtmp"].into_iter().flat_map(|extension| files(directory, extension));
+    let mut suspects = ["sst", "ldb", "blob", "log", "dbtmp"]
+        .into_iter()
+        .flat_map(|extension| files(directory, extension));
     let is_foreign = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let Some((number, extension)) = name.split_once('.') else { return false };
+        let Some((number, extension)) = name.split_once('.') else {
+            return false;
+        };
         // The store's write-ahead logs are always empty, so a non-empty `20240131.log` must be foreign.
         let is_dated_log =
             || extension == "log" && number.len() >= 8 && path.metadata().is_ok_and(|file| file.len() > 0);
@@ -71,7 +77,11 @@ impl Prefix {
     fn decode(text: &str) -> Option<Self> {
         let mut fields = text.split(' ');
         let (manifest, bytes) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
-        let prefix = Self { manifest, bytes, crc: fields.next()?.parse().ok()? };
+        let prefix = Self {
+            manifest,
+            bytes,
+            crc: fields.next()?.parse().ok()?,
+        };
         (prefix.encode() == text).then_some(prefix)
     }
 }
@@ -94,7 +104,14 @@ impl ManifestWatermark {
         let mut recorded = self.recorded.lock();
         let manifest = current_manifest(directory)?.ok_or(io::ErrorKind::InvalidData)?;
         let mut file = File::open(manifest_path(directory, manifest))?;
-        let known = if recorded.manifest == manifest { *recorded } else { Prefix { manifest, ..Prefix::default() } };
+        let known = if recorded.manifest == manifest {
+            *recorded
+        } else {
+            Prefix {
+                manifest,
+                ..Prefix::default()
+            }
+        };
         file.seek(SeekFrom::Start(known.bytes))?;
         let (more, crc) = checksum(&file, known.crc)?;
         if more == 0 {
@@ -105,7 +122,11 @@ impl ManifestWatermark {
         if known.bytes == 0 {
             File::open(directory)?.sync_all()?;
         }
-        let prefix = Prefix { manifest, bytes: known.bytes + more, crc };
+        let prefix = Prefix {
+            manifest,
+            bytes: known.bytes + more,
+            crc,
+        };
         // Do not follow a symbolic link, because its target does not belong to the store.
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let watermark = rustix::fs::open(directory.join(WATERMARK), flags, Mode::from_raw_mode(0o666))?;
@@ -130,26 +151,38 @@ pub(super) fn check(directory: &Path) -> Result<bool> {
         Ok(None) => return Err(corrupt(&current, "it does not name a MANIFEST")),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let is_new = watermark.is_none() && files(directory, "sst").is_empty();
-            return if is_new { Ok(false) } else { Err(corrupt(&current, "the file is missing")) };
+            return if is_new {
+                Ok(false)
+            } else {
+                Err(corrupt(&current, "the file is missing"))
+            };
         }
         Err(error) => return Err(io_error(&current, &error)),
     };
     // RocksDB looks for files with `access`, which ignores capabilities, and reports a denied file as missing.
     rustix::fs::access(&current, Access::EXISTS).map_err(|error| io_error(&current, &error.into()))?;
     if watermark.is_some_and(|watermark| manifest < watermark.manifest) {
-        return Err(corrupt(&current, "it names an earlier MANIFEST: it was replaced by an older copy"));
+        return Err(corrupt(
+            &current,
+            "it names an earlier MANIFEST: it was replaced by an older copy",
+        ));
     }
     let path = manifest_path(directory, manifest);
     let file = File::open(&path).map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => corrupt(&path, "CURRENT refers to this file, but it is missing"),
         _ => io_error(&path, &error),
     })?;
-    let Some(watermark) = watermark.filter(|watermark| watermark.manifest == manifest) else { return Ok(true) };
+    let Some(watermark) = watermark.filter(|watermark| watermark.manifest == manifest) else {
+        return Ok(true);
+    };
     let found = checksum(file.take(watermark.bytes), 0).map_err(|error| io_error(&path, &error))?;
     if found == (watermark.bytes, watermark.crc) {
         return Ok(true);
     }
-    Err(corrupt(&path, &format!("its first {} bytes differ from what was synced", watermark.bytes)))
+    Err(corrupt(
+        &path,
+        &format!("its first {} bytes differ from what was synced", watermark.bytes),
+    ))
 }
 
 /// Refines an error from opening or verifying the store. Reports a missing data file as corruption, and identifies the
@@ -157,13 +190,21 @@ pub(super) fn check(directory: &Path) -> Result<bool> {
 pub(super) fn attribute_error(directory: &Path, error: Error) -> Error {
     match error {
         Error::Io(detail) => match super::messages::missing_file(&detail) {
-            Some(file) => Error::Corrupt { file: file.to_owned(), detail },
+            Some(file) => Error::Corrupt {
+                file: file.to_owned(),
+                detail,
+            },
             None => Error::Io(detail),
         },
         Error::Corrupt { file, detail } if !file.ends_with(".sst") && !file.ends_with(".blob") => {
             // Check the oldest first, because a file that is still being written looks truncated.
-            let blob = files(directory, "blob").into_iter().find(|path| is_corrupt_blob_file(path));
-            Error::Corrupt { file: blob.map_or(file, |path| path.display().to_string()), detail }
+            let blob = files(directory, "blob")
+                .into_iter()
+                .find(|path| is_corrupt_blob_file(path));
+            Error::Corrupt {
+                file: blob.map_or(file, |path| path.display().to_string()),
+                detail,
+            }
         }
         other => other,
     }
@@ -192,7 +233,12 @@ fn is_intact_blob_file(file: File) -> io::Result<bool> {
             return Ok(header.starts_with(&MAGIC) && crc == masked(crc32c::crc32c(footer)));
         }
         let (fields, crcs) = record_header.split_at(24);
-        let lengths = fields.as_chunks::<8>().0.iter().take(2).map(|length| u64::from_le_bytes(*length));
+        let lengths = fields
+            .as_chunks::<8>()
+            .0
+            .iter()
+            .take(2)
+            .map(|length| u64::from_le_bytes(*length));
         let (read, crc) = checksum((&mut file).take(lengths.fold(0, u64::saturating_add)), 0)?;
         if crcs != [masked(crc32c::crc32c(fields)), masked(crc)].as_flattened() {
             return Ok(false);
@@ -211,7 +257,9 @@ fn checksum(mut from: impl Read, crc: u32) -> io::Result<(u64, u32)> {
 fn current_manifest(directory: &Path) -> io::Result<Option<u64>> {
     let bytes = fs::read(directory.join(CURRENT))?;
     let text = String::from_utf8_lossy(&bytes);
-    Ok(text.strip_prefix("MANIFEST-").and_then(|rest| rest.strip_suffix('\n')?.parse().ok()))
+    Ok(text
+        .strip_prefix("MANIFEST-")
+        .and_then(|rest| rest.strip_suffix('\n')?.parse().ok()))
 }
 
 fn manifest_path(directory: &Path, number: u64) -> PathBuf {
@@ -220,12 +268,21 @@ fn manifest_path(directory: &Path, number: u64) -> PathBuf {
 
 /// Returns the files with this extension, oldest first.
 fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
-    let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut found: Vec<_> = paths.filter(|path| path.extension().is_some_and(|found| found == extension)).collect();
+    let paths = fs::read_dir(directory)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
+    let mut found: Vec<_> = paths
+        .filter(|path| path.extension().is_some_and(|found| found == extension))
+        .collect();
     found.sort_by_cached_key(|path| (path.as_os_str().len(), path.clone()));
     found
 }
 
 fn corrupt(path: &Path, detail: &str) -> Error {
-    Error::Corrupt { file: path.display().to_string(), detail: detail.to_owned() }
+    Error::Corrupt {
+        file: path.display().to_string(),
+        detail: detail.to_owned(),
+    }
 }

@@ -5,8 +5,12 @@ use rocksdb::ErrorKind;
 use crate::state::Error;
 
 /// How the C libraries describe `ENOSPC` and `EDQUOT`.
-const SPACE_ERRORS: [&str; 4] =
-    ["No space left on device", "Disk quota exceeded", "Disc quota exceeded", "Quota exceeded"];
+const SPACE_ERRORS: [&str; 4] = [
+    "No space left on device",
+    "Disk quota exceeded",
+    "Disc quota exceeded",
+    "Quota exceeded",
+];
 /// Operating system errors that do not indicate corruption.
 const ACCESS_ERRORS: [&str; 5] = [
     "Input/output error",
@@ -35,17 +39,26 @@ pub(super) fn is_harmless(line: &str) -> bool {
 pub(super) fn file_in(text: &str) -> Option<&str> {
     let mut words = text.split([' ', ',', ';', ':', '(', ')']);
     let data = |word: &&str| word.ends_with(".sst") || word.ends_with(".blob");
-    words.clone().find(data).or_else(|| words.find(|word| word.contains("/MANIFEST-")))
+    words
+        .clone()
+        .find(data)
+        .or_else(|| words.find(|word| word.contains("/MANIFEST-")))
 }
 
 fn classify_text(kind: &ErrorKind, text: String) -> Error {
     match kind {
         _ if SPACE_ERRORS.iter().any(|cause| text.contains(cause)) => Error::Full(text),
         // RocksDB reports a table that it cannot open as a corrupt manifest.
-        _ if ACCESS_ERRORS.iter().any(|cause| text.contains(cause)) => {
-            Error::Io(text.split(" The file ").next().unwrap_or(&text).replace("Corruption: ", ""))
-        }
-        ErrorKind::Corruption => Error::Corrupt { file: file_in(&text).unwrap_or("state").to_owned(), detail: text },
+        _ if ACCESS_ERRORS.iter().any(|cause| text.contains(cause)) => Error::Io(
+            text.split(" The file ")
+                .next()
+                .unwrap_or(&text)
+                .replace("Corruption: ", ""),
+        ),
+        ErrorKind::Corruption => Error::Corrupt {
+            file: file_in(&text).unwrap_or("state").to_owned(),
+            detail: text,
+        },
         _ => Error::Io(text),
     }
 }
@@ -57,11 +70,17 @@ mod tests {
     #[test]
     fn this_systems_errors_for_a_full_disk_and_an_exhausted_quota_are_recognized() {
         let is_space = |error: &std::io::Error| crate::fatal::is_disk_full(error);
-        let errors: Vec<_> = (1..200).map(std::io::Error::from_raw_os_error).filter(is_space).collect();
+        let errors: Vec<_> = (1..200)
+            .map(std::io::Error::from_raw_os_error)
+            .filter(is_space)
+            .collect();
         assert_eq!(errors.len(), 2);
         for error in errors {
             let text = format!("IO error: While appending to file: /data/state/000012.sst: {error}");
-            assert!(matches!(classify_text(&ErrorKind::IOError, text), Error::Full(_)), "{error}");
+            assert!(
+                matches!(classify_text(&ErrorKind::IOError, text), Error::Full(_)),
+                "{error}"
+            );
         }
     }
 }

@@ -67,14 +67,24 @@ impl Reclaimer {
             flushes,
             compacts: false,
             blob_options: (0.0, None),
-            purge: Purge { table_bytes: 0, tombstones: 0, percent: 0, since: Instant::now() },
+            purge: Purge {
+                table_bytes: 0,
+                tombstones: 0,
+                percent: 0,
+                since: Instant::now(),
+            },
         };
         worker.limit_compactions(worker.free_bytes());
         if is_on_disk && worker.directory.join(MARKER).exists() {
             drop(sender.send((KeyRange::all(), 0)));
         }
-        let thread = thread::Builder::new().name("state-reclaim".into()).spawn(move || worker.run(&requests))?;
-        Ok(Self { db, thread: Some((sender, thread)) })
+        let thread = thread::Builder::new()
+            .name("state-reclaim".into())
+            .spawn(move || worker.run(&requests))?;
+        Ok(Self {
+            db,
+            thread: Some((sender, thread)),
+        })
     }
 
     /// Queues a range whose deletion has reached RocksDB.
@@ -168,7 +178,11 @@ impl Worker {
         let oldest_view = self.property(c"rocksdb.oldest-snapshot-sequence");
         let due = waiting.extract_if(.., |(_, deleted)| oldest_view == 0 || oldest_view >= *deleted);
         let ranges: Vec<KeyRange> = due.map(|(range, _)| range).collect();
-        if ranges.contains(&KeyRange::all()) { self.all_keys() } else { ranges }
+        if ranges.contains(&KeyRange::all()) {
+            self.all_keys()
+        } else {
+            ranges
+        }
     }
 
     fn all_keys(&self) -> Vec<KeyRange> {
@@ -198,14 +212,21 @@ impl Worker {
     }
 
     fn free_bytes(&self) -> u64 {
-        if self.is_on_disk { free_bytes(&self.directory) } else { u64::MAX }
+        if self.is_on_disk {
+            free_bytes(&self.directory)
+        } else {
+            u64::MAX
+        }
     }
 
     fn limit_flushes(&mut self, free: u64, unflushed: u64) {
         let flushes = free > unflushed.max(self.options.memtable_bytes as u64);
         if std::mem::replace(&mut self.flushes, flushes) != flushes {
             let triggers = flush_triggers(&self.options, flushes);
-            drop(self.db.set_options(&triggers.each_ref().map(|(name, value)| (*name, value.as_str()))));
+            drop(
+                self.db
+                    .set_options(&triggers.each_ref().map(|(name, value)| (*name, value.as_str()))),
+            );
         }
     }
 
@@ -213,7 +234,10 @@ impl Worker {
     fn limit_compactions(&mut self, free: u64) {
         let compacts = free >= compaction_bytes(&self.db, &self.options);
         if self.is_on_disk && std::mem::replace(&mut self.compacts, compacts) != compacts {
-            drop(self.db.set_options(&[("disable_auto_compactions", &(!compacts).to_string())]));
+            drop(
+                self.db
+                    .set_options(&[("disable_auto_compactions", &(!compacts).to_string())]),
+            );
         }
     }
 
@@ -249,7 +273,10 @@ impl Worker {
         if std::mem::replace(&mut self.blob_options, (share, threshold)) != (share, threshold) {
             drop(self.db.set_options(&[
                 ("blob_garbage_collection_age_cutoff", &share.to_string()),
-                ("blob_garbage_collection_force_threshold", &threshold.unwrap_or(1.0).to_string()),
+                (
+                    "blob_garbage_collection_force_threshold",
+                    &threshold.unwrap_or(1.0).to_string(),
+                ),
             ]));
         }
     }
@@ -261,13 +288,17 @@ impl Worker {
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        self.db.compact_range_opt(Some(&range.start), Some(&range.end), &options);
+        self.db
+            .compact_range_opt(Some(&range.start), Some(&range.end), &options);
     }
 
     /// Returns the size of each blob file, oldest first.
     fn blob_file_sizes(&self) -> io::Result<Vec<u64>> {
         let describe = |entry: fs::DirEntry| {
-            Some((entry.file_name().to_str()?.strip_suffix(".blob")?.parse().ok()?, entry.metadata().ok()?.len()))
+            Some((
+                entry.file_name().to_str()?.strip_suffix(".blob")?.parse().ok()?,
+                entry.metadata().ok()?.len(),
+            ))
         };
         let mut files: Vec<(u64, u64)> = fs::read_dir(&self.directory)?.flatten().filter_map(describe).collect();
         files.sort_unstable();
@@ -286,6 +317,10 @@ pub(super) fn free_bytes(directory: &Path) -> u64 {
 
 /// Returns the free bytes that the compactions may need for table files.
 pub(super) fn compaction_bytes(db: &DB, options: &RocksOptions) -> u64 {
-    let tables = db.property_int_value(c"rocksdb.live-sst-files-size").ok().flatten().unwrap_or(0);
+    let tables = db
+        .property_int_value(c"rocksdb.live-sst-files-size")
+        .ok()
+        .flatten()
+        .unwrap_or(0);
     tables.min(options.compactions() * COMPACTION_BYTES_MAX)
 }

@@ -36,7 +36,9 @@ impl RocksStore {
     pub(super) fn scrub(&self, part_bytes: u64, position: Position, is_wanted: &dyn Fn() -> bool) -> Result<()> {
         self.check_running()?;
         let Some(directory) = &self.directory else {
-            return self.scan(&KeyRange::all(), Direction::Forward, &mut |_, _| ControlFlow::Continue(()));
+            return self.scan(&KeyRange::all(), Direction::Forward, &mut |_, _| {
+                ControlFlow::Continue(())
+            });
         };
         // Files that compaction replaces during the scan must stay readable. Keeping them for a scan of a large store
         // could fill the disk, so scan in parts and allow deletions between parts.
@@ -51,9 +53,13 @@ impl RocksStore {
             if let Some(Err(error)) = file.as_ref().map(|file| fs::write(file, &part.start)) {
                 tracing::debug!(%error, "failed to save the position of the scrub");
             }
-            self.db.disable_file_deletions().map_err(|error| self.write_failed(error))?;
+            self.db
+                .disable_file_deletions()
+                .map_err(|error| self.write_failed(error))?;
             let verified = verify_files(directory, &part, is_wanted);
-            self.db.enable_file_deletions().map_err(|error| self.write_failed(error))?;
+            self.db
+                .enable_file_deletions()
+                .map_err(|error| self.write_failed(error))?;
             verified.map_err(|error| self.note_corruption(integrity::attribute_error(directory, classify(error))))?;
         }
         progress.set(1);
@@ -66,8 +72,12 @@ pub(super) fn divide_keys(bytes: u64, part_bytes: u64) -> Vec<KeyRange> {
     let count = u16::try_from(bytes / part_bytes + 1).unwrap_or(keys::SLOTS);
     let slots = keys::SLOTS.div_ceil(count);
     let KeyRange { mut start, end } = KeyRange::all();
-    let ends = (slots..keys::SLOTS).step_by(slots.into()).map(|slot| keys::slot_range(slot, keys::SLOTS).start);
-    ends.chain([end]).map(|end| KeyRange::new(std::mem::replace(&mut start, end.clone()), end)).collect()
+    let ends = (slots..keys::SLOTS)
+        .step_by(slots.into())
+        .map(|slot| keys::slot_range(slot, keys::SLOTS).start);
+    ends.chain([end])
+        .map(|end| KeyRange::new(std::mem::replace(&mut start, end.clone()), end))
+        .collect()
 }
 
 /// Reads the rows in `part` through a separate read-only instance, bypassing all caches of the open store.
@@ -87,6 +97,12 @@ fn verify_files(
     reads.set_total_order_seek(true);
     let mut rows = db.raw_iterator_opt(reads);
     rows.seek_to_first();
-    let visit = &mut |_: &[u8], _: &[u8]| if is_wanted() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
+    let visit = &mut |_: &[u8], _: &[u8]| {
+        if is_wanted() {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
+    };
     walk(&mut rows, Direction::Forward, visit)
 }

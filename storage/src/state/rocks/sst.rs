@@ -75,7 +75,9 @@ pub(super) fn write_rows(store: &RocksStore, batches: &[Batch], path: &Path) -> 
     let mut file = SstFileWriter::create(&store.sst);
     file.open(path).map_err(classify)?;
     for op in batches.iter().flatten() {
-        let Op::Put { key, value } = op else { return Err(Error::Invalid("only puts can be loaded".into())) };
+        let Op::Put { key, value } = op else {
+            return Err(Error::Invalid("only puts can be loaded".into()));
+        };
         file.put(key, value).map_err(classify)?;
     }
     file.finish().map_err(classify)

@@ -37,7 +37,12 @@ struct DiskSubject {
 impl DiskSubject {
     fn new() -> Self {
         let directory = TempDir::new().expect("a temporary directory can be made");
-        let mut subject = Self { directory, generation: 0, store: None, scratches: 0 };
+        let mut subject = Self {
+            directory,
+            generation: 0,
+            store: None,
+            scratches: 0,
+        };
         subject.open();
         subject
     }
@@ -151,11 +156,22 @@ fn rocksdb_in_memory_conforms() {
     let make = || RocksStore::in_memory(options()).expect("the store opens");
     conformance::run(&|| Box::new(MemorySubject(make())), 48);
     let (one, other) = (make(), make());
-    one.write(&[batch(|batch| batch.put(b"a", b"1"))]).expect("the write succeeds");
+    one.write(&[batch(|batch| batch.put(b"a", b"1"))])
+        .expect("the write succeeds");
     assert_eq!(other.get(b"a"), Ok(None), "two stores share nothing");
-    let file = SnapshotFile { path: "unused".into(), bytes: 0, crc: 0 };
-    assert!(matches!(one.ingest(&[file], &Batch::default()), Err(Error::Unsupported(_))));
-    assert!(matches!(one.view().export(&[KeyRange::all()], Path::new("unused")), Err(Error::Unsupported(_))));
+    let file = SnapshotFile {
+        path: "unused".into(),
+        bytes: 0,
+        crc: 0,
+    };
+    assert!(matches!(
+        one.ingest(&[file], &Batch::default()),
+        Err(Error::Unsupported(_))
+    ));
+    assert!(matches!(
+        one.view().export(&[KeyRange::all()], Path::new("unused")),
+        Err(Error::Unsupported(_))
+    ));
 }
 
 /// Returns the batches for write `number`: a few row changes, and an update of the write counter.
@@ -172,7 +188,11 @@ fn numbered(number: u64) -> [Batch; 2] {
 /// Like [`numbered`], with a row that is not overwritten soon, so that memtables fill despite the write buffer.
 fn growing(number: u64) -> [Batch; 3] {
     let [rows, count] = numbered(number);
-    [rows, batch(|batch| batch.put(format!("filler {}", number % 4096).as_bytes(), &[number as u8; 800])), count]
+    [
+        rows,
+        batch(|batch| batch.put(format!("filler {}", number % 4096).as_bytes(), &[number as u8; 800])),
+        count,
+    ]
 }
 
 fn apply(map: &mut Map, batch: &Batch) {
@@ -191,13 +211,17 @@ const FLUSH_INTERVAL: u64 = 3500;
 const CHILD: &str = "STATE_STORE_KILLED_IN_THIS_DIRECTORY";
 
 fn count(row: Option<Bytes>) -> u64 {
-    row.map_or(0, |count| u64::from_be_bytes(count[..].try_into().expect("eight bytes")))
+    row.map_or(0, |count| {
+        u64::from_be_bytes(count[..].try_into().expect("eight bytes"))
+    })
 }
 
 /// Not a real test: the next test runs it as a child process and kills it.
 #[test]
 fn child_that_writes_until_it_is_killed() {
-    let Some(directory) = std::env::var_os(CHILD) else { return };
+    let Some(directory) = std::env::var_os(CHILD) else {
+        return;
+    };
     let store = RocksStore::open(Path::new(&directory), options()).expect("the store opens");
     let first = count(store.get(b"count").expect("the read succeeds"));
     for number in first + 1.. {
@@ -206,7 +230,10 @@ fn child_that_writes_until_it_is_killed() {
             if number.is_multiple_of(FLUSH_INTERVAL) {
                 store.flush().expect("the flush succeeds");
             }
-            println!("persisted {}", count(store.persisted(b"count").expect("the read succeeds")));
+            println!(
+                "persisted {}",
+                count(store.persisted(b"count").expect("the read succeeds"))
+            );
             io::stdout().flush().expect("the parent is reading");
         }
     }
@@ -219,7 +246,11 @@ fn killed_process_leaves_a_prefix_of_the_writes() {
     let mut applied = 0;
     for round in 1..=4 {
         let mut child = Command::new(std::env::current_exe().expect("the test binary has a path"))
-            .args(["--exact", "state::rocks::tests::child_that_writes_until_it_is_killed", "--nocapture"])
+            .args([
+                "--exact",
+                "state::rocks::tests::child_that_writes_until_it_is_killed",
+                "--nocapture",
+            ])
             .env(CHILD, directory.path())
             .stdout(Stdio::piped())
             .spawn()
@@ -239,8 +270,13 @@ fn killed_process_leaves_a_prefix_of_the_writes() {
         let store = RocksStore::open(directory.path(), options()).expect("the store opens");
         let found = rows(&store).expect("nothing is corrupt");
         let count = count(store.get(b"count").expect("the read succeeds"));
-        assert!(count >= persisted, "{persisted} writes were persisted, but only {count} survived");
-        (applied + 1..=count).flat_map(growing).for_each(|batch| apply(&mut expected, &batch));
+        assert!(
+            count >= persisted,
+            "{persisted} writes were persisted, but only {count} survived"
+        );
+        (applied + 1..=count)
+            .flat_map(growing)
+            .for_each(|batch| apply(&mut expected, &batch));
         applied = count;
         assert!(found == expected, "after {count} writes");
         store.verify().expect("nothing is corrupt");
@@ -250,10 +286,19 @@ fn killed_process_leaves_a_prefix_of_the_writes() {
 #[test]
 fn dropping_the_store_discards_unflushed_writes() {
     let mut subject = DiskSubject::new();
-    subject.store().write(&[batch(|batch| batch.put(b"a", b"1"))]).expect("the write succeeds");
+    subject
+        .store()
+        .write(&[batch(|batch| batch.put(b"a", b"1"))])
+        .expect("the write succeeds");
     subject.store().flush().expect("the flush succeeds");
-    subject.store().write(&[batch(|batch| batch.put(b"a", b"2"))]).expect("the write succeeds");
-    assert!(matches!(RocksStore::open(&subject.state(), options()), Err(Error::Io(_))), "one process at a time");
+    subject
+        .store()
+        .write(&[batch(|batch| batch.put(b"a", b"2"))])
+        .expect("the write succeeds");
+    assert!(
+        matches!(RocksStore::open(&subject.state(), options()), Err(Error::Io(_))),
+        "one process at a time"
+    );
     subject.store = None;
     subject.open();
     assert_eq!(subject.store().get(b"a"), Ok(Some(Bytes::from_static(b"1"))));
@@ -264,15 +309,23 @@ fn every_flipped_bit_is_detected_or_harmless() {
     let mut subject = DiskSubject::new();
     for number in 0..4000u64 {
         subject.store().write(&numbered(number)).expect("the write succeeds");
-        let blob =
-            batch(|batch| batch.put(format!("blob {}", number % 9).as_bytes(), &number.to_be_bytes().repeat(700)));
+        let blob = batch(|batch| {
+            batch.put(
+                format!("blob {}", number % 9).as_bytes(),
+                &number.to_be_bytes().repeat(700),
+            )
+        });
         subject.store().write(&[blob]).expect("the write succeeds");
         if number % 1500 == 0 {
             subject.store().flush().expect("the flush succeeds");
         }
     }
     subject.store().flush().expect("the flush succeeds");
-    subject.rocks().db.wait_for_compact(&WaitForCompactOptions::default()).expect("compactions end");
+    subject
+        .rocks()
+        .db
+        .wait_for_compact(&WaitForCompactOptions::default())
+        .expect("compactions end");
     let expected = rows(subject.store()).expect("nothing is corrupt");
     subject.store = None;
     let files: Vec<PathBuf> = std::fs::read_dir(subject.state())
@@ -280,7 +333,12 @@ fn every_flipped_bit_is_detected_or_harmless() {
         .map(|entry| entry.expect("the directory can be read").path())
         .filter(|file| file.extension().is_some_and(|kind| kind == "sst" || kind == "blob"))
         .collect();
-    assert!(files.iter().any(|file| file.extension().is_some_and(|kind| kind == "blob")), "expected a blob file");
+    assert!(
+        files
+            .iter()
+            .any(|file| file.extension().is_some_and(|kind| kind == "blob")),
+        "expected a blob file"
+    );
     let (mut detected, mut tried) = (0, 0);
     for file in &files {
         // Blob files also contain overwritten values, which are never read, so only SST files are counted.
@@ -295,12 +353,18 @@ fn every_flipped_bit_is_detected_or_harmless() {
             flip(file, bit);
         }
     }
-    assert!(detected * 10 >= tried * 9, "only {detected} of {tried} flipped bits were detected");
+    assert!(
+        detected * 10 >= tried * 9,
+        "only {detected} of {tried} flipped bits were detected"
+    );
     subject.open();
     assert_eq!(rows(subject.store()), Ok(expected));
     subject.store().verify().expect("the files are intact again");
     let checks = std::cell::Cell::new(0);
-    subject.store().verify_while(&|| checks.replace(checks.get() + 1) < 2).expect("a scrub can be ended early");
+    subject
+        .store()
+        .verify_while(&|| checks.replace(checks.get() + 1) < 2)
+        .expect("a scrub can be ended early");
     assert_eq!(checks.get(), 3, "the scrub read on after its second row");
 }
 
@@ -335,7 +399,9 @@ fn corrupt_file_is_reported_or_harmless() {
         for corruption in CorruptionKind::ALL {
             for older in &older_images[..if corruption == CorruptionKind::OlderCopy { 2 } else { 1 }] {
                 intact.restore(&RealVfs, &state).expect("the files can be written");
-                corruption.apply(&RealVfs, &path, older).expect("the file can be written");
+                corruption
+                    .apply(&RealVfs, &path, older)
+                    .expect("the file can be written");
                 // Open twice: a failed first attempt must not make the second one succeed with missing rows.
                 for start in 1..=2 {
                     let store = RocksStore::open(&state, options());
@@ -404,24 +470,40 @@ fn snapshots_replace_rows_at_every_level() {
         how.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         store.db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &how);
     };
-    subject.store().write(&(0..100).map(|number| row(number, b"old")).collect::<Vec<_>>()).expect("the write succeeds");
+    subject
+        .store()
+        .write(&(0..100).map(|number| row(number, b"old")).collect::<Vec<_>>())
+        .expect("the write succeeds");
     let scratch = subject.scratch().expect("the store supports snapshots");
-    let files = subject.store().view().export(std::slice::from_ref(&whole), &scratch).expect("the export succeeds");
+    let files = subject
+        .store()
+        .view()
+        .export(std::slice::from_ref(&whole), &scratch)
+        .expect("the export succeeds");
     let before = rows(subject.store()).expect("nothing is corrupt");
     for depth in 0..3 {
         let strays = (100..200).map(|number| row(number * (depth + 1) % 997, b"stray"));
-        subject.store().write(&strays.collect::<Vec<_>>()).expect("the write succeeds");
+        subject
+            .store()
+            .write(&strays.collect::<Vec<_>>())
+            .expect("the write succeeds");
         subject.store().flush().expect("the flush succeeds");
         if depth == 0 {
             to_the_bottom(subject.rocks());
         }
     }
-    subject.store().ingest(&files, &Batch::default()).expect("the ingest succeeds");
+    subject
+        .store()
+        .ingest(&files, &Batch::default())
+        .expect("the ingest succeeds");
     assert_eq!(rows(subject.store()).as_ref(), Ok(&before));
 
     // Single deletes of ingested rows must not resurrect the rows that the snapshot replaced.
     let deletes = (0..50).map(|number| batch(|batch| batch.single_delete(format!("k{number:03}").as_bytes())));
-    subject.store().write(&deletes.collect::<Vec<_>>()).expect("the write succeeds");
+    subject
+        .store()
+        .write(&deletes.collect::<Vec<_>>())
+        .expect("the write succeeds");
     let expected: Map = before.into_iter().skip(50).collect();
     assert_eq!(rows(subject.store()).as_ref(), Ok(&expected));
     subject.store().flush().expect("the flush succeeds");
@@ -436,13 +518,26 @@ fn snapshots_replace_rows_at_every_level() {
 fn the_many_files_of_a_large_snapshot_do_not_stall_writes() {
     let (mut source, target) = (DiskSubject::new(), DiskSubject::new());
     let row = |number: u32| batch(|batch| batch.put(format!("k{number:06}").as_bytes(), &noise(number, 2_000)));
-    source.store().write(&(0..8_000).map(row).collect::<Vec<_>>()).expect("the write succeeds");
+    source
+        .store()
+        .write(&(0..8_000).map(row).collect::<Vec<_>>())
+        .expect("the write succeeds");
     let scratch = source.scratch().expect("the store supports snapshots");
-    let files = source.store().view().export(&[KeyRange::new(&b"k"[..], &b"l"[..])], &scratch).expect("exported");
+    let files = source
+        .store()
+        .view()
+        .export(&[KeyRange::new(&b"k"[..], &b"l"[..])], &scratch)
+        .expect("exported");
     assert!(files.len() > throttle::L0_STOP as usize);
     // Rows in level 0 keep the files that overlap them from going to a lower level.
-    target.store().write(&(0..8_000).step_by(10).map(row).collect::<Vec<_>>()).expect("the write succeeds");
-    target.store().ingest(&files, &Batch::default()).expect("the ingest succeeds");
+    target
+        .store()
+        .write(&(0..8_000).step_by(10).map(row).collect::<Vec<_>>())
+        .expect("the write succeeds");
+    target
+        .store()
+        .ingest(&files, &Batch::default())
+        .expect("the ingest succeeds");
     assert!(!target.store().activity().expect("the store is running").is_stalled);
 }
 
@@ -455,14 +550,22 @@ fn noise(number: u32, bytes: usize) -> Vec<u8> {
 /// Returns the disk usage in bytes after all flushes and compactions have finished.
 fn settled_disk_usage(subject: &DiskSubject) -> u64 {
     subject.store().flush().expect("the flush succeeds");
-    subject.rocks().db.wait_for_compact(&WaitForCompactOptions::default()).expect("compactions end");
+    subject
+        .rocks()
+        .db
+        .wait_for_compact(&WaitForCompactOptions::default())
+        .expect("compactions end");
     subject.store().usage().expect("the store is running").disk
 }
 
 fn wait_for_disk_usage_below(subject: &DiskSubject, bytes: u64) {
     let began = Instant::now();
     while settled_disk_usage(subject) >= bytes {
-        assert!(began.elapsed() < Duration::from_secs(60), "{} bytes are left", settled_disk_usage(subject));
+        assert!(
+            began.elapsed() < Duration::from_secs(60),
+            "{} bytes are left",
+            settled_disk_usage(subject)
+        );
         std::thread::park_timeout(Duration::from_millis(20));
     }
 }
@@ -475,7 +578,9 @@ fn reclaim_frees_the_space_of_small_and_large_rows_once_older_views_close_or_aft
         let store = subject.store();
         for number in 0..count {
             let key = format!("{}{number:06}", number % 3);
-            store.write(&[batch(|batch| batch.put(key.as_bytes(), &noise(number, bytes)))]).expect("it is written");
+            store
+                .write(&[batch(|batch| batch.put(key.as_bytes(), &noise(number, bytes)))])
+                .expect("it is written");
             if number % (count / 4) == 0 {
                 store.flush().expect("the flush succeeds");
             }
@@ -483,7 +588,9 @@ fn reclaim_frees_the_space_of_small_and_large_rows_once_older_views_close_or_aft
         let before = settled_disk_usage(&subject);
         let range = KeyRange::new(&b"1"[..], &b"2"[..]);
         let view = store.view();
-        store.write(&[batch(|batch| batch.delete_range(&range))]).expect("the write succeeds");
+        store
+            .write(&[batch(|batch| batch.delete_range(&range))])
+            .expect("the write succeeds");
         store.reclaim(&range).expect("the range is empty");
         let kept = rows(store).expect("nothing is corrupt");
         if restarts {
@@ -495,7 +602,10 @@ fn reclaim_frees_the_space_of_small_and_large_rows_once_older_views_close_or_aft
         }
         let (store, began) = (subject.store(), Instant::now());
         while settled_disk_usage(&subject) > before / 10 * 7 || subject.state().join("RECLAIMING").exists() {
-            assert!(began.elapsed() < Duration::from_secs(60), "the space of {bytes}-byte rows was not freed");
+            assert!(
+                began.elapsed() < Duration::from_secs(60),
+                "the space of {bytes}-byte rows was not freed"
+            );
             std::thread::park_timeout(Duration::from_millis(20));
         }
         assert!(kept.len() == count as usize / 3 * 2 && rows(store).expect("nothing is corrupt") == kept);
@@ -517,7 +627,9 @@ fn individual_deletes_free_disk_space() {
         subject.rocks().db.compact_range(None::<&[u8]>, None::<&[u8]>);
         let before = settled_disk_usage(&subject);
         for number in (0..count).filter(|number| number % 8 != 0) {
-            store.write(&[batch(|batch| batch.delete(key(number).as_bytes()))]).expect("the write succeeds");
+            store
+                .write(&[batch(|batch| batch.delete(key(number).as_bytes()))])
+                .expect("the write succeeds");
         }
         assert!(before > 10 << 20);
         wait_for_disk_usage_below(&subject, before / 2);
@@ -536,7 +648,10 @@ fn prefix_filters_never_hide_existing_rows() {
         for number in (0..500).filter(|number| number % 5 == file) {
             let workflow = format!("w{number}");
             let rows = batch(|batch| {
-                batch.put(&Key::entity(&namespace, &workflow, EntityRow::Record).encode(7), b"entity");
+                batch.put(
+                    &Key::entity(&namespace, &workflow, EntityRow::Record).encode(7),
+                    b"entity",
+                );
                 batch.put(&Key::run(&id(number), RunRow::Head).encode(7), b"head");
                 batch.put(&Key::run(&id(number), RunRow::Timer { event: 5 }).encode(7), b"timer");
             });
@@ -553,7 +668,9 @@ fn prefix_filters_never_hide_existing_rows() {
                 rows += 1;
                 ControlFlow::Continue(())
             };
-            store.scan(range, Direction::Forward, &mut counted).expect("the scan succeeds");
+            store
+                .scan(range, Direction::Forward, &mut counted)
+                .expect("the scan succeeds");
             rows
         };
         assert_eq!((count(&entity), count(&keys::run_rows(7, &id(number)))), (1, 2));
@@ -573,7 +690,9 @@ fn try_write_returns_false_instead_of_blocking() {
     assert!(store.try_write(&row(b"a")).expect("the store runs"));
     // Each write fills a memtable faster than the previous one can be flushed.
     let mut keys = (0..2_000u16).map(u16::to_be_bytes);
-    let stalled = keys.find(|key| !store.try_write(&row(key)).expect("the store runs")).expect("writes stall");
+    let stalled = keys
+        .find(|key| !store.try_write(&row(key)).expect("the store runs"))
+        .expect("writes stall");
     assert_eq!(store.get(&stalled).expect("the store runs"), None);
     store.write(&row(&stalled)).expect("a blocking write succeeds");
     assert!(store.get(&stalled).expect("the store runs").is_some());
@@ -592,9 +711,20 @@ fn short_lived_rows_do_not_reach_rocksdb() {
     };
     store.write(&(0..100).map(life).collect::<Vec<_>>()).unwrap();
     store.flush().unwrap();
-    assert_eq!(store.db.latest_sequence_number(), 2, "one put and one addition, of 400 operations");
-    assert_eq!(store.writer.written_rows().load(Ordering::Relaxed), 400, "the compaction throttle counts all of them");
-    assert_eq!(rows(&store).unwrap().into_values().collect::<Vec<_>>(), [100_i64.to_le_bytes().to_vec(), vec![99]]);
+    assert_eq!(
+        store.db.latest_sequence_number(),
+        2,
+        "one put and one addition, of 400 operations"
+    );
+    assert_eq!(
+        store.writer.written_rows().load(Ordering::Relaxed),
+        400,
+        "the compaction throttle counts all of them"
+    );
+    assert_eq!(
+        rows(&store).unwrap().into_values().collect::<Vec<_>>(),
+        [100_i64.to_le_bytes().to_vec(), vec![99]]
+    );
 }
 
 /// A view that counted a buffer twice or not at all during its drain would see a counter that differs from the row.
@@ -618,7 +748,10 @@ fn views_are_consistent_during_drains() {
             let view = store.view();
             let row = view.get(b"\0\0row").unwrap();
             assert_eq!(view.get(b"\0\0sum").unwrap(), row);
-            assert_eq!(rows(&*view).unwrap().get(&b"\0\0sum"[..]).map(Vec::as_slice), row.as_deref());
+            assert_eq!(
+                rows(&*view).unwrap().get(&b"\0\0sum"[..]).map(Vec::as_slice),
+                row.as_deref()
+            );
             let number = row.map_or(0, |row| i64::from_le_bytes(row[..].try_into().unwrap()));
             assert!(std::mem::replace(&mut last, number) <= number, "a write disappeared");
         }
@@ -685,8 +818,14 @@ fn activity_counts_flushes_level_0_files_and_cache_lookups() {
     store.get(&key).unwrap();
     store.get(&key).unwrap();
     let activity = store.activity().unwrap();
-    assert_eq!((activity.level0_files, activity.is_stalled, activity.stalled), (1, false, Duration::ZERO));
-    assert!(activity.flushed_bytes > 0 && activity.cache_hits > 0 && activity.cache_misses > 0, "{activity:?}");
+    assert_eq!(
+        (activity.level0_files, activity.is_stalled, activity.stalled),
+        (1, false, Duration::ZERO)
+    );
+    assert!(
+        activity.flushed_bytes > 0 && activity.cache_hits > 0 && activity.cache_misses > 0,
+        "{activity:?}"
+    );
 }
 
 #[test]
@@ -695,18 +834,30 @@ fn an_interrupted_scrub_continues_after_a_restart() {
     for slot in 0..keys::SLOTS {
         batch.put(&keys::slot_range(slot, keys::SLOTS).start, b"row");
     }
-    subject.store().write(&[batch.finish().expect("a small batch")]).expect("write succeeds");
+    subject
+        .store()
+        .write(&[batch.finish().expect("a small batch")])
+        .expect("write succeeds");
     subject.store().flush().expect("flush succeeds");
     let mut positions = Vec::new();
     for _ in 0..3 {
-        let (checks, part_bytes) = (std::cell::Cell::new(0), subject.store().usage().expect("running").disk / 8);
+        let (checks, part_bytes) = (
+            std::cell::Cell::new(0),
+            subject.store().usage().expect("running").disk / 8,
+        );
         let is_wanted = || checks.replace(checks.get() + 1) < 300;
-        subject.rocks().scrub(part_bytes, Position::Saved, &is_wanted).expect("the files are intact");
+        subject
+            .rocks()
+            .scrub(part_bytes, Position::Saved, &is_wanted)
+            .expect("the files are intact");
         subject.store = None;
         positions.push(std::fs::read(subject.state().join(scrub::POSITION_FILE)).expect("the position is saved"));
         subject.open();
     }
-    assert!(positions.is_sorted_by(|earlier, later| earlier < later), "{positions:?}");
+    assert!(
+        positions.is_sorted_by(|earlier, later| earlier < later),
+        "{positions:?}"
+    );
 }
 
 #[test]
@@ -714,8 +865,15 @@ fn the_parts_of_a_scrub_cover_every_key() {
     for (bytes, count) in [(0, 1), (200 << 20, 4), (1 << 40, 1024), (u64::MAX, 1024)] {
         let parts = scrub::divide_keys(bytes, scrub::PART_BYTES);
         assert_eq!(parts.len(), count);
-        assert!(parts.windows(2).all(|pair| pair[0].end == pair[1].start && !pair[0].is_empty()));
-        assert_eq!(KeyRange::new(parts[0].start.clone(), parts[count - 1].end.clone()), KeyRange::all());
+        assert!(
+            parts
+                .windows(2)
+                .all(|pair| pair[0].end == pair[1].start && !pair[0].is_empty())
+        );
+        assert_eq!(
+            KeyRange::new(parts[0].start.clone(), parts[count - 1].end.clone()),
+            KeyRange::all()
+        );
     }
 }
 
@@ -744,7 +902,10 @@ fn an_ingest_makes_a_write_durable_that_follows_its_first_flush() {
     let scratch = subject.scratch().unwrap();
     let store = subject.rocks();
     store.write(&put(b"key")).unwrap();
-    let files = store.view().export(&[KeyRange::new(&b"k"[..], &b"l"[..])], &scratch).unwrap();
+    let files = store
+        .view()
+        .export(&[KeyRange::new(&b"k"[..], &b"l"[..])], &scratch)
+        .unwrap();
     store.write(&put(b"early")).unwrap();
     std::thread::scope(|scope| {
         let _writing = store.order.write();

@@ -54,10 +54,18 @@ impl CompactionThrottle {
     pub fn start(db: Arc<DB>, written: Arc<AtomicU64>) -> io::Result<Self> {
         let (stop, stopped) = mpsc::channel();
         let cores = thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
-        let mut monitor = LoadMonitor { busy_rows: BUSY_ROWS * cores, written: 0, busy_for: 0 };
+        let mut monitor = LoadMonitor {
+            busy_rows: BUSY_ROWS * cores,
+            written: 0,
+            busy_for: 0,
+        };
         // The last process may have ended just after an ingest.
         let exempt = Arc::new(Mutex::new(0));
-        set_exempt(&db, &mut exempt.lock(), level0_files(&db).saturating_sub(L0_TRIGGER_BUSY as u64));
+        set_exempt(
+            &db,
+            &mut exempt.lock(),
+            level0_files(&db).saturating_sub(L0_TRIGGER_BUSY as u64),
+        );
         let (shared, pressure) = (Arc::clone(&exempt), Arc::<AtomicU8>::default());
         let measured = Arc::clone(&pressure);
         let thread = thread::Builder::new().name("state-throttle".into()).spawn(move || {
@@ -67,11 +75,18 @@ impl CompactionThrottle {
                 let files = level0_files(&db);
                 let left = files.min(*exempt);
                 set_exempt(&db, &mut exempt, left);
-                let pending = db.property_int_value(properties::ESTIMATE_PENDING_COMPACTION_BYTES).ok().flatten();
+                let pending = db
+                    .property_int_value(properties::ESTIMATE_PENDING_COMPACTION_BYTES)
+                    .ok()
+                    .flatten();
                 measured.store(pressure_of(files - left, pending.unwrap_or(0)), Ordering::Relaxed);
             }
         })?;
-        Ok(Self { thread: Some((stop, thread)), exempt, pressure })
+        Ok(Self {
+            thread: Some((stop, thread)),
+            exempt,
+            pressure,
+        })
     }
 
     /// Returns the pressure in percent, as of the last sample.
@@ -105,14 +120,20 @@ fn pressure_of(level0_files: u64, pending_bytes: u64) -> u8 {
 }
 
 fn level0_files(db: &DB) -> u64 {
-    db.property_int_value(properties::num_files_at_level(0)).ok().flatten().unwrap_or(0)
+    db.property_int_value(properties::num_files_at_level(0))
+        .ok()
+        .flatten()
+        .unwrap_or(0)
 }
 
 fn set_exempt(db: &DB, exempt: &mut u64, files: u64) {
     if std::mem::replace(exempt, files) != files {
         let [slowdown, stop] = [L0_SLOWDOWN, L0_STOP].map(|limit| (limit as u64 + files).to_string());
         // RocksDB applies the options even if it cannot write its options file, and that file is never read.
-        drop(db.set_options(&[("level0_slowdown_writes_trigger", &slowdown), ("level0_stop_writes_trigger", &stop)]));
+        drop(db.set_options(&[
+            ("level0_slowdown_writes_trigger", &slowdown),
+            ("level0_stop_writes_trigger", &stop),
+        ]));
     }
 }
 
@@ -128,7 +149,11 @@ impl LoadMonitor {
     fn sample(&mut self, db: &DB, written: u64) {
         let before = self.files();
         let rows = written - std::mem::replace(&mut self.written, written);
-        self.busy_for = if rows >= self.busy_rows { COOLDOWN_SAMPLES } else { self.busy_for.saturating_sub(1) };
+        self.busy_for = if rows >= self.busy_rows {
+            COOLDOWN_SAMPLES
+        } else {
+            self.busy_for.saturating_sub(1)
+        };
         if self.files() != before
             && let Err(error) = db.set_options(&[("level0_file_num_compaction_trigger", &self.files().to_string())])
         {
@@ -138,7 +163,11 @@ impl LoadMonitor {
     }
 
     fn files(&self) -> i32 {
-        if self.busy_for > 0 { L0_TRIGGER_BUSY } else { L0_TRIGGER_NORMAL }
+        if self.busy_for > 0 {
+            L0_TRIGGER_BUSY
+        } else {
+            L0_TRIGGER_NORMAL
+        }
     }
 }
 
@@ -151,8 +180,16 @@ mod tests {
 
     #[test]
     fn the_pressure_rises_between_a_normal_load_and_a_stall() {
-        let pressures = [(L0_TRIGGER_BUSY as u64, 1 << 30), (52, 0), (8, 28 << 30), (L0_STOP as u64, 0)];
-        assert_eq!(pressures.map(|(files, pending)| pressure_of(files, pending)), [0, 50, 25, 100]);
+        let pressures = [
+            (L0_TRIGGER_BUSY as u64, 1 << 30),
+            (52, 0),
+            (8, 28 << 30),
+            (L0_STOP as u64, 0),
+        ];
+        assert_eq!(
+            pressures.map(|(files, pending)| pressure_of(files, pending)),
+            [0, 50, 25, 100]
+        );
     }
 
     #[test]
@@ -163,9 +200,18 @@ mod tests {
         let db = DB::open(&options, directory.path()).unwrap();
         let files = || {
             db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();
-            i32::try_from(db.property_int_value(properties::num_files_at_level(0)).unwrap().unwrap()).unwrap()
+            i32::try_from(
+                db.property_int_value(properties::num_files_at_level(0))
+                    .unwrap()
+                    .unwrap(),
+            )
+            .unwrap()
         };
-        let mut monitor = LoadMonitor { busy_rows: 10, written: 0, busy_for: 0 };
+        let mut monitor = LoadMonitor {
+            busy_rows: 10,
+            written: 0,
+            busy_for: 0,
+        };
         let mut load = |flushes: i32, rows: u8| {
             for _ in 0..flushes {
                 (0..rows).for_each(|row| db.put([row], b"").unwrap());
@@ -178,7 +224,11 @@ mod tests {
         assert_eq!(load(L0_TRIGGER_BUSY - 1, 10), L0_TRIGGER_BUSY - 1);
         assert_eq!(load(1, 10), 0, "sustained heavy load");
         assert_eq!(load(L0_TRIGGER_NORMAL, 10), L0_TRIGGER_NORMAL);
-        assert_eq!(load(COOLDOWN_SAMPLES.cast_signed() - 1, 0), L0_TRIGGER_NORMAL, "a pause");
+        assert_eq!(
+            load(COOLDOWN_SAMPLES.cast_signed() - 1, 0),
+            L0_TRIGGER_NORMAL,
+            "a pause"
+        );
         assert_eq!(load(1, 0), 0, "the load has ended");
     }
 }

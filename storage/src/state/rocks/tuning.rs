@@ -78,8 +78,10 @@ const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// The merge operator for `Op::Add`. If a value is not an `i64`, reads and compactions of the row report corruption.
 fn add(_key: &[u8], stored: Option<&[u8]>, operands: &MergeOperands) -> Option<Vec<u8>> {
-    let amounts: Option<Vec<i64>> =
-        operands.iter().map(|operand| Some(i64::from_le_bytes(operand.try_into().ok()?))).collect();
+    let amounts: Option<Vec<i64>> = operands
+        .iter()
+        .map(|operand| Some(i64::from_le_bytes(operand.try_into().ok()?)))
+        .collect();
     batch::sum(stored, amounts?).map(|sum| sum.to_le_bytes().to_vec())
 }
 
@@ -119,7 +121,9 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache, flushes: bool) -> Res
     // - Do not retry after a background error.
     // - Do not let a misused single delete stop compactions.
     // - Do not rewrite a new file of the last level as soon as a snapshot is released, which every read does.
-    let triggers = flush_triggers(options, flushes).map(|(name, value)| format!("{name}={value}")).join(";");
+    let triggers = flush_triggers(options, flushes)
+        .map(|(name, value)| format!("{name}={value}"))
+        .join(";");
     let mut tuned = Options::default().get_options_from_string(format!(
         "avoid_flush_during_shutdown=true;max_bgerror_resume_count=0;enforce_single_del_contracts=false;\
          bottommost_file_compaction_delay=600;{triggers}",
@@ -164,12 +168,15 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache, flushes: bool) -> Res
     tuned.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
     tuned.set_stats_dump_period_sec(0);
     tuned.set_stats_persist_period_sec(0);
-    tuned.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Warn, |level, line| match level {
-        LogLevel::Error if super::messages::is_harmless(line) => tracing::debug!("rocksdb: {line}"),
-        LogLevel::Error | LogLevel::Fatal => tracing::error!("rocksdb: {line}"),
-        // RocksDB also logs warnings about normal events, such as prefetch sizes.
-        LogLevel::Warn | LogLevel::Debug | LogLevel::Info | LogLevel::Header => tracing::debug!("rocksdb: {line}"),
-    }));
+    tuned.set_info_logger(InfoLogger::new_callback_logger(
+        LogLevel::Warn,
+        |level, line| match level {
+            LogLevel::Error if super::messages::is_harmless(line) => tracing::debug!("rocksdb: {line}"),
+            LogLevel::Error | LogLevel::Fatal => tracing::error!("rocksdb: {line}"),
+            // RocksDB also logs warnings about normal events, such as prefetch sizes.
+            LogLevel::Warn | LogLevel::Debug | LogLevel::Info | LogLevel::Header => tracing::debug!("rocksdb: {line}"),
+        },
+    ));
     Ok(tuned)
 }
 

@@ -60,9 +60,18 @@ struct Buffers {
 impl BufferedWriter {
     /// Starts the thread, which drains a buffer when it has `drained_bytes`. With 0, nothing is buffered.
     pub fn start(db: Arc<DB>, drained_bytes: usize) -> io::Result<Self> {
-        let buffers = Mutex::new(Buffers { active: new_buffer(drained_bytes), frozen: None, retired: Vec::new() });
-        let shared =
-            Arc::new(Shared { db, drained_bytes, buffers, draining: Mutex::new(()), failure: OnceLock::new() });
+        let buffers = Mutex::new(Buffers {
+            active: new_buffer(drained_bytes),
+            frozen: None,
+            retired: Vec::new(),
+        });
+        let shared = Arc::new(Shared {
+            db,
+            drained_bytes,
+            buffers,
+            draining: Mutex::new(()),
+            failure: OnceLock::new(),
+        });
         let (wake, woken) = mpsc::sync_channel(1);
         let drained = Arc::clone(&shared);
         let thread = thread::Builder::new().name("state-drain".into()).spawn(move || {
@@ -70,7 +79,11 @@ impl BufferedWriter {
             while woken.recv_timeout(DRAIN_INTERVAL) != Err(RecvTimeoutError::Disconnected) && drained.drain().is_ok() {
             }
         })?;
-        Ok(Self { shared, thread: Some((wake, thread)), written_rows: Arc::default() })
+        Ok(Self {
+            shared,
+            thread: Some((wake, thread)),
+            written_rows: Arc::default(),
+        })
     }
 
     /// Returns whether the batches can be buffered. Others must be written with [`Self::write_through`].
@@ -112,14 +125,21 @@ impl BufferedWriter {
     pub fn write_through(&self, batches: &[Batch]) -> Result<(), Error> {
         self.drain()?;
         self.count_rows(batches);
-        write(&self.shared.db, batches.iter().flatten(), batches.iter().map(|batch| batch.bytes().len()).sum())
+        write(
+            &self.shared.db,
+            batches.iter().flatten(),
+            batches.iter().map(|batch| batch.bytes().len()).sum(),
+        )
     }
 
     /// Returns a snapshot of RocksDB, and the buffered writes that it does not include.
     pub fn snapshot(&self) -> (Snapshot<'_>, Overlay) {
         let buffers = self.shared.buffers.lock();
         let snapshot = self.shared.db.snapshot();
-        let frozen = buffers.frozen.as_ref().filter(|(_, before)| snapshot.sequence_number() <= *before);
+        let frozen = buffers
+            .frozen
+            .as_ref()
+            .filter(|(_, before)| snapshot.sequence_number() <= *before);
         let overlay = Overlay::new(frozen.map(|(buffer, _)| buffer), &buffers.active);
         (snapshot, overlay)
     }
@@ -143,7 +163,8 @@ impl BufferedWriter {
     }
 
     fn count_rows(&self, batches: &[Batch]) {
-        self.written_rows.fetch_add(batches.iter().map(|batch| batch.len() as u64).sum(), Ordering::Relaxed);
+        self.written_rows
+            .fetch_add(batches.iter().map(|batch| batch.len() as u64).sum(), Ordering::Relaxed);
     }
 }
 

@@ -19,7 +19,12 @@ static HANG_OUTCOMES: Mutex<Option<HashMap<String, &'static str>>> = Mutex::new(
 
 /// Returns how a workflow's `hang` activity ended, or `None` if it has not.
 pub fn hang_outcome(workflow_id: &str) -> Option<&'static str> {
-    HANG_OUTCOMES.lock().expect("lock is not poisoned").as_ref()?.get(workflow_id).copied()
+    HANG_OUTCOMES
+        .lock()
+        .expect("lock is not poisoned")
+        .as_ref()?
+        .get(workflow_id)
+        .copied()
 }
 
 /// All test activities.
@@ -67,14 +72,21 @@ impl Activities {
     #[activity]
     pub async fn hang(ctx: ActivityContext, heartbeats: bool) -> Result<(), ActivityError> {
         let workflow_id = ctx.info().workflow_id.clone().unwrap_or_default();
-        HANG_STARTED.lock().expect("lock is not poisoned").push(workflow_id.clone());
+        HANG_STARTED
+            .lock()
+            .expect("lock is not poisoned")
+            .push(workflow_id.clone());
         while !ctx.is_cancelled() {
             if heartbeats {
                 ctx.record_heartbeat(()).await?;
             }
             tokio::time::sleep(STEP).await;
         }
-        HANG_OUTCOMES.lock().expect("lock is not poisoned").get_or_insert_default().insert(workflow_id, "cancelled");
+        HANG_OUTCOMES
+            .lock()
+            .expect("lock is not poisoned")
+            .get_or_insert_default()
+            .insert(workflow_id, "cancelled");
         Err(ActivityError::cancelled())
     }
 
@@ -82,7 +94,12 @@ impl Activities {
     #[activity]
     pub async fn wait_for_hang(ctx: ActivityContext) -> Result<(), ActivityError> {
         let workflow_id = ctx.info().workflow_id.clone().unwrap_or_default();
-        let has_started = || HANG_STARTED.lock().expect("lock is not poisoned").contains(&workflow_id);
+        let has_started = || {
+            HANG_STARTED
+                .lock()
+                .expect("lock is not poisoned")
+                .contains(&workflow_id)
+        };
         while !has_started() {
             tokio::time::sleep(STEP).await;
         }
@@ -92,7 +109,10 @@ impl Activities {
     /// Adds its id to [`WAITING`] and leaves completion to the test.
     #[activity]
     pub async fn complete_async(ctx: ActivityContext) -> Result<String, ActivityError> {
-        WAITING.lock().expect("lock is not poisoned").push(ctx.info().activity_id.clone());
+        WAITING
+            .lock()
+            .expect("lock is not poisoned")
+            .push(ctx.info().activity_id.clone());
         Err(ActivityError::WillCompleteAsync)
     }
 }

@@ -17,13 +17,19 @@ impl Parent {
     pub async fn run(ctx: &mut WorkflowContext<Self>, prefix: String) -> WorkflowResult<Vec<String>> {
         let id = |name: &str| ChildWorkflowOptions::workflow_id(format!("{prefix}-{name}"));
         let mut outcomes = Vec::new();
-        let greeting = ctx.start_child_workflow(Greeting::run, "child".to_string(), id("greeting")).await?;
+        let greeting = ctx
+            .start_child_workflow(Greeting::run, "child".to_string(), id("greeting"))
+            .await?;
         outcomes.push(greeting.result().await?);
 
         let inbox = ctx.start_child_workflow(Inbox::run, (), id("inbox")).await?;
-        inbox.signal(Inbox::put, "one".to_string(), SignalWorkflowOptions::default()).await?;
+        inbox
+            .signal(Inbox::put, "one".to_string(), SignalWorkflowOptions::default())
+            .await?;
         let outside = ctx.external_workflow(format!("{prefix}-inbox"), None);
-        outside.signal(Inbox::put, "done".to_string(), SignalWorkflowOptions::default()).await?;
+        outside
+            .signal(Inbox::put, "done".to_string(), SignalWorkflowOptions::default())
+            .await?;
         outcomes.push(inbox.result().await?.join(" "));
 
         let sleeper = ctx.start_child_workflow(Sleeper::run, (), id("sleeper")).await?;
@@ -33,15 +39,25 @@ impl Parent {
             other => format!("{other:?}"),
         });
 
-        let fails = ctx.start_child_workflow(Fails::run, "child".to_string(), id("fails")).await?;
+        let fails = ctx
+            .start_child_workflow(Fails::run, "child".to_string(), id("fails"))
+            .await?;
         outcomes.push(match fails.result().await {
-            Err(error) => error.cause().map_or_else(String::new, |cause| cause.failure().message.clone()),
+            Err(error) => error
+                .cause()
+                .map_or_else(String::new, |cause| cause.failure().message.clone()),
             Ok(()) => "ended".to_string(),
         });
 
         let missing = ctx.external_workflow(format!("{prefix}-missing"), None);
-        let sent = missing.signal(Inbox::put, "x".to_string(), SignalWorkflowOptions::default()).await;
-        outcomes.push(if sent.is_err() { "not found".to_string() } else { "delivered".to_string() });
+        let sent = missing
+            .signal(Inbox::put, "x".to_string(), SignalWorkflowOptions::default())
+            .await;
+        outcomes.push(if sent.is_err() {
+            "not found".to_string()
+        } else {
+            "delivered".to_string()
+        });
         Ok(outcomes)
     }
 }
@@ -79,7 +95,9 @@ pub struct CancelsOther;
 impl CancelsOther {
     #[run]
     pub async fn run(ctx: &mut WorkflowContext<Self>, other: String) -> WorkflowResult<String> {
-        ctx.external_workflow(other, None).cancel(Some("asked to".to_string())).await?;
+        ctx.external_workflow(other, None)
+            .cancel(Some("asked to".to_string()))
+            .await?;
         Ok("asked".to_string())
     }
 }

@@ -63,12 +63,20 @@ impl Retries {
         let third = ctx.execute_activity(Activities::fail_until, 3u32, retried()).await?;
         let resumed = ctx.execute_activity(Activities::count, 10u32, retried()).await?;
         let mut failures = Vec::new();
-        let twice = RetryPolicy::builder().initial_interval(Duration::from_millis(10)).maximum_attempts(2).build();
-        let twice = ActivityOptions::with_start_to_close_timeout(LONG).retry_policy(twice).build();
+        let twice = RetryPolicy::builder()
+            .initial_interval(Duration::from_millis(10))
+            .maximum_attempts(2)
+            .build();
+        let twice = ActivityOptions::with_start_to_close_timeout(LONG)
+            .retry_policy(twice)
+            .build();
         if let Err(error) = ctx.execute_activity(Activities::fail_until, 9u32, twice).await {
             failures.push(describe(&error));
         }
-        if let Err(error) = ctx.execute_activity(Activities::fail_permanently, "broken".to_string(), plain()).await {
+        if let Err(error) = ctx
+            .execute_activity(Activities::fail_permanently, "broken".to_string(), plain())
+            .await
+        {
             failures.push(describe(&error));
         }
         Ok((third, resumed, failures))
@@ -82,7 +90,9 @@ fn describe(error: &ActivityExecutionError) -> String {
     }
     match error {
         ActivityExecutionError::Cancelled(_) => "cancelled".to_string(),
-        other => other.cause().map_or_else(|| other.to_string(), |cause| cause.failure().message.clone()),
+        other => other
+            .cause()
+            .map_or_else(|| other.to_string(), |cause| cause.failure().message.clone()),
     }
 }
 
@@ -97,7 +107,9 @@ impl Timeouts {
     pub async fn run(ctx: &mut WorkflowContext<Self>) -> WorkflowResult<Vec<String>> {
         let close = |timeouts| ActivityOptions::with_close_timeouts(timeouts);
         let all = [
-            ActivityOptions::with_start_to_close_timeout(SHORT).retry_policy(no_retry()).build(),
+            ActivityOptions::with_start_to_close_timeout(SHORT)
+                .retry_policy(no_retry())
+                .build(),
             // Long enough for a busy worker to start the activity, so that no other timeout applies.
             ActivityOptions::with_schedule_to_close_timeout(Duration::from_secs(5)).build(),
             close(ActivityCloseTimeouts::ScheduleToClose(LONG))
@@ -133,8 +145,10 @@ impl CancelsActivity {
             true => ActivityCancellationType::WaitCancellationCompleted,
             false => ActivityCancellationType::TryCancel,
         };
-        let options =
-            ActivityOptions::with_start_to_close_timeout(LONG).heartbeat_timeout(LONG).cancellation_type(kind).build();
+        let options = ActivityOptions::with_start_to_close_timeout(LONG)
+            .heartbeat_timeout(LONG)
+            .cancellation_type(kind)
+            .build();
         let running = ctx.execute_activity(Activities::hang, true, options);
         ctx.execute_activity(Activities::wait_for_hang, (), plain()).await?;
         running.cancel();
@@ -181,7 +195,10 @@ impl Timers {
         if forgotten.await != TimerResult::Cancelled {
             return Err(ApplicationFailure::non_retryable("a cancelled timer fired").into());
         }
-        let took = ctx.workflow_time().zip(began).and_then(|(now, began)| now.duration_since(began).ok());
+        let took = ctx
+            .workflow_time()
+            .zip(began)
+            .and_then(|(now, began)| now.duration_since(began).ok());
         Ok(took.map_or(0, |took| took.as_millis() as u64))
     }
 }
@@ -197,7 +214,8 @@ pub struct Inbox {
 impl Inbox {
     #[run]
     pub async fn run(ctx: &mut WorkflowContext<Self>) -> WorkflowResult<Vec<String>> {
-        ctx.wait_condition(|state| state.items.iter().any(|item| item == "done")).await?;
+        ctx.wait_condition(|state| state.items.iter().any(|item| item == "done"))
+            .await?;
         Ok(ctx.state(|state| state.items.clone()))
     }
 
@@ -221,12 +239,21 @@ pub struct LocalActivities;
 impl LocalActivities {
     #[run]
     pub async fn run(ctx: &mut WorkflowContext<Self>) -> WorkflowResult<(String, u32, bool, bool)> {
-        let options = |retry| LocalActivityOptions::builder().start_to_close_timeout(LONG).retry_policy(retry).build();
-        let greeting =
-            ctx.execute_local_activity(Activities::greet, "local".to_string(), options(fast_retry())).await?;
-        let third = ctx.execute_local_activity(Activities::fail_until, 3u32, options(fast_retry())).await?;
-        let failed =
-            ctx.execute_local_activity(Activities::fail_permanently, "broken".to_string(), options(no_retry())).await;
+        let options = |retry| {
+            LocalActivityOptions::builder()
+                .start_to_close_timeout(LONG)
+                .retry_policy(retry)
+                .build()
+        };
+        let greeting = ctx
+            .execute_local_activity(Activities::greet, "local".to_string(), options(fast_retry()))
+            .await?;
+        let third = ctx
+            .execute_local_activity(Activities::fail_until, 3u32, options(fast_retry()))
+            .await?;
+        let failed = ctx
+            .execute_local_activity(Activities::fail_permanently, "broken".to_string(), options(no_retry()))
+            .await;
         let patched = ctx.patched("a-marker");
         Ok((greeting, third, failed.is_err(), patched))
     }
@@ -247,7 +274,9 @@ impl CleansUp {
         let options = ActivityOptions::with_start_to_close_timeout(LONG)
             .cancellation_token(WorkflowCancellationToken::new())
             .build();
-        Ok(ctx.execute_activity(Activities::greet, "cleanup".to_string(), options).await?)
+        Ok(ctx
+            .execute_activity(Activities::greet, "cleanup".to_string(), options)
+            .await?)
     }
 }
 

@@ -32,10 +32,18 @@ impl<'a> Page<'a> {
     /// # Errors
     /// `INVALID_ARGUMENT` if no page has returned such a token.
     pub fn after(limits: &'a ConcurrencyLimits, namespace_id: &str, token: &[u8]) -> Result<Self> {
-        let types = limits.of_workflows(namespace_id).into_iter().flat_map(|record| &record.workflow_types);
-        let queues = limits.of_namespace(namespace_id).filter(|(name, _)| *name != start_queue::QUEUE);
+        let types = limits
+            .of_workflows(namespace_id)
+            .into_iter()
+            .flat_map(|record| &record.workflow_types);
+        let queues = limits
+            .of_namespace(namespace_id)
+            .filter(|(name, _)| *name != start_queue::QUEUE);
         let types = types.map(|(name, limit)| (WORKFLOW_TYPE, name.as_str(), limit));
-        Self::select(types.chain(queues.map(|(name, limit)| (TASK_QUEUE, name.as_str(), &**limit))), token)
+        Self::select(
+            types.chain(queues.map(|(name, limit)| (TASK_QUEUE, name.as_str(), &**limit))),
+            token,
+        )
     }
 
     fn select(all: impl Iterator<Item = (u8, &'a str, &'a ConcurrencyLimit)>, token: &[u8]) -> Result<Self> {
@@ -44,10 +52,17 @@ impl<'a> Page<'a> {
             Some((&kind @ (WORKFLOW_TYPE | TASK_QUEUE), name)) => Some((kind, name)),
             Some(_) => return Err(errors::bad_list_token()),
         };
-        let mut rest = all.filter(|(kind, name, _)| Some((*kind, name.as_bytes())) > after).peekable();
+        let mut rest = all
+            .filter(|(kind, name, _)| Some((*kind, name.as_bytes())) > after)
+            .peekable();
         let (mut page, mut bytes) = (Self::default(), 0);
         while let Some((kind, name, limit)) = rest.next() {
-            if kind == WORKFLOW_TYPE { &mut page.workflow_types } else { &mut page.queues }.push(name);
+            if kind == WORKFLOW_TYPE {
+                &mut page.workflow_types
+            } else {
+                &mut page.queues
+            }
+            .push(name);
             bytes += LIMIT_BYTES + name.len() + limit.reason.len() + limit.key_max.len() * KEY_BYTES;
             if bytes >= PAGE_BYTES && rest.peek().is_some() {
                 page.next_token = [&[kind], name.as_bytes()].concat();
@@ -64,8 +79,10 @@ mod tests {
 
     #[test]
     fn pages_are_bounded_and_have_each_limit_once() {
-        let large =
-            ConcurrencyLimit { key_max: (0..1_000).map(|key| (key.to_string(), 1)).collect(), ..Default::default() };
+        let large = ConcurrencyLimit {
+            key_max: (0..1_000).map(|key| (key.to_string(), 1)).collect(),
+            ..Default::default()
+        };
         let all = [
             (WORKFLOW_TYPE, ""),
             (WORKFLOW_TYPE, "a"),
@@ -81,7 +98,14 @@ mod tests {
             pages.push((page.workflow_types, page.queues));
             token = page.next_token;
         }
-        assert_eq!(pages, [(vec!["", "a"], vec![]), (vec!["z"], vec!["a"]), (vec![], vec!["b", "c"])]);
+        assert_eq!(
+            pages,
+            [
+                (vec!["", "a"], vec![]),
+                (vec!["z"], vec!["a"]),
+                (vec![], vec!["b", "c"])
+            ]
+        );
         assert_eq!(select(b"x").err(), Some(errors::bad_list_token()));
     }
 }

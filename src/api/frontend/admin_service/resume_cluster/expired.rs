@@ -36,14 +36,26 @@ pub(super) async fn check(
     request: &ResumeClusterRequest,
     deadline: Instant,
 ) -> Result<Option<String>> {
-    let point = view.cluster.restore.as_ref().filter(|it| it.resumed.is_none()).and_then(|it| it.point_time);
-    let held = view.cluster.hold.and_then(|hold| hold.since).or_else(|| view.replaced_by()?.time);
+    let point = view
+        .cluster
+        .restore
+        .as_ref()
+        .filter(|it| it.resumed.is_none())
+        .and_then(|it| it.point_time);
+    let held = view
+        .cluster
+        .hold
+        .and_then(|hold| hold.since)
+        .or_else(|| view.replaced_by()?.time);
     let Some(since) = point.or(held).as_ref().map(nanos) else {
         return Ok(None);
     };
     let (now, began) = (admin.clock.wall(), Instant::now());
     let (mut lines, mut total, mut uncounted, mut is_refused) = (Vec::new(), 0, 0, false);
-    let namespaces = Vec::from_iter(view.namespaces().filter(|entry| !entry.is_deleted() && !entry.is_frozen()));
+    let namespaces = Vec::from_iter(
+        view.namespaces()
+            .filter(|entry| !entry.is_deleted() && !entry.is_frozen()),
+    );
     for entry in namespaces {
         let periods = periods_at(entry, now);
         if periods.is_empty() {
@@ -64,9 +76,15 @@ pub(super) async fn check(
             lines.extend(describe(&entry.record.name, &loss));
         }
     }
-    let unknown =
-        if uncounted > 0 { format!(", and {uncounted} namespaces could not be counted") } else { String::new() };
-    let found = format!("{total} closed runs are past their retention{unknown}:{}", lines.concat());
+    let unknown = if uncounted > 0 {
+        format!(", and {uncounted} namespaces could not be counted")
+    } else {
+        String::new()
+    };
+    let found = format!(
+        "{total} closed runs are past their retention{unknown}:{}",
+        lines.concat()
+    );
     if is_refused {
         return Err(reply::failed_precondition(format!(
             "the cluster has been stopped since {}, and is still held. {found}\nResuming deletes them. To keep them, \
@@ -92,7 +110,11 @@ fn describe(namespace: &str, loss: &RetentionLoss) -> Option<String> {
         (None, None) => "unknown".to_owned(),
     };
     let ids: Vec<_> = loss.sample.iter().map(|run| format!("{:?}", run.id)).collect();
-    let sample = if ids.is_empty() { String::new() } else { format!(", such as {}", ids.join(", ")) };
+    let sample = if ids.is_empty() {
+        String::new()
+    } else {
+        format!(", such as {}", ids.join(", "))
+    };
     let mut line = format!("\n  namespace {namespace:?}: {count}{sample}");
     line.truncate(line.floor_char_boundary(LINE_BYTES_MAX));
     Some(line)

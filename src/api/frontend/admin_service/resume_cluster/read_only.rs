@@ -25,13 +25,32 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// # Errors
 /// The metadata cannot be changed.
 pub(super) async fn announce_end(admin: &Admin, view: &MetaView, deadline: Instant) -> Result<Option<String>> {
-    let has_points = view.backup.progress.as_ref().is_some_and(|progress| progress.point.is_some());
-    let hold = view.cluster.hold.filter(|hold| hold.is_read_only && is_continuous(&view.backup) && has_points);
-    let Some((hold, target)) = hold.zip(view.backup.target.as_ref()) else { return Ok(None) };
+    let has_points = view
+        .backup
+        .progress
+        .as_ref()
+        .is_some_and(|progress| progress.point.is_some());
+    let hold = view
+        .cluster
+        .hold
+        .filter(|hold| hold.is_read_only && is_continuous(&view.backup) && has_points);
+    let Some((hold, target)) = hold.zip(view.backup.target.as_ref()) else {
+        return Ok(None);
+    };
     // A point from before the hold does not count, because one with the promise may still be on its way to the store.
     let mut index = 0;
     if hold.is_fenced {
-        index = admin.meta.call(meta_call::Kind::Hold(Hold { is_fenced: false, ..hold }), deadline).await?.index;
+        index = admin
+            .meta
+            .call(
+                meta_call::Kind::Hold(Hold {
+                    is_fenced: false,
+                    ..hold
+                }),
+                deadline,
+            )
+            .await?
+            .index;
     }
     let wait = async {
         let repository = admin.backup.repository(target).ok()?;

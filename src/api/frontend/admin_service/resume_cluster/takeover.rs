@@ -49,7 +49,9 @@ pub(super) struct Resume<'a> {
 /// # Errors
 /// `FAILED_PRECONDITION` if it names the wrong cluster, or a choice is missing.
 pub(super) fn intent<'a>(view: &'a MetaView, request: &ResumeClusterRequest, lineage: &Lineage) -> Result<Intent<'a>> {
-    let (named, refuse) = (request.take_over.as_str(), |reason: String| Err(reply::failed_precondition(reason)));
+    let (named, refuse) = (request.take_over.as_str(), |reason: String| {
+        Err(reply::failed_precondition(reason))
+    });
     if request.no_take_over && !named.is_empty() {
         return Err(reply::invalid_argument("pass either --take-over or --no-take-over"));
     }
@@ -81,13 +83,20 @@ pub(super) fn intent<'a>(view: &'a MetaView, request: &ResumeClusterRequest, lin
         // The command that took the workflows back is repeated, or continued with another successor.
         _ if is_successor && request.force => Ok(Intent::TakeBack),
         _ if is_successor => refuse(format!("this discards the work of cluster {named}; pass --force too")),
-        Some(Restore { source_cluster_id: source, .. }) if !named.is_empty() => {
-            refuse(format!("this cluster was restored from cluster {source}, and finds no successor with that id"))
-        }
+        Some(Restore {
+            source_cluster_id: source,
+            ..
+        }) if !named.is_empty() => refuse(format!(
+            "this cluster was restored from cluster {source}, and finds no successor with that id"
+        )),
         None if !named.is_empty() => {
             refuse("only a restored or promoted cluster that is no clone can take over; check --address".into())
         }
-        Some(Restore { source_cluster_id: source, resumed: None, .. }) if !request.force => refuse(format!(
+        Some(Restore {
+            source_cluster_id: source,
+            resumed: None,
+            ..
+        }) if !request.force => refuse(format!(
             "this cluster was restored from cluster {source}. If it replaces that one, pass --take-over {source}, \
              which stops that one once it reads its backups. Otherwise pass --no-take-over"
         )),
@@ -132,10 +141,16 @@ impl Resume<'_> {
             Intent::TakeBack => (self.records_to_take_back(), Vec::new()),
         };
         if required.is_empty() {
-            notes.push(format!("no backups of cluster {named} were found, so no record can stop it. Stop it yourself"));
+            notes.push(format!(
+                "no backups of cluster {named} were found, so no record can stop it. Stop it yourself"
+            ));
         }
         let optional = Vec::from_iter(optional.iter().filter(|it| !self.is_repeated(it)));
-        let optional = join_all(optional.into_iter().map(|takeover| admin.backup.write_takeover(takeover)));
+        let optional = join_all(
+            optional
+                .into_iter()
+                .map(|takeover| admin.backup.write_takeover(takeover)),
+        );
         let (outcomes, _) = futures::join!(join_all(required.iter().map(|it| self.store(it))), optional);
         let failures: Vec<_> = outcomes.into_iter().collect::<Result<_>>()?;
         let (is_stored, has_failed) = (failures.contains(&None), failures.iter().any(Option::is_some));
@@ -159,10 +174,21 @@ impl Resume<'_> {
     fn records_to_take_over(&self, restore: &Restore) -> (Vec<UnwrittenTakeover>, Vec<UnwrittenTakeover>) {
         let (state, named) = (&self.view.backup, &self.request.take_over);
         // The restore may have read a copy of the backups, at which the source does not look.
-        let own = state.inherited.iter().filter_map(|it| it.target.as_ref()).map(|target| &target.uri);
+        let own = state
+            .inherited
+            .iter()
+            .filter_map(|it| it.target.as_ref())
+            .map(|target| &target.uri);
         let uris = BTreeSet::from_iter(own.chain([&restore.source_backup_uri]).filter(|uri| !uri.is_empty()));
-        let record = self.admin.backup.new_takeover(&restore.source_cluster_id, &restore.point_id);
-        let at = |uri: &String| UnwrittenTakeover { uri: uri.clone(), record: Some(record.clone()), is_watched: false };
+        let record = self
+            .admin
+            .backup
+            .new_takeover(&restore.source_cluster_id, &restore.point_id);
+        let at = |uri: &String| UnwrittenTakeover {
+            uri: uri.clone(),
+            record: Some(record.clone()),
+            is_watched: false,
+        };
         let mut required = Vec::from_iter(uris.iter().copied().map(at));
         if *named != restore.source_cluster_id {
             required.extend(self.records_for_successor(named, &restore.point_id));
@@ -175,12 +201,25 @@ impl Resume<'_> {
     fn records_to_take_back(&self) -> Vec<UnwrittenTakeover> {
         let (state, named) = (&self.view.backup, &self.request.take_over);
         let mut records = self.records_for_successor(named, "");
-        if let Some(target) = state.target.as_ref().or(state.former_targets.last()).filter(|_| records.is_empty()) {
+        if let Some(target) = state
+            .target
+            .as_ref()
+            .or(state.former_targets.last())
+            .filter(|_| records.is_empty())
+        {
             let record = Some(self.admin.backup.new_takeover(named, ""));
-            records.push(UnwrittenTakeover { uri: target.uri.clone(), record, is_watched: false });
+            records.push(UnwrittenTakeover {
+                uri: target.uri.clone(),
+                record,
+                is_watched: false,
+            });
         }
-        let others =
-            BTreeSet::from_iter(self.undone().into_iter().map(|it| &it.successor_id).filter(|id| *id != named));
+        let others = BTreeSet::from_iter(
+            self.undone()
+                .into_iter()
+                .map(|it| &it.successor_id)
+                .filter(|id| *id != named),
+        );
         records.extend(others.into_iter().flat_map(|id| self.records_for_successor(id, "")));
         records
     }
@@ -190,7 +229,13 @@ impl Resume<'_> {
         let record = Some(self.admin.backup.new_takeover(id, point_id));
         let concerns = |it: &&ListedTakeover| it.name.successor_id == id || it.replaced_id == id;
         let uris = BTreeSet::from_iter(self.lineage.records.iter().filter(concerns).map(|it| it.uri.clone()));
-        uris.into_iter().map(|uri| UnwrittenTakeover { uri, record: record.clone(), is_watched: true }).collect()
+        uris.into_iter()
+            .map(|uri| UnwrittenTakeover {
+                uri,
+                record: record.clone(),
+                is_watched: true,
+            })
+            .collect()
     }
 
     /// Stores a record. If that fails, it leaves the record to the nodes, and returns a note.
@@ -199,14 +244,21 @@ impl Resume<'_> {
             return Ok(None);
         }
         let (uri, replaced) = (&takeover.uri, replaced_id(takeover));
-        let earlier =
-            self.view.backup.unwritten_takeovers.iter().find(|it| it.uri == *uri && replaced_id(it) == replaced);
+        let earlier = self
+            .view
+            .backup
+            .unwritten_takeovers
+            .iter()
+            .find(|it| it.uri == *uri && replaced_id(it) == replaced);
         let takeover = earlier.unwrap_or(takeover);
         self.change(change::Kind::AddTakeover(takeover.clone())).await?;
         match self.admin.backup.write_takeover(takeover).await {
             // This cluster has run without the record, so the nodes must still report any other that has.
             Ok(()) if earlier.is_some() && !self.view.is_held() => Ok(None),
-            Ok(()) => self.change(change::Kind::RemoveTakeover(takeover.clone())).await.map(|()| None),
+            Ok(()) => self
+                .change(change::Kind::RemoveTakeover(takeover.clone()))
+                .await
+                .map(|()| None),
             Err(rejection) => Ok(Some(format!(
                 "the takeover is not recorded in {uri} yet: {}. The nodes keep trying. Until they succeed, make sure \
                  that cluster {replaced} does not run",
@@ -218,15 +270,22 @@ impl Resume<'_> {
     /// Returns whether a command that has resumed this cluster has stored such a record.
     fn is_repeated(&self, takeover: &UnwrittenTakeover) -> bool {
         let own = self.lineage.written_by(&self.view.cluster.cluster_id);
-        !self.view.is_held() && own.iter().any(|it| it.uri == takeover.uri && it.replaced_id == replaced_id(takeover))
+        !self.view.is_held()
+            && own
+                .iter()
+                .any(|it| it.uri == takeover.uri && it.replaced_id == replaced_id(takeover))
     }
 
     /// Fails if there is a further successor. If this cluster runs already, it returns a note instead. It also returns
     /// one for each store that has begun to fail.
     async fn list_again(&self, intent: Intent<'_>) -> Result<Vec<String>> {
         let (mut lineage, named) = (self.admin.backup.lineage().await, &self.request.take_over);
-        lineage.failures.retain(|uri, _| !self.lineage.failures.contains_key(uri));
-        let Err(rejection) = refuse_rivals(self.view, &lineage, named) else { return Ok(lineage.warnings()) };
+        lineage
+            .failures
+            .retain(|uri, _| !self.lineage.failures.contains_key(uri));
+        let Err(rejection) = refuse_rivals(self.view, &lineage, named) else {
+            return Ok(lineage.warnings());
+        };
         match intent {
             _ if !self.view.is_held() => Ok([lineage.warnings(), vec![rejection.message]].concat()),
             Intent::TakeOver(restore) if restore.source_cluster_id == *named && restore.resumed.is_none() => {
@@ -245,40 +304,68 @@ impl Resume<'_> {
     /// Undoes takeovers of this cluster. An operator's hold takes their place, whose end begins a grace period.
     async fn undo(&self) -> Result<()> {
         let (Self { admin, lineage, .. }, undone) = (self, self.undone());
-        admin.meta.call(meta_call::Kind::Hold(Hold::default()), self.deadline).await?;
+        admin
+            .meta
+            .call(meta_call::Kind::Hold(Hold::default()), self.deadline)
+            .await?;
         for takeover in &undone {
             self.change(change::Kind::UndoTakeover(takeover.id.clone())).await?;
         }
         // The store may forbid deletions, but the metadata already overrules the records.
-        let listed =
-            Vec::from_iter(lineage.records.iter().filter(|it| undone.iter().any(|undone| undone.id == it.name.id)));
+        let listed = Vec::from_iter(
+            lineage
+                .records
+                .iter()
+                .filter(|it| undone.iter().any(|undone| undone.id == it.name.id)),
+        );
         admin.backup.delete_takeovers(listed).await;
-        admin.meta.view().replaced_by().map_or(Ok(()), |Takeover { successor_id, .. }| {
-            Err(self.unfinished(&format!("cluster {successor_id} has taken over too; repeat the command with that id")))
-        })
+        admin
+            .meta
+            .view()
+            .replaced_by()
+            .map_or(Ok(()), |Takeover { successor_id, .. }| {
+                Err(self.unfinished(&format!(
+                    "cluster {successor_id} has taken over too; repeat the command with that id"
+                )))
+            })
     }
 
     /// Returns the takeovers of this cluster whose successors the request names, or finds replaced.
     fn undone(&self) -> Vec<&Takeover> {
         let is_stopped = |id: &String| *id == self.request.take_over || self.lineage.replaced_by(id).is_some();
-        let in_force = self.view.takeovers.iter().filter(|it| !self.view.backup.undone_takeovers.contains(&it.id));
+        let in_force = self
+            .view
+            .takeovers
+            .iter()
+            .filter(|it| !self.view.backup.undone_takeovers.contains(&it.id));
         in_force.filter(|takeover| is_stopped(&takeover.successor_id)).collect()
     }
 
     fn unfinished(&self, reason: &str) -> Rejection {
         let named = &self.request.take_over;
-        reply::failed_precondition(format!("cluster {named} is being stopped, but this one is still held: {reason}"))
+        reply::failed_precondition(format!(
+            "cluster {named} is being stopped, but this one is still held: {reason}"
+        ))
     }
 
     async fn change(&self, change: change::Kind) -> Result<()> {
-        self.admin.meta.call(backup::call(change), self.deadline).await.map(drop)
+        self.admin
+            .meta
+            .call(backup::call(change), self.deadline)
+            .await
+            .map(drop)
     }
 }
 
 /// Returns the other successors that may run these workflows, except those that an earlier command has named.
 fn rivals<'a>(view: &MetaView, lineage: &'a Lineage) -> BTreeSet<&'a str> {
     // The source may have been a successor itself. The first resume has its own checks of that one.
-    let source = view.cluster.restore.iter().filter(|it| it.resumed.is_none()).map(|it| it.source_cluster_id.as_str());
+    let source = view
+        .cluster
+        .restore
+        .iter()
+        .filter(|it| it.resumed.is_none())
+        .map(|it| it.source_cluster_id.as_str());
     let named = view.backup.unwritten_takeovers.iter().map(replaced_id);
     let known = Vec::from_iter(source.chain(named).chain([view.cluster.cluster_id.as_str()]));
     lineage.current().into_iter().filter(|id| !known.contains(id)).collect()
@@ -300,24 +387,40 @@ mod tests {
 
     /// In "ab bc", cluster b has replaced a, and then c has replaced b.
     fn lineage(takeovers: &str) -> Lineage {
-        let records = takeovers.split_whitespace().enumerate().map(|(number, pair)| ListedTakeover {
-            replaced_id: pair[..1].into(),
-            name: TakeoverRef { id: number.to_string(), successor_id: pair[1..].into() },
-            uri: String::new(),
-        });
-        Lineage { records: records.collect(), ..Lineage::default() }
+        let records = takeovers
+            .split_whitespace()
+            .enumerate()
+            .map(|(number, pair)| ListedTakeover {
+                replaced_id: pair[..1].into(),
+                name: TakeoverRef {
+                    id: number.to_string(),
+                    successor_id: pair[1..].into(),
+                },
+                uri: String::new(),
+            });
+        Lineage {
+            records: records.collect(),
+            ..Lineage::default()
+        }
     }
 
     /// Cluster z, which was restored from a.
     fn restored() -> MetaView {
         let mut view = MetaView::default();
         view.cluster.cluster_id = "z".into();
-        view.cluster.restore = Some(Restore { source_cluster_id: "a".into(), ..Restore::default() });
+        view.cluster.restore = Some(Restore {
+            source_cluster_id: "a".into(),
+            ..Restore::default()
+        });
         view
     }
 
     fn outcome_after(takeovers: &str, view: &MetaView, take_over: &str, force: bool) -> String {
-        let request = ResumeClusterRequest { take_over: take_over.into(), force, ..ResumeClusterRequest::default() };
+        let request = ResumeClusterRequest {
+            take_over: take_over.into(),
+            force,
+            ..ResumeClusterRequest::default()
+        };
         intent(view, &request, &lineage(takeovers))
             .map_or_else(|rejection| rejection.message, |intent| format!("{intent:?}"))
     }
@@ -326,7 +429,10 @@ mod tests {
     fn only_naming_the_source_of_a_real_restore_takes_over() {
         let mut view = MetaView::default();
         assert!(outcome(&view, "a", true).contains("check --address"));
-        view.cluster.restore = Some(Restore { source_cluster_id: "a".into(), ..Restore::default() });
+        view.cluster.restore = Some(Restore {
+            source_cluster_id: "a".into(),
+            ..Restore::default()
+        });
         assert!(outcome(&view, "", false).contains("pass --take-over a,"));
         assert_eq!(outcome(&view, "", true), "None");
         assert!(outcome(&view, "b", true).contains("no successor with that id"));
@@ -339,7 +445,11 @@ mod tests {
     #[test]
     fn only_naming_the_successor_with_force_undoes_a_takeover() {
         let mut view = MetaView::default();
-        view.takeovers = [Takeover { successor_id: "b".into(), ..Takeover::default() }].into();
+        view.takeovers = [Takeover {
+            successor_id: "b".into(),
+            ..Takeover::default()
+        }]
+        .into();
         for (named, force) in [("", false), ("", true), ("a", true), ("b", false)] {
             assert!(outcome(&view, named, force).contains("--take-over b --force"));
         }
@@ -356,15 +466,32 @@ mod tests {
         }
         assert!(outcome_after("ab bc", &view, "c", false).contains("pass --force"));
         for takeovers in ["ab bc", "ab ac", "ab bc cz"] {
-            assert!(outcome_after(takeovers, &view, "c", true).starts_with("TakeOver"), "{takeovers}");
+            assert!(
+                outcome_after(takeovers, &view, "c", true).starts_with("TakeOver"),
+                "{takeovers}"
+            );
         }
     }
 
     #[test]
     fn a_rival_is_another_successor_whose_takeover_still_holds() {
-        let cases = [("", ""), ("az", ""), ("ab az", "b"), ("ab bc", "c"), ("bc ab", "c"), ("ab bz", "")];
-        for (takeovers, expected) in cases.into_iter().chain([("ab ba", ""), ("ab bc cb", "b"), ("ab ba ab", "b")]) {
-            assert_eq!(String::from_iter(rivals(&restored(), &lineage(takeovers))), expected, "{takeovers}");
+        let cases = [
+            ("", ""),
+            ("az", ""),
+            ("ab az", "b"),
+            ("ab bc", "c"),
+            ("bc ab", "c"),
+            ("ab bz", ""),
+        ];
+        for (takeovers, expected) in cases
+            .into_iter()
+            .chain([("ab ba", ""), ("ab bc cb", "b"), ("ab ba ab", "b")])
+        {
+            assert_eq!(
+                String::from_iter(rivals(&restored(), &lineage(takeovers))),
+                expected,
+                "{takeovers}"
+            );
         }
     }
 }

@@ -54,7 +54,10 @@ pub fn decide(events: &[HistoryEvent]) -> Vec<Command> {
         }
         _ => {
             let message = "the server has no workflow of this type".to_owned();
-            fail(Some(Failure { message, ..Failure::default() }))
+            fail(Some(Failure {
+                message,
+                ..Failure::default()
+            }))
         }
     }
 }
@@ -65,8 +68,13 @@ fn schedule(input: Option<Payloads>) -> Command {
     let seconds = |seconds| Some(Duration { seconds, nanos: 0 });
     let activity = ScheduleActivityTaskCommandAttributes {
         activity_id: "1".into(),
-        activity_type: Some(ActivityType { name: ACTIVITY_TYPE.into() }),
-        task_queue: Some(TaskQueue { name: TASK_QUEUE.into(), ..TaskQueue::default() }),
+        activity_type: Some(ActivityType {
+            name: ACTIVITY_TYPE.into(),
+        }),
+        task_queue: Some(TaskQueue {
+            name: TASK_QUEUE.into(),
+            ..TaskQueue::default()
+        }),
         input,
         start_to_close_timeout: seconds(TWENTY_YEARS),
         heartbeat_timeout: seconds(HEARTBEAT_SECONDS),
@@ -78,28 +86,53 @@ fn schedule(input: Option<Payloads>) -> Command {
         }),
         ..ScheduleActivityTaskCommandAttributes::default()
     };
-    command(CommandType::ScheduleActivityTask, C::ScheduleActivityTaskCommandAttributes(activity))
+    command(
+        CommandType::ScheduleActivityTask,
+        C::ScheduleActivityTaskCommandAttributes(activity),
+    )
 }
 
 fn finish(result: Option<&Payloads>) -> Vec<Command> {
     let done: Progress = read(result).unwrap_or_default();
-    let stats = Stats { num_success: done.success_count, num_failure: done.error_count };
-    let memo = Memo { fields: [(STATS_MEMO.to_owned(), json(&stats))].into() };
-    let upsert = ModifyWorkflowPropertiesCommandAttributes { upserted_memo: Some(memo) };
-    let complete = CompleteWorkflowExecutionCommandAttributes { result: result.cloned() };
+    let stats = Stats {
+        num_success: done.success_count,
+        num_failure: done.error_count,
+    };
+    let memo = Memo {
+        fields: [(STATS_MEMO.to_owned(), json(&stats))].into(),
+    };
+    let upsert = ModifyWorkflowPropertiesCommandAttributes {
+        upserted_memo: Some(memo),
+    };
+    let complete = CompleteWorkflowExecutionCommandAttributes {
+        result: result.cloned(),
+    };
     vec![
-        command(CommandType::ModifyWorkflowProperties, C::ModifyWorkflowPropertiesCommandAttributes(upsert)),
-        command(CommandType::CompleteWorkflowExecution, C::CompleteWorkflowExecutionCommandAttributes(complete)),
+        command(
+            CommandType::ModifyWorkflowProperties,
+            C::ModifyWorkflowPropertiesCommandAttributes(upsert),
+        ),
+        command(
+            CommandType::CompleteWorkflowExecution,
+            C::CompleteWorkflowExecutionCommandAttributes(complete),
+        ),
     ]
 }
 
 fn fail(failure: Option<Failure>) -> Vec<Command> {
     let fail = FailWorkflowExecutionCommandAttributes { failure };
-    vec![command(CommandType::FailWorkflowExecution, C::FailWorkflowExecutionCommandAttributes(fail))]
+    vec![command(
+        CommandType::FailWorkflowExecution,
+        C::FailWorkflowExecutionCommandAttributes(fail),
+    )]
 }
 
 fn command(kind: CommandType, attributes: C) -> Command {
-    Command { command_type: kind.into(), attributes: Some(attributes), ..Command::default() }
+    Command {
+        command_type: kind.into(),
+        attributes: Some(attributes),
+        ..Command::default()
+    }
 }
 
 #[cfg(test)]
@@ -117,7 +150,10 @@ mod tests {
     use super::*;
 
     fn request() -> StartBatchOperationRequest {
-        let terminate = BatchOperationTermination { identity: "me".into(), ..BatchOperationTermination::default() };
+        let terminate = BatchOperationTermination {
+            identity: "me".into(),
+            ..BatchOperationTermination::default()
+        };
         StartBatchOperationRequest {
             job_id: "job".into(),
             reason: "why not".into(),
@@ -127,31 +163,49 @@ mod tests {
     }
 
     fn event(attributes: E) -> HistoryEvent {
-        HistoryEvent { attributes: Some(attributes), ..HistoryEvent::default() }
+        HistoryEvent {
+            attributes: Some(attributes),
+            ..HistoryEvent::default()
+        }
     }
 
     #[test]
     fn a_job_schedules_one_activity_and_completes_with_its_result() {
         let start = start_request(&request(), "id".into());
         assert_eq!(decode_request(start.input.as_ref()), Some(request()));
-        let mut history =
-            vec![event(E::WorkflowExecutionStartedEventAttributes(WorkflowExecutionStartedEventAttributes {
+        let mut history = vec![event(E::WorkflowExecutionStartedEventAttributes(
+            WorkflowExecutionStartedEventAttributes {
                 workflow_type: start.workflow_type.clone(),
                 input: start.input.clone(),
                 ..WorkflowExecutionStartedEventAttributes::default()
-            }))];
+            },
+        ))];
         let kinds = |history: &[HistoryEvent]| -> Vec<CommandType> {
             decide(history).iter().map(Command::command_type).collect()
         };
         assert_eq!(kinds(&history), [CommandType::ScheduleActivityTask]);
-        history.push(event(E::ActivityTaskScheduledEventAttributes(ActivityTaskScheduledEventAttributes::default())));
+        history.push(event(E::ActivityTaskScheduledEventAttributes(
+            ActivityTaskScheduledEventAttributes::default(),
+        )));
         assert_eq!(kinds(&history), []);
-        let progress = Progress { success_count: 2, error_count: 1, ..Progress::default() };
+        let progress = Progress {
+            success_count: 2,
+            error_count: 1,
+            ..Progress::default()
+        };
         let result = Some(payloads(json(&progress)));
-        history.push(event(E::ActivityTaskCompletedEventAttributes(ActivityTaskCompletedEventAttributes {
-            result,
-            ..ActivityTaskCompletedEventAttributes::default()
-        })));
-        assert_eq!(kinds(&history), [CommandType::ModifyWorkflowProperties, CommandType::CompleteWorkflowExecution]);
+        history.push(event(E::ActivityTaskCompletedEventAttributes(
+            ActivityTaskCompletedEventAttributes {
+                result,
+                ..ActivityTaskCompletedEventAttributes::default()
+            },
+        )));
+        assert_eq!(
+            kinds(&history),
+            [
+                CommandType::ModifyWorkflowProperties,
+                CommandType::CompleteWorkflowExecution
+            ]
+        );
     }
 }

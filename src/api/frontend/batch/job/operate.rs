@@ -86,7 +86,9 @@ impl Executor<'_> {
             }
             runs = successors;
         }
-        Err(OperationError::Permanent("the workflow starts new runs too quickly".into()))
+        Err(OperationError::Permanent(
+            "the workflow starts new runs too quickly".into(),
+        ))
     }
 
     /// Applies the operation to one run. Returns `false` if the run does not exist, is not open or no longer matches.
@@ -150,7 +152,10 @@ impl Executor<'_> {
                 api::signal_workflow_execution::handle(frontend, call, signal).await?;
             }
             Operation::DeletionOperation(_) => {
-                let delete = DeleteWorkflowExecutionRequest { namespace, workflow_execution };
+                let delete = DeleteWorkflowExecutionRequest {
+                    namespace,
+                    workflow_execution,
+                };
                 api::delete_workflow_execution::handle(frontend, call, delete).await?;
             }
             Operation::ResetOperation(operation) => self.reset(operation, execution).await?,
@@ -175,8 +180,12 @@ impl Executor<'_> {
                     .await?;
             }
             Operation::ResetActivitiesOperation(operation) => {
-                api::reset_activity::handle(frontend, call, reset_activities(operation, namespace, workflow_execution))
-                    .await?;
+                api::reset_activity::handle(
+                    frontend,
+                    call,
+                    reset_activities(operation, namespace, workflow_execution),
+                )
+                .await?;
             }
             Operation::UpdateActivityOptionsOperation(operation) => {
                 let update = update_activities(operation, namespace, workflow_execution);
@@ -199,9 +208,17 @@ impl Executor<'_> {
         let (run_id, request_id) = (execution.run_id.clone(), self.request_id(execution));
         match operation.clone() {
             Operation::TerminateActivitiesOperation(BatchOperationTerminateActivities { identity, reason }) => {
-                let request =
-                    TerminateActivityExecutionRequest { namespace, activity_id, run_id, identity, request_id, reason };
-                api::terminate_activity_execution::handle(frontend, call, request).await.map(drop)
+                let request = TerminateActivityExecutionRequest {
+                    namespace,
+                    activity_id,
+                    run_id,
+                    identity,
+                    request_id,
+                    reason,
+                };
+                api::terminate_activity_execution::handle(frontend, call, request)
+                    .await
+                    .map(drop)
             }
             Operation::CancelActivitiesOperation(BatchOperationCancelActivities { identity, reason }) => {
                 let request = RequestCancelActivityExecutionRequest {
@@ -212,11 +229,19 @@ impl Executor<'_> {
                     request_id,
                     reason,
                 };
-                api::request_cancel_activity_execution::handle(frontend, call, request).await.map(drop)
+                api::request_cancel_activity_execution::handle(frontend, call, request)
+                    .await
+                    .map(drop)
             }
             _ => {
-                let request = DeleteActivityExecutionRequest { namespace, activity_id, run_id };
-                api::delete_activity_execution::handle(frontend, call, request).await.map(drop)
+                let request = DeleteActivityExecutionRequest {
+                    namespace,
+                    activity_id,
+                    run_id,
+                };
+                api::delete_activity_execution::handle(frontend, call, request)
+                    .await
+                    .map(drop)
             }
         }
     }
@@ -239,7 +264,9 @@ impl Executor<'_> {
                     request_id,
                     reason,
                 };
-                api::terminate_nexus_operation_execution::handle(frontend, call, request).await.map(drop)
+                api::terminate_nexus_operation_execution::handle(frontend, call, request)
+                    .await
+                    .map(drop)
             }
             Operation::CancelNexusOperationsOperation(BatchOperationCancelNexusOperations { identity, reason }) => {
                 let request = RequestCancelNexusOperationExecutionRequest {
@@ -250,11 +277,19 @@ impl Executor<'_> {
                     request_id,
                     reason,
                 };
-                api::request_cancel_nexus_operation_execution::handle(frontend, call, request).await.map(drop)
+                api::request_cancel_nexus_operation_execution::handle(frontend, call, request)
+                    .await
+                    .map(drop)
             }
             _ => {
-                let request = DeleteNexusOperationExecutionRequest { namespace, operation_id, run_id };
-                api::delete_nexus_operation_execution::handle(frontend, call, request).await.map(drop)
+                let request = DeleteNexusOperationExecutionRequest {
+                    namespace,
+                    operation_id,
+                    run_id,
+                };
+                api::delete_nexus_operation_execution::handle(frontend, call, request)
+                    .await
+                    .map(drop)
             }
         }
     }
@@ -264,7 +299,11 @@ impl Executor<'_> {
         operation: &BatchOperationReset,
         execution: &WorkflowExecution,
     ) -> Result<(), OperationError> {
-        let activity_type = self.targets.plan.as_ref().map_or("", |plan| &plan.reset_before_activity);
+        let activity_type = self
+            .targets
+            .plan
+            .as_ref()
+            .map_or("", |plan| &plan.reset_before_activity);
         let point = reset::point(self.frontend, self.namespace, operation, activity_type, execution).await?;
         let (reapply_type, exclude) = match &operation.options {
             Some(options) => (options.reset_reapply_type, options.reset_reapply_exclude_types.clone()),

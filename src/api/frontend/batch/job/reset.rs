@@ -43,16 +43,25 @@ pub async fn point(
     let mut execution = execution.clone();
     if execution.run_id.is_empty() {
         let entity = entity_id(&frontend.namespace(namespace)?.record, &execution.workflow_id);
-        let head = HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() };
-        execution.run_id =
-            frontend.history().history_end(&entity, head, None, Call::internal().work_deadline()).await?.run_id;
+        let head = HistoryHead {
+            execution: Some(execution.clone()),
+            ..HistoryHead::default()
+        };
+        execution.run_id = frontend
+            .history()
+            .history_end(&entity, head, None, Call::internal().work_deadline())
+            .await?
+            .run_id;
     }
     let which = match operation.options.as_ref().map(|options| options.target.clone()) {
         Some(Some(Target::FirstWorkflowTask(()))) => Which::First,
         Some(Some(Target::LastWorkflowTask(()))) => Which::Last,
         Some(Some(Target::WorkflowTaskId(event_id))) => return Ok(Point { execution, event_id }),
         Some(Some(Target::BuildId(build_id))) => {
-            let current_run_only = operation.options.as_ref().is_some_and(|options| options.current_run_only);
+            let current_run_only = operation
+                .options
+                .as_ref()
+                .is_some_and(|options| options.current_run_only);
             return find_build_point(frontend, namespace, &execution, &build_id, current_run_only).await;
         }
         Some(None) => return Err(OperationError::Permanent("the reset has no target".into())),
@@ -78,15 +87,24 @@ async fn find_workflow_task(
     const PAGE_EVENTS: u32 = 1_000;
     let deadline = Call::internal().work_deadline();
     let entity = entity_id(&frontend.namespace(namespace)?.record, &execution.workflow_id);
-    let head = HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() };
+    let head = HistoryHead {
+        execution: Some(execution.clone()),
+        ..HistoryHead::default()
+    };
     let history = frontend.history().history_end(&entity, head, None, deadline).await?;
     let reverse = matches!(which, Which::Last);
-    let order = if reverse { EventOrder::NewestFirst } else { EventOrder::OldestFirst };
+    let order = if reverse {
+        EventOrder::NewestFirst
+    } else {
+        EventOrder::OldestFirst
+    };
     let (mut first, mut end) = (1, history.next_event_id);
     let mut scheduled = None;
     loop {
-        let page =
-            frontend.history().read_events(&entity, &history.run_id, first, end, PAGE_EVENTS, order, deadline).await?;
+        let page = frontend
+            .history()
+            .read_events(&entity, &history.run_id, first, end, PAGE_EVENTS, order, deadline)
+            .await?;
         for batch in page.batches {
             let batch = History::decode(batch).map_err(|error| OperationError::Permanent(error.to_string()))?;
             let mut events = batch.events;
@@ -95,7 +113,10 @@ async fn find_workflow_task(
             }
             for event in events.iter().filter(|event| (first..end).contains(&event.event_id)) {
                 if let Some(Attributes::ActivityTaskScheduledEventAttributes(activity)) = &event.attributes
-                    && activity.activity_type.as_ref().is_some_and(|it| it.name == activity_type)
+                    && activity
+                        .activity_type
+                        .as_ref()
+                        .is_some_and(|it| it.name == activity_type)
                 {
                     return Ok(activity.workflow_task_completed_event_id);
                 }
@@ -131,26 +152,40 @@ async fn find_build_point(
     build_id: &str,
     current_run_only: bool,
 ) -> Result<Point, OperationError> {
-    let describe =
-        DescribeWorkflowExecutionRequest { namespace: namespace.to_owned(), execution: Some(execution.clone()) };
+    let describe = DescribeWorkflowExecutionRequest {
+        namespace: namespace.to_owned(),
+        execution: Some(execution.clone()),
+    };
     let described = api::describe_workflow_execution::handle(frontend.clone(), Call::internal(), describe).await?;
-    let points = described.workflow_execution_info.and_then(|info| info.auto_reset_points).unwrap_or_default().points;
+    let points = described
+        .workflow_execution_info
+        .and_then(|info| info.auto_reset_points)
+        .unwrap_or_default()
+        .points;
     let point = points.into_iter().find(|point| point.build_id == build_id);
     let point = point.ok_or_else(|| OperationError::Permanent(format!("Can't find reset point for {build_id}")))?;
-    let expired = point.expire_time.as_ref().is_some_and(|time| time::nanos(time) < frontend.wall());
+    let expired = point
+        .expire_time
+        .as_ref()
+        .is_some_and(|time| time::nanos(time) < frontend.wall());
     let problem = if !point.resettable {
         Some(format!("Reset point for {build_id} is not resettable"))
     } else if expired {
         Some(format!("Reset point for {build_id} is expired"))
     } else if execution.run_id != point.run_id && current_run_only {
-        Some(format!("Reset point for {build_id} points to previous run and CurrentRunOnly is set"))
+        Some(format!(
+            "Reset point for {build_id} points to previous run and CurrentRunOnly is set"
+        ))
     } else {
         None
     };
     match problem {
         Some(reason) => Err(OperationError::Permanent(reason)),
         None => Ok(Point {
-            execution: WorkflowExecution { workflow_id: execution.workflow_id.clone(), run_id: point.run_id },
+            execution: WorkflowExecution {
+                workflow_id: execution.workflow_id.clone(),
+                run_id: point.run_id,
+            },
             event_id: point.first_workflow_task_completed_id,
         }),
     }

@@ -81,7 +81,10 @@ pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQu
     // The job is already accepted, so its memory is charged even if that exceeds the budget. The request counts twice
     // because the activity task holds a second copy of it.
     let held_bytes = 2 * request_bytes + filter.as_ref().map_or(0, Filter::bytes);
-    let _held = frontend.memory().pinned.charge(Tenant::of(&entry.record.id), held_bytes);
+    let _held = frontend
+        .memory()
+        .pinned
+        .charge(Tenant::of(&entry.record.id), held_bytes);
     let targets = Targets {
         frontend,
         namespace_id: &entry.record.id,
@@ -91,14 +94,25 @@ pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQu
         resolved: Mutex::default(),
     };
     let job_run_id = task.workflow_execution.as_ref().map_or("", |job| &job.run_id);
-    let job = EntityId::new(&entry.record.id, &entry.record.name, EntityKind::Workflow, &request.job_id);
+    let job = EntityId::new(
+        &entry.record.id,
+        &entry.record.name,
+        EntityKind::Workflow,
+        &request.job_id,
+    );
     let job_frontend = frontend.for_batch_job(job, job_run_id);
     let run = Run {
         frontend,
         namespace,
         task,
         targets: &targets,
-        executor: Executor { frontend: &job_frontend, namespace, job_run_id, request: &request, targets: &targets },
+        executor: Executor {
+            frontend: &job_frontend,
+            namespace,
+            job_run_id,
+            request: &request,
+            targets: &targets,
+        },
         rate_limiter: rate_limiter(if requested > 0.0 { requested.min(limit) } else { limit }),
         concurrency: usize::try_from(limits.batch_concurrency).unwrap_or(1).max(1),
     };
@@ -129,7 +143,10 @@ impl Run<'_> {
         let mut progress = match known {
             // An attempt that ended during the initial count saved only empty progress.
             Some(progress) if progress != Progress::default() => progress,
-            _ => self.with_heartbeats(&Progress::default(), self.targets.begin()).await?.map_err(search_failed)?,
+            _ => self
+                .with_heartbeats(&Progress::default(), self.targets.begin())
+                .await?
+                .map_err(search_failed)?,
         };
         self.heartbeat(&progress).await?;
         loop {
@@ -137,8 +154,10 @@ impl Run<'_> {
                 if progress.is_last {
                     return Ok(progress);
                 }
-                progress =
-                    self.with_heartbeats(&progress, self.targets.next_page(&progress)).await?.map_err(search_failed)?;
+                progress = self
+                    .with_heartbeats(&progress, self.targets.next_page(&progress))
+                    .await?
+                    .map_err(search_failed)?;
                 self.heartbeat(&progress).await?;
             }
             self.process_page(&mut progress).await?;
@@ -148,8 +167,11 @@ impl Run<'_> {
     /// Processes the pending executions of the current page, with periodic heartbeats.
     async fn process_page(&self, progress: &mut Progress) -> Result<(), AttemptOutcome> {
         let mut left = progress.pending.clone().into_iter();
-        let mut in_flight: FuturesUnordered<_> =
-            left.by_ref().take(self.concurrency).map(|it| self.process_target(it)).collect();
+        let mut in_flight: FuturesUnordered<_> = left
+            .by_ref()
+            .take(self.concurrency)
+            .map(|it| self.process_target(it))
+            .collect();
         let mut ticks = interval(HEARTBEAT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         ticks.reset();

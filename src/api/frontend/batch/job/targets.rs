@@ -52,31 +52,61 @@ impl Targets<'_> {
     /// Fails if a shard did not respond.
     pub async fn begin(&self) -> Result<Progress, Rejection> {
         if let Some(plan) = self.plan.as_ref().filter(|plan| plan.runs.is_empty()) {
-            let cursor = Some(Cursor { started_until: plan.started_until, ..Cursor::default() });
+            let cursor = Some(Cursor {
+                started_until: plan.started_until,
+                ..Cursor::default()
+            });
             let (total_estimate, is_extrapolated) = (plan.count_max, plan.count_max == 0);
-            return Ok(Progress { total_estimate, is_extrapolated, cursor, ..Progress::default() });
+            return Ok(Progress {
+                total_estimate,
+                is_extrapolated,
+                cursor,
+                ..Progress::default()
+            });
         }
         let Some(filter) = &self.current_filter().await?.filter(|_| self.plan.is_none()) else {
             let total_estimate = i64::try_from(self.named().len()).unwrap_or(i64::MAX);
-            return Ok(Progress { total_estimate, ..Progress::default() });
+            return Ok(Progress {
+                total_estimate,
+                ..Progress::default()
+            });
         };
         let visibility = self.frontend.visibility();
         let count = visibility.count(self.namespace_id, filter, Instant::now() + QUICK_SEARCH_TIME);
-        let newest = newest_start(visibility, self.namespace_id, filter, Instant::now() + QUICK_SEARCH_TIME);
+        let newest = newest_start(
+            visibility,
+            self.namespace_id,
+            filter,
+            Instant::now() + QUICK_SEARCH_TIME,
+        );
         let (count, newest) = tokio::join!(count, newest);
         // Take `started_until` from a run rather than a clock, so that clock skew cannot exclude a match. The newest
         // run of the namespace started no later than this job, and is always quick to find.
         let started_until = match newest {
             Ok(newest) => newest,
             Err(_) => {
-                newest_start(visibility, self.namespace_id, &Filter::default(), Call::internal().work_deadline())
-                    .await?
+                newest_start(
+                    visibility,
+                    self.namespace_id,
+                    &Filter::default(),
+                    Call::internal().work_deadline(),
+                )
+                .await?
             }
         };
         let (total_estimate, is_extrapolated) = count.map_or((0, true), |counted| (counted.count, false));
-        let cursor = Cursor { started_until: started_until.unwrap_or(0), ..Cursor::default() };
+        let cursor = Cursor {
+            started_until: started_until.unwrap_or(0),
+            ..Cursor::default()
+        };
         let (is_last, cursor) = (started_until.is_none(), Some(cursor));
-        Ok(Progress { total_estimate, is_extrapolated, is_last, cursor, ..Progress::default() })
+        Ok(Progress {
+            total_estimate,
+            is_extrapolated,
+            is_last,
+            cursor,
+            ..Progress::default()
+        })
     }
 
     /// Returns `progress` with the next page pending. An empty page is not necessarily the last.
@@ -84,12 +114,20 @@ impl Targets<'_> {
     /// # Errors
     /// Fails if a shard did not respond.
     pub async fn next_page(&self, progress: &Progress) -> Result<Progress, Rejection> {
-        let mut next = Progress { current_page: progress.current_page + 1, ..progress.clone() };
+        let mut next = Progress {
+            current_page: progress.current_page + 1,
+            ..progress.clone()
+        };
         let (Some(filter), Some(cursor)) = (&self.current_filter().await?, &mut next.cursor) else {
             let named = self.named();
             // Each processed execution is counted exactly once, so the counts give the position in the list.
             let done = usize::try_from(progress.success_count + progress.error_count).unwrap_or(usize::MAX);
-            next.pending = named.iter().skip(done).take(PAGE_EXECUTIONS as usize).cloned().collect();
+            next.pending = named
+                .iter()
+                .skip(done)
+                .take(PAGE_EXECUTIONS as usize)
+                .cloned()
+                .collect();
             next.is_last = done.saturating_add(next.pending.len()) >= named.len();
             return Ok(next);
         };
@@ -99,14 +137,19 @@ impl Targets<'_> {
             sort_key: cursor.sort_key.clone().into(),
         };
         let mut page = self.scan(filter, from, SLOTS.into(), cursor.started_until).await?;
-        let ScanPosition { slot, workflow_id, sort_key } = page.next.take().unwrap_or_default();
+        let ScanPosition {
+            slot,
+            workflow_id,
+            sort_key,
+        } = page.next.take().unwrap_or_default();
         (cursor.slot, cursor.workflow_id, cursor.sort_key) = (slot, workflow_id, sort_key.to_vec());
         next.is_last = slot >= u32::from(SLOTS);
         next.pending = match &self.plan {
             None => runs(page).map(target).collect(),
-            Some(plan) if !plan.fingerprints.is_empty() || plan.count_max == 0 => {
-                runs(page).map(target).filter(|found| plan::includes(plan, found)).collect()
-            }
+            Some(plan) if !plan.fingerprints.is_empty() || plan.count_max == 0 => runs(page)
+                .map(target)
+                .filter(|found| plan::includes(plan, found))
+                .collect(),
             Some(plan) => {
                 let count = cursor.planned_count.get_or_insert(0);
                 let fits = |run: &Visibility| {
@@ -134,12 +177,27 @@ impl Targets<'_> {
     /// # Errors
     /// Fails if the workflow's shard did not respond.
     pub async fn successors(&self, of: &Target) -> Result<Vec<Target>, Rejection> {
-        let (Some(filter), Some(since)) = (self.current_filter().await?, of.open_since) else { return Ok(Vec::new()) };
+        let (Some(filter), Some(since)) = (self.current_filter().await?, of.open_since) else {
+            return Ok(Vec::new());
+        };
         let filter = Arc::unwrap_or_clone(filter)
             .and("WorkflowId", Check::Equal(Value::Text(of.workflow_id.clone())))
-            .and("StartTime", Check::Order(Order::GreaterEqual, Value::Time(since.into())));
+            .and(
+                "StartTime",
+                Check::Order(Order::GreaterEqual, Value::Time(since.into())),
+            );
         let slot = u32::from(slot_of(self.namespace_id, &of.workflow_id));
-        let page = self.scan(&filter, ScanPosition { slot, ..ScanPosition::default() }, slot + 1, since).await?;
+        let page = self
+            .scan(
+                &filter,
+                ScanPosition {
+                    slot,
+                    ..ScanPosition::default()
+                },
+                slot + 1,
+                since,
+            )
+            .await?;
         Ok(runs(page).map(target).collect())
     }
 
@@ -148,13 +206,19 @@ impl Targets<'_> {
     /// # Errors
     /// `NOT_FOUND` if the run is known to be gone. Also fails if a shard or a broker did not respond.
     pub async fn condition(&self, run: &Target) -> Result<Option<Box<BatchCondition>>, Rejection> {
-        let Some(mut filter) = self.current_filter().await? else { return Ok(None) };
+        let Some(mut filter) = self.current_filter().await? else {
+            return Ok(None);
+        };
         if filter.bytes() > CONDITION_BYTES_MAX {
             let only = Filter::default()
                 .and("WorkflowId", Check::Equal(Value::Text(run.workflow_id.clone())))
                 .and("RunId", Check::Equal(Value::Text(run.run_id.clone())));
             let deadline = Call::internal().work_deadline();
-            let page = self.frontend.visibility().list(self.namespace_id, &only, 1, Bytes::new(), deadline).await?;
+            let page = self
+                .frontend
+                .visibility()
+                .list(self.namespace_id, &only, 1, Bytes::new(), deadline)
+                .await?;
             let record = runs(page).next().ok_or_else(|| not_found("the run has been deleted"))?;
             filter = Arc::new(filter.shortened_for(&record));
         }
@@ -171,7 +235,11 @@ impl Targets<'_> {
         let mut known = self.resolved.lock().await;
         if known.as_ref().is_none_or(|(at, _)| at.elapsed() >= WORKERS_AGE_MAX) {
             let deadline = Call::internal().work_deadline();
-            let resolved = self.frontend.namespace_data().resolve_workers(self.namespace_id, filter, deadline).await?;
+            let resolved = self
+                .frontend
+                .namespace_data()
+                .resolve_workers(self.namespace_id, filter, deadline)
+                .await?;
             *known = Some((Instant::now(), resolved.map_or_else(|| Arc::clone(filter), Arc::new)));
         }
         Ok(known.as_ref().map(|(_, filter)| Arc::clone(filter)))
@@ -190,10 +258,21 @@ impl Targets<'_> {
         end_slot: u32,
         started_until: i64,
     ) -> Result<ListPage, Rejection> {
-        let scan = Scan { from: Some(from), end_slot, every_run: self.deletes(), started_until };
+        let scan = Scan {
+            from: Some(from),
+            end_slot,
+            every_run: self.deletes(),
+            started_until,
+        };
         self.frontend
             .visibility()
-            .scan(self.namespace_id, filter, scan, PAGE_EXECUTIONS, Call::internal().work_deadline())
+            .scan(
+                self.namespace_id,
+                filter,
+                scan,
+                PAGE_EXECUTIONS,
+                Call::internal().work_deadline(),
+            )
             .await
     }
 
@@ -202,12 +281,24 @@ impl Targets<'_> {
         let resets = matches!(self.request.operation, Some(Operation::ResetOperation(_)));
         let kind = request::target_kind(self.request.operation.as_ref());
         let mut seen = BTreeSet::new();
-        let planned =
-            self.plan.iter().flat_map(|plan| &plan.runs).map(|it| (&it.business_id, &it.run_id, it.open_since));
-        let listed = self.request.executions.iter().map(|it| (&it.workflow_id, &it.run_id, None)).chain(planned);
+        let planned = self
+            .plan
+            .iter()
+            .flat_map(|plan| &plan.runs)
+            .map(|it| (&it.business_id, &it.run_id, it.open_since));
+        let listed = self
+            .request
+            .executions
+            .iter()
+            .map(|it| (&it.workflow_id, &it.run_id, None))
+            .chain(planned);
         listed
             .filter(|&(id, run_id, _)| seen.insert((id.as_str(), if resets { "" } else { run_id.as_str() })))
-            .map(|(id, run_id, open_since)| Target { workflow_id: kind.encode(id), run_id: run_id.clone(), open_since })
+            .map(|(id, run_id, open_since)| Target {
+                workflow_id: kind.encode(id),
+                run_id: run_id.clone(),
+                open_since,
+            })
             .collect()
     }
 }
@@ -222,9 +313,20 @@ pub async fn newest_start(
     filter: &Filter,
     deadline: Instant,
 ) -> Result<Option<i64>, Rejection> {
-    let attribute = Attribute { name: "StartTime".into(), kind: Kind::Datetime };
-    let newest_first = Filter { order_by: vec![Sort { attribute, descending: true }], ..filter.clone() };
-    let page = visibility.list(namespace_id, &newest_first, 1, Bytes::new(), deadline).await?;
+    let attribute = Attribute {
+        name: "StartTime".into(),
+        kind: Kind::Datetime,
+    };
+    let newest_first = Filter {
+        order_by: vec![Sort {
+            attribute,
+            descending: true,
+        }],
+        ..filter.clone()
+    };
+    let page = visibility
+        .list(namespace_id, &newest_first, 1, Bytes::new(), deadline)
+        .await?;
     Ok(runs(page).next().as_ref().map(start_time))
 }
 
@@ -240,5 +342,9 @@ fn start_time(run: &Visibility) -> i64 {
 /// Converts a row of a scan.
 pub fn target(run: Visibility) -> Target {
     let open_since = matches!(run.status(), Status::Running | Status::Paused).then(|| start_time(&run));
-    Target { workflow_id: run.workflow_id, run_id: run.run_id, open_since }
+    Target {
+        workflow_id: run.workflow_id,
+        run_id: run.run_id,
+        open_since,
+    }
 }

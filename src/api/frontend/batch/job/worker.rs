@@ -58,9 +58,15 @@ pub fn work(
             let working = workers.begin();
             tasks.spawn(async move {
                 let _working = working;
-                let name = frontend.meta().namespace_by_id(&namespace_id).map(|entry| entry.record.name.clone());
+                let name = frontend
+                    .meta()
+                    .namespace_by_id(&namespace_id)
+                    .map(|entry| entry.record.name.clone());
                 if let Some(name) = name {
-                    let worker = Worker { frontend: &frontend, namespace: &name };
+                    let worker = Worker {
+                        frontend: &frontend,
+                        namespace: &name,
+                    };
                     // A job that panics is retried on another node, so it must not crash this one. The panic hook logs it.
                     drop(std::panic::AssertUnwindSafe(worker.work()).catch_unwind().await);
                 }
@@ -133,7 +139,10 @@ impl Worker<'_> {
     async fn decide(&self, task: PollWorkflowTaskQueueResponse) {
         // A task that is not completed times out and is retried.
         if let Err(rejection) = self.complete_workflow_task(task).await {
-            tracing::debug!(reason = rejection.message, "failed to complete a batch job's workflow task");
+            tracing::debug!(
+                reason = rejection.message,
+                "failed to complete a batch job's workflow task"
+            );
         }
     }
 
@@ -168,7 +177,15 @@ impl Worker<'_> {
             let page = self
                 .frontend
                 .history()
-                .read_events(&entity, &execution.run_id, next, end, PAGE_EVENTS, EventOrder::OldestFirst, deadline)
+                .read_events(
+                    &entity,
+                    &execution.run_id,
+                    next,
+                    end,
+                    PAGE_EVENTS,
+                    EventOrder::OldestFirst,
+                    deadline,
+                )
                 .await?;
             for batch in page.batches {
                 let batch = History::decode(batch).unwrap_or_default();
@@ -200,10 +217,20 @@ impl Worker<'_> {
     async fn run_activity(&self, task: PollActivityTaskQueueResponse) {
         let (frontend, namespace) = (self.frontend.clone(), self.namespace.to_owned());
         let (task_token, identity) = (task.task_token.clone(), IDENTITY.to_owned());
-        let Some(end) = self.frontend.unless_draining(run(self.frontend, self.namespace, &task)).await else {
+        let Some(end) = self
+            .frontend
+            .unless_draining(run(self.frontend, self.namespace, &task))
+            .await
+        else {
             // Fail the attempt now, so that another node can resume from the last heartbeat without waiting for
             // the heartbeat timeout.
-            return drop(self.fail(failure("the node that ran the job has stopped".into(), false), task_token).await);
+            return drop(
+                self.fail(
+                    failure("the node that ran the job has stopped".into(), false),
+                    task_token,
+                )
+                .await,
+            );
         };
         let reported = match end {
             AttemptOutcome::Done(progress) => {
@@ -215,12 +242,20 @@ impl Worker<'_> {
                     identity,
                     ..Default::default()
                 };
-                api::respond_activity_task_completed::handle(frontend, Call::internal(), request).await.map(|_| ())
+                api::respond_activity_task_completed::handle(frontend, Call::internal(), request)
+                    .await
+                    .map(|_| ())
             }
             AttemptOutcome::Canceled => {
-                let request =
-                    RespondActivityTaskCanceledRequest { namespace, task_token, identity, ..Default::default() };
-                api::respond_activity_task_canceled::handle(frontend, Call::internal(), request).await.map(|_| ())
+                let request = RespondActivityTaskCanceledRequest {
+                    namespace,
+                    task_token,
+                    identity,
+                    ..Default::default()
+                };
+                api::respond_activity_task_canceled::handle(frontend, Call::internal(), request)
+                    .await
+                    .map(|_| ())
             }
             AttemptOutcome::Invalid(message) => self.fail(failure(message, true), task_token).await,
             AttemptOutcome::Failed(rejection) => self.fail(failure(rejection.message, false), task_token).await,
@@ -239,7 +274,9 @@ impl Worker<'_> {
             identity: IDENTITY.into(),
             ..RespondActivityTaskFailedRequest::default()
         };
-        api::respond_activity_task_failed::handle(self.frontend.clone(), Call::internal(), request).await.map(|_| ())
+        api::respond_activity_task_failed::handle(self.frontend.clone(), Call::internal(), request)
+            .await
+            .map(|_| ())
     }
 }
 
@@ -249,12 +286,28 @@ fn should_keep_polling(began: Instant, last: Instant, idle: bool) -> bool {
 }
 
 fn queue() -> TaskQueue {
-    TaskQueue { name: TASK_QUEUE.into(), ..TaskQueue::default() }
+    TaskQueue {
+        name: TASK_QUEUE.into(),
+        ..TaskQueue::default()
+    }
 }
 
 fn failure(message: String, non_retryable: bool) -> Failure {
-    let r#type = if non_retryable { "InvalidArgument".to_owned() } else { String::new() };
-    let info = ApplicationFailureInfo { r#type, non_retryable, ..ApplicationFailureInfo::default() };
+    let r#type = if non_retryable {
+        "InvalidArgument".to_owned()
+    } else {
+        String::new()
+    };
+    let info = ApplicationFailureInfo {
+        r#type,
+        non_retryable,
+        ..ApplicationFailureInfo::default()
+    };
     let failure_info = Some(FailureInfo::ApplicationFailureInfo(info));
-    Failure { message, source: "Server".into(), failure_info, ..Failure::default() }
+    Failure {
+        message,
+        source: "Server".into(),
+        failure_info,
+        ..Failure::default()
+    }
 }

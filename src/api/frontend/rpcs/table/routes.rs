@@ -9,8 +9,10 @@ pub(crate) const NEXUS_SERVICE: &str = "temporal.api.nexusservice.v1.NexusServic
 /// Full protobuf name of the service that controls the clock of a development server.
 pub(crate) const TEST_SERVICE: &str = "temporal.api.testservice.v1.TestService";
 const HEALTH_SERVICE: &str = "grpc.health.v1.Health";
-const REFLECTION_SERVICES: [&str; 2] =
-    ["grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection"];
+const REFLECTION_SERVICES: [&str; 2] = [
+    "grpc.reflection.v1.ServerReflection",
+    "grpc.reflection.v1alpha.ServerReflection",
+];
 
 /// A call that is not an [`Rpc`].
 #[derive(Debug)]

@@ -38,16 +38,33 @@ fn task(fairness_key: &str, priority: u32) -> OfferedTask {
 }
 
 fn keys(matches: &[Match]) -> Vec<&str> {
-    matches.iter().map(|matched| matched.task.fairness_key.as_str()).collect()
+    matches
+        .iter()
+        .map(|matched| matched.task.fairness_key.as_str())
+        .collect()
 }
 
 impl Fixture {
     fn new(queue_max: Option<u32>, key_default_max: Option<u32>) -> Self {
-        let mut fixture = Self { brokers: Brokers::default(), owner: None, now: Instant::now(), ids: 0, sequence: 1 };
-        let work = fixture.set(Some(ConcurrencyLimit { queue_max, key_default_max, ..ConcurrencyLimit::default() }));
+        let mut fixture = Self {
+            brokers: Brokers::default(),
+            owner: None,
+            now: Instant::now(),
+            ids: 0,
+            sequence: 1,
+        };
+        let work = fixture.set(Some(ConcurrencyLimit {
+            queue_max,
+            key_default_max,
+            ..ConcurrencyLimit::default()
+        }));
         fixture.owner = work.requests[0].owner;
         for group_id in GROUPS {
-            fixture.report(PermitReport { group_id, sequence: 1, ..PermitReport::default() });
+            fixture.report(PermitReport {
+                group_id,
+                sequence: 1,
+                ..PermitReport::default()
+            });
         }
         fixture
     }
@@ -57,12 +74,20 @@ impl Fixture {
         if let Some(limit) = limit {
             limits.put("ns".into(), "q".into(), limit);
         }
-        self.brokers.maintain_limiters(&limits, vec![queue()], &GROUPS, Ballot::default(), self.now)
+        self.brokers
+            .maintain_limiters(&limits, vec![queue()], &GROUPS, Ballot::default(), self.now)
     }
 
     fn report(&mut self, report: PermitReport) -> Vec<Match> {
         self.brokers
-            .on_permit_report(PermitReport { queue: Some(queue().key()), owner: self.owner, ..report }, self.now)
+            .on_permit_report(
+                PermitReport {
+                    queue: Some(queue().key()),
+                    owner: self.owner,
+                    ..report
+                },
+                self.now,
+            )
             .0
     }
 
@@ -81,18 +106,46 @@ impl Fixture {
     }
 
     fn offer(&mut self, group_id: u64, task: &OfferedTask, count: u64) -> Vec<Match> {
-        let numbered = |id| OfferedTask { run_id: format!("{id:06}"), ..task.clone() };
+        let numbered = |id| OfferedTask {
+            run_id: format!("{id:06}"),
+            ..task.clone()
+        };
         let tasks = (self.ids..self.ids + count).map(numbered).collect();
         self.ids += count;
-        let backlog = [(task.priority, LevelBacklog { count, oldest: 0, added: count as u32 })].into();
-        let offer = Offer { queue: Some(queue().key()), group_id, tasks, backlog, ..Offer::default() };
+        let backlog = [(
+            task.priority,
+            LevelBacklog {
+                count,
+                oldest: 0,
+                added: count as u32,
+            },
+        )]
+        .into();
+        let offer = Offer {
+            queue: Some(queue().key()),
+            group_id,
+            tasks,
+            backlog,
+            ..Offer::default()
+        };
         self.brokers.offer(1, offer, self.now).0
     }
 
     fn poll_with(&mut self, poll: Poll) -> Vec<Match> {
         self.ids += 1;
-        let poll = Some(Poll { poll_id: self.ids, ..poll });
-        self.brokers.register(PollRegister { queue: Some(queue().key()), poll, left_ms: 60_000 }, self.now, WALL)
+        let poll = Some(Poll {
+            poll_id: self.ids,
+            ..poll
+        });
+        self.brokers.register(
+            PollRegister {
+                queue: Some(queue().key()),
+                poll,
+                left_ms: 60_000,
+            },
+            self.now,
+            WALL,
+        )
     }
 
     fn polls(&mut self, count: usize) -> Vec<Match> {
@@ -116,16 +169,34 @@ fn a_key_at_its_limit_blocks_no_other_and_is_described() {
     fixture.offer(2, &task("busy", 1), 500);
     fixture.offer(3, &task("quiet", 5), 1);
     assert_eq!(keys(&fixture.polls(5)), ["busy", "busy", "quiet"]);
-    let status = fixture.brokers.describe_limit(&queue().key(), &["new".into()], 1, fixture.now, WALL);
-    assert_eq!((status.running, status.keys_at_limit, status.throttle()), (3, 1, Throttle::None));
-    let listed = status.keys.iter().map(|key| (key.fairness_key.as_str(), key.running, key.waiting, key.throttle()));
-    assert_eq!(listed.collect::<Vec<_>>(), [("new", 0, 0, Throttle::None), ("busy", 2, 498, Throttle::Key)]);
+    let status = fixture
+        .brokers
+        .describe_limit(&queue().key(), &["new".into()], 1, fixture.now, WALL);
+    assert_eq!(
+        (status.running, status.keys_at_limit, status.throttle()),
+        (3, 1, Throttle::None)
+    );
+    let listed = status
+        .keys
+        .iter()
+        .map(|key| (key.fairness_key.as_str(), key.running, key.waiting, key.throttle()));
+    assert_eq!(
+        listed.collect::<Vec<_>>(),
+        [("new", 0, 0, Throttle::None), ("busy", 2, 498, Throttle::Key)]
+    );
 }
 
 #[test]
 fn permits_are_shared_by_weight() {
     let mut fixture = Fixture::new(Some(1), None);
-    fixture.offer(2, &OfferedTask { fairness_weight: 2.0, ..task("heavy", 3) }, 100);
+    fixture.offer(
+        2,
+        &OfferedTask {
+            fairness_weight: 2.0,
+            ..task("heavy", 3)
+        },
+        100,
+    );
     fixture.offer(2, &task("light", 3), 100);
     let (mut running, mut heavy) = (fixture.polls(61), 0);
     for _ in 0..60 {
@@ -141,22 +212,44 @@ fn versions_share_the_limit_and_take_turns() {
     let mut started = Vec::new();
     for version in ["d:1", "d:2", "d:1"] {
         fixture.now += Duration::from_millis(1);
-        fixture.offer(2, &OfferedTask { target_version: version.into(), ..task(version, 3) }, 5);
-        started.extend(fixture.poll_with(Poll { worker_version: version.into(), ..Poll::default() }));
+        fixture.offer(
+            2,
+            &OfferedTask {
+                target_version: version.into(),
+                ..task(version, 3)
+            },
+            5,
+        );
+        started.extend(fixture.poll_with(Poll {
+            worker_version: version.into(),
+            ..Poll::default()
+        }));
     }
     assert_eq!(keys(&started), ["d:1"]);
     let next = fixture.finish(started.remove(0));
-    assert_eq!((keys(&next), next[0].poll.worker_version.as_str()), (vec!["d:2"], "d:2"));
+    assert_eq!(
+        (keys(&next), next[0].poll.worker_version.as_str()),
+        (vec!["d:2"], "d:2")
+    );
 }
 
 #[test]
 fn a_rate_limit_still_applies_and_takes_no_permit() {
     let mut fixture = Fixture::new(Some(10), None);
     fixture.offer(2, &task("", 3), 10);
-    let slow = Poll { tasks_per_second_max: Some(1.0), ..Poll::default() };
+    let slow = Poll {
+        tasks_per_second_max: Some(1.0),
+        ..Poll::default()
+    };
     let started: usize = (0..10).map(|_| fixture.poll_with(slow.clone()).len()).sum();
     assert!((1..10).contains(&started), "{started}");
-    assert_eq!(fixture.brokers.describe_limit(&queue().key(), &[], 0, fixture.now, WALL).running, started as u64);
+    assert_eq!(
+        fixture
+            .brokers
+            .describe_limit(&queue().key(), &[], 0, fixture.now, WALL)
+            .running,
+        started as u64
+    );
 }
 
 #[test]
@@ -185,7 +278,12 @@ fn the_counts_of_running_attempts_are_weighed() {
     let empty = fixture.brokers.bytes();
     for (sequence, count) in [(2, 1), (3, 0)] {
         let running = (0..100).map(|key| (key.to_string(), count)).collect();
-        fixture.report(PermitReport { group_id: 2, sequence, running, ..PermitReport::default() });
+        fixture.report(PermitReport {
+            group_id: 2,
+            sequence,
+            running,
+            ..PermitReport::default()
+        });
         assert_eq!(fixture.brokers.bytes() - empty, 200 * COUNT_BYTES * count as usize);
     }
 }
@@ -204,10 +302,17 @@ fn raising_or_removing_a_limit_dispatches_waiting_tasks() {
     let mut fixture = Fixture::new(Some(0), None);
     fixture.offer(2, &task("", 3), 5);
     assert!(fixture.polls(5).is_empty());
-    let raised = fixture.set(Some(ConcurrencyLimit { queue_max: Some(2), version: 1, ..ConcurrencyLimit::default() }));
+    let raised = fixture.set(Some(ConcurrencyLimit {
+        queue_max: Some(2),
+        version: 1,
+        ..ConcurrencyLimit::default()
+    }));
     assert_eq!((raised.matches.len(), raised.requests.len()), (2, 0));
     let removed = fixture.set(None);
-    assert_eq!(removed.matches.iter().map(|matched| matched.ticket).collect::<Vec<_>>(), [None; 3]);
+    assert_eq!(
+        removed.matches.iter().map(|matched| matched.ticket).collect::<Vec<_>>(),
+        [None; 3]
+    );
 }
 
 #[test]
@@ -215,19 +320,44 @@ fn a_key_waits_for_its_recall_but_not_for_a_silent_shard() {
     let mut fixture = Fixture::new(None, Some(1));
     fixture.offer(2, &task("acme", 3), 2);
     let first = fixture.polls(2).remove(0);
-    let flow = FlowKey { fairness_key: "acme".into(), priority: 3, ..FlowKey::default() };
-    let spilled = vec![SpilledFlow { flow: Some(flow.clone()), tasks: Some(4) }];
-    fixture.report(PermitReport { group_id: 3, sequence: 2, spilled, ..PermitReport::default() });
+    let flow = FlowKey {
+        fairness_key: "acme".into(),
+        priority: 3,
+        ..FlowKey::default()
+    };
+    let spilled = vec![SpilledFlow {
+        flow: Some(flow.clone()),
+        tasks: Some(4),
+    }];
+    fixture.report(PermitReport {
+        group_id: 3,
+        sequence: 2,
+        spilled,
+        ..PermitReport::default()
+    });
     assert_eq!(fixture.brokers.take_followup(), None);
-    let status = fixture.brokers.describe_limit(&queue().key(), &["acme".into()], 0, fixture.now, WALL);
+    let status = fixture
+        .brokers
+        .describe_limit(&queue().key(), &["acme".into()], 0, fixture.now, WALL);
     assert_eq!((status.keys[0].waiting, status.keys[0].throttle()), (5, Throttle::Key));
 
     assert!(fixture.finish(first).is_empty());
-    let recall = SpillRequest { queue: Some(queue().key()), group_id: 3, spill: Vec::new(), recall: vec![flow] };
+    let recall = SpillRequest {
+        queue: Some(queue().key()),
+        group_id: 3,
+        spill: Vec::new(),
+        recall: vec![flow],
+    };
     assert_eq!(fixture.brokers.take_followup(), Some(Followup::Spill(recall)));
     fixture.now += Duration::from_secs(5);
-    let work = fixture.set(Some(ConcurrencyLimit { key_default_max: Some(1), ..ConcurrencyLimit::default() }));
-    assert_eq!((keys(&work.matches), work.requests[0].group_ids.as_slice()), (vec!["acme"], &[3][..]));
+    let work = fixture.set(Some(ConcurrencyLimit {
+        key_default_max: Some(1),
+        ..ConcurrencyLimit::default()
+    }));
+    assert_eq!(
+        (keys(&work.matches), work.requests[0].group_ids.as_slice()),
+        (vec!["acme"], &[3][..])
+    );
 }
 
 #[test]
@@ -235,7 +365,12 @@ fn a_limiter_that_exceeds_the_memory_account_does_not_evict_its_queue() {
     let mut fixture = Fixture::new(None, Some(1));
     fixture.brokers.share = Mutex::new(CacheShare::alone(1 << 20));
     let running = (0..10_000).map(|key| (key.to_string(), 1)).collect();
-    fixture.report(PermitReport { group_id: 2, sequence: 2, running, ..PermitReport::default() });
+    fixture.report(PermitReport {
+        group_id: 2,
+        sequence: 2,
+        running,
+        ..PermitReport::default()
+    });
     fixture.offer(2, &task("new", 3), 1);
     fixture.brokers.trim(fixture.now);
     assert_eq!(keys(&fixture.polls(1)), ["new"]);

@@ -15,7 +15,14 @@ impl Model {
     /// Returns a cluster with a node for each zone and disk size, and a shard of each size on three random nodes.
     fn on_disks(nodes: &[(u64, u64)], shards: &[u64], random: &mut StdRng) -> Self {
         let mut model = Self::default();
-        model.write(&Key::Cluster, &Cluster { replication_factor: 3, sized_for_nodes: 99, ..Cluster::default() });
+        model.write(
+            &Key::Cluster,
+            &Cluster {
+                replication_factor: 3,
+                sized_for_nodes: 99,
+                ..Cluster::default()
+            },
+        );
         for (node, &(zone, disk_bytes)) in (1..).zip(nodes) {
             model.add_disk(node, zone, disk_bytes);
         }
@@ -24,22 +31,45 @@ impl Model {
             ids.shuffle(random);
             let (leader, voters): (u64, BTreeSet<u64>) = (ids[0], ids[..3].iter().copied().collect());
             let replicas = voters.iter().copied().collect();
-            let shard = Shard { group_id: group, replicas, preferred_leader: leader, ..Shard::default() };
+            let shard = Shard {
+                group_id: group,
+                replicas,
+                preferred_leader: leader,
+                ..Shard::default()
+            };
             model.write(&Key::Shard { group }, &shard);
             for node in &voters {
                 model.store(*node, data_bytes.cast_signed());
             }
-            model.observed.shards.insert(group, ObservedShard { leader, voters, data_bytes, ..Default::default() });
+            model.observed.shards.insert(
+                group,
+                ObservedShard {
+                    leader,
+                    voters,
+                    data_bytes,
+                    ..Default::default()
+                },
+            );
         }
         model
     }
 
     fn add_disk(&mut self, node: u64, zone: u64, disk_bytes: u64) {
         let locality = [("zone".to_string(), zone.to_string())].into();
-        self.write(&Key::Member { node }, &Member { locality, ..Member::default() });
+        self.write(
+            &Key::Member { node },
+            &Member {
+                locality,
+                ..Member::default()
+            },
+        );
         self.set([node], Active);
-        let disk =
-            ObservedNode { disk_bytes, free_bytes: disk_bytes, working_bytes: WORKING_BYTES, ..Default::default() };
+        let disk = ObservedNode {
+            disk_bytes,
+            free_bytes: disk_bytes,
+            working_bytes: WORKING_BYTES,
+            ..Default::default()
+        };
         self.observed.nodes.insert(node, disk);
     }
 
@@ -47,13 +77,22 @@ impl Model {
     fn store(&mut self, node: u64, bytes: i64) {
         let disk = self.observed.nodes.get_mut(&node).unwrap();
         disk.free_bytes = disk.free_bytes.saturating_add_signed(-bytes);
-        let level = if self.observed.full.remove(&node) { Room::FOR_RECOVERY } else { Room::FOR_NEW_WORK };
-        self.observed.full.extend((disk.missing_bytes(0, 0, level) > 0).then_some(node));
+        let level = if self.observed.full.remove(&node) {
+            Room::FOR_RECOVERY
+        } else {
+            Room::FOR_NEW_WORK
+        };
+        self.observed
+            .full
+            .extend((disk.missing_bytes(0, 0, level) > 0).then_some(node));
     }
 
     /// Lets other files take all but `free` bytes of a disk.
     fn fill(&mut self, node: u64, free: u64) {
-        self.store(node, self.observed.nodes[&node].free_bytes.saturating_sub(free).cast_signed());
+        self.store(
+            node,
+            self.observed.nodes[&node].free_bytes.saturating_sub(free).cast_signed(),
+        );
     }
 
     /// Plans and moves data until nothing is left to do, and checks that no move fills a disk.
@@ -63,16 +102,24 @@ impl Model {
                 return;
             }
             for shard in self.view.clone().shards() {
-                let (actual, planned) = (self.observed.shards.get_mut(&shard.group_id).unwrap(), planned_voters(shard));
-                let (bytes, before) =
-                    (actual.data_bytes.cast_signed(), std::mem::replace(&mut actual.voters, planned.clone()));
-                actual.leader =
-                    Some(shard.preferred_leader).filter(|it| planned.contains(it)).unwrap_or(*planned.first().unwrap());
+                let (actual, planned) = (
+                    self.observed.shards.get_mut(&shard.group_id).unwrap(),
+                    planned_voters(shard),
+                );
+                let (bytes, before) = (
+                    actual.data_bytes.cast_signed(),
+                    std::mem::replace(&mut actual.voters, planned.clone()),
+                );
+                actual.leader = Some(shard.preferred_leader)
+                    .filter(|it| planned.contains(it))
+                    .unwrap_or(*planned.first().unwrap());
                 for target in &planned - &before {
                     self.store(target, bytes);
                     assert!(!self.observed.full.contains(&target), "{shard:?} has filled its target");
                 }
-                (&before - &planned).into_iter().for_each(|source| self.store(source, -bytes));
+                (&before - &planned)
+                    .into_iter()
+                    .for_each(|source| self.store(source, -bytes));
             }
         }
         panic!("placement does not converge");
@@ -96,9 +143,18 @@ fn placement_settles_fills_no_disk_and_relieves_every_full_one_that_it_can() {
     for seed in 0..40 {
         let mut random = StdRng::seed_from_u64(seed);
         let (count, zones) = (random.random_range(3..=8), random.random_range(1..=4));
-        let mut draw_node = |_| (random.random_range(0..zones), (100 * GB) << random.random_range(0..=6_u32));
+        let mut draw_node = |_| {
+            (
+                random.random_range(0..zones),
+                (100 * GB) << random.random_range(0..=6_u32),
+            )
+        };
         let nodes: Vec<(u64, u64)> = (0..count).map(&mut draw_node).collect();
-        let shard_count = if seed % 20 == 0 { 256 } else { random.random_range(3..=24) };
+        let shard_count = if seed % 20 == 0 {
+            256
+        } else {
+            random.random_range(3..=24)
+        };
         let bytes_max = (16 * GB).min(90 * GB / shard_count) >> random.random_range(0..=2_u32);
         let shards: Vec<u64> = (0..shard_count).map(|_| random.random_range(0..=bytes_max)).collect();
         let mut model = Model::on_disks(&nodes, &shards, &mut random);
@@ -118,7 +174,10 @@ fn placement_settles_fills_no_disk_and_relieves_every_full_one_that_it_can() {
         // Enough new nodes lead out of every full disk, whatever their zones.
         (count + 1..=count + 3).for_each(|node| model.add_disk(node, 0, 8_000 * GB));
         model.settle_disks();
-        assert!(model.observed.full.iter().all(|node| model.share(*node).0 == 0), "seed {seed}");
+        assert!(
+            model.observed.full.iter().all(|node| model.share(*node).0 == 0),
+            "seed {seed}"
+        );
     }
 }
 
@@ -142,7 +201,11 @@ fn a_leave_or_a_factor_that_does_not_fit_is_refused_with_the_missing_space() {
     }
     model.set([5], Leaving);
     model.settle_disks();
-    assert!(forecast(&model.view, &model.observed).obstacle.contains("enough disk space"));
+    assert!(
+        forecast(&model.view, &model.observed)
+            .obstacle
+            .contains("enough disk space")
+    );
     model.add_disk(6, 0, 100 * GB);
     model.settle_disks();
     assert_eq!(model.share(5), (0, 0));
@@ -154,7 +217,11 @@ fn the_dry_run_names_a_full_disk_that_no_move_can_relieve() {
     model.fill(2, 0);
     model.settle_disks();
     assert_eq!(model.share(2), (3, 0), "a full node leads nothing");
-    assert!(forecast(&model.view, &model.observed).obstacle.contains("node 2 is nearly full"));
+    assert!(
+        forecast(&model.view, &model.observed)
+            .obstacle
+            .contains("node 2 is nearly full")
+    );
 }
 
 #[test]

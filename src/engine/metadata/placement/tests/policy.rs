@@ -17,14 +17,38 @@ impl Model {
     fn in_places(places: &str, replication_factor: u32) -> Self {
         let mut model = Self::default();
         let next_group_id = SHARD + 3;
-        let cluster = Cluster { replication_factor, next_node_id: 1, next_group_id, ..Cluster::default() };
+        let cluster = Cluster {
+            replication_factor,
+            next_node_id: 1,
+            next_group_id,
+            ..Cluster::default()
+        };
         model.write(&Key::Cluster, &cluster);
         model.join(places);
         for (group, n) in (SHARD..).zip(0..3_u32) {
             let (first_slot, end_slot) = (1_024 * n / 3, 1_024 * (n + 1) / 3);
-            let shard = Shard { group_id: group, first_slot, end_slot, replicas: vec![1], ..Shard::default() };
-            model.write(&Key::Shard { group }, &Shard { preferred_leader: 1, ..shard });
-            model.observed.shards.insert(group, ObservedShard { leader: 1, voters: [1].into(), ..Default::default() });
+            let shard = Shard {
+                group_id: group,
+                first_slot,
+                end_slot,
+                replicas: vec![1],
+                ..Shard::default()
+            };
+            model.write(
+                &Key::Shard { group },
+                &Shard {
+                    preferred_leader: 1,
+                    ..shard
+                },
+            );
+            model.observed.shards.insert(
+                group,
+                ObservedShard {
+                    leader: 1,
+                    voters: [1].into(),
+                    ..Default::default()
+                },
+            );
         }
         model.observed.stable_for = Duration::MAX;
         model.settle();
@@ -38,8 +62,20 @@ impl Model {
             let locality =
                 [("region", region), ("zone", zone)].map(|(key, value)| (key.to_string(), value.to_string()));
             let node = self.view.cluster.next_node_id;
-            self.write(&Key::Cluster, &Cluster { next_node_id: node + 1, ..self.view.cluster.clone() });
-            self.write(&Key::Member { node }, &Member { locality: locality.into(), ..Member::default() });
+            self.write(
+                &Key::Cluster,
+                &Cluster {
+                    next_node_id: node + 1,
+                    ..self.view.cluster.clone()
+                },
+            );
+            self.write(
+                &Key::Member { node },
+                &Member {
+                    locality: locality.into(),
+                    ..Member::default()
+                },
+            );
             self.set([node], Active);
         }
     }
@@ -58,23 +94,33 @@ impl Model {
     }
 
     fn revive(&mut self) {
-        self.observed.live.extend(std::mem::take(&mut self.observed.silent).into_keys());
+        self.observed
+            .live
+            .extend(std::mem::take(&mut self.observed.silent).into_keys());
     }
 
     fn configure(&mut self, edit: impl FnOnce(&mut ConfigurePlacement)) -> Result<(), String> {
         let mut change = ConfigurePlacement::default();
         edit(&mut change);
-        self.call(Kind::ConfigurePlacement(change)).map_err(|rejection| rejection.message)
+        self.call(Kind::ConfigurePlacement(change))
+            .map_err(|rejection| rejection.message)
     }
 
     fn set_cores(&mut self, cores: u32) {
-        let node = ObservedNode { cores, ..ObservedNode::default() };
+        let node = ObservedNode {
+            cores,
+            ..ObservedNode::default()
+        };
         self.observed.nodes = self.observed.live.iter().map(|id| (*id, node)).collect();
     }
 
     /// Gives each node a disk of 100 GiB with this much free, and each shard 5 GiB.
     fn set_disks(&mut self, free_gib: &[u64]) {
-        let node = |free: &u64| ObservedNode { disk_bytes: 100 * GIB, free_bytes: free * GIB, ..Default::default() };
+        let node = |free: &u64| ObservedNode {
+            disk_bytes: 100 * GIB,
+            free_bytes: free * GIB,
+            ..Default::default()
+        };
         self.observed.nodes = (1..).zip(free_gib.iter().map(node)).collect();
         for actual in self.observed.shards.values_mut() {
             actual.data_bytes = 5 * GIB;
@@ -88,40 +134,64 @@ impl Model {
 
     fn request(&mut self, source: u64, target: u64) -> Result<bool, String> {
         let shard = requested_move(&self.view, &self.observed, SHARD, Move { source, target });
-        Ok(shard.map_err(|rejection| rejection.message)?.map(|shard| self.put(shard).unwrap()).is_some())
+        Ok(shard
+            .map_err(|rejection| rejection.message)?
+            .map(|shard| self.put(shard).unwrap())
+            .is_some())
     }
 
     /// Checks a settled cluster whose members are all live and active.
     fn assert_optimal(&self) {
         let (plan, shards) = Plan::new(&self.view, &self.observed);
         let nodes = Vec::from_iter(self.observed.live.iter().copied());
-        let best = plan.domains.choose(nodes.clone(), self.view.cluster.replication_factor as usize);
+        let best = plan
+            .domains
+            .choose(nodes.clone(), self.view.cluster.replication_factor as usize);
         let has_home = nodes.iter().any(|node| is_home(&self.view, *node));
         for shard in &shards {
             assert_eq!(shard.replicas.len(), best.len(), "{shard:?}");
-            assert_eq!(plan.domains.crowding(shard.replicas.clone()), plan.domains.crowding(best.clone()), "{shard:?}");
+            assert_eq!(
+                plan.domains.crowding(shard.replicas.clone()),
+                plan.domains.crowding(best.clone()),
+                "{shard:?}"
+            );
             assert_eq!(is_home(&self.view, shard.preferred_leader), has_home, "{shard:?}");
         }
         let mut weights: BTreeMap<_, Vec<usize>> = BTreeMap::new();
         for node in &nodes {
-            let held = shards.iter().filter(|shard| shard.replicas.contains(node)).map(|shard| plan.weight(shard));
+            let held = shards
+                .iter()
+                .filter(|shard| shard.replicas.contains(node))
+                .map(|shard| plan.weight(shard));
             weights.entry(plan.domains.place(*node)).or_default().push(held.sum());
         }
         for of_zone in weights.values() {
-            assert!(of_zone.iter().max().unwrap() - of_zone.iter().min().unwrap() <= WEIGHT_MAX, "{weights:?}");
+            assert!(
+                of_zone.iter().max().unwrap() - of_zone.iter().min().unwrap() <= WEIGHT_MAX,
+                "{weights:?}"
+            );
         }
     }
 
     fn meta_voters(&self, voters: &[u64]) -> Vec<u64> {
-        let (voters, lost) = (BTreeSet::from_iter(voters.iter().copied()), lost(&self.view, &self.observed));
-        meta_voters(&self.view, 1, &voters, &self.observed.live, &lost).into_iter().collect()
+        let (voters, lost) = (
+            BTreeSet::from_iter(voters.iter().copied()),
+            lost(&self.view, &self.observed),
+        );
+        meta_voters(&self.view, 1, &voters, &self.observed.live, &lost)
+            .into_iter()
+            .collect()
     }
 }
 
 #[test]
 fn random_changes_converge_to_the_best_spread() {
     // Seeds 0 and 30 have 50 nodes, and are slow.
-    let seeds = if std::env::var_os("BRISTLECONE_FULL").is_some() { 0..60_u64 } else { 1..21 };
+    let seeds = if std::env::var_os("BRISTLECONE_FULL").is_some() {
+        0..60_u64
+    } else {
+        1..21
+    };
     for seed in seeds {
         println!("seed {seed}");
         let mut rng = StdRng::seed_from_u64(seed);
@@ -130,12 +200,19 @@ fn random_changes_converge_to_the_best_spread() {
             let place = |_| format!("r{}/z{}", rng.random_range(0..regions), rng.random_range(0..zones));
             (0..count).map(place).collect::<Vec<String>>().join(" ")
         };
-        let first = if seed.is_multiple_of(30) { 50 } else { rng.random_range(1..=8) };
+        let first = if seed.is_multiple_of(30) {
+            50
+        } else {
+            rng.random_range(1..=8)
+        };
         let mut model = Model::in_places(&places(&mut rng, first), 3);
         let mut voters = vec![1];
         for _ in 0..8 {
             let nodes = Vec::from_iter(model.observed.live.iter().copied());
-            let (node, factor) = (nodes[rng.random_range(0..nodes.len())], model.view.cluster.replication_factor);
+            let (node, factor) = (
+                nodes[rng.random_range(0..nodes.len())],
+                model.view.cluster.replication_factor,
+            );
             match rng.random_range(0..5_u32) {
                 0 if nodes.len() > 1 => model.leave(node),
                 1 if factor > 1 && nodes.len() > factor as usize => {
@@ -160,7 +237,11 @@ fn random_changes_converge_to_the_best_spread() {
             model.settle();
             model.assert_optimal();
             voters = model.meta_voters(&voters);
-            assert_eq!(model.meta_voters(&voters), voters, "the meta group's voters keep changing");
+            assert_eq!(
+                model.meta_voters(&voters),
+                voters,
+                "the meta group's voters keep changing"
+            );
         }
     }
 }
@@ -202,7 +283,11 @@ fn neither_a_replacement_nor_shrinking_splits_shards() {
         model.leave(node);
         assert_eq!(model.settled_shards(), 6);
     }
-    assert_eq!(Model::in_places("a b c a", 3).settled_shards(), 12, "a fourth node that stays");
+    assert_eq!(
+        Model::in_places("a b c a", 3).settled_shards(),
+        12,
+        "a fourth node that stays"
+    );
 }
 
 #[test]
@@ -245,9 +330,21 @@ fn a_size_that_has_not_lasted_splits_nothing() {
 fn splits_wait_only_for_a_base_that_makes_progress() {
     for (rows, idle_for, shards) in [(1, BASE_IDLE_MAX / 2, 3), (1, BASE_IDLE_MAX, 6), (0, Duration::ZERO, 6)] {
         let mut model = Model::in_places("a b c", 3);
-        let upload = Some(BaseProgress { rows, ..BaseProgress::default() });
-        let progress = Some(Progress { upload, ..Progress::default() });
-        model.write(&Key::Backup, &backup::State { progress, ..backup::State::default() });
+        let upload = Some(BaseProgress {
+            rows,
+            ..BaseProgress::default()
+        });
+        let progress = Some(Progress {
+            upload,
+            ..Progress::default()
+        });
+        model.write(
+            &Key::Backup,
+            &backup::State {
+                progress,
+                ..backup::State::default()
+            },
+        );
         model.observed.base_idle_for = idle_for;
         model.join("a b c");
         assert_eq!(model.settled_shards(), shards);
@@ -258,7 +355,13 @@ fn splits_wait_only_for_a_base_that_makes_progress() {
 fn a_development_server_splits_nothing() {
     let mut model = Model::in_places("a", 1);
     (model.actual().data_bytes, model.actual().oversized_for) = (2 * SHARD_BYTES_MAX, OVERSIZED_TIME);
-    model.observed.nodes.insert(1, ObservedNode { is_development: true, ..ObservedNode::default() });
+    model.observed.nodes.insert(
+        1,
+        ObservedNode {
+            is_development: true,
+            ..ObservedNode::default()
+        },
+    );
     assert!(!model.plan());
 }
 
@@ -276,8 +379,19 @@ fn a_split_that_cannot_finish_holds_up_only_its_own_shard() {
 /// Returns a shard on nodes 1 to 3 whose split has begun.
 fn splitting(nodes: u64) -> Model {
     let mut model = Model::new(nodes, 1, 3);
-    model.write(&Key::Cluster, &Cluster { next_group_id: SHARD + 1, ..model.view.cluster.clone() });
-    model.put(Shard { end_slot: 1_024, ..model.shard() }).unwrap();
+    model.write(
+        &Key::Cluster,
+        &Cluster {
+            next_group_id: SHARD + 1,
+            ..model.view.cluster.clone()
+        },
+    );
+    model
+        .put(Shard {
+            end_slot: 1_024,
+            ..model.shard()
+        })
+        .unwrap();
     model.call(Kind::BeginSplit(model.shard())).unwrap();
     model
 }
@@ -296,7 +410,10 @@ fn rebuilding_during_a_split() -> Model {
 fn a_stuck_split_does_not_hold_up_a_rebuild() {
     let mut model = rebuilding_during_a_split();
     model.settle();
-    assert_eq!((model.shard().replicas, model.shard().current_move), (vec![1, 2, 4], None));
+    assert_eq!(
+        (model.shard().replicas, model.shard().current_move),
+        (vec![1, 2, 4], None)
+    );
     assert!(model.shard().current_split.is_some());
 }
 
@@ -313,7 +430,10 @@ fn a_stuck_split_keeps_no_voter_that_is_leaving_full_or_stalled() {
     assert_eq!(voters_after(4, |model| model.set([3], Leaving)), [1, 2, 4]);
     assert_eq!(voters_after(3, |model| model.set([3], Leaving)), [1, 2]);
     assert_eq!(voters_after(4, |model| model.observed.full = [3].into()), [1, 2, 4]);
-    assert_eq!(voters_after(4, |model| model.actual().stalled = [(3, REBUILD_AFTER_DEFAULT)].into()), [1, 2, 4]);
+    assert_eq!(
+        voters_after(4, |model| model.actual().stalled = [(3, REBUILD_AFTER_DEFAULT)].into()),
+        [1, 2, 4]
+    );
 }
 
 #[test]
@@ -329,15 +449,29 @@ fn a_silence_is_saved_in_ten_steps_and_dropped_when_it_ends() {
     }
     assert_eq!(saved, Vec::from_iter((60..=600).step_by(60)));
     model.revive();
-    assert!(silences_to_save(&model.view, &model.observed).unwrap().silent_seconds.is_empty());
+    assert!(
+        silences_to_save(&model.view, &model.observed)
+            .unwrap()
+            .silent_seconds
+            .is_empty()
+    );
 }
 
 #[test]
 fn lowering_the_replication_factor_to_one_needs_force() {
     let mut model = Model::new(3, 1, 3);
-    assert!(model.configure(|it| it.replication_factor = Some(1)).unwrap_err().contains("--force"));
-    model.configure(|it| (it.replication_factor, it.force) = (Some(1), true)).unwrap();
-    model.configure(|it| it.replication_factor = Some(1)).expect("nothing changes");
+    assert!(
+        model
+            .configure(|it| it.replication_factor = Some(1))
+            .unwrap_err()
+            .contains("--force")
+    );
+    model
+        .configure(|it| (it.replication_factor, it.force) = (Some(1), true))
+        .unwrap();
+    model
+        .configure(|it| it.replication_factor = Some(1))
+        .expect("nothing changes");
 }
 
 #[test]
@@ -345,7 +479,10 @@ fn both_halves_of_a_split_continue_a_rebuild() {
     let mut model = rebuilding_during_a_split();
     model.actual().cannot_split = false;
     model.finish_splits();
-    assert_eq!(Vec::from_iter(model.view.shards().map(|shard| shard.current_move)), [model.shard().current_move; 2]);
+    assert_eq!(
+        Vec::from_iter(model.view.shards().map(|shard| shard.current_move)),
+        [model.shard().current_move; 2]
+    );
     assert_eq!(model.next_move(), Some((3, 4)));
 }
 
@@ -357,7 +494,10 @@ fn the_child_keeps_a_rebuild_that_the_parent_completes_before_the_split_is_publi
     model.plan();
     model.call(Kind::FinishSplit(model.shard())).unwrap();
     let child = model.view.shard(SHARD + 1).unwrap();
-    assert_eq!((child.replicas.clone(), child.current_move), (vec![1, 2, 3], Some(Move { source: 3, target: 4 })));
+    assert_eq!(
+        (child.replicas.clone(), child.current_move),
+        (vec![1, 2, 3], Some(Move { source: 3, target: 4 }))
+    );
 }
 
 #[test]
@@ -367,7 +507,11 @@ fn a_rebuild_during_a_split_ends_if_the_voter_returns_and_can_begin_again() {
     assert_eq!(model.next_move(), None);
     model.actual().holders = (1..=4).collect();
     model.silence(&[3], REBUILD_AFTER_DEFAULT);
-    assert_eq!(model.next_move(), Some((3, 4)), "node 4 keeps its replica until the split ends");
+    assert_eq!(
+        model.next_move(),
+        Some((3, 4)),
+        "node 4 keeps its replica until the split ends"
+    );
 }
 
 #[test]
@@ -375,7 +519,9 @@ fn stuck_splits_leave_room_for_others() {
     let mut model = Model::in_places("a b c", 3);
     model.join("a b c");
     for group in [SHARD, SHARD + 1] {
-        model.call(Kind::BeginSplit(Shard::clone(model.view.shard(group).unwrap()))).unwrap();
+        model
+            .call(Kind::BeginSplit(Shard::clone(model.view.shard(group).unwrap())))
+            .unwrap();
         model.observed.shards.get_mut(&group).unwrap().cannot_split = true;
     }
     assert_eq!(model.settled_shards(), 4);
@@ -387,10 +533,17 @@ fn a_lost_node_is_rebuilt_in_its_zone_and_is_used_again_when_it_returns() {
     model.silence(&[1], REBUILD_AFTER_DEFAULT / 2);
     model.settle();
     assert_eq!(model.share(1), (3, 0));
-    assert!(forecast(&model.view, &model.observed).obstacle.contains("node 1 is down"));
+    assert!(
+        forecast(&model.view, &model.observed)
+            .obstacle
+            .contains("node 1 is down")
+    );
     model.silence(&[1], REBUILD_AFTER_DEFAULT);
     model.settle();
-    assert_eq!((model.share(1).0, model.share(4).0, model.view.state_of(1)), (0, 6, Active));
+    assert_eq!(
+        (model.share(1).0, model.share(4).0, model.view.state_of(1)),
+        (0, 6, Active)
+    );
     assert_eq!(model.meta_voters(&[1, 2, 3, 5, 6]), [2, 3, 4, 5, 6]);
     model.revive();
     model.settle();
@@ -424,7 +577,10 @@ fn nothing_is_rebuilt_during_a_large_outage_or_onto_a_full_disk() {
         model.silence(silent, Duration::MAX);
         model.settle();
         assert_eq!(model.share(1).0, held);
-        assert!(forecast(&model.view, &model.observed).obstacle.contains(obstacle), "{obstacle}");
+        assert!(
+            forecast(&model.view, &model.observed).obstacle.contains(obstacle),
+            "{obstacle}"
+        );
     }
 }
 
@@ -435,7 +591,12 @@ fn a_rebuild_that_would_crowd_a_zone_is_abandoned_if_the_node_returns() {
     assert!(model.plan());
     assert!(model.view.shards().any(|shard| shard.current_move.is_some()));
     model.revive();
-    assert!(changes(&model.view, &model.observed).abandoned.values().any(|reason| *reason == "obsolete"));
+    assert!(
+        changes(&model.view, &model.observed)
+            .abandoned
+            .values()
+            .any(|reason| *reason == "obsolete")
+    );
     model.settle();
     model.assert_optimal();
 }
@@ -455,7 +616,12 @@ fn a_disk_that_runs_short_gives_up_one_replica_at_a_time_and_gets_none_back() {
 #[test]
 fn leaders_and_a_voter_stay_in_the_preferred_region() {
     let mut model = Model::in_places("w/a x/a y/a z/a w/b x/b", 3);
-    assert!(model.configure(|it| it.preferred_region = Some("v".into())).unwrap_err().contains("no member"));
+    assert!(
+        model
+            .configure(|it| it.preferred_region = Some("v".into()))
+            .unwrap_err()
+            .contains("no member")
+    );
     model.configure(|it| it.preferred_region = Some("z".into())).unwrap();
     model.settle();
     assert_eq!(model.share(4), (6, 6));
@@ -469,9 +635,18 @@ fn leaders_and_a_voter_stay_in_the_preferred_region() {
 
 #[test]
 fn meta_voters_are_spread_and_are_three_if_five_would_give_a_zone_the_majority() {
-    assert_eq!(Model::in_places("a a a b b c", 3).meta_voters(&[1, 2, 3, 4, 5]), [1, 2, 4, 5, 6]);
-    assert_eq!(Model::in_places("a a a b c", 3).meta_voters(&[1, 2, 3, 4, 5]), [1, 4, 5]);
-    assert_eq!(Model::in_places("a a a b c", 5).meta_voters(&[1, 4, 5]), [1, 2, 3, 4, 5]);
+    assert_eq!(
+        Model::in_places("a a a b b c", 3).meta_voters(&[1, 2, 3, 4, 5]),
+        [1, 2, 4, 5, 6]
+    );
+    assert_eq!(
+        Model::in_places("a a a b c", 3).meta_voters(&[1, 2, 3, 4, 5]),
+        [1, 4, 5]
+    );
+    assert_eq!(
+        Model::in_places("a a a b c", 5).meta_voters(&[1, 4, 5]),
+        [1, 2, 3, 4, 5]
+    );
 }
 
 #[test]
@@ -497,10 +672,22 @@ fn a_voter_is_not_dropped_after_all_if_the_quorum_has_come_to_need_it() {
 #[test]
 fn settings_are_validated() {
     let mut model = Model::in_places("a b c", 3);
-    assert!(model.configure(|it| it.replication_factor = Some(2)).unwrap_err().contains("1, 3 or 5"));
-    assert!(model.configure(|it| it.replication_factor = Some(5)).unwrap_err().contains("needs 5 nodes"));
+    assert!(
+        model
+            .configure(|it| it.replication_factor = Some(2))
+            .unwrap_err()
+            .contains("1, 3 or 5")
+    );
+    assert!(
+        model
+            .configure(|it| it.replication_factor = Some(5))
+            .unwrap_err()
+            .contains("needs 5 nodes")
+    );
     for seconds in [-1, 0, 4, i64::MAX] {
-        model.configure(|it| it.rebuild_after = Some(prost_types::Duration { seconds, nanos: 0 })).unwrap_err();
+        model
+            .configure(|it| it.rebuild_after = Some(prost_types::Duration { seconds, nanos: 0 }))
+            .unwrap_err();
     }
     assert_eq!(settings(&model.view.cluster).rebuild_after.unwrap().seconds, 600);
 }
@@ -513,9 +700,18 @@ fn a_freeze_stops_all_but_needed_moves_and_the_forecast_shows_the_rest() {
     model.join("a b c");
     assert!(!model.plan());
     let forecast = forecast(&model.view, &model.observed);
-    let splits = forecast.steps.iter().filter(|step| matches!(step.kind, Some(rebalance_step::Kind::Split(_))));
-    let moves = forecast.steps.iter().filter(|step| matches!(step.kind, Some(rebalance_step::Kind::MoveReplica(_))));
-    assert_eq!((splits.count(), moves.count(), forecast.obstacle.as_str()), (3, 9, "placement is frozen"));
+    let splits = forecast
+        .steps
+        .iter()
+        .filter(|step| matches!(step.kind, Some(rebalance_step::Kind::Split(_))));
+    let moves = forecast
+        .steps
+        .iter()
+        .filter(|step| matches!(step.kind, Some(rebalance_step::Kind::MoveReplica(_))));
+    assert_eq!(
+        (splits.count(), moves.count(), forecast.obstacle.as_str()),
+        (3, 9, "placement is frozen")
+    );
     model.leave(1);
     assert_eq!((model.settled_shards(), model.share(4).0, model.share(5).0), (3, 3, 0));
 }
@@ -524,14 +720,22 @@ fn a_freeze_stops_all_but_needed_moves_and_the_forecast_shows_the_rest() {
 fn an_unsafe_request_to_move_is_refused_with_the_reason() {
     type Prepare = fn(&mut Model);
     let cases: [(Prepare, u64, &str); 8] = [
-        (|model| model.actual().holders = [4].into(), 4, "deleting an old replica"),
+        (
+            |model| model.actual().holders = [4].into(),
+            4,
+            "deleting an old replica",
+        ),
         (|_| (), 5, "share a zone"),
         (|_| (), 2, "already has"),
         (|_| (), 9, "not an active member"),
         (|model| model.silence(&[4], Duration::ZERO), 4, "is down"),
         (|model| model.set_disks(&[50, 50, 50, 11]), 4, "disk space"),
         (|model| model.silence(&[2, 3], Duration::ZERO), 4, "quorum"),
-        (|model| model.call(Kind::BeginSplit(model.shard())).unwrap(), 4, "splitting"),
+        (
+            |model| model.call(Kind::BeginSplit(model.shard())).unwrap(),
+            4,
+            "splitting",
+        ),
     ];
     for (prepare, target, reason) in cases {
         let mut model = Model::in_places("a b c", 3);
@@ -554,7 +758,10 @@ fn a_requested_move_is_idempotent_and_lasts_until_another_node_joins() {
     model.observed.stable_for = Duration::MAX;
     model.settle();
     let pinned = || model.view.shards().filter(|shard| shard.pinned_until_node != 0);
-    assert!(pinned().map(|shard| shard.group_id).eq([SHARD]), "the children of a split are not pinned");
+    assert!(
+        pinned().map(|shard| shard.group_id).eq([SHARD]),
+        "the children of a split are not pinned"
+    );
     assert!(model.shard().replicas.contains(&4) && !model.shard().replicas.contains(&1));
     model.join("c");
     model.settle();
@@ -580,13 +787,22 @@ fn a_pin_ends_when_its_move_is_abandoned() {
     assert_eq!(model.request(1, 4), Ok(true));
     model.silence(&[4], Duration::ZERO);
     model.plan();
-    assert_eq!((model.shard().pinned_moves, model.shard().pinned_until_node), (Vec::new(), 0));
+    assert_eq!(
+        (model.shard().pinned_moves, model.shard().pinned_until_node),
+        (Vec::new(), 0)
+    );
 }
 
 #[test]
 fn a_node_that_returns_after_a_rebuild_gets_its_share_despite_earlier_requests() {
     let mut model = Model::in_places("a b c a b c", 3);
-    let shards = Vec::from_iter(model.view.shards().filter(|it| it.replicas.contains(&4)).map(|it| it.group_id));
+    let shards = Vec::from_iter(
+        model
+            .view
+            .shards()
+            .filter(|it| it.replicas.contains(&4))
+            .map(|it| it.group_id),
+    );
     model.configure(|it| it.is_frozen = Some(true)).unwrap();
     for group in shards {
         let shard = requested_move(&model.view, &model.observed, group, Move { source: 4, target: 1 });
@@ -604,13 +820,29 @@ fn a_node_that_returns_after_a_rebuild_gets_its_share_despite_earlier_requests()
 #[test]
 fn messages_name_nodes_regions_and_times_as_an_operator_does() {
     let mut model = Model::in_places("east/a west/b west/c", 3);
-    let named = Member { name: "n6".to_string(), ..Member::clone(model.view.member(2).unwrap()) };
+    let named = Member {
+        name: "n6".to_string(),
+        ..Member::clone(model.view.member(2).unwrap())
+    };
     model.write(&Key::Member { node: 2 }, &named);
-    assert!(model.request(1, 2).unwrap_err().contains("to node 2 (n6): node 2 (n6) already has"));
-    assert!(model.configure(|it| it.preferred_region = Some("v".into())).unwrap_err().contains("east, west)"));
+    assert!(
+        model
+            .request(1, 2)
+            .unwrap_err()
+            .contains("to node 2 (n6): node 2 (n6) already has")
+    );
+    assert!(
+        model
+            .configure(|it| it.preferred_region = Some("v".into()))
+            .unwrap_err()
+            .contains("east, west)")
+    );
     model.silence(&[2], Duration::ZERO);
     let obstacle = forecast(&model.view, &model.observed).obstacle;
-    assert!(obstacle.starts_with("node 2 (n6) is down") && obstacle.ends_with("for 10m"), "{obstacle}");
+    assert!(
+        obstacle.starts_with("node 2 (n6) is down") && obstacle.ends_with("for 10m"),
+        "{obstacle}"
+    );
 }
 
 #[test]
@@ -623,5 +855,10 @@ fn the_forecast_puts_a_missing_leader_first_and_transfers_nothing_to_a_silent_no
     model.observed.shards.remove(&SHARD);
     let plan = forecast(&model.view, &model.observed);
     assert!(plan.obstacle.starts_with("shard 2 has no leader"), "{plan:?}");
-    assert!(!plan.steps.iter().any(|step| matches!(step.kind, Some(rebalance_step::Kind::TransferLeader(1 | 4)))));
+    assert!(
+        !plan
+            .steps
+            .iter()
+            .any(|step| matches!(step.kind, Some(rebalance_step::Kind::TransferLeader(1 | 4))))
+    );
 }

@@ -11,9 +11,14 @@ use crate::visibility::matches_run;
 /// Rejects an input whose `BatchCondition` does not hold.
 pub(super) fn check_condition(entity: &Entity, input: &Input, meta: &MetaView) -> Result<(), Rejection> {
     let Some(origin) = &input.origin else { return Ok(()) };
-    let Some(condition) = &origin.batch_condition else { return Ok(()) };
+    let Some(condition) = &origin.batch_condition else {
+        return Ok(());
+    };
     // The state machine reports a repeated operation as such. Staging changes nothing visible.
-    let is_repeated = entity.record.as_ref().is_some_and(|record| record.batch_jobs.contains(&origin.batch_job));
+    let is_repeated = entity
+        .record
+        .as_ref()
+        .is_some_and(|record| record.batch_jobs.contains(&origin.batch_job));
     if is_repeated || matches!(input.kind, Some(Kind::Stage(_))) {
         return Ok(());
     }
@@ -21,17 +26,24 @@ pub(super) fn check_condition(entity: &Entity, input: &Input, meta: &MetaView) -
     let matches = |run: &Run| matches_run(&filter, entity, run, meta);
     // The open run and the run that the input names are loaded, if they exist. Any other run can no longer change.
     if entity.runs.get(&condition.run_id).is_some_and(|run| !matches(run)) {
-        return Err(reply::not_found("the run no longer matches the filter of the batch job"));
+        return Err(reply::not_found(
+            "the run no longer matches the filter of the batch job",
+        ));
     }
-    let Some(Kind::Reset(reset)) = &input.kind else { return Ok(()) };
-    let base = reset.request.as_ref().and_then(|it| entity.runs.get(&it.workflow_execution.as_ref()?.run_id));
+    let Some(Kind::Reset(reset)) = &input.kind else {
+        return Ok(());
+    };
+    let base = reset
+        .request
+        .as_ref()
+        .and_then(|it| entity.runs.get(&it.workflow_execution.as_ref()?.run_id));
     match base.zip(entity.current().filter(|run| run.is_running())) {
-        Some((base, open)) if !is_same_workflow(base, open) => {
-            Err(reply::not_found("the workflow id has been reused, and a reset would terminate the new workflow"))
-        }
-        Some((_, open)) if !matches(open) => {
-            Err(reply::not_found("a reset would terminate a later run that does not match the filter of the batch job"))
-        }
+        Some((base, open)) if !is_same_workflow(base, open) => Err(reply::not_found(
+            "the workflow id has been reused, and a reset would terminate the new workflow",
+        )),
+        Some((_, open)) if !matches(open) => Err(reply::not_found(
+            "a reset would terminate a later run that does not match the filter of the batch job",
+        )),
         _ => Ok(()),
     }
 }

@@ -46,9 +46,10 @@ impl Actor {
         };
         self.redeem_ticket(&claim, &input);
         let (outcome, delivery) = match reply.kind {
-            Some(ReplyKind::WorkflowTaskStarted(started)) => {
-                (Outcome::Started, Some(self.take_workflow_task(key, &entity, &claim, started)))
-            }
+            Some(ReplyKind::WorkflowTaskStarted(started)) => (
+                Outcome::Started,
+                Some(self.take_workflow_task(key, &entity, &claim, started)),
+            ),
             Some(ReplyKind::ActivityStarted(started)) => {
                 self.backlog.on_dispatched(&claim.queue);
                 (Outcome::Started, Some(Delivery::Activity(started)))
@@ -64,7 +65,8 @@ impl Actor {
             }
             _ => {
                 let (attempt, stamp) = (claim.task.attempt, claim.task.stamp);
-                self.backlog.on_stale_claim(&entity.namespace_id, &claim.task_key(), attempt, stamp);
+                self.backlog
+                    .on_stale_claim(&entity.namespace_id, &claim.task_key(), attempt, stamp);
                 (Outcome::Stale, None)
             }
         };
@@ -72,8 +74,18 @@ impl Actor {
     }
 
     fn claim_after_barrier(&mut self, key: &EntityKey, entity: EntityId, claim: Claim, input: Input) {
-        let body = Body::Input { input: Box::new(input), respond: ReplyTo::Claim(Box::new(claim)) };
-        self.await_barrier(key, ShardMessage { entity, body, deadline: None });
+        let body = Body::Input {
+            input: Box::new(input),
+            respond: ReplyTo::Claim(Box::new(claim)),
+        };
+        self.await_barrier(
+            key,
+            ShardMessage {
+                entity,
+                body,
+                deadline: None,
+            },
+        );
     }
 
     /// Takes a started workflow task off its queue, and builds its delivery without the events.
@@ -89,10 +101,17 @@ impl Actor {
             (run.soft_start.is_some() && run.speculative.is_none()).then(|| claim.task_row(entity))
         });
         self.backlog.on_dispatched(&claim.queue);
-        let waited = self.now().saturating_sub(claim.task.scheduled_time.as_ref().map_or(i64::MAX, nanos));
-        self.commits.task_started(Duration::from_nanos(u64::try_from(waited).unwrap_or(0)));
+        let waited = self
+            .now()
+            .saturating_sub(claim.task.scheduled_time.as_ref().map_or(i64::MAX, nanos));
+        self.commits
+            .task_started(Duration::from_nanos(u64::try_from(waited).unwrap_or(0)));
         let queries = self.attach_queries(key, started.token.as_ref().map_or("", |token| &token.run_id));
-        Delivery::Workflow(Box::new(WorkflowDelivery { started: Some(started), events: None, queries }))
+        Delivery::Workflow(Box::new(WorkflowDelivery {
+            started: Some(started),
+            events: None,
+            queries,
+        }))
     }
 
     fn claim_query(&mut self, key: &EntityKey, claim: Claim) {
@@ -102,24 +121,50 @@ impl Actor {
             self.pending.defer(PostCommit::OfferQuery(id));
             return self.defer_claim(key, claim, Outcome::Misrouted, None);
         }
-        let delivery = self.queries.claim(id, self.ctx.me).map(|task| Delivery::Query(Box::new(task)));
-        let outcome = if delivery.is_some() { Outcome::Started } else { Outcome::Stale };
+        let delivery = self
+            .queries
+            .claim(id, self.ctx.me)
+            .map(|task| Delivery::Query(Box::new(task)));
+        let outcome = if delivery.is_some() {
+            Outcome::Started
+        } else {
+            Outcome::Stale
+        };
         self.defer_claim(key, claim, outcome, delivery);
     }
 
     /// Finishes a claim when the batch commits. The delivery takes its events from the cache, if they are there.
     fn defer_claim(&mut self, key: &EntityKey, claim: Claim, outcome: Outcome, delivery: Option<Delivery>) {
         let delivery = delivery.map(|delivery| delivery.with_cached_events(&mut self.entities, key));
-        self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery });
+        self.pending.defer(PostCommit::Claim {
+            claim: Box::new(claim),
+            outcome,
+            delivery,
+        });
     }
 }
 
 impl Claim {
     /// Reconstructs the claimed task's row.
     fn task_row(&self, entity: &EntityId) -> record::Task {
-        let node::OfferedTask { attempt, stamp, scheduled_time, fairness_weight, sticky, .. } = self.task;
+        let node::OfferedTask {
+            attempt,
+            stamp,
+            scheduled_time,
+            fairness_weight,
+            sticky,
+            ..
+        } = self.task;
         let (workflow_id, fairness_key) = (entity.encoded_id.clone(), self.task.fairness_key.clone());
-        record::Task { workflow_id, attempt, stamp, scheduled_time, fairness_key, fairness_weight, sticky }
+        record::Task {
+            workflow_id,
+            attempt,
+            stamp,
+            scheduled_time,
+            fairness_key,
+            fairness_weight,
+            sticky,
+        }
     }
 
     /// Returns the key of the claimed task's row.

@@ -16,7 +16,13 @@ const JOB_STEP_BYTES_MAX: usize = 128 << 10;
 
 /// Returns the change that a step makes to its namespace's counters.
 pub fn change(step: &Step) -> Usage {
-    let change = step.rows.iter().find_map(|row| if let Row::Usage(change) = row { Some(*change) } else { None });
+    let change = step.rows.iter().find_map(|row| {
+        if let Row::Usage(change) = row {
+            Some(*change)
+        } else {
+            None
+        }
+    });
     change.unwrap_or_default()
 }
 
@@ -36,11 +42,16 @@ fn rest_of_staged_run(input: &Input, step: &Step) -> Option<Usage> {
     match input.kind.as_ref()? {
         Kind::Stage(stage) => {
             let replaces_open_run = next.current().is_some_and(Run::is_running);
-            Some(Usage { stored_bytes: stage.expected_bytes.max(0), open_runs: (!replaces_open_run).into() })
+            Some(Usage {
+                stored_bytes: stage.expected_bytes.max(0),
+                open_runs: (!replaces_open_run).into(),
+            })
         }
         Kind::Import(import) => match import.kind.as_ref()? {
-            import::Kind::Run(part) => (part.run_id == staging.run_id)
-                .then(|| Usage { stored_bytes: part.expected_bytes.max(0), open_runs: 0 }),
+            import::Kind::Run(part) => (part.run_id == staging.run_id).then(|| Usage {
+                stored_bytes: part.expected_bytes.max(0),
+                open_runs: 0,
+            }),
             import::Kind::Schedule(_) | import::Kind::Discard(_) | import::Kind::Remove(_) => None,
         },
         _ => None,
@@ -49,12 +60,18 @@ fn rest_of_staged_run(input: &Input, step: &Step) -> Option<Usage> {
 
 fn work(input: &Input, step: &Step, change: Usage, bytes: usize) -> Option<Work> {
     let (kind, is_small) = (input.kind.as_ref()?, bytes <= SMALL_BYTES);
-    let deletes = step.rows.iter().any(|row| matches!(row, Row::PurgeRun { .. } | Row::Schedule(None)));
+    let deletes = step
+        .rows
+        .iter()
+        .any(|row| matches!(row, Row::PurgeRun { .. } | Row::Schedule(None)));
     let closes_quietly = change.open_runs < 0 && change.stored_bytes <= SMALL_BYTES as i64;
     if closes_quietly || (change.stored_bytes <= 0 && change.open_runs <= 0 && (is_small || deletes)) {
         return None;
     }
-    let creates = step.rows.iter().any(|row| matches!(row, Row::Visibility { before: None, .. }));
+    let creates = step
+        .rows
+        .iter()
+        .any(|row| matches!(row, Row::Visibility { before: None, .. }));
     let is_from_workflow = input.internal_origin().is_some_and(|origin| origin.sender.is_some());
     let properties = Properties::of(input);
     match kind {
@@ -85,6 +102,9 @@ fn adds_much(input: &Input, change: Usage) -> bool {
 }
 
 fn is_batch_job(step: &Step) -> bool {
-    let queue = step.next.as_ref().and_then(|next| next.current()?.started.task_queue.as_ref());
+    let queue = step
+        .next
+        .as_ref()
+        .and_then(|next| next.current()?.started.task_queue.as_ref());
     queue.is_some_and(|queue| queue.name == INTERNAL_TASK_QUEUE)
 }

@@ -49,7 +49,12 @@ impl Stepper<'_> {
             Ok(Err(violation)) => violation,
             Err(panic) => format!("a step panicked: {}", panic_message(&*panic)),
         };
-        tracing::error!(namespace_id = key.namespace_id(), workflow = key.workflow_id(), reason, "step failed");
+        tracing::error!(
+            namespace_id = key.namespace_id(),
+            workflow = key.workflow_id(),
+            reason,
+            "step failed"
+        );
         metrics::counter!("shard_steps_failed").increment(1);
         cached.failures += 1;
         if cached.failures < FAILURES_MAX && Target::of_input(input).is_none() {
@@ -66,13 +71,29 @@ impl Stepper<'_> {
     /// - `StateTooLarge`: the step was dropped because of the memory budget.
     /// - `NoRoom`: the step was dropped because of a quota or a full disk.
     pub(super) fn append(&mut self, step: Step, removals: Vec<Removal>) -> Result<Appended, Discarded> {
-        let (StepRequest { key, input, namespace, settings, .. }, cached) = (self.request, &mut *self.cached);
+        let (
+            StepRequest {
+                key,
+                input,
+                namespace,
+                settings,
+                ..
+            },
+            cached,
+        ) = (self.request, &mut *self.cached);
         let batch_bytes_before = self.pending.bytes();
         if step.rows.is_empty() {
-            return Ok(Appended { step, history: Vec::new(), batch_bytes_before });
+            return Ok(Appended {
+                step,
+                history: Vec::new(),
+                batch_bytes_before,
+            });
         }
         let has_large_payloads = settings.core.extra_payload_bytes() > 0;
-        let (limits, quotas) = (self.proposer.limits().with_large_payloads(has_large_payloads), settings.quotas);
+        let (limits, quotas) = (
+            self.proposer.limits().with_large_payloads(has_large_payloads),
+            settings.quotas,
+        );
         let batch = self.pending.rows();
         let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
         let error = match limits.append(key.slot(), &cached.entity, &step.rows, batch) {
@@ -92,20 +113,29 @@ impl Stepper<'_> {
                     && let Err(error) = self.quotas.check(key.namespace_id(), quotas, work, needed)
                 {
                     batch.roll_back(savepoint);
-                    namespace.metrics.counter("quota_rejections", &[("quota", error.label())], &[]).increment(1);
+                    namespace
+                        .metrics
+                        .counter("quota_rejections", &[("quota", error.label())], &[])
+                        .increment(1);
                     return Err(Discarded::Failed(CallError::NoRoom(error)));
                 }
                 if !change.is_zero() {
                     self.quotas.add(key.namespace_id(), quotas, change);
                 }
                 self.pending.record_removals(removals);
-                return Ok(Appended { step, history, batch_bytes_before });
+                return Ok(Appended {
+                    step,
+                    history,
+                    batch_bytes_before,
+                });
             }
             Err(error) => error,
         };
         metrics::counter!("shard_steps_over_limit").increment(1);
         if cached.entity.record.is_some() && !Properties::of(input).can_be_rejected() {
-            return Err(Discarded::Quarantine(format!("a step exceeds a storage limit: {error}")));
+            return Err(Discarded::Quarantine(format!(
+                "a step exceeds a storage limit: {error}"
+            )));
         }
         tracing::warn!(namespace_id = key.namespace_id(), %error, "input rejected: its step exceeds a storage limit");
         let rejection = reply::invalid_argument(match (&input.kind, &error) {
@@ -115,11 +145,18 @@ impl Stepper<'_> {
             _ => format!("The request exceeds a storage limit ({error})."),
         });
         let mut step = machine::reject(&cached.entity, input, rejection);
-        if limits.append(key.slot(), &cached.entity, &step.rows, self.pending.rows()).is_err() {
+        if limits
+            .append(key.slot(), &cached.entity, &step.rows, self.pending.rows())
+            .is_err()
+        {
             // Not even the receipt for the rejection fits. Write nothing; any redelivery is rejected in the same way.
             (step.next, step.rows) = (None, Vec::new());
         }
-        Ok(Appended { step, history: Vec::new(), batch_bytes_before })
+        Ok(Appended {
+            step,
+            history: Vec::new(),
+            batch_bytes_before,
+        })
     }
 }
 

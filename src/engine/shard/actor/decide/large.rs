@@ -32,7 +32,9 @@ impl Actor {
     /// batch waits for the next call, because the store may lack some of its rows.
     pub(in crate::shard::actor) fn request_cold_rows(&mut self) {
         for key in std::mem::take(&mut self.cold_lookups) {
-            let Some((cached, waiting)) = self.entities.blocked(&key) else { continue };
+            let Some((cached, waiting)) = self.entities.blocked(&key) else {
+                continue;
+            };
             if cached.in_flight {
                 self.cold_lookups.push(key);
                 continue;
@@ -46,17 +48,28 @@ impl Actor {
                     wanted.extend(cold::missing(&cached.entity, input));
                 }
             }
-            self.fetcher.request_cold_rows(key, cached.entity.id.clone(), wanted.into_iter().collect());
+            self.fetcher
+                .request_cold_rows(key, cached.entity.id.clone(), wanted.into_iter().collect());
         }
     }
 
     /// Appends the events that an open run has gained since a reset read its history, if they are still cached.
     /// Otherwise a busy workflow would outrun every attempt to reset it.
     pub(super) fn add_recent_events(&mut self, key: &EntityKey, reset: &mut Reset) {
-        let (Some(history), Some(cached)) = (reset.runs.last_mut(), self.entities.loaded(key)) else { return };
-        let Some(run) = cached.entity.runs.get(&history.run_id).filter(|run| run.is_running()) else { return };
-        let last = history.batches.last().and_then(|batch| History::decode(batch.clone()).ok()?.events.pop());
-        let (first, end) = (last.map_or(i64::MAX, |event| event.event_id + 1), run.head.next_event_id);
+        let (Some(history), Some(cached)) = (reset.runs.last_mut(), self.entities.loaded(key)) else {
+            return;
+        };
+        let Some(run) = cached.entity.runs.get(&history.run_id).filter(|run| run.is_running()) else {
+            return;
+        };
+        let last = history
+            .batches
+            .last()
+            .and_then(|batch| History::decode(batch.clone()).ok()?.events.pop());
+        let (first, end) = (
+            last.map_or(i64::MAX, |event| event.event_id + 1),
+            run.head.next_event_id,
+        );
         if first < end
             && let Some((batches, _)) = cached.recent.page(&run.id, first, end, i64::MAX)
         {

@@ -24,19 +24,29 @@ impl Actor {
         if query.respond.is_closed() {
             return;
         }
-        let input = Input { kind: Some(input::Kind::Query((*query.request).clone())), origin: None };
+        let input = Input {
+            kind: Some(input::Kind::Query((*query.request).clone())),
+            origin: None,
+        };
         let left = millis(query.deadline.saturating_duration_since(Instant::now()));
         let reply = match self.step(key, entity, &input, left) {
             Ok((reply, _)) => reply,
             Err(error) => return drop(query.respond.send(Err(error))),
         };
-        let Some(ReplyKind::QueryRoute(QueryRoute { run_id, route: Some(route) })) = reply.kind else {
+        let Some(ReplyKind::QueryRoute(QueryRoute {
+            run_id,
+            route: Some(route),
+        })) = reply.kind
+        else {
             return self.pending.reply(query.respond, reply);
         };
         query.run_id = run_id;
         match route {
             query_route::Route::Rejected(rejected) => {
-                let response = QueryWorkflowResponse { query_rejected: Some(rejected), ..Default::default() };
+                let response = QueryWorkflowResponse {
+                    query_rejected: Some(rejected),
+                    ..Default::default()
+                };
                 let reply = queries::with_link(reply::of(ReplyKind::Query(response)), entity, &query.run_id);
                 self.pending.reply(query.respond, reply);
             }
@@ -49,7 +59,9 @@ impl Actor {
             }
             query_route::Route::Buffered(_) | query_route::Route::NotReadyYet(_) => {
                 let limit = self.ctx.dynamic.global().core.buffered_queries_max;
-                let Some(cached) = self.entities.loaded(key) else { return };
+                let Some(cached) = self.entities.loaded(key) else {
+                    return;
+                };
                 // Cancelled queries do not count towards the limit.
                 cached.queries.retain(|query| !query.respond.is_closed());
                 if cached.queries.len() >= limit.max(1) {
@@ -71,11 +83,17 @@ impl Actor {
 
     /// Returns the buffered queries to send with a run's workflow task, and marks them as sent.
     pub(super) fn attach_queries(&mut self, key: &EntityKey, run_id: &str) -> BTreeMap<String, WorkflowQuery> {
-        let Some(cached) = self.entities.loaded(key) else { return Default::default() };
+        let Some(cached) = self.entities.loaded(key) else {
+            return Default::default();
+        };
         cached.queries.retain(|query| !query.respond.is_closed());
         // A start that is sent again lacks the events that were buffered since. A query that arrived after the start
         // may have to see them, so it waits for the next task.
-        let is_outdated = cached.entity.runs.get(run_id).is_some_and(|run| !run.buffered.is_empty());
+        let is_outdated = cached
+            .entity
+            .runs
+            .get(run_id)
+            .is_some_and(|run| !run.buffered.is_empty());
         let mut attached = BTreeMap::new();
         let fits = |query: &&mut WaitingQuery| query.run_id == run_id && (query.with_task || !is_outdated);
         for query in cached.queries.iter_mut().filter(fits) {
@@ -94,7 +112,9 @@ impl Actor {
         reply: &Reply,
         outcome: &StepOutcome,
     ) {
-        let Some(cached) = self.entities.loaded(key) else { return };
+        let Some(cached) = self.entities.loaded(key) else {
+            return;
+        };
         if cached.queries.is_empty() {
             return;
         }
@@ -103,13 +123,20 @@ impl Actor {
             && let Some(ReplyKind::WorkflowTaskCompleted(completed)) = &reply.kind
             && completed.failed.is_none()
         {
-            let results = complete.request.as_mut().map(|r| std::mem::take(&mut r.query_results)).unwrap_or_default();
-            let (answered, waiting): (Vec<_>, Vec<_>) =
-                std::mem::take(&mut cached.queries).into_iter().partition(|q| results.contains_key(&q.id.to_string()));
+            let results = complete
+                .request
+                .as_mut()
+                .map(|r| std::mem::take(&mut r.query_results))
+                .unwrap_or_default();
+            let (answered, waiting): (Vec<_>, Vec<_>) = std::mem::take(&mut cached.queries)
+                .into_iter()
+                .partition(|q| results.contains_key(&q.id.to_string()));
             cached.queries = waiting;
             let settings = self.ctx.dynamic.for_namespace(&cached.entity.id.namespace);
             for query in answered {
-                let Some(result) = results.get(&query.id.to_string()).cloned() else { continue };
+                let Some(result) = results.get(&query.id.to_string()).cloned() else {
+                    continue;
+                };
                 let reply = queries::with_link(answer_of(result, &settings.core), entity, &query.run_id);
                 self.pending.reply(query.respond, reply);
             }
@@ -117,9 +144,14 @@ impl Actor {
         if !outcome.task_closed {
             return;
         }
-        let Some(cached) = self.entities.loaded(key) else { return };
+        let Some(cached) = self.entities.loaded(key) else {
+            return;
+        };
         for query in std::mem::take(&mut cached.queries) {
-            let query = WaitingQuery { with_task: false, ..query };
+            let query = WaitingQuery {
+                with_task: false,
+                ..query
+            };
             self.route_query(key, entity, query);
         }
     }
@@ -143,5 +175,10 @@ fn answer_of(result: WorkflowQueryResult, limits: &machine::Limits) -> Reply {
     if !machine::validate::payloads_fit(result.answer.as_ref(), limits) {
         return reply::rejected(reply::invalid_argument(machine::validate::BLOB_TOO_LARGE));
     }
-    queries::answer(result.result_type(), result.answer, &result.error_message, result.failure)
+    queries::answer(
+        result.result_type(),
+        result.answer,
+        &result.error_message,
+        result.failure,
+    )
 }

@@ -24,7 +24,10 @@ const LAST_BATCH_BYTES_MAX: usize = 4 << 10;
 impl Actor {
     /// Replies with the end of a run's history, or parks the long poll until there are more events.
     pub(super) fn read_history_end(&mut self, key: &EntityKey, entity: &EntityId, waiter: HistoryWaiter) {
-        let input = Input { kind: waiter.head.head.clone().map(input::Kind::HistoryHead), origin: None };
+        let input = Input {
+            kind: waiter.head.head.clone().map(input::Kind::HistoryHead),
+            origin: None,
+        };
         let mut reply = match self.step(key, entity, &input, 0) {
             Ok((reply, _)) => reply,
             Err(error) => return drop(waiter.respond.send(Err(error))),
@@ -46,8 +49,9 @@ impl Actor {
         }
         if !end.running && waiter.awaits_close() {
             let batch = cached.recent.batch(&end.run_id, end.last_batch_id, end.next_event_id);
-            end.last_batch =
-                batch.filter(|batch| batch.len() <= LAST_BATCH_BYTES_MAX).map_or(Bytes::new(), Bytes::clone);
+            end.last_batch = batch
+                .filter(|batch| batch.len() <= LAST_BATCH_BYTES_MAX)
+                .map_or(Bytes::new(), Bytes::clone);
             if planted!(ResultBeforeCommit) {
                 return drop(waiter.respond.send(Ok(reply)));
             }
@@ -59,8 +63,15 @@ impl Actor {
     pub(super) fn wake_readers(&mut self, key: &EntityKey) {
         for waiter in self.entities.take_waiters(key) {
             let entity = waiter.head.entity.clone().unwrap_or_default();
-            let body = Body::AwaitHistory { head: waiter.head, respond: waiter.respond };
-            self.ready.push_back(ShardMessage { entity, body, deadline: Some(waiter.deadline) });
+            let body = Body::AwaitHistory {
+                head: waiter.head,
+                respond: waiter.respond,
+            };
+            self.ready.push_back(ShardMessage {
+                entity,
+                body,
+                deadline: Some(waiter.deadline),
+            });
         }
     }
 }

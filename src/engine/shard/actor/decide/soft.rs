@@ -33,17 +33,31 @@ impl Actor {
     /// returns the message.
     pub(in crate::shard::actor) fn start_at_once(&mut self, message: ShardMessage) -> Option<ShardMessage> {
         let ShardMessage { entity, body, deadline } = message;
-        let Body::Input { input, respond: ReplyTo::Claim(claim) } = body else {
+        let Body::Input {
+            input,
+            respond: ReplyTo::Claim(claim),
+        } = body
+        else {
             return Some(ShardMessage { entity, body, deadline });
         };
         let Some(delivery) = self.try_soft_start(&entity, &claim, &input) else {
-            let body = Body::Input { input, respond: ReplyTo::Claim(claim) };
+            let body = Body::Input {
+                input,
+                respond: ReplyTo::Claim(claim),
+            };
             return Some(ShardMessage { entity, body, deadline });
         };
         self.meters.tasks_without_barrier.increment(1);
         // The broker of a sticky queue must know at once whether the worker still has a poll.
         let (group_id, can_wait) = (self.proposer.group().id(), !claim.task.sticky);
-        let report = finish_claim(&self.ctx, &self.mailbox, group_id, *claim, Outcome::Started, Some(delivery));
+        let report = finish_claim(
+            &self.ctx,
+            &self.mailbox,
+            group_id,
+            *claim,
+            Outcome::Started,
+            Some(delivery),
+        );
         if let Some(delayed) = self.delayed_outcomes.as_mut().filter(|_| can_wait) {
             delayed.push(report);
         }
@@ -70,7 +84,9 @@ impl Actor {
         if let Some(trace) = trace {
             trace.end_step();
         }
-        let Some(ReplyKind::WorkflowTaskStarted(started)) = stepped.ok()?.0.kind else { return None };
+        let Some(ReplyKind::WorkflowTaskStarted(started)) = stepped.ok()?.0.kind else {
+            return None;
+        };
         self.backlog.on_poll(&claim.queue);
         let delivery = self.take_workflow_task(&key, entity, claim, started);
         Some(delivery.with_cached_events(&mut self.entities, &key))

@@ -117,20 +117,52 @@ impl Actor {
     ) -> Result<(Reply, StepOutcome), CallError> {
         let rejected = |rejection| Ok((reply::rejected(rejection), StepOutcome::default()));
         let (now, meta) = (RealTime(self.now()), self.ctx.meta.borrow().clone());
-        let Some(namespace) = meta.namespace_by_id(&id.namespace_id).filter(|entry| accepts(entry, id, input)) else {
+        let Some(namespace) = meta
+            .namespace_by_id(&id.namespace_id)
+            .filter(|entry| accepts(entry, id, input))
+        else {
             if !self.passed_barrier {
                 return Err(CallError::StaleMetadata);
             }
             return rejected(reply::namespace_not_found(&id.namespace));
         };
         let settings = self.ctx.dynamic.for_namespace(namespace.original_name());
-        let request = StepRequest { mode, key, id, input, now, namespace, settings: &settings };
+        let request = StepRequest {
+            mode,
+            key,
+            id,
+            input,
+            now,
+            namespace,
+            settings: &settings,
+        };
 
-        let Self { entities, ctx, proposer, pending, quotas, permits, ready, passed_barrier, .. } = self;
+        let Self {
+            entities,
+            ctx,
+            proposer,
+            pending,
+            quotas,
+            permits,
+            ready,
+            passed_barrier,
+            ..
+        } = self;
         let lookup = &Lookup::new(&meta).with_permits(permits);
-        let Some(cached) = entities.loaded(key) else { return Err(CallError::Busy) };
-        let stepper =
-            Stepper { request, cached, ctx, proposer, pending, quotas, lookup, ready, passed_barrier: *passed_barrier };
+        let Some(cached) = entities.loaded(key) else {
+            return Err(CallError::Busy);
+        };
+        let stepper = Stepper {
+            request,
+            cached,
+            ctx,
+            proposer,
+            pending,
+            quotas,
+            lookup,
+            ready,
+            passed_barrier: *passed_barrier,
+        };
         match stepper.run(&meta, caller_timeout_ms) {
             Ok(appended) => Ok(self.install_step(request, appended)),
             Err(Discarded::Failed(error)) => Err(error),
@@ -141,10 +173,15 @@ impl Actor {
 
     fn install_step(&mut self, request: StepRequest<'_>, appended: Appended) -> (Reply, StepOutcome) {
         let StepRequest { key, id, input, .. } = request;
-        let Appended { mut step, mut history, batch_bytes_before } = appended;
+        let Appended {
+            mut step,
+            mut history,
+            batch_bytes_before,
+        } = appended;
         self.record_transition(request, &step);
         for (key, task) in step.offers {
-            self.backlog.on_speculative(&id.namespace_id, &id.encoded_id, &key, task);
+            self.backlog
+                .on_speculative(&id.namespace_id, &id.encoded_id, &key, task);
         }
         let writes = !step.rows.is_empty();
         if matches!(input.kind, Some(input::Kind::Stage(_) | input::Kind::Import(_))) {
@@ -170,15 +207,37 @@ impl Actor {
 
     /// Does everything that compares the entity before the step with the entity after it.
     fn record_transition(&mut self, request: StepRequest<'_>, step: &Step) {
-        let StepRequest { mode, key, input, now, namespace, settings, .. } = request;
-        let Some(cached) = self.entities.loaded(key) else { return };
+        let StepRequest {
+            mode,
+            key,
+            input,
+            now,
+            namespace,
+            settings,
+            ..
+        } = request;
+        let Some(cached) = self.entities.loaded(key) else {
+            return;
+        };
         if mode == StepMode::SoftStartOnly {
             self.starts_before_batch.remove(key);
-        } else if step.next.as_ref().is_some_and(|next| soft_start(next) != soft_start(&cached.entity)) {
-            self.starts_before_batch.entry(key.clone()).or_insert_with(|| SoftStartedTask::of(&cached.entity));
+        } else if step
+            .next
+            .as_ref()
+            .is_some_and(|next| soft_start(next) != soft_start(&cached.entity))
+        {
+            self.starts_before_batch
+                .entry(key.clone())
+                .or_insert_with(|| SoftStartedTask::of(&cached.entity));
         }
         self.size_warnings.check(&cached.entity, step, &settings.warn);
-        let transition = Transition { namespace: &namespace.metrics, before: &cached.entity, input, step, now };
+        let transition = Transition {
+            namespace: &namespace.metrics,
+            before: &cached.entity,
+            input,
+            step,
+            now,
+        };
         match mode {
             StepMode::Batch => self.pending.record_metrics(&transition),
             StepMode::SoftStartOnly => BatchMetrics::publish_step(&transition),
@@ -191,7 +250,9 @@ impl Actor {
 
     /// Replaces the cached entity with `next`, and updates its deadline and its quarantine.
     fn install_entity(&mut self, key: &EntityKey, next: Option<Entity>, writes: bool, outcome: &mut StepOutcome) {
-        let Some(cached) = self.entities.loaded(key) else { return };
+        let Some(cached) = self.entities.loaded(key) else {
+            return;
+        };
         let was_quarantined = cached.quarantine_reason().is_some();
         if writes {
             cached.in_flight = true;
@@ -211,8 +272,14 @@ impl Actor {
             outcome.task_closed |=
                 was_speculative && cached.entity.current().is_none_or(|run| run.pending_task().is_none());
             // The deadline of a speculative task is its timeout, which must not move.
-            let allowance = if is_speculative(&cached.entity) { 0 } else { self.proposer.soft_start_allowance() };
-            let soft = machine::deadline(&cached.entity).soft.map(|due| due.saturating_add(allowance));
+            let allowance = if is_speculative(&cached.entity) {
+                0
+            } else {
+                self.proposer.soft_start_allowance()
+            };
+            let soft = machine::deadline(&cached.entity)
+                .soft
+                .map(|due| due.saturating_add(allowance));
             self.deadlines.set_soft(key, soft);
             if let Some(clock) = &self.ctx.test_clock {
                 clock.track(key, machine::waits(&cached.entity));
@@ -244,11 +311,18 @@ impl Actor {
             }
             match &row {
                 Row::Task { key, task } => self.backlog.on_row(&id.namespace_id, &id.encoded_id, key, task.clone()),
-                Row::Permit { run_id, scheduled_event_id, permit } => {
+                Row::Permit {
+                    run_id,
+                    scheduled_event_id,
+                    permit,
+                } => {
                     self.permits.on_row(key, run_id, *scheduled_event_id, permit.clone());
                 }
                 Row::Deadline { due, armed } => self.deadlines.on_row(slot, key, *due, *armed),
-                Row::Send { sequence, send: Some(send) } => self.outbox.added(key, *sequence, (**send).clone()),
+                Row::Send {
+                    sequence,
+                    send: Some(send),
+                } => self.outbox.added(key, *sequence, (**send).clone()),
                 Row::Send { sequence, send: None } => {
                     if let Some(target) = self.outbox.removed(key, *sequence) {
                         self.pending.delivered(id.clone(), *sequence, target);
@@ -257,10 +331,19 @@ impl Actor {
                 Row::Visibility { now: Some(now), .. } => self.pending.record_written(now),
                 Row::Call { key, is_due: true } => {
                     let destination = Destination::new(&id.namespace_id, &key.destination);
-                    self.pending.call_added(NewCall { destination, slot, due: key.due });
+                    self.pending.call_added(NewCall {
+                        destination,
+                        slot,
+                        due: key.due,
+                    });
                 }
                 &Row::ArchiveDue { due, is_due, .. } => {
-                    self.pending.due_changed(DueChange { namespace_id: id.namespace_id.clone(), slot, due, is_due });
+                    self.pending.due_changed(DueChange {
+                        namespace_id: id.namespace_id.clone(),
+                        slot,
+                        due,
+                        is_due,
+                    });
                 }
                 // Wake the long polls in these two cases as well. A long poll can wait for the state of a standalone
                 // activity, and it must find out when its run is purged.
@@ -297,10 +380,19 @@ impl<'a> Stepper<'a> {
     }
 
     fn prepare(&mut self, meta: &MetaView, caller_timeout_ms: u64) -> Result<StepContext<'a>, Discarded> {
-        let StepRequest { input, now, namespace, settings, .. } = self.request;
+        let StepRequest {
+            input,
+            now,
+            namespace,
+            settings,
+            ..
+        } = self.request;
         // A held cluster sends no messages. Actions stay buffered, where a pause or a deletion still stops them.
-        let schedule_starts_max =
-            if meta.is_held() { 0 } else { memory::schedule_starts_max(&self.ctx.memory, &self.cached.entity, input) };
+        let schedule_starts_max = if meta.is_held() {
+            0
+        } else {
+            memory::schedule_starts_max(&self.ctx.memory, &self.cached.entity, input)
+        };
         let context = StepContext {
             now,
             seed: self.ctx.entropy.next(),
@@ -310,7 +402,11 @@ impl<'a> Stepper<'a> {
             caller_timeout_ms,
             schedule_starts_max,
             feature_level: self.proposer.raise_feature_level(meta.cluster.feature_level),
-            request_id_version: meta.cluster.restore.as_ref().map_or(0, |restore| restore.request_id_version),
+            request_id_version: meta
+                .cluster
+                .restore
+                .as_ref()
+                .map_or(0, |restore| restore.request_id_version),
         };
         // Rows store only the namespace id, and deleting a namespace changes its name.
         if self.cached.entity.id.namespace != namespace.record.name {

@@ -16,9 +16,16 @@ impl Level {
             return false;
         }
         let overflow_id = FlowId { is_ramped, key: None };
-        let Some(key) = self.crowding_key(&overflow_id) else { return false };
-        let Some(mut overflow) = self.flows.remove(&overflow_id) else { return false };
-        let id = FlowId { is_ramped, key: Some(key.as_str().into()) };
+        let Some(key) = self.crowding_key(&overflow_id) else {
+            return false;
+        };
+        let Some(mut overflow) = self.flows.remove(&overflow_id) else {
+            return false;
+        };
+        let id = FlowId {
+            is_ramped,
+            key: Some(key.as_str().into()),
+        };
         let share = self.shares().waiting(&id);
         let own = self.flows.entry(id.clone()).or_default();
         for positions in [&mut overflow.offered, &mut overflow.waiting] {

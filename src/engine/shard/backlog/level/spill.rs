@@ -113,16 +113,24 @@ impl Level {
     pub fn spill_requested(&mut self) {
         // A read in flight has already assigned its rows to flows.
         let (is_reading, has_many_flows) = (self.is_reading(), self.has_many_flows());
-        let Some(spill) = self.spill.as_mut().filter(|it| !is_reading && !it.to_spill.is_empty()) else { return };
+        let Some(spill) = self.spill.as_mut().filter(|it| !is_reading && !it.to_spill.is_empty()) else {
+            return;
+        };
         let mut in_overflow: BTreeMap<FlowId, Vec<TaskPosition>> = BTreeMap::new();
         for (position, held) in self.held.iter().filter(|(_, held)| held.flow.key.is_none()) {
-            let id = FlowId { key: Some(held.task.fairness_key.as_str().into()), ..held.flow };
+            let id = FlowId {
+                key: Some(held.task.fairness_key.as_str().into()),
+                ..held.flow
+            };
             if spill.to_spill.contains(&id) {
                 in_overflow.entry(id).or_default().push(position.clone());
             }
         }
         for id in std::mem::take(&mut spill.to_spill) {
-            let (positions, has_own) = (in_overflow.remove(&id).unwrap_or_default(), self.flows.contains_key(&id));
+            let (positions, has_own) = (
+                in_overflow.remove(&id).unwrap_or_default(),
+                self.flows.contains_key(&id),
+            );
             // Flows in memory have a reserve, because due flows wait for their room.
             let spilled_max = SPILLED_MAX + if has_own { 2 * FLOWS_EXTENDED_MAX } else { 0 };
             if self.spilled() < spilled_max && (has_many_flows || !has_own || !positions.is_empty()) {
@@ -135,39 +143,68 @@ impl Level {
     /// Call this after [`Level::offer`], so that the broker has a flow's oldest task when its recall is confirmed.
     pub fn take_spill_changes(&mut self) -> Vec<(FlowId, Option<u32>)> {
         let is_reading = self.is_reading();
-        let Some(spill) = self.spill.as_mut().filter(|_| !is_reading) else { return Vec::new() };
+        let Some(spill) = self.spill.as_mut().filter(|_| !is_reading) else {
+            return Vec::new();
+        };
         let changes = std::mem::take(&mut spill.changed).into_iter().map(|id| {
             let spilled = spill.flows.get(&id).filter(|spilled| !spilled.is_due);
             (id, spilled.map(|spilled| spilled.locations.len() as u32))
         });
         let changes = changes.collect();
-        self.spill.take_if(|spill| spill.flows.is_empty() && spill.to_spill.is_empty() && spill.to_recall.is_empty());
+        self.spill
+            .take_if(|spill| spill.flows.is_empty() && spill.to_spill.is_empty() && spill.to_recall.is_empty());
         changes
     }
 
     /// Applies the requested recalls, and returns the due flows that there is room for.
     pub(super) fn begin_recalls(&mut self) -> Vec<Recall> {
-        let Some(spill) = &mut self.spill else { return Vec::new() };
+        let Some(spill) = &mut self.spill else {
+            return Vec::new();
+        };
         for id in std::mem::take(&mut spill.to_recall) {
             if let Some(spilled) = spill.remove(&id) {
-                spill.insert(id.clone(), Spilled { is_due: true, ..spilled });
+                spill.insert(
+                    id.clone(),
+                    Spilled {
+                        is_due: true,
+                        ..spilled
+                    },
+                );
             }
             spill.changed.insert(id);
         }
         let due = [false, true].into_iter().flat_map(|is_ramped| {
             let in_memory = self.flows.keys().filter(|id| id.is_ramped == is_ramped).count();
-            spill.oldest_first(is_ramped, true).take(FLOWS_EXTENDED_MAX.saturating_sub(in_memory))
+            spill
+                .oldest_first(is_ramped, true)
+                .take(FLOWS_EXTENDED_MAX.saturating_sub(in_memory))
         });
         let locations = |id: &FlowId| Some(spill.flows.get(id)?.locations.clone());
-        due.filter_map(|(_, id)| Some(Recall { id: id.clone(), locations: locations(id)?, found: None })).collect()
+        due.filter_map(|(_, id)| {
+            Some(Recall {
+                id: id.clone(),
+                locations: locations(id)?,
+                found: None,
+            })
+        })
+        .collect()
     }
 
     /// Makes a recalled flow an ordinary one, and returns the rows that it must hold.
     pub(super) fn end_recall(&mut self, recall: Recall) -> BTreeMap<TaskPosition, Task> {
-        let Some((mut found, spill)) = recall.found.zip(self.spill.as_mut()) else { return BTreeMap::new() };
+        let Some((mut found, spill)) = recall.found.zip(self.spill.as_mut()) else {
+            return BTreeMap::new();
+        };
         let frontier = spill.remove(&recall.id).and_then(|spilled| spilled.frontier);
-        let frontier = frontier.map(|scheduled| TaskPosition { scheduled, ..TaskPosition::first() });
-        let excess = if found.len() > LOCATIONS_MAX { found.pop_last().map(|(position, _)| position) } else { None };
+        let frontier = frontier.map(|scheduled| TaskPosition {
+            scheduled,
+            ..TaskPosition::first()
+        });
+        let excess = if found.len() > LOCATIONS_MAX {
+            found.pop_last().map(|(position, _)| position)
+        } else {
+            None
+        };
         for position in frontier.into_iter().chain(excess) {
             self.flows.entry(recall.id.clone()).or_default().leave_unread(position);
         }
@@ -185,7 +222,10 @@ impl Level {
         let Some(spill) = &mut self.spill else { return };
         let mut spilled = spill.remove(&id).unwrap_or_default();
         let before = spilled.locations.len();
-        spilled.add(Location::new(slot_of(&spill.namespace_id, &task.workflow_id), position.scheduled));
+        spilled.add(Location::new(
+            slot_of(&spill.namespace_id, &task.workflow_id),
+            position.scheduled,
+        ));
         if !spilled.is_due && spilled.locations.len() != before {
             spill.changed.insert(id.clone());
         }
@@ -195,17 +235,29 @@ impl Level {
     /// Returns the schedule time of the oldest spilled row on one side of the ramp, if that side has a spilled flow.
     pub(super) fn oldest_spilled(&self, is_ramped: bool) -> Option<UnixNanos> {
         let spill = self.spill.as_ref()?;
-        [false, true].into_iter().filter_map(|is_due| Some(spill.oldest_first(is_ramped, is_due).next()?.0)).min()
+        [false, true]
+            .into_iter()
+            .filter_map(|is_due| Some(spill.oldest_first(is_ramped, is_due).next()?.0))
+            .min()
     }
 
     /// Follows a new percentage of the ramp. A spilled row may now belong to either side, so both look for it.
     pub(super) fn split_spilled(&mut self) {
         let Some(spill) = &mut self.spill else { return };
         for (id, spilled) in spill.flows.clone() {
-            let other_id = FlowId { is_ramped: !id.is_ramped, key: id.key };
-            let mut other = spill.remove(&other_id).unwrap_or(Spilled { is_due: true, ..Spilled::default() });
+            let other_id = FlowId {
+                is_ramped: !id.is_ramped,
+                key: id.key,
+            };
+            let mut other = spill.remove(&other_id).unwrap_or(Spilled {
+                is_due: true,
+                ..Spilled::default()
+            });
             spilled.locations.into_iter().for_each(|location| other.add(location));
-            spilled.frontier.into_iter().for_each(|scheduled| other.leave_unread(scheduled));
+            spilled
+                .frontier
+                .into_iter()
+                .for_each(|scheduled| other.leave_unread(scheduled));
             spill.insert(other_id, other);
         }
     }
@@ -214,7 +266,10 @@ impl Level {
     fn spill_flow(&mut self, id: FlowId, positions: Vec<TaskPosition>) {
         let Some(spill) = &mut self.spill else { return };
         let flow = *self.flows.remove(&id).unwrap_or_default();
-        let mut spilled = Spilled { is_due: false, ..spill.remove(&id).unwrap_or_default() };
+        let mut spilled = Spilled {
+            is_due: false,
+            ..spill.remove(&id).unwrap_or_default()
+        };
         if let Some(frontier) = flow.unread {
             spilled.leave_unread(frontier.scheduled);
         }
@@ -234,31 +289,43 @@ impl Level {
     }
 
     fn spill_mut(&mut self, namespace_id: &str) -> &mut Spill {
-        self.spill.get_or_insert_with(|| Box::new(Spill { namespace_id: namespace_id.to_owned(), ..Spill::default() }))
+        self.spill.get_or_insert_with(|| {
+            Box::new(Spill {
+                namespace_id: namespace_id.to_owned(),
+                ..Spill::default()
+            })
+        })
     }
 }
 
 impl Spill {
     fn insert(&mut self, id: FlowId, spilled: Spilled) {
         self.bytes += spilled.bytes(&id);
-        self.by_age.insert((id.is_ramped, spilled.is_due, spilled.oldest(), id.clone()));
+        self.by_age
+            .insert((id.is_ramped, spilled.is_due, spilled.oldest(), id.clone()));
         self.flows.insert(id, spilled);
     }
 
     fn remove(&mut self, id: &FlowId) -> Option<Spilled> {
         let (id, spilled) = self.flows.remove_entry(id)?;
         self.bytes -= spilled.bytes(&id);
-        self.by_age.remove(&(id.is_ramped, spilled.is_due, spilled.oldest(), id));
+        self.by_age
+            .remove(&(id.is_ramped, spilled.is_due, spilled.oldest(), id));
         Some(spilled)
     }
 
     fn oldest_first(&self, is_ramped: bool, is_due: bool) -> impl Iterator<Item = (UnixNanos, &FlowId)> {
-        let from = self.by_age.range((is_ramped, is_due, UnixNanos::MIN, FlowId::default())..);
-        from.take_while(move |entry| (entry.0, entry.1) == (is_ramped, is_due)).map(|(.., oldest, id)| (*oldest, id))
+        let from = self
+            .by_age
+            .range((is_ramped, is_due, UnixNanos::MIN, FlowId::default())..);
+        from.take_while(move |entry| (entry.0, entry.1) == (is_ramped, is_due))
+            .map(|(.., oldest, id)| (*oldest, id))
     }
 
     fn not_due(&self) -> Vec<FlowId> {
-        let flows = [false, true].into_iter().flat_map(|is_ramped| self.oldest_first(is_ramped, false));
+        let flows = [false, true]
+            .into_iter()
+            .flat_map(|is_ramped| self.oldest_first(is_ramped, false));
         flows.map(|(_, id)| id.clone()).collect()
     }
 }
@@ -279,13 +346,19 @@ impl Spilled {
     }
 
     fn leave_unread(&mut self, scheduled: UnixNanos) {
-        let frontier = *self.frontier.insert(self.frontier.map_or(scheduled, |known| known.min(scheduled)));
+        let frontier = *self
+            .frontier
+            .insert(self.frontier.map_or(scheduled, |known| known.min(scheduled)));
         // Later rows would overtake the unread ones.
         self.locations.retain(|location| location.start() <= frontier);
     }
 
     fn oldest(&self) -> UnixNanos {
-        self.locations.first().map(|location| location.start()).or(self.frontier).unwrap_or(UnixNanos::MAX)
+        self.locations
+            .first()
+            .map(|location| location.start())
+            .or(self.frontier)
+            .unwrap_or(UnixNanos::MAX)
     }
 
     fn bytes(&self, id: &FlowId) -> usize {

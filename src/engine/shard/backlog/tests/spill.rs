@@ -17,44 +17,81 @@ struct Limited {
 }
 
 fn activities() -> QueueKey {
-    QueueKey { kind: task_kind(TaskKind::Activity).into(), ..queue("n", "q") }
+    QueueKey {
+        kind: task_kind(TaskKind::Activity).into(),
+        ..queue("n", "q")
+    }
 }
 
 impl Limited {
     fn within(bytes_max: usize) -> Self {
         let mut candidates = (0..).map(|number: u32| number.to_string());
-        let ids = (0..3 * SLOTS).filter_map(|index| candidates.find(|id| slot_of("n", id) == index % SLOTS)).collect();
+        let ids = (0..3 * SLOTS)
+            .filter_map(|index| candidates.find(|id| slot_of("n", id) == index % SLOTS))
+            .collect();
         let (mut shard, mut limits) = (Shard::within(bytes_max), ConcurrencyLimits::default());
         limits.put("n".into(), "q".into(), record::ConcurrencyLimit::default());
         shard.backlog.set_limits(&limits);
-        Self { shard, ids, offered: BTreeMap::new(), spilled: BTreeSet::new() }
+        Self {
+            shard,
+            ids,
+            offered: BTreeMap::new(),
+            spilled: BTreeSet::new(),
+        }
     }
 
     fn write(&mut self, number: i64, fairness_key: Option<String>) {
         let workflow_id = self.ids[number as usize % self.ids.len()].clone();
-        let task = fairness_key.map(|fairness_key| record::Task { workflow_id, fairness_key, ..Default::default() });
+        let task = fairness_key.map(|fairness_key| record::Task {
+            workflow_id,
+            fairness_key,
+            ..Default::default()
+        });
         self.offered.remove(&number);
-        self.shard.write_in("n", TaskKey { kind: TaskKind::Activity, scheduled: 100 * number, ..key(3, number) }, task);
+        self.shard.write_in(
+            "n",
+            TaskKey {
+                kind: TaskKind::Activity,
+                scheduled: 100 * number,
+                ..key(3, number)
+            },
+            task,
+        );
     }
 
     /// Asks for one step in which the keys that `is_at_limit` accepts are spilled, and all others recalled. Returns
     /// whether the shard did anything.
     fn step(&mut self, is_at_limit: impl Fn(&str) -> bool, recalls: bool) -> bool {
-        let flow =
-            |name: &str, is_ramped| FlowKey { fairness_key: name.into(), priority: 3, is_ramped, ..FlowKey::default() };
+        let flow = |name: &str, is_ramped| FlowKey {
+            fairness_key: name.into(),
+            priority: 3,
+            is_ramped,
+            ..FlowKey::default()
+        };
         let blocked = self.offered.values().filter(|task| is_at_limit(&task.fairness_key));
         let spill = blocked.map(|task| flow(&task.fairness_key, task.is_ramped)).collect();
-        let freed = self.spilled.iter().take_while(|_| recalls).filter(|(name, _)| !is_at_limit(name));
+        let freed = self
+            .spilled
+            .iter()
+            .take_while(|_| recalls)
+            .filter(|(name, _)| !is_at_limit(name));
         let recall = freed.map(|(name, is_ramped)| flow(name, *is_ramped)).collect();
-        self.shard.backlog.on_spill_request(SpillRequest { queue: Some(activities()), group_id: 1, spill, recall });
+        self.shard.backlog.on_spill_request(SpillRequest {
+            queue: Some(activities()),
+            group_id: 1,
+            spill,
+            recall,
+        });
 
         let (tasks, changes) = (self.shard.step(), self.shard.backlog.take_spill_changes());
         let is_busy = !(tasks.is_empty() && changes.is_empty() && self.shard.in_flight_refills.is_empty());
-        self.offered.extend(tasks.into_iter().map(|task| (task.scheduled_event_id, task)));
+        self.offered
+            .extend(tasks.into_iter().map(|task| (task.scheduled_event_id, task)));
         for change in changes.into_iter().flat_map(|(_, flows)| flows) {
             let flow = change.flow.map(|flow| (flow.fairness_key, flow.is_ramped)).unwrap();
             if change.tasks.is_some() {
-                self.offered.retain(|_, task| task.is_ramped != flow.1 || task.fairness_key != flow.0);
+                self.offered
+                    .retain(|_, task| task.is_ramped != flow.1 || task.fairness_key != flow.0);
                 self.spilled.insert(flow);
             } else {
                 self.spilled.remove(&flow);
@@ -66,8 +103,15 @@ impl Limited {
     /// Steps until the shard is idle, and returns the numbers of the tasks on offer whose keys have room.
     fn settle(&mut self, is_at_limit: impl Fn(&str) -> bool) -> Vec<i64> {
         self.step(&is_at_limit, true);
-        assert!((0..10_000).any(|_| !self.step(&is_at_limit, false)), "the shard never becomes idle");
-        self.offered.iter().filter(|(_, task)| !is_at_limit(&task.fairness_key)).map(|(number, _)| *number).collect()
+        assert!(
+            (0..10_000).any(|_| !self.step(&is_at_limit, false)),
+            "the shard never becomes idle"
+        );
+        self.offered
+            .iter()
+            .filter(|(_, task)| !is_at_limit(&task.fairness_key))
+            .map(|(number, _)| *number)
+            .collect()
     }
 
     /// Starts tasks until no key with room has any, and returns their numbers in order.
@@ -93,7 +137,9 @@ fn a_key_with_room_is_offered_behind_a_hundred_thousand_at_their_limit() {
 
     limited.write(KEYS + 1, Some("70000".into()));
     limited.step(|name| name != "70000", true);
-    let [refill] = limited.shard.in_flight_refills.as_slice() else { panic!("a recall needs one read") };
+    let [refill] = limited.shard.in_flight_refills.as_slice() else {
+        panic!("a recall needs one read")
+    };
     assert!(refill.flows.is_empty(), "a recall needs no scan");
     assert_eq!(limited.drain(|name| name != "70000"), [70_000, KEYS + 1]);
 }
@@ -104,8 +150,18 @@ fn a_flood_of_one_key_leaves_the_overflow_flow_and_keeps_its_order() {
     (0..flows).for_each(|number| limited.write(number, Some(number.to_string())));
     (flows..MANY).for_each(|number| limited.write(number, Some("flood".into())));
     limited.write(MANY, Some("late".into()));
-    let less_urgent = TaskKey { kind: TaskKind::Activity, ..key(4, MANY + 1) };
-    limited.shard.write_in("n", less_urgent, Some(record::Task { fairness_key: "late".into(), ..Default::default() }));
+    let less_urgent = TaskKey {
+        kind: TaskKind::Activity,
+        ..key(4, MANY + 1)
+    };
+    limited.shard.write_in(
+        "n",
+        less_urgent,
+        Some(record::Task {
+            fairness_key: "late".into(),
+            ..Default::default()
+        }),
+    );
     assert_eq!(limited.settle(|name| name != "late"), [MANY, MANY + 1]);
     assert_eq!(limited.shard.reported[&3].count, MANY as u64 + 1);
     assert_eq!(limited.drain(|name| name != "flood"), Vec::from_iter(flows..MANY));

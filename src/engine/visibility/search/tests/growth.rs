@@ -23,7 +23,10 @@ fn run(age: i64, runs: i64) -> Visibility {
         _ => Status::Completed,
     };
     let fields = [
-        ("Color".to_owned(), payload(Kind::Keyword, format!("\"c{}\"", pick(8, 3)))),
+        (
+            "Color".to_owned(),
+            payload(Kind::Keyword, format!("\"c{}\"", pick(8, 3))),
+        ),
         ("Size".to_owned(), payload(Kind::Int, pick(16, 100_000).to_string())),
     ];
     let parent = |text: String| if is_rare { text } else { String::new() };
@@ -40,7 +43,9 @@ fn run(age: i64, runs: i64) -> Visibility {
         root_workflow_id: parent("parent".into()),
         parent_run_id: parent("p".into()),
         root_run_id: parent("p".into()),
-        search_attributes: Some(SearchAttributes { indexed_fields: fields.into() }),
+        search_attributes: Some(SearchAttributes {
+            indexed_fields: fields.into(),
+        }),
         ..Visibility::default()
     }
 }
@@ -70,7 +75,9 @@ fn store_of(runs: i64, run: fn(i64, i64) -> Visibility) -> RocksStore {
             let slot = SLOTS.start + keys::slot_of(NAMESPACE, &run.workflow_id) % 4;
             index::write(slot, NAMESPACE, &run.run_id, None, Some(&run), &mut batch);
         }
-        store.write(&[batch.finish().expect("a small batch")]).expect("write succeeds");
+        store
+            .write(&[batch.finish().expect("a small batch")])
+            .expect("write succeeds");
     }
     store.flush().expect("flush succeeds");
     store
@@ -79,7 +86,12 @@ fn store_of(runs: i64, run: fn(i64, i64) -> Visibility) -> RocksStore {
 /// Returns the response to a query, and the rows and bytes that it read.
 fn measure(store: &RocksStore, query: &str, after: Bytes, count_only: bool) -> (ListPage, [u64; 2]) {
     let filter = Filter::parse(query, &custom()).expect(query);
-    let read = || store.activity().map(|activity| [activity.read_rows, activity.read_bytes]).expect("running");
+    let read = || {
+        store
+            .activity()
+            .map(|activity| [activity.read_rows, activity.read_bytes])
+            .expect("running")
+    };
     let before = read();
     let page = run_search(store, &filter, &list(&filter, 10, after, count_only));
     (page, [0, 1].map(|at| read()[at] - before[at]))
@@ -89,13 +101,22 @@ fn measure(store: &RocksStore, query: &str, after: Bytes, count_only: bool) -> (
 fn a_list_of_old_runs_does_not_read_the_newer_ones() {
     let [small, large] = [RUNS, 10 * RUNS].map(|runs| {
         let store = store_of(runs, timed_run);
-        let query = format!("ExecutionStatus != 'Running' AND StartTime < {}", -runs / 2 * 10 * SECOND);
+        let query = format!(
+            "ExecutionStatus != 'Running' AND StartTime < {}",
+            -runs / 2 * 10 * SECOND
+        );
         let filter = Filter::parse(&query, &custom()).expect("a valid query");
-        let mut matches: Vec<_> = (0..runs).map(|age| timed_run(age, runs)).filter(|run| filter.matches(run)).collect();
+        let mut matches: Vec<_> = (0..runs)
+            .map(|age| timed_run(age, runs))
+            .filter(|run| filter.matches(run))
+            .collect();
         matches.sort_by_cached_key(|run| sort_key(&filter, run));
         let first = list(&filter, 40, Bytes::new(), false);
         for plan in all_plans(&filter, &first) {
-            let found = run_plan(&store, &filter, &first, plan.as_ref()).rows.into_iter().map(|row| row.visibility);
+            let found = run_plan(&store, &filter, &first, plan.as_ref())
+                .rows
+                .into_iter()
+                .map(|row| row.visibility);
             assert!(found.eq(matches.iter().take(40).cloned().map(Some)), "{plan:?}");
         }
         let mut search = ShardSearch::new(filter.clone(), first, SLOTS);
@@ -141,9 +162,17 @@ fn a_search_costs_what_it_returns() {
     ];
     let columns = "CloseTime StartTime ExecutionTime ExecutionStatus WorkflowId RunId WorkflowType TaskQueue \
                    HistoryLength ExecutionDuration ParentWorkflowId RootWorkflowId Color Size";
-    let orders = columns.split(' ').flat_map(|name| ["ASC", "DESC"].map(|order| format!("ORDER BY {name} {order}")));
-    let lists = lists.iter().chain(&constant_counts[..11]).map(ToString::to_string).chain(orders);
-    let queries = lists.map(|query| (query, false)).chain(constant_counts.map(|query| (query.to_string(), true)));
+    let orders = columns
+        .split(' ')
+        .flat_map(|name| ["ASC", "DESC"].map(|order| format!("ORDER BY {name} {order}")));
+    let lists = lists
+        .iter()
+        .chain(&constant_counts[..11])
+        .map(ToString::to_string)
+        .chain(orders);
+    let queries = lists
+        .map(|query| (query, false))
+        .chain(constant_counts.map(|query| (query.to_string(), true)));
 
     let mut grown = Vec::new();
     for (query, count_only) in queries {
@@ -161,13 +190,19 @@ fn a_search_costs_what_it_returns() {
     assert!(grown.is_empty(), "{}", grown.join("\n"));
 
     // These have as many matches as the store has runs, and must read no records.
-    let counts =
-        ["Color = 'c1'", "ParentWorkflowId IS NULL", "Color = 'c1' AND WorkflowType != 'T1' GROUP BY ExecutionStatus"];
+    let counts = [
+        "Color = 'c1'",
+        "ParentWorkflowId IS NULL",
+        "Color = 'c1' AND WorkflowType != 'T1' GROUP BY ExecutionStatus",
+    ];
     for query in counts {
         let (filter, slice) = (Filter::parse(query, &custom()).expect(query), slice(u64::MAX));
         let mut search = ShardSearch::new(filter.clone(), list(&filter, 0, Bytes::new(), true), SLOTS);
         let cost = search.run(&*STORES[1].view(), &slice).expect("search succeeds");
         let matches = search.into_page().count.cast_unsigned();
-        assert!(matches > 1_000 && cost < matches * RECORD_COST / 2, "{query}: {matches} matches cost {cost}");
+        assert!(
+            matches > 1_000 && cost < matches * RECORD_COST / 2,
+            "{query}: {matches} matches cost {cost}"
+        );
     }
 }

@@ -13,7 +13,12 @@ const FIRST_UPDATE_NUMBER: i64 = 1 << 32;
 /// Builds the callbacks that `callback=` and `handler=` describe.
 pub fn of(line: &Line) -> Vec<Callback> {
     let urls = line.value("callback").into_iter().flat_map(|urls| urls.split(','));
-    let nexus = urls.map(|url| callback::Variant::Nexus(callback::Nexus { url: url.into(), ..Default::default() }));
+    let nexus = urls.map(|url| {
+        callback::Variant::Nexus(callback::Nexus {
+            url: url.into(),
+            ..Default::default()
+        })
+    });
     let handler = line.value("handler").map(|queue| {
         callback::Variant::NexusHandler(callback::NexusHandler {
             task_queue_name: queue.into(),
@@ -22,7 +27,13 @@ pub fn of(line: &Line) -> Vec<Callback> {
             source_context: line.value("context").map(payload),
         })
     });
-    nexus.chain(handler).map(|variant| Callback { variant: Some(variant), links: Vec::new() }).collect()
+    nexus
+        .chain(handler)
+        .map(|variant| Callback {
+            variant: Some(variant),
+            links: Vec::new(),
+        })
+        .collect()
 }
 
 /// Adds the line's callbacks and request id to an update, if it has callbacks.
@@ -31,7 +42,11 @@ pub fn with_update(request: Request, line: &Line) -> Request {
     if completion_callbacks.is_empty() {
         return request;
     }
-    Request { completion_callbacks, request_id: line.or("request", ""), ..request }
+    Request {
+        completion_callbacks,
+        request_id: line.or("request", ""),
+        ..request
+    }
 }
 
 impl Commands {

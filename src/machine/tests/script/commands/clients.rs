@@ -129,18 +129,27 @@ impl Commands {
             }),
             "update" => Kind::Update(self.update(line)),
             "poll-update" => Kind::PollUpdate(PollWorkflowExecutionUpdateRequest {
-                update_ref: Some(UpdateRef { workflow_execution: self.execution(line), update_id: line.arg().into() }),
+                update_ref: Some(UpdateRef {
+                    workflow_execution: self.execution(line),
+                    update_id: line.arg().into(),
+                }),
                 ..PollWorkflowExecutionUpdateRequest::default()
             }),
             "update-with-start" => {
                 let update = self.update(line);
-                Kind::UpdateWithStart(UpdateWithStart { start: Some(self.start(line)), update: Some(update) })
+                Kind::UpdateWithStart(UpdateWithStart {
+                    start: Some(self.start(line)),
+                    update: Some(update),
+                })
             }
             "fast-forward" => time_skipping::read_fast_forward(self.execution(line)),
             "reset" => Kind::Reset(self.reset(line)),
             "query" => Kind::Query(QueryWorkflowRequest {
                 execution: self.execution(line),
-                query: Some(WorkflowQuery { query_type: line.or("type", "state"), ..WorkflowQuery::default() }),
+                query: Some(WorkflowQuery {
+                    query_type: line.or("type", "state"),
+                    ..WorkflowQuery::default()
+                }),
                 query_reject_condition: match line.or("reject", "none").as_str() {
                     "not-open" => QueryRejectCondition::NotOpen,
                     "not-completed-cleanly" => QueryRejectCondition::NotCompletedCleanly,
@@ -184,9 +193,15 @@ impl Commands {
         let runs = if line.has("unread") {
             Vec::new()
         } else {
-            self.shell.histories(&line.or("id", "wf"), &self.names.id(&line.or("run", "")))
+            self.shell
+                .histories(&line.or("id", "wf"), &self.names.id(&line.or("run", "")))
         };
-        Reset { request: Some(request), runs, may_cross_namespaces: !line.has("tenant"), ..Reset::default() }
+        Reset {
+            request: Some(request),
+            runs,
+            may_cross_namespaces: !line.has("tenant"),
+            ..Reset::default()
+        }
     }
 
     fn start(&mut self, line: &Line) -> StartWorkflowExecutionRequest {
@@ -198,7 +213,11 @@ impl Commands {
         StartWorkflowExecutionRequest {
             namespace: "default".into(),
             workflow_id: line.or("id", "wf"),
-            workflow_type: line.or("type", "Type").split(' ').next().map(|name| WorkflowType { name: name.into() }),
+            workflow_type: line
+                .or("type", "Type")
+                .split(' ')
+                .next()
+                .map(|name| WorkflowType { name: name.into() }),
             task_queue: Some(TaskQueue {
                 name: line.or("queue", "q"),
                 kind: TaskQueueKind::Normal.into(),
@@ -214,7 +233,9 @@ impl Commands {
             workflow_id_conflict_policy: conflict(&line.or("conflict", "")).into(),
             retry_policy: retry_policy(line),
             cron_schedule: line.or("cron", ""),
-            memo: line.value("memo").map(|text| Memo { fields: [("note".into(), payload(text))].into() }),
+            memo: line.value("memo").map(|text| Memo {
+                fields: [("note".into(), payload(text))].into(),
+            }),
             search_attributes: line.value("word").map(|text| SearchAttributes {
                 indexed_fields: [("Word".into(), payload(&format!("\"{text}\"")))].into(),
             }),
@@ -223,9 +244,10 @@ impl Commands {
             versioning_override: versions::versioning_override(line),
             workflow_start_delay: duration(line.nanos("delay")),
             completion_callbacks: callbacks::of(line),
-            user_metadata: line
-                .value("summary")
-                .map(|text| UserMetadata { summary: Some(payload(text)), details: None }),
+            user_metadata: line.value("summary").map(|text| UserMetadata {
+                summary: Some(payload(text)),
+                details: None,
+            }),
             links: links(line),
             on_conflict_options: on_conflict,
             propagated_nexus_serialization_context: serialization_context(line),
@@ -260,7 +282,10 @@ impl Commands {
 /// `mask=a,b` selects the fields to update. `restore` restores the original options.
 pub fn activity_options(execution: Option<WorkflowExecution>, line: &Line) -> UpdateActivityOptionsRequest {
     let options = ActivityOptions {
-        task_queue: line.value("queue").map(|name| TaskQueue { name: name.into(), ..TaskQueue::default() }),
+        task_queue: line.value("queue").map(|name| TaskQueue {
+            name: name.into(),
+            ..TaskQueue::default()
+        }),
         schedule_to_close_timeout: duration(line.nanos("schedule-to-close")),
         schedule_to_start_timeout: duration(line.nanos("schedule-to-start")),
         start_to_close_timeout: duration(line.nanos("start-to-close")),
@@ -272,9 +297,13 @@ pub fn activity_options(execution: Option<WorkflowExecution>, line: &Line) -> Up
     UpdateActivityOptionsRequest {
         execution,
         activity_options: (!line.has("nothing")).then_some(options),
-        update_mask: line.value("mask").map(|mask| FieldMask { paths: mask.split(',').map(str::to_string).collect() }),
+        update_mask: line.value("mask").map(|mask| FieldMask {
+            paths: mask.split(',').map(str::to_string).collect(),
+        }),
         restore_original: line.has("restore"),
-        activity: line.value("activity").map(|id| update_activity_options_request::Activity::Id(id.into())),
+        activity: line
+            .value("activity")
+            .map(|id| update_activity_options_request::Activity::Id(id.into())),
         ..UpdateActivityOptionsRequest::default()
     }
 }
@@ -288,19 +317,26 @@ fn workflow_options(execution: Option<WorkflowExecution>, line: &Line) -> Update
     UpdateWorkflowExecutionOptionsRequest {
         workflow_execution: execution,
         workflow_execution_options: (!line.has("nothing")).then_some(options),
-        update_mask: line.value("mask").map(|mask| FieldMask { paths: mask.split(',').map(str::to_string).collect() }),
+        update_mask: line.value("mask").map(|mask| FieldMask {
+            paths: mask.split(',').map(str::to_string).collect(),
+        }),
         identity: "operator".into(),
         ..UpdateWorkflowExecutionOptionsRequest::default()
     }
 }
 
 pub fn serialization_context(line: &Line) -> Option<PropagatedSerializationContext> {
-    line.value("context")
-        .map(|endpoint| PropagatedSerializationContext { endpoint: endpoint.into(), ..Default::default() })
+    line.value("context").map(|endpoint| PropagatedSerializationContext {
+        endpoint: endpoint.into(),
+        ..Default::default()
+    })
 }
 
 pub fn priority(line: &Line) -> Option<Priority> {
-    line.number("priority").map(|key| Priority { priority_key: key as i32, ..Priority::default() })
+    line.number("priority").map(|key| Priority {
+        priority_key: key as i32,
+        ..Priority::default()
+    })
 }
 
 pub fn retry_policy(line: &Line) -> Option<RetryPolicy> {
@@ -308,7 +344,9 @@ pub fn retry_policy(line: &Line) -> Option<RetryPolicy> {
     Some(RetryPolicy {
         maximum_attempts: attempts as i32,
         initial_interval: duration(line.nanos("interval")),
-        backoff_coefficient: line.value("coefficient").map_or(0.0, |text| text.parse().expect("a number")),
+        backoff_coefficient: line
+            .value("coefficient")
+            .map_or(0.0, |text| text.parse().expect("a number")),
         maximum_interval: duration(line.nanos("maximum-interval")),
         non_retryable_error_types: line.value("non-retryable").map(str::to_string).into_iter().collect(),
     })
@@ -337,5 +375,9 @@ fn conflict(name: &str) -> WorkflowIdConflictPolicy {
 
 pub fn links(line: &Line) -> Vec<Link> {
     let job = line.value("link").map(|id| link::BatchJob { job_id: id.into() });
-    job.map(|job| Link { variant: Some(link::Variant::BatchJob(job)) }).into_iter().collect()
+    job.map(|job| Link {
+        variant: Some(link::Variant::BatchJob(job)),
+    })
+    .into_iter()
+    .collect()
 }

@@ -34,15 +34,24 @@ pub struct Imports {
 
 impl Commands {
     pub fn switch_cluster(&mut self, line: &Line) -> String {
-        let mut next = self.imports.other.take().unwrap_or_else(|| self.shell.another_cluster());
+        let mut next = self
+            .imports
+            .other
+            .take()
+            .unwrap_or_else(|| self.shell.another_cluster());
         (next.now, next.namespace.is_held) = (self.shell.now, line.has("held"));
         self.imports.other = Some(std::mem::replace(&mut self.shell, next));
         "switched\n".into()
     }
 
     pub fn read_mark(&mut self, line: &Line) -> String {
-        let record = self.shell.entity(&entity_of(line)).and_then(|entity| entity.record.as_ref());
-        let mark = record.and_then(|record| record.dirty_marker.as_ref()).expect("a marked entity");
+        let record = self
+            .shell
+            .entity(&entity_of(line))
+            .and_then(|entity| entity.record.as_ref());
+        let mark = record
+            .and_then(|record| record.dirty_marker.as_ref())
+            .expect("a marked entity");
         self.imports.counters.insert(line.arg().into(), mark.counter);
         "read\n".into()
     }
@@ -59,7 +68,10 @@ impl Commands {
             }
             "clear-mark" => {
                 let counter = self.imports.counters[line.arg()];
-                return Some(Kind::ClearDirtyMarker(ClearDirtyMarker { counter, ..ClearDirtyMarker::default() }));
+                return Some(Kind::ClearDirtyMarker(ClearDirtyMarker {
+                    counter,
+                    ..ClearDirtyMarker::default()
+                }));
             }
             "import" if line.value("again").is_some() => {
                 return Some(self.imports.inputs[&line.or("again", "")].clone());
@@ -90,7 +102,11 @@ impl Commands {
             batch
                 .events
                 .retain(|it| it.event_id < until.unwrap_or(i64::MAX) && Some(it.event_id) != line.number("without"));
-            for event in batch.events.iter_mut().filter(|event| Some(event.event_id) == line.number("alter")) {
+            for event in batch
+                .events
+                .iter_mut()
+                .filter(|event| Some(event.event_id) == line.number("alter"))
+            {
                 match &mut event.attributes {
                     Some(Attributes::TimerFiredEventAttributes(fired)) => fired.started_event_id += 100,
                     _ => event.attributes = None,
@@ -101,16 +117,27 @@ impl Commands {
     }
 
     fn exported_schedule(&mut self, line: &Line) -> ImportSchedule {
-        let (source, id) =
-            (self.imports.other.as_mut().expect("another cluster"), EntityKind::Schedule.encode(line.arg()));
-        let Some(reply::Kind::Schedule(described)) =
-            source.send(&id, of(Kind::DescribeSchedule(Default::default()))).reply.kind
+        let (source, id) = (
+            self.imports.other.as_mut().expect("another cluster"),
+            EntityKind::Schedule.encode(line.arg()),
+        );
+        let Some(reply::Kind::Schedule(described)) = source
+            .send(&id, of(Kind::DescribeSchedule(Default::default())))
+            .reply
+            .kind
         else {
             panic!("no such schedule: {line:?}");
         };
-        let stored = source.entity(&id).and_then(|entity| entity.schedule.clone()).expect("a described schedule");
+        let stored = source
+            .entity(&id)
+            .and_then(|entity| entity.schedule.clone())
+            .expect("a described schedule");
         let mut description = described.response.unwrap_or_default();
-        let state = description.schedule.get_or_insert_default().state.get_or_insert_default();
+        let state = description
+            .schedule
+            .get_or_insert_default()
+            .state
+            .get_or_insert_default();
         (state.paused, state.notes) = (false, String::new());
         ImportSchedule {
             description: Some(description),

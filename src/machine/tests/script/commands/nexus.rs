@@ -35,9 +35,11 @@ use crate::shell::START;
 /// Builds the command `nexus`. With `signal=ID`, it calls SignalWithStart for that workflow on the system endpoint.
 pub fn schedule(line: &Line) -> ScheduleNexusOperationCommandAttributes {
     let [endpoint, service, operation] = match line.value("signal") {
-        Some(_) => {
-            ["__temporal_system", "temporal.api.workflowservice.v1.WorkflowService", "SignalWithStartWorkflowExecution"]
-        }
+        Some(_) => [
+            "__temporal_system",
+            "temporal.api.workflowservice.v1.WorkflowService",
+            "SignalWithStartWorkflowExecution",
+        ],
         None => ["payments", "cards", "charge"],
     };
     ScheduleNexusOperationCommandAttributes {
@@ -82,16 +84,21 @@ impl Commands {
                 identity: "client".into(),
                 ..Default::default()
             }),
-            "delete-operation" => {
-                Kind::DeleteNexus(DeleteNexusOperationExecutionRequest { operation_id, run_id, ..Default::default() })
-            }
+            "delete-operation" => Kind::DeleteNexus(DeleteNexusOperationExecutionRequest {
+                operation_id,
+                run_id,
+                ..Default::default()
+            }),
             _ => return None,
         })
     }
 
     /// Builds the result of an attempt, for the current run unless `run=` is given.
     fn call_result(&self, line: &Line) -> NexusCallResult {
-        let record = self.shell.entity(&entity_of(line)).and_then(|entity| entity.record.clone());
+        let record = self
+            .shell
+            .entity(&entity_of(line))
+            .and_then(|entity| entity.record.clone());
         let result = match (line.value("started"), failure(line, "retry")) {
             (Some(token), _) => CallResult::Started(token.into()),
             (None, Some(failure)) => CallResult::Retry(failure),
@@ -99,7 +106,9 @@ impl Commands {
             (None, None) => CallResult::Outcome(outcome(line)),
         };
         NexusCallResult {
-            run_id: self.names.id(&line.or("run", &record.unwrap_or_default().current_run_id)),
+            run_id: self
+                .names
+                .id(&line.or("run", &record.unwrap_or_default().current_run_id)),
             scheduled_event_id: line.number("event").unwrap_or(1),
             is_cancel: line.has("cancel"),
             attempt: line.number("attempt").unwrap_or(0) as i32,
@@ -141,7 +150,12 @@ fn start(line: &Line) -> StartNexusOperationExecutionRequest {
         start_to_close_timeout: command.start_to_close_timeout,
         nexus_header: command.nexus_header,
         id_reuse_policy: reuse.into(),
-        id_conflict_policy: if line.has("use") { Conflict::UseExisting } else { Conflict::Unspecified }.into(),
+        id_conflict_policy: if line.has("use") {
+            Conflict::UseExisting
+        } else {
+            Conflict::Unspecified
+        }
+        .into(),
         on_conflict_options: line.value("attach").map(|what| OnConflictOptions {
             attach_request_id: what.contains("request"),
             attach_completion_callbacks: what.contains("callbacks"),
@@ -159,18 +173,28 @@ fn signal_with_start(line: &Line) -> Option<Payload> {
         namespace: line.or("namespace", ""),
         request_id: line.or("request", ""),
         workflow_type: Some(WorkflowType { name: "T".into() }),
-        task_queue: Some(TaskQueue { name: "q".into(), ..TaskQueue::default() }),
+        task_queue: Some(TaskQueue {
+            name: "q".into(),
+            ..TaskQueue::default()
+        }),
         signal_name: "s".into(),
         ..Default::default()
     };
     let metadata = [("encoding".into(), "binary/protobuf".into())].into();
-    Some(Payload { metadata, data: request.encode_to_vec().into(), ..Payload::default() })
+    Some(Payload {
+        metadata,
+        data: request.encode_to_vec().into(),
+        ..Payload::default()
+    })
 }
 
 /// Parses `header=Name:value`.
 fn header(line: &Line) -> BTreeMap<String, String> {
     let entry = line.value("header").and_then(|entry| entry.split_once(':'));
-    entry.map(|(name, value)| (name.into(), value.into())).into_iter().collect()
+    entry
+        .map(|(name, value)| (name.into(), value.into()))
+        .into_iter()
+        .collect()
 }
 
 fn outcome(line: &Line) -> NexusOutcome {
@@ -182,5 +206,8 @@ fn outcome(line: &Line) -> NexusOutcome {
 }
 
 fn failure(line: &Line, key: &str) -> Option<Failure> {
-    line.value(key).map(|message| Failure { message: message.into(), ..Failure::default() })
+    line.value(key).map(|message| Failure {
+        message: message.into(),
+        ..Failure::default()
+    })
 }

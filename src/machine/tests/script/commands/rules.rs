@@ -20,10 +20,12 @@ impl Commands {
 
 fn rule(line: &Line, id: String) -> Rule {
     let text = |key: &str, field, compare| {
-        line.value(key).map(|value| Condition::Test(field, Predicate::Text(compare, value.to_string())))
+        line.value(key)
+            .map(|value| Condition::Test(field, Predicate::Text(compare, value.to_string())))
     };
     let number = |key: &str, field| {
-        line.number(key).map(|number| Condition::Test(field, Predicate::Number(Compare::GreaterEqual, number)))
+        line.number(key)
+            .map(|number| Condition::Test(field, Predicate::Number(Compare::GreaterEqual, number)))
     };
     let tests = [
         text("type", Field::ActivityType, Compare::Equal),

@@ -64,31 +64,39 @@ impl Commands {
                 request_id: self.request_id(line),
                 ..PatchScheduleRequest::default()
             }),
-            "describe-schedule" => {
-                Kind::DescribeSchedule(DescribeScheduleRequest { schedule_id, ..DescribeScheduleRequest::default() })
-            }
+            "describe-schedule" => Kind::DescribeSchedule(DescribeScheduleRequest {
+                schedule_id,
+                ..DescribeScheduleRequest::default()
+            }),
             "matching-times" => Kind::ScheduleMatchingTimes(ListScheduleMatchingTimesRequest {
                 schedule_id,
                 start_time: line.nanos("from").map(at),
                 end_time: line.nanos("to").map(at),
                 ..ListScheduleMatchingTimesRequest::default()
             }),
-            "delete-schedule" => {
-                Kind::DeleteSchedule(DeleteScheduleRequest { schedule_id, ..DeleteScheduleRequest::default() })
-            }
+            "delete-schedule" => Kind::DeleteSchedule(DeleteScheduleRequest {
+                schedule_id,
+                ..DeleteScheduleRequest::default()
+            }),
             _ => return None,
         })
     }
 }
 
 fn schedule(line: &Line) -> Schedule {
-    let every = line
-        .nanos("every")
-        .map(|every| IntervalSpec { interval: duration(Some(every)), phase: duration(line.nanos("phase")) });
+    let every = line.nanos("every").map(|every| IntervalSpec {
+        interval: duration(Some(every)),
+        phase: duration(line.nanos("phase")),
+    });
     let workflow = NewWorkflowExecutionInfo {
         workflow_id: line.or("base", "w"),
-        workflow_type: Some(WorkflowType { name: line.or("type", "Type") }),
-        task_queue: Some(TaskQueue { name: line.or("queue", "q"), ..TaskQueue::default() }),
+        workflow_type: Some(WorkflowType {
+            name: line.or("type", "Type"),
+        }),
+        task_queue: Some(TaskQueue {
+            name: line.or("queue", "q"),
+            ..TaskQueue::default()
+        }),
         input: payloads(line.value("input")),
         cron_schedule: line.or("workflow-cron", ""),
         workflow_id_reuse_policy: if line.has("reject-duplicate") {
@@ -111,8 +119,9 @@ fn schedule(line: &Line) -> Schedule {
             jitter: duration(line.nanos("jitter")),
             ..ScheduleSpec::default()
         }),
-        action: (!line.has("no-action"))
-            .then(|| ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(workflow)) }),
+        action: (!line.has("no-action")).then(|| ScheduleAction {
+            action: Some(schedule_action::Action::StartWorkflow(workflow)),
+        }),
         policies: Some(SchedulePolicies {
             overlap_policy: overlap(line.value("overlap")).into(),
             catchup_window: duration(line.nanos("catchup")),
@@ -133,12 +142,17 @@ fn patch(line: &Line) -> Option<SchedulePatch> {
     let backfill = line.value("backfill").map(|range| {
         let (from, to) = range.split_once("..").expect("a range");
         let time = |text: &str| span(text).map(at);
-        BackfillRequest { start_time: time(from), end_time: time(to), overlap_policy: with }
+        BackfillRequest {
+            start_time: time(from),
+            end_time: time(to),
+            overlap_policy: with,
+        }
     });
     Some(SchedulePatch {
-        trigger_immediately: line
-            .has("trigger")
-            .then_some(TriggerImmediatelyRequest { overlap_policy: with, scheduled_time: None }),
+        trigger_immediately: line.has("trigger").then_some(TriggerImmediatelyRequest {
+            overlap_policy: with,
+            scheduled_time: None,
+        }),
         backfill_request: backfill.into_iter().collect(),
         pause: line.or("pause", ""),
         unpause: line.or("unpause", ""),
@@ -148,7 +162,9 @@ fn patch(line: &Line) -> Option<SchedulePatch> {
 
 fn search_attributes(line: &Line) -> Option<SearchAttributes> {
     let (name, value) = line.value("attribute")?.split_once(':')?;
-    Some(SearchAttributes { indexed_fields: [(name.to_string(), payload(&format!("{value:?}")))].into() })
+    Some(SearchAttributes {
+        indexed_fields: [(name.to_string(), payload(&format!("{value:?}")))].into(),
+    })
 }
 
 fn overlap(name: Option<&str>) -> ScheduleOverlapPolicy {
@@ -167,5 +183,8 @@ fn overlap(name: Option<&str>) -> ScheduleOverlapPolicy {
 /// Returns the time `nanos` after the start of the script.
 fn at(nanos: i64) -> Timestamp {
     let nanos = START + nanos;
-    Timestamp { seconds: nanos / SECOND, nanos: (nanos % SECOND) as i32 }
+    Timestamp {
+        seconds: nanos / SECOND,
+        nanos: (nanos % SECOND) as i32,
+    }
 }

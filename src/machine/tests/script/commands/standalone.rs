@@ -20,7 +20,8 @@ pub fn entity_of(line: &Line) -> String {
     if let Some(id) = line.value("op") {
         return EntityKind::NexusOperation.encode(id);
     }
-    line.value("standalone").map_or_else(|| line.or("id", "wf"), |id| EntityKind::Activity.encode(id))
+    line.value("standalone")
+        .map_or_else(|| line.or("id", "wf"), |id| EntityKind::Activity.encode(id))
 }
 
 impl Commands {
@@ -101,14 +102,22 @@ impl Commands {
             "reject" => ActivityIdReusePolicy::RejectDuplicate,
             other => panic!("unknown reuse policy {other}"),
         };
-        let conflict =
-            if line.has("use") { ActivityIdConflictPolicy::UseExisting } else { ActivityIdConflictPolicy::Unspecified };
+        let conflict = if line.has("use") {
+            ActivityIdConflictPolicy::UseExisting
+        } else {
+            ActivityIdConflictPolicy::Unspecified
+        };
         StartActivityExecutionRequest {
             identity: "client".into(),
             request_id: line.or("request", "start"),
             activity_id: line.or("standalone", ""),
-            activity_type: Some(ActivityType { name: line.or("type", "work") }),
-            task_queue: Some(TaskQueue { name: line.or("queue", "q"), ..TaskQueue::default() }),
+            activity_type: Some(ActivityType {
+                name: line.or("type", "work"),
+            }),
+            task_queue: Some(TaskQueue {
+                name: line.or("queue", "q"),
+                ..TaskQueue::default()
+            }),
             schedule_to_close_timeout: duration(line.nanos("schedule-to-close")),
             schedule_to_start_timeout: duration(line.nanos("schedule-to-start")),
             start_to_close_timeout: duration(line.nanos("start-to-close")),

@@ -18,11 +18,24 @@ impl Commands {
         let id = entity_of(line);
         let entity = self.shell.with_all_runs(&id).expect("a workflow of that id");
         let run = entity.current().expect("a current run");
-        let batch = self.shell.store(&id).and_then(|store| store.batches(&run.id).pop()).unwrap_or_default();
-        let events = batch.iter().flat_map(|event| &event.event_time).map(|at| time(nanos(at)));
-        let (events, now) = (events.collect::<Vec<_>>().join(" "), time(run.virtual_time(RealTime(self.shell.now))));
+        let batch = self
+            .shell
+            .store(&id)
+            .and_then(|store| store.batches(&run.id).pop())
+            .unwrap_or_default();
+        let events = batch
+            .iter()
+            .flat_map(|event| &event.event_time)
+            .map(|at| time(nanos(at)));
+        let (events, now) = (
+            events.collect::<Vec<_>>().join(" "),
+            time(run.virtual_time(RealTime(self.shell.now))),
+        );
         let offered = self.shell.offered(&id);
-        let tasks: String = offered.keys().map(|key| format!(", task queued at {}", time(key.scheduled))).collect();
+        let tasks: String = offered
+            .keys()
+            .map(|key| format!(", task queued at {}", time(key.scheduled)))
+            .collect();
         format!("virtual time {now}, last batch at {events}{tasks}\n")
     }
 }
@@ -42,5 +55,8 @@ pub fn config(line: &Line) -> Option<TimeSkippingConfig> {
 }
 
 pub fn read_fast_forward(workflow_execution: Option<WorkflowExecution>) -> Kind {
-    Kind::ReadFastForward(PollWorkflowExecutionTimeSkippingRequest { workflow_execution, ..Default::default() })
+    Kind::ReadFastForward(PollWorkflowExecutionTimeSkippingRequest {
+        workflow_execution,
+        ..Default::default()
+    })
 }

@@ -28,7 +28,10 @@ impl Commands {
     pub fn versions(&mut self, line: &Line) -> String {
         let (lookup, queue) = (&mut self.shell.lookup, line.or("queue", "q"));
         let version = if line.arg() == "unversioned" { "" } else { line.arg() };
-        let target = Target { version: version.into(), revision: line.number("revision").unwrap_or(0) };
+        let target = Target {
+            version: version.into(),
+            revision: line.number("revision").unwrap_or(0),
+        };
         match line.name() {
             "current" => lookup.routes.entry(queue).or_default().current = target,
             "ramp" => {
@@ -42,8 +45,16 @@ impl Commands {
     }
 
     fn print_versions(&self, line: &Line) -> String {
-        let run = self.shell.entity(&entity_of(line)).and_then(|entity| entity.current()).expect("a current run");
-        let info = run.head.versioning.as_ref().map_or_else(|| "unversioned".into(), print::compact);
+        let run = self
+            .shell
+            .entity(&entity_of(line))
+            .and_then(|entity| entity.current())
+            .expect("a current run");
+        let info = run
+            .head
+            .versioning
+            .as_ref()
+            .map_or_else(|| "unversioned".into(), print::compact);
         let sticky = run.head.sticky.as_ref().map_or("none", |sticky| &sticky.queue);
         let confirmations = self.shell.lookup.confirmations.take();
         format!(
@@ -82,10 +93,20 @@ pub fn initial_behavior(line: &Line) -> ContinueAsNewVersioningBehavior {
 pub fn versioning_override(line: &Line) -> Option<VersioningOverride> {
     let pinned = line.value("pin").map(|text| {
         let behavior = PinnedOverrideBehavior::Pinned.into();
-        Override::Pinned(PinnedOverride { behavior, version: versioning::parse_legacy(text) })
+        Override::Pinned(PinnedOverride {
+            behavior,
+            version: versioning::parse_legacy(text),
+        })
     });
-    let once = |text| Override::OneTime(OneTimeOverride { target_deployment_version: versioning::parse(text) });
+    let once = |text| {
+        Override::OneTime(OneTimeOverride {
+            target_deployment_version: versioning::parse(text),
+        })
+    };
     let upgrade = line.has("auto-upgrade").then_some(Override::AutoUpgrade(true));
     let kind = pinned.or(line.value("once").map(once)).or(upgrade)?;
-    Some(VersioningOverride { r#override: Some(kind), ..VersioningOverride::default() })
+    Some(VersioningOverride {
+        r#override: Some(kind),
+        ..VersioningOverride::default()
+    })
 }

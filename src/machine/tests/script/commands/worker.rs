@@ -60,16 +60,18 @@ impl Commands {
         let request = RespondWorkflowTaskCompletedRequest {
             commands: commands.into_iter().map(|line| self.command(line)).collect(),
             messages: messages.into_iter().map(message).collect(),
-            capabilities: Some(Capabilities { discard_speculative_workflow_task_with_events: !line.has("old") }),
+            capabilities: Some(Capabilities {
+                discard_speculative_workflow_task_with_events: !line.has("old"),
+            }),
             identity: line.or("identity", "worker"),
             sticky_attributes: sticky,
             return_new_workflow_task: line.has("return"),
             force_create_new_workflow_task: line.has("force"),
             page_number: line.number("page").unwrap_or(0) as i32,
             intermediate_page: line.has("more"),
-            metering_metadata: line
-                .number("local-retries")
-                .map(|count| MeteringMetadata { nonfirst_local_activity_execution_attempts: count as u32 }),
+            metering_metadata: line.number("local-retries").map(|count| MeteringMetadata {
+                nonfirst_local_activity_execution_attempts: count as u32,
+            }),
             binary_checksum: line.or("checksum", ""),
             worker_version_stamp: line.value("build").map(|build_id| WorkerVersionStamp {
                 build_id: build_id.into(),
@@ -80,7 +82,10 @@ impl Commands {
             ..RespondWorkflowTaskCompletedRequest::default()
         };
         let token = self.task_token(line);
-        Kind::CompleteWorkflowTask(CompleteWorkflowTask { token, request: Some(request.into()) })
+        Kind::CompleteWorkflowTask(CompleteWorkflowTask {
+            token,
+            request: Some(request.into()),
+        })
     }
 
     pub fn fail(&mut self, line: &Line) -> Kind {
@@ -97,21 +102,31 @@ impl Commands {
             ..RespondWorkflowTaskFailedRequest::default()
         };
         let token = self.task_token(line);
-        Kind::FailWorkflowTask(FailWorkflowTask { token, request: Some(request.into()) })
+        Kind::FailWorkflowTask(FailWorkflowTask {
+            token,
+            request: Some(request.into()),
+        })
     }
 
     fn command(&self, line: &Line) -> Command {
         let (command_type, attributes) = self.attributes(line);
-        let user_metadata =
-            line.value("summary").map(|text| UserMetadata { summary: Some(payload(text)), details: None });
-        let group = line.value("group").map(|id| Label { id: id.into(), label: None });
+        let user_metadata = line.value("summary").map(|text| UserMetadata {
+            summary: Some(payload(text)),
+            details: None,
+        });
+        let group = line.value("group").map(|id| Label {
+            id: id.into(),
+            label: None,
+        });
         Command {
             command_type: command_type.into(),
             user_metadata,
             attributes: (!line.has("empty")).then_some(attributes),
             event_group_markers: group
                 .into_iter()
-                .map(|label| EventGroupMarker { variant: Some(Variant::Label(label)) })
+                .map(|label| EventGroupMarker {
+                    variant: Some(Variant::Label(label)),
+                })
                 .collect(),
         }
     }
@@ -127,23 +142,32 @@ impl Commands {
             ),
             "cancel-timer" => (
                 CommandType::CancelTimer,
-                A::CancelTimerCommandAttributes(CancelTimerCommandAttributes { timer_id: line.or("id", "") }),
+                A::CancelTimerCommandAttributes(CancelTimerCommandAttributes {
+                    timer_id: line.or("id", ""),
+                }),
             ),
-            "activity" => {
-                (CommandType::ScheduleActivityTask, A::ScheduleActivityTaskCommandAttributes(schedule_activity(line)))
-            }
+            "activity" => (
+                CommandType::ScheduleActivityTask,
+                A::ScheduleActivityTaskCommandAttributes(schedule_activity(line)),
+            ),
             "cancel-activity" => (
                 CommandType::RequestCancelActivityTask,
                 A::RequestCancelActivityTaskCommandAttributes(RequestCancelActivityTaskCommandAttributes {
                     scheduled_event_id: line.number("event").unwrap_or(0),
                 }),
             ),
-            "local-failure" => (CommandType::RecordMarker, A::RecordMarkerCommandAttributes(local_failure(line))),
+            "local-failure" => (
+                CommandType::RecordMarker,
+                A::RecordMarkerCommandAttributes(local_failure(line)),
+            ),
             "marker" => (
                 CommandType::RecordMarker,
                 A::RecordMarkerCommandAttributes(RecordMarkerCommandAttributes {
                     marker_name: line.or("name", ""),
-                    details: payloads(line.value("details")).map(|p| ("data".into(), p)).into_iter().collect(),
+                    details: payloads(line.value("details"))
+                        .map(|p| ("data".into(), p))
+                        .into_iter()
+                        .collect(),
                     ..RecordMarkerCommandAttributes::default()
                 }),
             ),
@@ -156,9 +180,9 @@ impl Commands {
             "memo" => (
                 CommandType::ModifyWorkflowProperties,
                 A::ModifyWorkflowPropertiesCommandAttributes(ModifyWorkflowPropertiesCommandAttributes {
-                    upserted_memo: line
-                        .value("note")
-                        .map(|text| Memo { fields: [("note".into(), payload(text))].into() }),
+                    upserted_memo: line.value("note").map(|text| Memo {
+                        fields: [("note".into(), payload(text))].into(),
+                    }),
                 }),
             ),
             "message" => (
@@ -209,7 +233,9 @@ impl Commands {
                     input: payloads(line.value("input")),
                     workflow_run_timeout: duration(line.nanos("run-timeout")),
                     backoff_start_interval: duration(line.nanos("backoff")),
-                    memo: line.value("note").map(|text| Memo { fields: [("note".into(), payload(text))].into() }),
+                    memo: line.value("note").map(|text| Memo {
+                        fields: [("note".into(), payload(text))].into(),
+                    }),
                     initial_versioning_behavior: versions::initial_behavior(line).into(),
                     ..ContinueAsNewWorkflowExecutionCommandAttributes::default()
                 }),
@@ -260,7 +286,9 @@ impl Commands {
         StartChildWorkflowExecutionCommandAttributes {
             namespace: line.or("namespace", ""),
             workflow_id: line.or("id", ""),
-            workflow_type: Some(WorkflowType { name: line.or("type", "Child") }),
+            workflow_type: Some(WorkflowType {
+                name: line.or("type", "Child"),
+            }),
             task_queue: line.value("queue").map(queue),
             input: payloads(line.value("input")),
             workflow_run_timeout: duration(line.nanos("run-timeout")),
@@ -283,7 +311,10 @@ impl Commands {
                 ..ActivityRef::default()
             });
         }
-        let started = self.activities.get(line.arg()).unwrap_or_else(|| panic!("no such poll: {line:?}"));
+        let started = self
+            .activities
+            .get(line.arg())
+            .unwrap_or_else(|| panic!("no such poll: {line:?}"));
         let token = started.token.clone().expect("a started activity has a token");
         Some(ActivityRef {
             run_id: token.run_id,
@@ -333,13 +364,18 @@ impl Commands {
 }
 
 fn queue(name: &str) -> TaskQueue {
-    TaskQueue { name: name.into(), ..TaskQueue::default() }
+    TaskQueue {
+        name: name.into(),
+        ..TaskQueue::default()
+    }
 }
 
 fn schedule_activity(line: &Line) -> ScheduleActivityTaskCommandAttributes {
     ScheduleActivityTaskCommandAttributes {
         activity_id: line.or("id", ""),
-        activity_type: Some(ActivityType { name: line.or("type", "Work") }),
+        activity_type: Some(ActivityType {
+            name: line.or("type", "Work"),
+        }),
         task_queue: Some(queue(line.value("queue").unwrap_or("aq"))),
         input: payloads(line.value("input")),
         schedule_to_close_timeout: duration(line.nanos("schedule-to-close")),
@@ -357,7 +393,11 @@ fn search_attributes(line: &Line) -> SearchAttributes {
     let mut attributes = SearchAttributes::default();
     for (key, name) in [("word", "Word"), ("number", "Number"), ("unknown", "Unknown")] {
         if let Some(text) = line.value(key) {
-            let json = if key == "word" && !text.is_empty() { format!("\"{text}\"") } else { text.to_string() };
+            let json = if key == "word" && !text.is_empty() {
+                format!("\"{text}\"")
+            } else {
+                text.to_string()
+            };
             attributes.indexed_fields.insert(name.into(), payload(&json));
         }
     }
@@ -393,13 +433,20 @@ fn message(line: &Line) -> Message {
         }
         "reject" => {
             let failure = Some(failure(line, &line.or("message", "no")));
-            let rejection = Rejection { failure, rejected_request: lost, ..Rejection::default() };
+            let rejection = Rejection {
+                failure,
+                rejected_request: lost,
+                ..Rejection::default()
+            };
             (Rejection::full_name(), rejection.encode_to_vec())
         }
         _ => {
             let value = outcome::Value::Success(payloads(line.value("result")).unwrap_or_default());
             let response = Response {
-                meta: Some(Meta { update_id: id.into(), identity: "client".into() }),
+                meta: Some(Meta {
+                    update_id: id.into(),
+                    identity: "client".into(),
+                }),
                 outcome: Some(Outcome { value: Some(value) }),
             };
             (Response::full_name(), response.encode_to_vec())
@@ -409,7 +456,10 @@ fn message(line: &Line) -> Message {
     Message {
         id: format!("{}-{id}", line.name()),
         protocol_instance_id: id.into(),
-        body: (name != "none").then(|| Any { type_url: format!("type.googleapis.com/{name}"), value }),
+        body: (name != "none").then(|| Any {
+            type_url: format!("type.googleapis.com/{name}"),
+            value,
+        }),
         ..Message::default()
     }
 }
@@ -417,7 +467,15 @@ fn message(line: &Line) -> Message {
 fn local_failure(line: &Line) -> RecordMarkerCommandAttributes {
     let detail = |key: &str| {
         let data = line.value(key)?.replace('\'', "\"").into();
-        Some((key.to_owned(), Payloads { payloads: vec![Payload { data, ..Payload::default() }] }))
+        Some((
+            key.to_owned(),
+            Payloads {
+                payloads: vec![Payload {
+                    data,
+                    ..Payload::default()
+                }],
+            },
+        ))
     };
     RecordMarkerCommandAttributes {
         marker_name: line.or("name", ""),

@@ -44,7 +44,9 @@ impl AddressPolicy {
             return Err(forbidden("it is in bristlecone.outboundDeniedNetworks"));
         }
         if address.is_loopback() && !self.allows_loopback {
-            return Err(forbidden("a name that only matches a wildcard resolves to a loopback address"));
+            return Err(forbidden(
+                "a name that only matches a wildcard resolves to a loopback address",
+            ));
         }
         if self.is_cluster_port && (self.members.contains(&address) || is_local(address)) {
             return Err(forbidden(CLUSTER_PORT));

@@ -87,7 +87,10 @@ struct Lookup {
 
 impl Default for SystemHttp {
     fn default() -> Self {
-        Self { clients: Mutex::default(), threads: Arc::new(Semaphore::new(THREADS_MAX)) }
+        Self {
+            clients: Mutex::default(),
+            threads: Arc::new(Semaphore::new(THREADS_MAX)),
+        }
     }
 }
 
@@ -103,18 +106,37 @@ impl HttpTransport for SystemHttp {
 
 impl SystemHttp {
     async fn send(&self, exchange: Exchange) -> Result<Response<Bytes>, HttpError> {
-        let Exchange { method, url, headers, body, policy, ca_file, response_bytes_max, needs_only_errors } = exchange;
+        let Exchange {
+            method,
+            url,
+            headers,
+            body,
+            policy,
+            ca_file,
+            response_bytes_max,
+            needs_only_errors,
+        } = exchange;
         // The resolver is not asked about these.
         match url.host() {
             Some(Host::Ipv4(address)) => policy.check(address.into())?,
             Some(Host::Ipv6(address)) => policy.check(address.into())?,
             Some(Host::Domain(_)) | None => {}
         }
-        let cached = self.cached(ClientKey { origin: url.origin(), policy, ca_file });
-        let client = cached.client.get_or_try_init(|| self.build(&cached.key, url.scheme() == "https")).await;
+        let cached = self.cached(ClientKey {
+            origin: url.origin(),
+            policy,
+            ca_file,
+        });
+        let client = cached
+            .client
+            .get_or_try_init(|| self.build(&cached.key, url.scheme() == "https"))
+            .await;
         let client = client.map_err(|error| HttpError::Transport(format!("{error:#}")))?;
         // The client would omit a length of 0, and some proxies reject such a POST with 411.
-        let request = client.request(method, url).headers(headers).header(CONTENT_LENGTH, body.len());
+        let request = client
+            .request(method, url)
+            .headers(headers)
+            .header(CONTENT_LENGTH, body.len());
         let mut received = request.body(body).send().await.map_err(convert)?;
         let mut body = BytesMut::new();
         let skips_body = needs_only_errors && received.status().is_success();
@@ -132,10 +154,18 @@ impl SystemHttp {
 
     fn cached(&self, key: ClientKey) -> Arc<CachedClient> {
         let mut clients = self.clients.lock();
-        let known = clients.iter().rposition(|cached| cached.key == key).and_then(|at| clients.remove(at));
+        let known = clients
+            .iter()
+            .rposition(|cached| cached.key == key)
+            .and_then(|at| clients.remove(at));
         let known = known.filter(|cached| cached.created.elapsed() < CLIENT_AGE_MAX);
-        let cached =
-            known.unwrap_or_else(|| Arc::new(CachedClient { key, created: Instant::now(), client: OnceCell::new() }));
+        let cached = known.unwrap_or_else(|| {
+            Arc::new(CachedClient {
+                key,
+                created: Instant::now(),
+                client: OnceCell::new(),
+            })
+        });
         if clients.len() >= clients_max() {
             clients.pop_front();
         }
@@ -149,8 +179,11 @@ impl SystemHttp {
             let (ca_file, thread) = (key.ca_file.clone(), Arc::clone(&self.threads).acquire_owned().await?);
             roots = spawn_blocking(move || (read_roots(ca_file.as_deref()), thread).0).await??;
         }
-        let resolver =
-            Resolver { policy: key.policy.clone(), threads: Arc::clone(&self.threads), last: Arc::default() };
+        let resolver = Resolver {
+            policy: key.policy.clone(),
+            threads: Arc::clone(&self.threads),
+            last: Arc::default(),
+        };
         let builder = bristlecone_base::tls::http_client(bristlecone_base::tls::trusting(roots)?)
             .dns_resolver(resolver)
             .no_proxy()
@@ -182,9 +215,15 @@ impl Resolver {
         let (thread, policy) = (self.threads.acquire_owned().await?, self.policy);
         let look_up = move || -> Result<Vec<IpAddr>, Box<dyn Error + Send + Sync>> {
             let _thread = thread;
-            let addresses: Vec<IpAddr> = (host.as_str(), 0).to_socket_addrs()?.map(|address| address.ip()).collect();
+            let addresses: Vec<IpAddr> = (host.as_str(), 0)
+                .to_socket_addrs()?
+                .map(|address| address.ip())
+                .collect();
             addresses.iter().try_for_each(|address| policy.check(*address))?;
-            *last = Some(Lookup { at: Instant::now(), addresses: addresses.clone() });
+            *last = Some(Lookup {
+                at: Instant::now(),
+                addresses: addresses.clone(),
+            });
             Ok(addresses)
         };
         spawn_blocking(look_up).await?

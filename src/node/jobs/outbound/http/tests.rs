@@ -12,8 +12,14 @@ const CALLBACK: UrlSource<'_> = UrlSource::Callback("n");
 
 fn client(pattern: &str, own_ports: Vec<u16>) -> HttpClient {
     let mut settings = Settings::default();
-    settings.core.callback_addresses = vec![CallbackAddress { pattern: pattern.into(), insecure: true }];
-    let (dynamic, meta) = (Arc::new(DynamicConfig::fixed(settings)), watch::channel(Arc::default()).1);
+    settings.core.callback_addresses = vec![CallbackAddress {
+        pattern: pattern.into(),
+        insecure: true,
+    }];
+    let (dynamic, meta) = (
+        Arc::new(DynamicConfig::fixed(settings)),
+        watch::channel(Arc::default()).1,
+    );
     HttpClient::new(Arc::new(SystemHttp::default()), dynamic, meta, own_ports)
 }
 
@@ -35,29 +41,69 @@ async fn server(response: &'static str) -> (u16, mpsc::UnboundedReceiver<String>
 }
 
 async fn post(client: &HttpClient, url: &str, source: UrlSource<'_>) -> Result<u16, HttpError> {
-    let request = Request::post(url).header("host", "other").header("content-length", "1").body("body".into());
-    let response = client.send(request.expect("valid"), source, Duration::from_secs(60), 4).await?;
+    let request = Request::post(url)
+        .header("host", "other")
+        .header("content-length", "1")
+        .body("body".into());
+    let response = client
+        .send(request.expect("valid"), source, Duration::from_secs(60), 4)
+        .await?;
     Ok(response.status().as_u16())
 }
 
 #[test]
 fn denies_metadata_services_in_every_notation() {
-    let policy = AddressPolicy { denied: OutboundSettings::default().denied_networks, ..AddressPolicy::default() };
+    let policy = AddressPolicy {
+        denied: OutboundSettings::default().denied_networks,
+        ..AddressPolicy::default()
+    };
     let is_allowed = |address: &str| policy.check(address.parse().expect("an address")).is_ok();
-    let metadata = ["169.254.169.254", "::ffff:169.254.169.254", "::169.254.169.254", "64:ff9b::a9fe:a9fe"];
-    let others = ["2002:a9fe:a9fe::", "fd00:ec2::254", "fe80::1", "100.100.100.200", "255.255.255.255"];
-    let loopback = ["127.0.0.2", "0.0.0.0", "::", "::1", "::ffff:127.0.0.1", "::ffff:0.0.0.0"];
+    let metadata = [
+        "169.254.169.254",
+        "::ffff:169.254.169.254",
+        "::169.254.169.254",
+        "64:ff9b::a9fe:a9fe",
+    ];
+    let others = [
+        "2002:a9fe:a9fe::",
+        "fd00:ec2::254",
+        "fe80::1",
+        "100.100.100.200",
+        "255.255.255.255",
+    ];
+    let loopback = [
+        "127.0.0.2",
+        "0.0.0.0",
+        "::",
+        "::1",
+        "::ffff:127.0.0.1",
+        "::ffff:0.0.0.0",
+    ];
     for address in metadata.iter().chain(&others).chain(&loopback) {
         assert!(!is_allowed(address), "{address}");
     }
-    assert!(["10.0.0.1", "192.0.2.1", "2001:db8::1", "64:ff9b::c000:201"].into_iter().all(is_allowed));
+    assert!(
+        ["10.0.0.1", "192.0.2.1", "2001:db8::1", "64:ff9b::c000:201"]
+            .into_iter()
+            .all(is_allowed)
+    );
 }
 
 #[test]
 fn only_a_wildcard_within_a_name_excludes_loopback() {
     let allows_loopback = |pattern: &str, url: &str| {
-        let callback_addresses = vec![CallbackAddress { pattern: pattern.into(), insecure: false }];
-        check_allow_list(&url.parse().expect("a URL"), &Limits { callback_addresses, ..Limits::default() }).ok()
+        let callback_addresses = vec![CallbackAddress {
+            pattern: pattern.into(),
+            insecure: false,
+        }];
+        check_allow_list(
+            &url.parse().expect("a URL"),
+            &Limits {
+                callback_addresses,
+                ..Limits::default()
+            },
+        )
+        .ok()
     };
     for pattern in ["*", "*:443", "a.test", "a.test:*"] {
         assert_eq!(allows_loopback(pattern, "https://a.test"), Some(true), "{pattern}");
@@ -83,9 +129,21 @@ async fn checks_the_address_that_a_name_resolves_to() {
 #[tokio::test]
 async fn follows_no_redirect_and_sets_its_own_framing() {
     let (port, mut requests) = server("HTTP/1.1 307 Moved\r\nlocation: /next\r\nconnection: close\r\n\r\n").await;
-    assert_eq!(post(&client("*", Vec::new()), &format!("http://u:p@localhost:{port}/"), CALLBACK).await, Ok(307));
+    assert_eq!(
+        post(
+            &client("*", Vec::new()),
+            &format!("http://u:p@localhost:{port}/"),
+            CALLBACK
+        )
+        .await,
+        Ok(307)
+    );
     let request = requests.recv().await.expect("a request");
-    for line in [&format!("host: localhost:{port}"), "content-length: 4", "authorization: Basic dTpw"] {
+    for line in [
+        &format!("host: localhost:{port}"),
+        "content-length: 4",
+        "authorization: Basic dTpw",
+    ] {
         assert!(request.lines().any(|sent| sent == line), "{request}");
     }
     assert!(requests.try_recv().is_err());
@@ -95,14 +153,20 @@ async fn follows_no_redirect_and_sets_its_own_framing() {
 async fn limits_the_size_of_a_response() {
     let (port, _requests) = server("HTTP/1.1 400 Bad\r\nconnection: close\r\n\r\n12345").await;
     let (client, url) = (client("*", Vec::new()), format!("http://127.0.0.1:{port}/"));
-    assert_eq!(post(&client, &url, UrlSource::Endpoint).await, Err(HttpError::ResponseTooLarge));
+    assert_eq!(
+        post(&client, &url, UrlSource::Endpoint).await,
+        Err(HttpError::ResponseTooLarge)
+    );
     assert_eq!(post(&client, &url, CALLBACK).await, Ok(400));
 }
 
 #[tokio::test]
 async fn a_callback_succeeds_although_the_body_of_its_response_is_incomplete() {
     let (port, _requests) = server("HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\n1").await;
-    assert_eq!(post(&client("*", Vec::new()), &format!("http://127.0.0.1:{port}/"), CALLBACK).await, Ok(200));
+    assert_eq!(
+        post(&client("*", Vec::new()), &format!("http://127.0.0.1:{port}/"), CALLBACK).await,
+        Ok(200)
+    );
 }
 
 #[tokio::test]
@@ -110,7 +174,9 @@ async fn errors_reveal_no_secret() {
     let (port, _requests) = server("not HTTP\r\n\r\n").await;
     let url = format!("http://secret:secret@127.0.0.1:{port}/secret?secret");
     for pattern in ["*", "other"] {
-        let error = post(&client(pattern, Vec::new()), &url, CALLBACK).await.expect_err("no response");
+        let error = post(&client(pattern, Vec::new()), &url, CALLBACK)
+            .await
+            .expect_err("no response");
         assert!(!error.to_string().contains("secret"), "{error}");
     }
 }

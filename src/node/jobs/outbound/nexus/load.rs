@@ -40,7 +40,9 @@ pub(super) fn load(
     key: &CallKey,
 ) -> Result<Option<(Loaded, usize)>, LoadError> {
     let row = rows.get(&Key::run(&key.run_id, RunRow::NexusOperation { event: key.number }).encode(slot))?;
-    let (Some(row), Some(head)) = (row, loader::head(rows, slot, &key.run_id)?) else { return Ok(None) };
+    let (Some(row), Some(head)) = (row, loader::head(rows, slot, &key.run_id)?) else {
+        return Ok(None);
+    };
     let operation =
         NexusOperation::decode(row).map_err(|error| LoadError::Corrupt(report_undecodable("run", &error)))?;
     let Some(batch) = rows.get(&Key::history(&key.run_id, operation.scheduled_batch_id).encode(slot))? else {
@@ -49,22 +51,42 @@ pub(super) fn load(
     let is_imported = head.has_imported_events();
     // The input refers to the whole batch, and the request may hold a copy of the input.
     let bytes = ATTEMPT_BYTES + 2 * batch.len();
-    let event = find_event(EventPage { batches: vec![batch], ..EventPage::default() }, key.number);
+    let event = find_event(
+        EventPage {
+            batches: vec![batch],
+            ..EventPage::default()
+        },
+        key.number,
+    );
     let (input, header) = match event.map_err(|error| LoadError::Corrupt(report_undecodable("history", &error)))? {
         Some(Attributes::NexusOperationScheduledEventAttributes(scheduled)) => {
             (scheduled.input, scheduled.nexus_header)
         }
-        Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) => {
-            (standalone::input(&started), head.standalone.map(|stored| stored.nexus_header).unwrap_or_default())
-        }
+        Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) => (
+            standalone::input(&started),
+            head.standalone.map(|stored| stored.nexus_header).unwrap_or_default(),
+        ),
         _ => return Ok(None),
     };
     let state = if key.kind == CallKind::NexusCancel {
-        operation.cancellation.as_ref().and_then(|cancellation| cancellation.call.as_ref())
+        operation
+            .cancellation
+            .as_ref()
+            .and_then(|cancellation| cancellation.call.as_ref())
     } else {
         operation.start.as_ref()
     };
     let attempt = state.map_or(0, |state| state.attempt);
     let time_offset = head.time_skipping.map_or(0, |skipping| skipping.offset);
-    Ok(Some((Loaded { operation, attempt, input, header, time_offset, is_imported }, bytes)))
+    Ok(Some((
+        Loaded {
+            operation,
+            attempt,
+            input,
+            header,
+            time_offset,
+            is_imported,
+        },
+        bytes,
+    )))
 }

@@ -36,12 +36,17 @@ impl Report {
                 );
                 Self::unusable(message, "invalid-operation-token")
             }
-            Reply::Started { token, links } => {
-                Self { links: link::to_temporal(&links), ..Self::new(CallResult::Started(token), "pending") }
-            }
+            Reply::Started { token, links } => Self {
+                links: link::to_temporal(&links),
+                ..Self::new(CallResult::Started(token), "pending")
+            },
             Reply::Unsuccessful(error) => match error.cause() {
                 Ok(cause) => {
-                    let outcome = NexusOutcome { result: None, failure: Some(cause), is_canceled: error.is_canceled };
+                    let outcome = NexusOutcome {
+                        result: None,
+                        failure: Some(cause),
+                        is_canceled: error.is_canceled,
+                    };
                     Self::new(CallResult::Outcome(outcome), "operation-unsuccessful")
                 }
                 Err(malformed) => Self::unusable(format!("Malformed failure: {malformed}"), "operation-unsuccessful"),
@@ -51,19 +56,31 @@ impl Report {
     }
 
     pub fn completed(result: Payload, links: Vec<Link>) -> Self {
-        let outcome = NexusOutcome { result: Some(result), ..NexusOutcome::default() };
-        Self { links, ..Self::new(CallResult::Outcome(outcome), "success") }
+        let outcome = NexusOutcome {
+            result: Some(result),
+            ..NexusOutcome::default()
+        };
+        Self {
+            links,
+            ..Self::new(CallResult::Outcome(outcome), "success")
+        }
     }
 
     pub fn of_handler(error: HandlerError) -> Self {
         let is_retryable = error.is_retryable();
         let report = Self::failed(CallError::Handler(error).to_failure(), is_retryable, "handler-error");
-        Self { is_destination_down: is_retryable, ..report }
+        Self {
+            is_destination_down: is_retryable,
+            ..report
+        }
     }
 
     /// Reports that the destination sent nothing that follows the protocol.
     pub fn no_response(message: String, outcome: &'static str) -> Self {
-        Self { is_destination_down: true, ..Self::failed(call_error(message, true), true, outcome) }
+        Self {
+            is_destination_down: true,
+            ..Self::failed(call_error(message, true), true, outcome)
+        }
     }
 
     /// Reports a request or a response that a retry would not change.
@@ -72,7 +89,10 @@ impl Report {
     }
 
     pub fn too_large() -> Self {
-        Self::unusable(format!("{} (setting: limit.blobSize.error)", HttpError::ResponseTooLarge), "response-too-large")
+        Self::unusable(
+            format!("{} (setting: limit.blobSize.error)", HttpError::ResponseTooLarge),
+            "response-too-large",
+        )
     }
 
     /// Reports that nothing was sent because of the server's settings. The operation's description shows the message.
@@ -88,10 +108,21 @@ impl Report {
         if is_retryable {
             return Self::new(CallResult::Retry(failure), outcome);
         }
-        Self::new(CallResult::Outcome(NexusOutcome { failure: Some(failure), ..NexusOutcome::default() }), outcome)
+        Self::new(
+            CallResult::Outcome(NexusOutcome {
+                failure: Some(failure),
+                ..NexusOutcome::default()
+            }),
+            outcome,
+        )
     }
 
     fn new(result: CallResult, outcome: &'static str) -> Self {
-        Self { result, links: Vec::new(), is_destination_down: false, outcome }
+        Self {
+            result,
+            links: Vec::new(),
+            is_destination_down: false,
+            outcome,
+        }
     }
 }

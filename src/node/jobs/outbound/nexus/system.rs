@@ -30,26 +30,52 @@ pub(super) async fn signal_with_start(call: &Call<'_>, loaded: &Loaded, deadline
 
 async fn send(call: &Call<'_>, loaded: &Loaded, deadline: Instant) -> Result<Response, Rejection> {
     let (caller, request_id) = (&call.entity, &loaded.operation.request_id);
-    let namespace = call.services.ctx.metadata.view().namespace_by_id(&caller.namespace_id).cloned();
+    let namespace = call
+        .services
+        .ctx
+        .metadata
+        .view()
+        .namespace_by_id(&caller.namespace_id)
+        .cloned();
     let namespace = namespace.ok_or_else(|| reply::namespace_not_found(&caller.namespace))?;
     let mut request = decode_input(loaded.input.as_ref(), proto_json::decode_nested)?;
-    check_allowed(&request, &call.services.ctx.dynamic.for_namespace(&caller.namespace).core)?;
+    check_allowed(
+        &request,
+        &call.services.ctx.dynamic.for_namespace(&caller.namespace).core,
+    )?;
     request.namespace.clone_from(&caller.namespace);
     request.request_id.clone_from(request_id);
     request.links = vec![link_to_caller(call)];
     annotate_types(request.search_attributes.as_mut(), &namespace.record);
-    let target = EntityId::new(&caller.namespace_id, &caller.namespace, EntityKind::Workflow, &request.workflow_id);
-    let response = call.services.router.initiated_by(caller.clone()).call(&target, request, deadline).await?;
+    let target = EntityId::new(
+        &caller.namespace_id,
+        &caller.namespace,
+        EntityKind::Workflow,
+        &request.workflow_id,
+    );
+    let response = call
+        .services
+        .router
+        .initiated_by(caller.clone())
+        .call(&target, request, deadline)
+        .await?;
     // The signal's event may still be buffered, so the link names the request instead of an event id.
-    let signal =
-        RequestIdReference { request_id: request_id.clone(), event_type: EventType::WorkflowExecutionSignaled.into() };
+    let signal = RequestIdReference {
+        request_id: request_id.clone(),
+        event_type: EventType::WorkflowExecutionSignaled.into(),
+    };
     let event = link::WorkflowEvent {
         namespace: target.namespace,
         workflow_id: target.encoded_id,
         run_id: response.run_id.clone(),
         reference: Some(Reference::RequestIdRef(signal)),
     };
-    Ok(Response { signal_link: Some(Link { variant: Some(link::Variant::WorkflowEvent(event)) }), ..response })
+    Ok(Response {
+        signal_link: Some(Link {
+            variant: Some(link::Variant::WorkflowEvent(event)),
+        }),
+        ..response
+    })
 }
 
 /// Reports a rejection as Temporal does, with the name of its Go error type before the message.
@@ -68,7 +94,9 @@ fn rejected(rejection: &Rejection) -> Report {
     };
     let failure = Failure {
         message: format!("{name}: {}", rejection.message),
-        failure_info: Some(FailureInfo::ServerFailureInfo(ServerFailureInfo { non_retryable: !is_retryable })),
+        failure_info: Some(FailureInfo::ServerFailureInfo(ServerFailureInfo {
+            non_retryable: !is_retryable,
+        })),
         ..Failure::default()
     };
     Report::failed(failure, is_retryable, "service-error")

@@ -4,7 +4,10 @@ use super::*;
 
 /// Returns a key that is spread over all others, as the slot spreads real ones.
 fn key(number: u32) -> Vec<u8> {
-    let run_id = format!("{:08x}-0000-7000-8000-{number:012x}", crc32c::crc32c(&number.to_le_bytes()));
+    let run_id = format!(
+        "{:08x}-0000-7000-8000-{number:012x}",
+        crc32c::crc32c(&number.to_le_bytes())
+    );
     Key::history(&run_id, 1).encode(keys::slot_of("", &run_id))
 }
 
@@ -12,7 +15,10 @@ fn put_all(subject: &DiskSubject, numbers: std::ops::Range<u32>, bytes: usize) {
     let value = noise(0, bytes);
     let mut rows = BatchBuilder::new();
     numbers.for_each(|number| rows.put(&key(number), &value));
-    subject.store().write(&[rows.finish().expect("a small batch")]).expect("the write succeeds");
+    subject
+        .store()
+        .write(&[rows.finish().expect("a small batch")])
+        .expect("the write succeeds");
 }
 
 fn activity(subject: &DiskSubject) -> Activity {
@@ -24,24 +30,33 @@ fn a_cursor_does_not_pass_the_deleted_rows_beyond_a_scan() {
     const ROWS: u32 = 10_000;
     const SCANS: u32 = 20;
     let (subject, key) = (DiskSubject::new(), |number: u32| Bytes::from(format!("k{number:05}")));
-    let (store, is_kept) = (subject.store(), |number: &u32| *number < 500 && number.is_multiple_of(100));
-    store.write(&[batch(|rows| (0..ROWS).for_each(|number| rows.put(&key(number), b"")))]).expect("written");
+    let (store, is_kept) = (subject.store(), |number: &u32| {
+        *number < 500 && number.is_multiple_of(100)
+    });
+    store
+        .write(&[batch(|rows| (0..ROWS).for_each(|number| rows.put(&key(number), b"")))])
+        .expect("written");
     store.flush().expect("flushed");
     // The view keeps compactions from dropping the deleted rows.
     let _older = store.view();
     let deleted = (0..ROWS).filter(|number| !is_kept(number));
-    store.write(&[batch(|rows| deleted.for_each(|number| rows.delete(&key(number))))]).expect("written");
+    store
+        .write(&[batch(|rows| deleted.for_each(|number| rows.delete(&key(number))))])
+        .expect("written");
     store.flush().expect("flushed");
 
     let before = activity(&subject).read_rows;
     for direction in [Direction::Forward, Direction::Reverse] {
         let (mut cursor, mut found) = (store.cursor(&KeyRange::all()).expect("running"), Vec::new());
         for first in (0..ROWS).step_by((ROWS / SCANS) as usize) {
-            let scanned =
-                cursor.scan(&KeyRange::new(key(first), key(first + ROWS / SCANS)), direction, &mut |key, _| {
+            let scanned = cursor.scan(
+                &KeyRange::new(key(first), key(first + ROWS / SCANS)),
+                direction,
+                &mut |key, _| {
                     found.push(Bytes::copy_from_slice(key));
                     ControlFlow::Continue(())
-                });
+                },
+            );
             scanned.expect("scanned");
         }
         found.sort();
@@ -58,10 +73,19 @@ fn a_large_snapshot_between_two_shards_bypasses_level_0() {
     let (mut source, target) = (DiskSubject::new(), DiskSubject::new());
     let fill = |subject: &DiskSubject, slots: &[u16], numbers: std::ops::Range<u32>| {
         let mut rows = BatchBuilder::new();
-        for (slot, number) in slots.iter().flat_map(|slot| numbers.clone().map(move |number| (*slot, number))) {
-            rows.put(&Key::history("run", number.into()).encode(slot), &noise(number, 2 << 10));
+        for (slot, number) in slots
+            .iter()
+            .flat_map(|slot| numbers.clone().map(move |number| (*slot, number)))
+        {
+            rows.put(
+                &Key::history("run", number.into()).encode(slot),
+                &noise(number, 2 << 10),
+            );
         }
-        subject.store().write(&[rows.finish().expect("a small batch")]).expect("written");
+        subject
+            .store()
+            .write(&[rows.finish().expect("a small batch")])
+            .expect("written");
         subject.store().flush().expect("flushed");
     };
     fill(&source, &[2], 0..9_000);
@@ -73,9 +97,20 @@ fn a_large_snapshot_between_two_shards_bypasses_level_0() {
     settled_disk_usage(&target);
 
     let (range, directory) = (keys::one_slot(2), source.scratch().expect("on disk"));
-    let files = source.store().view().export(std::slice::from_ref(&range), &directory).expect("exported");
-    target.store().prepare_ingest(&range, files.iter().map(|file| file.bytes).sum()).expect("prepared");
-    target.rocks().db.set_options(&[("disable_auto_compactions", "true")]).expect("a known option");
+    let files = source
+        .store()
+        .view()
+        .export(std::slice::from_ref(&range), &directory)
+        .expect("exported");
+    target
+        .store()
+        .prepare_ingest(&range, files.iter().map(|file| file.bytes).sum())
+        .expect("prepared");
+    target
+        .rocks()
+        .db
+        .set_options(&[("disable_auto_compactions", "true")])
+        .expect("a known option");
     target.store().ingest(&files, &Batch::default()).expect("ingested");
     assert_eq!(activity(&target).level0_files, 0, "of {}", files.len());
 }
@@ -88,7 +123,10 @@ fn compactions_do_not_copy_live_payloads() {
         settled_disk_usage(&subject);
     }
     let (stored, compacted) = (settled_disk_usage(&subject), activity(&subject).compacted_bytes);
-    assert!(compacted > 0 && compacted < stored / 10, "{compacted} bytes were rewritten of {stored}");
+    assert!(
+        compacted > 0 && compacted < stored / 10,
+        "{compacted} bytes were rewritten of {stored}"
+    );
 }
 
 #[test]
@@ -100,7 +138,10 @@ fn garbage_behind_older_live_payloads_is_collected() {
     }
     let before = settled_disk_usage(&subject);
     for number in (6 * 32..12 * 32).filter(|number| number % 8 != 0) {
-        subject.store().write(&[batch(|batch| batch.delete(&key(number)))]).expect("the write succeeds");
+        subject
+            .store()
+            .write(&[batch(|batch| batch.delete(&key(number)))])
+            .expect("the write succeeds");
     }
     wait_for_disk_usage_below(&subject, before / 4 * 3);
 }
@@ -116,12 +157,18 @@ fn a_purge_does_not_rewrite_the_store_at_every_flush() {
     for flush in 0..40 {
         let mut rows = BatchBuilder::new();
         (flush * ROWS / 40..(flush + 1) * ROWS / 40).for_each(|number| rows.delete(&key(number)));
-        subject.store().write(&[rows.finish().expect("a small batch")]).expect("the write succeeds");
+        subject
+            .store()
+            .write(&[rows.finish().expect("a small batch")])
+            .expect("the write succeeds");
         settled_disk_usage(&subject);
     }
     wait_for_disk_usage_below(&subject, stored / 4);
     let rewritten = activity(&subject).compacted_bytes - before;
-    assert!(rewritten < 8 * stored, "{rewritten} bytes were rewritten to delete {stored}");
+    assert!(
+        rewritten < 8 * stored,
+        "{rewritten} bytes were rewritten to delete {stored}"
+    );
 }
 
 #[test]
@@ -140,7 +187,10 @@ fn a_purge_is_compacted_across_a_restart() {
         restart(&mut subject);
         let mut rows = BatchBuilder::new();
         (0..ROWS / 2).for_each(|number| rows.delete(&key(number)));
-        subject.store().write(&[rows.finish().expect("a small batch")]).expect("the write succeeds");
+        subject
+            .store()
+            .write(&[rows.finish().expect("a small batch")])
+            .expect("the write succeeds");
         subject.store().flush().expect("flushed");
         if restarts_after_purge {
             restart(&mut subject);
@@ -153,23 +203,43 @@ fn a_purge_is_compacted_across_a_restart() {
 fn a_lookup_reads_only_a_part_of_an_index_and_a_filter() {
     const ROWS: u32 = 40_000;
     let directory = TempDir::new().expect("a temporary directory can be made");
-    let options = RocksOptions { cache_bytes: 32 << 10, ..RocksOptions::small() };
+    let options = RocksOptions {
+        cache_bytes: 32 << 10,
+        ..RocksOptions::small()
+    };
     let subject = DiskSubject {
         store: Some(RocksStore::open(&directory.path().join("state-0"), options).expect("the store opens")),
         directory,
         generation: 0,
         scratches: 0,
     };
-    (0..ROWS).step_by(10_000).for_each(|first| put_all(&subject, first..first + 10_000, 1));
+    (0..ROWS)
+        .step_by(10_000)
+        .for_each(|first| put_all(&subject, first..first + 10_000, 1));
     settled_disk_usage(&subject);
     // The blocks of level 0 are pinned.
     subject.rocks().db.compact_range(None::<&[u8]>, None::<&[u8]>);
     let tickers = [Ticker::NonLastLevelReadBytes, Ticker::LastLevelReadBytes];
-    let read = || tickers.map(|ticker| subject.rocks().sst.get_ticker_count(ticker)).iter().sum::<u64>();
+    let read = || {
+        tickers
+            .map(|ticker| subject.rocks().sst.get_ticker_count(ticker))
+            .iter()
+            .sum::<u64>()
+    };
     let before = read();
     for number in 0..100 {
-        assert!(subject.store().get(&key(number * 7)).expect("nothing is corrupt").is_some());
+        assert!(
+            subject
+                .store()
+                .get(&key(number * 7))
+                .expect("nothing is corrupt")
+                .is_some()
+        );
     }
     // The whole filter has 80 kB.
-    assert!((1..20_000).contains(&((read() - before) / 100)), "{} bytes for 100 lookups", read() - before);
+    assert!(
+        (1..20_000).contains(&((read() - before) / 100)),
+        "{} bytes for 100 lookups",
+        read() - before
+    );
 }
