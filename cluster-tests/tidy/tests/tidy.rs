@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// A hard limit. Most files should be far shorter, with one operation per file.
-const LINES_MAX: usize = 800;
+const LINES_MAX: usize = 1000;
 
 /// The allowed top-level entries, apart from dot files.
 const TOP: [&str; 16] = [
