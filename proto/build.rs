@@ -192,7 +192,8 @@ fn list_clients(files: &[FileDescriptorProto]) -> String {
             text += &format!("client!({}Client {{\n", service.name());
             for method in &service.method {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                let (request, response) = (rust_path(method.input_type()), rust_path(method.output_type()));
+                let request = rust_path(method.input_type());
+                let response = rust_path(method.output_type());
                 text += &format!(
                     "    {} {path:?} {request} => {response};\n",
                     method.name().to_snake_case()

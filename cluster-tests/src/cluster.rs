@@ -59,7 +59,8 @@ impl Cluster {
 
     /// Like [`Cluster::start`], but node `number` serves metrics on the returned port.
     pub async fn start_with_metrics(name: &str, count: usize, number: usize) -> (Self, u16) {
-        let (mut cluster, port) = (Self::unstarted(name, count), free_port());
+        let mut cluster = Self::unstarted(name, count);
+        let port = free_port();
         cluster.node(number).flags.push(format!("--metrics-port={port}"));
         cluster.start_all();
         cluster.wait_healthy().await;
@@ -375,7 +376,9 @@ impl Cluster {
             if region.is_some() && leading.iter().any(|member| member.locality.get("region") == region) {
                 leading.retain(|member| member.locality.get("region") == region);
             }
-            let (mut leads, mut slots, mut widest) = (vec![0_u32; leading.len()], vec![0_u32; leading.len()], 0_u32);
+            let mut leads = vec![0_u32; leading.len()];
+            let mut slots = vec![0_u32; leading.len()];
+            let mut widest = 0_u32;
             for shard in &status.shards {
                 let (leader, group) = leader_of(&status, shard.group_id)
                     .ok_or_else(|| anyhow!("shard {} has no leader", shard.group_id))?;

@@ -30,7 +30,8 @@ impl Flood {
             writers: JoinSet::new(),
         };
         for (writer, api) in (0..WRITERS).zip(Api::per_node(addresses).into_iter().cycle()) {
-            let (stop, acknowledged) = (Arc::clone(&flood.stop), Arc::clone(&flood.acknowledged));
+            let stop = Arc::clone(&flood.stop);
+            let acknowledged = Arc::clone(&flood.acknowledged);
             flood.writers.spawn(async move {
                 let mut all = Vec::new();
                 while !stop.load(Ordering::Relaxed) {

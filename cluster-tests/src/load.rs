@@ -74,7 +74,8 @@ struct Run {
 impl Load {
     /// Starts one writer per entry of `queues`, which workers must poll. Open-loop load uses the first queue.
     pub fn start(name: &str, addresses: &[String], queues: &[&str]) -> Self {
-        let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
+        let stop = Arc::new(AtomicBool::new(false));
+        let done = Arc::new(AtomicU32::new(0));
         let with_timeouts = |api: Api| api.with_timeouts(ATTEMPT_TIMEOUT, STUCK_AFTER);
         let apis: Vec<Api> = Api::per_node(addresses).into_iter().map(with_timeouts).collect();
         let writer = |(number, (queue, api)): (usize, (&str, &Api))| {
@@ -107,7 +108,8 @@ impl Load {
 
     /// Starts an additional `per_second` workflows per second until [`OfferedLoad::end`] is called.
     pub fn offer(&mut self, per_second: u32) -> OfferedLoad {
-        let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
+        let stop = Arc::new(AtomicBool::new(false));
+        let done = Arc::new(AtomicU32::new(0));
         let prefix = format!("load-{}-offer-{}", self.name, self.offers.len());
         let task = run_at_rate(
             self.apis.clone(),
@@ -198,12 +200,10 @@ async fn run_at_rate(
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        let (api, workflow_id, queue, done) = (
-            api.clone(),
-            format!("{prefix}-{}", runs.len()),
-            queue.clone(),
-            done.clone(),
-        );
+        let api = api.clone();
+        let workflow_id = format!("{prefix}-{}", runs.len());
+        let queue = queue.clone();
+        let done = done.clone();
         runs.spawn(async move {
             let run = run_one(&api, workflow_id, &queue).await;
             done.fetch_add(1, Ordering::Relaxed);

@@ -115,7 +115,8 @@ impl Network {
         ip(&["addr", "add", &format!("{}/24", self.host_address()), "dev", bridge])?;
         ip(&["link", "set", bridge, "up"])?;
         for node in 1..=self.count {
-            let (namespace, outer) = (self.namespace(node), format!("{}v{node}", self.tag));
+            let namespace = self.namespace(node);
+            let outer = format!("{}v{node}", self.tag);
             ip(&["netns", "add", &namespace])?;
             ip(&[
                 "link", "add", &outer, "type", "veth", "peer", "name", "eth0", "netns", &namespace,
@@ -220,7 +221,8 @@ impl Network {
             let namespace = self.namespace(node);
             ip(&["-n", &namespace, "link", "set", "rough", "up"])?;
             for other in (1..=self.count).filter(|other| *other != node) {
-                let (to, from) = (format!("{}/32", self.address(other)), self.address(node));
+                let to = format!("{}/32", self.address(other));
+                let from = self.address(node);
                 ip(&["-n", &namespace, "route", "add", &to, "dev", "rough", "src", &from])?;
             }
         }

@@ -125,7 +125,8 @@ impl ObjectStore {
     /// during an outage too. Panics unless the store is a directory.
     pub fn files(&self, prefix: &str) -> Vec<PathBuf> {
         assert!(self.server.is_none(), "only a directory has files");
-        let (mut files, mut dirs) = (Vec::new(), vec![self.dir.join("objects").join(prefix)]);
+        let mut files = Vec::new();
+        let mut dirs = vec![self.dir.join("objects").join(prefix)];
         while let Some(dir) = dirs.pop() {
             // A node may delete a directory meanwhile. Names that start with '~' are not objects.
             let entries = fs::read_dir(dir).into_iter().flatten().flatten();

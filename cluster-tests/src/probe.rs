@@ -164,7 +164,9 @@ impl Probes {
             let group = shard.group_id;
             let monitor = Arc::new(ShardMonitor::new());
             probes.monitors.insert(group, Arc::clone(&monitor));
-            let (name, status, namespace) = (name.to_string(), status.clone(), namespace.clone());
+            let name = name.to_string();
+            let status = status.clone();
+            let namespace = namespace.clone();
             let ids = (0u64..).map(move |n| format!("probe-{name}-{n}"));
             let ids = ids.filter(move |id| shard_of(&status, &namespace, id) == group);
             probes

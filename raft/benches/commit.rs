@@ -70,7 +70,8 @@ impl Entropy for Random {
 
 async fn start(me: NodeId, dir: &Path, nodes: &Nodes) -> Groups {
     let dir = dir.join(me.to_string());
-    let (vfs, tasks) = (Arc::new(RealVfs), Tasks::threaded());
+    let vfs = Arc::new(RealVfs);
+    let tasks = Tasks::threaded();
     let log = Log::open(vfs.clone(), dir.join("log"), LogOptions::default(), &tasks, &Random)
         .await
         .expect("log");
@@ -124,7 +125,8 @@ fn cpu_ticks() -> u64 {
 
 fn main() {
     let mut numbers = std::env::args().filter_map(|argument| argument.parse::<u64>().ok());
-    let (count, bytes) = (numbers.next().unwrap_or(5_000), numbers.next().unwrap_or(1_000));
+    let count = numbers.next().unwrap_or(5_000);
+    let bytes = numbers.next().unwrap_or(1_000);
     let dir = tempfile::tempdir_in(std::env::var("BENCH_DIR").unwrap_or(".".into())).expect("a directory");
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -150,7 +152,8 @@ fn main() {
         let group = leader(&nodes).await;
         let epoch = group.begin().await.expect("an epoch");
         let mut took = Vec::with_capacity(count as usize);
-        let (began, ticks) = (Instant::now(), cpu_ticks());
+        let began = Instant::now();
+        let ticks = cpu_ticks();
         for number in 1..=count {
             let mut batch = BatchBuilder::new();
             batch.put(&[0, 1, 1, (number % 251) as u8], &vec![number as u8; bytes as usize]);
@@ -167,7 +170,8 @@ fn main() {
             group.propose(&epoch, decision).await.expect("a decision");
             took.push(since.elapsed());
         }
-        let (wall, ticks) = (began.elapsed(), cpu_ticks() - ticks);
+        let wall = began.elapsed();
+        let ticks = cpu_ticks() - ticks;
         took.sort_unstable();
         let at = |per_mille: usize| took[took.len() * per_mille / 1000];
         println!(

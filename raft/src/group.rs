@@ -269,7 +269,8 @@ impl Group {
     /// - [`ReadError::Stopped`]: the group has stopped.
     pub fn read_barrier(&self) -> BoxFuture<'_, Result<(), ReadError>> {
         Box::pin(async move {
-            let (lease, began) = (self.inner.config.lease(), Instant::now());
+            let lease = self.inner.config.lease();
+            let began = Instant::now();
             // The barrier may have to wait for the heartbeat in flight, and then for its own.
             let wait = lease * 2 + self.if_starved(self.inner.config.starved_commit_delay);
             let barrier = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(wait);
@@ -347,7 +348,8 @@ impl Group {
         } else {
             Vec::new()
         };
-        let (term, last_index) = (metrics.current_term, metrics.last_log_index.unwrap_or(0));
+        let term = metrics.current_term;
+        let last_index = metrics.last_log_index.unwrap_or(0);
         let stall_min = STALL_MIN + self.if_starved(self.inner.config.starved_commit_delay);
         record::GroupStatus {
             stalled_ms: self.inner.stalls.observe(term, last_index, &matched, stall_min),
@@ -444,7 +446,8 @@ impl Group {
 
     /// Appends an entry if `leader` is still the leader, and returns the entry's outcome and index.
     async fn write(&self, envelope: &Envelope, leader: CommittedLeaderId) -> Result<(Outcome, u64), ProposeError> {
-        let (bytes, max) = (envelope.mutations.len(), self.mutation_bytes_max());
+        let bytes = envelope.mutations.len();
+        let max = self.mutation_bytes_max();
         if bytes > max {
             return Err(ProposeError::TooLarge { bytes, max });
         }
@@ -473,7 +476,8 @@ impl Group {
                 self.renew_lease(renewed_by).await;
             }
         };
-        let (mut written, applied_by) = (pin!(written), Instant::now() + config.apply_timeout);
+        let mut written = pin!(written);
+        let applied_by = Instant::now() + config.apply_timeout;
         let mut outcome = timeout(config.proposal_timeout(bytes) + delay, written.as_mut()).await;
         // If only the store is slow, a new epoch could not begin any sooner than this entry is applied.
         let is_applying = || self.inner.shared.committed() > self.applied() && self.local_leader_id() == Ok(leader);

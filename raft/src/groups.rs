@@ -365,7 +365,8 @@ impl Groups {
             let first = types::log_id_to(first);
             wait_for(|done| node.env.log.reset(id, first, done)).await?;
         }
-        let (store, rows) = (node.env.state.clone(), group_rows(id, &applied));
+        let store = node.env.state.clone();
+        let rows = group_rows(id, &applied);
         let write = move || store.write(&[rows]).and_then(|()| store.flush());
         node.env.tasks.blocking(write).await.map_err(Error::storage)?;
         drop(own_rows);
@@ -432,7 +433,8 @@ impl Node {
                 self.flush().await?;
             }
             self.align_log(id, &applied).await?;
-            let (transport, snapshots) = (env.transport.clone(), self.snapshots.clone());
+            let transport = env.transport.clone();
+            let snapshots = self.snapshots.clone();
             let link = Link::new(
                 env.node_id,
                 shared.clone(),
@@ -536,7 +538,8 @@ impl Node {
 
     /// Returns whether `entry` is in the group's log, or is the last one that was purged from it.
     async fn log_contains(&self, id: GroupId, entry: LogId) -> Result<bool, Error> {
-        let (log, entry) = (&self.env.log, types::log_id_to(&entry));
+        let log = &self.env.log;
+        let entry = types::log_id_to(&entry);
         let state = log.state(id);
         if let Some(purged) = state.purged.filter(|purged| purged.index == entry.index) {
             return Ok(purged == entry);

@@ -118,12 +118,16 @@ impl LastTime {
 
 /// Sends heartbeats and pulses, and switches election timers on and off, until the groups are shut down.
 pub(crate) async fn run_ticker(groups: Groups, heartbeat: Duration) {
-    let (env, ticker) = (&groups.node.env, &groups.node.ticker);
-    let (mut heartbeat_at, mut pulse_at, mut pulses) = (Instant::now(), Instant::now(), Pulses::default());
+    let env = &groups.node.env;
+    let ticker = &groups.node.ticker;
+    let mut heartbeat_at = Instant::now();
+    let mut pulse_at = Instant::now();
+    let mut pulses = Pulses::default();
     loop {
         // This comes first, so that a group which wakes after this pass has seen it causes another pass.
         ticker.is_resting.store(true, Ordering::SeqCst);
-        let (now, open) = (Instant::now(), groups.list());
+        let now = Instant::now();
+        let open = groups.list();
         if now >= pulse_at {
             pulse_at = next_tick(env.config.pulse_interval());
             pulses.send(env, &open);
@@ -222,7 +226,8 @@ impl Group {
 
     /// Returns whether an overdue leader has been silent for long enough to leave the election to openraft.
     fn may_replace(&self, leader: NodeId) -> bool {
-        let (config, contact) = (&self.inner.config, &self.inner.leader_contact);
+        let config = &self.inner.config;
+        let contact = &self.inner.leader_contact;
         let round_trip = self.inner.link.transport.round_trip(leader);
         let after_append = match round_trip.is_lan() {
             true => config.heartbeat * 3 / 2,

@@ -65,7 +65,8 @@ async fn serve(node: &Arc<Node>, from: NodeId, request: Request) -> Result<Bytes
         Kind::Suspension => suspend(&group?, from, request.body),
         Kind::SnapshotFetch => {
             let group = group?;
-            let (link, log) = (&group.inner.link, &group.inner.log);
+            let link = &group.inner.link;
+            let log = &group.inner.log;
             Ok(snapshot_response(
                 snapshot_send::serve_fetch(link, log, from, decode(request.body)?).await,
             ))
@@ -221,7 +222,8 @@ fn snapshot_open(node: &Node, group: &Group, body: Bytes) -> Result<Bytes, Statu
 
 async fn snapshot_done(node: &Arc<Node>, group: &Group, body: Bytes) -> Result<Bytes, Status> {
     let SnapshotDone { transfer } = decode(body)?;
-    let (host, replica) = (Arc::clone(node), group.clone());
+    let host = Arc::clone(node);
+    let replica = group.clone();
     let install = async move {
         install_snapshot(&host, &replica, transfer)
             .await

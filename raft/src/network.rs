@@ -394,7 +394,8 @@ impl Client {
         if planted!(TermResumed) && types::vote_from(vote).leader_id == rpc.vote.leader_id {
             return Ok(VoteResponse::new(rpc.vote, None, true));
         }
-        let (term, cold_start) = (rpc.vote.leader_id.term, &self.link.cold_start);
+        let term = rpc.vote.leader_id.term;
+        let cold_start = &self.link.cold_start;
         let is_cold_grant = kind == Kind::PreVote && response.granted && response.is_cold;
         if is_cold_grant
             && (cold_start.awaits_first_group()

@@ -74,7 +74,8 @@ where
         let lane = Lane::Append {
             group: link.shared.group,
         };
-        let (window, timeout) = (link.config.append_window, link.config.append_timeout);
+        let window = link.config.append_window;
+        let timeout = link.config.append_timeout;
         let pacer = Pacer::replication(peer.pace.clone(), link.shared.group, &link.config);
         Self::new(link, to, peer, input, lane, window, timeout, pacer)
     }

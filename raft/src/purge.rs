@@ -215,7 +215,8 @@ fn target(
 
 /// Returns the index after which this node keeps the entries for other replicas.
 fn needed_by_replicas(group: &Group, purged: u64, config: &RaftConfig, room: Room) -> u64 {
-    let (shared, log) = (&group.inner.shared, &group.inner.log);
+    let shared = &group.inner.shared;
+    let log = &group.inner.log;
     let fits = |index: u64, bytes: u64| index >= purged && log.bytes_after(group.id(), index) <= bytes;
     // This also stands for a replica that a new leader has not reached yet.
     let earlier = shared.needed_after().max(purged);

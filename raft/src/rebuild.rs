@@ -77,8 +77,10 @@ impl Rebuild {
             &env.config,
         )?);
         let installed = Mutex::new(claim_installed(&*env.state, &snapshots)?);
-        let (expected, previous) = (Mutex::default(), Mutex::default());
-        let (received_requests, lost_split) = (AtomicU64::new(0), OnceLock::new());
+        let expected = Mutex::default();
+        let previous = Mutex::default();
+        let received_requests = AtomicU64::new(0);
+        let lost_split = OnceLock::new();
         let needed = Mutex::new(groups_with_entries(&env.log).into_iter().collect());
         let inner = Inner {
             env,
@@ -203,7 +205,8 @@ impl Rebuild {
             Kind::SnapshotFetch => {
                 let shared = Shared::load(group, env.state.clone(), env.observer.clone());
                 let shared = Arc::new(shared.map_err(|_| Status::Stopped)?.ok_or(Status::NoSuchGroup)?);
-                let (transport, config) = (env.transport.clone(), env.config.clone());
+                let transport = env.transport.clone();
+                let config = env.config.clone();
                 let link = Link::new(
                     env.node_id,
                     shared,
@@ -324,7 +327,8 @@ impl Rebuild {
 
     /// Deletes the rows of the group that has the slots of `extent` from before a split, if there is one.
     async fn discard_ancestor(&self, extent: Option<Extent>) -> Result<(), Error> {
-        let (inner, extent) = (self.inner.clone(), extent.unwrap_or_default());
+        let inner = self.inner.clone();
+        let extent = extent.unwrap_or_default();
         // The closure does all of it, because it keeps running if this future is dropped.
         let discard = move || {
             let mut installed = inner.installed.lock();
@@ -365,7 +369,8 @@ impl Rebuild {
 
 /// Returns the extents of the groups that are in `store` already, and claims their slots.
 fn claim_installed(store: &dyn StateStore, snapshots: &Snapshots) -> Result<BTreeMap<GroupId, Extent>, Error> {
-    let (mut groups, mut installed) = (Vec::new(), BTreeMap::new());
+    let mut groups = Vec::new();
+    let mut installed = BTreeMap::new();
     list_stored_groups(store, &mut groups).map_err(Error::storage)?;
     for group in groups {
         let Some(applied) = AppliedState::read(group, store)? else {

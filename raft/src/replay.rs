@@ -87,7 +87,9 @@ impl Replay {
             mutations: Batch::default(),
             halves: None,
         });
-        (self.index, self.cursor, self.child) = (index, cursor, halves.map(|halves| halves.child));
+        self.index = index;
+        self.cursor = cursor;
+        self.child = halves.map(|halves| halves.child);
         if let Some(halves) = halves {
             self.writable = Writable::new(halves.parent);
         }

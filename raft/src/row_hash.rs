@@ -73,7 +73,8 @@ impl Group {
         wait: Duration,
     ) -> Result<Option<RowDigest>, Error> {
         let shared = &self.inner.shared;
-        let (store, group) = (shared.store.clone(), self.id());
+        let store = shared.store.clone();
+        let group = self.id();
         let job = async move {
             let view = store.view();
             suspend_once().await;

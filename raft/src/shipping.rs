@@ -36,7 +36,8 @@ impl Group {
     /// - [`Error::Busy`]: this replica has not applied the first entry yet.
     /// - [`Error::Storage`]: the log cannot be read.
     pub async fn applied_entries(&self, after: u64, up_to: u64, bytes_max: usize) -> Result<Option<Vec<Bytes>>, Error> {
-        let (first, last) = (after + 1, up_to.min(self.applied()));
+        let first = after + 1;
+        let last = up_to.min(self.applied());
         if last < first {
             return Err(Error::Busy(format!("entry {first} is not applied yet")));
         }

@@ -88,7 +88,8 @@ impl Sleep {
 
 impl State {
     fn wake(&mut self) {
-        (self.is_asleep, self.active_at) = (false, Instant::now());
+        self.is_asleep = false;
+        self.active_at = Instant::now();
     }
 }
 
@@ -135,10 +136,8 @@ fn send_pulse(env: &Env, to: NodeId, groups: Vec<(Group, LogId)>) -> BoxFuture<'
             groups: named.collect(),
         },
     );
-    let (sent_at, response) = (
-        Instant::now(),
-        env.transport.call(to, Lane::Control, request, env.config.lease()),
-    );
+    let sent_at = Instant::now();
+    let response = env.transport.call(to, Lane::Control, request, env.config.lease());
     async move {
         let response = response
             .await

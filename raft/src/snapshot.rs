@@ -288,8 +288,12 @@ impl Snapshots {
             return Err("busy with other snapshots".to_string());
         }
         let staging = self.new_staging("in", group).map_err(|error| error.to_string())?;
-        let (transfer, files, has_more_files) = (open.transfer, Vec::new(), true);
-        let (at, touched, writing) = ((0, 0), now, Arc::default());
+        let transfer = open.transfer;
+        let files = Vec::new();
+        let has_more_files = true;
+        let at = (0, 0);
+        let touched = now;
+        let writing = Arc::default();
         let opened = Incoming {
             transfer,
             vote,
@@ -333,7 +337,8 @@ impl Snapshots {
         let _writing = tokio::task::unconstrained(writing.lock()).await;
         let accepted = find(&mut self.incoming.lock(), group, chunk.transfer)?.accept(at, &chunk, &bytes)?;
         let Some((file, crc)) = accepted else { return Ok(()) };
-        let (vfs, end) = (self.vfs.clone(), chunk.offset + bytes.len() as u64);
+        let vfs = self.vfs.clone();
+        let end = chunk.offset + bytes.len() as u64;
         let written = self
             .tasks
             .blocking(move || write_chunk(&*vfs, &file, chunk.offset, &bytes))
@@ -347,7 +352,8 @@ impl Snapshots {
         }
         // If the write was slow, a repetition of the chunk may have overtaken it. Both write the same bytes.
         if transfer.at == at {
-            (transfer.at.1, transfer.crc) = (end, crc);
+            transfer.at.1 = end;
+            transfer.crc = crc;
         }
         Ok(())
     }
@@ -385,7 +391,8 @@ impl Snapshots {
             incoming.remove(&group).ok_or("no such transfer")?
         };
         self.require_free(group, &taken.applied)?;
-        let (vfs, path) = (self.vfs.clone(), taken.staging.path.clone());
+        let vfs = self.vfs.clone();
+        let path = taken.staging.path.clone();
         self.tasks
             .blocking(move || vfs.sync_dir(&path))
             .await
@@ -425,7 +432,8 @@ impl Snapshots {
             None => self.claim(shared.group, extent).map_err(Error::ExtentTaken)?,
         }
         let extra = extra.finish().map_err(|error| Error::Rejected(error.to_string()))?;
-        let (store, files) = (shared.store.clone(), snapshot.files.clone());
+        let store = shared.store.clone();
+        let files = snapshot.files.clone();
         let ingest = move || {
             if let Some(extent) = &extent {
                 store.prepare_ingest(&slots(extent), files.iter().map(|file| file.bytes).sum())?;
@@ -569,10 +577,8 @@ impl Incoming {
             self.has_more_files = !chunk.is_last_file;
         }
         let file = self.files.get(number).ok_or("no such file")?;
-        let (end, crc) = (
-            chunk.offset + bytes.len() as u64,
-            crc32c::crc32c_append(self.crc, bytes),
-        );
+        let end = chunk.offset + bytes.len() as u64;
+        let crc = crc32c::crc32c_append(self.crc, bytes);
         if end > file.bytes {
             return Err("a file is longer than announced".to_string());
         }
@@ -586,7 +592,8 @@ impl Incoming {
 
     fn skip_full_files(&mut self) {
         while self.files.get(self.at.0).is_some_and(|file| self.at.1 == file.bytes) {
-            (self.at, self.crc) = ((self.at.0 + 1, 0), 0);
+            self.at = (self.at.0 + 1, 0);
+            self.crc = 0;
         }
     }
 }

@@ -53,7 +53,8 @@ impl Export {
     /// Opens a view of the group's current rows.
     pub async fn open(link: &Link) -> Result<Self, Error> {
         let snapshots = link.snapshots.clone();
-        let ((opened, mut applied), (exported, parts)) = (oneshot::channel(), mpsc::unbounded_channel());
+        let (opened, mut applied) = oneshot::channel();
+        let (exported, parts) = mpsc::unbounded_channel();
         let job = run(
             link.shared.clone(),
             snapshots.clone(),
@@ -102,7 +103,8 @@ async fn run(
     let extent = applied.extent;
     opened.send(applied).map_err(|_| Error::Stopped)?;
     suspend_once().await;
-    let (mut number, mut total) = (0, 0);
+    let mut number = 0;
+    let mut total = 0;
     while let Some(mut range) = ranges.next() {
         while !range.is_empty() {
             if planted!(SnapshotViewReopened) {
@@ -117,7 +119,9 @@ async fn run(
             };
             let (file, rest) = view.export_part(&range, part).map_err(Error::storage)?;
             shared.require_holds(extent)?;
-            (range, number, total) = (rest, number + 1, total + file.bytes);
+            range = rest;
+            number = number + 1;
+            total = total + file.bytes;
             let is_last = range.is_empty() && ranges.peek().is_none();
             exported
                 .send(Part {

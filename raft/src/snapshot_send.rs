@@ -178,11 +178,14 @@ impl<'l> Transfer<'l> {
         let open = link.snapshots.open_file(file)?;
         let mut offset = 0;
         while offset < file.bytes {
-            let (first, window, mut requests) = (offset, self.window(), Vec::new());
+            let first = offset;
+            let window = self.window();
+            let mut requests = Vec::new();
             while offset < file.bytes && requests.len() < window {
                 let len = (file.bytes - offset).min(link.config.snapshot_chunk_bytes as u64);
                 let bytes = read(link, open.clone(), offset, len).await?;
-                let (crc, head) = (crc32c::crc32c(&bytes), Some(head(file)));
+                let crc = crc32c::crc32c(&bytes);
+                let head = Some(head(file));
                 let chunk = SnapshotChunk {
                     transfer: self.id,
                     file: self.files,
@@ -199,7 +202,8 @@ impl<'l> Transfer<'l> {
                 ));
                 offset += len;
             }
-            let (took, len) = (self.send_chunks(requests).await?, offset - first);
+            let took = self.send_chunks(requests).await?;
+            let len = offset - first;
             link.shared.meters.snapshot_sent_bytes.increment(len);
             link.sending.lock().entry(self.to).or_default().sent_bytes = self.bytes + offset;
             self.throttle.pause(took).await;
@@ -220,7 +224,8 @@ impl<'l> Transfer<'l> {
     /// Sends chunks all at once, and returns how long that took. From the first that gets no response, they are sent
     /// again one at a time, because the receiver rejects those that follow a lost one.
     async fn send_chunks(&self, requests: Vec<Bytes>) -> Result<Duration, Error> {
-        let (began, wait) = (Instant::now(), self.link.config.snapshot_chunk_timeout);
+        let began = Instant::now();
+        let wait = self.link.config.snapshot_chunk_timeout;
         let mut responses = Vec::new();
         for (request, place) in requests.iter().zip(1_u32..) {
             responses.push(
@@ -298,7 +303,8 @@ async fn read(link: &Link, file: Arc<dyn VfsFile>, offset: u64, len: u64) -> Res
 }
 
 fn open_message(transfer: u64, vote: &Vote, applied: &AppliedState) -> SnapshotOpen {
-    let (vote, state) = (Some(types::vote_to(vote)), Some(applied.to_record()));
+    let vote = Some(types::vote_to(vote));
+    let state = Some(applied.to_record());
     SnapshotOpen {
         transfer,
         vote,

@@ -70,7 +70,8 @@ impl StateMachine {
     pub(crate) fn new(shared: Arc<Shared>, snapshots: Arc<Snapshots>, tasks: Tasks, config: &RaftConfig) -> Self {
         let writable = shared.with_applied(|applied| applied.extent.map(Writable::new));
         let state_key = keys::group_state(shared.group);
-        let (entries_max, bytes_max) = (config.apply_entries_max, config.apply_bytes_max);
+        let entries_max = config.apply_entries_max;
+        let bytes_max = config.apply_bytes_max;
         let running = watch::Sender::new(());
         let feature_level_max = config.feature_level_max;
         Self {
@@ -146,7 +147,8 @@ impl StateMachine {
                     }) => {
                         pending.next.cursor = cursor;
                         if let Some(halves) = halves {
-                            (pending.next.extent, pending.halves) = (Some(halves.parent), Some(halves));
+                            pending.next.extent = Some(halves.parent);
+                            pending.halves = Some(halves);
                             self.writable = Some(Writable::new(halves.parent));
                         }
                         if !mutations.is_empty() {

@@ -60,7 +60,8 @@ impl<'a> Candidates<'a> {
         close_times: Option<BTreeSet<UnixNanos>>,
         wanted: RangeInclusive<UnixNanos>,
     ) -> Result<Self> {
-        let (mut days, mut windows) = (Vec::new(), Vec::new());
+        let mut days = Vec::new();
+        let mut windows = Vec::new();
         if let Some(times) = &close_times {
             let minutes: BTreeSet<i64> = times
                 .iter()
@@ -110,7 +111,8 @@ impl<'a> Candidates<'a> {
 
     /// Takes the next listed objects, and returns them with their total size.
     pub fn take(&mut self) -> (Vec<(RecordsName, u64)>, u64) {
-        let (mut taken, mut total) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut total = 0;
         while taken.len() < REQUESTS_MAX
             && let Some(bytes) = self.listed.front().map(|(_, bytes)| *bytes)
             && (taken.is_empty() || total + bytes <= TAKE_BYTES_MAX)
@@ -198,7 +200,8 @@ async fn close_times_of_workflows(
     else {
         return Ok(None);
     };
-    let (mut times, mut room) = (BTreeSet::new(), RUNS_MAX);
+    let mut times = BTreeSet::new();
+    let mut room = RUNS_MAX;
     for id in ids {
         let objects = archive
             .store

@@ -181,7 +181,8 @@ impl Archive {
         let Some(object) = unless_missing(self.store.get(&name.key).await)? else {
             return Ok(Default::default());
         };
-        let (object, mut records) = (RecordsObject::parse(self, name, &object)?, Vec::new());
+        let object = RecordsObject::parse(self, name, &object)?;
+        let mut records = Vec::new();
         object.for_each(|run, record| records.push((run, record)))?;
         Ok((object.search_attributes, records))
     }

@@ -161,7 +161,8 @@ impl History {
         let Some(ids) = self.parts.get(index) else {
             return self.own_block(index - self.parts.len()).await;
         };
-        let (part, mut batches) = (self.open_part(ids).await?, Vec::new());
+        let part = self.open_part(ids).await?;
+        let mut batches = Vec::new();
         for index in 0..part.blocks.len() {
             batches.extend(part.own_block(index).await?);
         }
@@ -208,7 +209,8 @@ impl History {
             Some(stored) => stored,
             None => self.archive.store.get_range(&self.key, range).await?,
         };
-        let (key, archive) = (self.key.clone(), self.archive.clone());
+        let key = self.key.clone();
+        let archive = self.archive.clone();
         self.archive
             .tasks
             .blocking(move || decode_batches(&key, &archive, &block, &stored, end))
@@ -224,7 +226,8 @@ impl History {
         if !names::run_key(&archive.namespace_id, &run, names::HISTORY).is_ok_and(|named| named == key) {
             return Err(Error::corrupt(&key, "it is the history of another run"));
         }
-        let (next_event_id, last_batch_id) = (header.next_event_id, header.last_batch_id);
+        let next_event_id = header.next_event_id;
+        let last_batch_id = header.last_batch_id;
         let own = layout.blocks.iter().map(|(block, _)| block.first_event_id);
         let firsts: Vec<i64> = header.parts.iter().copied().chain(own).collect();
         let is_ordered = !layout.blocks.is_empty()
@@ -264,7 +267,8 @@ fn run_with_history(workflow_id: &str, key: &str) -> Option<Run> {
 /// Decodes a block whose events must have the ids from its first up to `end`.
 fn decode_batches(key: &str, archive: &Archive, block: &Block, stored: &[u8], end: i64) -> Result<Vec<Batch>> {
     let gap = |id| Error::corrupt(key, format!("its events are not consecutive at id {id}"));
-    let (mut batches, mut next) = (Vec::new(), block.first_event_id);
+    let mut batches = Vec::new();
+    let mut next = block.first_event_id;
     for events in object::decode_block::<Batches>(key, archive, block, stored)?.batches {
         let ids = next..object::end_of_batch(&events, next).ok_or_else(|| gap(next))?;
         next = ids.end;

@@ -219,7 +219,8 @@ impl ArchiveLocations {
         // A leftover object does no harm.
         drop(store.delete(&key).await);
         // A minority may be down. Those members report their problem when they first archive.
-        let (checked, members) = (1 + by_node.len(), 1 + by_node.len() + silent.len());
+        let checked = 1 + by_node.len();
+        let members = 1 + by_node.len() + silent.len();
         by_node.into_values().collect::<Result<()>>()?;
         if !silent.is_empty() {
             tracing::info!(uri = %store.uri(), ?silent, "some members did not check an archival URI");

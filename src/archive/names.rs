@@ -41,12 +41,15 @@ impl RecordsName {
     /// Returns `None` if `key` is not the key of a records object.
     pub fn parse(key: &str) -> Option<Self> {
         let mut parts = key.strip_suffix(".records")?.rsplit('/');
-        let (name, hour, day) = (parts.next()?, parts.next()?, parts.next()?);
+        let name = parts.next()?;
+        let hour = parts.next()?;
+        let day = parts.next()?;
         let last = parse_hour(parse_day(day)?, hour)? + HOUR - 1;
         let mut times = name
             .split('-')
             .map(|part| Some(last - parse_number(part, 13).filter(|left| *left < HOUR)?));
-        let (newest, oldest) = (times.next()??, times.next()??);
+        let newest = times.next()??;
+        let oldest = times.next()??;
         Some(Self {
             key: key.to_owned(),
             oldest,

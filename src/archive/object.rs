@@ -120,7 +120,8 @@ impl Layout {
         else {
             return Err(Error::corrupt(key, "it does not start like an archived object"));
         };
-        let (_version, header_bytes) = (prefix.get_u32(), prefix.get_u32() as usize);
+        let _version = prefix.get_u32();
+        let header_bytes = prefix.get_u32() as usize;
         if header_bytes > HEADER_BYTES_MAX {
             return Err(Error::corrupt(key, "its header is too large"));
         }
@@ -154,7 +155,8 @@ impl Layout {
         if header.namespace_id != archive.namespace_id {
             return Err(corrupt("it belongs to another namespace"));
         }
-        let (mut blocks, mut bytes) = (Vec::new(), end as u64);
+        let mut blocks = Vec::new();
+        let mut bytes = end as u64;
         for block in header.blocks {
             if block.raw_bytes as usize > BLOCK_BYTES_MAX || block.stored_bytes as usize > 2 * BLOCK_BYTES_MAX {
                 return Err(corrupt("one of its blocks is too large"));

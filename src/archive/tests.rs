@@ -62,7 +62,8 @@ impl Fixture {
     /// Returns the runs on all pages of a search. Each page may take `time`.
     async fn search(&self, query: &str, rows_max: usize, time: Duration) -> Result<Vec<Run>> {
         let filter = Arc::new(Filter::parse(query, &BTreeMap::new()).expect("the query is valid"));
-        let (mut runs, mut after) = (Vec::new(), None);
+        let mut runs = Vec::new();
+        let mut after = None;
         loop {
             let until = Instant::now() + time;
             let search = Search {
@@ -132,7 +133,8 @@ fn batch(ids: Range<i64>, padding: usize) -> Bytes {
 
 #[tokio::test]
 async fn pages_of_a_large_history_each_fetch_one_block() {
-    let (fixture, run) = (Fixture::new(), run("../../etc/passwd", "r", NEW_YEAR));
+    let fixture = Fixture::new();
+    let run = run("../../etc/passwd", "r", NEW_YEAR);
     let batches: Vec<Bytes> = (0..100).map(|at| batch(1 + 3 * at..4 + 3 * at, 4_096)).collect();
     fixture
         .archive
@@ -149,7 +151,8 @@ async fn pages_of_a_large_history_each_fetch_one_block() {
     assert!(history.blocks() > 3);
     let requests = fixture.count_requests();
     for reverse in [false, true] {
-        let (mut ids, mut read) = (1..301, Vec::new());
+        let mut ids = 1..301;
+        let mut read = Vec::new();
         while !ids.is_empty() {
             let page = history.page(ids.clone(), 10, reverse).await.expect("intact");
             assert!(page.len() <= 4);

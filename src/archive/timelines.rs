@@ -30,7 +30,8 @@ pub fn mark_if_discarded(record: &mut Record, latest: &Restore) {
         .take_while(|restore| restore.timeline != record.timeline)
         .find_map(|restore| {
             // Records from below the baseline feature level have no timeline, so the time of the resume decides too.
-            let (point, resumed) = (restore.point_time?, restore.resumed.as_ref().map_or(i64::MAX, nanos));
+            let point = restore.point_time?;
+            let resumed = restore.resumed.as_ref().map_or(i64::MAX, nanos);
             (nanos(&point) + POINT_PRECISION_NANOS..resumed)
                 .contains(&closed)
                 .then_some(point)

@@ -103,7 +103,8 @@ impl Archive {
             return Ok(false);
         };
         let read = async {
-            let (object, namespace_id) = (self.store.get(key).await?, self.namespace_id.clone());
+            let object = self.store.get(key).await?;
+            let namespace_id = self.namespace_id.clone();
             let is_intact = move || names::records_key(&namespace_id, name.oldest, name.newest, &object) == name.key;
             Ok(self.tasks.blocking(is_intact).await)
         };
@@ -111,7 +112,8 @@ impl Archive {
     }
 
     async fn verify_history(&self, key: &str, history: History) -> Result<Verified> {
-        let (end, last_batch_id) = (history.next_event_id, history.last_batch_id);
+        let end = history.next_event_id;
+        let last_batch_id = history.last_batch_id;
         for index in 0..history.blocks() {
             let batches = history.block(index).await?;
             let check = move || {

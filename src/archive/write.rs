@@ -85,7 +85,8 @@ impl Archive {
     /// # Errors
     /// The same. The upload must then be started again.
     pub async fn write_part(&self, upload: &mut HistoryUpload, batches: Vec<Bytes>, is_last: bool) -> Result<u64> {
-        let (archive, before) = (self.clone(), upload.clone());
+        let archive = self.clone();
+        let before = upload.clone();
         let (object, end) = self
             .tasks
             .blocking(move || encode_history(&archive, before, batches, is_last))
@@ -113,7 +114,8 @@ impl Archive {
         search_attributes: &BTreeMap<String, i32>,
         records: Vec<Record>,
     ) -> Result<(u64, ObjectKeys)> {
-        let (archive, types) = (self.clone(), search_attributes.clone());
+        let archive = self.clone();
+        let types = search_attributes.clone();
         let encode = move || {
             Ok::<_, Error>((
                 encode_listed(&archive, &records)?,
@@ -159,8 +161,11 @@ fn encode_history(
         ))
     };
     let mut builder = Builder::new(archive);
-    let (mut block, mut block_bytes, mut block_id) = (Batches::default(), 0, first);
-    let (mut last_batch_id, mut next_event_id) = (0, first);
+    let mut block = Batches::default();
+    let mut block_bytes = 0;
+    let mut block_id = first;
+    let mut last_batch_id = 0;
+    let mut next_event_id = first;
     let mut batches = batches.into_iter().peekable();
     while let Some(batch) = batches.next() {
         last_batch_id = next_event_id;
@@ -169,7 +174,8 @@ fn encode_history(
         block.batches.push(batch);
         if block_bytes >= HISTORY_BLOCK_BYTES || batches.peek().is_none() {
             builder.push(&std::mem::take(&mut block), block_id)?;
-            (block_bytes, block_id) = (0, next_event_id);
+            block_bytes = 0;
+            block_id = next_event_id;
         }
     }
     if last_batch_id == 0 {
@@ -212,15 +218,19 @@ pub(super) fn encode_records(
             run.ok_or_else(|| Error::Invalid("the record of a run that is not closed cannot be archived".into()))?;
         sorted.insert((run.close_time, run.run_id), record);
     }
-    let (mut objects, mut keys) = (Vec::new(), ObjectKeys::new());
+    let mut objects = Vec::new();
+    let mut keys = ObjectKeys::new();
     let mut sorted = sorted.into_iter().peekable();
     while let Some(((oldest, _), first)) = sorted.next() {
-        let (mut newest, mut bytes, mut records) = (oldest, first.encoded_len(), vec![first]);
+        let mut newest = oldest;
+        let mut bytes = first.encoded_len();
+        let mut records = vec![first];
         while bytes < RECORDS_BYTES
             && let Some(((time, _), record)) =
                 sorted.next_if(|((time, _), _)| time / names::MINUTE == oldest / names::MINUTE)
         {
-            (newest, bytes) = (time, bytes + record.encoded_len());
+            newest = time;
+            bytes = bytes + record.encoded_len();
             records.push(record);
         }
         let mut builder = Builder::new(archive);

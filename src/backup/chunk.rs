@@ -48,7 +48,8 @@ pub fn cut_chunk(view: &(impl Read + ?Sized), group: u64, from: &[u8], bytes: us
         }
         range.start = Bytes::copy_from_slice(from);
     }
-    let (mut rows, mut next) = (BatchBuilder::new(), None);
+    let mut rows = BatchBuilder::new();
+    let mut next = None;
     view.scan_uncached(&range, &mut |key, value| {
         if !rows.is_empty() && rows.bytes_len() + key.len() + value.len() + PUT_OVERHEAD_MAX > bytes {
             next = Some(Bytes::copy_from_slice(key));

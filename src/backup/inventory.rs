@@ -43,7 +43,9 @@ impl Repository {
     /// # Errors
     /// [`Error::Store`].
     pub async fn inventory(&self, until: UnixNanos, point_interval: UnixNanos) -> Result<Inventory, Error> {
-        let (mut inventory, mut points, mut previous) = (Inventory::default(), self.points(), None);
+        let mut inventory = Inventory::default();
+        let mut points = self.points();
+        let mut previous = None;
         while let Some(point) = points.try_next().await?.filter(|point| point.time <= until) {
             if !point.is_inconsistent {
                 inventory.add(
@@ -95,6 +97,7 @@ impl BasePoints {
             self.halvings += 1;
         }
         self.samples.push(point.clone());
-        (self.count, self.next) = (self.count + 1, None);
+        self.count = self.count + 1;
+        self.next = None;
     }
 }

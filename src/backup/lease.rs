@@ -54,7 +54,8 @@ impl Repository {
 
     /// Returns the time of the oldest point with a lease, and deletes the leases that have expired.
     pub(super) async fn oldest_leased(&self, options: PruneOptions) -> Result<Option<UnixNanos>, Error> {
-        let (mut leases, mut oldest) = (self.objects(names::LEASES, None), None);
+        let mut leases = self.objects(names::LEASES, None);
+        let mut oldest = None;
         while let Some(lease) = leases.try_next().await? {
             let Some(time) = names::leased_time(&lease.key) else {
                 continue;

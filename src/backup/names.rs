@@ -85,7 +85,8 @@ impl PointRef {
         let (base_id, rest) = rest.split_once('_')?;
         let (state, kind) = rest.split_once('_')?;
         let state = u32::from_str_radix(state, 16).ok()?;
-        let (ends_run, is_inconsistent) = (kind != "continuous", kind == "recovered");
+        let ends_run = kind != "continuous";
+        let is_inconsistent = kind == "recovered";
         let point = Self {
             id: id.into(),
             time: time_of(id)?,
@@ -123,7 +124,8 @@ impl SegmentRef {
     /// Returns `None` if `object` is not a log segment.
     pub(super) fn parse(object: &Object) -> Option<Self> {
         let mut parts = object.key.rsplit('/').next()?.strip_suffix(".log")?.split('-');
-        let (last, first) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let last = parts.next()?.parse().ok()?;
+        let first = parts.next()?.parse().ok()?;
         let writer = parts
             .nth(1)
             .map_or(Ok(0), |writer| u64::from_str_radix(writer, 16))

@@ -121,7 +121,9 @@ impl Repository {
     }
 
     async fn plan(&self, name: &PointRef, point: Point, base: &Base) -> Result<RestorePlan, Error> {
-        let (mut logs, mut origins, mut groups) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let mut logs = BTreeMap::new();
+        let mut origins = Vec::new();
+        let mut groups = Vec::new();
         for target in &point.groups {
             let (origin, lineage, log) = self.check_group(base, &point, target).await?;
             logs.insert(log.group_id, Arc::new(log));
@@ -198,7 +200,8 @@ impl Repository {
     pub async fn read_point(&self, name: &PointRef) -> Result<Point, Error> {
         let point: Point = self.get_message(&name.key()).await?;
         let object = self.name(&name.key());
-        let (level, supported) = (point.feature_level, FeatureLevels::for_reading(point.feature_level));
+        let level = point.feature_level;
+        let supported = FeatureLevels::for_reading(point.feature_level);
         if level < supported.min {
             return Err(Error::TooOld { object, level });
         }
@@ -246,7 +249,8 @@ impl Repository {
 
     /// Plans a group's log from the entry after `after` up to `target`, without checking that it is complete.
     pub(super) async fn plan_log(&self, after: u64, target: &GroupPosition, writers: &[u64]) -> Result<LogPlan, Error> {
-        let (group_id, until) = (group_of(target), target.index);
+        let group_id = group_of(target);
+        let until = target.index;
         let dir = names::log_dir(group_id);
         let mut segments = self.segments(&dir, after, until, writers).await?;
         drop_superseded(&mut segments, writers);
@@ -281,7 +285,8 @@ impl Repository {
     /// segment beyond them, unless there is a gap, which a longer segment that ends even later may close.
     async fn segments(&self, dir: &str, after: u64, until: u64, writers: &[u64]) -> Result<Vec<SegmentRef>, Error> {
         let last_writer = writers.last().copied().unwrap_or(0);
-        let (mut segments, mut reached) = (Vec::new(), after);
+        let mut segments = Vec::new();
+        let mut reached = after;
         if until <= after {
             return Ok(segments);
         }
@@ -368,7 +373,8 @@ impl GroupPlan {
 impl LogPlan {
     /// Chooses segments that lead from entry `after` to the target, or as far as the first gap, which is also returned.
     pub fn route(&self, after: u64) -> (Vec<&SegmentRef>, Option<Error>) {
-        let (mut route, mut reached) = (Vec::new(), after);
+        let mut route = Vec::new();
+        let mut reached = after;
         for segment in self.segments.iter().filter(|segment| !segment.has_wrong_size) {
             if reached < self.until && reached < segment.last && segment.first <= reached + 1 {
                 reached = segment.last;
@@ -404,9 +410,11 @@ impl LogPlan {
 /// than the child, so the parent is the nearest group below it that has a lower id.
 fn lineage<'a>(base: &'a Base, point: &Point, target: &GroupPosition) -> Option<(&'a GroupBase, Vec<u64>)> {
     let first_slot = |at: &GroupPosition| at.extent.unwrap_or_default().first_slot;
-    let (mut group, mut ids) = (*target, Vec::new());
+    let mut group = *target;
+    let mut ids = Vec::new();
     loop {
-        let (id, slot) = (group_of(&group), first_slot(&group));
+        let id = group_of(&group);
+        let slot = first_slot(&group);
         ids.insert(0, id);
         if let Some(origin) = base
             .groups

@@ -169,7 +169,8 @@ impl Repository {
     }
 
     async fn last_point_in(&self, dir: &str, wanted: impl Fn(&PointRef) -> bool) -> Result<Option<PointRef>, Error> {
-        let (mut points, mut last) = (self.points_in(dir), None);
+        let mut points = self.points_in(dir);
+        let mut last = None;
         while let Some(point) = points.try_next().await? {
             if wanted(&point) {
                 last = Some(point);

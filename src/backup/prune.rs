@@ -132,13 +132,16 @@ impl Repository {
     /// # Errors
     /// [`Error::Store`].
     pub async fn expired_points(&self, cutoff: UnixNanos, count_max: u64) -> Result<PointSample, Error> {
-        let (mut expired, mut earlier) = (PointSample::default(), PointSample::default());
-        let (mut points, mut newest) = (self.points(), None);
+        let mut expired = PointSample::default();
+        let mut earlier = PointSample::default();
+        let mut points = self.points();
+        let mut newest = None;
         while expired.count < count_max
             && let Some(point) = points.try_next().await?.filter(|point| point.time <= cutoff)
         {
             if replaces(&point, newest.as_ref()) {
-                (expired, newest) = (earlier.clone(), Some(point.clone()));
+                expired = earlier.clone();
+                newest = Some(point.clone());
             }
             earlier.add(point);
         }
@@ -231,7 +234,8 @@ impl Repository {
     }
 
     async fn bounds(&self, cutoff: UnixNanos, now: UnixNanos) -> Result<Bounds, Error> {
-        let (mut bounds, mut points) = (Bounds::default(), self.points());
+        let mut bounds = Bounds::default();
+        let mut points = self.points();
         while let Some(point) = points.try_next().await?.filter(|point| point.time <= now) {
             bounds.oldest.get_or_insert_with(|| point.clone());
             if replaces(&point, bounds.newest.as_ref()) {
@@ -258,7 +262,8 @@ impl Repository {
     }
 
     async fn retained_bases(&self, cutoff: UnixNanos) -> Result<RetainedBases, Error> {
-        let (mut retained, mut points) = (RetainedBases::default(), self.points());
+        let mut retained = RetainedBases::default();
+        let mut points = self.points();
         while let Some(point) = points.try_next().await? {
             retained.finished.insert(point.base_id.clone());
             if point.time >= cutoff {

@@ -200,7 +200,8 @@ impl GroupReader {
         while bytes < READ_AHEAD_BYTES && self.fetching.len() < READ_AHEAD_OBJECTS {
             let Some(part) = self.waiting.pop_front() else { return };
             bytes += part.memory();
-            let (repository, wanted) = (self.repository.clone(), part.clone());
+            let repository = self.repository.clone();
+            let wanted = part.clone();
             let task = self
                 .repository
                 .tasks
@@ -239,7 +240,8 @@ impl GroupReader {
         key: &str,
         segment: LogSegment,
     ) -> Result<(ChunkReplay, Rows), Error> {
-        let (name, keys) = (self.repository.name(key), self.plan.keys());
+        let name = self.repository.name(key);
+        let keys = self.plan.keys();
         let until = self.plan.log(group_of(&replay.position())).map_or(0, |log| log.until);
         let work = move || {
             let mut batches = Vec::new();

@@ -28,7 +28,8 @@ pub(super) struct ChunkReplay {
 impl ChunkReplay {
     /// Starts at `start`, for the keys in `wanted`. Without `chunks`, the rows are those at `start`.
     pub(super) fn new(start: &GroupPosition, wanted: KeyRange, chunks: &[Chunk]) -> Self {
-        let (extent, cursor) = (start.extent.unwrap_or_default(), start.cursor.unwrap_or_default());
+        let extent = start.extent.unwrap_or_default();
+        let cursor = start.cursor.unwrap_or_default();
         let ranges = match chunks {
             [] => vec![(wanted.clone(), 0)],
             chunks => chunks

@@ -54,7 +54,8 @@ impl Repository {
     /// # Errors
     /// [`Error::Store`], or [`Error::NoMatch`] if `root` is itself the directory of a cluster.
     pub async fn clusters(root: &Store) -> Result<Vec<String>, Error> {
-        let (dirs, mut clusters) = (root.list_dirs("").await?, Vec::new());
+        let dirs = root.list_dirs("").await?;
+        let mut clusters = Vec::new();
         if [names::BASES, names::POINTS]
             .iter()
             .all(|name| dirs.iter().any(|dir| dir == name))
@@ -140,11 +141,15 @@ impl Repository {
     /// # Errors
     /// As for [`Repository::put_chunk`].
     pub async fn put_log(&self, segment: LogSegment, writer: u64) -> Result<u64, Error> {
-        let (first, count) = (segment.first_index, segment.entries.len() as u64);
+        let first = segment.first_index;
+        let count = segment.entries.len() as u64;
         let last = count.checked_sub(1).and_then(|more| first.checked_add(more));
         let last = last.ok_or_else(|| Error::Invalid("a log segment has no entries".into()))?;
-        let (dir, random) = (names::log_dir(segment.group_id), self.entropy.next());
-        let (full_dir, keys, salt) = (self.name(&dir), self.keys.clone(), self.entropy.next());
+        let dir = names::log_dir(segment.group_id);
+        let random = self.entropy.next();
+        let full_dir = self.name(&dir);
+        let keys = self.keys.clone();
+        let salt = self.entropy.next();
         let name_in = move |dir: &str, bytes| names::segment(dir, first, last, random, writer, bytes);
         let seal = move || {
             frame::seal_sized(
@@ -190,7 +195,9 @@ impl Repository {
         key: &str,
         content: impl FnOnce() -> Bytes + Send + 'static,
     ) -> Result<Bytes, Error> {
-        let (name, keys, salt) = (self.name(key), self.keys.clone(), self.entropy.next());
+        let name = self.name(key);
+        let keys = self.keys.clone();
+        let salt = self.entropy.next();
         let object = self
             .tasks
             .blocking(move || frame::seal(&name, &content(), keys.as_ref(), salt))
@@ -211,7 +218,8 @@ impl Repository {
         object: Bytes,
         decode: impl FnOnce(Bytes, &[u8]) -> Result<T, String> + Send + 'static,
     ) -> Result<T, Error> {
-        let (name, keys) = (self.name(key), self.keys.clone());
+        let name = self.name(key);
+        let keys = self.keys.clone();
         let open = move || {
             let content = frame::open(&name, &object, keys.as_ref())?;
             decode(content, frame::stored_checksum(&object)).map_err(|reason| Error::corrupt(&name, reason))

@@ -100,7 +100,8 @@ impl Repository {
         if !problem.as_ref().is_some_and(Error::is_fault_in_backup) {
             return Ok((points.len(), problem));
         }
-        let (mut complete, mut first_faulty) = (0, points.len().saturating_sub(1));
+        let mut complete = 0;
+        let mut first_faulty = points.len().saturating_sub(1);
         while complete < first_faulty {
             let middle = complete.midpoint(first_faulty);
             match self.problem_of(points.get(middle)).await? {

@@ -69,7 +69,8 @@ impl Repository {
     /// [`Error::NoMatch`] if nothing shows that the cluster looks here, [`Error::Key`] if that key is missing, or
     /// [`Error::Store`].
     pub async fn put_takeover(&self, takeover: &UnwrittenTakeover) -> Result<(), Error> {
-        let (record, mut sealing) = (takeover.record.clone().unwrap_or_default(), self.clone());
+        let record = takeover.record.clone().unwrap_or_default();
+        let mut sealing = self.clone();
         let newest = match self.find_point(&PointSelector::Latest).await {
             Err(Error::NoMatch(_)) if takeover.is_watched => None,
             newest => Some(newest?.key()),

@@ -123,7 +123,9 @@ impl Repository {
         progress: Progress,
     ) -> BoxFuture<'a, Result<Verified, Error>> {
         Box::pin(async move {
-            let (repository, limits, verified) = (self.clone(), ReadLimits::default(), Verified::default());
+            let repository = self.clone();
+            let limits = ReadLimits::default();
+            let verified = Verified::default();
             Verifier {
                 repository,
                 positions: &FromStart,
@@ -148,7 +150,9 @@ impl Repository {
         positions: &dyn ReadPositions,
     ) -> Result<Verified, Error> {
         let progress: Progress = Arc::new(|_| ());
-        let (repository, planned, verified) = (self.clone(), progress.clone(), Verified::default());
+        let repository = self.clone();
+        let planned = progress.clone();
+        let verified = Verified::default();
         let verifier = Verifier {
             repository,
             positions,
@@ -203,7 +207,8 @@ impl Verifier<'_> {
             let repository = repository.clone();
             async move { repository.read_point(&name).await.map(|point| (name, point)) }
         });
-        let (mut reads, mut points) = (reads.buffered(CONCURRENT_OBJECTS).boxed(), BTreeMap::<_, Vec<_>>::new());
+        let mut reads = reads.buffered(CONCURRENT_OBJECTS).boxed();
+        let mut points = BTreeMap::<_, Vec<_>>::new();
         while let Some(read) = reads.next().await {
             if let Some((name, point)) = self.record(read)? {
                 points.entry(point.manifest_id.clone()).or_default().push((name, point));
@@ -221,7 +226,8 @@ impl Verifier<'_> {
         let Some(base) = self.record(base)? else {
             return Ok(());
         };
-        let (point_id, groups) = (newest_name.id.clone(), base.groups.len() as u32);
+        let point_id = newest_name.id.clone();
+        let groups = base.groups.len() as u32;
         let unread = ReadBack {
             point_id,
             intact_groups: Vec::new(),
@@ -266,10 +272,8 @@ impl Verifier<'_> {
         group: GroupBase,
         points: &[(PointRef, Point)],
     ) -> Result<Vec<usize>, Error> {
-        let (mut pending, mut intact) = (
-            VecDeque::from([(group, (0..points.len()).collect())]),
-            vec![0; points.len()],
-        );
+        let mut pending = VecDeque::from([(group, (0..points.len()).collect())]);
+        let mut intact = vec![0; points.len()];
         while let Some(group) = pending.pop_front() {
             let confirmed = self.check_group(base_id, group, points, &mut pending).await?;
             intact
@@ -295,7 +299,8 @@ impl Verifier<'_> {
         let mut open: Vec<_> = positions_in(points, group_of(&start))
             .filter(|it| numbers.contains(&it.1))
             .collect();
-        let (mut confirmed, mut has_chunks) = (BTreeSet::new(), None);
+        let mut confirmed = BTreeSet::new();
+        let mut has_chunks = None;
         while let Some(&(newest, number)) = open.last().filter(|_| has_chunks != Some(false)) {
             let writers = writers_of(number);
             let own: BTreeSet<usize> = open
@@ -342,7 +347,8 @@ impl Verifier<'_> {
     /// Returns whether all chunks are intact.
     async fn check_chunks(&mut self, chunks: &[Chunk]) -> Result<bool, Error> {
         let chunks = chunks.iter().cloned().map(Part::Chunk).collect();
-        let (mut reads, mut is_intact) = (self.read(chunks), true);
+        let mut reads = self.read(chunks);
+        let mut is_intact = true;
         while let Some((_, content)) = reads.next().await {
             match self.record(content)? {
                 Some(Content::Chunk(rows)) => self.verified.rows += rows.len() as u64,
@@ -383,7 +389,8 @@ impl Verifier<'_> {
     /// Reads every segment, even after a gap, and returns the finished walk.
     async fn check_log(&mut self, log: &LogPlan, mut walk: Walk) -> Result<Walk, Error> {
         let segments = log.segments.iter().cloned().map(Part::Segment).collect();
-        let (mut reads, until) = (self.read(segments), log.until);
+        let mut reads = self.read(segments);
+        let until = log.until;
         while let Some((part, content)) = reads.next().await {
             if let Some(Content::Segment(segment)) = self.record(content)? {
                 let replayed;
@@ -412,7 +419,8 @@ impl Verifier<'_> {
         let largest = parts.iter().map(Part::stored_bytes).fold(1, u64::max);
         let concurrency = ((fetched_bytes as u64 / largest) as usize).clamp(1, CONCURRENT_OBJECTS);
 
-        let (mut repository, mut allowed) = (self.repository.clone(), Instant::now());
+        let mut repository = self.repository.clone();
+        let mut allowed = Instant::now();
         repository.store = repository
             .store
             .with_outage_retry(OutageRetry::new(OUTAGE_MAX, |_, _| ()));
@@ -428,9 +436,11 @@ impl Verifier<'_> {
                 (repository.get(part.key()).await, part)
             }
         });
-        let (repository, progress) = (self.repository.clone(), self.progress.clone());
+        let repository = self.repository.clone();
+        let progress = self.progress.clone();
         let decodes = fetches.buffered(concurrency).map(move |(object, part)| {
-            let (repository, progress) = (repository.clone(), progress.clone());
+            let repository = repository.clone();
+            let progress = progress.clone();
             async move {
                 let content = async { repository.decode_part(part.clone(), object?).await }.await;
                 progress(part.stored_bytes());

@@ -18,7 +18,9 @@ pub fn parse_duration(text: &str) -> Option<i64> {
 /// Parses `hh:mm:ss` into nanoseconds.
 fn parse_clock(text: &str) -> Option<i64> {
     let mut parts = text.split(':').map(|part| part.parse::<i64>().ok());
-    let (hours, minutes, seconds) = (parts.next()??, parts.next()??, parts.next()??);
+    let hours = parts.next()??;
+    let minutes = parts.next()??;
+    let seconds = parts.next()??;
     let below_sixty = |value: i64| (0..60).contains(&value);
     if parts.next().is_some() || hours < 0 || !below_sixty(minutes) || !below_sixty(seconds) {
         return None;

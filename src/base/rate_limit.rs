@@ -133,7 +133,8 @@ impl RateLimiter {
 
     /// Changes the rate. Tokens that have accumulated are kept, up to the new capacity.
     pub fn set_rate(&mut self, per_second: f64, now: Instant) {
-        let (now, new) = (self.nanos(now), Self::rate(per_second));
+        let now = self.nanos(now);
+        let new = Self::rate(per_second);
         let old = std::mem::replace(&mut self.rate, new);
         if let Some(new) = new.filter(|_| new != old) {
             self.bucket

@@ -170,7 +170,8 @@ mod tests {
 
     /// Returns when the attempts begin if the first `retryable` of them fail with a retryable error.
     async fn attempts(retries: Retries, retryable: usize) -> Vec<Duration> {
-        let (began, times) = (Instant::now(), RefCell::new(Vec::new()));
+        let began = Instant::now();
+        let times = RefCell::new(Vec::new());
         let attempt = || async {
             times.borrow_mut().push(began.elapsed());
             Err::<(), _>(times.borrow().len())

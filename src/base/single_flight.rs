@@ -113,7 +113,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn calls_share_the_first_round_that_begins_after_them() {
-        let (rounds, origin) = (SingleFlight::default(), Instant::now());
+        let rounds = SingleFlight::default();
+        let origin = Instant::now();
         let call = async |arrival_ms| {
             sleep(Duration::from_millis(arrival_ms)).await;
             *rounds.next(|| slow_round(origin)).await
@@ -126,7 +127,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn many_periodic_calls_cause_few_rounds() {
-        let (rounds, origin) = (SingleFlight::default(), Instant::now());
+        let rounds = SingleFlight::default();
+        let origin = Instant::now();
         let call = async |number: u64| {
             sleep(Duration::from_millis(number * 10)).await;
             rounds.recent(SECOND, || slow_round(origin)).await
@@ -137,7 +139,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn calls_that_arrive_between_two_paced_rounds_share_the_next() {
-        let (rounds, origin) = (SingleFlight::paced(Duration::from_millis(20)), Instant::now());
+        let rounds = SingleFlight::paced(Duration::from_millis(20));
+        let origin = Instant::now();
         let call = async |arrival_ms| {
             sleep(Duration::from_millis(arrival_ms)).await;
             *rounds.next(|| async { origin.elapsed().as_millis() }).await
@@ -150,14 +153,16 @@ mod tests {
 
     #[test]
     fn a_waiting_call_holds_no_memory_for_its_round() {
-        let (rounds, round) = (SingleFlight::default(), || std::future::ready([0_u8; 10_000]));
+        let rounds = SingleFlight::default();
+        let round = || std::future::ready([0_u8; 10_000]);
         assert!(size_of_val(&rounds.next(round)) < 1_000);
         assert!(size_of_val(&rounds.recent(SECOND, round)) < 1_000);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_canceled_call_does_not_fail_the_others() {
-        let (rounds, origin) = (SingleFlight::default(), Instant::now());
+        let rounds = SingleFlight::default();
+        let origin = Instant::now();
         let canceled = async { timeout(SECOND / 2, rounds.next(|| slow_round(origin))).await.is_err() };
         let (was_canceled, began) = join(canceled, rounds.next(|| slow_round(origin))).await;
         assert_eq!((was_canceled, *began), (true, 500));

@@ -219,7 +219,8 @@ impl<W: Write> Sink<W> {
         if state.lines > 1 || state.dropped == self.reported {
             return;
         }
-        let (now, before) = (state.dropped, std::mem::replace(&mut self.reported, state.dropped));
+        let now = state.dropped;
+        let before = std::mem::replace(&mut self.reported, state.dropped);
         drop(state);
         tracing::warn!(
             buffer_full = now.buffer_full - before.buffer_full,
@@ -288,7 +289,8 @@ mod tests {
 
     #[test]
     fn a_line_that_was_written_in_part_is_counted_and_ended() {
-        let (mut small, mut large) = ([0; 3], [0; 6]);
+        let mut small = [0; 3];
+        let mut large = [0; 6];
         let shared = Arc::new(Shared::default());
         *shared.state.lock() = State {
             lines: 2,

@@ -118,7 +118,9 @@ mod tests {
     /// Spawns calls that take at least a millisecond each, once `barrier` opens. Each returns how many ran before it.
     fn flood(queue: &Queue, calls: u64, barrier: &watch::Sender<bool>, done: &Arc<AtomicU64>) -> Vec<JoinHandle<u64>> {
         let spawn = |_| {
-            let (queue, mut barrier, done) = (queue.clone(), barrier.subscribe(), Arc::clone(done));
+            let queue = queue.clone();
+            let mut barrier = barrier.subscribe();
+            let done = Arc::clone(done);
             let call = async move {
                 barrier.wait_for(|is_open| *is_open).await.unwrap();
                 let began = std::time::Instant::now();
@@ -132,7 +134,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_flood_of_calls_delays_other_tasks_and_connections_by_one_slice() {
-        let (slice, done) = (TimeSlice::new(), Arc::new(AtomicU64::new(0)));
+        let slice = TimeSlice::new();
+        let done = Arc::new(AtomicU64::new(0));
         let [first, second] = [(); 2].map(|()| watch::Sender::new(false));
         let hostile = flood(&slice.queue(), CALLS, &first, &done);
         let other = flood(&slice.queue(), 1, &second, &done).remove(0);
@@ -152,11 +155,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_canceled_call_gives_up_its_turn() {
-        let (queue, barrier, done) = (
-            TimeSlice::new().queue(),
-            watch::Sender::new(false),
-            Arc::new(AtomicU64::new(0)),
-        );
+        let queue = TimeSlice::new().queue();
+        let barrier = watch::Sender::new(false);
+        let done = Arc::new(AtomicU64::new(0));
         let mut calls = flood(&queue, CALLS, &barrier, &done);
         let last = calls.pop().unwrap();
         yield_now().await;

@@ -56,7 +56,9 @@ pub(super) fn run(Command::Validate(args): Command) -> anyhow::Result<Outcome> {
             .filter(|found| found.problem.severity == severity)
             .count()
     };
-    let (errors, warnings, notes) = (count(Severity::Error), count(Severity::Warning), count(Severity::Note));
+    let errors = count(Severity::Error);
+    let warnings = count(Severity::Warning);
+    let notes = count(Severity::Note);
     match output {
         Output::Table => {
             report.problems.iter().for_each(|found| print_line(found.text()));
@@ -212,7 +214,10 @@ fn check_node_file(path: &Path, flags: &Settings) -> (Vec<Problem>, Option<PathB
     };
     let start = Settings::augment_args(clap::Command::new("start"));
     let names = || start.get_arguments().filter_map(clap::Arg::get_long);
-    let (mut problems, mut valid, mut lines, mut named) = (Vec::new(), Table::new(), BTreeMap::new(), None);
+    let mut problems = Vec::new();
+    let mut valid = Table::new();
+    let mut lines = BTreeMap::new();
+    let mut named = None;
     for (key, value) in keys {
         let line = line_at(key.span().start);
         let key = key.into_inner();

@@ -76,7 +76,8 @@ impl Variables {
     fn used(command: &Command, matches: &ArgMatches) -> Self {
         let (command, matches) = innermost(command, matches);
         let variable = |arg: &Arg| {
-            let (name, id) = (arg.get_env()?, arg.get_id().as_str());
+            let name = arg.get_env()?;
+            let id = arg.get_id().as_str();
             let values = matches
                 .get_raw(id)
                 .filter(|_| matches.value_source(id) == Some(ValueSource::EnvVariable))?;

@@ -59,7 +59,8 @@ pub(super) fn commands() -> Vec<(String, Command)> {
             collect(child, &format!("{path} "), found);
         }
     }
-    let (mut root, mut found) = (Cli::command(), Vec::new());
+    let mut root = Cli::command();
+    let mut found = Vec::new();
     root.build();
     collect(&root, "", &mut found);
     found
@@ -127,7 +128,8 @@ fn placeholder(arg: &Arg) -> Option<String> {
 
 #[test]
 fn a_flag_has_one_form() {
-    let (mut by_long, mut by_short) = (BTreeMap::new(), BTreeMap::new());
+    let mut by_long = BTreeMap::new();
+    let mut by_short = BTreeMap::new();
     for (path, command) in public_commands() {
         for arg in command.get_arguments() {
             let Some(long) = arg.get_long() else { continue };
@@ -166,7 +168,8 @@ fn a_flag_has_one_form() {
 fn a_value_has_one_flag() {
     for (path, command) in public_commands() {
         for arg in command.get_arguments() {
-            let (id, value) = (arg.get_id().as_str(), placeholder(arg).unwrap_or_default());
+            let id = arg.get_id().as_str();
+            let value = placeholder(arg).unwrap_or_default();
             assert!(
                 !arg.is_positional() || !["namespace", "workflow_id"].contains(&id),
                 "{path}: {id} needs a flag"

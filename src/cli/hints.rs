@@ -90,9 +90,11 @@ pub(super) fn is_word(word: &str) -> bool {
 
 /// Returns the innermost command that `words` begin with, and the number of words that name it.
 pub(super) fn resolve<'a>(root: &'a Command, words: &[&str]) -> (&'a Command, usize) {
-    let (mut command, mut depth) = (root, 0);
+    let mut command = root;
+    let mut depth = 0;
     while let Some(child) = words.get(depth).and_then(|word| command.find_subcommand(word)) {
-        (command, depth) = (child, depth + 1);
+        command = child;
+        depth = depth + 1;
     }
     (command, depth)
 }

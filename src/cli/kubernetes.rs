@@ -58,7 +58,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
 }
 
 async fn fetch(args: &Args) -> anyhow::Result<Node> {
-    let (ca, token) = (args.credentials.join("ca.crt"), args.credentials.join("token"));
+    let ca = args.credentials.join("ca.crt");
+    let token = args.credentials.join("token");
     let roots = Files::read([ca.as_path()])?.pem(&ca).authorities(unix_now())?;
     let token = read_file(&token).with_context(|| format!("cannot read {}", token.display()))?;
     let client = http_client(trusting(roots)?).no_proxy().timeout(TIMEOUT).build()?;

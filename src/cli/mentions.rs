@@ -30,8 +30,11 @@ const ENDS: [&str; 8] = ["`", "|", ";", "#", "&&", ")", " -- ", "\\n"];
 
 #[test]
 fn mentioned_commands_exist() {
-    let (root, cli) = (Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")), Cli::command());
-    let (mut paths, mut count, mut wrong) = (Vec::from(SEARCHED.map(|name| root.join(name))), 0, Vec::new());
+    let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
+    let cli = Cli::command();
+    let mut paths = Vec::from(SEARCHED.map(|name| root.join(name)));
+    let mut count = 0;
+    let mut wrong = Vec::new();
     while let Some(path) = paths.pop() {
         if let Ok(entries) = fs::read_dir(&path) {
             paths.extend(entries.map(|entry| entry.expect("readable").path()));
@@ -81,7 +84,8 @@ fn mentions<'a>(cli: &Command, line: &'a str) -> Vec<&'a str> {
     let first_command = |text: &str| cli.find_subcommand(text.split(' ').next().unwrap_or_default());
     let mut found = Vec::new();
     for (at, name) in line.match_indices("bristlecone ") {
-        let (before, rest) = (&line[..at], &line[at + name.len()..]);
+        let before = &line[..at];
+        let rest = &line[at + name.len()..];
         let quote = before.chars().next_back().filter(|c| "`'\"".contains(*c));
         // In these places, the name may also be that of a user, a package or a Helm release.
         let is_inline = before.ends_with([' ', '(', '"']) && first_command(rest).is_some();

@@ -255,10 +255,8 @@ fn describe_loss(namespace: &str, loss: &RetentionLoss) -> String {
 
 fn print(output: Output, info: &NamespaceInfo, config: &NamespaceConfig, pending: Option<PendingRetention>) {
     const SECOND: i64 = 1_000_000_000;
-    let (own, default) = (
-        retention::of_data(&info.data),
-        duration_nanos(config.workflow_execution_retention_ttl.as_ref()),
-    );
+    let own = retention::of_data(&info.data);
+    let default = duration_nanos(config.workflow_execution_retention_ttl.as_ref());
     let outcomes =
         OUTCOMES.map(|(status, name)| (name, *own.get(&status).unwrap_or(&default), !own.contains_key(&status)));
     let pending = pending.map(|it| (format_time(it.until.as_ref().map_or(0, nanos)), it.changes));
@@ -290,7 +288,8 @@ fn print(output: Output, info: &NamespaceInfo, config: &NamespaceConfig, pending
             }));
             print_line(&rows);
             if let Some((until, changes)) = pending {
-                let (changes, namespace) = (changes.join("; "), quoted(&info.name));
+                let changes = changes.join("; ");
+                let namespace = quoted(&info.name);
                 print_line(format_args!(
                     "\nShortened: {changes}\nThe grace period ends at {until}. Until then:"
                 ));

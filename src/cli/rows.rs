@@ -79,7 +79,9 @@ pub(super) fn run(rows: &Rows) -> anyhow::Result<Outcome> {
 fn count(store: &(impl Read + ?Sized), namespace: Option<&str>) -> anyhow::Result<BTreeMap<&'static str, u64>> {
     let mut counts: BTreeMap<&'static str, u64> = BTreeMap::new();
     // The rows of each run of the current slot. They sort before its visibility record.
-    let (mut runs, mut current_slot, mut orphans) = (BTreeMap::<String, u64>::new(), 0, 0);
+    let mut runs = BTreeMap::<String, u64>::new();
+    let mut current_slot = 0;
+    let mut orphans = 0;
     let everything = KeyRange::new(Vec::new(), vec![0xFF; 3]);
     store.scan(&everything, Direction::Forward, &mut |key, _| {
         let Ok((slot, key)) = Key::parse(key) else {

@@ -146,7 +146,8 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
         "http"
     };
     let metrics = config.metrics_listen.map(|address| format!("{scheme}://{address}"));
-    let (data_dir, has_tls) = (config.data_dir.clone(), config.tls.is_some());
+    let data_dir = config.data_dir.clone();
+    let has_tls = config.tls.is_some();
     let console = config.console.clone();
     let greet = move |info: &ServerInfo| {
         let ui = console
@@ -249,8 +250,10 @@ fn console(args: &Args) -> anyhow::Result<Option<ConsoleOptions>> {
         .checked_add(UI_PORT_OFFSET)
         .filter(|_| args.port != 0)
         .unwrap_or(0);
-    let (public_path, codec_endpoint) = (args.ui_public_path.clone(), args.ui_codec_endpoint.clone());
-    let (port, codec_auth) = (args.ui_port.or(Some(default)), args.ui_codec_auth.clone());
+    let public_path = args.ui_public_path.clone();
+    let codec_endpoint = args.ui_codec_endpoint.clone();
+    let port = args.ui_port.or(Some(default));
+    let codec_auth = args.ui_codec_auth.clone();
     let flags = ConsoleFlags {
         port,
         ip: args.ui_ip,
@@ -300,7 +303,9 @@ fn banner(
     let http = info
         .http_address
         .map_or(String::new(), |address| format!("HTTP:     {scheme}://{address}\n"));
-    let (version, api, ui) = (bristlecone_node::VERSION, &info.api_address, ui.unwrap_or_default());
+    let version = bristlecone_node::VERSION;
+    let api = &info.api_address;
+    let ui = ui.unwrap_or_default();
     let notice = super::version::quick_build_notice().map_or(String::new(), |notice| format!("{notice}\n"));
     format!("Bristlecone {version}\n{notice}\nServer:   {api}\n{ui}{http}{metrics}Data:     {data}\n")
 }

@@ -43,8 +43,10 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
 
 async fn check(args: Args, rebuild: bool) -> anyhow::Result<Outcome> {
     let bar = ProgressBar::new(SLOTS.into()).with_style(ProgressStyle::with_template("{bar:40} {pos}/{len} slots")?);
-    let (mut found, mut left) = (VisibilityFaults::default(), VisibilityFaults::default());
-    let (mut slot, mut unfinished) = (0, Vec::new());
+    let mut found = VisibilityFaults::default();
+    let mut left = VisibilityFaults::default();
+    let mut slot = 0;
+    let mut unfinished = Vec::new();
     while slot < u32::from(SLOTS) || !unfinished.is_empty() {
         // A check can outlast the maximum age of a connection, and the client fails the first call after GOAWAY.
         let mut admin = args.target.connect(CHECK_TIMEOUT).await?;
@@ -63,7 +65,8 @@ async fn check(args: Args, rebuild: bool) -> anyhow::Result<Outcome> {
             !checked.slots.is_empty(),
             "the check made no progress at slot {slot}; run the command again"
         );
-        (slot, unfinished) = (checked.next_slot, checked.unfinished);
+        slot = checked.next_slot;
+        unfinished = checked.unfinished;
         for check in checked.slots {
             add(&mut found, &check.found.unwrap_or_default());
             add(&mut left, &check.left.unwrap_or_default());

@@ -328,7 +328,8 @@ impl ClusterControl {
 
     /// Returns the time since this node saw the unfinished base of a backup make progress.
     pub fn base_idle_for(&self) -> Duration {
-        let (rows, mut seen) = (self.router.meta().unfinished_base_rows(), self.base_seen.lock());
+        let rows = self.router.meta().unfinished_base_rows();
+        let mut seen = self.base_seen.lock();
         seen.take_if(|(known, _)| *known != rows);
         seen.get_or_insert((rows, Instant::now())).1.elapsed()
     }

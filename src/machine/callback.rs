@@ -89,7 +89,8 @@ pub(crate) fn attempted(mut draft: Draft<'_>, input: &CallbackAttempted) -> Step
     };
     match &input.error {
         Some(message) if input.retryable => {
-            let (state, backoff) = (due.call.unwrap_or_default(), draft.ctx().limits.callbacks.backoff());
+            let state = due.call.unwrap_or_default();
+            let backoff = draft.ctx().limits.callbacks.backoff();
             due.call = Some(calls::retried(&mut draft, &state, failure(message, false), backoff));
             // The end of the step updates the reasons why a changed run is stuck.
             if due.call.as_ref().is_some_and(stuck::is_failing) && draft.get(&input.run_id).is_some() {

@@ -212,7 +212,8 @@ fn publish(
     state::apply(draft, run_id, state, input.is_copy, !is_recopy)?;
     let is_current = becomes_current(draft, draft.run(run_id), state, input.is_copy)?;
     draft.publish_imported(run_id, is_current);
-    let (now, run) = (draft.ctx().now.0, draft.run_mut(run_id));
+    let now = draft.ctx().now.0;
+    let run = draft.run_mut(run_id);
     let is_open = run.is_running();
     if is_open && lacks_first_task(run) {
         // Its parent may have closed, and never record the start. A deadline adds no event while the namespace is held.
@@ -244,10 +245,8 @@ fn becomes_current(draft: &Draft<'_>, run: &Run, state: &RunState, is_copy: bool
     let Some(other) = other.filter(|_| is_latest || !is_copy) else {
         return Ok(is_latest);
     };
-    let (other_id, is_other_open) = (
-        &other.current_run_id,
-        draft.entity().current().is_some_and(Run::is_running),
-    );
+    let other_id = &other.current_run_id;
+    let is_other_open = draft.entity().current().is_some_and(Run::is_running);
     match (is_other_open, is_copy) {
         (true, true) => Err(outdated(format!(
             "run {other_id} is still open here, and must be copied first"
@@ -263,7 +262,8 @@ fn becomes_current(draft: &Draft<'_>, run: &Run, state: &RunState, is_copy: bool
 
 /// Ends a step that leaves the run visible, unless the run is inconsistent or could not continue here.
 fn finish_run(draft: Draft<'_>, run_id: &str) -> Step {
-    let (reply, limits) = (progress(&draft, run_id), draft.ctx().limits);
+    let reply = progress(&draft, run_id);
+    let limits = draft.ctx().limits;
     let step = draft.finish_import(run_id, reply);
     let Some(next) = &step.next else { return step };
     let rejection = match crate::check(next) {
@@ -325,13 +325,12 @@ fn finish(draft: Draft<'_>, run_id: &str) -> Step {
 }
 
 fn progress(draft: &Draft<'_>, run_id: &str) -> Reply {
-    let (entity, record) = (draft.entity(), draft.record());
+    let entity = draft.entity();
+    let record = draft.record();
     let current_run_id = record.map(|record| record.current_run_id.clone()).unwrap_or_default();
     let run = entity.any_run(if run_id.is_empty() { &current_run_id } else { run_id });
-    let (staged, visible) = (
-        run.filter(|run| run.head.is_staged),
-        run.filter(|run| !run.head.is_staged),
-    );
+    let staged = run.filter(|run| run.head.is_staged);
+    let visible = run.filter(|run| !run.head.is_staged);
     let progress = ImportProgress {
         next_event_id: run.map_or(1, |run| run.head.next_event_id),
         exists: visible.is_some() || entity.schedule.is_some(),

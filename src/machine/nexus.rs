@@ -155,7 +155,8 @@ fn time_out(draft: &mut Draft<'_>, run_id: &str, operation: &NexusOperation, tim
 
 /// Adds the closing event for an outcome that the handler reported.
 fn close(draft: &mut Draft<'_>, run_id: &str, operation: &NexusOperation, outcome: &NexusOutcome, links: &[Link]) {
-    let (scheduled_event_id, request_id) = (operation.scheduled_event_id, operation.request_id.clone());
+    let scheduled_event_id = operation.scheduled_event_id;
+    let request_id = operation.request_id.clone();
     let limits = draft.ctx().limits;
     let cause = outcome
         .failure

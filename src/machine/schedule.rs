@@ -309,7 +309,8 @@ pub(crate) fn matching_times(draft: Draft<'_>, request: &ListScheduleMatchingTim
     let (Some(start), Some(end)) = (&request.start_time, &request.end_time) else {
         return draft.reject(reply::invalid_argument("missing or invalid query"));
     };
-    let (after, end) = (nanos(start), nanos(end));
+    let after = nanos(start);
+    let end = nanos(end);
     let spec = match &schedule.spec {
         Ok(spec) => spec,
         Err(error) => {

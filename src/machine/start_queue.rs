@@ -155,7 +155,8 @@ pub(crate) fn dequeue(mut draft: Draft<'_>, input: &DequeueWorkflow) -> Step {
     let Some(since) = claimed else {
         return draft.reject(reply::workflow_task_not_found());
     };
-    let (state, now) = (state_of(&draft, draft.run(run_id)), draft.now());
+    let state = state_of(&draft, draft.run(run_id));
+    let now = draft.now();
     draft.begin_transition(run_id);
     let run = draft.run_mut(run_id);
     // The broker did not check a limit that the run's type has got meanwhile.
@@ -173,14 +174,16 @@ pub(crate) fn dequeue(mut draft: Draft<'_>, input: &DequeueWorkflow) -> Step {
     }));
     if let Some(task) = &mut run.head.workflow_task {
         // The wait is neither the workers' latency, nor part of the time for which a task may heartbeat.
-        (task.scheduled_time, task.original_scheduled_time) = (Some(timestamp(now)), Some(timestamp(now)));
+        task.scheduled_time = Some(timestamp(now));
+        task.original_scheduled_time = Some(timestamp(now));
     }
     draft.finish(reply::done())
 }
 
 /// Handles `CountWorkflow`. A run that has begun gets a permit, even above the limit. Any other run waits.
 pub(crate) fn count(mut draft: Draft<'_>, input: &CountWorkflow) -> Step {
-    let (run_id, answer) = (&input.run_id, |has_permit| reply::of(Kind::HasPermit(has_permit)));
+    let run_id = &input.run_id;
+    let answer = |has_permit| reply::of(Kind::HasPermit(has_permit));
     let run = draft.get(run_id).filter(|run| run.is_running());
     let Some((run, state)) = run.and_then(|run| Some((run, state_of(&draft, run)?))) else {
         return draft.unchanged(answer(false));

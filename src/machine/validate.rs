@@ -244,7 +244,8 @@ pub(crate) fn user_metadata(metadata: Option<&UserMetadata>, limits: &Limits) ->
 /// Checks the size of a versioning override. It is stored in the run's head record, which every workflow task reads.
 pub(crate) fn versioning_override(wanted: Option<&VersioningOverride>, limits: &Limits) -> Result<(), String> {
     // SDKs send the same version in several fields, so allow for four ids.
-    let (bytes, limit) = (encoded_len(wanted), limits.id_bytes_max.saturating_mul(4));
+    let bytes = encoded_len(wanted);
+    let limit = limits.id_bytes_max.saturating_mul(4);
     if bytes > limit {
         return Err(format!(
             "VersioningOverride exceeds size limit. Length={bytes} Limit={limit} (setting: limit.maxIDLength)"

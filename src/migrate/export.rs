@@ -193,13 +193,12 @@ fn current(view: &MetaView) -> Option<(Namespace, Migration)> {
 
 impl Context {
     async fn export(&self, namespace: &Namespace, migration: &Migration) {
-        let (id, attempt) = (namespace.id.as_str(), migration.attempt);
+        let id = namespace.id.as_str();
+        let attempt = migration.attempt;
         let connection = self.dialer.dial(&migration.endpoint.clone().unwrap_or_default());
         let target = connection.map(|connection| {
-            let (rate, caller) = (
-                migration.options.unwrap_or_default().rate,
-                Caller::Job(self.meta.clone(), id.into()),
-            );
+            let rate = migration.options.unwrap_or_default().rate;
+            let caller = Caller::Job(self.meta.clone(), id.into());
             Target::new(
                 Client::new(
                     Arc::new(Throttled::new(connection, rate, caller)),
@@ -220,7 +219,8 @@ impl Context {
         let failure = match target {
             Err(status) => status.message().to_owned(),
             Ok(target) => {
-                let (large_copies, state) = (Semaphore::new(runs::LARGE_COPIES), Mutex::new(State::resume(migration)));
+                let large_copies = Semaphore::new(runs::LARGE_COPIES);
+                let state = Mutex::new(State::resume(migration));
                 let export = Export {
                     ctx: self,
                     id,
@@ -316,14 +316,13 @@ impl Context {
 
     /// Returns the number of open runs in a namespace, and the pause that its export needs.
     async fn expected_pause(&self, id: &str) -> Result<(u64, ExpectedPause)> {
-        let (count, view) = (
-            self.visibility
-                .count(id, &open_runs(), deadline())
-                .await?
-                .count
-                .unsigned_abs(),
-            self.meta.view(),
-        );
+        let count = self
+            .visibility
+            .count(id, &open_runs(), deadline())
+            .await?
+            .count
+            .unsigned_abs();
+        let view = self.meta.view();
         let queues = view
             .queue_configs()
             .keys()
@@ -372,11 +371,13 @@ impl Context {
 impl Export<'_> {
     /// Advances the export until it commits, fails or is aborted.
     async fn drive(&self) -> Result<()> {
-        let (mut pause_end, mut retries) = (None, RETRY.begin());
+        let mut pause_end = None;
+        let mut retries = RETRY.begin();
         loop {
             let namespace = self.namespace()?;
             let migration = namespace.migration.as_deref().cloned().unwrap_or_default();
-            let (phase, options) = (migration.phase(), migration.options.unwrap_or_default());
+            let phase = migration.phase();
+            let options = migration.options.unwrap_or_default();
             if !phase.is_exporting() {
                 return Ok(());
             }
@@ -430,7 +431,8 @@ impl Export<'_> {
         self.state.lock().progress.is_first_pass_done = true;
         self.await_lasting_work(options).await?;
         self.ctx.check_no_workers(self.id, &self.target).await?;
-        let (found, now) = (self.check_feasible(options).await?, self.ctx.clock.wall());
+        let found = self.check_feasible(options).await?;
+        let now = self.ctx.clock.wall();
         let shortest_pause = self.state.lock().shortest_pause;
         blockers::check_deadlines(&found, options, now, drain_timeout(options), shortest_pause)?;
         Ok(Phase::ExportDraining)
@@ -453,7 +455,8 @@ impl Export<'_> {
         if drain_timeout(options) <= quiesce_time(options) {
             return Ok(());
         }
-        let (began, mut lasting) = (Instant::now(), Lasting::default());
+        let began = Instant::now();
+        let mut lasting = Lasting::default();
         lasting.update(&self.blockers().await?, options, began);
         while let Some(reason) = lasting.describe_since(began) {
             if began.elapsed() >= drain_timeout(options) {
@@ -499,7 +502,8 @@ impl Export<'_> {
         };
         let drained = async {
             loop {
-                let (found, left) = (self.blockers().await?, end.saturating_duration_since(Instant::now()));
+                let found = self.blockers().await?;
+                let left = end.saturating_duration_since(Instant::now());
                 let shortest_pause = self.state.lock().shortest_pause;
                 blockers::check_deadlines(&found, options, self.ctx.clock.wall(), left, shortest_pause)?;
                 let blockers = blockers::of_drain(&found, options, left)?;
@@ -822,7 +826,8 @@ mod tests {
         );
         state.save_position();
         // An open run, which the next leader copies again.
-        (state.progress.is_first_pass_done, state.progress.runs_copied) = (true, 4);
+        state.progress.is_first_pass_done = true;
+        state.progress.runs_copied = 4;
         state.save_position();
 
         let resumed = State::resume(&Migration {
@@ -843,7 +848,8 @@ mod tests {
             kind: blockers::Kind::RunningWorkflowTask.into(),
             ..Default::default()
         }];
-        let (mut state, began) = (State::default(), Instant::now());
+        let mut state = State::default();
+        let began = Instant::now();
         let mut phase_at = |time| state.keep_waiting(&task, String::new(), Options::default(), time);
         for expected in [Phase::ExportCopying, Phase::ExportCopying, Phase::ExportQuiescing] {
             assert_eq!(

@@ -254,8 +254,10 @@ impl Plan {
 
 impl Planner<'_> {
     async fn read_runs(&mut self, listing: Listing, report: &impl Fn(&Plan)) -> Result<()> {
-        let (is_open, is_thorough) = (listing == Listing::Open, self.options.is_thorough);
-        let (mut token, mut listed) = (Bytes::new(), 0);
+        let is_open = listing == Listing::Open;
+        let is_thorough = self.options.is_thorough;
+        let mut token = Bytes::new();
+        let mut listed = 0;
         loop {
             let page = self.source.list_runs(listing, token).await?;
             let mut reads = Vec::new();
@@ -409,7 +411,8 @@ async fn read_run(source: Source, listed: Listed, depth: Depth) -> Result<Option
     let Some(run) = source.read_run(&listed.workflow_id, &listed.run_id).await? else {
         return Ok(None);
     };
-    let (version, since) = (run.version(), Instant::now());
+    let version = run.version();
+    let since = Instant::now();
     let unsettled = source.unsettled(&run).await?.map(|reason| Unsettled {
         listed,
         version,
@@ -442,7 +445,8 @@ async fn try_import(source: &Source, run: &Run, now: i64) -> Result<()> {
             .map_err(|rejection| refusal(&run.subject(), &rejection))
     };
     // The last page goes with the state, as in a copy.
-    let (mut history, mut last) = (source.history(run, 1), Vec::new());
+    let mut history = source.history(run, 1);
+    let mut last = Vec::new();
     loop {
         match history.next().await {
             Ok(Some(page)) if last.is_empty() || page.is_empty() => last.extend(page),

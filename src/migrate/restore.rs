@@ -324,7 +324,8 @@ impl Upload<'_> {
             let batches = std::mem::take(&mut self.chunk.batches);
             self.pending
                 .extend(batches.iter().flat_map(|batch| &batch.events).cloned());
-            let (run_id, expected_bytes) = (self.chunk.run_id.clone(), self.expected_bytes);
+            let run_id = self.chunk.run_id.clone();
+            let expected_bytes = self.expected_bytes;
             let ids = self
                 .send(ImportRun {
                     run_id,
@@ -408,7 +409,9 @@ impl Upload<'_> {
     }
 
     async fn check_children(&self) -> Result<(), NotRestored> {
-        let (restorer, mut missing, mut terminated) = (self.restorer, Vec::new(), Vec::new());
+        let restorer = self.restorer;
+        let mut missing = Vec::new();
+        let mut terminated = Vec::new();
         for (namespace, child) in self.children.values().filter(|_| restorer.needs_children) {
             let WorkflowExecution { workflow_id, run_id } = child;
             // Retention may have deleted the first run of a child that is still open.
@@ -456,10 +459,8 @@ impl Upload<'_> {
     }
 
     async fn send(&self, chunk: ImportRun) -> Result<Vec<i64>, NotRestored> {
-        let (encoded_id, kind) = (
-            EntityKind::Workflow.encode(self.workflow_id),
-            import::Kind::Run(Box::new(chunk)),
-        );
+        let encoded_id = EntityKind::Workflow.encode(self.workflow_id);
+        let kind = import::Kind::Run(Box::new(chunk));
         Ok(self
             .restorer
             .send(encoded_id, self.import_id, kind)

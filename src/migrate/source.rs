@@ -347,7 +347,8 @@ impl Source {
         filters: Option<Filters>,
         next_page_token: Bytes,
     ) -> Result<Page<WorkflowExecutionInfo>> {
-        let (namespace, maximum_page_size) = (self.name(), PAGE_SIZE);
+        let namespace = self.name();
+        let maximum_page_size = PAGE_SIZE;
         let request = ListClosedWorkflowExecutionsRequest {
             namespace,
             maximum_page_size,
@@ -445,7 +446,8 @@ async fn describe_cluster(client: &Client) -> std::result::Result<wire::Describe
 async fn check_is_temporal(client: &Client) -> Result<()> {
     match client.workflow::<GetClusterInfoResponse>("GetClusterInfo", &()).await {
         Ok(cluster) if cluster.persistence_store.starts_with("bristlecone") => {
-            let (problem, remedy) = ("that server is Bristlecone", "give the address of Temporal's frontend");
+            let problem = "that server is Bristlecone";
+            let remedy = "give the address of Temporal's frontend";
             Err(refused("not-temporal", "--temporal-address", problem, remedy))
         }
         Err(status) if !is_denied(&status) => Err(status.into()),

@@ -122,7 +122,8 @@ impl Client {
         if let Ok(namespace) = self.namespace.parse() {
             metadata.insert("temporal-namespace", namespace);
         }
-        let (path, request) = (format!("{service}{method}"), request.encode_to_vec().into());
+        let path = format!("{service}{method}");
+        let request = request.encode_to_vec().into();
         self.connection
             .call(Call {
                 path,

@@ -55,7 +55,8 @@ pub(crate) enum Caller {
 impl Throttled {
     /// Allows `rate` calls per second, and at least one.
     pub fn new(connection: Arc<dyn Temporal>, rate: u32, caller: Caller) -> Self {
-        let (rate, now) = (f64::from(rate.max(1)), Instant::now());
+        let rate = f64::from(rate.max(1));
+        let now = Instant::now();
         let listings = RateLimiter::new((rate / CALLS_PER_LISTING).max(LISTING_RATE_MIN), now);
         Self {
             connection,

@@ -316,7 +316,8 @@ pub(super) async fn finish_founding(
 
 /// Asks the meta group's leader to write the initial metadata; never returns.
 async fn keep_initializing(meta: &Meta, founding: &Founding) {
-    let (mut leadership, mut retries) = (meta.group().leadership(), RETRY.begin());
+    let mut leadership = meta.group().leadership();
+    let mut retries = RETRY.begin();
     loop {
         // The call would poll for a leader by itself, but that would delay the start of a single node.
         drop(timeout(INITIALIZE_TIMEOUT, leadership.wait_for(|now| now.leader.is_some())).await);

@@ -164,7 +164,8 @@ impl CopyCheck {
     }
 
     async fn probe_all(&self, is_established: bool) -> ProbeResults {
-        let (own, members) = (self.peers.own_addresses(), self.members());
+        let own = self.peers.own_addresses();
+        let members = self.members();
         let is_alone = members.is_empty();
         let missing = members
             .into_iter()
@@ -227,7 +228,8 @@ impl CopyCheck {
     }
 
     fn local_state(&self, is_established: bool) -> LocalState {
-        let (own, members) = (self.peers.own_addresses(), self.members());
+        let own = self.peers.own_addresses();
+        let members = self.members();
         LocalState {
             moving_from: own.former.filter(|_| own.is_moving && !is_established),
             is_established,
@@ -356,13 +358,11 @@ mod tests {
             ..restarted.clone()
         };
         let twin = |is_older, is_connected| ProbeResult::Duplicate { is_older, is_connected };
-        let (none, accepts) = (
-            || ProbeResult::Nothing,
-            || ProbeResult::Accepted {
-                node_id: 3,
-                saw_exit: false,
-            },
-        );
+        let none = || ProbeResult::Nothing;
+        let accepts = || ProbeResult::Accepted {
+            node_id: 3,
+            saw_exit: false,
+        };
         for (found, expected) in [
             (vec![none(), none(), none()], [false, false, false]),
             (vec![twin(false, true)], [true, false, false]),

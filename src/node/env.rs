@@ -192,7 +192,8 @@ impl Env {
     /// The store can be neither opened nor repaired.
     pub fn open_store(&mut self, config: &NodeConfig, files: Arc<dyn StoreFiles>) -> anyhow::Result<()> {
         let (state, repairable) = repair::open_store(&self.data_dir(config)?, files)?;
-        (self.state, self.repairable) = (state, Some(repairable));
+        self.state = state;
+        self.repairable = Some(repairable);
         Ok(())
     }
 

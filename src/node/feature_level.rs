@@ -44,7 +44,8 @@ impl NodeLevels {
     /// # Errors
     /// The process does not support the level to which the directory is locked.
     pub fn open(config: &NodeConfig, env: &Env, identity: &NodeIdentity) -> anyhow::Result<Self> {
-        let (dir, supported) = (env.data_dir(config)?, config.feature_levels());
+        let dir = env.data_dir(config)?;
+        let supported = config.feature_levels();
         dir.check_feature_level(identity, supported)?;
         if supported.contains(FEATURE_LEVEL_TEST) {
             tracing::warn!("--test-feature-level is set; never use it for a cluster whose data you need");
@@ -78,7 +79,8 @@ impl LocalLevels for NodeLevels {
     }
 
     fn lock(&self, level: u32) -> BoxFuture<'_, Result<(), Rejection>> {
-        let (dir, locked) = (Arc::clone(&self.dir), Arc::clone(&self.locked));
+        let dir = Arc::clone(&self.dir);
+        let locked = Arc::clone(&self.locked);
         let write = move || {
             let dir = dir.lock();
             if locked.load(Ordering::Acquire) < level {

@@ -28,7 +28,8 @@ pub(super) fn new_cluster(env: &Env, settings: BootstrapSettings, candidates: Ve
         .iter()
         .flat_map(|bits| bits.to_be_bytes())
         .collect();
-    let (cluster_id, now) = (new_id(&*env.entropy), env.clock.wall());
+    let cluster_id = new_id(&*env.entropy);
+    let now = env.clock.wall();
     let mut founding = Founding::default();
     for (node_id, Candidate { key, member, .. }) in (FIRST_NODE_ID..).zip(candidates) {
         let member = member.unwrap_or_default();
@@ -165,7 +166,8 @@ fn shard_map(settings: BootstrapSettings, members: &[Member]) -> Vec<Shard> {
     let shard = |(n, mut replicas): (u32, Vec<u64>)| {
         let preferred_leader = replicas.first().copied().unwrap_or_default();
         replicas.sort_unstable();
-        let (first_slot, end_slot) = (slots * n / shards, slots * (n + 1) / shards);
+        let first_slot = slots * n / shards;
+        let end_slot = slots * (n + 1) / shards;
         Shard {
             group_id: META_GROUP + 1 + u64::from(n),
             generation: 1,

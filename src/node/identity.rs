@@ -215,8 +215,10 @@ impl DataDir {
     /// # Errors
     /// The log belongs to another node, is older than the identity, or cannot be written.
     pub async fn record_start(&self, log: &Log, identity: &mut NodeIdentity) -> anyhow::Result<()> {
-        let (file, log_dir) = (self.dir.join("identity"), self.log());
-        let (file, log_dir) = (file.display(), log_dir.display());
+        let file = self.dir.join("identity");
+        let log_dir = self.log();
+        let file = file.display();
+        let log_dir = log_dir.display();
         let last = log.state(START_RECORD).vote.map(NodeIdentity::decode).transpose();
         let last = last.with_context(|| format!("the record of the last start in {log_dir} cannot be decoded"))?;
         if let Some(last) = &last {
@@ -239,7 +241,9 @@ impl DataDir {
         // two incarnations, because peers would reject one that was used before.
         identity.incarnation = identity.incarnation.max(logged) + 1;
         identity.log_tracked = true;
-        let (cluster_id, node_id, incarnation) = (identity.cluster_id.clone(), identity.node_id, identity.incarnation);
+        let cluster_id = identity.cluster_id.clone();
+        let node_id = identity.node_id;
+        let incarnation = identity.incarnation;
         let record = NodeIdentity {
             cluster_id,
             node_id,
@@ -817,7 +821,8 @@ mod tests {
             ..Default::default()
         };
         dir.record_start(&log, &mut identity).await.expect("recorded");
-        let (older_disk, mut older_identity) = (vfs.fork(1), identity.clone());
+        let older_disk = vfs.fork(1);
+        let mut older_identity = identity.clone();
         dir.record_start(&log, &mut identity).await.expect("recorded");
         dir.record_start(&log, &mut older_identity).await.expect("recorded");
         assert_eq!((identity.incarnation, older_identity.incarnation), (6, 7));

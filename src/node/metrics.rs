@@ -57,7 +57,8 @@ impl Collector {
 /// # Errors
 /// The listener's address cannot be read.
 pub fn serve(listener: Listener, health: Arc<Health>, guard: Arc<Guard>, tasks: &Tasks) -> anyhow::Result<Collector> {
-    let (address, recorder) = (Some(listener.socket.local_addr()?), RECORDER.clone());
+    let address = Some(listener.socket.local_addr()?);
+    let recorder = RECORDER.clone();
     // A node that restarts within its process samples nothing until its repair is done. Its last values would mislead.
     recorder.iter().for_each(Recorder::remove_unused);
     prometheus::enable();
@@ -111,12 +112,14 @@ fn ready_or_standby(health: &Health) -> (StatusCode, String) {
 
 async fn read_gauges(recorder: Option<Recorder>, node: Arc<ReconcilerContext>, tasks: Tasks) {
     let mut every = interval(SAMPLE_INTERVAL);
-    let (mut sampler, mut gauges) = (recorder.as_ref().map(Recorder::sampler), SampledGauges::default());
+    let mut sampler = recorder.as_ref().map(Recorder::sampler);
+    let mut gauges = SampledGauges::default();
     let mut replication = replication::ReplicationGauges::default();
     metrics::counter!("restarts").increment(1);
     loop {
         every.tick().await;
-        let (status, view) = (node.control.local_status(), node.meta.view());
+        let status = node.control.local_status();
+        let view = node.meta.view();
         super::quorum::publish_gauges(&node);
         // In an application's recorder, a series outlives its replica, so reset it.
         let has_replica = |group_id| status.groups.iter().any(|group| group.group_id == group_id);
@@ -169,7 +172,8 @@ async fn read_gauges(recorder: Option<Recorder>, node: Arc<ReconcilerContext>, t
 }
 
 fn publish_api_keys(node: &ReconcilerContext) {
-    let (view, now) = (node.meta.view(), node.clocks.wall());
+    let view = node.meta.view();
+    let now = node.clocks.wall();
     let keys = api_keys::expiring(&view, now);
     let active = keys
         .iter()

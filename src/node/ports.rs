@@ -104,7 +104,8 @@ impl Ports {
         let listens = listeners
             .as_ref()
             .map_or(Ok(config.listen), |listeners| listeners.api.socket.local_addr())?;
-        let (seed, waiting) = (watch::Sender::default(), Arc::new(Notify::new()));
+        let seed = watch::Sender::default();
+        let waiting = Arc::new(Notify::new());
         let (starting, started) = oneshot::channel();
         if let Some(listeners) = &listeners {
             let node = Unjoined {

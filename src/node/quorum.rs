@@ -30,7 +30,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Keeps the node's list of lost quorums up to date; runs until the node stops.
 pub(super) async fn watch(ctx: Arc<ReconcilerContext>) {
     let mut suspected: BTreeMap<u64, Instant> = BTreeMap::new();
-    let (mut logged, mut assessed_at) = (false, Instant::now());
+    let mut logged = false;
+    let mut assessed_at = Instant::now();
     loop {
         tick(CHECK_INTERVAL).await;
         let view = ctx.meta.view();
@@ -159,7 +160,8 @@ fn log_change(ctx: &ReconcilerContext, lost: &BTreeMap<u64, Redundancy>) {
     let Some((group, redundancy)) = lost.first_key_value() else {
         return tracing::info!("quorum restored");
     };
-    let (description, groups) = (describe(ctx.me, *group, redundancy), lost.len());
+    let description = describe(ctx.me, *group, redundancy);
+    let groups = lost.len();
     let has_vanished = |node: &u64| ctx.peers.stop_phase(*node) == StopPhase::Running;
     if ctx.health.has_been_ready() && !ctx.health.is_stopping() && redundancy.down.iter().any(has_vanished) {
         tracing::warn!(groups, "quorum lost: {description}");

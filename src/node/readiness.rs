@@ -52,7 +52,8 @@ const REDIRECT_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Keeps the node's readiness up to date; runs until the node stops.
 pub(super) async fn watch(ctx: Arc<ReconcilerContext>) {
-    let (mut caught_up, mut lagging_since) = (false, None);
+    let mut caught_up = false;
+    let mut lagging_since = None;
     let mut quorum_seen = Instant::now();
     let mut failing_links = BTreeMap::new();
     loop {

@@ -159,7 +159,8 @@ async fn detect_stalls(ctx: Arc<ReconcilerContext>) {
         };
         sleep_until(due).await;
         is_late = due.elapsed() >= stall::DELAY_MIN;
-        let (log, store) = (ctx.groups.log().busy_for(), ctx.shard_context.store.blocked_for());
+        let log = ctx.groups.log().busy_for();
+        let store = ctx.shard_context.store.blocked_for();
         ctx.clocks
             .stall_detector
             .record_delay(due.elapsed().max(log).max(store.saturating_sub(stall::STORE_WAIT_MAX)));
@@ -188,7 +189,8 @@ pub(super) fn is_disk_hung(ctx: &ReconcilerContext, node: u64) -> bool {
 /// Keeps peer addresses and the set of brokers up to date, wakes resting loops, and logs changes of the meta leader.
 async fn track_members(ctx: Arc<ReconcilerContext>) {
     let mut ticker = interval(PASS_INTERVAL);
-    let (mut meta_leader, mut liveness) = (None, None);
+    let mut meta_leader = None;
+    let mut liveness = None;
     loop {
         ticker.tick().await;
         let leadership = *ctx.meta.group().leadership().borrow();
@@ -286,9 +288,8 @@ fn unfitness(ctx: &ReconcilerContext) -> Option<Ineligible> {
 /// Returns whether this node lacks direct links with a majority of the meta group's voters. Two nodes that both have
 /// them are linked, or have a neighbor in common that can relay between them.
 pub(super) fn is_isolated(ctx: &ReconcilerContext) -> bool {
-    let (meta, is_linked) = (ctx.meta.group().status(), |node| {
-        node == ctx.me || ctx.peers.is_linked(node)
-    });
+    let meta = ctx.meta.group().status();
+    let is_linked = |node| node == ctx.me || ctx.peers.is_linked(node);
     let mut since = ctx.unlinked_since.lock();
     if meta.voters.is_empty() || Redundancy::of_voters(&voter_sets(&meta), is_linked).has_quorum() {
         *since = None;
@@ -348,7 +349,8 @@ impl Pace {
 /// Warns while this node is ineligible for a reason that no operator asked for.
 async fn warn_if_ineligible(ctx: Arc<ReconcilerContext>) {
     let mut ticker = interval(PASS_INTERVAL);
-    let (mut warned, mut caught_up_at): (Option<Instant>, Option<Instant>) = (None, None);
+    let mut warned: Option<Instant> = None;
+    let mut caught_up_at: Option<Instant> = None;
     let mut led = false;
     loop {
         ticker.tick().await;
@@ -534,7 +536,8 @@ async fn is_rejected_as_removed(ctx: &ReconcilerContext, view: &MetaView) -> boo
 
 /// Returns the voter to which a stopping node should transfer a group, or `None` if all others are down or stopping.
 pub(super) fn successor(ctx: &ReconcilerContext, view: &MetaView, group: &Group) -> Option<u64> {
-    let (status, live) = (group.status(), alive(ctx, view));
+    let status = group.status();
+    let live = alive(ctx, view);
     let stays =
         |node: &u64| *node != ctx.me && live.contains(node) && ctx.peers.stop_phase(*node) == StopPhase::Running;
     // Fall back to a node that declines leadership: that is better than leaving the group without a leader.

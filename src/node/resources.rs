@@ -85,7 +85,9 @@ impl Resources {
 
     /// Opens the storage in the directory that `lock` guards, on a blocking thread, and returns the node's environment.
     pub(super) async fn open(&self, config: &NodeConfig, lock: Option<Arc<dyn DirLock>>) -> anyhow::Result<Env> {
-        let (config, tasks, storage) = (config.clone(), self.tasks.clone(), Arc::clone(&self.storage));
+        let config = config.clone();
+        let tasks = self.tasks.clone();
+        let storage = Arc::clone(&self.storage);
         let open = move || {
             let env = Env::open(&config, lock.clone(), tasks)?;
             *storage.lock() = Some(Storage {

@@ -45,8 +45,12 @@ pub(super) async fn watch(config: NodeConfig, env: Env, node_id: u64, tls: NodeT
     let files = data.as_ref().map(|data| data.needed_files()).unwrap_or_default();
     let threads = Arc::new(Semaphore::new(HUNG_READS_MAX));
     loop {
-        let (began, source, data) = (Instant::now(), Arc::clone(&source), data.clone());
-        let (files, log, vfs) = (files.clone(), log.clone(), Arc::clone(&env.vfs));
+        let began = Instant::now();
+        let source = Arc::clone(&source);
+        let data = data.clone();
+        let files = files.clone();
+        let log = log.clone();
+        let vfs = Arc::clone(&env.vfs);
         let check = move || {
             let mut found = source.check();
             let own = data.and_then(|data| check_data(&data, &*vfs, &files, &log).err());

@@ -91,7 +91,8 @@ pub(super) fn may_be_called(node: Newcomer<'_>) -> bool {
 
 /// Waits until this node's advertised address responds, because members cannot call a name that does not resolve yet.
 async fn wait_until_reachable(node: Newcomer<'_>) {
-    let (address, until) = (&node.me.internal_address, Instant::now() + REACHABLE_WAIT);
+    let address = &node.me.internal_address;
+    let until = Instant::now() + REACHABLE_WAIT;
     let request = Request {
         timeout_ms: 0,
         trace: None,

@@ -91,7 +91,8 @@ pub(super) async fn run(ports: Ports, config: NodeConfig, env: Env) -> anyhow::R
         } = member;
         env.tasks
             .spawn(copy_check.watch(Arc::clone(&ports.health), fatal_sender));
-        let (view, node_id) = (observer.watch(), raft.node_id);
+        let view = observer.watch();
+        let node_id = raft.node_id;
         let repairer = repair::Repairer {
             config,
             env,
@@ -271,10 +272,8 @@ fn raft_env(
     }: &Reachable,
     member: &Identified,
 ) -> RaftEnv {
-    let (files, segment_bytes) = (
-        FileBudget::current().storage_reserve,
-        LogOptions::default().segment_bytes,
-    );
+    let files = FileBudget::current().storage_reserve;
+    let segment_bytes = LogOptions::default().segment_bytes;
     let raft_config = env
         .tuning
         .as_ref()
@@ -309,7 +308,8 @@ async fn open_groups(node: &Reachable, member: &Identified, raft: RaftEnv) -> an
         server,
         ..
     } = node;
-    let (startup, view) = (&member.startup, member.observer.watch());
+    let startup = &member.startup;
+    let view = member.observer.watch();
     let groups = Groups::new(raft)?;
     server.set_groups(groups.clone());
     let state_dir = env.data_dir(config)?.state();
@@ -361,7 +361,8 @@ fn foundation(node: &Reachable, member: &Identified, groups: Groups) -> wiring::
         audit.set_node(&name);
     }
     let tracer = config.tracing.as_ref().map_or_else(Tracer::default, |options| {
-        let (cluster_id, node_id) = (identity.cluster_id.as_str(), identity.node_id);
+        let cluster_id = identity.cluster_id.as_str();
+        let node_id = identity.node_id;
         let node = NodeIdentity {
             cluster_id,
             node_id,
@@ -454,7 +455,8 @@ async fn serve(node: Reachable, member: Identified, components: wiring::Componen
         jobs,
         reconciler,
     } = components;
-    let (identity, seeds) = (startup.identity, config.role.seeds().to_vec());
+    let identity = startup.identity;
+    let seeds = config.role.seeds().to_vec();
     let reconciler::ReconcilerContext {
         meta, queues, health, ..
     } = &*reconciler;
@@ -465,7 +467,8 @@ async fn serve(node: Reachable, member: Identified, components: wiring::Componen
     env.tasks
         .spawn_service("undo", frontend.dispatcher().clone().undo_starts(queues.undos()));
     node_tls.follow(meta, &seeds);
-    let (peers, guard) = (reconciler.peers.clone(), Arc::clone(&ports.guard));
+    let peers = reconciler.peers.clone();
+    let guard = Arc::clone(&ports.guard);
     let promotion = standby::while_forming(&config, &env, &me)?;
     joins.set_gatekeeper(Gatekeeper::new(&identity, promotion, meta.clone(), peers, admin, guard));
     env.tasks
@@ -523,7 +526,8 @@ async fn serve(node: Reachable, member: Identified, components: wiring::Componen
     // Create the namespaces before serving the API, so that the first client finds them.
     namespaces::ensure(&config, &env, meta.clone(), frontend.clone()).await;
     let api_service = ApiService::new(frontend);
-    let (frontend, batch_workers) = (api_service.frontend().clone(), InFlight::default());
+    let frontend = api_service.frontend().clone();
+    let batch_workers = InFlight::default();
     let batch_work = batch::job::work(
         frontend,
         env.tasks.clone(),

@@ -57,7 +57,9 @@ pub(super) async fn find(config: &NodeConfig, env: &Env, ports: &Ports) -> anyho
 
 /// Keeps the file current, until the node stops.
 pub(super) async fn keep_saved(dir: DataDir, env: Env, mut views: watch::Receiver<Arc<MetaView>>) {
-    let (mut saved, dir, mut was_replaced) = (dir.takeovers().unwrap_or_default(), Arc::new(dir), false);
+    let mut saved = dir.takeovers().unwrap_or_default();
+    let dir = Arc::new(dir);
+    let mut was_replaced = false;
     loop {
         let view = views.borrow_and_update().clone();
         if let Some(Takeover { successor_id, .. }) = view.replaced_by().filter(|_| !was_replaced) {
@@ -78,7 +80,8 @@ pub(super) async fn keep_saved(dir: DataDir, env: Env, mut views: watch::Receive
             records: view.takeovers.to_vec(),
         };
         if known != saved {
-            let (dir, written) = (Arc::clone(&dir), known.clone());
+            let dir = Arc::clone(&dir);
+            let written = known.clone();
             if let Err(error) = env.tasks.blocking(move || dir.write_takeovers(&written)).await {
                 tracing::warn!("cannot save the takeover records; will retry: {error:#}");
                 RETRY.begin().pause().await;

@@ -94,7 +94,8 @@ struct Clients {
 
 /// Constructs the components of a node. Starts no tasks.
 pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Components {
-    let (me, clocks) = (base.info.node_id, &base.sensors.clocks);
+    let me = base.info.node_id;
+    let clocks = &base.sensors.clocks;
     let group = base
         .groups
         .group(META_GROUP)

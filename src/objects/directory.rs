@@ -80,7 +80,8 @@ impl Directory {
 
 impl Backend for Directory {
     fn put<'a>(&'a self, path: &'a str, body: Bytes) -> Attempt<'a, ()> {
-        let (path, staged) = (path.to_string(), format!("{:016x}", self.unique_number()));
+        let path = path.to_string();
+        let staged = format!("{:016x}", self.unique_number());
         let written = self.run(move |tree| tree.put(&path, &staged, &body));
         Box::pin(async move {
             written.await.map_err(|error| match error {
@@ -96,7 +97,8 @@ impl Backend for Directory {
         Box::pin(async move {
             let (file, size) = self.run(move |tree| tree.open_object(&path)).await?;
             let range = clip(range, size);
-            let (offset, bytes) = (range.start, range.end - range.start);
+            let offset = range.start;
+            let bytes = range.end - range.start;
             if bytes == 0 {
                 return Ok(Download::ready(Bytes::new()));
             }
@@ -115,7 +117,8 @@ impl Backend for Directory {
     }
 
     fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>, limit: usize) -> Attempt<'a, Vec<Object>> {
-        let (prefix, after) = (prefix.to_string(), after.unwrap_or_default().to_string());
+        let prefix = prefix.to_string();
+        let after = after.unwrap_or_default().to_string();
         self.run(move |tree| {
             let mut found = Vec::new();
             if let Some(dir) = if_exists(tree.open_dir(&prefix))? {

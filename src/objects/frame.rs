@@ -175,7 +175,8 @@ impl Header {
     pub fn decode(name: &str, bytes: &[u8]) -> Result<Self, Error> {
         let mut rest = (bytes.get(..HEADER_BYTES).and_then(|header| header.strip_prefix(&MAGIC)))
             .ok_or_else(|| Error::corrupt(name, "it is not a backup object"))?;
-        let (format, cipher) = (rest.get_u8(), rest.get_u8());
+        let format = rest.get_u8();
+        let cipher = rest.get_u8();
         if format != FORMAT || cipher > 1 {
             let reason = format!("it has format {format} and cipher {cipher}");
             return Err(Error::Unsupported {

@@ -43,7 +43,8 @@ impl OutageRetry {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let (mut retries, mut failures) = (RETRY.with_time_limit(self.limit).begin(), 0);
+        let mut retries = RETRY.with_time_limit(self.limit).begin();
+        let mut failures = 0;
         loop {
             match attempt().await {
                 Err(error @ Error::Unavailable(_)) if retries.has_next() => {
@@ -74,7 +75,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_call_outlasts_an_outage_of_minutes_but_not_its_limit() {
-        let (blobs, minute) = (ModelBlobs::default(), Duration::from_secs(60));
+        let blobs = ModelBlobs::default();
+        let minute = Duration::from_secs(60);
         let store = Stores::model(blobs.clone())
             .open(&"s3://bucket".parse().unwrap())
             .unwrap();

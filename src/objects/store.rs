@@ -183,7 +183,8 @@ impl Store {
         limit: usize,
     ) -> BoxFuture<'a, Result<Vec<Object>, Error>> {
         Box::pin(async move {
-            let (base, prefix) = (self.base(), self.prefix(dir)?);
+            let base = self.base();
+            let prefix = self.prefix(dir)?;
             let mut after = after.map(|after| format!("{base}{after}"));
             let mut objects = Vec::new();
             while objects.len() < limit {
@@ -340,7 +341,8 @@ impl Store {
                 .await
             }
         };
-        let (scheme, name) = (self.uri.scheme().as_str(), operation.label());
+        let scheme = self.uri.scheme().as_str();
+        let name = operation.label();
         let result = outcome.as_ref().map_or_else(Error::label, |_| "ok");
         metrics::counter!("object_store_requests", "scheme" => scheme, "operation" => name, "result" => result)
             .increment(1);

@@ -190,7 +190,8 @@ impl FromStr for BlobUri {
         let url = parse_url(text)?;
         let path = object_store::path::Path::from_url_path(url.path())
             .map_err(|_| invalid("the path has an empty segment, '.', '..' or a control character"))?;
-        let (host, mut path) = (url.host_str().unwrap_or_default(), path.as_ref());
+        let host = url.host_str().unwrap_or_default();
+        let mut path = path.as_ref();
         let (scheme, bucket, account) = match (url.scheme(), url.username(), azure_account(host)) {
             ("s3", "", _) => (Scheme::S3, host, None),
             ("gs", "", _) => (Scheme::Gcs, host, None),

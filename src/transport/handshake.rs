@@ -554,7 +554,8 @@ pub(super) fn validate(me: &Identity, policy: &dyn Policy, hello: &Hello) -> Res
         return Ok(Access::Restricted);
     }
     if hello.cluster_id != me.cluster_id {
-        let (theirs, ours) = (&hello.cluster_id, &me.cluster_id);
+        let theirs = &hello.cluster_id;
+        let ours = &me.cluster_id;
         let message = format!(
             "cluster ID mismatch: node {} is in cluster {theirs}, not {ours}",
             hello.node_id
@@ -580,7 +581,8 @@ pub(super) fn validate(me: &Identity, policy: &dyn Policy, hello: &Hello) -> Res
         max: hello.feature_level_max,
     };
     if let Some(level) = policy.excluding_level(levels) {
-        let (node, remedy) = (hello.node_id, levels.remedy(level));
+        let node = hello.node_id;
+        let remedy = levels.remedy(level);
         let message = format!("the cluster is at feature level {level}, but node {node} supports {levels}: {remedy}");
         return Err(Refused::new(Refusal::FeatureLevel, message));
     }
@@ -675,7 +677,8 @@ fn connection(
     };
     let peer_state = attachment.as_ref().map(|attachment| Arc::clone(&attachment.peer_state));
     reader.peer = attachment;
-    let (is_persistent, path) = (hello.expected_node_id != 0, Path::of(hello));
+    let is_persistent = hello.expected_node_id != 0;
+    let path = Path::of(hello);
     Connection {
         reader,
         writer,

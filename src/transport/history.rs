@@ -182,10 +182,8 @@ impl History {
             let Some(vote) = stored.vote else { continue };
             let NodeRuns { node_id, mut runs } = NodeRuns::decode(vote)?;
             let ticks = runs.last_mut().map_or(0, |run| std::mem::take(&mut run.ticks));
-            let (stored_ticks, address) = (
-                if is_moving { 0 } else { ticks },
-                text(stored.committed).unwrap_or_default(),
-            );
+            let stored_ticks = if is_moving { 0 } else { ticks };
+            let address = text(stored.committed).unwrap_or_default();
             state.peers.insert(
                 node_id,
                 PeerHistory {
@@ -384,7 +382,8 @@ impl State {
         if planted!(CopyAccepted) {
             return Ok(());
         }
-        let (node_id, here) = (hello.node_id, me.node_id);
+        let node_id = hello.node_id;
+        let here = me.node_id;
         if !NODE_IDS.contains(&node_id) {
             return Err(Refused::other(format!("{node_id} is not a valid node id")));
         }
@@ -413,7 +412,9 @@ impl State {
 
     /// Compares the sender of `hello` with the stored history of its node.
     fn validate_sender(&self, hello: &Hello, peer_state: &PeerState, uptime: Duration) -> Result<(), Refused> {
-        let (node_id, process, never_met) = (hello.node_id, Process::of(hello), PeerHistory::default());
+        let node_id = hello.node_id;
+        let process = Process::of(hello);
+        let never_met = PeerHistory::default();
         let known = self.peers.get(&node_id).unwrap_or(&never_met);
         let only_run = [NodeRun {
             incarnation: process.incarnation,

@@ -232,7 +232,9 @@ impl Link {
 
     /// Dials whenever messages are queued and there is no connection, until the peer is removed.
     async fn run(&self) {
-        let (mut failures, mut probation, mut was_rerouted) = (0, Probation::default(), false);
+        let mut failures = 0;
+        let mut probation = Probation::default();
+        let mut was_rerouted = false;
         loop {
             tokio::select! {
                 biased;
@@ -298,7 +300,9 @@ impl Link {
     /// Connects directly, or else through a relay. `prefers_relay` saves the wait for a link that is known to be down.
     async fn dial(&self, address: Option<&Arc<str>>, prefers_relay: bool) -> Result<(Connection, Route), DialError> {
         let unknown = || DialError::unreachable(format!("the address of node {} is unknown", self.peer_state.node_id));
-        let (address, context, peer_state) = (address.ok_or_else(unknown)?, &*self.context, &self.peer_state);
+        let address = address.ok_or_else(unknown)?;
+        let context = &*self.context;
+        let peer_state = &self.peer_state;
         let through_relay = || Box::pin(relay::dial(context, peer_state, address, self.lane));
         if prefers_relay && let Some(relayed) = through_relay().await {
             return Ok(relayed);

@@ -137,7 +137,8 @@ impl Network for ModelNetwork {
     }
 
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>> {
-        let (network, address) = (self.clone(), address.to_owned());
+        let network = self.clone();
+        let address = address.to_owned();
         async move {
             let (host, port) = parse(&address)?;
             let there = Path {
@@ -186,7 +187,8 @@ impl ModelNetwork {
         let listener = listener.ok_or(io::ErrorKind::ConnectionRefused)?;
         let place = listener.try_reserve().map_err(|_| io::ErrorKind::ConnectionRefused)?;
         let from = format!("{}:{}", self.host, state.free_port());
-        let (outward, inward) = (state.add_pipe(there), state.add_pipe(back));
+        let outward = state.add_pipe(there);
+        let inward = state.add_pipe(back);
         drop(state);
         let stream = |read, write| ModelStream::new(Arc::clone(&self.world), read, write);
         place.send((Box::new(stream(outward, inward)), from));

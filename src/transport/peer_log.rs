@@ -244,7 +244,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn ignores_a_failed_dial_that_began_before_a_successful_one() {
-        let (log, started) = (OutageLog::default(), Instant::now());
+        let log = OutageLog::default();
+        let started = Instant::now();
         advance(Duration::from_millis(1)).await;
         log.connected(2, "n2:1");
         assert_eq!(log.state.lock().record_failure(true, started, Cause::Down), None);

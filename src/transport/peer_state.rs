@@ -327,7 +327,8 @@ impl PeerState {
             is_disk_hung,
             ..
         } = *reading;
-        let (at, unconnected) = (Instant::now(), reading.unconnected.clone());
+        let at = Instant::now();
+        let unconnected = reading.unconnected.clone();
         *self.announcement.lock() = Some(Announcement {
             at,
             unconnected,

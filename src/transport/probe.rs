@@ -113,7 +113,8 @@ impl Peers {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return ProbeResult::Resolving,
             Err(_) => return ProbeResult::Nothing,
         };
-        let (deadline, mut found) = (Instant::now() + time, ProbeResult::Nothing);
+        let deadline = Instant::now() + time;
+        let mut found = ProbeResult::Nothing;
         while let Ok(Some(stream)) = timeout_at(deadline, streams.next()).await {
             let Ok(stream) = stream else { continue };
             match self.request_verdict(stream, address, time).await {
@@ -131,7 +132,8 @@ impl Peers {
             Err(TlsError::TimedOut) if self.is_hung(address, time).await => return ProbeResult::Hung,
             Err(_) => return ProbeResult::Nothing,
         };
-        let (history, me) = (&self.context.history, self.context.policy.identity());
+        let history = &self.context.history;
+        let me = self.context.policy.identity();
         let (mut reader, mut writer) = split_stream(stream);
         let mut question = handshake::own_hello(&self.context, &me);
         question.probe = true;

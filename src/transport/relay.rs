@@ -100,7 +100,8 @@ impl Probation {
     /// Waits until `target` has answered enough consecutive probes at `address`.
     pub(super) async fn direct_link_works(&mut self, context: &Context, target: u64, address: &Arc<str>) {
         let relapse = self.restored.filter(|(at, _)| at.elapsed() < RELAPSE_TIME);
-        let (needed, mut answered) = (relapse.map_or(PROBES_MIN, |(_, probes)| PROBES_MAX.min(2 * probes)), 0);
+        let needed = relapse.map_or(PROBES_MIN, |(_, probes)| PROBES_MAX.min(2 * probes));
+        let mut answered = 0;
         while answered < needed {
             sleep(PROBE_INTERVAL).await;
             let probed = handshake::dial(context, address, Expected::AnyNode, Lane::Calls, Path::Direct).await;
@@ -127,7 +128,8 @@ pub(super) async fn dial(
     for relay in candidates.iter().take(ATTEMPTS_MAX) {
         let Some(relay_address) = relay.address() else { continue };
         let connect = async {
-            let (path, began) = (Path::RelayTo(target.node_id), Instant::now());
+            let path = Path::RelayTo(target.node_id);
+            let began = Instant::now();
             let outer = handshake::dial(context, &relay_address, Expected::Node(relay), lane, path).await;
             // This node must not count a link towards its majority over which nothing can be relayed.
             if matches!(
@@ -146,7 +148,8 @@ pub(super) async fn dial(
         match connect.await {
             Ok(connection) => return Some((connection, Route::Relay(relay.node_id))),
             Err(failure) => {
-                let (peer, relay) = (target.node_id, relay.node_id);
+                let peer = target.node_id;
+                let relay = relay.node_id;
                 tracing::debug!(peer, relay, error = %failure.error, "failed to connect through a relay");
             }
         }
@@ -166,11 +169,10 @@ pub(super) async fn serve(context: &Context, dialler: Box<dyn ByteStream>, targe
         .next()
         .await?;
     metrics::counter!("peer_connections_relayed").increment(1);
-    let ((from_dialler, to_dialler), (from_target, to_target)) = (tokio::io::split(dialler), tokio::io::split(stream));
-    let (outward, inward) = (
-        Box::pin(copy(from_dialler, to_target)),
-        Box::pin(copy(from_target, to_dialler)),
-    );
+    let (from_dialler, to_dialler) = tokio::io::split(dialler);
+    let (from_target, to_target) = tokio::io::split(stream);
+    let outward = Box::pin(copy(from_dialler, to_target));
+    let inward = Box::pin(copy(from_target, to_dialler));
     // An end that closes its half still reads the last responses.
     match futures::future::select(outward, inward).await {
         futures::future::Either::Left(((), inward)) => timeout(CLOSE_TIMEOUT, inward).await.ok(),

@@ -122,7 +122,8 @@ impl Resolver {
                 );
             }
             let started = Instant::now();
-            (name.started, name.finished) = (Some(started), None);
+            name.started = Some(started);
+            name.finished = None;
             if let Err(error) = self.spawn(address, sender.clone(), started) {
                 name.record(address, Err(error));
             }
@@ -135,7 +136,8 @@ impl Resolver {
         if Arc::strong_count(&self.lookup) > THREADS_MAX {
             return Err(io::Error::other(format!("{THREADS_MAX} lookups are running already")));
         }
-        let (lookup, address) = (Arc::clone(&self.lookup), address.to_string());
+        let lookup = Arc::clone(&self.lookup);
+        let address = address.to_string();
         let thread = std::thread::Builder::new().name("name-lookup".into()).spawn(move || {
             let result = lookup(&address);
             sender.send_modify(|name| {
@@ -198,7 +200,8 @@ mod tests {
     /// Returns a resolver whose lookups block until the test sends a result, the sender, and a count of lookups.
     fn scripted() -> (Resolver, Answers, Arc<AtomicUsize>) {
         let (answers, answer) = mpsc::channel();
-        let (answer, begun) = (Mutex::new(answer), Arc::new(AtomicUsize::new(0)));
+        let answer = Mutex::new(answer);
+        let begun = Arc::new(AtomicUsize::new(0));
         let count = Arc::clone(&begun);
         let resolver = Resolver::new(move |_| {
             count.fetch_add(1, Ordering::Relaxed);

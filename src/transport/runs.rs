@@ -104,7 +104,8 @@ mod tests {
 
     #[test]
     fn an_original_is_never_called_an_older_copy() {
-        let (original, copy) = (runs(&[(5, 50, 70)]), runs(&[(5, 50, 7), (6, 61, 100)]));
+        let original = runs(&[(5, 50, 70)]);
+        let copy = runs(&[(5, 50, 7), (6, 61, 100)]);
         assert_eq!(continues(&copy, &original), Err(Conflict::Superseded));
         assert!(!agree(&copy, &original) && !agree(&original, &copy));
         assert!(

@@ -383,7 +383,8 @@ mod tests {
         };
         // The first frame may linger for 5 ms, and the second follows after 2 ms.
         for (linger, bytes, due_after) in [(5, 1, 5), (0, 1, 2), (1, 1, 3), (5, LINGERING_BYTES_MAX, 2)] {
-            let (began, mut batch) = (Instant::now(), Vec::new());
+            let began = Instant::now();
+            let mut batch = Vec::new();
             let send = async {
                 offer(5, 1);
                 sleep(2 * MS).await;

@@ -82,7 +82,9 @@ async fn accept_all(peers: Peers, mut listener: Box<dyn Listener>, handler: Arc<
             }
         };
         let Some(slot) = pool.admit().await else { continue };
-        let (peers, handler, requests) = (peers.clone(), Arc::clone(&handler), time_slice.queue());
+        let peers = peers.clone();
+        let handler = Arc::clone(&handler);
+        let requests = time_slice.queue();
         let tasks = peers.context.tasks.clone();
         tasks.spawn_request(async move {
             slot.run(serve_connection(
@@ -305,7 +307,9 @@ impl Session<'_> {
         let Ok(memory) = self.charge(&payload) else {
             return responder.fail(Fault::Busy, "");
         };
-        let (handler, peer, restricted) = (Arc::clone(&self.handler), self.peer.clone(), self.peer_state.is_none());
+        let handler = Arc::clone(&self.handler);
+        let peer = self.peer.clone();
+        let restricted = self.peer_state.is_none();
         let (abort, registration) = AbortHandle::new_pair();
         self.calls.set_abort(call, abort);
         let task = async move {
@@ -319,7 +323,8 @@ impl Session<'_> {
                 None => responder.forget(),
             }
         };
-        let (requests, mut task) = (self.requests.clone(), Box::pin(task));
+        let requests = self.requests.clone();
+        let mut task = Box::pin(task);
         self.context.tasks.spawn_request(async move {
             let in_turn = async {
                 requests.wait().await;

@@ -101,7 +101,8 @@ pub(super) fn split_stream(stream: Box<dyn ByteStream>) -> (FrameReader, FrameWr
         read_since_yield: 0,
         silence: Box::pin(sleep(SILENCE_MAX)),
     };
-    let (sent_bytes, writes) = (counter!("peer_sent_bytes"), counter!("peer_writes"));
+    let sent_bytes = counter!("peer_sent_bytes");
+    let writes = counter!("peer_writes");
     (
         reader,
         FrameWriter {
@@ -236,7 +237,9 @@ impl FrameWriter {
 
     /// Adds a frame to the next write.
     pub(super) fn put(&mut self, item: Item) {
-        let (kind, call, bytes) = (item.kind, item.call(), item.bytes);
+        let kind = item.kind;
+        let call = item.call();
+        let bytes = item.bytes;
         match item.payload {
             Payload::Raw(payload) if bytes >= ZERO_COPY_BYTES_MIN => {
                 frame::append_header(&mut self.buffer, kind, call, &payload);

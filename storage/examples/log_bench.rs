@@ -55,7 +55,8 @@ async fn measure(dir: PathBuf, writers: u64, time: Duration, bytes: usize) {
     .await
     .expect("the log opens");
     let mut running = Vec::new();
-    let (before, start) = (log.stats().syncs, Instant::now());
+    let before = log.stats().syncs;
+    let start = Instant::now();
     for group in 1..=writers {
         let log = log.clone();
         running.push(tokio::spawn(write(

@@ -119,7 +119,9 @@ fn snapshot(store: &RocksStore, directory: &std::path::Path) -> Result<(), Box<d
 
 /// Calls `call` repeatedly for the given duration and prints the average cost per call.
 fn timed<E>(what: &str, duration: Duration, mut call: impl FnMut(u64) -> Result<(), E>) -> Result<(), E> {
-    let (started, own, all) = (Instant::now(), thread_cpu(), process_cpu());
+    let started = Instant::now();
+    let own = thread_cpu();
+    let all = process_cpu();
     let mut calls = 0;
     while started.elapsed() < duration {
         for _ in 0..16 {
@@ -127,7 +129,9 @@ fn timed<E>(what: &str, duration: Duration, mut call: impl FnMut(u64) -> Result<
             calls += 1;
         }
     }
-    let (took, own, all) = (started.elapsed(), thread_cpu() - own, process_cpu() - all);
+    let took = started.elapsed();
+    let own = thread_cpu() - own;
+    let all = process_cpu() - all;
     let each = |time: Duration| time.as_secs_f64() * 1e6 / calls as f64;
     println!(
         "  {what}: {:.0}/s, {:.2} µs each; CPU {:.2} µs, and {:.2} µs in the background",
@@ -144,7 +148,8 @@ const RUNS: u64 = 50_000;
 /// Builds the batch for one state transition: history, run head, entity record, and added and deleted activities.
 fn transition(rng: &mut Rng) -> Batch {
     let number = rng.below(RUNS);
-    let (run, workflow) = (run_id(number), format!("workflow-{number}"));
+    let run = run_id(number);
+    let workflow = format!("workflow-{number}");
     // Every other byte is zero, so values compress to about half their size.
     let value = |rng: &mut Rng| {
         let mut value = vec![0; 100 + rng.below(201) as usize];

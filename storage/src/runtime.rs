@@ -169,8 +169,11 @@ impl Tasks {
     }
 
     fn new(threads: bool) -> Self {
-        let (stopped, running, paused) = (AtomicBool::new(false), Mutex::default(), Mutex::default());
-        let (failure, tick_origin) = (watch::Sender::new(None), OnceLock::new());
+        let stopped = AtomicBool::new(false);
+        let running = Mutex::default();
+        let paused = Mutex::default();
+        let failure = watch::Sender::new(None);
+        let tick_origin = OnceLock::new();
         Self {
             inner: Arc::new(Inner {
                 threads,
@@ -440,7 +443,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn tasks_that_start_at_different_times_tick_together() {
-        let (tasks, began, milli) = (Tasks::single_threaded(), Instant::now(), Duration::from_millis(1));
+        let tasks = Tasks::single_threaded();
+        let began = Instant::now();
+        let milli = Duration::from_millis(1);
         let mut handles = Vec::new();
         for period in [250, 500, 1_000] {
             handles.push(tasks.spawn_joined(async move {

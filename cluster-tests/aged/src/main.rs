@@ -34,7 +34,8 @@ fn main() -> anyhow::Result<()> {
     let [directory, runs] = arguments.as_slice() else {
         bail!("usage: fill-store DATA_DIR RUNS")
     };
-    let (directory, runs) = (Path::new(directory), runs.parse().context("RUNS must be a number")?);
+    let directory = Path::new(directory);
+    let runs = runs.parse().context("RUNS must be a number")?;
     ensure!(
         directory.join("state/CURRENT").exists(),
         "{} is not a data directory",
@@ -112,7 +113,8 @@ fn final_rows(changes: &[Batch], write_counter: fn(&mut BatchBuilder, &[u8], i64
     }
     // The sort is stable, so the changes of a row keep their order.
     ops.sort_by_key(|(key, _)| *key);
-    let (mut batches, mut rows) = (Vec::new(), BatchBuilder::new());
+    let mut batches = Vec::new();
+    let mut rows = BatchBuilder::new();
     for of_row in ops.chunk_by(|a, b| a.0 == b.0) {
         let added = |(_, op): &(_, Op<'_>)| if let Op::Add { amount, .. } = op { *amount } else { 0 };
         match of_row.last() {

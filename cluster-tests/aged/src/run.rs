@@ -76,7 +76,8 @@ impl<'a> Month<'a> {
                 .map(|entry| &entry.for_machine)
                 .context("a namespace is missing")
         };
-        let (default, small) = (namespace("default")?, namespace("small")?);
+        let default = namespace("default")?;
+        let small = namespace("small")?;
         Ok(Self {
             meta,
             default,
@@ -93,7 +94,8 @@ impl<'a> Month<'a> {
 
     /// Returns all changes that a run makes to the store.
     pub fn run(&self, number: u32) -> anyhow::Result<Batch> {
-        let (namespace, mut random) = (self.namespace(number), Random { run: number, taken: 0 });
+        let namespace = self.namespace(number);
+        let mut random = Random { run: number, taken: 0 };
         let id = EntityId {
             namespace_id: namespace.id.clone(),
             encoded_id: workflow_id(number),
@@ -234,7 +236,8 @@ impl Run<'_> {
         let reply::Kind::WorkflowTaskStarted(started) = self.step(input::Kind::StartWorkflowTask(start))? else {
             bail!("the workflow task did not start")
         };
-        let (commands, identity) = (vec![command], "worker@shop".into());
+        let commands = vec![command];
+        let identity = "worker@shop".into();
         let request = Some(
             RespondWorkflowTaskCompletedRequest {
                 commands,
@@ -258,7 +261,9 @@ impl Run<'_> {
             .into_iter()
             .next()
             .context("no task waits")?;
-        let (request_id, identity, queue) = (self.random.uuid(), "worker@shop".into(), Some(self.queue.clone()));
+        let request_id = self.random.uuid();
+        let identity = "worker@shop".into();
+        let queue = Some(self.queue.clone());
         Ok(StartWorkflowTask {
             run_id: key.run_id,
             scheduled_event_id: key.scheduled_event_id,

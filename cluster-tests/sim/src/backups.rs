@@ -63,10 +63,8 @@ pub async fn destroy_cluster(world: &World) {
 /// Restores `point` on three new machines, and waits until they have formed a cluster, which is held.
 pub async fn restore_cluster(world: &World, repository: &Repository, point: &PointRef) -> anyhow::Result<()> {
     let machines = [(); 3].map(|()| world.add_machine());
-    let (mut rng, points) = (
-        Rng::of(world.options.seed, "interruptions"),
-        repository.all_points().await?,
-    );
+    let mut rng = Rng::of(world.options.seed, "interruptions");
+    let points = repository.all_points().await?;
     for (number, machine) in machines.iter().enumerate() {
         // All but the first machine begin with attempts that fail, at any point, and lose their power after each.
         for _ in 0..3 * number {
@@ -133,7 +131,8 @@ pub async fn restore_machine(
     plan: &RestorePlan,
     progress: Progress,
 ) -> anyhow::Result<()> {
-    let (vfs, store): (Arc<dyn Vfs>, Arc<dyn StateStore>) = (Arc::new(machine.disk.clone()), machine.store());
+    let vfs: Arc<dyn Vfs> = Arc::new(machine.disk.clone());
+    let store: Arc<dyn StateStore> = machine.store();
     let target = restore::Target {
         vfs: &vfs,
         dir: Path::new(DATA),

@@ -59,7 +59,8 @@ pub fn plans(world: &World) -> Vec<Plan> {
                 .copied()
         });
         if let Some((workflow_id, script)) = given.flatten() {
-            let (workflow_id, script) = (workflow_id.to_string(), script.to_string());
+            let workflow_id = workflow_id.to_string();
+            let script = script.to_string();
             return Plan {
                 workflow_id,
                 request_id: format!("r-{number}"),
@@ -229,7 +230,9 @@ pub async fn compare(world: Arc<World>, mut rng: Rng) {
             continue;
         };
         let reads = world.nodes().into_iter().map(|node| {
-            let (world, workflow_id, run_id) = (Arc::clone(&world), workflow_id.clone(), run_id.clone());
+            let world = Arc::clone(&world);
+            let workflow_id = workflow_id.clone();
+            let run_id = run_id.clone();
             tokio::spawn(async move {
                 let service = world.service_of(node);
                 drop(describe_at(&world, service, &workflow_id, &run_id).await);

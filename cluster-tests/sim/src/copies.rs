@@ -135,7 +135,8 @@ async fn run(world: Arc<World>, mut rng: Rng) {
         let (Some(copy), Some(seeds)) = (rng.pick(copies), rng.pick(&seeds)) else {
             return;
         };
-        let (original, length) = (&copy.original, rng.millis(500..=4_000));
+        let original = &copy.original;
+        let length = rng.millis(500..=4_000);
         let is_healthy = original.up().is_some() && !original.corrupted.load(Ordering::Relaxed);
         match rng.below(6) {
             0 => {

@@ -89,8 +89,11 @@ impl LastingFault {
             .filter(|peer| peer.number != node.number)
             .collect();
         let Some(peer) = rng.pick(&peers).cloned() else { return };
-        let (network, sync_delay, percent) = (&world.network, rng.millis(50..=3_000), rng.between(30..=90));
-        let (is_completely_full, is_inbound) = (rng.per_mille(400), rng.per_mille(500));
+        let network = &world.network;
+        let sync_delay = rng.millis(50..=3_000);
+        let percent = rng.between(30..=90);
+        let is_completely_full = rng.per_mille(400);
+        let is_inbound = rng.per_mille(500);
         world.trace.line(&format!(
             "lasting fault {self:?} at {}, with {}",
             node.number, peer.number

@@ -48,7 +48,8 @@ pub async fn run(world: Arc<World>) {
     }
     let mut pace = Rng::of(world.options.seed, "quick faults");
     let mut copies_at = world.options.copies_after.map(|after| Instant::now() + after);
-    let (mut splits_at, mut aim) = (splits::schedule(&world), Rng::of(world.options.seed, "splits"));
+    let mut splits_at = splits::schedule(&world);
+    let mut aim = Rng::of(world.options.seed, "splits");
     loop {
         if splits_at.pop_if(|at| *at <= Instant::now()).is_some() {
             splits::inject(&world, &mut aim).await;
@@ -269,7 +270,9 @@ async fn try_inject(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<
             if !node.pause() {
                 return false;
             }
-            let (world, node, length) = (Arc::clone(world), Arc::clone(node), rng.millis(200..=9_000));
+            let world = Arc::clone(world);
+            let node = Arc::clone(node);
+            let length = rng.millis(200..=9_000);
             tokio::spawn(async move {
                 sleep(length).await;
                 world.trace.line(&format!("node {} resumes", node.number));
@@ -289,7 +292,8 @@ async fn try_inject(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<
             if !node.request_shutdown() {
                 return false;
             }
-            let (world, node) = (Arc::clone(world), Arc::clone(node));
+            let world = Arc::clone(world);
+            let node = Arc::clone(node);
             tokio::spawn(async move {
                 // Allow time for a graceful shutdown.
                 sleep(Duration::from_secs(5)).await;
@@ -343,7 +347,8 @@ async fn try_inject(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<
             if rng.per_mille(300) {
                 node.store().set_full(true);
             }
-            let (node, length) = (Arc::clone(node), rng.millis(500..=5_000));
+            let node = Arc::clone(node);
+            let length = rng.millis(500..=5_000);
             tokio::spawn(async move {
                 sleep(length).await;
                 node.disk.set_capacity(node.capacity);
@@ -358,7 +363,8 @@ async fn try_inject(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<
             let far = if rng.per_mille(300) { 3_600_000 } else { 2_000 };
             let by = i64::try_from(rng.below(2 * far)).unwrap_or(0) - i64::try_from(far).unwrap_or(0);
             node.clock.set_offset_ms(by);
-            let (node, length) = (Arc::clone(node), rng.millis(500..=10_000));
+            let node = Arc::clone(node);
+            let length = rng.millis(500..=10_000);
             tokio::spawn(async move {
                 sleep(length).await;
                 node.clock.set_offset_ms(0);
@@ -390,7 +396,9 @@ async fn try_inject(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<
 }
 
 pub fn heal_later(world: &Arc<World>, node: &SimNode, other: &SimNode, after: Duration) {
-    let (world, one, other) = (Arc::clone(world), node.host.clone(), other.host.clone());
+    let world = Arc::clone(world);
+    let one = node.host.clone();
+    let other = other.host.clone();
     tokio::spawn(async move {
         sleep(after).await;
         world.network.heal_both(&one, &other);
@@ -451,7 +459,9 @@ async fn flip_bit(world: &Arc<World>, rng: &mut Rng, node: &Arc<SimNode>, other:
     world.trace.line(&format!("node {}: a bit flips, {what}", node.number));
     world.start(node);
     let pause = rng.millis(2_000..=8_000);
-    let (world, node, other) = (Arc::clone(world), Arc::clone(node), Arc::clone(other));
+    let world = Arc::clone(world);
+    let node = Arc::clone(node);
+    let other = Arc::clone(other);
     // Spawned so that it completes even if the fault phase ends first.
     let replaced = tokio::spawn(async move {
         sleep(pause).await;
@@ -470,7 +480,9 @@ async fn replace(world: &Arc<World>, fault: Fault, node: &Arc<SimNode>, other: &
     if !all_up || !spare || !is_fully_replicated(world) {
         return false;
     }
-    let (world, node, other) = (Arc::clone(world), Arc::clone(node), Arc::clone(other));
+    let world = Arc::clone(world);
+    let node = Arc::clone(node);
+    let other = Arc::clone(other);
     // Spawned so that it completes even if the fault phase ends first.
     let replaced = match fault {
         Fault::Leave => tokio::spawn(async move {

@@ -115,7 +115,8 @@ impl SimNode {
         disk.set_capacity(capacity);
         let store = Mutex::new(Arc::new(Self::fresh_store(&disk)));
         let host = host(number);
-        let (corrupted, state) = (AtomicBool::new(false), Mutex::default());
+        let corrupted = AtomicBool::new(false);
+        let state = Mutex::default();
         let installed_level = AtomicU32::new(FEATURE_LEVEL_MAX);
         Self {
             number,
@@ -266,7 +267,8 @@ impl SimNode {
             state.starts += 1;
             state.tasks = Some(tasks.clone());
             state.stopping = Some(stop);
-            (state.ended, state.wants_restart) = (false, false);
+            state.ended = false;
+            state.wants_restart = false;
             state.starts
         };
         // A disk without an identity or restored rows gets an empty state store. If the disk has no power, `exists`
@@ -451,7 +453,8 @@ impl SimNode {
         let mut limits = usual.settings.core.clone();
         limits.id_bytes_max = super::tenants::ID_BYTES_MAX;
         if options.tiny_runs {
-            (limits.chunk_events_max, limits.resident_ids_max) = (2, 3);
+            limits.chunk_events_max = 2;
+            limits.resident_ids_max = 3;
         }
         // Short timeouts keep the scenarios with callbacks cheap.
         limits.callback_addresses = vec![CallbackAddress {
@@ -460,13 +463,16 @@ impl SimNode {
         }];
         limits.callbacks.retry_ms_max = 4_000;
         let mut outbound = usual.settings.outbound.clone();
-        (outbound.callback_timeout_ms, outbound.breaker.timeout_ms) = (2_000, 5_000);
+        outbound.callback_timeout_ms = 2_000;
+        outbound.breaker.timeout_ms = 5_000;
         outbound.callback_expiration_ms = 90_000;
         limits.time_skipping_enabled = true;
         limits.durable_task_starts = options.durable_starts;
         let mut memory = usual.memory;
         if options.small_caches {
-            (memory.backlogs, memory.brokers, memory.deadlines) = (8 << 10, 16 << 10, 2 << 10);
+            memory.backlogs = 8 << 10;
+            memory.brokers = 16 << 10;
+            memory.deadlines = 2 << 10;
         }
         if options.mixed && self.number.is_multiple_of(2) {
             limits.history_events_suggest = 8;

@@ -222,7 +222,10 @@ impl Options {
         faults.extend(waits.per_mille(300).then_some(Fault::DialsDropped));
         let rough = rng.per_mille(600);
         let mut share = |most: u64| if rough { rng.below(most) } else { 0 };
-        let (lost, responses_lost, duplicated, cancelled) = (share(40), share(40), share(60), share(40));
+        let lost = share(40);
+        let responses_lost = share(40);
+        let duplicated = share(60);
+        let cancelled = share(40);
         Self {
             seed,
             nodes,
@@ -312,7 +315,8 @@ impl Options {
         if self.nodes >= 5 && rng.per_mille(600) {
             self.faults.extend(vec![Fault::ChangeFactor; weight]);
         }
-        (self.uses_relays, self.unequal_disks) = (true, true);
+        self.uses_relays = true;
+        self.unequal_disks = true;
         if [1, 4].contains(&(self.seed % 8)) {
             // Long polls would get the errors that `waiters.rs` forbids in a healed cluster.
             self.waiters = false;

@@ -100,7 +100,8 @@ async fn phases(world: &Arc<World>) -> Option<String> {
     let limit = concurrency::begin(world).await;
     let limit_watch = limit.map(|max| tokio::spawn(concurrency::watch(Arc::clone(world), max)));
     let watch = tokio::spawn({
-        let (world, replicas) = (Arc::clone(world), Arc::clone(&replicas));
+        let world = Arc::clone(world);
+        let replicas = Arc::clone(&replicas);
         async move {
             let mut every = interval(Duration::from_millis(100));
             for tick in 0_u64.. {
@@ -366,7 +367,8 @@ fn replicas_converged(world: &World) -> bool {
 /// Waits for a condition. Returns `false` on timeout or after a violation. The timeout is extended by the time for
 /// which this run delays the largest snapshot that is sent meanwhile.
 pub(crate) async fn until(world: &World, holds: impl Fn() -> bool) -> bool {
-    let (since, mut sent_kib) = (Instant::now(), 0);
+    let since = Instant::now();
+    let mut sent_kib = 0;
     let pause = world.options.snapshot_pause_per_kib;
     while !holds() {
         if since.elapsed() > RECOVERY_TIMEOUT + pause * sent_kib || world.ledger.has_failed() {

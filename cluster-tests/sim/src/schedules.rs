@@ -89,8 +89,12 @@ pub async fn run(world: Arc<World>, number: u64, mut rng: Rng) {
     let from = client.now();
     let created = Span { from, to: i64::MAX };
     client.with_ledger(|all, id| {
-        let (deleted, backfill, decided) = (None, None, None);
-        let (triggers, possibly_paused, paused) = (Vec::new(), Vec::new(), Vec::new());
+        let deleted = None;
+        let backfill = None;
+        let decided = None;
+        let triggers = Vec::new();
+        let possibly_paused = Vec::new();
+        let paused = Vec::new();
         let requests = ScheduleRequests {
             every_s,
             policy,

@@ -85,7 +85,8 @@ impl Step {
 
 /// Returns when each of the seed's splits is due, the last one first.
 pub fn schedule(world: &World) -> Vec<Instant> {
-    let (mut rng, now) = (Rng::of(world.options.seed, "times of splits"), Instant::now());
+    let mut rng = Rng::of(world.options.seed, "times of splits");
+    let now = Instant::now();
     (0..world.options.splits)
         .rev()
         .map(|number| now + rng.millis(7_000 * number..=7_000 * number + 4_000))
@@ -94,7 +95,8 @@ pub fn schedule(world: &World) -> Vec<Instant> {
 
 /// Splits a random shard, and injects a fault at a random step.
 pub async fn inject(world: &Arc<World>, rng: &mut Rng) {
-    let (shards, nodes) = (world.shards(), world.nodes());
+    let shards = world.shards();
+    let nodes = world.nodes();
     let (Some(parent), Some(node)) = (rng.pick(&shards), rng.pick(&nodes)) else {
         return;
     };
@@ -130,7 +132,9 @@ pub async fn inject(world: &Arc<World>, rng: &mut Rng) {
         return;
     }
     for node in &nodes {
-        let (world, node, mut rng) = (Arc::clone(world), Arc::clone(node), Rng::of(rng.next(), "list"));
+        let world = Arc::clone(world);
+        let node = Arc::clone(node);
+        let mut rng = Rng::of(rng.next(), "list");
         tokio::spawn(async move { drop(lists::check(&world, &mut rng, Some(&node)).await) });
     }
     let victim = match rng.below(4) {

@@ -31,7 +31,8 @@ impl Site {
     /// Starts `size` machines. One that loses its power, or asks for a restart, is started again.
     pub fn start(world: &Arc<World>, source_id: &str, size: u32) -> anyhow::Result<Self> {
         let nodes = Vec::from_iter((0..size).map(|_| world.add_machine()));
-        let ((events, received), mut supervisor) = (unbounded_channel(), JoinSet::new());
+        let (events, received) = unbounded_channel();
+        let mut supervisor = JoinSet::new();
         supervisor.spawn(supervise(Arc::clone(world), nodes.clone(), events.clone(), received));
         let site = Self {
             nodes,
@@ -64,7 +65,8 @@ impl Site {
 
     /// Cuts the power of random nodes at random writes, until the result is dropped.
     pub fn spawn_power_cuts(&self) -> JoinSet<()> {
-        let (nodes, mut rng) = (self.nodes.clone(), Rng::of(self.world.options.seed, "power cuts"));
+        let nodes = self.nodes.clone();
+        let mut rng = Rng::of(self.world.options.seed, "power cuts");
         JoinSet::from_iter([async move {
             while let Some(node) = rng.pick(&nodes) {
                 node.disk.cut_power_after(rng.below(16));
@@ -81,7 +83,8 @@ impl Site {
 
     /// Repeats the call until `node` is a member, and a load balancer would find a ready one.
     pub async fn promote(&self, node: &SimNode, is_switchover: bool) -> anyhow::Result<()> {
-        let (end, mut last) = (Instant::now() + PROMOTION_TIMEOUT, None);
+        let end = Instant::now() + PROMOTION_TIMEOUT;
+        let mut last = None;
         while node.up().is_none() || !self.nodes.iter().any(|node| node.is_ready()) {
             if Instant::now() > end {
                 let reason = node.up().and_then(|up| up.internals.health.unready_reason());

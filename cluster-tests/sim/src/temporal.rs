@@ -234,7 +234,8 @@ fn workflow_token(message: &[u8]) -> Result<TaskToken, Status> {
         started_event,
         ..
     } = decode(message)?;
-    let (activity_id, started_event_id) = (String::new(), started_event.map_or(0, |event| event.event_id));
+    let activity_id = String::new();
+    let started_event_id = started_event.map_or(0, |event| event.event_id);
     Ok(TaskToken {
         namespace_id,
         workflow_id,
@@ -273,7 +274,8 @@ fn with_token(message: &[u8], task_token: Bytes) -> Vec<u8> {
 }
 
 fn mutable_state(run: &Run) -> wire::MutableState {
-    let (head, task) = (&run.head, run.head.workflow_task.clone().unwrap_or_default());
+    let head = &run.head;
+    let task = run.head.workflow_task.clone().unwrap_or_default();
     let parent = run.started.parent_workflow_execution.clone().unwrap_or_default();
     let info = wire::ExecutionInfo {
         namespace_id: head.namespace_id.clone(),

@@ -63,7 +63,8 @@ type Stream = Tapped<(Box<dyn ByteStream>, Decoder, Decoder, String)>;
 
 impl Network for Tapped<ModelNetwork> {
     fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
-        let (tap, listening) = (self.tap.clone(), self.inner.listen(address));
+        let tap = self.tap.clone();
+        let listening = self.inner.listen(address);
         async move {
             Ok(Box::new(Tapped {
                 tap,
@@ -74,7 +75,9 @@ impl Network for Tapped<ModelNetwork> {
     }
 
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>> {
-        let (tap, connecting, address) = (self.tap.clone(), self.inner.connect(address), address.to_string());
+        let tap = self.tap.clone();
+        let connecting = self.inner.connect(address);
+        let address = address.to_string();
         async move { Ok(tap.stream(connecting.await?, &address)) }.boxed()
     }
 }

@@ -103,7 +103,8 @@ impl Poller {
 
     async fn execute_task(&mut self, task: PollWorkflowTaskQueueResponse) -> Result<(), Status> {
         let execution = task.workflow_execution.clone().unwrap_or_default();
-        let (workflow_id, run_id) = (execution.workflow_id, execution.run_id);
+        let workflow_id = execution.workflow_id;
+        let run_id = execution.run_id;
         self.world.counters.count("workflow task");
         let Some(events) = self.history(&task, &workflow_id, &run_id).await? else {
             return self.fail_task(task).await;

@@ -195,7 +195,8 @@ impl World {
 
     /// Returns a random node, usually one that is up. With a balancer, it is a ready one if there is any.
     pub fn pick_node(&self, rng: &mut Rng) -> Arc<SimNode> {
-        let (all, has_balancer) = (self.nodes(), self.has_balancer.load(Ordering::Relaxed));
+        let all = self.nodes();
+        let has_balancer = self.has_balancer.load(Ordering::Relaxed);
         let serves = |node: &&Arc<SimNode>| {
             if has_balancer {
                 node.is_ready()

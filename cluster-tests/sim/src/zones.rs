@@ -94,7 +94,8 @@ pub async fn configure(world: &World, node: &Arc<SimNode>, change: ConfigurePlac
     if change.replication_factor == Some(5) {
         world.counters.count(FIVE_REPLICAS_COUNTER);
     }
-    let (mut client, request) = (admin(world, node), ConfigureClusterRequest { change: Some(change) });
+    let mut client = admin(world, node);
+    let request = ConfigureClusterRequest { change: Some(change) };
     let response = timeout(CALL_TIMEOUT, client.configure_cluster(request)).await;
     response
         .map_err(|_| Status::deadline_exceeded("no response"))?

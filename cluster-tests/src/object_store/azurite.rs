@@ -14,8 +14,10 @@ const ACCOUNT: &str = "tester";
 pub async fn start() -> ObjectStore {
     let mut command = needs::program("azurite", "azurite-blob");
     let mut store = ObjectStore::empty("azure");
-    let (key, port) = (rand::random::<[u8; 32]>(), free_port());
-    let (encoded_key, token) = (STANDARD.encode(key), sas_token(&key));
+    let key = rand::random::<[u8; 32]>();
+    let port = free_port();
+    let encoded_key = STANDARD.encode(key);
+    let token = sas_token(&key);
     command.env("AZURITE_ACCOUNTS", format!("{ACCOUNT}:{encoded_key}"));
     command.args([
         "--blobHost",
@@ -50,7 +52,9 @@ pub async fn start() -> ObjectStore {
 
 /// Returns a shared access signature for the whole account.
 fn sas_token(key: &[u8]) -> String {
-    let (permissions, expiry, version) = ("rwdlc", "2999-01-01", "2019-12-12");
+    let permissions = "rwdlc";
+    let expiry = "2999-01-01";
+    let version = "2019-12-12";
     let mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts keys of any length");
     let mac = mac.chain_update(format!("{ACCOUNT}\n{permissions}\nb\nsco\n\n{expiry}\n\n\n{version}\n"));
     let signature = STANDARD.encode(mac.finalize().into_bytes());

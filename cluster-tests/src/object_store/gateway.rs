@@ -40,7 +40,8 @@ impl Gateway {
         let tls = ca_file.map(|ca_file| acceptor(host, ca_file));
         let scheme = if tls.is_some() { "https" } else { "http" };
         let url = format!("{scheme}://{}", listener.local_addr().expect("bound"));
-        let (mode, (running, dropped)) = (watch::Sender::new(Mode::Running), oneshot::channel::<()>());
+        let mode = watch::Sender::new(Mode::Running);
+        let (running, dropped) = oneshot::channel::<()>();
         let shared = mode.clone();
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -84,7 +85,8 @@ fn acceptor(host: &str, ca_file: &Path) -> TlsAcceptor {
 async fn accept(listener: std::net::TcpListener, tls: Option<TlsAcceptor>, port: u16, mode: watch::Sender<Mode>) {
     let listener = TcpListener::from_std(listener).expect("a runtime");
     while let Ok((client, _)) = listener.accept().await {
-        let (tls, mode) = (tls.clone(), mode.clone());
+        let tls = tls.clone();
+        let mode = mode.clone();
         tokio::spawn(async move {
             client.set_nodelay(true)?;
             match tls {
@@ -99,7 +101,8 @@ async fn accept(listener: std::net::TcpListener, tls: Option<TlsAcceptor>, port:
 async fn forward(client: impl AsyncRead + AsyncWrite, port: u16, mode: &watch::Sender<Mode>) -> io::Result<()> {
     let server = TcpStream::connect(("127.0.0.1", port)).await?;
     server.set_nodelay(true)?;
-    let ((from_client, mut to_client), (mut from_server, to_server)) = (tokio::io::split(client), server.into_split());
+    let (from_client, mut to_client) = tokio::io::split(client);
+    let (mut from_server, to_server) = server.into_split();
     let mut changes = mode.subscribe();
     tokio::select! {
         biased;
@@ -114,7 +117,8 @@ async fn forward_requests(
     mut to: impl AsyncWrite + Unpin,
     mode: &watch::Sender<Mode>,
 ) -> io::Result<()> {
-    let (mut buffer, mut changes) = (vec![0; 16 << 10], mode.subscribe());
+    let mut buffer = vec![0; 16 << 10];
+    let mut changes = mode.subscribe();
     loop {
         let count = from.read(&mut buffer).await?;
         if count == 0 {

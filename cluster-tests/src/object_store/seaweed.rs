@@ -10,7 +10,8 @@ use crate::node::free_port;
 use crate::{needs, until};
 
 pub async fn s3(mut store: ObjectStore) -> ObjectStore {
-    let (key, secret) = ("tester", format!("{:032x}", rand::random::<u128>()));
+    let key = "tester";
+    let secret = format!("{:032x}", rand::random::<u128>());
     // An administrator's first write would create a missing bucket.
     let credentials = json!([{ "accessKey": key, "secretKey": secret }]);
     let identity = json!({ "name": key, "credentials": credentials, "actions": ["Read", "Write", "List"] });
@@ -45,7 +46,8 @@ async fn start(store: &mut ObjectStore, identity: Option<Value>, ca_file: Option
     command
         .env_remove("AWS_ACCESS_KEY_ID")
         .env_remove("AWS_SECRET_ACCESS_KEY");
-    let (s3, filer) = (free_port(), free_port());
+    let s3 = free_port();
+    let filer = free_port();
     command.args([
         "server",
         "-dir=.",

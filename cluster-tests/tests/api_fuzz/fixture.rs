@@ -210,7 +210,8 @@ impl Fixture {
 
     async fn create_in(client: &Client, namespace: &str, method: &MethodDescriptor) -> anyhow::Result<Self> {
         let rpc = method.name();
-        let (id, new_id) = (unique(), unique());
+        let id = unique();
+        let new_id = unique();
         let names = [
             ("namespace", namespace),
             ("id", &id),
@@ -424,7 +425,8 @@ impl Fixture {
 
     /// Creates the namespace's deployment, unless an earlier fixture's still exists.
     async fn create_deployment(&self, client: &Client, has_version: bool) -> Result<(), Status> {
-        let (namespace, deployment_name) = (self.namespace.clone(), TYPE.to_owned());
+        let namespace = self.namespace.clone();
+        let deployment_name = TYPE.to_owned();
         let deployment_version = Some(WorkerDeploymentVersion {
             deployment_name: deployment_name.clone(),
             build_id: TYPE.to_owned(),
@@ -468,7 +470,8 @@ async fn read_workflow(
     namespace: &str,
     execution: WorkflowExecution,
 ) -> anyhow::Result<()> {
-    let (namespace, execution) = (namespace.to_owned(), Some(execution));
+    let namespace = namespace.to_owned();
+    let execution = Some(execution);
     let describe = DescribeWorkflowExecutionRequest {
         namespace: namespace.clone(),
         execution: execution.clone(),

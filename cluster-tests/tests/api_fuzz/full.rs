@@ -25,7 +25,8 @@ const CONCURRENCY: usize = 16;
 /// Fills the namespace. The client needs its admin role.
 pub async fn fill(client: &Client, namespace: &str) {
     let create = async |number: usize| {
-        let (id, node) = (name(number), number % client.nodes().len());
+        let id = name(number);
+        let node = number % client.nodes().len();
         let workflow_type = Some(WorkflowType { name: id.clone() });
         let task_queue = Some(TaskQueue {
             name: id.clone(),

@@ -85,7 +85,8 @@ async fn hostile_callers_harm_nobody_else() {
     let time = Duration::from_secs(setting("BRISTLECONE_FUZZ_SECONDS", if is_full() { 600 } else { 15 }));
     let mut cluster = Cluster::unstarted("hostile", 3);
     let issuer = TokenIssuer::new(&cluster.node(1).dir);
-    let (mut addresses, mut limits) = (Vec::new(), Vec::new());
+    let mut addresses = Vec::new();
+    let mut limits = Vec::new();
     for number in cluster.numbers() {
         let [console, metrics] = [free_port(), free_port()];
         addresses.extend([
@@ -132,7 +133,8 @@ async fn hostile_callers_harm_nobody_else() {
             .expect("registered");
     }
 
-    let (victim, attacker) = (client("victim:write"), client("attacker:admin"));
+    let victim = client("victim:write");
+    let attacker = client("attacker:admin");
     full::fill(&attacker, ATTACKER).await;
     let [admin_token, writer_token] = ["attacker:admin", "attacker:write"].map(|role| issuer.token(ATTACKER, &[role]));
     let targets = Arc::new(Targets {
@@ -148,9 +150,11 @@ async fn hostile_callers_harm_nobody_else() {
         "the pages have every limit"
     );
 
-    let (mut attackers, end) = (JoinSet::new(), Instant::now() + time);
+    let mut attackers = JoinSet::new();
+    let end = Instant::now() + time;
     for number in 0..CONNECTIONS {
-        let (targets, mut rng) = (Arc::clone(&targets), StdRng::seed_from_u64(seed * CONNECTIONS + number));
+        let targets = Arc::clone(&targets);
+        let mut rng = StdRng::seed_from_u64(seed * CONNECTIONS + number);
         attackers.spawn(async move {
             while Instant::now() < end {
                 // The server may close the connection, or never read from it.
@@ -203,7 +207,8 @@ fn terms(cluster: &Cluster, token: &str) -> anyhow::Result<Vec<Value>> {
 /// Floods one node with each read that has a large response, by gRPC and through the console, while another tenant
 /// runs a workflow. Returns the number of those workflows.
 async fn flood_large_reads(targets: &Targets, attacker: &Client, victim: &Client) -> usize {
-    let (mut flooded, mut rounds) = (BTreeSet::new(), 0);
+    let mut flooded = BTreeSet::new();
+    let mut rounds = 0;
     for call in &targets.calls[&Port::Grpc] {
         let (Some(row), Some(input)) = (call.row.filter(|row| !row.may_wait), &call.input) else {
             continue;
@@ -239,7 +244,9 @@ async fn flood_large_reads(targets: &Targets, attacker: &Client, victim: &Client
                 Port::Http | Port::Console | Port::Metrics => (4, FLOOD_CALLS),
             };
             let floods = (0..connections).map(|connection| {
-                let (address, head, body) = (address.clone(), head.clone(), body.clone());
+                let address = address.clone();
+                let head = head.clone();
+                let body = body.clone();
                 let attack = Attack {
                     address,
                     head,
@@ -273,13 +280,11 @@ async fn flood_large_reads(targets: &Targets, attacker: &Client, victim: &Client
 }
 
 async fn count_limits(client: &Client) -> usize {
-    let (mut request, mut count) = (
-        ListConcurrencyLimitsRequest {
-            namespace: ATTACKER.into(),
-            ..Default::default()
-        },
-        0,
-    );
+    let mut request = ListConcurrencyLimitsRequest {
+        namespace: ATTACKER.into(),
+        ..Default::default()
+    };
+    let mut count = 0;
     loop {
         let page: ListConcurrencyLimitsResponse = client.call(1, &request).await.expect("a page");
         count += page.queues.len();
@@ -299,7 +304,8 @@ impl Attack {
         // Dropping the set closes the connection.
         let mut task = JoinSet::new();
         task.spawn(connection);
-        let (mut responses, mut streams) = (Vec::new(), Vec::new());
+        let mut responses = Vec::new();
+        let mut streams = Vec::new();
         for _ in 0..self.calls {
             let Ok(ready) = sender.ready().await else { break };
             sender = ready;

@@ -225,7 +225,8 @@ async fn send_requests(
     report.is_served = true;
     let mut tenant = Tenant::register(client, method).await?;
     let mut fixture = Fixture::create(client, &mut tenant, method).await?;
-    let (mut accepted, mut rejected) = (Vec::<Fields>::new(), Vec::<Fields>::new());
+    let mut accepted = Vec::<Fields>::new();
+    let mut rejected = Vec::<Fields>::new();
     while report.sent < inputs || (report.accepted == 0 && report.sent < ATTEMPTS_MIN) {
         let parents = if accepted.is_empty() || rng.random_bool(0.15) {
             &rejected
@@ -293,14 +294,16 @@ async fn bystander(cluster: &Cluster, done: &AtomicBool) -> (Vec<String>, Durati
     let nodes: Vec<Api> = cluster.addresses().iter().map(once).collect();
     let status = cluster.status().await.expect("fetch the cluster status");
     let namespace = nodes[0].namespace_id().await.expect("look up the namespace id");
-    let (mut failures, mut slowest) = (Vec::new(), Duration::ZERO);
+    let mut failures = Vec::new();
+    let mut slowest = Duration::ZERO;
     for round in (0..).take_while(|_| !done.load(Ordering::Relaxed)) {
         let shard = status.shards[round / nodes.len() % status.shards.len()].group_id;
         let mut ids = (0..).map(|number| format!("bystander-{round}-{number}"));
         let id = ids
             .find(|id| shard_of(&status, &namespace, id) == shard)
             .expect("the id sequence is infinite");
-        let (api, begun) = (&nodes[round % nodes.len()], Instant::now());
+        let api = &nodes[round % nodes.len()];
+        let begun = Instant::now();
         let calls = async {
             api.start(&id, "W", "unpolled", &(), &id).await?;
             api.signal(&id, "s", &round, &id).await?;

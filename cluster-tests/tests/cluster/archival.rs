@@ -113,7 +113,8 @@ async fn every_way_of_closing_archives_the_run_before_its_retention_ends() {
 #[tier(ci, needs(temporal_cli))]
 async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
     let mut cluster = Cluster::unstarted("archival-outage", 1);
-    let (root, port) = (archival::shared_directory(&mut cluster), free_port());
+    let root = archival::shared_directory(&mut cluster);
+    let port = free_port();
     archival::configure(&mut cluster, &root);
     cluster
         .node(1)
@@ -121,17 +122,16 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
         .extend(["--metrics-port".into(), port.to_string()]);
     cluster.start_all();
     cluster.wait_healthy().await;
-    let (api, address) = (Api::new(&cluster.addresses()), cluster.address(1));
+    let api = Api::new(&cluster.addresses());
+    let address = cluster.address(1);
     let store = Directory::new(format!("{root}/failing"));
     archival::enable(&api, &store.uri, SHORT_RETENTION).await;
     let create = "operator namespace create -n other --retention 1s --history-archival-state enabled";
     wait_temporal_done(&address, create, "already exists").await;
 
     store.stop();
-    let (kept, deleted) = (
-        close_run(&api, "kept", &()).await,
-        close_run(&api, "deleted", &()).await,
-    );
+    let kept = close_run(&api, "kept", &()).await;
+    let deleted = close_run(&api, "deleted", &()).await;
     wait_status(&cluster, 1, "the failure", |status| {
         status["backlog"] == 2 && is_failing(status)
     })
@@ -222,10 +222,8 @@ async fn a_corrupt_run_is_kept_and_does_not_hold_up_the_others() {
     let api = Api::new(&cluster.addresses());
     archival::enable(&api, "", SHORT_RETENTION).await;
     store.stop();
-    let (bad_head, bad_end) = (
-        close_run(&api, "bad head", &()).await,
-        close_run(&api, "bad end", &()).await,
-    );
+    let bad_head = close_run(&api, "bad head", &()).await;
+    let bad_end = close_run(&api, "bad end", &()).await;
     let no_end = close_run(&api, "bad length", &()).await;
     // A corrupt run that is not the current one does not quarantine its workflow, so retention reaches it.
     let earlier = close_run(&api, "bad first run", &()).await;
@@ -281,10 +279,8 @@ async fn no_run_is_lost_when_the_store_stops_and_a_leader_is_killed_in_mid_uploa
 /// Archives histories to `store`, and visibility records to a shared directory.
 async fn fail_over(store: &ObjectStore) {
     let mut cluster = Cluster::unstarted("archival-failover", 3);
-    let (histories, records) = (
-        store.uri("histories"),
-        Directory::new(archival::shared_directory(&mut cluster)),
-    );
+    let histories = store.uri("histories");
+    let records = Directory::new(archival::shared_directory(&mut cluster));
     // As on separate machines, the default URI names a different directory on each node.
     archival::configure(&mut cluster, "file:///proc/self/cwd/local");
     for number in cluster.numbers() {
@@ -297,7 +293,8 @@ async fn fail_over(store: &ObjectStore) {
         node.start_command(command, |_| {}).expect("start the node");
     }
     cluster.wait_healthy().await;
-    let (api, address) = (Api::new(&cluster.addresses()), cluster.address(1));
+    let api = Api::new(&cluster.addresses());
+    let address = cluster.address(1);
 
     let update = "operator namespace update -n default --retention 1s --history-archival-state enabled";
     wait_temporal_error(&address, update, "needs shared storage").await;
@@ -310,10 +307,8 @@ async fn fail_over(store: &ObjectStore) {
 
     store.stop();
     // All runs are in one shard, so its leader is the only node that uploads. Their inputs do not compress well.
-    let (status, namespace_id) = (
-        status_with_leaders(&cluster).await,
-        api.namespace_id().await.expect("its id"),
-    );
+    let status = status_with_leaders(&cluster).await;
+    let namespace_id = api.namespace_id().await.expect("its id");
     let shard = shard_of(&status, &namespace_id, "w0");
     let ids = (0..)
         .map(|number| format!("w{number}"))

@@ -130,7 +130,8 @@ async fn histories_are_read_from_the_archive_after_retention() {
 async fn records_are_listed_and_the_archive_is_verified_and_exported() {
     let mut cluster = Cluster::unstarted("archived-records", 1);
     let uri = archival::shared_directory(&mut cluster);
-    let (histories, records) = (format!("{uri}-histories"), format!("{uri}-records"));
+    let histories = format!("{uri}-histories");
+    let records = format!("{uri}-records");
     archival::configure(&mut cluster, &histories);
     cluster
         .node(1)
@@ -170,7 +171,8 @@ async fn records_are_listed_and_the_archive_is_verified_and_exported() {
     ] {
         let mut live = api.list(query).await.expect("listed");
         live.sort_by_key(|info| {
-            let (close, run) = (info.close_time.expect("closed"), info.execution.clone().expect("a run"));
+            let close = info.close_time.expect("closed");
+            let run = info.execution.clone().expect("a run");
             std::cmp::Reverse((close.seconds, close.nanos, run.run_id))
         });
         assert!(!live.is_empty(), "{query}");
@@ -261,7 +263,8 @@ async fn a_large_history_is_paged_from_azure_and_gcs() {
 async fn read_from(store: &ObjectStore, signals: usize) {
     const SIGNAL_BYTES: usize = 500_000;
     let mut cluster = Cluster::unstarted("archived-in-cloud", 1);
-    let (uri, metrics_port) = (store.uri("archive"), free_port());
+    let uri = store.uri("archive");
+    let metrics_port = free_port();
     archival::configure(&mut cluster, &uri);
     store.configure(cluster.node(1));
     cluster
@@ -511,7 +514,8 @@ async fn reversed_events(api: &Api, forward: &GetWorkflowExecutionHistoryRequest
 }
 
 async fn listed(api: &Api, query: &str) -> Vec<WorkflowExecutionInfo> {
-    let (mut executions, mut token) = (Vec::new(), Bytes::new());
+    let mut executions = Vec::new();
+    let mut token = Bytes::new();
     loop {
         let page = list_page(api, query, token).await.expect("listed");
         executions.extend(page.executions);

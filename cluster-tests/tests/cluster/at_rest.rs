@@ -52,11 +52,10 @@ async fn the_stored_rows_let_no_node_join_and_reveal_no_other_namespace() {
     cluster.start_all();
     cluster.wait_healthy().await;
     wait_cli_success(&cluster, 1, &["token", "create"]).await;
-    let (api, once) = (Api::new(&cluster.addresses()), Api::once(&cluster.address(1)));
-    let (own, other) = (
-        api.namespace_id().await.expect("it exists"),
-        register(&api, "other").await,
-    );
+    let api = Api::new(&cluster.addresses());
+    let once = Api::once(&cluster.address(1));
+    let own = api.namespace_id().await.expect("it exists");
+    let other = register(&api, "other").await;
     let victim = StartWorkflowExecutionRequest {
         namespace: "other".into(),
         ..start_request("w", "W", "q", &(), "w")
@@ -84,7 +83,8 @@ async fn the_stored_rows_let_no_node_join_and_reveal_no_other_namespace() {
     let genuine = read(Bytes::new()).await.expect("the first page").next_page_token;
 
     cluster.node(1).stop().await;
-    let (mut token_key, mut join_keys) = (Bytes::new(), Vec::new());
+    let mut token_key = Bytes::new();
+    let mut join_keys = Vec::new();
     edit_rows(&mut cluster, |_, key, value| match Key::parse(key) {
         Ok((_, Key::Cluster)) => token_key = record::Cluster::decode(value).expect("intact").token_key,
         Ok((_, Key::PeerCredentials)) => {

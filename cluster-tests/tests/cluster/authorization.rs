@@ -68,7 +68,8 @@ impl Secured {
     /// Starts the nodes, waits until they are ready, and registers [`SHOP`] and [`BANK`].
     async fn start(&mut self) {
         self.cluster.start_all();
-        let (root, count) = (self.root(), self.cluster.numbers().len());
+        let root = self.root();
+        let count = self.cluster.numbers().len();
         until("all nodes to be ready", WAIT, || async {
             let status: ClusterStatusResponse = root.call(&ClusterStatusRequest::default()).await?;
             let ready = status
@@ -100,10 +101,8 @@ impl Secured {
 
     /// Runs a command of the CLI as the cluster's admin.
     fn cli(&self, command: &str) -> Output {
-        let (token, (name, arguments)) = (
-            self.issuer.token("root", &["temporal-system:admin"]),
-            command.split_once(' ').expect("a subcommand"),
-        );
+        let token = self.issuer.token("root", &["temporal-system:admin"]);
+        let (name, arguments) = command.split_once(' ').expect("a subcommand");
         let arguments: Vec<&str> = arguments
             .split(' ')
             .chain(["--tls=false", "--api-key", &token])
@@ -165,7 +164,8 @@ impl Client {
 
     /// Returns the first message of the response, so that it also works for streams.
     async fn send_once(&self, path: &str, message: Bytes) -> Result<Bytes, Status> {
-        let (request, path) = (self.request(message), path.parse().expect("a valid path"));
+        let request = self.request(message);
+        let path = path.parse().expect("a valid path");
         Ok(self
             .grpc()
             .await?

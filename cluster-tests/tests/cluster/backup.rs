@@ -56,7 +56,8 @@ async fn manual_backups_are_incremental_and_encrypted() {
             .map(|file| file.len())
             .sum()
     };
-    let (first, full_bytes) = (backups.run(&cluster, &[]).await, size());
+    let first = backups.run(&cluster, &[]).await;
+    let full_bytes = size();
     let payloads = [payloads, fill(&cluster, "second", 1).await].concat();
     let incremental = backups.run(&cluster, &[]).await;
     assert_eq!(
@@ -200,7 +201,8 @@ async fn continuous_backup_survives_failovers_and_an_outage() {
 #[tier(ci, slow)]
 async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes() {
     let mut cluster = Cluster::unstarted("backup-gap", 1);
-    let (store, port) = (ObjectStore::directory(), free_port());
+    let store = ObjectStore::directory();
+    let port = free_port();
     let backups = Backups::in_store(&store);
     backups.prepare(&mut cluster);
     cluster.node(1).flags.extend([
@@ -295,7 +297,8 @@ async fn a_copy_of_the_disks_is_reported_and_spoils_no_backup() {
     let (mut cluster, _store, backups) = single_node("backup-copy", &[]).await;
     backups.run(&cluster, &[]).await;
     cluster.node(1).kill();
-    let (original, copy) = (cluster.node(1).data_dir(), cluster.node(1).dir.join("copy"));
+    let original = cluster.node(1).data_dir();
+    let copy = cluster.node(1).dir.join("copy");
     copy_dir(&original, &copy);
     for (data_dir, rounds) in [(copy, 1), (original, 6)] {
         restart_on(&mut cluster, data_dir).await;
@@ -509,11 +512,13 @@ async fn a_clean_stop_stores_a_last_restore_point() {
 
 #[tier(ci)]
 async fn nodes_that_stop_one_by_one_acknowledge_no_write_after_the_last_restore_point() {
-    let (mut cluster, store) = (Cluster::start("backup-staggered", 3).await, ObjectStore::directory());
+    let mut cluster = Cluster::start("backup-staggered", 3).await;
+    let store = ObjectStore::directory();
     let backups = Backups::in_store(&store);
     backups.schedule(&cluster, &["--continuous"]).await;
     wait_status(&cluster, "the first run", |status| status["last_run"].is_object()).await;
-    let (api, acknowledged) = (Api::once(&cluster.address(3)), RefCell::new(Vec::new()));
+    let api = Api::once(&cluster.address(3));
+    let acknowledged = RefCell::new(Vec::new());
     let write = async {
         for id in (0..100_000).map(|number| number.to_string()) {
             if api.start(&id, "W", "unpolled", &(), &id).await.is_ok() {
@@ -531,10 +536,8 @@ async fn nodes_that_stop_one_by_one_acknowledge_no_write_after_the_last_restore_
         () = stop => cluster.kill_all(),
     }
     let restored = Cluster::restored("backup-staggered-2", 1, &["--from", &backups.uri]).await;
-    let (count, acknowledged) = (
-        Api::new(&restored.addresses()).count("").await.expect("counted"),
-        acknowledged.take(),
-    );
+    let count = Api::new(&restored.addresses()).count("").await.expect("counted");
+    let acknowledged = acknowledged.take();
     assert!(
         !acknowledged.is_empty() && count >= acknowledged.len() as i64,
         "{count} of {}",
@@ -543,7 +546,8 @@ async fn nodes_that_stop_one_by_one_acknowledge_no_write_after_the_last_restore_
 }
 
 async fn single_node(name: &str, flags: &[&str]) -> (Cluster, ObjectStore, Backups) {
-    let (mut cluster, store) = (Cluster::unstarted(name, 1), ObjectStore::directory());
+    let mut cluster = Cluster::unstarted(name, 1);
+    let store = ObjectStore::directory();
     let backups = Backups::in_store(&store);
     backups.prepare(&mut cluster);
     cluster.node(1).flags.extend(flags.iter().map(ToString::to_string));
@@ -591,10 +595,8 @@ async fn wait_metric(port: u16, name: &str, expected: f64) {
 async fn fill(cluster: &Cluster, prefix: &str, count: usize) -> Vec<String> {
     let api = &Api::new(&cluster.addresses());
     let start = |number| async move {
-        let (id, input) = (
-            format!("{prefix}-{number}"),
-            (0..512).map(|_| format!("{:032x}", rand::random::<u128>())),
-        );
+        let id = format!("{prefix}-{number}");
+        let input = (0..512).map(|_| format!("{:032x}", rand::random::<u128>()));
         let input: String = input.collect();
         api.start(&id, "W", "unpolled", &input, &id).await.expect("started");
         input

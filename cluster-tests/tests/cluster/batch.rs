@@ -240,7 +240,8 @@ async fn work(api: Api) {
 
 async fn start(api: &Api, workflow_type: &str, count: i64) {
     let start = |number| async move {
-        let (id, request_id) = (format!("{workflow_type}-{number}"), rand::random::<u64>().to_string());
+        let id = format!("{workflow_type}-{number}");
+        let request_id = rand::random::<u64>().to_string();
         api.start(&id, workflow_type, "batch", &(), &request_id)
             .await
             .expect("started");

@@ -153,7 +153,8 @@ async fn callbacks_arrive_or_fail_visibly() {
 async fn a_clone_reaches_nothing_until_it_is_allowed_to_and_its_backups_say_what_it_is() {
     let (receiver, port) = Receiver::start().await;
     let base = format!("http://127.0.0.1:{port}");
-    let (mut source, store) = (Cluster::start("clone-source", 1).await, ObjectStore::directory());
+    let mut source = Cluster::start("clone-source", 1).await;
+    let store = ObjectStore::directory();
     let backups = Backups::in_store(&store);
     create_endpoint(&source, &base).await;
     backups.run(&source, &[]).await;
@@ -250,7 +251,8 @@ async fn an_activity_reports_its_result(api: &Api, receiver: &Receiver, base: &s
         let task = api.call(poll.clone(), |mut client, it| async move {
             client.poll_activity_task_queue(it).await
         });
-        let (task_token, result) = (task.await?.task_token, Some(payloads(&42)));
+        let task_token = task.await?.task_token;
+        let result = Some(payloads(&42));
         let done = RespondActivityTaskCompletedRequest {
             task_token,
             result,
@@ -403,10 +405,8 @@ async fn handle_task(api: &Api, received: &Mutex<Vec<nexus::StartOperationReques
 
 impl Receiver {
     async fn start() -> (Self, u16) {
-        let (receiver, listener) = (
-            Self::default(),
-            TcpListener::bind("127.0.0.1:0").await.expect("a free port"),
-        );
+        let receiver = Self::default();
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let port = listener.local_addr().expect("bound").port();
         let router = axum::Router::new().fallback(Self::receive).with_state(receiver.clone());
         tokio::spawn(async move { axum::serve(listener, router).await });
@@ -455,16 +455,15 @@ async fn terminate_tls(port: u16, ca_file: &Path) -> u16 {
     let config = config
         .with_single_cert(vec![generated.cert.der().clone()], key)
         .expect("a valid key");
-    let (acceptor, listener) = (
-        TlsAcceptor::from(Arc::new(config)),
-        TcpListener::bind("127.0.0.1:0").await.expect("a port"),
-    );
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let tls_port = listener.local_addr().expect("bound").port();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let handshake = acceptor.accept(stream);
             tokio::spawn(async move {
-                let (mut outer, mut inner) = (handshake.await?, TcpStream::connect(("127.0.0.1", port)).await?);
+                let mut outer = handshake.await?;
+                let mut inner = TcpStream::connect(("127.0.0.1", port)).await?;
                 tokio::io::copy_bidirectional(&mut outer, &mut inner).await
             });
         }

@@ -51,7 +51,8 @@ fn errors_are_json_if_the_output_is() {
 
 #[tier(ci, idle)]
 fn a_flag_overrides_the_variable_of_its_alternative() {
-    let (key, key_file) = (("TEMPORAL_API_KEY", "key"), ("BRISTLECONE_API_KEY_FILE", "missing"));
+    let key = ("TEMPORAL_API_KEY", "key");
+    let key_file = ("BRISTLECONE_API_KEY_FILE", "missing");
     assert_error(
         &run("auth whoami --api-key-file missing", &[key]),
         "cannot read missing",
@@ -66,7 +67,8 @@ fn a_flag_overrides_the_variable_of_its_alternative() {
     assert_error(&run("auth whoami", &[key, key_file]), "cannot be used together");
 
     let validate = "config validate --set limit.maxIDLength=500";
-    let (port, no_http) = (("BRISTLECONE_HTTP_PORT", "7243"), ("BRISTLECONE_NO_HTTP", "true"));
+    let port = ("BRISTLECONE_HTTP_PORT", "7243");
+    let no_http = ("BRISTLECONE_NO_HTTP", "true");
     assert_success(&run(&format!("{validate} --no-http"), &[port]));
     assert_success(&run(&format!("{validate} --http-port 7243"), &[no_http]));
     assert_error(&run(validate, &[port, no_http]), "the configuration is invalid");

@@ -448,7 +448,8 @@ async fn deep_failures_stay_readable(cluster: &Cluster, client: Client) {
             api: Api::once(&cluster.address(node)).with_timeouts(TIMEOUT, TIMEOUT),
             ..client
         };
-        let (parent, child) = (format!("parent-{levels}-{node}"), format!("child-{levels}-{node}"));
+        let parent = format!("parent-{levels}-{node}");
+        let child = format!("child-{levels}-{node}");
         let failure_info = Some(FailureInfo::ApplicationFailureInfo(Default::default()));
         let level = Failure {
             failure_info,

@@ -272,7 +272,8 @@ async fn a_store_that_only_a_capability_reaches_is_left_intact() {
     let node = cluster.node(1);
     start_dev(node).await;
     assert!(node.stop().await.success());
-    let (data, current) = (node.data_dir(), node.data_dir().join("state/CURRENT"));
+    let data = node.data_dir();
+    let current = node.data_dir().join("state/CURRENT");
     fs::set_permissions(&data, Permissions::from_mode(0o700)).expect("the mode is set");
     let before = fs::read(&current).expect("the store exists");
     assert_fails(node, wrapped(&wrapper, &node.command()), &current, "Permission denied").await;

@@ -27,7 +27,8 @@ use super::{stdout, wait_cli_done, wait_cli_error, wait_cli_success};
 
 /// Restarts a node with these flags and a metrics port, and returns that port.
 fn restart(cluster: &mut Cluster, number: usize, flags: &str) -> u16 {
-    let (node, port) = (cluster.node(number), free_port());
+    let node = cluster.node(number);
+    let port = free_port();
     node.kill();
     node.flags = format!("{flags} --metrics-port={port}")
         .split_whitespace()
@@ -107,7 +108,8 @@ async fn assert_kept(cluster: &Cluster, id: &str) {
 /// The nodes are set up like the pods of a StatefulSet: one port, and one name for all of their addresses.
 #[tier(ci, idle)]
 async fn one_command_line_survives_late_dns_a_lost_disk_and_new_addresses() {
-    let (mut cluster, port) = (without_roles("together", 3), free_port());
+    let mut cluster = without_roles("together", 3);
+    let port = free_port();
     let flags = format!("--bootstrap-expect=3 --join=all.test:{port} --replace-after=1s --locality=zone=a,region=west");
     let dns = [1, 2, 3].map(|number| FakeDns::install(cluster.node(number)));
     let move_to = |cluster: &mut Cluster, net: u8| {
@@ -286,14 +288,16 @@ async fn development_directory_grows_into_an_ipv6_cluster_and_leaves_it() {
     let seeds = ports.map(|(_, internal)| format!("[::1]:{internal}")).join(",");
     for (number, (api, internal)) in (1..).zip(ports) {
         let node = cluster.node(number);
-        (node.location.api, node.location.internal) = (format!("[::]:{api}"), format!("[::]:{internal}"));
+        node.location.api = format!("[::]:{api}");
+        node.location.internal = format!("[::]:{internal}");
         restart(
             &mut cluster,
             number,
             &format!("--bootstrap-expect=3 --join={seeds} --advertise=[::1]:{api} --insecure"),
         );
         let node = cluster.node(number);
-        (node.location.api, node.location.internal) = (format!("[::1]:{api}"), format!("[::1]:{internal}"));
+        node.location.api = format!("[::1]:{api}");
+        node.location.internal = format!("[::1]:{internal}");
     }
     wait_replicated(&cluster).await;
     assert_kept(&cluster, &id).await;

@@ -78,7 +78,8 @@ async fn nodes_connect_despite_dns_failures() {
         cluster.node(2).start().expect("spawn the server");
         // A quorum needs both nodes, so calls through each of them require connections in both directions.
         for number in [1, 2] {
-            let (api, id) = (Api::once(&cluster.address(number)), format!("{round}-{number}"));
+            let api = Api::once(&cluster.address(number));
+            let id = format!("{round}-{number}");
             until(&id, RECOVERY_TIMEOUT, || api.start(&id, "W", "q", &(), &id)).await;
         }
         until("a status of both nodes", RECOVERY_TIMEOUT, || async {

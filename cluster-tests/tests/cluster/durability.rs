@@ -226,7 +226,9 @@ async fn corruption_on_one_node_loses_no_acknowledged_write() {
     let full = is_full();
     let mut scenario = Scenario::prepare(full).await;
     let data = scenario.cluster.node(CORRUPTED).data_dir();
-    let (segment, log, state) = (scenario.newest_segment(), data.join("log"), data.join("state"));
+    let segment = scenario.newest_segment();
+    let log = data.join("log");
+    let state = data.join("state");
     let cases = [
         (CorruptionKind::ZeroStart, segment.clone(), true),
         (CorruptionKind::TruncateHalf, segment.clone(), true),

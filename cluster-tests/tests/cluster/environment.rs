@@ -22,7 +22,8 @@ use super::{assert_error, assert_success};
 
 /// Creates an unstarted single-node cluster, and returns it with its metrics port.
 fn single(name: &str) -> (Cluster, u16) {
-    let (mut cluster, port) = (Cluster::unstarted(name, 1), free_port());
+    let mut cluster = Cluster::unstarted(name, 1);
+    let port = free_port();
     fs::create_dir_all(&cluster.node(1).dir).expect("created");
     cluster.node(1).flags = vec![format!("--metrics-port={port}")];
     (cluster, port)
@@ -198,7 +199,8 @@ async fn dynamic_configuration_reloads_on_content_change_and_survives_bad_files(
         write(90);
         node.flags.push(format!("--dynamic-config={}", path.display()));
         node.start().expect("spawn the server");
-        let (api, id) = (Api::new(std::slice::from_ref(&node.location.api)), "x".repeat(50));
+        let api = Api::new(std::slice::from_ref(&node.location.api));
+        let id = "x".repeat(50);
         assert_serves(node, &id).await;
         write(40);
         node.wait_for_log("the dynamic configuration has changed").await;

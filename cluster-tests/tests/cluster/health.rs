@@ -15,7 +15,8 @@ use super::{assert_success, stdout, wait_cli_success};
 
 #[tier(ci, idle)]
 async fn an_idle_node_is_unready_until_every_peer_resolves_its_new_address() {
-    let (mut cluster, port) = (Cluster::unstarted("stale-names", 3), free_port());
+    let mut cluster = Cluster::unstarted("stale-names", 3);
+    let port = free_port();
     let names = [1, 2, 3].map(|number| FakeDns::install(cluster.node(number)));
     let resolve = |number: usize, ip| names[number - 1].set(&[("n3.test", Duration::ZERO, Some(ip))]);
     (1..=3).for_each(|number| resolve(number, "127.0.0.1"));
@@ -31,7 +32,8 @@ async fn an_idle_node_is_unready_until_every_peer_resolves_its_new_address() {
     for name in ["n2", "n3"] {
         wait_cli_success(&cluster, 1, &["drain", name]).await;
     }
-    let (second, third) = (cluster.id_of(2).await, cluster.id_of(3).await);
+    let second = cluster.id_of(2).await;
+    let third = cluster.id_of(3).await;
 
     assert!(cluster.node(3).stop().await.success());
     cluster.node(3).location.internal = internal.replace("127.0.0.1", "127.0.0.2");

@@ -37,8 +37,10 @@ async fn calls_are_encrypted_authorized_and_attributed() {
     cluster.node(1).flags.push(format!("--dynamic-config={settings}"));
     cluster.start_all();
     cluster.wait_healthy().await;
-    let (address, port) = (cluster.http_address(1), cluster.node(1).http_port);
-    let (admin, anonymous) = (cluster.certs().client("admin"), cluster.certs().anonymous());
+    let address = cluster.http_address(1);
+    let port = cluster.node(1).http_port;
+    let admin = cluster.certs().client("admin");
+    let anonymous = cluster.certs().anonymous();
 
     let (status, denied) = http2(&anonymous, &address, WORKFLOW, START).await;
     assert_eq!((status, &denied["message"]), (403, &json!("Request unauthorized.")));

@@ -69,7 +69,8 @@ async fn a_run_cannot_be_reached_through_a_namespace_that_shares_its_slot() {
     cluster.start_all();
     cluster.wait_healthy().await;
     let api = Api::new(&cluster.addresses());
-    let (owner, intruder) = (register(&api, OWNER).await, register(&api, INTRUDER).await);
+    let owner = register(&api, OWNER).await;
+    let intruder = register(&api, INTRUDER).await;
     let colliding = |prefix: &str| {
         let slot = |namespace_id, id: &str| slot_of(namespace_id, &format!("{prefix}{id}"));
         (0_u32..)
@@ -131,7 +132,9 @@ async fn lagging_node_does_not_reject_new_metadata() {
         let mut errors = Vec::new();
         // Enough ids to reach every shard, including one that the stale node believes it leads.
         let starts = (0..8).map(|number| {
-            let (stale, color, id) = (&stale, color.clone(), format!("w-{number}"));
+            let stale = &stale;
+            let color = color.clone();
+            let id = format!("w-{number}");
             async move {
                 let colored = async {
                     call!(

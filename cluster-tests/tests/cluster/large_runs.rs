@@ -73,7 +73,8 @@ async fn a_long_run_is_reset_archived_and_deleted_beside_other_workflows() {
     } else {
         (1, 6_000, 1_500)
     };
-    let (mut cluster, metrics_port) = (Cluster::unstarted("long-run", nodes), free_port());
+    let mut cluster = Cluster::unstarted("long-run", nodes);
+    let metrics_port = free_port();
     let uri = archival::shared_directory(&mut cluster);
     archival::configure(&mut cluster, &uri);
     cluster.node(1).flags.push(format!("--metrics-port={metrics_port}"));
@@ -97,13 +98,12 @@ async fn a_long_run_is_reset_archived_and_deleted_beside_other_workflows() {
     complete(&api, NAMESPACE, task.task_token, Vec::new()).await;
     api.signal("w", "late", &(), "late").await.expect("signaled");
 
-    let (is_done, address) = (AtomicBool::new(false), cluster.address(1));
+    let is_done = AtomicBool::new(false);
+    let address = cluster.address(1);
     let work = async {
         // The CLI waits for ten seconds, which may be too short for a million events.
-        let (began, arguments) = (
-            Instant::now(),
-            format!("workflow reset -w w --event-id {point} --reason test"),
-        );
+        let began = Instant::now();
+        let arguments = format!("workflow reset -w w --event-id {point} --reason test");
         let cli = spawn_blocking(move || archival::temporal(&address, &arguments))
             .await
             .expect("run");
@@ -130,13 +130,15 @@ async fn a_long_run_is_reset_archived_and_deleted_beside_other_workflows() {
         run_id
     };
     let others = async {
-        let (mut slowest, mut number) = (Duration::ZERO, 0);
+        let mut slowest = Duration::ZERO;
+        let mut number = 0;
         while is_full() && !is_done.load(Ordering::Relaxed) {
             let began = Instant::now();
             start(&api, NAMESPACE, &format!("other-{number}"), "unpolled")
                 .await
                 .expect("started");
-            (slowest, number) = (slowest.max(began.elapsed()), number + 1);
+            slowest = slowest.max(began.elapsed());
+            number = number + 1;
             sleep_for(Duration::from_millis(5)).await;
         }
         slowest
@@ -146,19 +148,20 @@ async fn a_long_run_is_reset_archived_and_deleted_beside_other_workflows() {
 
     // The worker's pages are filled by size, and hold a copy of what has been archived.
     let task = poll_workflow(&api, NAMESPACE, "q").await;
-    let (mut history, mut token, mut pages) = (task.history.unwrap_or_default().events, task.next_page_token, 0);
+    let mut history = task.history.unwrap_or_default().events;
+    let mut token = task.next_page_token;
+    let mut pages = 0;
     while !token.is_empty() {
         let page = next_page(&api, &run_id, token, 0).await;
         history.extend(page.history.unwrap_or_default().events);
-        (token, pages) = (page.next_page_token, pages + 1);
+        token = page.next_page_token;
+        pages = pages + 1;
     }
     assert!(pages <= 1 + events / 5_000, "{pages} pages");
     check_history(&history).expect("a valid history");
     assert_eq!(signal_names(&history), ["late"]);
-    let (mut copies, mut token) = (
-        history.iter().take_while(|event| event.event_id < point).peekable(),
-        Bytes::new(),
-    );
+    let mut copies = history.iter().take_while(|event| event.event_id < point).peekable();
+    let mut token = Bytes::new();
     while copies.peek().is_some() {
         let page = next_page(&api, &base, token, 0).await;
         let events = page.history.unwrap_or_default().events;
@@ -463,7 +466,8 @@ async fn answer_update(api: &Api, task: PollWorkflowTaskQueueResponse, id: &str)
             },
         ),
     ];
-    let (namespace, task_token) = (NAMESPACE.into(), task.task_token);
+    let namespace = NAMESPACE.into();
+    let task_token = task.task_token;
     let request = RespondWorkflowTaskCompletedRequest {
         namespace,
         task_token,

@@ -58,7 +58,8 @@ struct Reads {
 }
 
 async fn measure(runs: usize) -> Reads {
-    let (mut cluster, port) = (Cluster::unstarted(&format!("store-of-{runs}"), 1), free_port());
+    let mut cluster = Cluster::unstarted(&format!("store-of-{runs}"), 1);
+    let port = free_port();
     cluster
         .node(1)
         .flags

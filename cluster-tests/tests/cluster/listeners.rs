@@ -39,7 +39,8 @@ const UNFINISHED: [&[u8]; 4] = [
 #[tier(ci)]
 async fn unread_resets_take_little_memory() {
     let mut cluster = Cluster::start("unread-resets", 1).await;
-    let (address, before) = (cluster.address(1), cluster.node(1).peak_memory());
+    let address = cluster.address(1);
+    let before = cluster.node(1).peak_memory();
     let flood = |address: String| async move {
         let mut client = Http2::connect(&address).await;
         for stream in (1..400_000).step_by(2) {
@@ -67,7 +68,8 @@ async fn unread_resets_take_little_memory() {
 
 #[tier(ci)]
 async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
-    let (mut cluster, port) = (Cluster::unstarted("floods", 2), free_port());
+    let mut cluster = Cluster::unstarted("floods", 2);
+    let port = free_port();
     let node = cluster.node(1);
     node.flags.push(format!("--metrics-port={port}"));
     node.open_files = Some(100);
@@ -81,7 +83,8 @@ async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
     );
     node.open_files = Some(OPEN_FILES);
     node.start().expect("spawn the server");
-    let (pid, started) = (node.pid().expect("the process is running"), Instant::now());
+    let pid = node.pid().expect("the process is running");
+    let started = Instant::now();
     let ports = [
         node.location.api.clone(),
         node.location.internal.clone(),
@@ -94,7 +97,8 @@ async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
     let mut flood = JoinSet::new();
     for (number, address) in ports.iter().cycle().take(3 * 150).enumerate() {
         // Hold each connection until the node closes it, then reconnect.
-        let (address, opening) = (address.clone(), UNFINISHED[number % UNFINISHED.len()]);
+        let address = address.clone();
+        let opening = UNFINISHED[number % UNFINISHED.len()];
         flood.spawn(async move {
             loop {
                 hold(&address, opening, false).await;
@@ -177,15 +181,18 @@ async fn operators_are_served_while_every_connection_is_busy() {
 #[tier(ci)]
 async fn unfinished_handshakes_are_closed_on_every_port() {
     // The second node has no cluster to join, and waits for an operator on its API port.
-    let (mut cluster, port) = (Cluster::unstarted("handshakes", 2), free_port());
+    let mut cluster = Cluster::unstarted("handshakes", 2);
+    let port = free_port();
     cluster.node(1).flags.push(format!("--metrics-port={port}"));
     cluster.node(2).set_start_mode(StartMode::Unjoined);
     cluster.start_all();
-    let (api, unjoined) = (cluster.address(1), cluster.address(2));
+    let api = cluster.address(1);
+    let unjoined = cluster.address(2);
     until("readiness", TIMEOUT, || get(port, "/readyz")).await;
     until("the waiting node", TIMEOUT, || TcpStream::connect(&unjoined)).await;
     let mut quiet = Http2::connect(&api).await;
-    let (internal, metrics) = (cluster.node(1).location.internal.clone(), format!("127.0.0.1:{port}"));
+    let internal = cluster.node(1).location.internal.clone();
+    let metrics = format!("127.0.0.1:{port}");
 
     let settings = [PREFACE, b"\0\x17\x70\x04\0\0\0\0\0"].concat();
     let mut cases = Vec::new();
@@ -263,7 +270,8 @@ async fn accept_errors_cause_no_busy_loop_or_exit() {
 
 #[tier(ci)]
 async fn old_connection_gets_goaway_and_its_calls_finish() {
-    let (mut cluster, port) = (Cluster::unstarted("age", 1), free_port());
+    let mut cluster = Cluster::unstarted("age", 1);
+    let port = free_port();
     let file = cluster.node(1).dir.with_file_name("dynamic.yaml");
     let set_age = |age: &str| {
         let grace = "frontend.keepAliveMaxConnectionAgeGrace: [{value: 5s}]";
@@ -422,7 +430,8 @@ struct DevServer {
 
 impl DevServer {
     async fn start(settings: &[&str]) -> Self {
-        let (port, metrics_port) = (free_port(), free_port());
+        let port = free_port();
+        let metrics_port = free_port();
         let mut command = Command::new(server_binary());
         command.args([
             "start-dev",

@@ -29,15 +29,14 @@ const WRONG_TOKEN: &str = "the join token is wrong, expired or revoked";
 
 #[tier(ci)]
 async fn intruders_learn_nothing_and_change_nothing() {
-    let (mut cluster, token, metrics) = (
-        Cluster::unstarted("node-tls-intruders", 1),
-        generate_token(),
-        free_port(),
-    );
+    let mut cluster = Cluster::unstarted("node-tls-intruders", 1);
+    let token = generate_token();
+    let metrics = free_port();
     cluster.node(1).flags = vec![token_flag(&token), format!("--metrics-port={metrics}")];
     cluster.start_all();
     cluster.wait_healthy().await;
-    let (address, stolen) = (cluster.node(1).location.internal.clone(), Stolen::from(cluster.node(1)));
+    let address = cluster.node(1).location.internal.clone();
+    let stolen = Stolen::from(cluster.node(1));
     let keyring = fs::metadata(cluster.node(1).data_dir().join("peer-keys")).expect("a keyring");
     assert_eq!(keyring.permissions().mode() & 0o777, 0o600);
 
@@ -194,7 +193,8 @@ async fn intruders_learn_nothing_and_change_nothing() {
 
 #[tier(ci, slow, needs(go_sdk))]
 async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
-    let (mut cluster, token) = (Cluster::first_members("node-tls-rotation", 3), generate_token());
+    let mut cluster = Cluster::first_members("node-tls-rotation", 3);
+    let token = generate_token();
     let token_file = cluster.node(1).dir.with_file_name("join-token");
     fs::write(&token_file, format!("{token}\n")).expect("written");
     let clocks = [1, 2, 3].map(|number| {
@@ -225,9 +225,11 @@ async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
     load.finish(&cluster.addresses()).await;
 
     // Node 3 is compromised. A rotation waits for it, and from the start accepts only the members' own keys.
-    let (stolen, victim) = (Stolen::from(cluster.node(3)), cluster.id_of(2).await);
+    let stolen = Stolen::from(cluster.node(3));
+    let victim = cluster.id_of(2).await;
     cluster.node(3).kill();
-    let (address, name) = (cluster.node(1).location.internal.clone(), stolen.server_name());
+    let address = cluster.node(1).location.internal.clone();
+    let name = stolen.server_name();
     start_rotation(&cluster, &[]).await;
     let is_pinned = |node: &Value| node["name"] == "n3" || node["rotation_stage"] == "pinned";
     wait_nodes(&cluster, "pinned keys", is_pinned).await;
@@ -292,8 +294,10 @@ async fn a_plaintext_cluster_turns_tls_on_and_off() {
     api.describe("before").await.expect("the workflow is still there");
 
     // Once all members have a key, the CA is no longer given out for an unused node id.
-    let (address, stolen) = (cluster.node(1).location.internal.clone(), Stolen::from(cluster.node(1)));
-    let (forged, cluster_id) = (stolen.forge(9, |_| {}), stolen.0.cluster_id.clone());
+    let address = cluster.node(1).location.internal.clone();
+    let stolen = Stolen::from(cluster.node(1));
+    let forged = stolen.forge(9, |_| {});
+    let cluster_id = stolen.0.cluster_id.clone();
     let fetch = FetchAuthority {
         cluster_id,
         node_id: 9,
@@ -322,7 +326,8 @@ async fn a_plaintext_cluster_turns_tls_on_and_off() {
 
 #[tier(ci)]
 async fn a_development_directory_grows_into_a_cluster_with_tls() {
-    let (mut cluster, token) = (Cluster::unstarted("node-tls-dev", 2), generate_token());
+    let mut cluster = Cluster::unstarted("node-tls-dev", 2);
+    let token = generate_token();
     start_dev(cluster.node(1))
         .await
         .start("before", "W", QUEUE, &(), "first")
@@ -341,7 +346,8 @@ async fn a_development_directory_grows_into_a_cluster_with_tls() {
     wait_rotated(&cluster, &first_ca).await;
 
     // A copy of a data directory holds all of its keys, and is still recognized as a copy.
-    let (original, copy) = (cluster.node(2).data_dir(), cluster.node(2).dir.join("copy"));
+    let original = cluster.node(2).data_dir();
+    let copy = cluster.node(2).dir.join("copy");
     cluster.node(2).kill();
     assert!(
         Command::new("cp")

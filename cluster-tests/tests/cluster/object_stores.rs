@@ -65,11 +65,10 @@ struct Mistake {
 
 /// Archives a run and reads it back, and restores a backup from `backups` into a new cluster.
 async fn exercise(store: &ObjectStore, backups: &str, mistake: Mistake) {
-    let (archive, port) = (store.uri("an archive"), free_port());
-    let (mistaken, missing) = (
-        store.uri("backups?env=wrong"),
-        store.uri("backups").replace(BUCKET, "missing"),
-    );
+    let archive = store.uri("an archive");
+    let port = free_port();
+    let mistaken = store.uri("backups?env=wrong");
+    let missing = store.uri("backups").replace(BUCKET, "missing");
     let mut cluster = Cluster::unstarted("object-store", 1);
     archival::configure(&mut cluster, &archive);
     let node = cluster.node(1);

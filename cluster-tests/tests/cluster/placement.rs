@@ -267,7 +267,8 @@ async fn wait_for_voters(cluster: &Cluster, condition: impl Fn(&[u64]) -> bool) 
 /// Waits until no split or move is left, and every shard has `factor` voters that cover all zones.
 async fn wait_balanced(cluster: &Cluster, factor: usize) -> ClusterStatusResponse {
     until("a balanced cluster", RECOVERY_TIMEOUT, || async {
-        let (plan, status) = (cluster.dry_run().await?, cluster.status().await?);
+        let plan = cluster.dry_run().await?;
+        let status = cluster.status().await?;
         // A busy machine can delay a transfer that the shard map already asks for.
         let mut steps = plan.steps.iter();
         let is_done = steps.all(|step| step.is_in_progress && matches!(step.kind, Some(Kind::TransferLeader(_))));

@@ -183,7 +183,8 @@ async fn a_development_server_is_healthy_alone() {
 
 /// Creates three nodes, and returns the metrics port of the first.
 fn unstarted_with_metrics(name: &str) -> (Cluster, u16) {
-    let (mut cluster, port) = (Cluster::unstarted(name, 3), free_port());
+    let mut cluster = Cluster::unstarted(name, 3);
+    let port = free_port();
     cluster.node(1).flags.push(format!("--metrics-port={port}"));
     (cluster, port)
 }

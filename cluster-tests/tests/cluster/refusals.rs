@@ -38,7 +38,8 @@ async fn a_recovery_refuses_wrong_disks_and_destinations() {
 
 #[tier(ci)]
 async fn a_clone_moves_no_namespace() {
-    let (original, store) = (Cluster::start("cloned", 1).await, ObjectStore::directory());
+    let original = Cluster::start("cloned", 1).await;
+    let store = ObjectStore::directory();
     let backups = Backups::in_store(&store);
     backups.run(&original, &[]).await;
     let clone = Cluster::restored("clone", 1, &["--from", &backups.uri, "--clone"]).await;

@@ -170,7 +170,8 @@ pub(super) fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("created");
     for entry in fs::read_dir(from).expect("the path exists") {
         let entry = entry.expect("readable");
-        let (source, target) = (entry.path(), to.join(entry.file_name()));
+        let source = entry.path();
+        let target = to.join(entry.file_name());
         if source.is_dir() {
             copy_dir(&source, &target);
         } else {

@@ -116,7 +116,8 @@ async fn repair_is_reported_and_survives_a_kill() {
         .extend(["--metrics-port".into(), port.to_string()]);
     cluster.start_all();
     cluster.wait_healthy().await;
-    let (histories, id) = (write(&cluster).await, cluster.id_of(3).await);
+    let histories = write(&cluster).await;
+    let id = cluster.id_of(3).await;
     until("a check that writes no log entry", RECOVERY_TIMEOUT, || async {
         let before = last_indexes(&cluster).await?;
         ensure!(cluster.cli(1, &["verify"]).status.success() && last_indexes(&cluster).await? == before);

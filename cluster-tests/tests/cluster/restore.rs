@@ -25,7 +25,8 @@ const WORKFLOWS: i64 = 40;
 #[tier(ci)]
 async fn one_node_is_restored_to_three_that_must_agree_on_the_point() {
     let mut source = Cluster::start("restore-small", 1).await;
-    let (uri, api) = (backup_uri(&mut source), Api::new(&source.addresses()));
+    let uri = backup_uri(&mut source);
+    let api = Api::new(&source.addresses());
     back_up(&source, &uri).await;
     let mut cluster = Cluster::first_members("restore-shares", 3);
     let earlier = json(&cluster.restore(3, &["--from", &uri, "-o", "json"]), 0);
@@ -115,7 +116,8 @@ async fn a_doubtful_restore_is_refused_and_can_be_repeated() {
     back_up(&source, &uri).await;
 
     let mut cluster = Cluster::unstarted("restore-target", 1);
-    let (from, data_dir) = (["--from", &uri, "--key-file", &key], cluster.node(1).data_dir());
+    let from = ["--from", &uri, "--key-file", &key];
+    let data_dir = cluster.node(1).data_dir();
     let with = |more: &[&'static str]| [&from[..], more].concat();
     assert_error(&source.restore(1, &from), "is not empty: it holds a node of cluster");
     assert_error(&cluster.restore(1, &["--from", &uri]), "--key-file");

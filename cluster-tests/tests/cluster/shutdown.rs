@@ -143,7 +143,8 @@ impl Backlog {
             let api = apis[first[poller / QUEUES % first.len()] - 1]
                 .clone()
                 .with_timeouts(TIMEOUT, TIMEOUT);
-            let (received, reached) = (Arc::clone(&self.received), Arc::clone(&reached));
+            let received = Arc::clone(&self.received);
+            let reached = Arc::clone(&reached);
             self.pollers.spawn(async move {
                 let task_queue = queue(&format!("q{}", poller % QUEUES));
                 let poll = PollActivityTaskQueueRequest {
@@ -229,7 +230,8 @@ async fn stops_never_strand_an_activity() {
 
     // Stop a node that is a leader and a broker, and has parked polls.
     for round in 0..if is_full() { 12 } else { 1 } {
-        let (victim, other) = (round % 3 + 1, (round + 1) % 3 + 1);
+        let victim = round % 3 + 1;
+        let other = (round + 1) % 3 + 1;
         let logged = cluster.node(other).log().len();
         backlog.begin(&[victim, victim, other]).await;
         cluster.node(victim).signal(Signal::TERM);
@@ -317,7 +319,9 @@ async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
     });
 
     let client = WorkflowServiceClient::new(channel);
-    let (mut poller, mut reader, mut updater) = (client.clone(), client.clone(), client);
+    let mut poller = client.clone();
+    let mut reader = client.clone();
+    let mut updater = client;
     let mut poll = Request::new(PollActivityTaskQueueRequest {
         namespace: NAMESPACE.into(),
         task_queue: queue("empty"),

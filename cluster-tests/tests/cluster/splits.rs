@@ -112,10 +112,8 @@ async fn start_workflows(cluster: &Cluster) -> Vec<String> {
 }
 
 async fn ids_in_parent(cluster: &Cluster, api: &Api, prefix: &'static str) -> impl Iterator<Item = String> + use<> {
-    let (status, namespace) = (
-        status_with_leaders(cluster).await,
-        api.namespace_id().await.expect("a namespace"),
-    );
+    let status = status_with_leaders(cluster).await;
+    let namespace = api.namespace_id().await.expect("a namespace");
     (0u64..)
         .map(move |number| format!("{prefix}-{number}"))
         .filter(move |id| shard_of(&status, &namespace, id) == PARENT)

@@ -104,7 +104,8 @@ async fn queues_beyond_the_limit_are_served() {
 
 async fn others_are_served_during_expensive_requests(cluster: &Cluster, api: &Api) {
     let bystanders = start_bystanders(cluster, api).await;
-    let (terms_before, done) = (terms(cluster).await, Cell::new(false));
+    let terms_before = terms(cluster).await;
+    let done = Cell::new(false);
     let attack = async {
         backfills_in_excluded_time(api).await;
         huge_spec(api).await;
@@ -112,10 +113,8 @@ async fn others_are_served_during_expensive_requests(cluster: &Cluster, api: &Ap
         done.set(true);
     };
     let signals = bystanders.iter().map(async |workflow_id| {
-        let (api, mut slowest) = (
-            Api::once(&cluster.address(1)).with_timeouts(TIMEOUT, Duration::ZERO),
-            Duration::ZERO,
-        );
+        let api = Api::once(&cluster.address(1)).with_timeouts(TIMEOUT, Duration::ZERO);
+        let mut slowest = Duration::ZERO;
         while !done.get() {
             let request = SignalWorkflowExecutionRequest {
                 namespace: BYSTANDER.into(),

@@ -39,14 +39,16 @@ async fn backups_are_listed_verified_and_pruned() {
     ]);
     take_backups(&mut cluster, &backups).await;
     let listed = json(&backups.run(&["list", "-o", "json"]), 0)["clusters"][0].take();
-    let (first, newest) = (&listed["points"][0], &listed["latest"]);
+    let first = &listed["points"][0];
+    let newest = &listed["latest"];
     assert_ne!(first["base"], newest["base"], "{listed}");
     assert!(
         listed["bases"][0]["key_id"] == key_id && listed["bases"][0]["state"] == "complete",
         "{listed}"
     );
     let text = |value: &serde_json::Value| value.as_str().expect("a string").to_owned();
-    let (first_id, newest_id) = (text(&first["id"]), text(&newest["id"]));
+    let first_id = text(&first["id"]);
+    let newest_id = text(&newest["id"]);
     assert!(assert_success(&backups.run(&["list"])).contains(&first_id));
     let verified = json(&backups.run(&["verify", "--all", "-o", "json"]), 0);
     assert!(
@@ -72,7 +74,8 @@ async fn backups_are_listed_verified_and_pruned() {
     assert_error(&unconfirmed, &format!("  {first_id}, from "));
     assert_eq!(backups.files(""), before);
     let confirmed = backups.run(&["prune", "--keep", "0s", "--yes", "-o", "json"]);
-    let (pruned, preview) = (json(&confirmed, 0), stderr(&confirmed));
+    let pruned = json(&confirmed, 0);
+    let preview = stderr(&confirmed);
     assert!(
         preview.contains(&format!("up to {} ", pruned["points"])) && preview.contains(&first_id),
         "{preview}"
@@ -104,7 +107,8 @@ fn generate_key(file: &Path) -> String {
 async fn take_backups(cluster: &mut Cluster, backups: &Backups) {
     cluster.start_all();
     cluster.wait_healthy().await;
-    let (api, uri) = (Api::new(&cluster.addresses()), backups.uri());
+    let api = Api::new(&cluster.addresses());
+    let uri = backups.uri();
     for (number, extra) in [None, None, Some("--full")].into_iter().enumerate() {
         api.start(&format!("w-{number}"), "Stored", "unpolled", &number, "once")
             .await
@@ -120,7 +124,8 @@ async fn take_backups(cluster: &mut Cluster, backups: &Backups) {
 }
 
 fn wrong_keys_are_named(backups: &Backups, home: &Path, key_id: &str) {
-    let (other, both) = (home.join("other.key"), home.join("both.key"));
+    let other = home.join("other.key");
+    let both = home.join("both.key");
     generate_key(&other);
     for key_file in [None, Some(other.clone())] {
         let locked = Backups {
@@ -226,7 +231,8 @@ impl Backups {
 
     /// Returns the files whose path contains `part`, sorted.
     fn files(&self, part: &str) -> Vec<PathBuf> {
-        let (mut files, mut dirs) = (Vec::new(), vec![self.dir.clone()]);
+        let mut files = Vec::new();
+        let mut dirs = vec![self.dir.clone()];
         while let Some(dir) = dirs.pop() {
             for entry in fs::read_dir(dir).expect("list a directory") {
                 let path = entry.expect("an entry").path();

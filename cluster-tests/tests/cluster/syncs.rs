@@ -230,7 +230,8 @@ impl Call {
     }
 
     fn is_exempt(&self) -> bool {
-        let (kind, path) = (self.kind, &self.path);
+        let kind = self.kind;
+        let path = &self.path;
         let discards_store =
             kind == Kind::Delete && (path.ends_with("/state/CURRENT") || path.ends_with("/state/replacement"));
         // RocksDB has its own order of writes and syncs. A repair deletes and renames its files.

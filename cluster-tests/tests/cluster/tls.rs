@@ -31,7 +31,8 @@ impl Server {
     fn unstarted(name: &str) -> Self {
         let mut cluster = Cluster::unstarted(name, 1);
         let certs = Certs::init(cluster.node(1).dir.join("certs"));
-        let (address, metrics_port) = (cluster.address(1), free_port());
+        let address = cluster.address(1);
+        let metrics_port = free_port();
         certs.client("admin").register(&address);
         let flags = [
             "--tls-dir",
@@ -104,7 +105,8 @@ fn issue(certs: &Certs, ca: &str, usage: ExtendedKeyUsagePurpose, (start, end): 
     let issuer = Issuer::from_ca_cert_pem(&certs.read(&format!("{ca}.crt")), ca_key).expect("the CA");
     let mut params = CertificateParams::new(["localhost".to_string()]).expect("a valid name");
     let now = OffsetDateTime::now_utc();
-    (params.not_before, params.not_after) = (now + Duration::seconds(start), now + Duration::seconds(end));
+    params.not_before = now + Duration::seconds(start);
+    params.not_after = now + Duration::seconds(end);
     params.extended_key_usages = vec![usage];
     let key = KeyPair::generate().expect("a key");
     (

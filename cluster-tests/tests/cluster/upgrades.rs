@@ -144,11 +144,13 @@ async fn every_command_refuses_a_directory_below_the_baseline_and_leaves_it_unto
     let mut cluster = Cluster::start("baseline", 1).await;
     let node = cluster.node(1);
     assert!(node.stop().await.success());
-    let (dir, level) = (node.data_dir(), FEATURE_LEVEL_MIN - 1);
+    let dir = node.data_dir();
+    let level = FEATURE_LEVEL_MIN - 1;
     set_locked_level(&dir, level);
     let before = contents(&dir);
 
-    let (data_dir, backups) = (dir.display().to_string(), node.dir.join("backups"));
+    let data_dir = dir.display().to_string();
+    let backups = node.dir.join("backups");
     fs::create_dir(&backups).expect("writable");
     let uri = format!("file://{}", backups.display());
     let offline = |arguments: &[&str]| {

@@ -118,7 +118,8 @@ async fn new_indexes_are_built_in_the_background_and_used_only_when_complete() {
 /// Makes a stopped node's store look like one from before the index of task queues. Returns the number of its rows.
 fn remove_task_queue_index(state: &std::path::Path) -> usize {
     let store = RocksStore::open(state, RocksOptions::small()).expect("the node is stopped");
-    let (mut batch, mut rows) = (BatchBuilder::new(), 0);
+    let mut batch = BatchBuilder::new();
+    let mut rows = 0;
     let scanned = store.scan(&KeyRange::all(), Direction::Forward, &mut |key, value| {
         match Key::parse(key) {
             Ok((
@@ -162,7 +163,8 @@ struct Lost {
 /// Deletes every third visibility record and every fifth workflow type index row from a stopped node's store.
 fn delete_visibility_rows(state: &std::path::Path) -> Lost {
     let store = RocksStore::open(state, RocksOptions::small()).expect("the node is stopped");
-    let (mut records, mut index_rows) = (Vec::new(), Vec::new());
+    let mut records = Vec::new();
+    let mut index_rows = Vec::new();
     let everything = KeyRange::new(Vec::new(), vec![0xFF; 3]);
     let scanned = store.scan(&everything, Direction::Forward, &mut |key, _| {
         match Key::parse(key) {
@@ -179,10 +181,8 @@ fn delete_visibility_rows(state: &std::path::Path) -> Lost {
         ControlFlow::Continue(())
     });
     scanned.expect("scan the store");
-    let (records, index_rows): (Vec<_>, Vec<_>) = (
-        records.into_iter().step_by(3).collect(),
-        index_rows.into_iter().step_by(5).collect(),
-    );
+    let records: Vec<_> = records.into_iter().step_by(3).collect();
+    let index_rows: Vec<_> = index_rows.into_iter().step_by(5).collect();
     let mut batch = BatchBuilder::new();
     records.iter().chain(&index_rows).for_each(|key| batch.delete(key));
     store

@@ -66,7 +66,8 @@ async fn with_durable_starts_local_activities_run_once_across_a_crash() {
 #[tier(ci, shared)]
 async fn a_sticky_queue_that_was_never_polled_keeps_a_task_only_just_after_a_completion() {
     let cluster = SharedCluster::with_namespace("unpolled-sticky").await;
-    let (api, namespace) = (patient(&cluster.api()), cluster.namespace.as_str());
+    let api = patient(&cluster.api());
+    let namespace = cluster.namespace.as_str();
     let sticky = |id: &str| {
         Some(TaskQueue {
             name: id.into(),

@@ -60,7 +60,8 @@ async fn disks_fill_up() {
             harness.load.wait_for(PROGRESS).await;
             harness.record_outage(&led);
         }
-        let (api, id) = (Api::once(&harness.cluster.address(victim)), format!("round-{round}"));
+        let api = Api::once(&harness.cluster.address(victim));
+        let id = format!("round-{round}");
         if full.len() == 1 {
             api.start(&id, "W", "q", &(), &id)
                 .await
@@ -129,7 +130,8 @@ async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
     };
 
     let flood = |number: usize| {
-        let (once, id) = (Api::once(&cluster.address(number % 3 + 1)), format!("flood-{number}"));
+        let once = Api::once(&cluster.address(number % 3 + 1));
+        let id = format!("flood-{number}");
         async move {
             api.start(&id, "W", "q", &(), &id).await.expect("started");
             let blob = Alphanumeric.sample_string(&mut rand::rng(), 500_000);
@@ -212,7 +214,8 @@ async fn a_compaction_that_meets_a_full_disk_does_not_stop_the_store() {
     node.mount_disk(1 << 30);
     let store = RocksStore::open(&node.data_dir(), RocksOptions::server()).expect("opened");
     let write_and_flush = |rows: u32| {
-        let (mut batch, mut value) = (BatchBuilder::new(), [0; 2_000]);
+        let mut batch = BatchBuilder::new();
+        let mut value = [0; 2_000];
         for key in 0..rows {
             rand::fill(&mut value);
             batch.put(&key.to_be_bytes(), &value);
@@ -235,7 +238,8 @@ async fn a_compaction_that_meets_a_full_disk_does_not_stop_the_store() {
         write_and_flush(20_000)
             .and_then(|()| write_and_flush(20_000))
             .expect("flushed");
-        let (inputs, began) = (tables(), Instant::now());
+        let inputs = tables();
+        let began = Instant::now();
         store.compact().expect("requested");
         while tables() == inputs && began.elapsed() < SETTLE_TIMEOUT {}
         node.disk().fill();

@@ -22,7 +22,8 @@ async fn a_sync_fails_once() {
         let victim = 3 - round % 3;
         let led = harness.led_by(victim).await;
         harness.begin_outage();
-        let (node, fault) = (harness.cluster.node(victim), &faults[victim - 1]);
+        let node = harness.cluster.node(victim);
+        let fault = &faults[victim - 1];
         fault.fail_next(file);
         until("a sync", SYNCED_WITHIN, || async {
             if fault.is_pending() { Err(file) } else { Ok(()) }

@@ -34,7 +34,8 @@ async fn a_broken_link_stops_nothing() {
     backups.prepare(&mut cluster);
     let mut harness = Harness::start_with("link", cluster).await;
     backups.schedule(&harness.cluster, &["--continuous"]).await;
-    let (shards, drained) = (harness.shards().await, harness.cluster.id_of(2).await.to_string());
+    let shards = harness.shards().await;
+    let drained = harness.cluster.id_of(2).await.to_string();
 
     harness.begin_outage();
     harness.cluster.network().cut_link(1, 2);
@@ -99,7 +100,8 @@ async fn an_isolated_node_sends_workers_and_commands_elsewhere() {
 #[tier(ci, needs(root))]
 async fn a_hung_disk_is_no_redundancy_and_its_replicas_are_rebuilt() {
     let mut cluster = start_on_disks("hung", 4).await;
-    let (api, id) = (Api::new(&cluster.addresses()[..2]), cluster.id_of(4).await);
+    let api = Api::new(&cluster.addresses()[..2]);
+    let id = cluster.id_of(4).await;
     let _frozen = cluster.node(4).disk().freeze();
     assert_eq!(
         wait_for_finding(&cluster, 1, "disk-hung").await["survives"],
@@ -123,7 +125,8 @@ async fn a_hung_disk_is_no_redundancy_and_its_replicas_are_rebuilt() {
 #[tier(ci, needs(root))]
 async fn a_leave_must_fit_and_a_full_disk_gives_up_small_replicas() {
     let mut cluster = start_on_disks("leave", 4).await;
-    let (api, id) = (Api::new(&cluster.addresses()), cluster.id_of(4).await);
+    let api = Api::new(&cluster.addresses());
+    let id = cluster.id_of(4).await;
     start_workflows(&api, "before", 24, 0).await;
     for number in 1..=3 {
         cluster.node(number).disk().fill_but(50 << 20);

@@ -159,7 +159,8 @@ impl Harness {
     /// Measures throughput and latency for the given time.
     async fn measure_throughput(&self, time: Duration) -> Throughput {
         drop(self.probes.take_latencies());
-        let (done, begun) = (self.load.done(), Instant::now());
+        let done = self.load.done();
+        let begun = Instant::now();
         sleep_for(time).await;
         let times = self.probes.take_latencies();
         let seconds = begun.elapsed().as_secs_f64();

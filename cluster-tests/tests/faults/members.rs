@@ -42,7 +42,8 @@ async fn drain_and_stop_fail_no_request() {
     let shards = harness.shards().await;
     for round in 0..rounds {
         let victim = 3 - round % 3;
-        let (name, others) = (format!("n{victim}"), [victim % 3 + 1, (victim + 1) % 3 + 1]);
+        let name = format!("n{victim}");
+        let others = [victim % 3 + 1, (victim + 1) % 3 + 1];
         harness.begin_outage();
         let clients = Clients::start(&harness.cluster, &[1, 2, 3]);
         clients.wait_for_more().await;
@@ -78,7 +79,8 @@ struct Clients {
 
 impl Clients {
     fn start(cluster: &Cluster, nodes: &[usize]) -> Self {
-        let (stop, answered) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
+        let stop = Arc::new(AtomicBool::new(false));
+        let answered = Arc::new(AtomicU32::new(0));
         let client = |node: &usize| {
             let api = Api::once(&cluster.address(*node));
             tokio::spawn(call(api, Arc::clone(&stop), Arc::clone(&answered)))

@@ -24,7 +24,8 @@ async fn two_nodes_join_and_two_leave() {
     let mut third = 3;
     for _ in 0..rounds {
         harness.begin_outage();
-        let (temporary, successor) = (harness.cluster.add(), harness.cluster.add());
+        let temporary = harness.cluster.add();
+        let successor = harness.cluster.add();
         wait_settled(&mut harness).await;
         for number in [third, temporary] {
             let id = harness.cluster.id_of(number).await;

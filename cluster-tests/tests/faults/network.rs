@@ -162,7 +162,8 @@ async fn flapping_partition() {
     let before = harness.measure_throughput(BASELINE).await;
     let offered_before = offer.end();
     let terms = harness.terms().await;
-    let (done, begun) = (harness.load.done(), Instant::now());
+    let done = harness.load.done();
+    let begun = Instant::now();
     let offer = harness.load.offer(OFFERED);
     let mut idle = 0;
     harness.begin_outage();

@@ -90,7 +90,9 @@ async fn closed_loop(apis: &[Api], outcomes: &Arc<Outcomes>) -> f64 {
         .cycle()
         .take(CONCURRENCY)
         .map(|api| {
-            let (api, outcomes, stop) = (api.clone(), Arc::clone(outcomes), Arc::clone(&stop));
+            let api = api.clone();
+            let outcomes = Arc::clone(outcomes);
+            let stop = Arc::clone(&stop);
             tokio::spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
                     outcomes.start(&api, "most").await;
@@ -114,7 +116,8 @@ async fn open_loop(apis: &[Api], outcomes: &Arc<Outcomes>, rate: f64, time: Dura
     let mut apis = apis.iter().cycle();
     let mut ticks = interval(TICK);
     let begun = Instant::now();
-    let (mut due, mut unsent) = (0u64, 0u64);
+    let mut due = 0u64;
+    let mut unsent = 0u64;
     while begun.elapsed() < time {
         ticks.tick().await;
         while due < (begun.elapsed().as_secs_f64() * rate) as u64 {
@@ -123,7 +126,8 @@ async fn open_loop(apis: &[Api], outcomes: &Arc<Outcomes>, rate: f64, time: Dura
                 unsent += 1;
                 continue;
             };
-            let (api, outcomes) = (api.clone(), Arc::clone(outcomes));
+            let api = api.clone();
+            let outcomes = Arc::clone(outcomes);
             tokio::spawn(async move {
                 outcomes.start(&api, "storm").await;
                 drop(permit);
@@ -151,7 +155,8 @@ async fn tenfold_overload() {
     let apis = connections(&harness.cluster.addresses());
     let calm = Arc::new(Outcomes::default());
     let peak_rate = closed_loop(&apis, &calm).await;
-    let (memory, terms) = (harness.memory(), harness.terms().await);
+    let memory = harness.memory();
+    let terms = harness.terms().await;
     let storm = Arc::new(Outcomes::default());
     harness.begin_outage();
     let (unsent, done) = open_loop(&apis, &storm, peak_rate * OVERLOAD_FACTOR, WINDOW * rounds as u32).await;

@@ -42,17 +42,16 @@ async fn distant_regions_are_stable_and_one_can_be_lost() {
     backups.schedule(&harness.cluster, &["--continuous"]).await;
     backup::wait_current(&harness.cluster).await;
 
-    let (terms, time) = (
-        harness.terms_by_group().await,
-        Duration::from_secs(if is_full() { 600 } else { 10 }),
-    );
+    let terms = harness.terms_by_group().await;
+    let time = Duration::from_secs(if is_full() { 600 } else { 10 });
     let (throughput, ()) = tokio::join!(harness.measure_throughput(time), watch_backups(&harness.cluster, time));
     assert_eq!(harness.terms_by_group().await, terms, "there was an election");
     harness.remarks.push(format!(
         "no election and no failed restore point in {time:?}: {throughput}"
     ));
 
-    let (id, led) = (harness.cluster.id_of(LOST).await, harness.wait_leads_shards(LOST).await);
+    let id = harness.cluster.id_of(LOST).await;
+    let led = harness.wait_leads_shards(LOST).await;
     harness.begin_outage();
     // Unlike a killed process, a frozen one closes no connection, so its peers notice nothing but its silence.
     harness.cluster.node(LOST).pause();

@@ -52,9 +52,11 @@ async fn a_restart_with_many_open_workflows() {
     let open = if is_full() { OPEN_FULL } else { OPEN_SHORT };
     harness.open_workflows(open).await;
     let api = Api::new(&harness.cluster.addresses());
-    let (mut due_meanwhile, mut memory) = (0, 0);
+    let mut due_meanwhile = 0;
+    let mut memory = 0;
     for round in 1..=rounds {
-        let (due, all) = (Instant::now() + LEAD, (round * DUE) as i64);
+        let due = Instant::now() + LEAD;
+        let all = (round * DUE) as i64;
         start_due(&api, round, due).await;
         due_meanwhile += all - api.count(FIRED).await.expect("counted");
         harness.cluster.kill_all();
@@ -83,10 +85,8 @@ async fn a_restart_with_many_open_workflows() {
     harness.assert_open(open).await;
     assert!(memory < MEMORY_MIB_MAX, "a node used {memory} MiB");
     let longest = |what| harness.times.percentile(what, 100).as_secs();
-    let (serving, fired) = (
-        longest("time until serving"),
-        longest("time until all overdue timers fired"),
-    );
+    let serving = longest("time until serving");
+    let fired = longest("time until all overdue timers fired");
     harness.target("serving in 10 s, all fired in 30 s", serving < 10 && fired < 30);
     harness.remarks.push(format!(
         "{due_meanwhile} timers came due during the outage; at most {memory} MiB per node"

@@ -82,13 +82,12 @@ impl Soak {
     pub async fn retire(&mut self, leaving: Vec<usize>, mut staying: Vec<usize>) {
         self.log(format_args!("nodes {leaving:?} leave"));
         // The node that serves the commands is not disturbed.
-        let (server, timeout) = (staying.pop().expect("nodes stay"), self.timeout());
+        let server = staying.pop().expect("nodes stay");
+        let timeout = self.timeout();
         let mut commands = Vec::new();
         for &number in &leaving {
-            let (id, seconds) = (
-                self.cluster.id_of(number).await.to_string(),
-                format!("{}s", timeout.as_secs()),
-            );
+            let id = self.cluster.id_of(number).await.to_string();
+            let seconds = format!("{}s", timeout.as_secs());
             commands.push(self.cluster.spawn_cli(server, &["leave", &id, "--timeout", &seconds]));
         }
         // A fault before this would rightly get the commands refused.
@@ -142,7 +141,8 @@ impl Soak {
     }
 
     async fn kill(&mut self, candidates: &[usize]) {
-        let (number, time) = (self.draw_node(candidates), self.draw_time(self.pause_ms_max));
+        let number = self.draw_node(candidates);
+        let time = self.draw_time(self.pause_ms_max);
         self.log(format_args!("node {number} is killed, and down for {time:.1?}"));
         self.check_memory();
         self.cluster.node(number).kill();
@@ -151,7 +151,8 @@ impl Soak {
     }
 
     async fn stall(&mut self, candidates: &[usize]) {
-        let (number, time) = (self.draw_node(candidates), self.draw_time(STALL_MS_MAX));
+        let number = self.draw_node(candidates);
+        let time = self.draw_time(STALL_MS_MAX);
         self.log(format_args!("node {number} stalls for {time:.1?}"));
         self.cluster.node(number).pause();
         sleep_for(time).await;

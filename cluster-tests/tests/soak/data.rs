@@ -45,7 +45,8 @@ pub async fn verify(api: &Api, megabytes: u64) {
 
 /// Checks that a list and a count have each workflow of [`store`] once.
 pub async fn verify_lists(api: &Api, megabytes: u64) {
-    let (query, count) = ("WorkflowType = 'Data'", megabytes * WORKFLOWS_PER_MEGABYTE);
+    let query = "WorkflowType = 'Data'";
+    let count = megabytes * WORKFLOWS_PER_MEGABYTE;
     let runs = api
         .list(query)
         .await

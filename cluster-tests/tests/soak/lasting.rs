@@ -44,7 +44,8 @@ impl Soak {
     }
 
     async fn work_through(&mut self, fault: &str) {
-        let (began, time) = (Instant::now(), TIME_MIN + self.draw_time(self.pause_ms_max));
+        let began = Instant::now();
+        let time = TIME_MIN + self.draw_time(self.pause_ms_max);
         self.log(format_args!("{fault} begins, for at least {time:.1?}"));
         // This waits for every transfer that was running when the fault began.
         self.applications.pause().await;

@@ -57,7 +57,8 @@ struct Soak {
 async fn applications_see_nothing_of_operations_and_faults() {
     let duration = Duration::from_secs(60 * setting("BRISTLECONE_SOAK_MINUTES", 0));
     let mut soak = Soak::start(duration, NODES_MAX, false).await;
-    let (begun, mut count) = (Instant::now(), 0);
+    let begun = Instant::now();
+    let mut count = 0;
     while count == 0 || begun.elapsed() < duration {
         for action in soak.draw_round(duration.is_zero()) {
             soak.perform(action).await;
@@ -110,10 +111,8 @@ impl Soak {
             .schedule(&cluster, &["--continuous", "--keep", &format!("{keep_minutes}m")])
             .await;
         let applications = Applications::start(&balancer.address, Transfers::default()).await;
-        let (random, pause_ms_max) = (
-            StdRng::seed_from_u64(seed),
-            if duration.is_zero() { 5_000 } else { 60_000 },
-        );
+        let random = StdRng::seed_from_u64(seed);
+        let pause_ms_max = if duration.is_zero() { 5_000 } else { 60_000 };
         Self {
             applications,
             balancer,
@@ -130,9 +129,11 @@ impl Soak {
 
     /// Waits until exactly the running nodes are members, and no shard has yet to split or move.
     async fn wait_settled(&mut self) {
-        let (begun, cluster) = (Instant::now(), &self.cluster);
+        let begun = Instant::now();
+        let cluster = &self.cluster;
         until("the end of all moves", self.timeout(), || async {
-            let (status, count) = (cluster.status().await?, cluster.numbers().len());
+            let status = cluster.status().await?;
+            let count = cluster.numbers().len();
             let members = status.members.iter().filter(|member| member.state() != State::Removed);
             let is_ready = |id| {
                 status

@@ -46,7 +46,8 @@ struct Counts {
 
 impl Watchers {
     pub async fn start(address: &str, megabytes: u64) -> Self {
-        let (namespace, task_queue) = (NAMESPACE.into(), QUEUE.into());
+        let namespace = NAMESPACE.into();
+        let task_queue = QUEUE.into();
         let limit = SetConcurrencyLimitRequest {
             namespace,
             task_queue,

@@ -266,7 +266,8 @@ fn dependencies_point_one_way() {
         let package = manifest.split_once("[package]\nname = \"").expect("a package").1;
         package.split('"').next().unwrap_or_default().to_owned()
     };
-    let (names, mut wrong): (Vec<String>, _) = (CRATES.iter().map(name_of).collect(), Vec::new());
+    let names: Vec<String> = CRATES.iter().map(name_of).collect();
+    let mut wrong = Vec::new();
     for (position, dir) in CRATES.iter().enumerate() {
         let later = dependencies(dir, true)
             .into_iter()
@@ -308,7 +309,9 @@ fn state_machine_is_pure() {
 #[test]
 fn http_routes_are_those_of_the_api() {
     let api = source_of("temporalio-protos").join("protos/api_upstream/temporal/api");
-    let (mut expected, mut rpc, mut bodies) = (String::new(), String::new(), 0);
+    let mut expected = String::new();
+    let mut rpc = String::new();
+    let mut bodies = 0;
     for service in ["workflowservice", "operatorservice"] {
         let source = fs::read_to_string(api.join(service).join("v1/service.proto")).expect("the service's source");
         for (key, value) in source.lines().filter_map(|line| line.trim().split_once(' ')) {
@@ -421,7 +424,8 @@ fn process_tests_declare_their_tier() {
 
 #[test]
 fn guards_name_existing_functions_and_tests() {
-    let (mut tests, mut found) = (BTreeSet::new(), Vec::new());
+    let mut tests = BTreeSet::new();
+    let mut found = Vec::new();
     let texts = texts();
     for (_, text) in texts
         .iter()
@@ -453,7 +457,8 @@ fn guards_name_existing_functions_and_tests() {
 /// Returns the name of the test that `line` declares, unless the line above puts it in the long tier.
 fn test_in_ci<'a>(above: &str, line: &'a str) -> Option<&'a str> {
     let mut words = line.trim_start_matches("async ").split([' ', '(', ',']);
-    let (keyword, name) = (words.next()?, words.next()?);
+    let keyword = words.next()?;
+    let name = words.next()?;
     let is_test = match keyword {
         "fn" => ["#[test]", "#[tokio::test", "#[tier(quick", "#[tier(ci"]
             .iter()
@@ -903,7 +908,8 @@ fn first_segments(text: &str) -> Vec<&str> {
     if !text.starts_with('{') {
         return vec![word(text)];
     }
-    let (mut depth, mut segments) = (0, Vec::new());
+    let mut depth = 0;
+    let mut segments = Vec::new();
     for (at, c) in text.char_indices() {
         depth += i32::from(c == '{') - i32::from(c == '}');
         match (depth, c) {

@@ -75,7 +75,8 @@ impl Declaration {
         let mut rest = words.iter();
         let tier = rest.next().ok_or_else(|| invalid("expected a tier"))?;
         let tier = one_of(tier.require_path_only()?.require_ident()?, &TIERS)?;
-        let (mut options, mut needs) = (Vec::new(), BTreeSet::new());
+        let mut options = Vec::new();
+        let mut needs = BTreeSet::new();
         for word in rest {
             if word.path().is_ident("needs") {
                 for need in word
@@ -123,7 +124,8 @@ impl Declaration {
 
     /// Returns the function, and a module of the same name in which a nested test calls it.
     fn expand(&self, function: &ItemFn) -> TokenStream {
-        let (name, output) = (&function.sig.ident, &function.sig.output);
+        let name = &function.sig.ident;
+        let output = &function.sig.output;
         let parents = self.segments.iter().map(|_| quote!(super::));
         let call = quote!(#(#parents)* #name());
         let mut inner_first = self.segments.iter().rev().map(|segment| format_ident!("{segment}"));

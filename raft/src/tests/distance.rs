@@ -46,7 +46,8 @@ async fn the_near_follower_serves_the_commits() {
     let cluster = Cluster::of_three(132).await;
     let mut shard = cluster.lead(1).await;
     let leader = shard.group.status().leader;
-    let (near, far) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let near = leader % 3 + 1;
+    let far = (leader + 1) % 3 + 1;
     cluster.network.set_distance(leader, near, MILLI * 2);
     cluster.network.set_distance(leader, far, ROUND_TRIP);
     sleep(Duration::from_secs(1)).await;

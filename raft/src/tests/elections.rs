@@ -131,7 +131,8 @@ async fn leadership_is_not_transferred_to_a_learner() {
 async fn starved_nodes_keep_a_late_leader_and_its_epoch_but_replace_a_dead_one() {
     let mut cluster = Cluster::of_three(9).await;
     let mut shard = cluster.lead(1).await;
-    let (group, before) = (shard.group.clone(), shard.group.status());
+    let group = shard.group.clone();
+    let before = shard.group.status();
     (1..=3).for_each(|node| cluster.groups(node).set_starved(true));
     // The first proposal is appended at once. The second finds the lease expired.
     for wait in [Duration::ZERO, Duration::from_secs(1)] {

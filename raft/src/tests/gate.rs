@@ -91,7 +91,8 @@ async fn entries_are_kept_for_a_backup_until_it_lets_them_go() {
     let cluster = Cluster::with_config(65, 1, config).await;
     cluster.create(1, extent(0, 1024), &[1]).await;
     let mut shard = cluster.lead(1).await;
-    let (group, start) = (shard.group.clone(), shard.group.applied());
+    let group = shard.group.clone();
+    let start = shard.group.applied();
     group.keep_entries_after(Some(start));
     for _ in 0..100 {
         shard.put(1, "a", &[0; 100]).await.expect("applied");

@@ -85,11 +85,9 @@ async fn no_split_is_proposed_while_the_voters_change() {
     );
     assert!(shard.group.unfinished_voters().is_some());
 
-    let (number, time, last_index) = (
-        shard.number + 1,
-        shard.epoch.time + 1_000,
-        shard.group.status().last_index,
-    );
+    let number = shard.number + 1;
+    let time = shard.epoch.time + 1_000;
+    let last_index = shard.group.status().last_index;
     let decision = Decision {
         number,
         time,

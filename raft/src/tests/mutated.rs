@@ -151,7 +151,8 @@ proptest! {
         transfer: u64, tail in vec(any::<u8>(), 0..100), changes in vec(mutation(), 1..5)
     ) {
         let chunk = SnapshotChunk { transfer, file: 1, offset: 77, crc: crc32c::crc32c(&tail), ..Default::default() };
-        let (vote, last) = (Some(record::Vote::default()), Some(record::LogId::default()));
+        let vote = Some(record::Vote::default());
+        let last = Some(record::LogId::default());
         let rpc = VoteRequest { vote, last, transfer_from: vote };
         let open = SnapshotOpen { transfer, ..SnapshotOpen::default() };
         let requests = [

@@ -35,7 +35,9 @@ async fn a_parent_from_before_a_split_gives_way_to_its_child() {
     let (early, stale) = rebuild(&cluster, "/data/early");
     early.copy(1, &current).await.expect("copied");
 
-    let (number, time, mutations) = (shard.number + 1, shard.epoch.time + 1_000, put(600, "upper", b"2"));
+    let number = shard.number + 1;
+    let time = shard.epoch.time + 1_000;
+    let mutations = put(600, "upper", b"2");
     let decision = Decision {
         number,
         time,

@@ -43,7 +43,8 @@ async fn sleeping_groups_share_one_pulse_per_peer_and_run_no_timers() {
 #[tokio::test(start_paused = true)]
 async fn a_proposal_wakes_the_group_and_a_read_does_not() {
     let (cluster, mut shard, _) = asleep(102).await;
-    let (term, began) = (shard.group.status().term, Instant::now());
+    let term = shard.group.status().term;
+    let began = Instant::now();
     shard.group.confirm(&shard.epoch).await.expect("the epoch is current");
     assert!(shard.group.is_asleep());
     sleep(SECOND).await;

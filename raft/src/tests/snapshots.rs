@@ -76,10 +76,8 @@ fn installs_of(cluster: &Cluster, group: GroupId) -> usize {
 
 /// Returns the request that opens transfer 7 of group 1.
 fn stream_open(cluster: &Cluster) -> SnapshotOpen {
-    let (vote, state) = (
-        Some(Default::default()),
-        Some(cluster.group(1, 1).inner.shared.applied().to_record()),
-    );
+    let vote = Some(Default::default());
+    let state = Some(cluster.group(1, 1).inner.shared.applied().to_record());
     SnapshotOpen {
         transfer: 7,
         vote,
@@ -261,8 +259,10 @@ async fn transfer_resumes_after_lost_requests_and_lost_responses() {
 
 #[tokio::test(start_paused = true)]
 async fn distant_receiver_gets_several_chunks_per_round_trip() {
-    let (chunks, round_trip) = (144, Duration::from_millis(80));
-    let (cluster, began) = (distant_learner().await, Instant::now());
+    let chunks = 144;
+    let round_trip = Duration::from_millis(80);
+    let cluster = distant_learner().await;
+    let began = Instant::now();
     cluster
         .until("the installation", |cluster| installs_of(cluster, 1) == 1)
         .await;
@@ -329,7 +329,8 @@ async fn sender_gives_up_on_a_dead_receiver() {
 #[tokio::test(start_paused = true)]
 async fn stream_is_complete_only_after_its_last_file() {
     let cluster = loaded(47, 4, 5).await;
-    let (snapshots, open) = (&cluster.groups(4).node.snapshots, stream_open(&cluster));
+    let snapshots = &cluster.groups(4).node.snapshots;
+    let open = stream_open(&cluster);
     let send = async |file, is_last_file| send_file(snapshots, file, is_last_file).await;
     snapshots.open(1, &open).expect("opened");
     assert!(snapshots.done(1, 7).await.is_err());
@@ -359,7 +360,8 @@ async fn transfer_pauses_only_while_the_group_is_busy_and_the_log_is_short() {
     let cluster = loaded(49, 3, 5).await;
     let link = cluster.group(1, 1).inner.link.clone();
     let _permit = link.snapshots.sends.acquire().await.expect("a permit");
-    let (mut throttle, took) = (Throttle::new(&link), Duration::from_secs(1));
+    let mut throttle = Throttle::new(&link);
+    let took = Duration::from_secs(1);
     for (appended, expected) in [
         (0, Duration::ZERO),
         (1, took),
@@ -380,7 +382,8 @@ async fn transfer_pauses_only_while_the_group_is_busy_and_the_log_is_short() {
 #[tokio::test(start_paused = true)]
 async fn receiver_abandons_a_transfer_before_its_disk_is_full() {
     let cluster = loaded(51, 4, 5).await;
-    let (snapshots, vfs) = (&cluster.groups(4).node.snapshots, &cluster.node(4).vfs);
+    let snapshots = &cluster.groups(4).node.snapshots;
+    let vfs = &cluster.node(4).vfs;
     let refused = snapshots.open(
         1,
         &SnapshotOpen {
@@ -410,7 +413,8 @@ async fn replicas_are_created_and_removed_only_if_the_disk_can_take_a_flush() {
         .await
         .expect("a decision");
     cluster.converge(1).await;
-    let (groups, vfs) = (cluster.groups(3), &cluster.node(3).vfs);
+    let groups = cluster.groups(3);
+    let vfs = &cluster.node(3).vfs;
     let space = vfs.space(Path::new("/data")).expect("a directory");
     vfs.set_capacity(space.total - space.free + 100);
     assert!(matches!(groups.create_empty(2).await, Err(Error::NoRoom)));

@@ -17,7 +17,8 @@ const HALF: Split = Split { child: 2, cut: 512 };
 
 /// Splits with a decision that writes one row to the child's first slot.
 async fn split(shard: &Driver, split: Split) -> Result<Applied, ProposeError> {
-    let (number, mutations) = (shard.number + 1, put(512, "copied", b"1"));
+    let number = shard.number + 1;
+    let mutations = put(512, "copied", b"1");
     let decision = Decision {
         number,
         time: shard.epoch.time + 1_000,
@@ -170,7 +171,8 @@ async fn a_replay_narrows_its_extent_and_names_the_start_of_the_child() {
         group_id: 1,
         ..extent(0, 1024)
     };
-    let (mut replay, mut start) = (Replay::new(&whole, 1, record::Cursor::default(), 1), None);
+    let mut replay = Replay::new(&whole, 1, record::Cursor::default(), 1);
+    let mut start = None;
     for entry in shard
         .group
         .applied_entries(1, u64::MAX, usize::MAX)

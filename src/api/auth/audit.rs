@@ -163,17 +163,16 @@ impl AuditLog {
         let file = destination
             .map(|it| AuditFile::open(&it.path, it.bytes_max, Arc::clone(&dropped)))
             .transpose()?;
-        let (is_logged, removals) = (
-            destination.is_none_or(|it| it.is_also_logged),
-            removals::State::default(),
-        );
+        let is_logged = destination.is_none_or(|it| it.is_also_logged);
+        let removals = removals::State::default();
         let rates = [
             (Lane::SignIn, SIGN_INS_PER_SECOND),
             (Lane::DeniedAuthenticated, DENIALS_PER_SECOND),
             (Lane::DeniedAnonymous, DENIALS_PER_SECOND),
         ];
         let rates = rates.map(|(lane, rate)| (lane, RateLimiter::new(rate, Instant::now()).with_burst(BURST_RECORDS)));
-        let (last_call, tenants) = ((clock.wall() / 1_000).unsigned_abs().into(), Mutex::default());
+        let last_call = (clock.wall() / 1_000).unsigned_abs().into();
+        let tenants = Mutex::default();
         Ok(Self {
             file,
             is_logged,
@@ -320,7 +319,8 @@ impl AuditLog {
 
     /// Returns the first record of a call, followed by those that continue its long fields.
     fn describe_whole(&self, event: &Event<'_>) -> Vec<Record> {
-        let (mut first, mut rest) = (self.describe(event), Vec::new());
+        let mut first = self.describe(event);
+        let mut rest = Vec::new();
         for (field, text) in event.whole_fields() {
             let mut parts = parts(text).map(|part| (*field, part.to_owned()));
             first.ids.extend(parts.next());

@@ -260,7 +260,8 @@ impl Caller {
     /// Returns the tenant whose share of connections the call uses. Callers with roles in the same namespaces are one
     /// tenant, and others go by their name. `None` for the cluster's admin, and while authorization is off.
     pub fn tenant(&self) -> Option<u64> {
-        let (anonymous, mut hasher) = (Claims::default(), DefaultHasher::new());
+        let anonymous = Claims::default();
+        let mut hasher = DefaultHasher::new();
         let claims = self.claims.as_deref().unwrap_or(&anonymous);
         claims.namespaces.keys().for_each(|name| name.hash(&mut hasher));
         claims
@@ -447,8 +448,10 @@ impl Caller {
         ids: &'a [(&'static str, String)],
         reason: &'a str,
     ) -> Event<'a> {
-        let (service, method) = (self.method.service, self.method.name);
-        let (claims, remote) = (self.claims.as_deref(), self.remote);
+        let service = self.method.service;
+        let method = self.method.name;
+        let claims = self.claims.as_deref();
+        let remote = self.remote;
         Event {
             outcome,
             call: 0,

@@ -58,10 +58,8 @@ impl AuthOptions {
                 is_also_logged: false,
             });
         }
-        let (path, bytes) = (
-            data_dir?.join(AUDIT_FILE),
-            self.audit_log_bytes.unwrap_or(AUDIT_BYTES_DEFAULT),
-        );
+        let path = data_dir?.join(AUDIT_FILE);
+        let bytes = self.audit_log_bytes.unwrap_or(AUDIT_BYTES_DEFAULT);
         let destination = AuditDestination {
             path,
             bytes_max: Some(bytes),

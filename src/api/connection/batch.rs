@@ -226,7 +226,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn responses_of_tasks_that_are_ready_together_share_a_write_without_a_delay() {
-        let ((respond, responses), (record, mut writes)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+        let (respond, responses) = mpsc::unbounded_channel();
+        let (record, mut writes) = mpsc::unbounded_channel();
         tokio::spawn(serve(Recorded(record), responses));
         let began = tokio::time::Instant::now();
         for calls in [1, 10, 1] {
@@ -259,7 +260,8 @@ mod tests {
             7,
         ];
         let sent: Vec<Vec<u8>> = (0..).zip(sizes).map(|(byte, size)| vec![byte; size]).collect();
-        let ((respond, responses), (server, mut client)) = (mpsc::unbounded_channel(), duplex(1_000));
+        let (respond, responses) = mpsc::unbounded_channel();
+        let (server, mut client) = duplex(1_000);
         // Like TLS, this stream keeps what it is given until it is flushed.
         tokio::spawn(serve(tokio::io::BufWriter::new(server), responses));
         for round in [&sent[..6], &sent[6..8]] {

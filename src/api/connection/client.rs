@@ -338,7 +338,8 @@ impl AsyncRead for Socket {
             if !self.turn.get_or_insert_with(|| Turn::request(cx)).has_come() {
                 return Poll::Pending;
             }
-            (self.read_since_yield, self.turn) = (0, None);
+            self.read_since_yield = 0;
+            self.turn = None;
         }
         if self.read_while_blocked >= READ_WHILE_BLOCKED_BYTES_MAX {
             // The same task waits to write, and is woken by that.

@@ -197,7 +197,9 @@ mod tests {
     ) -> Vec<(u64, Step)> {
         let start = Instant::now();
         let stop = stop_second.map(|second| start + Duration::from_secs(second));
-        let (mut lifetime, mut now, mut steps) = (Lifetime::new(start, 1.0), start, Vec::new());
+        let mut lifetime = Lifetime::new(start, 1.0);
+        let mut now = start;
+        let mut steps = Vec::new();
         while now - start < Duration::from_secs(3_600) && !matches!(steps.last(), Some((_, Step::Close(_)))) {
             match lifetime.step(now, &settings, &progress(start), stop.filter(|at| *at <= now)) {
                 Step::ServeUntil(until) => now = stop.filter(|at| *at > now).map_or(until, |at| at.min(until)),
@@ -288,7 +290,8 @@ mod tests {
 
     #[test]
     fn a_request_to_reconnect_applies_to_earlier_connections() {
-        let (start, settings) = (Instant::now(), ConnectionSettings::default());
+        let start = Instant::now();
+        let settings = ConnectionSettings::default();
         let at = |second| start + Duration::from_secs(second);
         let mut lifetime = Lifetime::new(at(5), 1.0);
         lifetime.follow_reconnect_request(Some(at(4)));
@@ -300,7 +303,8 @@ mod tests {
 
     #[test]
     fn a_connection_ends_with_its_certificate() {
-        let (start, settings) = (Instant::now(), ConnectionSettings::default());
+        let start = Instant::now();
+        let settings = ConnectionSettings::default();
         let at = |second| start + Duration::from_secs(second);
         let mut lifetime = Lifetime::new(start, 1.0);
         lifetime.trust_for(start, Duration::from_secs(20));

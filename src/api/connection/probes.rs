@@ -71,7 +71,8 @@ impl ProbeDelay {
             }
             ready!(Pin::new(&mut *stream).poll_read(cx, buf))?;
             let read = buf.filled_mut().get_mut(before..).unwrap_or_default();
-            let (is_end, kept) = (read.is_empty(), self.remove_probe(read));
+            let is_end = read.is_empty();
+            let kept = self.remove_probe(read);
             buf.set_filled(before + kept);
             // An empty result would mean the end of the stream.
             if is_end || kept > 0 {
@@ -82,7 +83,8 @@ impl ProbeDelay {
 
     /// Moves the bytes that are to be passed on to the start of `bytes`, and returns their number.
     fn remove_probe(&mut self, bytes: &mut [u8]) -> usize {
-        let (mut at, mut end) = (0, bytes.len());
+        let mut at = 0;
+        let mut end = bytes.len();
         while let Some(rest @ &[first, ..]) = bytes.get(at..end) {
             if self.payload_left > 0 {
                 let skipped = self.payload_left.min(rest.len());
@@ -171,7 +173,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn one_probe_is_delayed_and_other_frames_are_not() {
         let mut connection = Connection::open().await;
-        let (keepalive, lookalike) = (frame(PING, 0, &[0; 8]), frame(DATA, 0, &PROBE));
+        let keepalive = frame(PING, 0, &[0; 8]);
+        let lookalike = frame(DATA, 0, &PROBE);
         let sent = [&lookalike[..], &PROBE, &keepalive, &PROBE].concat();
         assert_eq!(
             connection.send(&sent, BRIEFLY).await,
@@ -191,7 +194,8 @@ mod tests {
         ];
         for unit in [block.concat(), frame(DATA, 0, &PROBE)] {
             for cut in 1..unit.len() {
-                let (mut connection, (first, second)) = (Connection::open().await, unit.split_at(cut));
+                let mut connection = Connection::open().await;
+                let (first, second) = unit.split_at(cut);
                 assert_eq!(connection.send(&[&PROBE, first].concat(), 2 * PROBE_DELAY).await, first);
                 assert_eq!(connection.send(second, BRIEFLY).await, [second, &PROBE].concat());
             }

@@ -132,7 +132,8 @@ impl Options {
 
     /// Returns the options for a port of a running node.
     pub fn of(port: Port, pools: Pools, dynamic: &Arc<DynamicConfig>, health: &Health) -> Self {
-        let (dynamic, reconnect_requests) = (Arc::clone(dynamic), health.watch_reconnect_requests());
+        let dynamic = Arc::clone(dynamic);
+        let reconnect_requests = health.watch_reconnect_requests();
         Self {
             port,
             pools,
@@ -258,9 +259,11 @@ impl Connection {
         mut verified: Option<VerifiedClient>,
         slot: &Slot,
     ) -> bool {
-        let (handler, caller) = (Arc::clone(&self.handler), client.clone());
+        let handler = Arc::clone(&self.handler);
+        let caller = client.clone();
         let certificate = verified.as_ref().map(|verified| Arc::clone(verified.certificate()));
-        let (remote, uncharged) = (self.remote, Uncharged::new(self.options.pools.uncharged.clone()));
+        let remote = self.remote;
+        let uncharged = Uncharged::new(self.options.pools.uncharged.clone());
         let queue = self.options.pools.time_slice.queue();
         // The calls of HTTP/1 run in the connection's own task.
         let call_queue = is_http2.then(|| queue.clone());
@@ -283,7 +286,8 @@ impl Connection {
         });
         let mut lifetime = Lifetime::new(Instant::now(), rand::random_range(0.9..=1.1));
         loop {
-            let (settings, stopping) = (self.settings(), *self.stopping.borrow_and_update());
+            let settings = self.settings();
+            let stopping = *self.stopping.borrow_and_update();
             if let Some(verified) = &verified {
                 lifetime.trust_for(Instant::now(), verified.time_left());
             }

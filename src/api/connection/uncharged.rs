@@ -62,10 +62,8 @@ impl Uncharged {
             None => usize::try_from(response.body().size_hint().lower()).unwrap_or(BYTES_MAX),
         };
         let header_bytes: usize = response.headers().values().map(HeaderValue::len).sum();
-        let (bytes, has_body) = (
-            STREAM_BYTES + header_bytes + body_bytes,
-            !response.body().is_end_stream(),
-        );
+        let bytes = STREAM_BYTES + header_bytes + body_bytes;
+        let has_body = !response.body().is_end_stream();
         let [own, all] = [&self.own, &self.all].map(|count| count.0.fetch_add(bytes, Ordering::Relaxed));
         // Flow control does not apply to headers, so they wait only for this node, unless the socket is full.
         if own > CONNECTION_BYTES_MAX && all > BYTES_MAX && (has_body || client.is_blocked()) {

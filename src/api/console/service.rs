@@ -67,7 +67,8 @@ impl ConsolePort {
                 options,
                 mapper,
             } = self;
-            let (frontend, site) = (grpc.frontend(), Arc::new(Site::new(options)));
+            let frontend = grpc.frontend();
+            let site = Arc::new(Site::new(options));
             let console = Arc::new(Console {
                 grpc: grpc.clone(),
                 sessions: Sessions::new(frontend.clone(), Arc::clone(&site), mapper, listener.tls.is_some()),

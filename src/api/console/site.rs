@@ -118,7 +118,8 @@ impl Site {
 
     /// Returns a page without a script, for a request that the console's script cannot report on.
     pub fn notice(&self, status: StatusCode, title: &'static str, text: &str) -> Response {
-        let (base, text) = (self.options.base(), escape(text));
+        let base = self.options.base();
+        let text = escape(text);
         let page = format!(
             "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
              <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\

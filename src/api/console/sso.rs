@@ -68,7 +68,8 @@ impl Sso {
 
     async fn try_start(&self, sessions: &Sessions, head: &Parts) -> Result<Response> {
         let client = client(sessions)?;
-        let (state, verifier) = (random_text(), random_text());
+        let state = random_text();
+        let verifier = random_text();
         let url = client
             .authorization_url(&state, &URL_SAFE_NO_PAD.encode(Sha256::digest(&verifier)))
             .await;
@@ -180,7 +181,8 @@ mod tests {
 
     #[test]
     fn a_sign_in_returns_only_to_a_page_of_the_console() {
-        let (root, nested) = (site("/"), site("/ui"));
+        let root = site("/");
+        let nested = site("/ui");
         assert_eq!(
             return_path(&root, "/namespaces/a/workflows?query=a b"),
             "/namespaces/a/workflows?query=a%20b"

@@ -72,7 +72,8 @@ impl Frontend {
         if is_standalone {
             self.check_standalone_activities(namespace)?;
         }
-        let (limits, namespace) = (&self.settings_of(namespace).core, self.namespace(namespace)?);
+        let limits = &self.settings_of(namespace).core;
+        let namespace = self.namespace(namespace)?;
         command.check(limits)?;
         if !is_standalone {
             super::check::workflow_id(workflow_id, limits)?;

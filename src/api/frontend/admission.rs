@@ -304,7 +304,8 @@ impl AdmittedCall {
     }
 
     fn run_encoded(self, request: Bytes) -> EncodedResponse {
-        let (handler, trace) = (self.encoded_handler, self.trace.clone());
+        let handler = self.encoded_handler;
+        let trace = self.trace.clone();
         encoded::offload_if_large(request, move |request| trace.scope(handler(self, request)))
     }
 
@@ -374,7 +375,8 @@ impl AdmittedCall {
         if !findings.is_empty() && steps != Steps::Handler {
             // A newer CLI must not change something while one of its fields is ignored.
             let is_strict = rpc.is_admin() && !rpc.requirement.is_read();
-            let (namespace, client) = (name.unwrap_or_default(), &call.client_name);
+            let namespace = name.unwrap_or_default();
+            let client = &call.client_name;
             let screened = Screened {
                 operation: rpc.name,
                 namespace,

@@ -48,7 +48,8 @@ impl Frontend {
         [history, visibility]: [Setting; 2],
         deadline: Instant,
     ) -> Result<()> {
-        let (default_uri, mut unchecked) = (self.archive_locations().default_uri(), BTreeSet::new());
+        let default_uri = self.archive_locations().default_uri();
+        let mut unchecked = BTreeSet::new();
         let current = Setting::new(namespace.history_archival_state(), &namespace.history_archival_uri);
         let history = current.next(history, default_uri, &mut unchecked)?;
         let current = Setting::new(
@@ -62,7 +63,8 @@ impl Frontend {
         }
         namespace.set_history_archival_state(history.state);
         namespace.set_visibility_archival_state(visibility.state);
-        (namespace.history_archival_uri, namespace.visibility_archival_uri) = (history.uri, visibility.uri);
+        namespace.history_archival_uri = history.uri;
+        namespace.visibility_archival_uri = visibility.uri;
         Ok(())
     }
 
@@ -159,10 +161,8 @@ mod tests {
             ((Disabled, "s3://a"), (Enabled, "s3://b"), None),
         ] {
             let mut unchecked = BTreeSet::new();
-            let (before, request) = (
-                Setting::new(current.0, current.1),
-                Setting::new(requested.0, requested.1),
-            );
+            let before = Setting::new(current.0, current.1);
+            let request = Setting::new(requested.0, requested.1);
             let next = before.next(request, default_uri.as_ref(), &mut unchecked).ok();
             let found = next
                 .as_ref()

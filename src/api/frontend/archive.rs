@@ -104,7 +104,8 @@ impl Frontend {
             }
         }
         let seal = |next: Position| {
-            let (after, namespace_id) = (encode_position(&next), namespace.id.clone());
+            let after = encode_position(&next);
+            let namespace_id = namespace.id.clone();
             self.tokens().seal(&ListPageToken {
                 after,
                 namespace_id,
@@ -143,7 +144,8 @@ impl Frontend {
         }
         let read = async {
             let archive = self.open_archive(namespace, &namespace.history_archival_uri).await?;
-            let (workflow_id, run_id) = (&reading.entity.encoded_id, reading.run_id());
+            let workflow_id = &reading.entity.encoded_id;
+            let run_id = reading.run_id();
             let run = match close_time {
                 Some(close_time) => Some(Run {
                     workflow_id: workflow_id.clone(),
@@ -168,10 +170,8 @@ impl Frontend {
     /// Checks that the namespace's archive may be listed, and returns the size of a page.
     fn archived_page_rows(&self, namespace: &Namespace, page_size: i32) -> Result<usize> {
         let settings = self.settings_of(&namespace.name);
-        let (asked, max) = (
-            u32::try_from(page_size).unwrap_or(0),
-            settings.frontend.archived_page_max,
-        );
+        let asked = u32::try_from(page_size).unwrap_or(0);
+        let max = settings.frontend.archived_page_max;
         if asked > max {
             return Err(reply::invalid_argument(format!(
                 "PageSize is larger than allowed {max}. (setting: frontend.visibilityArchivalQueryMaxPageSize)"

@@ -281,7 +281,8 @@ impl HistoryRead {
                 };
                 let end = source.end(&self.entity, head, None, call.work_deadline()).await?;
                 let token = token_at(&self.entity, &end, 1);
-                (virtual_events, *context) = (Some(end.virtual_events), end.serialization_context);
+                virtual_events = Some(end.virtual_events);
+                *context = end.serialization_context;
                 token
             }
         };
@@ -481,7 +482,8 @@ impl HistorySource for Frontend {
         order: EventOrder,
         deadline: Instant,
     ) -> Result<EventPage> {
-        let (first, end) = (token.next_event_id, token.end_event_id);
+        let first = token.next_event_id;
+        let end = token.end_event_id;
         self.history()
             .read_events(entity, &token.run_id, first, end, events_max, order, deadline)
             .await

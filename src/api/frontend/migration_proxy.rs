@@ -74,7 +74,8 @@ struct Passage {
 
 /// Returns the namespace of a call that must go through [`serve`], or `None` if the call simply runs here.
 pub(super) fn intercept(frontend: &Frontend, rpc: &Rpc, call: &Call, request: &[u8]) -> Option<Arc<NamespaceEntry>> {
-    let (layout, meta) = (Layout::of(rpc)?, frontend.meta());
+    let layout = Layout::of(rpc)?;
+    let meta = frontend.meta();
     let namespace = match layout.namespace(request) {
         "" => {
             let id = tokens::namespace_id(layout.token(request))?;
@@ -98,7 +99,9 @@ pub(super) async fn serve(
     namespace: Arc<NamespaceEntry>,
     request: Bytes,
 ) -> Result<Vec<u8>> {
-    let (rpc, mut frontend, mut call) = (admitted.rpc, admitted.frontend.clone(), admitted.call.clone());
+    let rpc = admitted.rpc;
+    let mut frontend = admitted.frontend.clone();
+    let mut call = admitted.call.clone();
     let known = Layout::of(rpc).and_then(|layout| Some((layout, layout.kind(&request)?)));
     let (layout, kind) = known.ok_or_else(|| errors::unimplemented(rpc.name))?;
     let mut request = layout.with_ids(request, &namespace.record.name, &frontend.new_id());
@@ -144,7 +147,8 @@ pub(super) async fn serve(
         .then(|| frontend.acquire_wait_permit(&namespace.record.name))
         .transpose()?;
 
-    let (memory, namespace_id) = (admitted.memory(), namespace.record.id.clone());
+    let memory = admitted.memory();
+    let namespace_id = namespace.record.id.clone();
     let passage = Arc::new(Passage {
         frontend,
         rpc,
@@ -167,7 +171,8 @@ pub(super) async fn serve(
 impl Passage {
     /// Forwards and queues the call until it has a response. Returns `None` once it must run here.
     async fn pass(self: &Arc<Self>, waiter: Option<&Caller>) -> Result<Option<Bytes>> {
-        let (kind, may_wait) = (self.kind, self.rpc.may_wait());
+        let kind = self.kind;
+        let may_wait = self.rpc.may_wait();
         let mut ended = pin!(self.ended(waiter));
         // Stale metadata must not cause a final rejection.
         let mut is_current = false;
@@ -301,7 +306,8 @@ impl Passage {
 }
 
 fn route(namespace: &record::Namespace, kind: WhileMoving, may_wait: bool, call: &Call) -> Route {
-    let (phase, name) = (namespace.migration_phase(), &namespace.name);
+    let phase = namespace.migration_phase();
+    let name = &namespace.name;
     let is_paused = match kind {
         // It could see a write whose dirty marker the seal has refused.
         WhileMoving::Read => phase == Phase::Sealed,
@@ -339,7 +345,8 @@ fn route(namespace: &record::Namespace, kind: WhileMoving, may_wait: bool, call:
         ))),
         _ if namespace.is_forwarded() || (kind == WhileMoving::Page && phase == Phase::Watching) => Route::Temporal,
         Some(migration) if phase.is_remote() && (kind != WhileMoving::Read || may_wait) => {
-            let (address, remote) = (migration.address(), &migration.remote_namespace);
+            let address = migration.address();
+            let remote = &migration.remote_namespace;
             Route::Refuse(failed_precondition(format!(
                 "namespace {name} has moved to Temporal at {address}, where its name is {remote}; connect there"
             )))

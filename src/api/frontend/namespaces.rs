@@ -288,7 +288,8 @@ pub(super) fn in_state(namespace: Arc<NamespaceEntry>, allowed: &[NamespaceState
 }
 
 fn info(namespace: &record::Namespace, settings: &Settings) -> NamespaceInfo {
-    let (limits, frontend) = (&settings.core, &settings.frontend);
+    let limits = &settings.core;
+    let frontend = &settings.frontend;
     let bytes = |limit: usize| i64::try_from(limit).unwrap_or(i64::MAX);
     NamespaceInfo {
         name: namespace.name.clone(),

@@ -166,7 +166,8 @@ impl NexusCall {
     ///
     /// [`dispatch_nexus`]: bristlecone_engine::routing::TaskDispatcher::dispatch_nexus
     pub async fn dispatch(&self, target: &Admitted, mut request: Request) -> NexusResult<Reply> {
-        let (frontend, namespace) = (&self.frontend, &target.namespace.record);
+        let frontend = &self.frontend;
+        let namespace = &target.namespace.record;
         if let Some(Variant::StartOperation(start)) = &request.variant
             && start.payload.as_ref().map_or(0, Message::encoded_len)
                 > frontend.settings_of(&namespace.name).core.blob_bytes_max
@@ -345,7 +346,8 @@ impl NexusCall {
 
 /// Checks the length of an asynchronous operation's token.
 pub(super) fn check_operation_token(token: &str, settings: &Settings) -> Result<()> {
-    let (length, limit) = (token.len(), settings.core.nexus.token_bytes_max);
+    let length = token.len();
+    let limit = settings.core.nexus.token_bytes_max;
     if length > limit {
         return Err(invalid_argument(format!(
             "operation token length exceeds allowed limit ({length}/{limit}) \

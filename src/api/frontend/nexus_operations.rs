@@ -52,10 +52,8 @@ pub(super) fn list_entry(run: WorkflowExecutionInfo) -> NexusOperationExecutionL
             .and_then(|payload| serde_json::from_slice(&payload.data).ok())
             .unwrap_or_default()
     };
-    let (endpoint, service) = (
-        take(standalone::ENDPOINT_ATTRIBUTE),
-        take(standalone::SERVICE_ATTRIBUTE),
-    );
+    let endpoint = take(standalone::ENDPOINT_ATTRIBUTE);
+    let service = take(standalone::SERVICE_ATTRIBUTE);
     for hidden in [standalone::REQUEST_ID_ATTRIBUTE, NAMESPACE_DIVISION] {
         attributes.indexed_fields.remove(hidden);
     }

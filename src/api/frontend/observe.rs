@@ -192,10 +192,12 @@ impl Group for FrontendSeries {
 impl Ending<'_> {
     /// Sets and logs the call's outcome.
     fn end_with(&mut self, failure: Option<Rejection>) {
-        let (operation, started) = (&*self.meter.operation, self.call.started);
+        let operation = &*self.meter.operation;
+        let started = self.call.started;
         match &failure {
             Some(rejection) => {
-                let (error_type, message) = (error_type(rejection), rejection.message.as_str());
+                let error_type = error_type(rejection);
+                let message = rejection.message.as_str();
                 let error_type = &*error_type;
                 tracing::debug!(operation, elapsed = ?started.elapsed(), error_type, message, "call failed");
             }

@@ -247,7 +247,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn enforces_rate_after_burst() {
-        let (rates, settings) = (Rates::default(), settings());
+        let rates = Rates::default();
+        let settings = settings();
         assert_eq!(count(&rates, 1, &settings), 20);
         let rejected = rates
             .admit(Some("n"), Quota::Execution(1), &settings, || 3)
@@ -279,7 +280,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn rejects_less_urgent_calls_first() {
-        let (rates, settings) = (Rates::default(), settings());
+        let rates = Rates::default();
+        let settings = settings();
         assert_eq!(count(&rates, 4, &settings), 20);
         assert_eq!(count(&rates, 1, &settings), 20, "polls take nothing from completions");
         tokio::time::advance(Duration::from_secs(1)).await;
@@ -325,16 +327,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn calls_over_a_namespaces_limit_cost_the_node_nothing() {
-        let (node, cluster) = (
-            DistributedLimit {
-                node: 30.0,
-                cluster: 0.0,
-            },
-            DistributedLimit {
-                node: 0.0,
-                cluster: 90.0,
-            },
-        );
+        let node = DistributedLimit {
+            node: 30.0,
+            cluster: 0.0,
+        };
+        let cluster = DistributedLimit {
+            node: 0.0,
+            cluster: 90.0,
+        };
         let one = DistributedLimit {
             node: 1.0,
             cluster: 0.0,

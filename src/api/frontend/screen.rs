@@ -78,7 +78,8 @@ impl Findings {
 impl Screen for Findings {
     fn note(&mut self, field: &Seen<'_>) {
         if !field.is_known() {
-            let (name, has_value) = (field.message.name(), !field.is_empty());
+            let name = field.message.name();
+            let has_value = !field.is_empty();
             if self.unknown.get(name).is_none_or(|known| has_value && !known.has_value) {
                 self.unknown.insert(
                     name,
@@ -148,7 +149,8 @@ impl Frontend {
     fn report(&self, field: &'static str, treatment: &'static str, reason: &str, call: Screened<'_>) {
         count(field, treatment);
         if self.field_log().is_due(field) {
-            let (namespace, client) = (format!("{:.100}", call.namespace), format!("{:.100}", call.client));
+            let namespace = format!("{:.100}", call.namespace);
+            let client = format!("{:.100}", call.client);
             tracing::warn!(
                 field,
                 reason,

@@ -118,7 +118,8 @@ mod tests {
 
     #[test]
     fn fields_are_numbered_by_type() {
-        let (word, int) = (i32::from(Kind::Keyword), i32::from(Kind::Int));
+        let word = i32::from(Kind::Keyword);
+        let int = i32::from(Kind::Int);
         let attributes = map(&[("B", word), ("A", word), ("C", int)]);
         assert_eq!(
             by_field(&attributes),
@@ -136,7 +137,8 @@ mod tests {
 
     #[test]
     fn adds_and_removes_aliases() {
-        let (word, list) = (i32::from(Kind::Keyword), i32::from(Kind::KeywordList));
+        let word = i32::from(Kind::Keyword);
+        let list = i32::from(Kind::KeywordList);
         let renamed = |pairs: &[(&str, &str)]| {
             let mut attributes = map(&[("A", word), ("B", word)]);
             rename(&mut attributes, &names(pairs))

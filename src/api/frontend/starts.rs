@@ -135,7 +135,9 @@ mod tests {
     async fn offer(arrivals: impl Fn(u32) -> u32, deadline: Duration) -> (usize, usize, usize) {
         let starts = Starts::default();
         let mut queue = VecDeque::new();
-        let (mut served, mut rejected, mut timed_out) = (0, 0, 0);
+        let mut served = 0;
+        let mut rejected = 0;
+        let mut timed_out = 0;
         for tick in 0..1_000 {
             for _ in 0..arrivals(tick) {
                 match starts.begin("n", Some(deadline / 2)) {

@@ -38,7 +38,8 @@ pub fn supported(first_unsupported: u64) -> String {
 /// Checks that the client and the server support each other's versions. A client that does not send both its name and
 /// its version is always accepted.
 pub fn check(metadata: &CallMetadata<'_>) -> Result<()> {
-    let (name, version) = (metadata.client_name, metadata.client_version);
+    let name = metadata.client_name;
+    let version = metadata.client_version;
     if name.is_empty() || version.is_empty() {
         return Ok(());
     }

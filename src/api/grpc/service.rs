@@ -61,7 +61,8 @@ impl ApiService {
         let reporter = HealthReporter::new();
         let health_service = Routes::new(HealthServer::new(HealthService::from_health_reporter(reporter.clone())));
         let uploads = Arc::new(Uploads::new(frontend.memory().uploads.clone()));
-        let (tasks, has_test_service) = (frontend.tasks().clone(), frontend.test_clock().is_some());
+        let tasks = frontend.tasks().clone();
+        let has_test_service = frontend.test_clock().is_some();
         let build = move || reflection(&served_descriptors(has_test_service));
         let reflection = async move { tasks.blocking(build).await }.boxed().shared();
         Self {
@@ -167,10 +168,8 @@ impl ApiService {
             Err(status) => return status.into_http(),
         };
         *request.headers_mut() = headers;
-        let (running, memory) = (
-            client.map(|client| client.begin_call(Sender::of(call.caller()))),
-            call.memory(),
-        );
+        let running = client.map(|client| client.begin_call(Sender::of(call.caller())));
+        let memory = call.memory();
         let response = codec::serve(request, bytes_max, Box::new(|message| call.handle_encoded(message))).await;
         until_sent(response, memory.take_response(), running)
     }
@@ -191,10 +190,8 @@ impl ApiService {
         let is_stream = route.entrance == Entrance::GrpcStream;
         let client = request.extensions().get::<Client>().cloned();
         let sender = Sender::of(request.extensions().get::<Arc<Caller>>().map(Arc::as_ref));
-        let (budget, connection) = (
-            self.frontend.memory(),
-            client.as_ref().map_or(Tenant::NONE, Client::tenant),
-        );
+        let budget = self.frontend.memory();
+        let connection = client.as_ref().map_or(Tenant::NONE, Client::tenant);
         let bytes_max = if sender == Sender::Guest {
             GUEST_REQUEST_BYTES_MAX
         } else {
@@ -320,10 +317,8 @@ fn reflection(api_descriptors: &[u8]) -> Routes {
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let valid = "the descriptors are generated at build time";
-    let (v1, v1alpha) = (
-        builder().build_v1().expect(valid),
-        builder().build_v1alpha().expect(valid),
-    );
+    let v1 = builder().build_v1().expect(valid);
+    let v1alpha = builder().build_v1alpha().expect(valid);
     Routes::new(v1.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX))
         .add_service(v1alpha.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX))
 }
@@ -338,7 +333,8 @@ mod tests {
     #[tokio::test]
     async fn unread_anonymous_responses_leave_memory_for_other_calls_and_health_checks() {
         let account = Budget::new(Plan::development()).responses.clone();
-        let (pool, mut unread) = (Pool::new("test", 32), Vec::new());
+        let pool = Pool::new("test", 32);
+        let mut unread = Vec::new();
         for _ in 0..32 {
             let client = Client::new(pool.admit().await.expect("not full").usage().clone(), false);
             let call = || {

@@ -84,7 +84,8 @@ fn header_bytes(message: &str, detail: &Any) -> usize {
 fn exhausted(detail: &Any) -> MetadataMap {
     let mut headers = MetadataMap::new();
     if let Ok(failure) = ResourceExhaustedFailure::decode(detail.value.as_slice()) {
-        let (cause, scope) = (format!("{:?}", failure.cause()), format!("{:?}", failure.scope()));
+        let cause = format!("{:?}", failure.cause());
+        let scope = format!("{:?}", failure.scope());
         for (name, value) in [
             ("x-resource-exhausted-cause", cause),
             ("x-resource-exhausted-scope", scope),

@@ -100,7 +100,9 @@ pub async fn serve(listener: Listener, node: Unjoined, options: Options, tasks: 
             .expect("it has a row")
     });
     let handler: Handler = Arc::new(move |request: http::Request<Body>| {
-        let (node, health, uploads) = (node.clone(), health.clone(), Arc::clone(&uploads));
+        let node = node.clone();
+        let health = health.clone();
+        let uploads = Arc::clone(&uploads);
         let respond = async move {
             match request.uri().path() {
                 path if path.starts_with(HEALTH_PATH_PREFIX) => {
@@ -239,10 +241,8 @@ mod tests {
         let mut header = [0; 9];
         socket.read_exact(&mut header).await.expect("a frame");
         for _ in 0..header[2] / 6 {
-            let (id, value) = (
-                socket.read_u16().await.expect("an id"),
-                socket.read_u32().await.expect("a value"),
-            );
+            let id = socket.read_u16().await.expect("an id");
+            let value = socket.read_u32().await.expect("a value");
             if id == 3 {
                 return Some(value);
             }

@@ -76,7 +76,8 @@ pub(super) async fn receive_plain(
         bytes_max,
     )?;
     let mut plain = http::Request::new(Body::new(Full::new(body)));
-    (*plain.method_mut(), *plain.uri_mut()) = (head.method, head.uri);
+    *plain.method_mut() = head.method;
+    *plain.uri_mut() = head.uri;
     if let Some(timeout) = head.headers.get("grpc-timeout") {
         plain.headers_mut().insert("grpc-timeout", timeout.clone());
     }

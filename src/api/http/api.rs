@@ -139,7 +139,8 @@ impl Api {
             .get(&path)
             .ok_or_else(|| plain(code::NOT_FOUND, "Not Found"))?;
         metrics::counter!("http_service_requests", "operation" => path).increment(1);
-        let (forwarded, extensions) = (forwarded_headers(&request.head.headers), &request.head.extensions);
+        let forwarded = forwarded_headers(&request.head.headers);
+        let extensions = &request.head.extensions;
         let polls_end = extensions.get::<Client>().and_then(Client::polls_end);
         let metadata = CallMetadata {
             polls_end,
@@ -209,7 +210,8 @@ impl Request<'_> {
 
 /// Finds the route of a request. A client whose query string is too long for a URL may post it as a form instead.
 fn find_route(head: &Parts, has_form: bool) -> Result<Match<'_>> {
-    let (routes, path) = (Routes::get(), head.uri.path());
+    let routes = Routes::get();
+    let path = head.uri.path();
     let overridden = header(head, "x-http-method-override").filter(|_| has_form);
     let overridden = overridden.and_then(|method| method.to_ascii_uppercase().parse::<Method>().ok());
     let found = routes.find(overridden.as_ref().unwrap_or(&head.method), path);

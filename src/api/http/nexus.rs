@@ -245,7 +245,8 @@ fn record_metrics(
             "nexus_completion_latency",
         )
     } else {
-        let (fixed, chosen) = ([outcome, ("method", method)], [("nexus_endpoint", endpoint.as_str())]);
+        let fixed = [outcome, ("method", method)];
+        let chosen = [("nexus_endpoint", endpoint.as_str())];
         (namespace.counter("nexus_requests", &fixed, &chosen), "nexus_latency")
     };
     requests.increment(1);

@@ -90,7 +90,8 @@ impl Builder {
                 .insert(route.method.as_str().to_lowercase(), self.operation(route, &id));
         }
         let info = json!({ "title": "Temporal HTTP API", "version": SERVER_VERSION });
-        let (media, security) = (["application/json"], json!([{}, { "bearer": [] }]));
+        let media = ["application/json"];
+        let security = json!([{}, { "bearer": [] }]);
         match self.version {
             Version::Two => json!({
                 "swagger": "2.0", "info": info, "consumes": media, "produces": media, "paths": paths,

@@ -63,7 +63,8 @@ impl Transfer {
 
     /// Holds the charge for the response until it is sent. Without one, the response must be small.
     pub fn hold(&mut self, charge: Charge) {
-        (self.charge, self.paid) = (Some(charge), Some(Paid::Whole));
+        self.charge = Some(charge);
+        self.paid = Some(Paid::Whole);
     }
 
     /// Declares that the body of the response is a static file.

@@ -103,7 +103,8 @@ impl Archiver {
         for slots in read::slot_chunks(&due_runs.slots) {
             let mut retries = SCAN_RETRY.begin();
             let found = loop {
-                let (slots, began) = (slots.clone(), due_runs.began);
+                let slots = slots.clone();
+                let began = due_runs.began;
                 match self.read(move |store| read::summarize(store, slots, began)).await {
                     Ok(found) => break found,
                     Err(_) => retries.pause().await,
@@ -150,7 +151,8 @@ impl Archiver {
         let is_described = self.described.lock().get(&key) == Some(&namespace.version);
         if !is_described {
             archive.write_namespace(namespace).await?;
-            let (view, mut described) = (self.ctx.metadata.view(), self.described.lock());
+            let view = self.ctx.metadata.view();
+            let mut described = self.described.lock();
             described.retain(|(namespace_id, _), _| view.namespace_by_id(namespace_id).is_some());
             described.insert(key, namespace.version);
         }

@@ -80,7 +80,8 @@ pub(super) fn due_runs(
     limit: usize,
 ) -> Result<(Vec<DueRun>, Floors), Error> {
     let view = store.view();
-    let (mut runs, mut rest) = (Vec::new(), Floors::default());
+    let mut runs = Vec::new();
+    let mut rest = Floors::default();
     for (floor, slot) in floors.oldest_first() {
         if runs.len() == limit {
             rest.lower(slot, floor);
@@ -182,7 +183,8 @@ fn closed(rows: &dyn Read, namespace_id: &str, run: &mut DueRun) -> Result<Optio
 }
 
 fn is_due(rows: &dyn Read, namespace_id: &str, run: &DueRun) -> Result<bool, Error> {
-    let (namespace, workflow) = (Id::new(namespace_id), run.workflow_id.as_str().into());
+    let namespace = Id::new(namespace_id);
+    let workflow = run.workflow_id.as_str().into();
     let key = Key::ArchiveDue {
         namespace,
         due: run.due,

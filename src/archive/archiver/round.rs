@@ -75,7 +75,8 @@ struct Candidate {
 
 impl<'a> Round<'a> {
     pub(super) fn new(archiver: &'a Archiver, shard: &'a Shard, entry: &'a NamespaceEntry) -> Self {
-        let (namespace, wanted) = (&entry.record, entry.for_machine.archives);
+        let namespace = &entry.record;
+        let wanted = entry.for_machine.archives;
         Self {
             archiver,
             shard,
@@ -138,7 +139,8 @@ impl<'a> Round<'a> {
             .upload_part(archive, (&run, &closed), &mut upload, part_bytes)
             .await?
         {}
-        (closed.archived.history, closed.is_uploaded) = (true, true);
+        closed.archived.history = true;
+        closed.is_uploaded = true;
         Some(Candidate { run, closed })
     }
 
@@ -159,7 +161,9 @@ impl<'a> Round<'a> {
             self.delay(run, "");
             return None;
         }
-        let (namespace_id, owned, first) = (self.namespace.id.clone(), run.clone(), upload.next_event_id());
+        let namespace_id = self.namespace.id.clone();
+        let owned = run.clone();
+        let first = upload.next_event_id();
         let read = self
             .archiver
             .read(move |store| read::history(store, &namespace_id, &owned, first, bytes))
@@ -216,10 +220,8 @@ impl<'a> Round<'a> {
 
     /// Uploads the records of `batch`, and returns the runs that had one.
     async fn upload_batch(&self, archive: &Archive, batch: &[Candidate]) -> anyhow::Result<Vec<Candidate>> {
-        let (namespace_id, runs): (_, Vec<_>) = (
-            self.namespace.id.clone(),
-            batch.iter().map(|it| it.run.clone()).collect(),
-        );
+        let namespace_id = self.namespace.id.clone();
+        let runs: Vec<_> = batch.iter().map(|it| it.run.clone()).collect();
         let found = self
             .archiver
             .read(move |store| read::records(store, &namespace_id, &runs))
@@ -256,7 +258,8 @@ impl<'a> Round<'a> {
             .restore
             .as_ref()
             .map_or(0, |restore| restore.timeline);
-        let (mut records, mut uploaded) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut uploaded = Vec::new();
         // The records could be read when the round began, so a run without one was deleted meanwhile.
         for (Candidate { run, closed }, visibility) in batch.iter().zip(found).filter(|(_, found)| found.is_some()) {
             let history = if closed.archived.history {
@@ -294,7 +297,8 @@ impl<'a> Round<'a> {
             records_key: run.records_key.clone(),
             may_purge: may_purge && closed.is_expired,
         });
-        let (namespace_id, encoded_id) = (self.namespace.id.clone(), run.workflow_id.clone());
+        let namespace_id = self.namespace.id.clone();
+        let encoded_id = run.workflow_id.clone();
         let entity = EntityId {
             namespace_id,
             encoded_id,
@@ -356,7 +360,8 @@ impl<'a> Round<'a> {
 
 impl Candidate {
     fn identity(&self) -> crate::Run {
-        let (workflow_id, run_id) = (self.run.workflow_id.clone(), self.run.run_id.clone());
+        let workflow_id = self.run.workflow_id.clone();
+        let run_id = self.run.run_id.clone();
         crate::Run {
             workflow_id,
             run_id,
@@ -377,9 +382,11 @@ impl Unfinished {
 
 /// Returns the number of runs in the first batch of records, and the size of their records.
 fn first_batch(candidates: &[Candidate]) -> (usize, usize) {
-    let (mut length, mut bytes) = (0, 0);
+    let mut length = 0;
+    let mut bytes = 0;
     for candidate in candidates {
-        (length, bytes) = (length + 1, bytes + candidate.closed.record_bytes);
+        length = length + 1;
+        bytes = bytes + candidate.closed.record_bytes;
         if bytes >= RECORDS_BYTES {
             break;
         }

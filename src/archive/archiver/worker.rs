@@ -170,7 +170,8 @@ impl<'a> Worker<'a> {
 
     /// Updates the backoff, the metrics and the log after a round.
     fn note(&mut self, outcome: &Outcome) {
-        let (delayed, blocked) = (outcome.delayed.error.as_str(), outcome.blocked.error.as_str());
+        let delayed = outcome.delayed.error.as_str();
+        let blocked = outcome.blocked.error.as_str();
         let view = self.archiver.ctx.metadata.view();
         let namespace = view
             .namespace_by_id(&self.namespace_id)

@@ -59,7 +59,8 @@ async fn pages_have_every_match_once_and_in_order() {
     for repeated in records.chunks(5).step_by(2) {
         write(&fixture, repeated).await;
     }
-    let (minute, day) = (NEW_YEAR + MINUTE, NEW_YEAR + DAY);
+    let minute = NEW_YEAR + MINUTE;
+    let day = NEW_YEAR + DAY;
     let queries = [
         String::new(),
         "ORDER BY CloseTime DESC".into(),
@@ -105,7 +106,8 @@ async fn a_page_of_large_records_ends_early_without_omissions() {
         });
         record
     };
-    let (fixture, records) = (Fixture::new(), (0..10).map(large).collect::<Vec<_>>());
+    let fixture = Fixture::new();
+    let records = (0..10).map(large).collect::<Vec<_>>();
     for pair in records.chunks(2) {
         write(&fixture, pair).await;
     }

@@ -30,7 +30,8 @@ impl BackupAgent {
     /// `ending` are the shards that lose their quorum with this node. They are paused first, so that their other voters
     /// acknowledge no write after the last point.
     pub async fn flush(&self, ending: &[GroupStatus]) {
-        let (view, deadline) = (self.ctx.meta.view(), Instant::now() + FLUSH_TIMEOUT);
+        let view = self.ctx.meta.view();
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
         let has_base = view
             .backup
             .progress
@@ -87,7 +88,8 @@ impl BackupAgent {
     }
 
     pub(super) async fn serve_flush(&self) -> Result<()> {
-        let (asked, deadline) = (self.ctx.clock.wall(), Instant::now() + FLUSH_TIMEOUT);
+        let asked = self.ctx.clock.wall();
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
         self.flush_requests.notify_one();
         while Instant::now() < deadline {
             let reported = self.coordinator.lock().as_ref().map(|report| report.current_as_of);

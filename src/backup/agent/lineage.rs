@@ -82,7 +82,8 @@ impl Lineage {
     ///
     /// All clusters of a generation are listed at once, so that a slow store still shows the direct successors.
     pub async fn search(mut uris: BTreeSet<&String>, mut ids: BTreeSet<String>, open: Open<'_>) -> Self {
-        let (mut lineage, mut listed) = (Self::default(), BTreeSet::new());
+        let mut lineage = Self::default();
+        let mut listed = BTreeSet::new();
         let deadline = Instant::now() + SEARCH_TIMEOUT;
         while !ids.is_empty() {
             if listed.len() + ids.len() > CLUSTERS_MAX {

@@ -143,7 +143,8 @@ pub fn verification_overdue(state: &State, now: UnixNanos) -> Option<String> {
         .verification
         .as_ref()
         .and_then(|verification| verification.finished);
-    let (since, interval) = (nanos(&finished.or(progress.oldest)?), verify_interval(state));
+    let since = nanos(&finished.or(progress.oldest)?);
+    let interval = verify_interval(state);
     (now.saturating_sub(since) > interval.saturating_add(interval.max(VERIFICATION_GRACE_MIN))).then(|| {
         format!(
             "backup unverified: no verification has finished since {}",
@@ -211,7 +212,8 @@ fn warnings(state: &State, nodes: &BTreeMap<u64, NodeReport>, settings: BackupSe
         let since = failure.since.as_ref().map_or(now, nanos);
         // A shorter failure, such as one during an election, has not cost a restore point yet.
         if now.saturating_sub(since) > point_interval(settings).saturating_mul(2) {
-            let (step, reason) = (&failure.step, &failure.reason);
+            let step = &failure.step;
+            let reason = &failure.reason;
             warnings.push(format!(
                 "backup failing: {step} has failed since {}: {reason}",
                 format_time(since)

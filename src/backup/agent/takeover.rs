@@ -77,7 +77,8 @@ impl BackupAgent {
     pub(super) fn takeover_warnings(&self, state: &State) -> Vec<String> {
         let unwritten = state.unwritten_takeovers.iter().map(place_of).map(|place| {
             let reason = self.failed_takeovers.lock().get(&place).cloned();
-            let ((replaced, uri), reason) = (place, reason.unwrap_or_else(|| "its record is not stored yet".into()));
+            let (replaced, uri) = place;
+            let reason = reason.unwrap_or_else(|| "its record is not stored yet".into());
             format!(
                 "takeover unfinished: of cluster {replaced}, in {uri}: {reason}. The nodes keep trying. Once no other \
                  cluster can run these workflows, run `bristlecone cluster resume --no-take-over`"
@@ -99,7 +100,8 @@ impl BackupAgent {
     }
 
     async fn keep_checking(&self) {
-        let (mut view, mut targets) = (self.ctx.meta.watch(), Vec::new());
+        let mut view = self.ctx.meta.watch();
+        let mut targets = Vec::new();
         loop {
             let checks = join_all(targets.iter().map(|target| self.keep_checking_target(target)));
             tokio::select! {
@@ -138,16 +140,16 @@ impl BackupAgent {
     }
 
     async fn check_target(&self, target: &Target) -> Result<()> {
-        let (view, found) = (self.ctx.meta.view(), |takeover| {
-            self.ctx.observer.add_takeover(takeover)
-        });
+        let view = self.ctx.meta.view();
+        let found = |takeover| self.ctx.observer.add_takeover(takeover);
         in_time(self.repository(target)?.find_takeovers(&view.takeovers, found)).await
     }
 
     async fn keep_announcing(&self) {
         let mut view = self.ctx.meta.watch();
         while view.wait_for(|view| view.replaced_by().is_some()).await.is_ok() {
-            let (known, deadline) = (self.ctx.meta.view(), Instant::now() + ANNOUNCE_INTERVAL);
+            let known = self.ctx.meta.view();
+            let deadline = Instant::now() + ANNOUNCE_INTERVAL;
             if let Some(takeover) = known.replaced_by() {
                 let tell = |node| self.ask(node, call::Kind::Replaced(takeover.clone()), deadline);
                 ask_members(self.members(), tell).await;
@@ -181,7 +183,8 @@ impl BackupAgent {
     /// While the store was down, another cluster may have taken over too. Only an operator can choose between the two,
     /// so the takeover then stays unfinished, which raises an alert.
     async fn finish_takeover(&self, takeover: &UnwrittenTakeover) -> Result<()> {
-        let (record, mut lineage) = (takeover.record.clone().unwrap_or_default(), self.lineage().await);
+        let record = takeover.record.clone().unwrap_or_default();
+        let mut lineage = self.lineage().await;
         if lineage
             .records
             .iter()

@@ -75,7 +75,8 @@ impl Limits {
 impl BackupAgent {
     /// Returns the limits for reading backups back on this node, and the charge for the memory that they allow.
     pub fn read_limits(&self) -> (ReadLimits, Charge) {
-        let (fetched_bytes, bytes_per_second) = (self.limits.chunk_bytes, self.settings().verify_bytes_per_second);
+        let fetched_bytes = self.limits.chunk_bytes;
+        let bytes_per_second = self.settings().verify_bytes_per_second;
         let charge = self
             .ctx
             .memory
@@ -99,7 +100,8 @@ impl BackupAgent {
             up_to,
             writer,
         } = call;
-        let (repository, group) = (self.repository(&target.unwrap_or_default())?, self.replica(group_id)?);
+        let repository = self.repository(&target.unwrap_or_default())?;
+        let group = self.replica(group_id)?;
         let first_index = after.saturating_add(1);
         group.wait_applied(first_index, APPLY_TIMEOUT).await.map_err(failure)?;
         let _permit = self.limits.segments.acquire().await.map_err(failure)?;
@@ -113,10 +115,8 @@ impl BackupAgent {
                 ..ShippedLog::default()
             });
         };
-        let (last_index, bytes) = (
-            after + entries.len() as u64,
-            entries.iter().map(Bytes::len).sum::<usize>(),
-        );
+        let last_index = after + entries.len() as u64;
+        let bytes = entries.iter().map(Bytes::len).sum::<usize>();
         let _charge = self.ctx.memory.responses.charge(Tenant::NONE, bytes * COPIES);
         let stored_bytes = repository
             .put_log(
@@ -145,10 +145,8 @@ impl BackupAgent {
             group_id,
             progress,
         } = call;
-        let (repository, progress) = (
-            self.repository(&target.unwrap_or_default())?,
-            progress.unwrap_or_default(),
-        );
+        let repository = self.repository(&target.unwrap_or_default())?;
+        let progress = progress.unwrap_or_default();
         // Replay starts after `start`, so no chunk may be older.
         let start = progress.start.unwrap_or_default();
         self.replica(group_id)?
@@ -159,7 +157,8 @@ impl BackupAgent {
         let allowed = *self.limits.next_chunk.lock();
         sleep_until(allowed).await;
 
-        let (began, rate) = (Instant::now(), self.settings().base_bytes_per_second);
+        let began = Instant::now();
+        let rate = self.settings().base_bytes_per_second;
         let bytes_max = self.limits.chunk_bytes_at(rate);
         let mut charge = self.ctx.memory.responses.charge(Tenant::NONE, bytes_max * COPIES);
         let cut = self
@@ -176,7 +175,8 @@ impl BackupAgent {
         if cut.position.extent != start.extent {
             return Err(unavailable("the shard was split, so the base will start over"));
         }
-        let (bytes, is_last) = (cut.rows.bytes().len(), cut.is_last);
+        let bytes = cut.rows.bytes().len();
+        let is_last = cut.is_last;
         charge.resize(bytes * COPIES);
         self.limits.count_read(began, bytes, rate);
 

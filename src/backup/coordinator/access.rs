@@ -99,7 +99,8 @@ impl Session<'_> {
 
     /// Returns at least one replica. The leader comes first, unless it is suspected.
     async fn uploaders_of(&self, group_id: u64) -> Attempt<Vec<u64>> {
-        let (ctx, leader) = (self.agent.context(), self.leader(group_id).await?);
+        let ctx = self.agent.context();
+        let leader = self.leader(group_id).await?;
         let mut nodes = replicas(&ctx.meta.view(), group_id);
         nodes.retain(|node| *node != leader && (*node == ctx.me || !ctx.peers.is_silent(*node)));
         nodes.insert(0, leader);
@@ -116,14 +117,16 @@ impl Session<'_> {
 
     /// Transfers the meta group's leadership if another member can use the store, and this node still cannot.
     async fn hand_over(&self) {
-        let (ctx, key_id) = (self.agent.context(), &self.target.key_id);
+        let ctx = self.agent.context();
+        let key_id = &self.target.key_id;
         let has_key = |report: &NodeReport| key_id.is_empty() || report.key_ids.contains(key_id);
         let mut able = self
             .agent
             .check_access(&self.target.uri, "", Instant::now() + PROBE_TIMEOUT)
             .await
             .able;
-        let (group, voters) = (ctx.meta.group(), ctx.meta.group().status().voters);
+        let group = ctx.meta.group();
+        let voters = ctx.meta.group().status().voters;
         able.retain(|node, report| has_key(report) && voters.contains(node));
         // The choice is random, because a node that declines leadership may hand it back.
         let chosen = able.keys().nth(ctx.entropy.next() as usize % able.len().max(1));

@@ -49,7 +49,8 @@ impl Session<'_> {
     async fn copy_group(&self, base_id: &str, group_id: u64) {
         let progress = || self.read(|catalog| catalog.upload(base_id)?.groups.get(&group_id).cloned());
         while let Some(progress) = progress().filter(|progress| !progress.is_complete) {
-            let (target, progress) = (Some(self.target.clone()), Some(progress));
+            let target = Some(self.target.clone());
+            let progress = Some(progress);
             let outcome = self
                 .copy_chunk(CopyChunk {
                     target,
@@ -63,7 +64,8 @@ impl Session<'_> {
     }
 
     async fn copy_chunk(&self, copy: CopyChunk) -> Attempt {
-        let (base_id, group_id) = (copy.base_id.clone(), copy.group_id);
+        let base_id = copy.base_id.clone();
+        let group_id = copy.group_id;
         let accept = |reply: Reply| reply.copied.filter(|copied| copied.chunk.is_some());
         let copied = self.upload(group_id, call::Kind::CopyChunk(copy), accept).await?;
         let copied = copied.ok_or("a replica sent an unexpected response")?;

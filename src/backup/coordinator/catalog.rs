@@ -364,8 +364,9 @@ impl Catalog {
                 bytes = upload.row_bytes,
                 "backup base stored"
             );
-            (upload.manifest_id, upload.finished, upload.run) =
-                (manifest_id, Some(timestamp(now)), state.requested_run);
+            upload.manifest_id = manifest_id;
+            upload.finished = Some(timestamp(now));
+            upload.run = state.requested_run;
         }
     }
 }
@@ -393,7 +394,8 @@ impl Catalog {
 
     pub fn note_stored(&mut self, point: Point) {
         if point.ends_run {
-            (self.checks.checked, self.checks.run) = (Some(point.clone()), None);
+            self.checks.checked = Some(point.clone());
+            self.checks.run = None;
         }
         self.checks.stored = Some(point);
     }
@@ -469,7 +471,8 @@ impl Catalog {
         let interruptions: Vec<Gap> = inventory.interruptions.iter().map(gap).collect();
         let oldest = inventory.oldest.map(timestamp);
         self.is_dirty |= (oldest, &interruptions) != (self.progress.oldest, &self.progress.interruptions);
-        (self.progress.oldest, self.progress.interruptions) = (oldest, interruptions);
+        self.progress.oldest = oldest;
+        self.progress.interruptions = interruptions;
     }
 
     pub fn note_verified(&mut self, verification: Verification) {
@@ -822,13 +825,11 @@ mod tests {
 
     #[test]
     fn a_run_waits_for_a_check_of_all_objects_while_points_go_on() {
-        let (mut catalog, state) = (
-            with_point(),
-            State {
-                requested_run: 1,
-                ..continuous()
-            },
-        );
+        let mut catalog = with_point();
+        let state = State {
+            requested_run: 1,
+            ..continuous()
+        };
         let point = Point {
             base_id: "old".into(),
             ..Point::default()
@@ -865,13 +866,11 @@ mod tests {
 
     #[test]
     fn the_chain_continues_across_a_split() {
-        let (mut catalog, cut) = (
-            with_point(),
-            Cut {
-                groups: halves(5, 4),
-                ..cut(0, 5)
-            },
-        );
+        let mut catalog = with_point();
+        let cut = Cut {
+            groups: halves(5, 4),
+            ..cut(0, 5)
+        };
         catalog.add_children(&cut.groups);
         catalog.add_cut(cut.clone(), 0);
         catalog.add_segment(

@@ -22,7 +22,8 @@ const UNREADABLE_TIME_MAX: Duration = Duration::from_secs(60);
 
 impl Session<'_> {
     pub(super) async fn check_chain(&self) {
-        let (mut due, mut unreadable_since) = (Instant::now() + CHECK_INTERVAL, None);
+        let mut due = Instant::now() + CHECK_INTERVAL;
+        let mut unreadable_since = None;
         loop {
             let state = self.state();
             let is_for_run = self.read(|catalog| catalog.run_awaits_check(&state, self.now()));

@@ -107,7 +107,8 @@ impl Session<'_> {
         if !wants_cut {
             return Ok(Round::Done);
         }
-        let (limit_max, (node, took)) = (self.agent.settings().gate_timeout(), reports.slowest);
+        let limit_max = self.agent.settings().gate_timeout();
+        let (node, took) = reports.slowest;
         let limit = misses.pause_limit(limit_max, self.agent.context().peers.longest_round_trip());
         if took > limit / 2 {
             if limit < limit_max {
@@ -122,7 +123,8 @@ impl Session<'_> {
                 limit.as_millis()
             ));
         }
-        let (meta_changes, hold) = (self.meta_changes(), self.read_only_since());
+        let meta_changes = self.meta_changes();
+        let hold = self.read_only_since();
         let closed = self.close_all(&reports, limit).await;
         let (time, groups) = closed.inspect_err(|_| misses.failed_pauses = misses.failed_pauses.saturating_add(1))?;
         misses.note_cut(took, limit);
@@ -143,11 +145,10 @@ impl Session<'_> {
 
     /// Abandons a log that costs too much, and starts a new base if one is needed.
     fn plan(&self, state: &State, reports: &LeaderReports) -> Attempt {
-        let (now, positions) = (self.now(), reports.positions());
-        let (view, bytes_max) = (
-            self.agent.context().meta.view(),
-            self.agent.settings().unshipped_bytes_max,
-        );
+        let now = self.now();
+        let positions = reports.positions();
+        let view = self.agent.context().meta.view();
+        let bytes_max = self.agent.settings().unshipped_bytes_max;
         self.update(|catalog| {
             if !catalog.has_chain() {
                 return;
@@ -222,7 +223,8 @@ impl Session<'_> {
         if planted!(PointWithoutGates) {
             return Ok((self.now(), reports.positions()));
         }
-        let (id, leaders) = (self.agent.context().entropy.next() as u64, reports.by_leader());
+        let id = self.agent.context().entropy.next() as u64;
+        let leaders = reports.by_leader();
         let wire_limit = i64::try_from(limit.as_nanos()).ok().map(duration);
         let pauses = leaders.clone().into_iter().map(|(node, group_ids)| {
             self.ask(
@@ -272,13 +274,11 @@ mod tests {
 
     #[test]
     fn the_limit_that_worked_is_kept_until_the_leaders_are_faster() {
-        let (mut misses, max) = (
-            Misses {
-                slow_reports: 2,
-                failed_pauses: 0,
-            },
-            Duration::from_secs(1),
-        );
+        let mut misses = Misses {
+            slow_reports: 2,
+            failed_pauses: 0,
+        };
+        let max = Duration::from_secs(1);
         let limits = [120, 120, 1, 1, 1].map(|took_ms| {
             misses.note_cut(
                 Duration::from_millis(took_ms),

@@ -46,7 +46,8 @@ pub(super) struct LeaderReports {
 impl Session<'_> {
     /// Collects the reports of all leaders. A split in progress only delays this.
     pub(super) async fn leader_reports(&self, consistency: Consistency) -> Attempt<LeaderReports> {
-        let (meta, mut retries) = (&self.agent.context().meta, SPLIT_RETRY.begin());
+        let meta = &self.agent.context().meta;
+        let mut retries = SPLIT_RETRY.begin();
         let is_splitting = || meta.view().shards().any(|shard| shard.current_split.is_some());
         let mut met_split = is_splitting();
         loop {
@@ -76,7 +77,8 @@ impl Session<'_> {
             )
         };
         let mut replies: FuturesUnordered<_> = self.agent.members().into_iter().map(ask).collect();
-        let (began, mut groups) = (Instant::now(), BTreeMap::<u64, (u64, LedGroup)>::new());
+        let began = Instant::now();
+        let mut groups = BTreeMap::<u64, (u64, LedGroup)>::new();
         let mut silent = BTreeSet::new();
         while let Some((node, reply)) = replies.next().await {
             silent.extend(reply.is_err().then_some(node));

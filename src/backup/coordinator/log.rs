@@ -120,7 +120,8 @@ impl Session<'_> {
 
     /// Has one segment stored. Returns `None` if no replica that can upload has its first entry.
     async fn ship_segment(&self, group_id: u64, after: u64, up_to: u64) -> Attempt<Option<ShippedLog>> {
-        let (target, writer) = (Some(self.target.clone()), self.read(Catalog::writer));
+        let target = Some(self.target.clone());
+        let writer = self.read(Catalog::writer);
         // A leader that was filled by a snapshot lacks older entries, which another replica may still have.
         let accept = |reply: Reply| reply.shipped.filter(|segment| !segment.is_purged);
         self.upload(

@@ -50,7 +50,9 @@ struct Backoff {
 
 impl Session<'_> {
     pub(super) async fn verify_and_prune(&self) {
-        let (mut verifying, mut pruning, mut next_listing) = (Backoff::default(), Backoff::default(), Instant::now());
+        let mut verifying = Backoff::default();
+        let mut pruning = Backoff::default();
+        let mut next_listing = Instant::now();
         for round in 0_u64.. {
             let tick = self.agent.settings().point_interval();
             sleep(tick).await;
@@ -138,10 +140,8 @@ impl Session<'_> {
             .unwrap_or_default();
         let mut damaged_bases = 0;
         for (id, base) in inventory.bases.iter().rev() {
-            let (is_newest, was_damaged) = (
-                *id == newest.base_id,
-                progress.damage.iter().any(|it| it.base_id == *id),
-            );
+            let is_newest = *id == newest.base_id;
+            let was_damaged = progress.damage.iter().any(|it| it.base_id == *id);
             if damaged_bases == DAMAGE_MAX || !(is_due || (is_newest && !was_damaged)) {
                 continue;
             }
@@ -155,7 +155,8 @@ impl Session<'_> {
         }
         if is_due {
             tracing::info!(point = newest.id, damaged_bases, "backup verification finished");
-            let (finished, base_id) = (Some(timestamp(self.now())), newest.base_id.clone());
+            let finished = Some(timestamp(self.now()));
+            let base_id = newest.base_id.clone();
             self.update(|catalog| {
                 catalog.note_verified(Verification {
                     finished,
@@ -230,7 +231,8 @@ impl Session<'_> {
 
     /// Returns the period in which the points of a base cannot be restored.
     async fn find_damage(&self, base: &BasePoints, must_read: bool) -> Attempt<Option<Gap>> {
-        let (repository, points) = (self.repository()?, &base.samples);
+        let repository = self.repository()?;
+        let points = &base.samples;
         let Some(last) = points.last() else { return Ok(None) };
         let saved = SavedPositions {
             session: self,
@@ -289,7 +291,8 @@ impl Session<'_> {
     async fn prune(&self, keep: Duration) -> Attempt {
         // A jump of the clock that no majority confirms must not expire anything.
         let now = self.now().min(self.clocks.wall());
-        let (repository, (limits, _charge)) = (self.repository()?, self.agent.read_limits());
+        let repository = self.repository()?;
+        let (limits, _charge) = self.agent.read_limits();
         let began = self.read(|catalog| self.resumable_since(catalog.progress().pruning.as_ref()));
         if began.is_none() {
             self.begin_pass(PassKind::Prune, now);

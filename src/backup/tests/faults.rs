@@ -54,7 +54,8 @@ async fn every_needed_object_is_rejected_if_missing_corrupt_or_swapped() {
 
 #[tokio::test]
 async fn log_of_another_history_is_rejected() {
-    let (mut source, mut fork) = (Source::new(None), Source::new(None));
+    let mut source = Source::new(None);
+    let mut fork = Source::new(None);
     let (_, point) = source.backup().await;
     for _ in 0..3 {
         fork.work();
@@ -198,11 +199,13 @@ async fn a_base_or_point_that_omits_rows_is_not_written() {
 #[tokio::test]
 async fn copies_that_continue_the_same_log_keep_their_own_points() {
     for (shared, original_writers) in [(vec![], vec![]), (vec![1], vec![1]), (vec![1], vec![1, 3])] {
-        let (mut original, mut copy) = (Source::new(None), Source::new(None));
+        let mut original = Source::new(None);
+        let mut copy = Source::new(None);
         original.writers.clone_from(&shared);
         let (base, _) = original.backup().await;
         copy.backup().await;
-        (copy.repository, copy.writers) = (original.repository.clone(), [shared, vec![2]].concat());
+        copy.repository = original.repository.clone();
+        copy.writers = [shared, vec![2]].concat();
         original.writers = original_writers;
         // The copy's point lies inside a segment that ends after several of the original's.
         copy.commit(&Batch::default(), false);
@@ -210,7 +213,8 @@ async fn copies_that_continue_the_same_log_keep_their_own_points() {
         (0..4).for_each(|_| copy.work());
         copy.ship(5, 9).await;
         for _ in 0..4 {
-            let (own, other) = (original.round(&base).await, copy.round(&base).await);
+            let own = original.round(&base).await;
+            let other = copy.round(&base).await;
             original.assert_restores(&own).await;
             copy.assert_restores(&other).await;
             copy.assert_restores(&early).await;
@@ -256,7 +260,8 @@ async fn a_base_in_cold_storage_hides_no_other() {
 #[tokio::test(start_paused = true)]
 async fn reading_back_keeps_to_its_rate() {
     let mut source = Source::new(None);
-    let (points, began) = ([source.backup().await.1], tokio::time::Instant::now());
+    let points = [source.backup().await.1];
+    let began = tokio::time::Instant::now();
     let limits = ReadLimits {
         bytes_per_second: 10,
         ..ReadLimits::default()
@@ -284,14 +289,13 @@ impl ReadPositions for SavedPosition {
 #[tokio::test(start_paused = true)]
 async fn reading_back_continues_after_an_outage_and_skips_no_damage() {
     let mut source = Source::new(None);
-    let (points, limits, saved) = (
-        [source.backup().await.1],
-        ReadLimits::default(),
-        SavedPosition::default(),
-    );
+    let points = [source.backup().await.1];
+    let limits = ReadLimits::default();
+    let saved = SavedPosition::default();
     let whole = source.repository.read_back(&points, limits, &FromStart).await.unwrap();
     let chunk = source.names(".chunk").pop().unwrap();
-    let (name, intact) = (chunk.clone(), source.blobs.objects()[&chunk].clone());
+    let name = chunk.clone();
+    let intact = source.blobs.objects()[&chunk].clone();
     source
         .blobs
         .set_faults(move |it| (it.operation == Operation::Get && it.name == name).then_some(Fault::Fail));

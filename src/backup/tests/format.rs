@@ -135,7 +135,8 @@ fn decompression_is_bounded_and_newer_formats_are_named() {
 
 #[test]
 fn key_errors_name_the_key_and_rotation_keeps_old_objects_readable() {
-    let (old, new) = (Keys::generate().unwrap(), Keys::generate().unwrap());
+    let old = Keys::generate().unwrap();
+    let new = Keys::generate().unwrap();
     let [both, old, new] = [format!("{new}\r\n{old}"), old, new].map(|text| Keys::parse(&text).unwrap());
     assert_eq!(both.ids().collect::<Vec<_>>(), [new.id(), old.id()]);
     let object = frame::seal("c/a", b"content", Some(&old), 1).unwrap();

@@ -96,13 +96,15 @@ impl Source {
     fn new(keys: Option<Keys>) -> Self {
         let clock = Arc::new(TestClock(START.into()));
         let blobs = ModelBlobs::with_clock(clock.clone());
-        let (store, mut rows) = (empty_store(), BatchBuilder::new());
+        let store = empty_store();
+        let mut rows = BatchBuilder::new();
         for extent in [META, SHARD] {
             rows.put(&keys::group_extent(extent.group_id), &extent.encode_to_vec());
             rows.put(&keys::group_state(extent.group_id), &[]);
         }
         store.write(&[rows.finish().unwrap()]).unwrap();
-        let (repository, replay) = (open(&blobs, "c", keys), Replay::new(&SHARD, 0, Cursor::default(), 1));
+        let repository = open(&blobs, "c", keys);
+        let replay = Replay::new(&SHARD, 0, Cursor::default(), 1);
         Self {
             blobs,
             repository,

@@ -18,7 +18,8 @@ async fn prune(source: &Source, keep_hours: u64, dry_run: bool) -> Result<Pruned
 
 /// Takes three bases with two points each, a day apart, and lets another day pass.
 async fn three_days() -> (Source, Vec<PointRef>) {
-    let (mut source, mut points) = (Source::new(None), Vec::new());
+    let mut source = Source::new(None);
+    let mut points = Vec::new();
     for _ in 0..3 {
         let (base, first) = source.backup().await;
         points.extend([first, source.round(&base).await]);

@@ -45,7 +45,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 fn batch(source: &Source, changes: &[Change]) -> Batch {
-    let (mut batch, mut may_be_changed) = (BatchBuilder::new(), false);
+    let mut batch = BatchBuilder::new();
+    let mut may_be_changed = false;
     for change in changes {
         match *change {
             Change::Put(slot, value) => batch.put(&[0, slot, 1], &[value]),
@@ -72,8 +73,10 @@ fn batch(source: &Source, changes: &[Change]) -> Batch {
 async fn check(before: &[Change], steps: &[Step]) {
     let mut source = Source::new(None);
     source.commit(&batch(&source, before), false);
-    let (mut upload, mut base) = (Some(source.start_base()), None);
-    let (mut shipped, mut points) = (1_usize, Vec::new());
+    let mut upload = Some(source.start_base());
+    let mut base = None;
+    let mut shipped = 1_usize;
+    let mut points = Vec::new();
     let finish = [
         Step::Backup {
             chunk_bytes: CHUNK_BYTES,

@@ -85,7 +85,8 @@ impl Shards {
     /// In each group, clears the rows around the middle, and then increments counters throughout.
     fn work(&mut self) {
         for extent in Vec::from_iter(self.groups.values().map(|(replay, _)| replay.extent())) {
-            let (mut batch, middle) = (BatchBuilder::new(), extent.first_slot.midpoint(extent.end_slot));
+            let mut batch = BatchBuilder::new();
+            let middle = extent.first_slot.midpoint(extent.end_slot);
             batch.delete_range(&KeyRange::new(key(middle - 32, 1), key(middle + 32, 1)));
             for slot in (extent.first_slot..extent.end_slot).step_by(32) {
                 batch.add(&key(slot, 1), 1);
@@ -97,7 +98,8 @@ impl Shards {
     /// Splits a group in the middle, with an entry that writes to both halves.
     fn split(&mut self, parent: u64, child: u64) {
         let extent = self.groups[&parent].0.extent();
-        let (mut batch, cut) = (BatchBuilder::new(), extent.first_slot.midpoint(extent.end_slot));
+        let mut batch = BatchBuilder::new();
+        let cut = extent.first_slot.midpoint(extent.end_slot);
         batch.add(&key(cut - 1, 2), 1);
         batch.add(&key(cut, 2), 1);
         self.commit(
@@ -121,7 +123,9 @@ impl Shards {
             ..Base::default()
         };
         for start in self.positions() {
-            let (id, mut from, mut chunks) = (start.extent.unwrap().group_id, Bytes::new(), Vec::new());
+            let id = start.extent.unwrap().group_id;
+            let mut from = Bytes::new();
+            let mut chunks = Vec::new();
             while from != keys_of(&start).end {
                 let cut = cut_chunk(&self.source.store, id, &from, 100).unwrap();
                 from = cut.range.end.clone();
@@ -183,7 +187,9 @@ async fn points_on_both_sides_of_splits_share_one_base() {
 #[tokio::test]
 async fn a_reader_continues_in_the_log_of_any_ancestor() {
     let (Shards { source, .. }, points) = Shards::split_four_times().await;
-    let (repository, point, store) = (&source.repository, points.last().unwrap(), empty_store());
+    let repository = &source.repository;
+    let point = points.last().unwrap();
+    let store = empty_store();
     for group in &repository.open_point(point).await.unwrap().groups {
         let read = Arc::new(AtomicU64::new(0));
         let open = || {
@@ -229,9 +235,11 @@ async fn the_whole_log_of_a_child_is_kept_while_a_kept_base_lacks_it() {
     let (mut shards, mut points) = Shards::split_four_times().await;
     let base = shards.base().await;
     points.push(shards.point(&base).await);
-    let (source, first_segment) = (&shards.source, shards.source.names("/log/3/").remove(0));
+    let source = &shards.source;
+    let first_segment = shards.source.names("/log/3/").remove(0);
     for hours in [1, 0] {
-        let (now, keep) = (source.clock.wall(), Duration::from_secs(hours * 3_600));
+        let now = source.clock.wall();
+        let keep = Duration::from_secs(hours * 3_600);
         let options = PruneOptions {
             now,
             keep,

@@ -148,7 +148,8 @@ impl Reader {
         // A key's canonical name wins over an alias.
         keys.sort_by_key(|(.., kind)| matches!(kind, KeyKind::Alias(_)));
         for (index, field, kind) in keys {
-            (self.name, self.is_supported) = (field.name.to_string(), kind.key().is_some());
+            self.name = field.name.to_string();
+            self.is_supported = kind.key().is_some();
             match last
                 .get(&field.name.to_ascii_lowercase())
                 .filter(|last| **last != index)
@@ -196,7 +197,8 @@ impl Reader {
             );
             return None;
         };
-        let (mut value, mut constraints) = (None, Some(Constraints::default()));
+        let mut value = None;
+        let mut constraints = Some(Constraints::default());
         self.warn_of_duplicates(fields);
         for field in fields {
             match &*field.name {

@@ -637,7 +637,8 @@ fn set_queue_levels(settings: &mut Settings, namespace: Option<&str>, queues: &Q
             let entry = entries.rfind(|entry| entry.applies_to(namespace, task_type))?;
             entry.value.as_u64().and_then(|levels| u8::try_from(levels).ok())
         };
-        let (workflow, activity) = (levels(TaskType::Workflow), levels(TaskType::Activity));
+        let workflow = levels(TaskType::Workflow);
+        let activity = levels(TaskType::Activity);
         if workflow.is_some() || activity.is_some() {
             let levels = QueueLevels {
                 workflow: workflow.unwrap_or(default),

@@ -204,7 +204,8 @@ fn distance(a: &[u8], b: &[u8], row: &mut Vec<usize>) -> usize {
     row.clear();
     row.extend(1..=b.len());
     for (done, x) in a.iter().enumerate() {
-        let (mut diagonal, mut left) = (done, done + 1);
+        let mut diagonal = done;
+        let mut left = done + 1;
         for (above, y) in row.iter_mut().zip(b) {
             left = (diagonal + usize::from(!x.eq_ignore_ascii_case(y)))
                 .min(left + 1)

@@ -155,7 +155,8 @@ pub(super) mod display {
     use crate::config::display::milliseconds;
 
     pub fn breaker(settings: &BreakerSettings) -> String {
-        let (interval, timeout) = (milliseconds(&settings.interval_ms), milliseconds(&settings.timeout_ms));
+        let interval = milliseconds(&settings.interval_ms);
+        let timeout = milliseconds(&settings.timeout_ms);
         format!(
             r#"{{"MaxRequests": {}, "Interval": "{interval}", "Timeout": "{timeout}"}}"#,
             settings.trials

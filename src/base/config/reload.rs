@@ -106,7 +106,8 @@ impl DynamicConfig {
             }) else {
                 continue;
             };
-            let (dynamic, file) = (Arc::clone(&self), path.clone());
+            let dynamic = Arc::clone(&self);
+            let file = path.clone();
             let outcome = tasks.blocking(move || dynamic.reload(&file, content)).await;
             match &outcome {
                 Ok(()) if is_rejected => {
@@ -153,7 +154,8 @@ impl Debouncer {
     /// Records a read. Returns its content if it has just become stable and differs from the content last returned.
     fn observe(&mut self, content: Content) -> Option<Content> {
         if content != self.latest {
-            (self.latest, self.reads) = (content, 0);
+            self.latest = content;
+            self.reads = 0;
         }
         self.reads = self.reads.saturating_add(1);
         let is_empty = self.latest.as_ref().is_ok_and(|text| text.trim().is_empty());
@@ -260,7 +262,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn hung_reads_time_out_and_their_threads_are_limited() {
-        let (tasks, threads) = (Tasks::threaded(), Arc::new(Semaphore::new(1)));
+        let tasks = Tasks::threaded();
+        let threads = Arc::new(Semaphore::new(1));
         let (release, released) = std::sync::mpsc::channel::<()>();
         let hung = read_with_timeout(&tasks, &threads, move || {
             released.recv().map_err(|error| error.to_string())

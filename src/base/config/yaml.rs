@@ -97,7 +97,9 @@ pub fn parse(text: &str, problems: &mut Vec<Problem>) -> Result<Option<Node>, Pr
 fn with_standard_spacing(text: &str) -> String {
     const INDENT_MAX: usize = 64;
     let mut out = String::with_capacity(text.len());
-    let (mut brackets, mut quote, mut indent) = (0_usize, None, 0);
+    let mut brackets = 0_usize;
+    let mut quote = None;
+    let mut indent = 0;
     for line in text.split_inclusive('\n') {
         if brackets == 0 && quote.is_none() {
             indent = (line.len() - line.trim_start_matches([' ', '-']).len() + 1).min(INDENT_MAX);
@@ -105,7 +107,8 @@ fn with_standard_spacing(text: &str) -> String {
             out.extend(std::iter::repeat_n(' ', indent));
         }
         // The previous character, and the last one that is not white space.
-        let (mut previous, mut last) = (' ', ',');
+        let mut previous = ' ';
+        let mut last = ',';
         let mut chars = line.chars();
         while let Some(c) = chars.next() {
             let starts_value = matches!(last, ',' | ':' | '-' | '[' | '{');
@@ -247,7 +250,8 @@ impl Builder {
 /// Builds a mapping from alternating keys and values. Explicit fields override merged ones, and earlier merges override
 /// later ones.
 fn mapping(children: &[Node]) -> Result<Data, &'static str> {
-    let (mut fields, mut merged) = (Vec::new(), Vec::new());
+    let mut fields = Vec::new();
+    let mut merged = Vec::new();
     for [name, value] in children.as_chunks().0 {
         let text: Rc<str> = match &*name.data {
             Data::Scalar(Value::String(text)) => text.as_str().into(),

@@ -179,8 +179,10 @@ impl Pool {
         if let Some(excess) = self.over_share(&table) {
             return Some(excess);
         }
-        let (mut oldest_unused, mut unused) = (None, 0);
-        let (mut oldest_handshaking, mut handshaking) = (None, 0);
+        let mut oldest_unused = None;
+        let mut unused = 0;
+        let mut oldest_handshaking = None;
+        let mut handshaking = 0;
         let mut longest_idle: Option<(Instant, &Arc<Entry>)> = None;
         let must_yield = |oldest: &Entry, count: usize| count > self.0.limit / 4 || now - oldest.accepted >= STALE_AGE;
         for entry in table.open.values() {
@@ -213,7 +215,8 @@ impl Pool {
 
     /// Returns the newest connection of the largest owner, if that exceeds its share.
     fn over_share(&self, table: &Table) -> Option<Arc<Entry>> {
-        let (mut owners, mut busy) = (BTreeMap::new(), 0);
+        let mut owners = BTreeMap::new();
+        let mut busy = 0;
         for entry in table.open.values() {
             let state = *entry.state.lock();
             busy += usize::from(matches!(state, State::Busy | State::BusyFor(_)));

@@ -65,7 +65,8 @@ impl Merged {
         let mut rank = self.0.iter().sum::<f64>() * quantile;
         for (bucket, count) in self.0.iter().enumerate() {
             if *count > 0.0 && rank <= *count {
-                let (from, to) = (start_of(bucket) as f64, start_of(bucket + 1) as f64);
+                let from = start_of(bucket) as f64;
+                let to = start_of(bucket + 1) as f64;
                 return Some(((from + (to - from) * rank / count) / 1_000.0) as f32);
             }
             rank -= count;

@@ -109,12 +109,15 @@ impl Statistics {
     /// Takes a sample every two seconds. Never returns.
     pub async fn run(self: Arc<Self>) {
         let cpu_time = || platform::usage().map_or(Duration::ZERO, |usage| usage.cpu);
-        let (mut began, mut cpu_before) = (Instant::now(), cpu_time());
+        let mut began = Instant::now();
+        let mut cpu_before = cpu_time();
         loop {
             sleep(INTERVAL).await;
-            let (now, cpu) = (Instant::now(), cpu_time());
+            let now = Instant::now();
+            let cpu = cpu_time();
             self.take_sample(now - began, cpu.saturating_sub(cpu_before), platform::resident_bytes());
-            (began, cpu_before) = (now, cpu);
+            began = now;
+            cpu_before = cpu;
         }
     }
 
@@ -173,10 +176,8 @@ impl RunCounts {
     pub fn add(&mut self, step: &Step) {
         for row in &step.rows {
             let Row::History { events, .. } = row else { continue };
-            let (first, last) = (
-                events.first().map(HistoryEvent::event_type),
-                events.last().map(HistoryEvent::event_type),
-            );
+            let first = events.first().map(HistoryEvent::event_type);
+            let last = events.last().map(HistoryEvent::event_type);
             self.started += u64::from(first == Some(EventType::WorkflowExecutionStarted));
             self.closed += u64::from(last.is_some_and(closes_run));
         }

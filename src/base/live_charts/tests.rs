@@ -87,7 +87,9 @@ async fn the_ring_is_bounded_and_returns_only_new_samples() {
 
 #[tokio::test(start_paused = true)]
 async fn percentiles_are_merged_from_buckets() {
-    let (mut watched, fast, slow) = (Watched::default(), node(1), node(2));
+    let mut watched = Watched::default();
+    let fast = node(1);
+    let slow = node(2);
     sample(&fast, 980, 1);
     sample(&slow, 20, 1_000);
     advance(INTERVAL).await;
@@ -112,7 +114,9 @@ async fn percentiles_are_merged_from_buckets() {
 
 #[tokio::test(start_paused = true)]
 async fn a_steady_load_is_flat_although_nodes_sample_at_different_moments() {
-    let (mut watched, early, late) = (Watched::default(), node(1), node(2));
+    let mut watched = Watched::default();
+    let early = node(1);
+    let late = node(2);
     for _ in 0..10 {
         advance(Duration::from_millis(700)).await;
         sample(&early, 200, 1);
@@ -126,7 +130,9 @@ async fn a_steady_load_is_flat_although_nodes_sample_at_different_moments() {
 
 #[tokio::test(start_paused = true)]
 async fn a_restart_leaves_a_gap_and_no_spike() {
-    let (mut watched, steady, mut restarted) = (Watched::default(), node(1), node(2));
+    let mut watched = Watched::default();
+    let steady = node(1);
+    let mut restarted = node(2);
     for round in 0..10 {
         advance(INTERVAL).await;
         sample(&steady, 20, 1);
@@ -148,7 +154,8 @@ async fn a_restart_leaves_a_gap_and_no_spike() {
 
 #[tokio::test(start_paused = true)]
 async fn a_suspended_node_has_no_points() {
-    let (mut watched, node) = (Watched::default(), node(1));
+    let mut watched = Watched::default();
+    let node = node(1);
     sample(&node, 20, 1);
     advance(10 * INTERVAL).await;
     node.take_sample(10 * INTERVAL, Duration::ZERO, 0);
@@ -159,7 +166,8 @@ async fn a_suspended_node_has_no_points() {
 
 #[tokio::test(start_paused = true)]
 async fn the_wall_clock_only_labels_the_points() {
-    let (mut watched, node) = (Watched::default(), node(1));
+    let mut watched = Watched::default();
+    let node = node(1);
     for _ in 0..5 {
         sample(&node, 20, 1);
         advance(INTERVAL).await;
@@ -179,7 +187,9 @@ async fn the_wall_clock_only_labels_the_points() {
 
 #[tokio::test(start_paused = true)]
 async fn old_samples_and_their_nodes_are_forgotten() {
-    let (mut watched, gone, idle) = (Watched::default(), node(1), node(2));
+    let mut watched = Watched::default();
+    let gone = node(1);
+    let idle = node(2);
     sample(&gone, 20, 1);
     watched.fetch(1, &gone);
     advance(Duration::from_secs(16 * 60)).await;

@@ -316,7 +316,8 @@ mod tests {
     #[test]
     fn one_tenant_cannot_starve_another() {
         let account = account();
-        let (hostile, honest) = (Tenant::of("hostile"), Tenant::of("honest"));
+        let hostile = Tenant::of("hostile");
+        let honest = Tenant::of("honest");
         let held = fill(&account, hostile, SMALL, Priority::Completion);
         let rejected = account
             .try_charge(hostile, SMALL, Priority::Completion)
@@ -332,7 +333,8 @@ mod tests {
 
     #[test]
     fn a_tenant_that_floods_itself_can_still_finish_its_work() {
-        let (account, tenant) = (account(), Tenant::of("busy"));
+        let account = account();
+        let tenant = Tenant::of("busy");
         let mut held = fill(&account, tenant, MIB, Priority::Start);
         for priority in [Priority::Start, Priority::Poll, Priority::Normal, Priority::Completion] {
             let more = fill(&account, tenant, SMALL, priority);
@@ -355,7 +357,8 @@ mod tests {
 
     #[test]
     fn a_rejected_change_leaves_the_charge_unchanged() {
-        let (account, tenant) = (account(), Tenant::of("n"));
+        let account = account();
+        let tenant = Tenant::of("n");
         let mut charge = account
             .try_charge(Tenant::NONE, 60 * MIB, Priority::Normal)
             .expect("no share applies");

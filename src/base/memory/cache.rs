@@ -115,7 +115,8 @@ pub fn victims<'a, V: Ord, K: Clone + 'a>(
         ranked.push((*held, bytes, key));
     }
     ranked.sort_by_key(|(held, ..)| *held);
-    let (mut chosen, mut left) = (Vec::new(), excess);
+    let mut chosen = Vec::new();
+    let mut left = excess;
     while left > 0
         && let Some((_, bytes, key)) = ranked.pop()
     {
@@ -149,7 +150,8 @@ mod tests {
     #[test]
     fn an_owner_may_use_what_others_leave_and_can_always_have_an_equal_part() {
         let account = Account::new("test", 1_000, Arc::default());
-        let (mut busy, mut late) = (CacheShare::new(&account, 1), CacheShare::new(&account, 2));
+        let mut busy = CacheShare::new(&account, 1);
+        let mut late = CacheShare::new(&account, 2);
         assert_eq!(busy.excess(900), None);
         busy.settle(900, 0);
         busy.grow(100);

@@ -35,10 +35,8 @@ struct State {
 impl CallMemory {
     /// Creates the empty charges of a new call.
     pub fn new(budget: &Arc<Budget>, priority: Priority) -> Self {
-        let (request, response) = (
-            budget.requests.charge(Tenant::NONE, 0),
-            budget.responses.charge(Tenant::NONE, 0),
-        );
+        let request = budget.requests.charge(Tenant::NONE, 0);
+        let response = budget.responses.charge(Tenant::NONE, 0);
         Self(Arc::new(Mutex::new(State {
             budget: Arc::clone(budget),
             priority,

@@ -85,7 +85,8 @@ impl Plan {
 
     fn divide(limit: usize) -> Self {
         let share = |share| percent(limit - BASE, share);
-        let (log, replication) = (share(5).min(64 * MIB), share(4).min(256 * MIB));
+        let log = share(5).min(64 * MIB);
+        let replication = share(4).min(256 * MIB);
         // Capped, because all worker heartbeats of a namespace are sent between nodes in a single frame.
         let workers = share(1).min(64 * MIB);
         // Capped, because measuring these caches takes time linear in their size.

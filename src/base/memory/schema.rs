@@ -193,7 +193,8 @@ impl<'a> Types<'a> {
             .and_then(|message| message.options.as_ref())
             .is_some_and(prost_types::MessageOptions::map_entry);
         let is_boxed = message.is_some_and(|message| std::ptr::eq(message, owner));
-        let (repeated, size) = (field.label() == Label::Repeated, self.element_size(field));
+        let repeated = field.label() == Label::Repeated;
+        let size = self.element_size(field);
         let (first_bytes, next_bytes) = match (repeated, is_map) {
             (true, true) => (MAP_NODE_CAPACITY * size, 2 * size),
             (true, false) => (VEC_FIRST_CAPACITY * size, size),

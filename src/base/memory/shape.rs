@@ -221,14 +221,15 @@ impl Scan<'_> {
             None
         };
         let mut rewritten: Option<Vec<u8>> = None;
-        let (mut rest, mut uncopied, mut previous, mut has_any) = (bytes, bytes, 0, false);
+        let mut rest = bytes;
+        let mut uncopied = bytes;
+        let mut previous = 0;
+        let mut has_any = false;
         while !rest.is_empty() {
             let start = rest;
             let (number, content) = next_field(&mut rest).ok_or(Fault::Malformed)?;
-            let (field, encoded) = (
-                shape.field(number),
-                start.get(..start.len() - rest.len()).unwrap_or_default(),
-            );
+            let field = shape.field(number);
+            let encoded = start.get(..start.len() - rest.len()).unwrap_or_default();
             let seen = Seen {
                 message: MessageType(shape.index),
                 number,

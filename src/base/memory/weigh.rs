@@ -22,7 +22,8 @@ pub fn weigh_encoded<M: Name>(bytes: &[u8]) -> usize {
 
 /// Returns the overhead of vectors, maps and boxes beyond their encoded content. Stops at malformed bytes.
 fn containers(shape: &Shape, mut rest: &[u8], depth: usize) -> usize {
-    let (mut bytes, mut previous) = (0, 0);
+    let mut bytes = 0;
+    let mut previous = 0;
     while !rest.is_empty()
         && let Some((number, content)) = next_field(&mut rest)
     {

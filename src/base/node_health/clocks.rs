@@ -88,7 +88,8 @@ struct ShardTime {
 
 impl Clock for Clocks {
     fn wall(&self) -> i64 {
-        let (wall, now) = (self.clock.wall(), Instant::now());
+        let wall = self.clock.wall();
+        let now = Instant::now();
         let mut shard_time = self.shard_time.lock();
         let known = shard_time.get_or_insert(ShardTime {
             time: wall,
@@ -147,10 +148,8 @@ impl Clocks {
         // If the peer's clock jumped back by more than network delay can explain, it was reset. Drop the readings from
         // before the reset.
         readings.retain(|earlier| earlier.wall.saturating_sub(wall) < nanos(READING_TTL));
-        let (late, room) = (
-            Duration::from_micros(scheduling_delay_us.into()),
-            reading.room.map_or(Room::AMPLE, Room),
-        );
+        let late = Duration::from_micros(scheduling_delay_us.into());
+        let room = reading.room.map_or(Room::AMPLE, Room);
         readings.push_back(PeerReading {
             at: Instant::now(),
             wall,
@@ -166,7 +165,8 @@ impl Clocks {
         // Reading the clock twice a second keeps slow drift from being mistaken for a step.
         self.wall();
         let scheduling_delay_us = u32::try_from(self.stall_detector.peak_delay().as_micros()).unwrap_or(u32::MAX);
-        let (wall, is_too_slow) = (self.clock.wall(), self.is_too_slow());
+        let wall = self.clock.wall();
+        let is_too_slow = self.is_too_slow();
         ClockReading {
             wall,
             declines_leadership,

@@ -187,10 +187,12 @@ impl Disk {
     /// Returns how many of the bytes that were free in `space` belong to it.
     fn adjust_ballast(&self, dir: &Path, space: Space, store_needs: u64) -> u64 {
         let Some(held) = self.ballast(dir) else { return 0 };
-        let (least, grown) = (ballast_bytes(space, 0), ballast_bytes(space, store_needs));
+        let least = ballast_bytes(space, 0);
+        let grown = ballast_bytes(space, store_needs);
         // Growing must not stop any work.
         let may_grow = space.free > Room::AMPLE.free_bytes(space.total, store_needs + grown);
-        let (path, whole) = (dir.join("ballast"), if may_grow { grown } else { least });
+        let path = dir.join("ballast");
+        let whole = if may_grow { grown } else { least };
         let resized: io::Result<()> = if held > BALLAST_BYTES_KEPT && space.free < free_min(space) / 4 {
             self.shrink_ballast(dir)
         } else if held < whole && space.free > free_min(space) + whole {
@@ -251,7 +253,8 @@ mod tests {
 
     #[test]
     fn the_ballast_makes_room_for_a_flush_and_a_compaction() {
-        let (vfs, dir) = (ModelVfs::volatile(), Path::new("/data"));
+        let vfs = ModelVfs::volatile();
+        let dir = Path::new("/data");
         vfs.set_capacity(4 << 30);
         vfs.create_dir_all(dir).unwrap();
         let disk = Disk::new(Arc::new(vfs.clone()), Some(dir));

@@ -30,7 +30,8 @@ pub(super) struct Growth {
 impl Growth {
     /// Records the bytes that can still be used.
     pub fn record(&mut self, free: u64) {
-        let (now, period) = (Instant::now(), self.period());
+        let now = Instant::now();
+        let period = self.period();
         let (began, most) = self.current.get_or_insert((now, free));
         if now - *began < period {
             *most = free.max(*most);

@@ -41,7 +41,8 @@ impl RepairState {
     /// Records the cause of the current or latest repair, and the number of recent ones.
     pub fn set_history(&self, reason: &str, recent_repairs: u32) {
         let mut inner = self.inner.lock();
-        (inner.reason, inner.recent_repairs) = (reason.to_string(), recent_repairs);
+        inner.reason = reason.to_string();
+        inner.recent_repairs = recent_repairs;
     }
 
     /// Records what the repair is doing. Returns whether that has changed.

@@ -120,7 +120,8 @@ impl StallDetector {
             .min()
             .copied()
             .unwrap_or_default();
-        let (has_peers, usual) = (!others.is_empty(), median(others));
+        let has_peers = !others.is_empty();
+        let usual = median(others);
         let is_outlier = has_peers
             && own
                 >= usual

@@ -53,7 +53,8 @@ pub fn cpu_pressure() -> f64 {
     thread_local! {
         static LAST: Cell<Option<(ThreadTimes, f64)>> = const { Cell::new(None) };
     }
-    let (last, now) = (LAST.get(), Instant::now());
+    let last = LAST.get();
+    let now = Instant::now();
     if let Some((_, pressure)) = last.filter(|(times, _)| now < times.at + PRESSURE_PERIOD) {
         return pressure;
     }
@@ -225,7 +226,8 @@ mod tests {
     #[test]
     fn parses_the_stat_of_a_program_with_any_name() {
         let stat = "7 (a) b (c) S 1 7 7 0 -1 4194304 90 0 0 0 150 25 0 0 20 0 12 0 4200 8192 300";
-        let (cpu, started_after_boot) = (Duration::from_millis(1_750), Duration::from_secs(42));
+        let cpu = Duration::from_millis(1_750);
+        let started_after_boot = Duration::from_secs(42);
         assert_eq!(
             parse_stat(stat, 100),
             Some(Usage {

@@ -134,7 +134,8 @@ impl Namespace {
     }
 
     fn new(all: &'static Namespaces, id: Option<&str>, name: &str) -> Arc<Self> {
-        let (id, name) = (id.map(str::to_owned), name.to_owned());
+        let id = id.map(str::to_owned);
+        let name = name.to_owned();
         Arc::new(Self {
             all,
             id,
@@ -198,7 +199,8 @@ impl Namespace {
         let entry = entries.entry(key).or_insert_with(|| {
             *held += bytes;
             self.all.bytes.fetch_add(bytes, Relaxed);
-            let (handles, is_used) = (Arc::new(create(&mut registrar())), AtomicBool::new(true));
+            let handles = Arc::new(create(&mut registrar()));
+            let is_used = AtomicBool::new(true);
             Entry {
                 handles,
                 bytes,

@@ -25,7 +25,8 @@ struct Fixture {
 
 impl Fixture {
     fn run(test: impl FnOnce(&mut Self)) {
-        let (recorder, namespaces) = (Recorder::default(), &*Box::leak(Box::new(Namespaces::new(BUDGET))));
+        let recorder = Recorder::default();
+        let namespaces = &*Box::leak(Box::new(Namespaces::new(BUDGET)));
         namespaces.enable();
         let mut fixture = Self {
             recorder: recorder.clone(),
@@ -274,10 +275,8 @@ fn an_unknown_namespace_takes_no_chosen_labels_and_a_renamed_one_starts_afresh()
     Fixture::run(|fixture| {
         count_on_queue(&fixture.namespaces.find("made-up"), "made-up");
         assert_eq!(fixture.sum("namespace=\"_unknown_\",taskqueue=\"__other__\""), 1.0);
-        let (old, same) = (
-            fixture.namespaces.register("id", "old"),
-            fixture.namespaces.register("id", "old"),
-        );
+        let old = fixture.namespaces.register("id", "old");
+        let same = fixture.namespaces.register("id", "old");
         assert!(Arc::ptr_eq(&old, &same));
         count_on_queue(&old, "orders");
         let new = fixture.namespaces.register("id", "new");
@@ -290,7 +289,8 @@ fn an_unknown_namespace_takes_no_chosen_labels_and_a_renamed_one_starts_afresh()
 #[test]
 fn sampled_gauges_add_up_when_they_overflow_and_end_with_their_subject() {
     Fixture::run(|fixture| {
-        let (namespace, mut gauges) = (fixture.namespace("shop"), SampledGauges::default());
+        let namespace = fixture.namespace("shop");
+        let mut gauges = SampledGauges::default();
         for queue in (0..3_000).map(|queue| queue.to_string()) {
             gauges.add(
                 &namespace,
@@ -373,7 +373,8 @@ fn the_source_and_the_catalog_agree() {
     let label = Regex::new(r#""(\w+)" =>"#).unwrap();
     let mut problems = Vec::new();
     for found in emitted.captures_iter(&source) {
-        let (kind, name) = (found.get(1).or(found.get(2)).unwrap().as_str(), &found[3]);
+        let kind = found.get(1).or(found.get(2)).unwrap().as_str();
+        let name = &found[3];
         let Some(metric) = catalog::all().find(|metric| metric.name == name && metric.kind.name() == kind) else {
             problems.push(format!("the {kind} {name} is not in the catalog"));
             continue;

@@ -120,7 +120,8 @@ impl Connector {
     /// Says whether the server is unreachable, or what does not match.
     pub async fn check(&self, address: &str) -> Result<(), ConnectError> {
         let uri = parse_address("http", address).map_err(|error| ConnectError::Mismatch(error.to_string()))?;
-        let (mut stream, flags) = (self.open(&uri).await?, self.flags);
+        let mut stream = self.open(&uri).await?;
+        let flags = self.flags;
         // In TLS 1.3, a client learns only from its first read that its certificate was rejected. That read explains
         // more than a failed write does.
         drop(stream.write_all(HTTP2_PREFACE).await);

@@ -26,7 +26,8 @@ pub struct Pem<'a> {
 /// Either text is invalid, the key is unsupported or belongs to another certificate, or the first certificate is not
 /// valid at `now`, is a CA, or is restricted to other purposes.
 pub fn certified_key(cert: &Pem<'_>, key: &Pem<'_>, purpose: Purpose, now: i64) -> anyhow::Result<CertifiedKey> {
-    let (cert_source, key_source) = (&cert.source, &key.source);
+    let cert_source = &cert.source;
+    let key_source = &key.source;
     let chain = cert.certificates()?;
     let signer = super::provider().key_provider.load_private_key(key.private_key()?).map_err(|_| {
         anyhow!(

@@ -235,7 +235,8 @@ impl<T: Send + Sync + 'static, B: Fn(&Files) -> anyhow::Result<T> + Send + Sync 
     }
 
     async fn rebuild(&mut self, found: Result<Files, String>) -> Result<T, String> {
-        let (files, build) = (found?, Arc::clone(&self.build));
+        let files = found?;
+        let build = Arc::clone(&self.build);
         let (built, files) = self.tasks.blocking(move || (build(&files), files)).await;
         let built = built.map_err(|error| format!("{error:#}"))?;
         self.applied = files;

@@ -63,7 +63,8 @@ impl ServerTls {
     /// A file cannot be read or used. The message names it and the remedy.
     pub async fn load(options: Option<&TlsOptions>, tasks: &Tasks) -> anyhow::Result<Option<Self>> {
         let Some(options) = options else { return Ok(None) };
-        let (paths, owned) = (vec![options.cert.clone(), options.key.clone()], options.clone());
+        let paths = vec![options.cert.clone(), options.key.clone()];
+        let owned = options.clone();
         let identity = Reloadable::load("tls_certificate", paths, tasks, move |files| {
             Identity::new(files, &owned)
         });
@@ -74,8 +75,10 @@ impl ServerTls {
             let cas = Reloadable::load("tls_client_ca", paths, tasks, move |files| ClientCas::new(files, &path));
             client_cas = Some(cas.await?);
         }
-        let (api_gate, metrics_gate) = (Gate::new(tasks.clone()), Gate::new(tasks.clone()));
-        let (options, clients) = (options.clone(), ExpiringClients::default());
+        let api_gate = Gate::new(tasks.clone());
+        let metrics_gate = Gate::new(tasks.clone());
+        let options = options.clone();
+        let clients = ExpiringClients::default();
         let shared = Arc::new(Shared {
             options,
             identity,
@@ -105,7 +108,8 @@ impl ServerTls {
     /// Returns a message if a client CA expires soon, and one if certificates of recent clients do. Only the node's log
     /// has their names, which may identify people.
     pub fn client_warnings(&self) -> Vec<String> {
-        let (now, cas) = (unix_now(), self.client_cas().map(Reloadable::current));
+        let now = unix_now();
+        let cas = self.client_cas().map(Reloadable::current);
         let cas = cas
             .iter()
             .flat_map(|cas| &cas.certificates)
@@ -243,13 +247,15 @@ impl ClientCas {
 
 /// Publishes the expiry gauges and logs the warnings, until the state is dropped.
 async fn report_expiry(shared: Weak<Shared>) {
-    let (mut warned, mut warned_at) = (Vec::new(), Instant::now());
+    let mut warned = Vec::new();
+    let mut warned_at = Instant::now();
     while let Some(warnings) = shared.upgrade().map(|shared| shared.publish_expiry()) {
         if warnings != warned || warned_at.elapsed() >= WARN_INTERVAL {
             for warning in &warnings {
                 tracing::warn!("certificate expiry: {warning}");
             }
-            (warned, warned_at) = (warnings, Instant::now());
+            warned = warnings;
+            warned_at = Instant::now();
         }
         sleep(GAUGE_INTERVAL).await;
     }
@@ -258,15 +264,15 @@ async fn report_expiry(shared: Weak<Shared>) {
 impl Shared {
     /// Sets the gauges, and returns the warnings.
     fn publish_expiry(&self) -> Vec<String> {
-        let (identity, cas) = (
-            self.identity.current(),
-            self.client_cas.as_ref().map(Reloadable::current),
-        );
+        let identity = self.identity.current();
+        let cas = self.client_cas.as_ref().map(Reloadable::current);
         let mut sets = vec![("server", &self.options.cert, &identity.chain)];
         if let (Some(path), Some(cas)) = (&self.options.client_ca, &cas) {
             sets.push(("client_ca", path, &cas.certificates));
         }
-        let (now, mut warnings, mut expired) = (unix_now(), Vec::new(), 0);
+        let now = unix_now();
+        let mut warnings = Vec::new();
+        let mut expired = 0;
         for (label, path, certificates) in sets {
             let first = certificates.iter().map(|info| info.not_after).min().unwrap_or_default();
             metrics::gauge!("tls_certificate_expiry_timestamp_seconds", "certificate" => label).set(first as f64);
@@ -293,7 +299,8 @@ fn expiry_warnings(path: &Path, certificates: &[CertificateInfo]) -> impl Iterat
         .filter(move |info| info.expires_soon(now))
         .map(move |info| {
             let verb = if info.not_after < now { "expired" } else { "expires" };
-            let (subject, time) = (&info.subject, format_time(info.not_after));
+            let subject = &info.subject;
+            let time = format_time(info.not_after);
             format!(
                 "the certificate \"{subject}\" in {} {verb} at {time}; replace it",
                 path.display()

@@ -76,8 +76,10 @@ impl Credentials {
         };
         let mut identity = None;
         if let Some((cert, key)) = &options.identity {
-            let (cert_text, key_text) = (read(cert)?, read(key)?);
-            let (cert, key) = (Pem::new(cert.display(), &cert_text), Pem::new(key.display(), &key_text));
+            let cert_text = read(cert)?;
+            let key_text = read(key)?;
+            let cert = Pem::new(cert.display(), &cert_text);
+            let key = Pem::new(key.display(), &key_text);
             identity = Some(certified_key(&cert, &key, Purpose::Client, unix_now())?);
         }
         Ok(Self {
@@ -91,7 +93,8 @@ impl Collector {
     /// Creates the client, which attributes all spans to `resource`.
     pub fn new(options: &TraceOptions, credentials: Credentials, resource: &Resource) -> anyhow::Result<Self> {
         let Credentials { headers, tls } = credentials;
-        let (builder, http_failure) = (opentelemetry_otlp::SpanExporter::builder(), Arc::default());
+        let builder = opentelemetry_otlp::SpanExporter::builder();
+        let http_failure = Arc::default();
         let mut exporter = match options.protocol {
             Protocol::Grpc => {
                 let replace_headers = move |mut request: tonic::Request<()>| {
@@ -106,7 +109,8 @@ impl Collector {
             }
             Protocol::HttpProtobuf => {
                 let client = crate::tls::http_client(tls).no_proxy().http1_only().build()?;
-                let (endpoint, failure) = (options.endpoint.clone(), Arc::clone(&http_failure));
+                let endpoint = options.endpoint.clone();
+                let failure = Arc::clone(&http_failure);
                 let builder = builder.with_http().with_http_client(Http {
                     client,
                     endpoint,
@@ -163,7 +167,8 @@ impl Http {
             bytes += chunk.len();
         }
         let mut response = Response::new(Bytes::new());
-        (*response.status_mut(), *response.headers_mut()) = (received.status(), std::mem::take(received.headers_mut()));
+        *response.status_mut() = received.status();
+        *response.headers_mut() = std::mem::take(received.headers_mut());
         Ok(response)
     }
 }

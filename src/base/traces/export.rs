@@ -78,7 +78,8 @@ impl Exporter {
         let batch: Vec<SpanData> = std::iter::from_fn(|| self.queue.try_recv().ok())
             .take(BATCH_MAX)
             .collect();
-        let (spans, limit) = (batch.len() as u64, self.options.timeout);
+        let spans = batch.len() as u64;
+        let limit = self.options.timeout;
         if spans == 0 {
             return true;
         }
@@ -118,7 +119,9 @@ impl Exporter {
         metrics::counter!("trace_spans_failed").increment(spans);
         if self.may_warn() {
             self.is_reported_failing = true;
-            let (collector, protocol, error) = (self.options.collector(), self.options.protocol, format!("{error:#}"));
+            let collector = self.options.collector();
+            let protocol = self.options.protocol;
+            let error = format!("{error:#}");
             tracing::warn!(collector, %protocol, error, "failed to export spans; dropping them until it succeeds");
         }
     }

@@ -64,10 +64,8 @@ impl Parent {
 
     /// Starts a span. `start` may be in the past.
     pub fn child(&self, name: impl Into<Cow<'static, str>>, kind: SpanKind, start: Instant) -> Span {
-        let (id, state) = (
-            RandomIdGenerator::default().new_span_id(),
-            self.context.trace_state().clone(),
-        );
+        let id = RandomIdGenerator::default().new_span_id();
+        let state = self.context.trace_state().clone();
         let context = SpanContext::new(self.context.trace_id(), id, TraceFlags::SAMPLED, false, state);
         Span(Arc::new(Recording {
             own: Self {

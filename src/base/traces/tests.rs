@@ -145,7 +145,8 @@ async fn the_limit_skips_whole_requests_and_prefers_the_traces_of_callers() {
             .inspect(|span| drop(span.as_parent().child("child", SpanKind::Internal, Instant::now())))
             .count()
     };
-    let (roots, continued) = (flood(None), flood(Some(SAMPLED)));
+    let roots = flood(None);
+    let continued = flood(Some(SAMPLED));
     assert!(roots > 0 && continued > 0 && spans.len() <= 100, "{roots}, {continued}");
     assert_eq!(spans.len(), 2 * (roots + continued));
     tokio::time::advance(Duration::from_secs(2)).await;
@@ -239,15 +240,13 @@ async fn a_hung_collector_gets_a_new_connection_and_does_not_block_the_flush() {
             timeout: Duration::from_millis(200),
             ..TraceOptions::new(endpoint)
         };
-        let (node, tasks) = (
-            NodeIdentity {
-                cluster_id: "c",
-                node_id: 1,
-                name: "n1",
-                version: "1",
-            },
-            Tasks::threaded(),
-        );
+        let node = NodeIdentity {
+            cluster_id: "c",
+            node_id: 1,
+            name: "n1",
+            version: "1",
+        };
+        let tasks = Tasks::threaded();
         let tracer = Tracer::start(&options, node, Arc::new(SystemClock), &tasks);
         let request = start(&tracer, None).expect("sampled");
         let keep_tracing = async {

@@ -102,7 +102,8 @@ impl Tracer {
 
     /// Continues a trace that another node has sampled.
     pub fn follow(&self, message: Option<&TraceContext>) -> Option<Parent> {
-        let (shared, context) = (self.0.as_ref()?, propagation::from_message(message?)?);
+        let shared = self.0.as_ref()?;
+        let context = propagation::from_message(message?)?;
         shared.admit(PEER_SECONDS).then(|| Parent::new(shared, context))
     }
 
@@ -120,7 +121,8 @@ impl Tracer {
         options: &TraceOptions,
         clock: Arc<dyn Clock>,
     ) -> (Self, mpsc::Receiver<SpanData>, watch::Receiver<()>) {
-        let ((queue, spans), (stop, stopping)) = (mpsc::channel(QUEUE_MAX), watch::channel(()));
+        let (queue, spans) = mpsc::channel(QUEUE_MAX);
+        let (stop, stopping) = watch::channel(());
         let shared = Shared {
             sampling: options.sampling,
             spans_per_second: f64::from(options.spans_per_second),

@@ -39,13 +39,16 @@ pub(crate) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let namespace = args.source.open()?.namespace(&args.namespace).await?;
-    let (mut run_ids, mut histories, mut records) = (BTreeSet::new(), 0, 0);
+    let mut run_ids = BTreeSet::new();
+    let mut histories = 0;
+    let mut records = 0;
     // Delete the visibility records first, so that an interruption leaves no record without its history.
     let archives: Vec<_> = namespace.records.iter().chain([&namespace.histories]).collect();
     let mut deletions = Vec::new();
     for archive in &archives {
         let deletion = archive.plan_deletion(&args.workflow_id, args.run_id.as_deref()).await?;
-        (histories, records) = (histories + deletion.histories, records + deletion.records);
+        histories = histories + deletion.histories;
+        records = records + deletion.records;
         run_ids.extend(deletion.runs.values().map(|run| run.run_id.clone()));
         deletions.push(deletion);
     }
@@ -53,11 +56,9 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         bail!("the archive has no such run of workflow {:?}", args.workflow_id);
     }
     if args.all_runs && !args.dry_run {
-        let (id, name, runs) = (
-            &args.workflow_id,
-            &args.namespace,
-            runs_text(run_ids.len() as u64, false, &run_ids),
-        );
+        let id = &args.workflow_id;
+        let name = &args.namespace;
+        let runs = runs_text(run_ids.len() as u64, false, &run_ids);
         args.confirmation
             .ask(format!(
                 "This deletes workflow {id:?} from the archive of namespace {name}: {runs}."

@@ -67,7 +67,8 @@ struct Exporter<'a> {
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let namespace = args.source.open()?.namespace(&args.namespace).await?;
     let archive = &namespace.histories;
-    let (workflow_id, run_id) = (args.workflow_id.unwrap_or_default(), args.run_id.unwrap_or_default());
+    let workflow_id = args.workflow_id.unwrap_or_default();
+    let run_id = args.run_id.unwrap_or_default();
     let runs = match (&args.query, &args.dir) {
         (Some(_), _) => Vec::new(),
         (None, Some(_)) if run_id.is_empty() => archive.find_runs(&workflow_id, RUNS_MAX).await?,

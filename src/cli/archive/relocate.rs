@@ -31,10 +31,8 @@ pub(crate) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     // Parse them here, so that a URI with a secret does not reach the audit log.
-    let (from_uri, to_uri) = (
-        args.from.parse::<BlobUri>()?.to_string(),
-        args.to.parse::<BlobUri>()?.to_string(),
-    );
+    let from_uri = args.from.parse::<BlobUri>()?.to_string();
+    let to_uri = args.to.parse::<BlobUri>()?.to_string();
     let request = RelocateArchiveRequest {
         from_uri,
         to_uri,

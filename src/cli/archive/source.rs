@@ -87,7 +87,8 @@ impl Location {
                     let open = |store: &Store| {
                         Archive::new(store.clone(), self.tasks.clone(), id).with_keys(self.keys.clone())
                     };
-                    let (histories, records) = (open(&self.histories), self.records.as_ref().map(open));
+                    let histories = open(&self.histories);
+                    let records = self.records.as_ref().map(open);
                     namespaces.push(Namespace {
                         name: open(store).describe().await?.name,
                         histories,

@@ -49,7 +49,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<()> {
     match args.target.output {
         Output::Json => print_json(&to_json(&key, Some(&text))),
         Output::Table => {
-            let (id, expires) = (&key.id, time(key.expires).unwrap_or_default());
+            let id = &key.id;
+            let expires = time(key.expires).unwrap_or_default();
             output::note(format_args!(
                 "created key {id}, which expires at {expires}; it cannot be shown again"
             ));

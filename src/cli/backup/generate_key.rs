@@ -18,7 +18,8 @@ pub(crate) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
-    let (text, path) = (Keys::generate()?, args.file.display());
+    let text = Keys::generate()?;
+    let path = args.file.display();
     let created = File::options()
         .write(true)
         .create_new(true)

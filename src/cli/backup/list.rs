@@ -23,7 +23,9 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let (repositories, mut clusters, mut is_faulty) = (args.source.open_all().await?, Vec::new(), false);
+    let repositories = args.source.open_all().await?;
+    let mut clusters = Vec::new();
+    let mut is_faulty = false;
     for repository in &repositories {
         let summary = repository.summary().await?;
         is_faulty |= summary.bases.iter().any(|base| base.incomplete_points > 0);
@@ -103,7 +105,8 @@ fn print_cluster(
     newest: Option<&PointRef>,
     points: &[&PointRef],
 ) {
-    let (total, log) = (HumanBytes(total_bytes(summary)), HumanBytes(summary.log_bytes));
+    let total = HumanBytes(total_bytes(summary));
+    let log = HumanBytes(summary.log_bytes);
     print_line(format_args!("Cluster {id}: {total}, of which the log is {log}"));
     print_line(format_args!("Identity: {}", describe_origin(cluster)));
     match newest {

@@ -67,7 +67,8 @@ async fn preview(
     // A dry run reads a whole restore point. With --yes there is no prompt, so list only the names.
     if confirmation.yes {
         let points = repository.expired_points(options.cutoff(), u64::MAX).await?;
-        let (count, sample) = (points.count, points.lines().join("\n"));
+        let count = points.count;
+        let sample = points.lines().join("\n");
         return Ok((count > 0).then(|| format!("Deleting up to {count} restore points:\n{sample}")));
     }
     let planned = prune(
@@ -114,7 +115,8 @@ fn to_text(pruned: &Pruned, dry_run: bool) -> String {
         bytes,
         ..
     } = pruned;
-    let (verb, size) = (if dry_run { "Would delete" } else { "Deleted" }, HumanBytes(*bytes));
+    let verb = if dry_run { "Would delete" } else { "Deleted" };
+    let size = HumanBytes(*bytes);
     let count = points.count;
     let mut lines = vec![format!(
         "{verb} {count} restore points and {bases} bases: {objects} objects, {size}."

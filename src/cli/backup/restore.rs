@@ -68,7 +68,8 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let (vfs, tasks): (Arc<dyn Vfs>, _) = (Arc::new(RealVfs), Tasks::threaded());
+    let vfs: Arc<dyn Vfs> = Arc::new(RealVfs);
+    let tasks = Tasks::threaded();
     let target = Target {
         vfs: &vfs,
         dir: &args.data_dir,
@@ -151,7 +152,8 @@ impl Args {
             Occupant::Restore(data) => self.mismatch_of_data(data).await?,
         };
         if let Some(flag) = mismatch {
-            let (dir, contents) = (self.data_dir.display(), occupant.describe());
+            let dir = self.data_dir.display();
+            let contents = occupant.describe();
             bail!(
                 "{dir} is not empty: it holds {contents}, which does not match {flag}. Restore into an empty directory"
             );
@@ -250,7 +252,8 @@ impl Args {
     }
 
     fn report(&self, plan: &RestorePlan, summary: Summary, warnings: &[String]) -> String {
-        let (point, dir) = (&plan.name, self.data_dir.display());
+        let point = &plan.name;
+        let dir = self.data_dir.display();
         let gap = self
             .gap(point)
             .map(|gap| format!(" ({} before --at)", format_gap(gap)))

@@ -75,7 +75,8 @@ pub(super) fn print_notes(notes: &[String]) {
 /// Waits until `run` is finished, and returns its restore point. Each poll reconnects, so the wait survives the failure
 /// of any node.
 async fn follow(target: &Target, run: u64, bar: &ProgressBar) -> anyhow::Result<PointView> {
-    let (mut last_healthy, mut stored_bytes) = (Instant::now(), 0);
+    let mut last_healthy = Instant::now();
+    let mut stored_bytes = 0;
     loop {
         let problem = match status::fetch(target).await {
             Ok(status) if status.finished_run >= run => {

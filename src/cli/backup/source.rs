@@ -147,10 +147,8 @@ async fn describe_choices(repositories: &[Repository]) -> Result<String, Error> 
             Err(error) => return Err(error),
         };
         let cluster = description(repository, newest.as_ref()).await;
-        let (origin, is_clone) = (
-            describe_origin(cluster.as_ref()),
-            cluster.is_some_and(|cluster| cluster.is_clone),
-        );
+        let origin = describe_origin(cluster.as_ref());
+        let is_clone = cluster.is_some_and(|cluster| cluster.is_clone);
         choices.push((
             !is_clone,
             newest.map(|point| point.time),

@@ -73,11 +73,9 @@ fn print_text(points: &[PointRef], verified: &Verified) {
     if unlisted > 0 {
         print_line(format_args!("{unlisted} more faults are not shown."));
     }
-    let (bytes, rows, entries) = (
-        HumanBytes(verified.bytes),
-        HumanCount(verified.rows),
-        HumanCount(verified.entries),
-    );
+    let bytes = HumanBytes(verified.bytes);
+    let rows = HumanCount(verified.rows);
+    let entries = HumanCount(verified.entries);
     print_line(format_args!("Checked {bytes}: {rows} rows and {entries} log entries."));
     print_line(match (points, verified.restorable.last()) {
         ([point], Some(_)) => format!("Point {} can be restored.", point.id),

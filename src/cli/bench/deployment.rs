@@ -91,7 +91,8 @@ async fn poll(client: &Client, plan: &Plan) -> Result<(), tonic::Status> {
     });
     workflow.set_timeout(POLL_TIMEOUT);
     activity.set_timeout(POLL_TIMEOUT);
-    let (mut first, mut second) = (client.service(), client.service());
+    let mut first = client.service();
+    let mut second = client.service();
     tokio::try_join!(
         first.poll_workflow_task_queue(workflow),
         second.poll_activity_task_queue(activity)

@@ -44,9 +44,13 @@ pub async fn start_all(
 ) -> anyhow::Result<()> {
     let waits = config.scenario.waits() && config.rate.is_none();
     let one = {
-        let (client, plan, outcomes) = (client.clone(), Arc::clone(plan), Arc::clone(outcomes));
+        let client = client.clone();
+        let plan = Arc::clone(plan);
+        let outcomes = Arc::clone(outcomes);
         move |number: u64, due: Instant| {
-            let (client, plan, outcomes) = (client.clone(), Arc::clone(&plan), Arc::clone(&outcomes));
+            let client = client.clone();
+            let plan = Arc::clone(&plan);
+            let outcomes = Arc::clone(&outcomes);
             async move {
                 let completed = outcomes.due(number, due);
                 let run_id = match plan.scenario {
@@ -83,10 +87,14 @@ pub async fn call_all(
     plan: &Arc<Plan>,
     outcomes: &Arc<Outcomes>,
 ) -> anyhow::Result<()> {
-    let (client, plan, outcomes) = (client.clone(), Arc::clone(plan), Arc::clone(outcomes));
+    let client = client.clone();
+    let plan = Arc::clone(plan);
+    let outcomes = Arc::clone(outcomes);
     let count = plan.count();
     let one = move |number: u64, due: Instant| {
-        let (client, plan, outcomes) = (client.clone(), Arc::clone(&plan), Arc::clone(&outcomes));
+        let client = client.clone();
+        let plan = Arc::clone(&plan);
+        let outcomes = Arc::clone(&outcomes);
         async move {
             match plan.scenario {
                 // One count call for every four list calls.
@@ -116,10 +124,14 @@ pub async fn visit_all(
     plan: &Arc<Plan>,
     outcomes: &Arc<Outcomes>,
 ) -> anyhow::Result<()> {
-    let (client, plan, outcomes) = (client.clone(), Arc::clone(plan), Arc::clone(outcomes));
+    let client = client.clone();
+    let plan = Arc::clone(plan);
+    let outcomes = Arc::clone(outcomes);
     let count = plan.workflows();
     let one = move |number: u64, _: Instant| {
-        let (client, plan, outcomes) = (client.clone(), Arc::clone(&plan), Arc::clone(&outcomes));
+        let client = client.clone();
+        let plan = Arc::clone(&plan);
+        let outcomes = Arc::clone(&outcomes);
         async move {
             spread::complete(&client, &plan, number)
                 .await
@@ -134,10 +146,12 @@ pub async fn visit_all(
 /// # Errors
 /// Fails if a deletion fails permanently.
 pub async fn delete_schedules(config: &Config, client: &Client, plan: &Arc<Plan>) -> anyhow::Result<()> {
-    let (client, plan) = (client.clone(), Arc::clone(plan));
+    let client = client.clone();
+    let plan = Arc::clone(plan);
     let count = plan.count();
     let one = move |number: u64, _: Instant| {
-        let (client, plan) = (client.clone(), Arc::clone(&plan));
+        let client = client.clone();
+        let plan = Arc::clone(&plan);
         async move { schedule::delete(&client, &plan, number).await }
     };
     drive(count, config.concurrency, None, one).await
@@ -158,7 +172,8 @@ where
         None => {
             let next = Arc::new(AtomicU64::new(0));
             for _ in 0..concurrency {
-                let (next, one) = (Arc::clone(&next), one.clone());
+                let next = Arc::clone(&next);
+                let one = one.clone();
                 running.spawn(async move {
                     loop {
                         let number = next.fetch_add(1, Ordering::Relaxed);
@@ -320,10 +335,8 @@ pub async fn check(client: &Client, plan: &Arc<Plan>, outcomes: &Arc<Outcomes>, 
     let numbers: Vec<u64> = if all <= max {
         (0..all).collect()
     } else {
-        let (all, max) = (
-            usize::try_from(all).unwrap_or(usize::MAX),
-            usize::try_from(max).unwrap_or(usize::MAX),
-        );
+        let all = usize::try_from(all).unwrap_or(usize::MAX);
+        let max = usize::try_from(max).unwrap_or(usize::MAX);
         sample(&mut rand::rng(), all, max)
             .into_iter()
             .map(|number| number as u64)
@@ -336,12 +349,10 @@ pub async fn check(client: &Client, plan: &Arc<Plan>, outcomes: &Arc<Outcomes>, 
     let numbers = Arc::new(parking_lot::Mutex::new(numbers.into_iter()));
     let mut checkers = JoinSet::new();
     for _ in 0..CHECKERS {
-        let (client, plan, outcomes, numbers) = (
-            client.clone(),
-            Arc::clone(plan),
-            Arc::clone(outcomes),
-            Arc::clone(&numbers),
-        );
+        let client = client.clone();
+        let plan = Arc::clone(plan);
+        let outcomes = Arc::clone(outcomes);
+        let numbers = Arc::clone(&numbers);
         checkers.spawn(async move {
             let mut wrong = Vec::new();
             loop {

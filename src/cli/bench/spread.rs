@@ -82,7 +82,8 @@ pub async fn complete(client: &Client, plan: &Plan, number: u64) -> anyhow::Resu
 
 /// Polls once, and returns whether that yielded a task whose completion was accepted.
 async fn try_complete(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<bool> {
-    let (namespace, workflow_id) = (namespace(client, plan, number), plan.workflow_id(number));
+    let namespace = namespace(client, plan, number);
+    let workflow_id = plan.workflow_id(number);
     let poll = PollWorkflowTaskQueueRequest {
         namespace: namespace.clone(),
         task_queue: Some(task_queue(plan, number)),

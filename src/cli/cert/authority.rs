@@ -58,8 +58,10 @@ impl Authority {
 
     /// Loads `NAME.crt` and `NAME.key`. During a rotation the first holds several CAs, and the key selects one.
     pub fn load(dir: &Path, name: &str) -> anyhow::Result<Self> {
-        let (cert_path, key_path) = (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")));
-        let (cert_name, key_name) = (cert_path.display(), key_path.display());
+        let cert_path = dir.join(format!("{name}.crt"));
+        let key_path = dir.join(format!("{name}.key"));
+        let cert_name = cert_path.display();
+        let key_name = key_path.display();
         let files = Files::read([&cert_path, &key_path]).context("--dir must have been created by `cert init`")?;
         let key = files.pem(&key_path).private_key()?;
         let has_key = |der: &CertificateDer<'static>| {

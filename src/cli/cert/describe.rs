@@ -23,7 +23,8 @@ pub(crate) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
-    let (files, now) = (Files::read(&args.files)?, unix_now());
+    let files = Files::read(&args.files)?;
+    let now = unix_now();
     let mut found = Vec::new();
     for path in &args.files {
         found.extend(files.pem(path).describe()?.into_iter().map(|info| (path, info)));

@@ -70,7 +70,8 @@ fn random_secret() -> String {
 
 fn instructions(args: &Args, server: &CertificateInfo) -> String {
     let dir = quoted(args.dir.display().to_string().trim_end_matches('/'));
-    let (hosts, expiry) = (server.hosts().join(", "), format_time(server.not_after));
+    let hosts = server.hosts().join(", ");
+    let expiry = format_time(server.not_after);
     let (listen, address) = match args.host.iter().find(|host| !host.starts_with('*')) {
         Some(host) if host.contains(':') => ("[::]", format!("[{}]:7233", host.trim_matches(['[', ']']))),
         Some(host) => ("0.0.0.0", format!("{host}:7233")),

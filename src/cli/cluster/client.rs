@@ -85,7 +85,8 @@ impl Target {
     /// Like [`Target::connect`], for a client of any service.
     pub(crate) async fn channel(&self, timeout: Duration) -> anyhow::Result<ApiChannel> {
         let connection = self.resolve()?;
-        let (mut failures, mut unready) = (Vec::new(), None);
+        let mut failures = Vec::new();
+        let mut unready = None;
         for address in &connection.addresses {
             let channel = connection.connector.channel(address, Some(timeout))?;
             match connection.connector.check(address).await {

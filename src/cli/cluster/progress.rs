@@ -37,7 +37,8 @@ impl Progress {
         let now = Instant::now();
         if self.output == Output::Table && text != self.shown && now >= self.next_report {
             print_line(&text);
-            (self.shown, self.next_report) = (text, now + REPORT_INTERVAL);
+            self.shown = text;
+            self.next_report = now + REPORT_INTERVAL;
         }
         if now >= self.deadline {
             return false;

@@ -128,7 +128,9 @@ fn step_text(step: &RebalanceStep, view: &ClusterView) -> String {
 }
 
 fn step_json(step: &RebalanceStep) -> Value {
-    let (group, begun, node) = (step.group_id, step.is_in_progress, |id: u64| (id != 0).then_some(id));
+    let group = step.group_id;
+    let begun = step.is_in_progress;
+    let node = |id: u64| (id != 0).then_some(id);
     match &step.kind {
         Some(Kind::Split(split)) => json!({
             "group": group, "in_progress": begun, "kind": "split", "child": split.child_group_id, "cut": split.cut,

@@ -59,7 +59,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let keys = args.key_file.as_deref().map(Keys::load).transpose()?;
     args.check_outside("--to", args.to.as_ref().and_then(BlobUri::directory).as_deref())?;
     args.check_outside("--temp-dir", args.temp_dir.as_deref())?;
-    let (tasks, dirs) = (Tasks::threaded(), args.data_dir.clone());
+    let tasks = Tasks::threaded();
+    let dirs = args.data_dir.clone();
     let disks = tasks.blocking(move || {
         dirs.iter()
             .map(|dir| Disk::system(dir))

@@ -115,7 +115,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 /// for new restore points, but a source that is idle or has lost one group's quorum stores none. This check runs in the
 /// CLI, because only the operator has credentials for the source's nodes.
 async fn check_source_nodes(target: &Target, restore: &Restore) -> anyhow::Result<()> {
-    let (connection, source) = (target.resolve()?, &restore.source_cluster_id);
+    let connection = target.resolve()?;
+    let source = &restore.source_cluster_id;
     let ask = async |address: &String| {
         let mut admin = Admin::new(connection.connector.channel(address, Some(SOURCE_TIMEOUT)).ok()?);
         let status = timeout(SOURCE_TIMEOUT, client::status(&mut admin)).await.ok()?;

@@ -84,7 +84,8 @@ async fn check_group(target: &Target, group_id: u64, bar: &ProgressBar) -> anyho
         group: group_id,
         ..GroupResult::default()
     };
-    let (mut start, mut is_disputed) = (Bytes::new(), false);
+    let mut start = Bytes::new();
+    let mut is_disputed = false;
     loop {
         bar.set_message(format!("{} of {}", size(total.bytes), group_name(group_id)));
         let part = check_part(target, CheckReplicasRequest { group_id, start }).await?;
@@ -137,7 +138,8 @@ fn print(output: Output, results: &[GroupResult]) -> anyhow::Result<()> {
         skipped,
     } in results
     {
-        let (group, count) = (group.to_string(), count.to_string());
+        let group = group.to_string();
+        let count = count.to_string();
         rows.add_row([
             group,
             (*result).to_string(),

@@ -272,7 +272,8 @@ mod tests {
             .get_mut(&2)
             .and_then(|node| node.groups.get_mut(1))
             .expect("the shard's replica on node 2");
-        (group.leader, group.term) = (2, 9);
+        group.leader = 2;
+        group.term = 9;
         let view = ClusterView::new(&status);
         assert_eq!(
             view.groups.get(1).map(|group| (group.leader, group.term)),

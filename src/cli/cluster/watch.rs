@@ -68,7 +68,8 @@ pub(super) async fn run(target: &Target, criteria: Criteria, interval: Duration)
     let mut last_success = None;
     loop {
         ticks.tick().await;
-        let (outcome, now) = (source.fetch().await, format_time(unix_now()));
+        let outcome = source.fetch().await;
+        let now = format_time(unix_now());
         let frame = match outcome {
             Ok(status) => {
                 last_success = Some(now.clone());
@@ -110,7 +111,8 @@ impl Source {
             Some(fetched) => fetched,
             None => self.find_node().await?,
         };
-        (self.current, self.latest) = (Some(admin), Some(status.clone()));
+        self.current = Some(admin);
+        self.latest = Some(status.clone());
         Ok(status)
     }
 
@@ -126,7 +128,8 @@ impl Source {
         for address in addresses {
             attempts.push(async move { (address, timeout(ATTEMPT_TIMEOUT, self.connect_and_ask(address)).await) });
         }
-        let (mut reasons, mut is_denied) = (Vec::new(), false);
+        let mut reasons = Vec::new();
+        let mut is_denied = false;
         while let Some((address, outcome)) = attempts.next().await {
             let error = match outcome.unwrap_or_else(|_| Err(anyhow!("no response within {ATTEMPT_TIMEOUT:?}"))) {
                 Ok(found) => return Ok(found),

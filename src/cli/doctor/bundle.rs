@@ -197,10 +197,8 @@ impl Bundle {
     }
 
     fn add_details(&mut self, node: u64, details: Details) -> anyhow::Result<()> {
-        let (warnings, metrics) = (
-            format!("nodes/{node}/warnings.json"),
-            format!("nodes/{node}/metrics.txt"),
-        );
+        let warnings = format!("nodes/{node}/warnings.json");
+        let metrics = format!("nodes/{node}/metrics.txt");
         if details.keeps_warnings {
             let records: Vec<_> = details.warnings.iter().flat_map(proto_json::to_value).collect();
             self.add_json(&warnings, &records)?;

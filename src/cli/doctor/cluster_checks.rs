@@ -145,7 +145,8 @@ fn feature_level(evidence: &Evidence) -> Check {
         .map(|member| release_of(evidence, member).1)
         .collect();
     let highest = supported.iter().map(|levels| levels.max);
-    let (common, best) = (highest.clone().min().unwrap_or(level), highest.max().unwrap_or(level));
+    let common = highest.clone().min().unwrap_or(level);
+    let best = highest.max().unwrap_or(level);
     let range = if common == best {
         common.to_string()
     } else {

@@ -76,7 +76,8 @@ pub(super) fn fsync(probe: &SyncProbe) -> Check {
 
 pub(super) fn disk_space(disk: &Disk) -> Check {
     const REMEDY: &str = "Enlarge the volume, or shorten the retention of namespaces.";
-    let (free, total) = (disk.free_bytes, disk.total_bytes);
+    let free = disk.free_bytes;
+    let total = disk.total_bytes;
     if total == 0 {
         return Check::skipped("disk-space", "the size is unknown");
     }

@@ -59,7 +59,8 @@ impl Report {
 impl Check {
     /// Returns a check that has passed so far.
     pub fn new(name: &'static str, measured: impl Into<String>, threshold: impl Into<String>) -> Self {
-        let (measured, threshold) = (measured.into(), threshold.into());
+        let measured = measured.into();
+        let threshold = threshold.into();
         Self {
             name,
             node: None,

@@ -97,7 +97,8 @@ fn files_in(bundle: &Path) -> BTreeMap<String, String> {
         std::fs::File::open(bundle).expect("opened"),
     ));
     let entries = archive.entries().expect("a tar file").map(|entry| {
-        let (mut entry, mut text) = (entry.expect("an entry"), String::new());
+        let mut entry = entry.expect("an entry");
+        let mut text = String::new();
         entry.read_to_string(&mut text).expect("text");
         (entry.path().expect("a path").display().to_string(), text)
     });
@@ -273,15 +274,13 @@ fn judges_certificates() {
 #[test]
 fn missing_protection_is_expected_only_of_a_local_development_server() {
     let status = |turned_on, is_development| node_checks::protection(turned_on, is_development).status;
-    let (none, all) = (
-        Protection::default(),
-        Protection {
-            api_tls: true,
-            authorization: true,
-            node_tls: true,
-            ..Default::default()
-        },
-    );
+    let none = Protection::default();
+    let all = Protection {
+        api_tls: true,
+        authorization: true,
+        node_tls: true,
+        ..Default::default()
+    };
     assert_eq!(
         [status(all, false), status(none, false), status(none, true)],
         [Fine, Warning, Skipped]
@@ -308,15 +307,11 @@ fn compares_versions_and_feature_levels() {
         ]
     };
     assert_eq!(both(&evidence), [Fine, Fine]);
-    (
-        evidence.status.members[0].version,
-        evidence.status.members[0].feature_level_max,
-    ) = ("99".into(), 99);
+    evidence.status.members[0].version = "99".into();
+    evidence.status.members[0].feature_level_max = 99;
     assert!(both(&evidence) == [Warning; 2] && named(&evidence, "versions")[0].measured.contains("99 on n1"));
-    (
-        evidence.status.members[1].version,
-        evidence.status.members[1].feature_level_max,
-    ) = ("99".into(), 99);
+    evidence.status.members[1].version = "99".into();
+    evidence.status.members[1].feature_level_max = 99;
     assert!(named(&evidence, "versions")[0].remedy.contains("CLI"));
     assert!(named(&evidence, "feature-level")[0].remedy.contains("finalize"));
     evidence.status.members[1].feature_level_min = 99;

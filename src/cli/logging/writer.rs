@@ -58,7 +58,8 @@ impl Lines {
         let mut windows = self.windows.lock();
         let (start, lines) = windows.entry(statement.callsite()).or_insert((now, 0));
         if now - *start >= WINDOW {
-            (*start, *lines) = (now, 0);
+            *start = now;
+            *lines = 0;
         }
         *lines = lines.saturating_add(1);
         *lines <= WINDOW_LINES_MAX

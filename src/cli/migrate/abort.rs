@@ -24,7 +24,8 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let (target, namespace) = (&args.scope.target, args.scope.namespace()?);
+    let target = &args.scope.target;
+    let namespace = args.scope.namespace()?;
     if let Some(deletion) = describe_deletion(&args, &namespace).await? {
         let runs = runs_of_namespace(target, &namespace).await?;
         args.confirmation.ask(format!("{deletion} {runs}.")).await?;

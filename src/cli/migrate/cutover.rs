@@ -50,7 +50,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         without_temporal: args.without_temporal,
     };
     if args.without_temporal {
-        let (name, runs) = (&request.namespace, runs_of_namespace(target, &request.namespace).await?);
+        let name = &request.namespace;
+        let runs = runs_of_namespace(target, &request.namespace).await?;
         let known = status::fetch(target, name)
             .await?
             .pop()

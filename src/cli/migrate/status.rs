@@ -53,8 +53,10 @@ pub(super) async fn wait(
     let style = ProgressStyle::with_template("{bar:40} {human_pos}/{human_len} runs {elapsed} {wide_msg}")?;
     // Dropping the bar clears it.
     let bar = ProgressBar::new(0).with_style(style);
-    let (mut last_healthy, mut known) = (Instant::now(), status.migration.clone().unwrap_or_default());
-    let (mut reported, mut has_named_worker) = (String::new(), false);
+    let mut last_healthy = Instant::now();
+    let mut known = status.migration.clone().unwrap_or_default();
+    let mut reported = String::new();
+    let mut has_named_worker = false;
     while !is_done(&known) {
         let awaits_workers = known
             .cutover
@@ -88,7 +90,8 @@ pub(super) async fn wait(
                     .is_some_and(|it| it.bytes_copied != progress.bytes_copied);
                 // The node that responded may be behind the one that took the request.
                 if migration.attempt >= known.attempt {
-                    (status, known) = (latest, migration);
+                    status = latest;
+                    known = migration;
                 }
                 Some(progress.error).filter(|error| !error.is_empty() && !has_advanced)
             }
@@ -167,7 +170,8 @@ fn to_text(status: &MigrationStatus) -> String {
     lines.push(status.summary.clone());
     let mut add = |label: &str, text: String| lines.push(line(label, &text));
     if let Some(progress) = &migration.progress {
-        let (copied, total) = (HumanCount(progress.runs_copied), HumanCount(progress.runs_total));
+        let copied = HumanCount(progress.runs_copied);
+        let total = HumanCount(progress.runs_total);
         add(
             "Runs",
             format!(

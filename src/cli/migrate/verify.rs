@@ -31,12 +31,10 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(Args { workflow_ids, scope }: Args) -> anyhow::Result<Outcome> {
-    let (target, request) = (
-        &scope.target,
-        VerifyMigrationRequest {
-            namespace: scope.namespace()?,
-        },
-    );
+    let target = &scope.target;
+    let request = VerifyMigrationRequest {
+        namespace: scope.namespace()?,
+    };
     if let Some(path) = &workflow_ids {
         describe_all(target, &request.namespace, path).await?;
     }

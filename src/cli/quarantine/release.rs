@@ -20,7 +20,8 @@ pub(crate) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let Args { workflow_id, scope } = args;
-    let (namespace, target) = (scope.namespace()?, scope.target);
+    let namespace = scope.namespace()?;
+    let target = scope.target;
     let mut admin = target.connect(REQUEST_TIMEOUT).await?;
     let request = ReleaseWorkflowRequest {
         namespace,

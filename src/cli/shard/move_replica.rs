@@ -34,7 +34,9 @@ pub(crate) struct Args {
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let mut admin = args.target.connect(REQUEST_TIMEOUT).await?;
     let before = status(&mut admin).await?;
-    let (group_id, source, target) = (args.shard, find(&before, &args.from)?, find(&before, &args.to)?);
+    let group_id = args.shard;
+    let source = find(&before, &args.from)?;
+    let target = find(&before, &args.to)?;
     let version = find_shard(&before, group_id)?.version;
     let request = MoveShardRequest {
         group_id,
@@ -50,7 +52,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         Output::Json => print_json(&json!({ "group": group_id, "source": source, "target": target, "done": is_done })),
         Output::Table if is_done => {
             let view = ClusterView::new(&before);
-            let (source, target) = (view.node_label(source), view.node_label(target));
+            let source = view.node_label(source);
+            let target = view.node_label(target);
             print_line(format_args!("shard {group_id} moved from {source} to {target}"));
         }
         Output::Table => print_line(format_args!(

@@ -34,7 +34,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     };
     let split = async |time| admin.split_shard(with_deadline(request, time)).await;
     let response = wait_with_retries(args.timeout, split).await?;
-    let (parent, child) = (response.parent.unwrap_or_default(), response.child.unwrap_or_default());
+    let parent = response.parent.unwrap_or_default();
+    let child = response.child.unwrap_or_default();
     match args.target.output {
         Output::Json => {
             let half = |of: &Shard| json!({ "id": of.group_id, "first_slot": of.first_slot, "end_slot": of.end_slot });

@@ -34,11 +34,9 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
 /// Describes the outcome of a promotion, and the next step.
 fn cluster_text(cluster: &PromotedCluster, target: &Target) -> String {
     let restore = cluster.restore.clone().unwrap_or_default();
-    let (id, source, time) = (
-        &cluster.cluster_id,
-        &restore.source_cluster_id,
-        restore.point_time.unwrap_or_default(),
-    );
+    let id = &cluster.cluster_id;
+    let source = &restore.source_cluster_id;
+    let time = restore.point_time.unwrap_or_default();
     let content = match restore.read_only_since {
         Some(since) => format!("It has every write, unless that cluster's read-only hold of {since} has ended"),
         None => format!("It has the writes that were acknowledged before {time}"),

@@ -78,8 +78,10 @@ fn summary(args: &Args, status: &StandbyStatusResponse) -> anyhow::Result<String
         "no node of the standby has loaded a restore point yet. If the newest is corrupt, find an intact one with \
          `bristlecone backup verify --all`, and pass it to `bristlecone backup restore --point`",
     )?;
-    let (id, point) = (point.id, point.content.unwrap_or_default());
-    let (time, age) = (point.time.unwrap_or_default(), age(status, point.time).unwrap_or(0));
+    let id = point.id;
+    let point = point.content.unwrap_or_default();
+    let time = point.time.unwrap_or_default();
+    let age = age(status, point.time).unwrap_or(0);
     let mut lines = vec![format!(
         "A promoted standby cannot follow cluster {} again. Its newest point is {id}, which is {} old.",
         point.cluster_id,
@@ -105,7 +107,8 @@ fn summary(args: &Args, status: &StandbyStatusResponse) -> anyhow::Result<String
 /// Repeats the call, on new connections, because the node changes from a standby into a member meanwhile.
 async fn await_cluster(args: &Args, request: PromoteStandbyRequest) -> anyhow::Result<PromotedCluster> {
     let mut retries = RETRY.begin().until(Instant::now() + args.timeout);
-    let (mut last, mut unreported_since) = (String::new(), None);
+    let mut last = String::new();
+    let mut unreported_since = None;
     loop {
         let reason = match args.target.connect(CALL_TIMEOUT).await {
             Err(error) => format!("{error:#}"),
@@ -132,7 +135,8 @@ async fn await_cluster(args: &Args, request: PromoteStandbyRequest) -> anyhow::R
             bail!("the promotion is unfinished ({reason}); repeat the command to continue it");
         }
         if reason != last {
-            (last, unreported_since) = (reason, Some(Instant::now()));
+            last = reason;
+            unreported_since = Some(Instant::now());
         } else if unreported_since
             .take_if(|since| since.elapsed() >= REPORT_AFTER)
             .is_some()

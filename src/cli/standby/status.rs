@@ -62,7 +62,8 @@ pub(super) fn problems(status: &StandbyStatusResponse) -> Vec<String> {
         ));
     }
     for node in &status.nodes {
-        let (name, lag) = (name_of(node), age(status, node.behind_since).unwrap_or(0));
+        let name = name_of(node);
+        let lag = age(status, node.behind_since).unwrap_or(0);
         found.extend(match phase_of(node) {
             "promoting" => Some(format!("{name}: the promotion is unfinished: {}", node.activity)),
             _ if !node.problem.is_empty() => Some(format!("{name}: {}", node.problem)),
@@ -243,7 +244,8 @@ mod tests {
             nanos: 0,
         };
         let found = |newest, behind: Option<i64>| {
-            let (point, newest_point_time) = (Some(NamedPoint::default()), Some(ago(newest)));
+            let point = Some(NamedPoint::default());
+            let newest_point_time = Some(ago(newest));
             let nodes = vec![StandbyNode {
                 point,
                 newest_point_time,

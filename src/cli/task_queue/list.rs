@@ -37,14 +37,16 @@ pub(super) async fn run(
         scope,
     }: Args,
 ) -> anyhow::Result<Outcome> {
-    let (namespace, name_prefix) = (scope.namespace()?, prefix.unwrap_or_default());
+    let namespace = scope.namespace()?;
+    let name_prefix = prefix.unwrap_or_default();
     let mut request = ListTaskQueuesRequest {
         namespace,
         name_prefix,
         page_size,
         ..Default::default()
     };
-    let (mut admin, mut queues) = (scope.target.connect(REQUEST_TIMEOUT).await?, Vec::new());
+    let mut admin = scope.target.connect(REQUEST_TIMEOUT).await?;
+    let mut queues = Vec::new();
     loop {
         let page = retry(&mut admin, async |admin| admin.list_task_queues(request.clone()).await).await;
         let page = page.map_err(rpc_error)?;

@@ -203,7 +203,8 @@ pub(super) async fn list(scope: Scope, of_workflows: bool) -> anyhow::Result<Out
         namespace: scope.namespace()?,
         ..Default::default()
     };
-    let (mut admin, mut limits) = (scope.target.connect(REQUEST_TIMEOUT).await?, Vec::new());
+    let mut admin = scope.target.connect(REQUEST_TIMEOUT).await?;
+    let mut limits = Vec::new();
     loop {
         let page = retry(&mut admin, async |admin| {
             admin.list_concurrency_limits(request.clone()).await

@@ -62,7 +62,8 @@ pub(super) fn print_queue(output: Output, queue: &LimitedQueue) {
     if !status.keys.is_empty() {
         let mut rows = table(&["KEY", "LIMIT", "RUNNING", "WAITING (AT LEAST)", "THROTTLED BY"]);
         rows.add_rows(status.keys.iter().map(|key| {
-            let (running, waiting) = (key.running.to_string(), key.waiting.to_string());
+            let running = key.running.to_string();
+            let waiting = key.waiting.to_string();
             [
                 key_text(&key.fairness_key),
                 max_text(key.max),

@@ -43,7 +43,8 @@ pub(super) fn faults(view: &ClusterView, status: &ClusterStatusResponse, criteri
         .iter()
         .flat_map(|group| [leadership_faults(view, group), replica_faults(view, group)]);
     let replaced = status.replaced_by.iter().map(|takeover| {
-        let (successor, time) = (&takeover.successor_id, takeover.time.unwrap_or_default());
+        let successor = &takeover.successor_id;
+        let time = takeover.time.unwrap_or_default();
         let summary = format!("replaced: cluster {successor} took over at {time}, so this one runs no workflows");
         kinds::REPLACED.found(summary)
     });
@@ -83,9 +84,11 @@ fn stuck_splits(view: &ClusterView) -> impl Iterator<Item = Finding> {
 }
 
 fn lost_quorum(view: &ClusterView, group: &GroupView) -> Finding {
-    let (live, missing) = (group.live_voters.len(), &group.missing_voters);
+    let live = group.live_voters.len();
+    let missing = &group.missing_voters;
     let labels: Vec<String> = missing.iter().map(|node| view.node_label(*node)).collect();
-    let (name, voters) = (group_name(group.id), live + missing.len());
+    let name = group_name(group.id);
+    let voters = live + missing.len();
     let summary = format!(
         "quorum lost: {name} has {live} of {voters} voters; missing: {}",
         labels.join(", ")
@@ -114,7 +117,8 @@ fn reported_faults(view: &ClusterView, status: &ClusterStatusResponse, report: &
         .iter()
         .filter(|(peer, _)| status.nodes.contains_key(peer))
         .map(|(peer, relay)| {
-            let (peer, relay) = (view.node_label(*peer), view.node_label(*relay));
+            let peer = view.node_label(*peer);
+            let relay = view.node_label(*relay);
             format!("{label} cannot connect to {peer}, and reaches it through {relay}")
         });
     let links = links
@@ -197,7 +201,8 @@ fn under_replication(view: &ClusterView, criteria: Criteria) -> Vec<Finding> {
         found.push(kinds::TOO_FEW_NODES.found(summary));
     }
     for group in short() {
-        let (live, wanted) = (group.live_voters.len(), voters_wanted(group.id, factor));
+        let live = group.live_voters.len();
+        let wanted = voters_wanted(group.id, factor);
         if live < wanted.min(voters_wanted(group.id, u32::try_from(nodes).unwrap_or(factor))) {
             let summary = format!(
                 "under-replicated: {} has {live} of {wanted} replicas",
@@ -210,7 +215,8 @@ fn under_replication(view: &ClusterView, criteria: Criteria) -> Vec<Finding> {
 }
 
 fn leadership_faults(view: &ClusterView, group: &GroupView) -> Vec<Finding> {
-    let (name, mut found) = (group_name(group.id), Vec::new());
+    let name = group_name(group.id);
+    let mut found = Vec::new();
     match group.leader {
         None if !group.quorum_lost => found.push(kinds::NO_LEADER.found(format!("{name} has no leader"))),
         Some(leader) if !group.problem.is_empty() => {
@@ -231,7 +237,8 @@ fn leadership_faults(view: &ClusterView, group: &GroupView) -> Vec<Finding> {
 }
 
 fn replica_faults(view: &ClusterView, group: &GroupView) -> Vec<Finding> {
-    let (name, mut found) = (group_name(group.id), Vec::new());
+    let name = group_name(group.id);
+    let mut found = Vec::new();
     let differ = |summary| kinds::REPLICAS_DIFFER.found(summary).command("cluster verify");
     if group.disputed {
         found.push(differ(format!(

@@ -144,7 +144,8 @@ mod tests {
     #[test]
     fn a_job_that_keeps_failing_causes_one_warning() {
         let warnings = |job, seconds| {
-            let (failing_seconds, last_error) = (Some(seconds), "no quorum".into());
+            let failing_seconds = Some(seconds);
+            let last_error = "no quorum".into();
             let failing = JobStatus {
                 is_running: true,
                 failing_seconds,

@@ -72,7 +72,8 @@ impl MoveView {
         match (self.phase, self.lag) {
             (_, Some(lag)) => format!("{change}, {lag} entries behind"),
             ("copying", _) => {
-                let (sent, estimated) = (self.sent_bytes >> 20, self.estimated_bytes.div_ceil(1 << 20));
+                let sent = self.sent_bytes >> 20;
+                let estimated = self.estimated_bytes.div_ceil(1 << 20);
                 format!("{change}, copied {sent} of about {estimated} MiB")
             }
             (phase, _) => format!("{change}, {phase}"),

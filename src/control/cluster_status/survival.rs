@@ -52,7 +52,8 @@ impl Domain {
 
 /// Describes the largest failures that all groups survive, such as `any one zone or any two nodes`.
 pub(super) fn survives(nodes: &[NodeView], groups: &[GroupView]) -> String {
-    let (mut claims, mut implied) = (Vec::new(), 0);
+    let mut claims = Vec::new();
+    let mut implied = 0;
     for domain in [Domain::Region, Domain::Zone, Domain::Node] {
         let domains = domain.index(nodes);
         let sets = groups
@@ -131,7 +132,9 @@ fn missing_labels(view: &ClusterView, domain: Domain) -> Option<Finding> {
     let (with, without): (Vec<&NodeView>, Vec<&NodeView>) =
         view.current_members().partition(|node| domain.of(node).is_some());
     let first = view.node_label(without.first().filter(|_| !with.is_empty())?.id);
-    let (count, all, label) = (without.len(), with.len() + without.len(), domain.name());
+    let count = without.len();
+    let all = with.len() + without.len();
+    let label = domain.name();
     let summary = format!("no {label} label on {count} of {all} members, such as {first}");
     Some(kinds::LABELS_MISSING.found(summary).command("cluster members"))
 }

@@ -96,7 +96,8 @@ fn reports_diverged_replicas() {
             .get_mut(&node)
             .and_then(|node| node.groups.get_mut(1))
             .expect("the shard");
-        (group.applied_index, group.state_hash) = (10, hash);
+        group.applied_index = 10;
+        group.state_hash = hash;
     }
     assert_eq!(problems_of(status), ["shard 2: replicas differ at index 10"]);
 }
@@ -122,7 +123,8 @@ fn reports_shedding_unready_and_stopping_nodes() {
 #[test]
 fn the_map_describes_a_shard_without_a_running_replica() {
     let mut status = three_nodes();
-    (status.shards[0].replicas, status.shards[0].generation) = (vec![2, 3], 7);
+    status.shards[0].replicas = vec![2, 3];
+    status.shards[0].generation = 7;
     status.nodes.values_mut().for_each(|reply| reply.groups.truncate(1));
     let view = ClusterView::new(&status);
     let shard = &view.groups[1];
@@ -139,7 +141,8 @@ fn reports_replicas_that_lag_or_need_a_snapshot() {
             .get_mut(&1)
             .and_then(|node| node.groups.get_mut(1))
             .expect("the shard");
-        (leader.last_index, leader.purged_index) = (last_index, purged_index);
+        leader.last_index = last_index;
+        leader.purged_index = purged_index;
         leader.matched = [2, 3].into_iter().zip(matched).collect();
         problems_of(status)
     };
@@ -161,7 +164,8 @@ fn a_replica_that_needs_a_snapshot_is_no_redundancy() {
     let view = |purged_index, responding: &[u64]| {
         let mut status = three_nodes();
         for (node, reply) in status.nodes.iter_mut().filter(|(node, _)| **node != 3) {
-            (reply.groups[1].last_index, reply.groups[1].purged_index) = (50 - node, purged_index);
+            reply.groups[1].last_index = 50 - node;
+            reply.groups[1].purged_index = purged_index;
         }
         status.nodes.retain(|node, _| responding.contains(node));
         let view = ClusterView::new(&status);
@@ -219,7 +223,9 @@ fn a_node_that_only_responds_is_no_redundancy() {
 fn warns_of_the_days_that_are_left_on_a_large_disk() {
     let mut status = three_nodes();
     change_node(&mut status, 1, |node| {
-        (node.disk_bytes, node.free_bytes, node.disk_full_in_seconds) = (8 << 40, 2 << 40, Some(9 * 86_400));
+        node.disk_bytes = 8 << 40;
+        node.free_bytes = 2 << 40;
+        node.disk_full_in_seconds = Some(9 * 86_400);
     });
     assert!(
         problems(&status)[0]
@@ -347,8 +353,11 @@ fn warnings_leave_the_cluster_healthy() {
     status.cluster.as_mut().expect("it is set").restore = Some(restore);
     status.members[2].state = State::Draining.into();
     change_node(&mut status, 1, |node| {
-        (node.free_bytes, node.disk_bytes, node.is_under_memory_pressure) = (9 << 30, 100 << 30, true);
-        (node.version, node.archival_problem) = ("0.2.0".into(), "denied".into());
+        node.free_bytes = 9 << 30;
+        node.disk_bytes = 100 << 30;
+        node.is_under_memory_pressure = true;
+        node.version = "0.2.0".into();
+        node.archival_problem = "denied".into();
     });
     change_node(&mut status, 2, |node| {
         node.clock_offset_us = Some(-700_000);
@@ -360,7 +369,9 @@ fn warnings_leave_the_cluster_healthy() {
     });
     // Neither value is a problem.
     change_node(&mut status, 3, |node| {
-        (node.free_bytes, node.disk_bytes, node.clock_offset_us) = (300 << 30, 4_000 << 30, Some(400_000));
+        node.free_bytes = 300 << 30;
+        node.disk_bytes = 4_000 << 30;
+        node.clock_offset_us = Some(400_000);
     });
     let reply = status.nodes.get_mut(&3).expect("the node responded");
     reply.repair = Some(RepairStatus {
@@ -422,7 +433,8 @@ fn suggests_finalizing_once_all_nodes_support_the_level() {
 fn the_overview_has_the_role_and_lag_of_each_replica() {
     let mut status = three_nodes();
     let leader = &mut status.nodes.get_mut(&1).expect("the leader").groups[1];
-    (leader.last_index, leader.learners) = (5_000, vec![4]);
+    leader.last_index = 5_000;
+    leader.learners = vec![4];
     leader.matched = [(2, 100), (3, 4_990), (4, 0)].into_iter().collect();
     status.nodes.remove(&3);
     let overview = summarize(&ClusterView::new(&status), &status, false);
@@ -443,9 +455,11 @@ fn the_overview_has_the_role_and_lag_of_each_replica() {
 /// Returns a cluster whose groups all have `voters`. Node `n` has the locality `labels[n - 1]`, as `REGION/ZONE`.
 fn located(labels: &[&str], voters: &[u64]) -> ClusterStatusResponse {
     let mut status = three_nodes();
-    let (member, mut reply) = (status.members[0].clone(), status.nodes[&1].clone());
+    let member = status.members[0].clone();
+    let mut reply = status.nodes[&1].clone();
     for group in &mut reply.groups {
-        (group.leader, group.voters) = (1, voters.to_vec());
+        group.leader = 1;
+        group.voters = voters.to_vec();
     }
     status.members.clear();
     for (node_id, text) in (1..).zip(labels) {
@@ -561,11 +575,10 @@ fn follows_a_split_before_the_map_has_the_child() {
     assert_eq!((slots(&status), problems(&status)), (vec![(2, 0, 1024)], Vec::new()));
 
     // The leader has applied the split, and no node has opened the child.
-    let (halves, groups) = (
-        [(2, 0, 512), (3, 512, 1024)],
-        &mut status.nodes.get_mut(&1).expect("the leader").groups,
-    );
-    (groups[1].generation, groups[1].end_slot) = (1, 512);
+    let halves = [(2, 0, 512), (3, 512, 1024)];
+    let groups = &mut status.nodes.get_mut(&1).expect("the leader").groups;
+    groups[1].generation = 1;
+    groups[1].end_slot = 512;
     let child = GroupStatus {
         group_id: 3,
         first_slot: 512,

@@ -480,10 +480,8 @@ impl GroupView {
             .filter(|node| state(*node) == ReplicaState::Sound);
         // Whatever keeps a group from electing a leader may outlast the next failure. A new child has had no time.
         let sound = sound.filter(|_| leader.is_some() || id != mapped);
-        let (sets, linked) = (
-            Vec::from_iter(voter_sets.iter().map(Vec::as_slice)),
-            linked(sound.collect(), status),
-        );
+        let sets = Vec::from_iter(voter_sets.iter().map(Vec::as_slice));
+        let linked = linked(sound.collect(), status);
         let reliable = Redundancy::of_voters(&sets, |node| linked.contains(&node));
         let holders = best.voters.iter().chain(&best.learners).copied();
         let stalled = holders.filter(|node| state(*node) == ReplicaState::Stalled).collect();

@@ -72,10 +72,8 @@ fn hold(view: &ClusterView, status: &ClusterStatusResponse) -> Option<Finding> {
             false => kinds::HELD.found(summary).command("cluster resume"),
         });
     }
-    let (time, restore) = (
-        &view.restored_from.as_ref().filter(|_| view.held)?.time,
-        cluster.restore.as_ref()?,
-    );
+    let time = &view.restored_from.as_ref().filter(|_| view.held)?.time;
+    let restore = cluster.restore.as_ref()?;
     let summary = format!("held: the cluster was restored to {time}, and runs no workflows until");
     Some(match restore.is_clone {
         true => kinds::HELD
@@ -101,7 +99,8 @@ fn unfinished_upgrade(view: &ClusterView, status: &ClusterStatusResponse) -> Opt
         .values()
         .flat_map(|reply| &reply.node)
         .map(|node| node.feature_level_max);
-    let (lowest, highest) = (supported.clone().min()?, supported.max()?);
+    let lowest = supported.clone().min()?;
+    let highest = supported.max()?;
     let found = |state| {
         kinds::UPGRADE
             .found(format!("unfinished upgrade: {state}"))
@@ -123,7 +122,8 @@ fn unfinished_upgrade(view: &ClusterView, status: &ClusterStatusResponse) -> Opt
 
 /// Reports each entry once, because nodes usually share their dynamic configuration.
 fn ignored_entries(view: &ClusterView, status: &ClusterStatusResponse) -> Vec<Finding> {
-    let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
+    let mut seen = BTreeSet::new();
+    let mut found = Vec::new();
     for node in status.nodes.values().flat_map(|reply| &reply.node) {
         for entry in node
             .file_problems
@@ -139,9 +139,11 @@ fn ignored_entries(view: &ClusterView, status: &ClusterStatusResponse) -> Vec<Fi
 }
 
 fn maintenance(label: &str, node: &NodeView) -> Vec<Finding> {
-    let (id, mut found) = (node.id, Vec::new());
+    let id = node.id;
+    let mut found = Vec::new();
     if node.recent_repairs > 0 {
-        let (count, reason) = (node.recent_repairs, &node.repair_reason);
+        let count = node.recent_repairs;
+        let reason = &node.repair_reason;
         let summary = format!("repairs of {label} in the last 24 hours: {count}; check its disk ({reason})");
         found.push(kinds::RECENT_REPAIRS.found(summary));
     }
@@ -160,7 +162,8 @@ fn resources(label: &str, node: &NodeStatus) -> Vec<Finding> {
     // A node that sheds load is reported as unhealthy.
     let left = node.disk_full_in_seconds.filter(|seconds| *seconds < DISK_LOW_SECONDS);
     if (node.free_bytes < (node.disk_bytes / 10).min(DISK_LOW_BYTES) || left.is_some()) && node.shedding.is_empty() {
-        let (free, size) = (node.free_bytes >> 20, node.disk_bytes >> 20);
+        let free = node.free_bytes >> 20;
+        let size = node.disk_bytes >> 20;
         let growth = match left.map(|seconds| seconds / 3_600) {
             None => String::new(),
             Some(0..2) => ", and will be full within two hours at its present growth".to_string(),
@@ -172,7 +175,8 @@ fn resources(label: &str, node: &NodeStatus) -> Vec<Finding> {
         )));
     }
     if node.is_under_memory_pressure {
-        let (used, limit) = (node.memory_bytes >> 20, node.memory_limit_bytes >> 20);
+        let used = node.memory_bytes >> 20;
+        let limit = node.memory_limit_bytes >> 20;
         let summary = format!("{label} uses {used} of {limit} MiB of memory, and rejects large requests");
         found.push(kinds::MEMORY_PRESSURE.found(summary));
     }
@@ -182,10 +186,8 @@ fn resources(label: &str, node: &NodeStatus) -> Vec<Finding> {
     }
     let offset_us = node.clock_offset_us.unwrap_or(0);
     if offset_us.unsigned_abs() > CLOCK_SKEW_NANOS_MAX.unsigned_abs() / 1_000 {
-        let (ms, direction) = (
-            offset_us.unsigned_abs() / 1_000,
-            if offset_us > 0 { "ahead of" } else { "behind" },
-        );
+        let ms = offset_us.unsigned_abs() / 1_000;
+        let direction = if offset_us > 0 { "ahead of" } else { "behind" };
         let summary = format!("the clock of {label} is {ms} ms {direction} the other nodes");
         found.push(kinds::CLOCK_SKEW.found(summary).command("doctor"));
     }

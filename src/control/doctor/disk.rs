@@ -71,7 +71,8 @@ impl DiskProbe {
         let mut latest = self.latest.lock();
         let is_current = |run: &Run| run.started.elapsed() < INTERVAL || run.result.clone().now_or_never().is_none();
         let run = latest.take().filter(is_current).unwrap_or_else(|| {
-            let (dir, tasks) = (self.dir.clone(), self.tasks.clone());
+            let dir = self.dir.clone();
+            let tasks = self.tasks.clone();
             Run {
                 started: Instant::now(),
                 result: async move { tasks.blocking(move || probe(&dir)).await }
@@ -116,7 +117,8 @@ fn time_writes(dir: &Path) -> io::Result<Vec<u64>> {
     let file = unnamed_file(dir)?;
     let write = || {
         // A file system that compresses would not write a block of zeros.
-        let (block, started) = (rand::random::<[u8; BLOCK_BYTES]>(), std::time::Instant::now());
+        let block = rand::random::<[u8; BLOCK_BYTES]>();
+        let started = std::time::Instant::now();
         file.write_all_at(&block, 0)?;
         file.sync_data()?;
         io::Result::Ok(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX))
@@ -151,7 +153,8 @@ mod tests {
     async fn callers_share_a_recent_or_stuck_probe() {
         let dir = tempfile::tempdir().expect("a directory");
         let probe = DiskProbe::new(dir.path().into(), Tasks::single_threaded());
-        let (first, started) = (probe.measure().await, probe.current_run().started);
+        let first = probe.measure().await;
+        let started = probe.current_run().started;
         tokio::time::advance(INTERVAL / 2).await;
         assert_eq!((probe.measure().await, probe.current_run().started), (first, started));
         tokio::time::advance(INTERVAL).await;

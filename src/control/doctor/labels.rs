@@ -63,7 +63,8 @@ pub(super) struct Scrubbed {
 
 /// Replaces the value of each label that is not on the allow-list with a number, so that series stay distinct.
 pub(super) fn scrub(metrics: &str) -> Scrubbed {
-    let (mut text, mut numbers) = (String::new(), HashMap::new());
+    let mut text = String::new();
+    let mut numbers = HashMap::new();
     for line in metrics.lines() {
         let line = LABEL.replace_all(line, |label: &Captures<'_>| {
             let (whole, [name, value]) = label.extract();

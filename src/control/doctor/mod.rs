@@ -89,10 +89,8 @@ impl Inspector {
     /// result by at most three seconds.
     pub async fn measure(&self) -> Measurements {
         let disk = futures::future::OptionFuture::from(self.disk.as_ref().map(DiskProbe::measure));
-        let (limit, dynamic) = (
-            self.profile.memory_limit,
-            self.running.as_ref().map(|node| Arc::clone(&node.dynamic)),
-        );
+        let limit = self.profile.memory_limit;
+        let dynamic = self.running.as_ref().map(|node| Arc::clone(&node.dynamic));
         let rest = self.format(move || Measurements {
             open_files: Some(OpenFiles {
                 limit: FileBudget::current().limit as u64,

@@ -48,7 +48,8 @@ pub fn origin(url: &str) -> String {
 /// Returns the dynamic settings that differ from their defaults. Only numbers, durations and flags are shown.
 pub(super) fn dynamic(config: &DynamicConfig) -> Vec<Setting> {
     let describe = |setting: Override| {
-        let (name, value) = (qualified_name(&setting), setting.value);
+        let name = qualified_name(&setting);
+        let value = setting.value;
         if is_plain(&value) {
             shared(&name, value)
         } else {

@@ -302,7 +302,9 @@ impl Comparison<'_> {
     }
 
     async fn request_repairs(&mut self, sample: &Sample, nodes: Vec<u64>) {
-        let (control, group_id, index) = (self.control, self.group_id, sample.index);
+        let control = self.control;
+        let group_id = self.group_id;
+        let index = sample.index;
         tracing::error!(
             group = group_id,
             index,
@@ -345,7 +347,8 @@ impl Comparison<'_> {
             .iter()
             .map(|(node, (digest, _))| (*node, digest.hash))
             .collect();
-        let (group, index) = (self.group_id, sample.index);
+        let group = self.group_id;
+        let index = sample.index;
         tracing::error!(
             group,
             index,

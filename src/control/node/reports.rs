@@ -30,7 +30,8 @@ impl ClusterControl {
     /// Asks the members that are not presumed down for their status. Each has `time` to respond.
     pub fn reports(&self, time: Duration) -> BoxFuture<'_, Reports> {
         Box::pin(async move {
-            let (me, peers) = (self.info.node_id, self.router.peers());
+            let me = self.info.node_id;
+            let peers = self.router.peers();
             let mut members: Vec<u64> = self.router.meta().present_nodes().collect();
             members.retain(|node| *node == me || !peers.is_silent(*node));
             Reports::new(self.statuses_of(members, time).await.by_node)

@@ -305,7 +305,8 @@ impl Brokers {
         self.configs = Arc::clone(configs);
         let mut changed = Vec::new();
         for (key, queue) in &mut self.queues {
-            let (queue, config) = (queue.get_mut(), config_of(configs, key));
+            let queue = queue.get_mut();
+            let config = config_of(configs, key);
             if queue.config != config {
                 queue.configure(config, now);
                 changed.push(key.clone());
@@ -489,7 +490,8 @@ impl Brokers {
         let queue = &mut *queue;
         // The worker receives the backlog hint only now. If the commit was slow, that is long after the match.
         queue.note_hint(task.sticky, backlog_count, now);
-        let (order, level) = (TaskOrder::of(&task), (task.target_version.clone(), task.priority));
+        let order = TaskOrder::of(&task);
+        let level = (task.target_version.clone(), task.priority);
         if let Some(backlog) = queue.backlogs.get_mut(&group_id) {
             backlog.subtract(&task, &level, outcome);
         }
@@ -684,7 +686,8 @@ impl Queue {
             .backlogs
             .entry(offer.group_id)
             .or_insert_with(|| Backlog::empty(now));
-        (backlog.is_crowded, backlog.has_spilled_flows) = (offer.is_crowded, offer.has_spilled_flows);
+        backlog.is_crowded = offer.is_crowded;
+        backlog.has_spilled_flows = offer.has_spilled_flows;
         backlog.reported_at = now;
         backlog.slots = offer.first_slot..offer.end_slot;
         // A query is offered on its own, without a backlog report.
@@ -696,7 +699,8 @@ impl Queue {
                 .unwrap_or_default();
             self.throughput((version, 0), now).added.add(1, now);
         } else {
-            (backlog.levels, backlog.is_by_target) = (levels, offer.is_backlog_by_target);
+            backlog.levels = levels;
+            backlog.is_by_target = offer.is_backlog_by_target;
         }
         added
     }
@@ -784,7 +788,9 @@ impl Queue {
         mut limiter: Option<&mut Limiter>,
         now: Instant,
     ) -> (Vec<Match>, Option<Duration>) {
-        let (mut matches, mut blocked, mut pauses) = (Vec::new(), Vec::new(), Vec::new());
+        let mut matches = Vec::new();
+        let mut blocked = Vec::new();
+        let mut pauses = Vec::new();
         while limiter
             .as_deref()
             .is_none_or(|limiter| limiter.queue_throttle() == Throttle::None)
@@ -862,7 +868,8 @@ impl Queue {
         // A later offer replaces an earlier one, because it is more likely to come from the current leader.
         self.drop_other_offers(&order, &offered.task);
         let tasks_max = (TASKS_PER_SHARD * self.backlogs.len()).clamp(POOL_TASKS_MIN, POOL_TASKS_MAX);
-        let (priority, fairness_key) = (offered.task.priority, offered.task.fairness_key.clone());
+        let priority = offered.task.priority;
+        let fairness_key = offered.task.fairness_key.clone();
         let pool = self.pool(pool::of_task(&offered.task), now);
         pool.offered_at = now;
         pool.tasks.insert(priority, &fairness_key, order, offered);

@@ -180,7 +180,8 @@ impl Queues {
 
     async fn send_batch(&self, node: u64, matches: Vec<Match>) {
         let batch = self.inner.claims.lock().add_batch(matches);
-        let (batch_id, deadline) = (batch.batch_id, Instant::now() + CLAIM_TIMEOUT);
+        let batch_id = batch.batch_id;
+        let deadline = Instant::now() + CLAIM_TIMEOUT;
         let of_the_rest = match self
             .inner
             .peers

@@ -131,7 +131,8 @@ impl Holders {
 
     /// Describes a fairness key under the limit of a type. The throttle is only that of the key's own limit.
     pub fn describe_key(&self, workflow_type: &str, limit: &ConcurrencyLimit, key: &str) -> KeyStatus {
-        let (running, max) = (self.of_key(workflow_type, key, 0), start_queue::key_max(limit, key));
+        let running = self.of_key(workflow_type, key, 0);
+        let max = start_queue::key_max(limit, key);
         let throttle = if max.is_some_and(|max| running >= max) {
             Throttle::Key
         } else {

@@ -137,13 +137,11 @@ impl Limiter {
     pub fn new(limit: Arc<ConcurrencyLimit>, ballot: Ballot, groups: &[u64], ask_at: Instant) -> Self {
         let shards = groups.iter().map(|id| (*id, Shard::uncounted(ask_at))).collect();
         let holders = (!limit.workflow_types.is_empty()).then(Holders::default);
-        let (tickets, used) = (
-            BTreeMap::new(),
-            Used {
-                holders,
-                ..Used::default()
-            },
-        );
+        let tickets = BTreeMap::new();
+        let used = Used {
+            holders,
+            ..Used::default()
+        };
         Self {
             limit,
             ballot,
@@ -400,7 +398,8 @@ impl Limiter {
         } else {
             Throttle::Key
         };
-        let (running, waiting) = (self.used.of(key).into(), waiting as u64);
+        let running = self.used.of(key).into();
+        let waiting = waiting as u64;
         KeyStatus {
             fairness_key: key.to_owned(),
             running,
@@ -427,7 +426,8 @@ impl Limiter {
             self.used.replace(&key, count, 0);
         }
         if shard.awaits_floor.take_if(|awaited| *awaited <= floor).is_some() {
-            (shard.ask_at, shard.pause) = (now + COUNT_PAUSE_MIN, COUNT_PAUSE_MIN);
+            shard.ask_at = now + COUNT_PAUSE_MIN;
+            shard.pause = COUNT_PAUSE_MIN;
         }
         let void = self.tickets.range(..floor).filter(|(_, (of, _))| *of == group_id);
         for number in void.map(|(number, _)| *number).collect::<Vec<_>>() {

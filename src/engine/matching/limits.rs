@@ -24,7 +24,8 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 impl Queues {
     /// Keeps a limiter for each limited queue that this node brokers. Runs until the node stops.
     pub async fn run_limits(self, mut meta: watch::Receiver<Arc<MetaView>>) {
-        let (mut gauges, mut publish_at) = (SampledGauges::default(), Instant::now());
+        let mut gauges = SampledGauges::default();
+        let mut publish_at = Instant::now();
         loop {
             let view = meta.borrow_and_update().clone();
             let request_at = self.maintain_limiters(&view);
@@ -49,7 +50,8 @@ impl Queues {
 
     /// Describes limited queues that this node brokers.
     pub fn describe_limits(&self, request: &DescribeLimits) -> LimitStatuses {
-        let (now, wall) = (Instant::now(), self.inner.clock.wall());
+        let now = Instant::now();
+        let wall = self.inner.clock.wall();
         let describe = |queue: &QueueKey| {
             let brokers = self.inner.brokers.read();
             if queue.kind() == TaskKind::StartQueue {

@@ -207,7 +207,8 @@ mod tests {
 
     #[test]
     fn a_page_ends_where_its_shortest_source_does() {
-        let (short, long) = (page(&["d", "b", "c", "a"], 2), page(&["b", "c", "e"], 9));
+        let short = page(&["d", "b", "c", "a"], 2);
+        let long = page(&["b", "c", "e"], 9);
         for sources in [[&short, &long], [&long, &short]] {
             let mut listing = Listing::new(QueueSelection {
                 limit: 9,

@@ -131,7 +131,8 @@ impl ClaimTimer {
             Outcome::Misrouted | Outcome::NoPermit | Outcome::NoPollers => Some(code::FAILED_PRECONDITION),
             Outcome::Retry | Outcome::Unspecified => Some(code::UNAVAILABLE),
         };
-        let (took, failure) = (self.began.elapsed(), code.map(|code| plain(code, "")));
+        let took = self.began.elapsed();
+        let failure = code.map(|code| plain(code, ""));
         Service::Matching.record_sent(
             Service::History,
             &self.namespace,
@@ -152,10 +153,8 @@ impl Queues {
         for (queue, count, age) in backlogs.iter().filter(|(queue, ..)| is_reported(queue)) {
             let namespace = prometheus::namespace(&queue.namespace_id);
             let [operation, service] = Service::Matching.labels("TaskQueuePartitionManager");
-            let (fixed, chosen) = (
-                [operation, service, task_type(queue.kind())],
-                [("taskqueue", queue.name.as_str())],
-            );
+            let fixed = [operation, service, task_type(queue.kind())];
+            let chosen = [("taskqueue", queue.name.as_str())];
             gauges.add(
                 &namespace,
                 "approximate_backlog_count",

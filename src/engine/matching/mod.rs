@@ -228,7 +228,8 @@ impl Queues {
             if planted!(BrokerKept) && known.live.len() > 1 {
                 return;
             }
-            (known.live, known.unfit) = (members, unfit);
+            known.live = members;
+            known.unfit = unfit;
         }
         self.choose_brokers();
     }
@@ -377,7 +378,8 @@ impl Queues {
     /// Returns the pollers and backlog of a queue that this node brokers.
     pub fn describe(&self, request: DescribeQueue) -> QueueDescription {
         const NANOS_PER_MS: u64 = 1_000_000;
-        let (queue, wall) = (request.queue.unwrap_or_default(), self.inner.clock.wall());
+        let queue = request.queue.unwrap_or_default();
+        let wall = self.inner.clock.wall();
         if let Some(poll) = request.announced {
             self.handle_announcement(&PollRegister {
                 queue: Some(queue.clone()),

@@ -249,7 +249,8 @@ impl NexusTasks {
         let (Some(offered), Some(poll)) = (&claim.task, &claim.poll) else {
             return Err(ClaimOutcome::Stale);
         };
-        let (now, claimant) = (Instant::now(), (poll.node_id, poll.poll_id));
+        let now = Instant::now();
+        let claimant = (poll.node_id, poll.poll_id);
         let mut tasks = self.waiting.lock();
         let waiting = tasks.get_mut(&offered.query_id).ok_or(ClaimOutcome::Stale)?;
         // The broker repeats a claim whose response it has missed.
@@ -385,7 +386,8 @@ mod tests {
             ("8000ms", "0ms")
         );
 
-        let (id, outcome) = (task.token.unwrap().task_id, Outcome::Response(Response::default()));
+        let id = task.token.unwrap().task_id;
+        let outcome = Outcome::Response(Response::default());
         assert!(queues.complete_nexus_task(id, outcome.clone()));
         assert!(!queues.complete_nexus_task(id, outcome.clone()));
         assert_eq!(pending.result().await, Some(outcome));

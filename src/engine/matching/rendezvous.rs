@@ -133,10 +133,8 @@ mod tests {
 
     #[test]
     fn the_queues_of_one_name_get_different_nodes_and_zones() {
-        let (plain, zoned) = (
-            topology(&[("", ""); 2], ""),
-            topology(&[("", "a"), ("", "b")].repeat(2), ""),
-        );
+        let plain = topology(&[("", ""); 2], "");
+        let zoned = topology(&[("", "a"), ("", "b")].repeat(2), "");
         for name in 0..100 {
             let [workflows, activities] = brokers(name, &[1, 2], &plain);
             assert_ne!(workflows, activities);

@@ -233,7 +233,8 @@ impl SpilledFlows {
 
 impl Flow {
     fn with_key(&self, fairness_key: &str) -> FlowKey {
-        let (fairness_key, key_version) = (fairness_key.to_owned(), self.key_version.to_string());
+        let fairness_key = fairness_key.to_owned();
+        let key_version = self.key_version.to_string();
         FlowKey {
             fairness_key,
             key_version,

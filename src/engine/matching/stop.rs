@@ -54,7 +54,9 @@ pub(super) struct Members {
 
 impl Members {
     pub fn alone(me: u64) -> Self {
-        let (live, staying, brokers) = (vec![me], vec![me], vec![me]);
+        let live = vec![me];
+        let staying = vec![me];
+        let brokers = vec![me];
         Self {
             live,
             unfit: Vec::new(),

@@ -91,7 +91,8 @@ impl WorkerRegistry {
             let key = (namespace_id.to_string(), heartbeat.worker_instance_key.clone());
             if let Some((at, known, charge)) = workers.get_mut(&key) {
                 charge.try_resize(bytes, Priority::Normal)?;
-                (*at, **known) = (now, heartbeat);
+                *at = now;
+                **known = heartbeat;
             } else {
                 let charge = self
                     .account

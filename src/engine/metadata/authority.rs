@@ -206,10 +206,8 @@ fn check_deletion(call: &Kind, deleted: &Namespace, reserved: &BTreeSet<String>)
     let Kind::DeleteNamespace(delete) = call else {
         return Ok(());
     };
-    let (min, max) = (
-        delete.configured_delay_nanos,
-        delete.configured_delay_nanos.max(TENANT_DELAY_NANOS_MAX),
-    );
+    let min = delete.configured_delay_nanos;
+    let max = delete.configured_delay_nanos.max(TENANT_DELAY_NANOS_MAX);
     let bound = match duration_nanos(deleted.delete_delay.as_ref()).max(0) {
         delay if delay < min => format!(
             "below {} (frontend.deleteNamespaceNamespaceDeleteDelay)",
@@ -286,7 +284,8 @@ fn of_limit(change: &ChangeConcurrencyLimit, reply: &MetaReply) -> Touched {
     let has_keys = |limit: Option<&ConcurrencyLimit>| {
         limit.is_some_and(|it| it.key_default_max.is_some() || !it.key_max.is_empty())
     };
-    let (set, all) = (change.set.as_ref(), change.unset_all);
+    let set = change.set.as_ref();
+    let all = change.unset_all;
     let unsets_keys = all || change.unset_key_default_max || !change.unset_keys.is_empty();
     select([
         (

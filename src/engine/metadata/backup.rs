@@ -98,10 +98,8 @@ pub fn restorable_periods(progress: &Progress, stored_until: Option<UnixNanos>) 
         .chain(&progress.interruptions)
         .chain(progress.gap.iter().filter(|gap| gap.until.is_some()))
     {
-        let (after, before) = (
-            gap.from.as_ref().map_or(i64::MIN, nanos),
-            gap.until.as_ref().map_or(i64::MAX, nanos),
-        );
+        let after = gap.from.as_ref().map_or(i64::MIN, nanos);
+        let before = gap.until.as_ref().map_or(i64::MAX, nanos);
         let split = |(from, until): (i64, i64)| [(from, until.min(after)), (from.max(before), until)];
         periods = periods
             .into_iter()
@@ -124,7 +122,8 @@ pub fn is_key_needed(progress: &Progress, key: &RetiredKey) -> bool {
 /// Forgets the bases and the stored log, so that the next restore point needs a new base. If `gap_from` is set, it also
 /// opens a gap at that time, unless one is open already.
 pub fn end_chain(progress: &mut Progress, gap_from: Option<UnixNanos>, reason: &str) {
-    (progress.base, progress.upload) = (None, None);
+    progress.base = None;
+    progress.upload = None;
     progress.shipped.clear();
     if gap_from.is_some() && progress.gap.as_ref().is_none_or(|gap| gap.until.is_some()) {
         progress.gap = Some(Gap {
@@ -165,7 +164,8 @@ pub(super) fn change(
     now: UnixNanos,
 ) -> Result<u64, Rejection> {
     let before = &*view.backup;
-    let (mut state, mut chunks) = (before.clone(), Vec::new());
+    let mut state = before.clone();
+    let mut chunks = Vec::new();
     match change.kind.ok_or_else(|| reply::not_understood("backup change"))? {
         change::Kind::RequestRun(run) => {
             let target = run.target.unwrap_or_default();
@@ -189,10 +189,13 @@ pub(super) fn change(
             schedule,
         }) => {
             set_target(&mut state, target)?;
-            (state.schedule, state.inherited) = (schedule, None);
+            state.schedule = schedule;
+            state.inherited = None;
         }
         change::Kind::SetSchedule(SetSchedule { target: None, .. }) => {
-            (state.target, state.schedule, state.inherited) = (None, None, None);
+            state.target = None;
+            state.schedule = None;
+            state.inherited = None;
             if before.target.is_some() {
                 discard_progress(&mut state);
             }
@@ -219,7 +222,8 @@ pub(super) fn change(
                     "the backup settings or their coordinator have changed",
                 ));
             }
-            (state.progress, chunks) = (save.progress, save.chunks);
+            state.progress = save.progress;
+            chunks = save.chunks;
             state.revision += 1;
         }
     }
@@ -430,17 +434,16 @@ mod tests {
     #[test]
     fn a_warning_names_exactly_the_target_that_a_change_drops() {
         let watched = |view: &MetaView| Vec::from_iter(takeover_targets(&view.backup).map(|it| it.uri.clone()));
-        let (mut view, mut dropped) = (MetaView::default(), String::new());
+        let mut view = MetaView::default();
+        let mut dropped = String::new();
         for uri in "a b c d e f g h i i b j  k l".split(' ') {
             let change = if uri.is_empty() {
                 change::Kind::SetSchedule(SetSchedule::default())
             } else {
                 run(uri, "")
             };
-            let (warning, after) = (
-                dropped_target_warning(&view.backup, uri),
-                apply(&view, change).expect("accepted"),
-            );
+            let warning = dropped_target_warning(&view.backup, uri);
+            let after = apply(&view, change).expect("accepted");
             let lost = watched(&view).into_iter().find(|uri| !watched(&after).contains(uri));
             assert_eq!(warning.is_some(), lost.is_some(), "{uri}");
             assert!(

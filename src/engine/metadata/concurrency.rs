@@ -160,7 +160,8 @@ pub(super) fn update_queue_max(
     let queue_max = update
         .concurrency_limit
         .map(|limit| limit.concurrent_tasks.unsigned_abs());
-    let (updated_by, reason) = (identity.to_owned(), update.reason);
+    let updated_by = identity.to_owned();
+    let reason = update.reason;
     let set = ConcurrencyLimit {
         queue_max,
         updated_by,
@@ -168,7 +169,8 @@ pub(super) fn update_queue_max(
         is_writable: true,
         ..Default::default()
     };
-    let (queue, unset_queue_max) = (Some(queue.clone()), queue_max.is_none());
+    let queue = Some(queue.clone());
+    let unset_queue_max = queue_max.is_none();
     let requested = ChangeConcurrencyLimit {
         queue,
         set: Some(set),
@@ -200,7 +202,8 @@ pub(super) fn remove_namespace(view: &MetaView, rows: &mut BatchBuilder, namespa
 }
 
 fn changed(mut limit: ConcurrencyLimit, change: ChangeConcurrencyLimit) -> ConcurrencyLimit {
-    let (set, all) = (change.set.unwrap_or_default(), change.unset_all);
+    let set = change.set.unwrap_or_default();
+    let all = change.unset_all;
     if set.queue_max.is_some() {
         limit.is_writable = set.is_writable;
     }

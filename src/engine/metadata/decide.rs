@@ -213,7 +213,9 @@ fn initialize(rows: &mut BatchBuilder, founding: record::Founding) -> record::Cl
 /// Returns the metadata rows of a cluster with one member, for tests.
 pub fn bootstrap_rows(cluster: &record::Cluster, first: &record::Member, shards: &[record::Shard]) -> BatchBuilder {
     let mut rows = BatchBuilder::new();
-    let (cluster, members, shards) = (Some(cluster.clone()), vec![first.clone()], shards.to_vec());
+    let cluster = Some(cluster.clone());
+    let members = vec![first.clone()];
+    let shards = shards.to_vec();
     initialize(
         &mut rows,
         record::Founding {
@@ -318,7 +320,9 @@ fn undelete_namespace(
     if namespace.deleted.take().is_some() {
         let former = namespace.former.take();
         let former = former.ok_or_else(|| reply::failed_precondition("too late: the namespace is being removed"))?;
-        (name, namespace.state, namespace.delete_delay) = (former.name, former.state, None);
+        name = former.name;
+        namespace.state = former.state;
+        namespace.delete_delay = None;
     } else if namespace.state() != NamespaceState::SoftDeleted {
         return Ok(namespace);
     }
@@ -396,7 +400,8 @@ fn remove_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str, now: Uni
     concurrency::remove_namespace(view, rows, id);
     // Delete the namespace's queue configurations too. They would be unreachable, but still count toward the limit.
     for (_, kind, queue) in view.queue_configs().keys().filter(|(namespace, ..)| namespace == id) {
-        let (namespace, kind) = (Id::new(id), u8::try_from(*kind).unwrap_or_default());
+        let namespace = Id::new(id);
+        let kind = u8::try_from(*kind).unwrap_or_default();
         rows.delete(
             &Key::QueueConfig {
                 namespace,
@@ -551,7 +556,8 @@ fn update_member(
     member.api_address = report.api_address;
     member.internal_address = report.internal_address;
     member.version = report.version;
-    (member.feature_level_min, member.feature_level_max) = (report.feature_level_min, report.feature_level_max);
+    member.feature_level_min = report.feature_level_min;
+    member.feature_level_max = report.feature_level_max;
     member.locality = report.locality;
     // During a rotation, the registered keys decide who receives the new CA.
     if peer_credentials::active_rotation(view).is_none() {

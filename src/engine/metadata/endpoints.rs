@@ -276,7 +276,8 @@ mod tests {
     }
 
     fn shop(version: u64, state: NamespaceState) -> record::Namespace {
-        let (id, name) = ("1".into(), "shop".into());
+        let id = "1".into();
+        let name = "shop".into();
         record::Namespace {
             id,
             name,

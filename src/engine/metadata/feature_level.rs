@@ -53,7 +53,8 @@ pub(super) fn raise(
 
 /// Rejects a joining node that does not support the cluster's level.
 pub(super) fn check_join(view: &MetaView, member: &record::Member) -> Result<(), Rejection> {
-    let (level, supported) = (view.cluster.feature_level, reported_by(member));
+    let level = view.cluster.feature_level;
+    let supported = reported_by(member);
     if supported.contains(level) {
         return Ok(());
     }

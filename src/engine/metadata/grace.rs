@@ -77,11 +77,9 @@ pub(super) fn begin(
             Some(known) => begin_in(&known.record, namespace, settings, now),
             // A restored or imported record may come with the periods of another cluster.
             None => {
-                (
-                    namespace.timeouts_postponed_until,
-                    namespace.stopped,
-                    namespace.retention_grace,
-                ) = (None, None, None);
+                namespace.timeouts_postponed_until = None;
+                namespace.stopped = None;
+                namespace.retention_grace = None;
             }
         }
         if decided != periods(namespace) {

@@ -301,7 +301,8 @@ fn initialize(namespace: Namespace) -> Kind {
         next_node_id: 3,
         ..Cluster::default()
     });
-    let (members, namespaces) = (vec![member(1), member(2)], vec![namespace]);
+    let members = vec![member(1), member(2)];
+    let namespaces = vec![namespace];
     Kind::Initialize(Founding {
         cluster,
         members,
@@ -311,7 +312,8 @@ fn initialize(namespace: Namespace) -> Kind {
 }
 
 fn member(node_id: u64) -> Member {
-    let (name, internal_address) = (format!("n{node_id}"), format!("n{node_id}:7234"));
+    let name = format!("n{node_id}");
+    let internal_address = format!("n{node_id}:7234");
     Member {
         node_id,
         name,

@@ -21,7 +21,9 @@ pub(super) fn record_progress(view: &MetaView, rows: &mut BatchBuilder, progress
         ..cluster.clone()
     };
     if next_slot >= u32::from(SLOTS) {
-        (cluster.index_version, cluster.index_built_slots, cluster.index_built) = (version, 0, Some(timestamp(now)));
+        cluster.index_version = version;
+        cluster.index_built_slots = 0;
+        cluster.index_built = Some(timestamp(now));
     }
     rows.put_row(META_SLOT, &Key::Cluster, &cluster);
 }

@@ -192,7 +192,8 @@ impl Jobs {
 
     /// Records the outcome of a job's latest work. The job counts as failing from an error until the next success.
     pub fn record(&self, job: Job, outcome: Outcome) {
-        let (now, mut records) = (Some(timestamp(self.clock.wall())), self.records.lock());
+        let now = Some(timestamp(self.clock.wall()));
+        let mut records = self.records.lock();
         let Record { status, failing_since } = records.entry(job).or_default();
         match outcome {
             Ok(()) => {
@@ -207,7 +208,8 @@ impl Jobs {
             }
             Err(reason) => {
                 let printable = reason.chars().map(|it| if it.is_control() { ' ' } else { it });
-                (status.last_error_time, status.last_error) = (now, printable.take(ERROR_CHARS_MAX).collect());
+                status.last_error_time = now;
+                status.last_error = printable.take(ERROR_CHARS_MAX).collect();
                 failing_since.get_or_insert_with(|| {
                     tracing::info!(job = job.name(), reason = status.last_error, "job failed; will retry");
                     Instant::now()
@@ -251,7 +253,8 @@ impl Jobs {
 
     /// Waits until `find` returns something. It gets the term while this node should run `job`, and otherwise `None`.
     async fn wait_for<T>(&self, job: Job, find: impl Fn(Option<u64>) -> Option<T>) -> T {
-        let (mut view, mut leadership) = (self.view.clone(), self.leadership.clone());
+        let mut view = self.view.clone();
+        let mut leadership = self.leadership.clone();
         loop {
             let is_stopped = leadership.has_changed().is_err();
             let Leadership { term, is_local, .. } = *leadership.borrow_and_update();
@@ -272,7 +275,8 @@ impl Jobs {
     fn set_running(&self, job: Job, is_running: bool) {
         let mut records = self.records.lock();
         let record = records.entry(job).or_default();
-        (record.status.is_running, record.failing_since) = (is_running, None);
+        record.status.is_running = is_running;
+        record.failing_since = None;
         record.status.progress.clear();
     }
 }

@@ -146,7 +146,8 @@ pub fn suspend(migration: &mut Migration, now: UnixNanos) {
     migration.has_paused_schedules = false;
     // A recovery may have lost copies from before these positions.
     if let Some(progress) = &mut migration.progress {
-        (progress.import_position, progress.export_position) = (None, None);
+        progress.import_position = None;
+        progress.export_position = None;
     }
     end_cutover(migration, "the cluster was restored from a backup".into(), now);
     enter(migration, phase, now);
@@ -198,7 +199,8 @@ fn begin(view: &MetaView, rows: &mut BatchBuilder, request: Begin, now: UnixNano
         // The source chooses the id. It must not get the forwarded calls of another namespace.
         _ if known.record.name != source.name => return refuse("has the same id, but another name"),
         Some(migration) if migration.phase().is_importing() => {
-            (migration.endpoint, migration.options) = (wanted.endpoint, wanted.options);
+            migration.endpoint = wanted.endpoint;
+            migration.options = wanted.options;
         }
         Some(migration) if matches!(migration.phase(), Phase::Forwarding | Phase::Suspended) => {
             // The cluster that was backed up may have been lost during a cutover.
@@ -238,7 +240,8 @@ fn begin_export(
             if (known.phase().is_exporting() || known.phase() == Phase::Exported)
                 && known.remote_namespace_id == wanted.remote_namespace_id =>
         {
-            (known.endpoint, known.options) = (wanted.endpoint, wanted.options);
+            known.endpoint = wanted.endpoint;
+            known.options = wanted.options;
         }
         Some(known) if known.phase().is_held() || has_remote_work(known) => return Err(wrong_phase(known, "exported")),
         known => {
@@ -343,7 +346,8 @@ fn edit(migration: &mut Migration, attempt: u64, kind: Kind, now: UnixNanos) -> 
         _ if attempt != migration.attempt => return Err(superseded()),
         Kind::Report(mut report) => {
             report.findings.truncate(FINDINGS_MAX);
-            (migration.progress, migration.findings) = (report.progress, report.findings);
+            migration.progress = report.progress;
+            migration.findings = report.findings;
         }
         Kind::Verified(result) => {
             if let Some(asked) = migration
@@ -433,7 +437,8 @@ fn abort(migration: &mut Migration, now: UnixNanos) -> Result<(), Rejection> {
     match migration.phase() {
         phase if phase.is_importing() => {
             end_cutover(migration, "the migration was aborted".into(), now);
-            (migration.progress, migration.findings) = (None, Vec::new());
+            migration.progress = None;
+            migration.findings = Vec::new();
             migration.attempt += 1;
             enter(migration, Phase::Discarding, now);
         }
@@ -457,7 +462,8 @@ fn abort(migration: &mut Migration, now: UnixNanos) -> Result<(), Rejection> {
 }
 
 fn advance(migration: &mut Migration, attempt: u64, step: Advance, now: UnixNanos) -> Result<(), Rejection> {
-    let (from, to) = (step.from(), step.to());
+    let from = step.from();
+    let to = step.to();
     let next_attempt = attempt + u64::from(to == Phase::Preparing);
     if (migration.phase(), migration.attempt) == (to, next_attempt) {
         return Ok(());
@@ -505,7 +511,8 @@ fn advance(migration: &mut Migration, attempt: u64, step: Advance, now: UnixNano
 
 fn end_cutover(migration: &mut Migration, failure: String, now: UnixNanos) {
     if let Some(cutover) = migration.cutover.as_mut().filter(|cutover| cutover.finished.is_none()) {
-        (cutover.finished, cutover.failure) = (Some(timestamp(now)), failure);
+        cutover.finished = Some(timestamp(now));
+        cutover.failure = failure;
     }
 }
 
@@ -518,7 +525,8 @@ fn enter(migration: &mut Migration, phase: Phase, now: UnixNanos) {
         .as_mut()
         .filter(|asked| is_over && asked.finished.is_none())
     {
-        (asked.finished, asked.failure) = (Some(timestamp(now)), "the copying has ended".into());
+        asked.finished = Some(timestamp(now));
+        asked.failure = "the copying has ended".into();
     }
 }
 

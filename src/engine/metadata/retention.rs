@@ -29,7 +29,8 @@ pub fn is_long_stop(length: i64, periods: &Periods) -> bool {
 /// Lengthens the retentions in the grace period by at least `nanos`, after an undeletion.
 pub(super) fn keep_longer(namespace: &mut Namespace, nanos: i64) {
     let unit = if nanos > HOUR { HOUR } else { SECOND };
-    let (extra, periods) = ((nanos / unit + 1).saturating_mul(unit), configured(namespace));
+    let extra = (nanos / unit + 1).saturating_mul(unit);
+    let periods = configured(namespace);
     let default = duration_nanos(namespace.retention.as_ref());
     let grace = namespace.retention_grace.get_or_insert_default();
     for (outcome, period) in periods {
@@ -42,7 +43,8 @@ pub(super) fn keep_longer(namespace: &mut Namespace, nanos: i64) {
 
 /// Returns the configured retention of every outcome.
 pub fn configured(namespace: &Namespace) -> Periods {
-    let (own, default) = (of_data(&namespace.data), duration_nanos(namespace.retention.as_ref()));
+    let own = of_data(&namespace.data);
+    let default = duration_nanos(namespace.retention.as_ref());
     OUTCOMES
         .map(|(status, name)| (name.to_owned(), own.get(&status).copied().unwrap_or(default)))
         .into()
@@ -51,7 +53,8 @@ pub fn configured(namespace: &Namespace) -> Periods {
 /// Updates `after.retention_grace` for the change from `before`, except for its end. Returns whether the change
 /// shortens a retention or turns archival off.
 pub fn follow_change(before: &Namespace, after: &mut Namespace) -> bool {
-    let (mut grace, periods) = (after.retention_grace.take().unwrap_or_default(), configured(after));
+    let mut grace = after.retention_grace.take().unwrap_or_default();
+    let periods = configured(after);
     let is_longer = |outcome: &String, former: i64| periods.get(outcome).is_some_and(|period| former > *period);
     let mut is_shortened = false;
     for (outcome, former) in configured(before)
@@ -75,7 +78,8 @@ pub fn follow_change(before: &Namespace, after: &mut Namespace) -> bool {
             after.visibility_archival_state(),
         ),
     ] {
-        let (was_on, is_off) = (old == ArchivalState::Enabled, new != ArchivalState::Enabled);
+        let was_on = old == ArchivalState::Enabled;
+        let is_off = new != ArchivalState::Enabled;
         is_shortened |= was_on && is_off;
         *is_pending = (*is_pending || was_on) && is_off;
     }

@@ -195,7 +195,9 @@ impl Meta {
             mailbox,
             deletions: deletions.clone(),
         };
-        let (barriers, lost_quorums, forwarded) = (Arc::default(), LostQuorums::default(), Forwarded::new());
+        let barriers = Arc::default();
+        let lost_quorums = LostQuorums::default();
+        let forwarded = Forwarded::new();
         (
             Self {
                 me,
@@ -544,7 +546,8 @@ impl MetaActor {
         &self,
         (rows, reply): (BatchBuilder, MetaReply),
     ) -> Result<(BatchBuilder, MetaReply), Rejection> {
-        let (bytes, max) = (rows.bytes_len(), self.group.mutation_bytes_max());
+        let bytes = rows.bytes_len();
+        let max = self.group.mutation_bytes_max();
         let problem = match rows.malformed() {
             Some(malformed) => malformed.to_string(),
             None if bytes > max => format!("{bytes} bytes: the limit is {max}"),

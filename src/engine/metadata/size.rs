@@ -95,7 +95,8 @@ pub(super) fn check(view: &MetaView, changed: &MetaReply, owner: Option<&str>) -
         .flat_map(|it| view.deleted_namespaces(&it.name));
     let owners = owner.into_iter().flat_map(|id| view.namesakes(id));
     let owners: BTreeSet<&str> = owners.chain(deleted.map(|entry| entry.record.id.as_str())).collect();
-    let (mut own, mut total) = (weight, weight);
+    let mut own = weight;
+    let mut total = weight;
     for (namespace_id, bytes) in large_records(view) {
         total += bytes;
         own += if namespace_id.is_some_and(|id| owners.contains(id)) {

@@ -51,7 +51,8 @@ pub fn cut_of(view: &MetaView, shard: &Shard) -> Result<u32, Rejection> {
 /// Records the intent to split a shard, provided that the stored version is that of `expected`. It changes nothing if
 /// that generation is being split, or has been.
 pub(super) fn begin(view: &MetaView, rows: &mut BatchBuilder, expected: &Shard) -> Result<(), Rejection> {
-    let (group, known) = (expected.group_id, known_shard(view, expected.group_id)?);
+    let group = expected.group_id;
+    let known = known_shard(view, expected.group_id)?;
     if known.generation > expected.generation || known.current_split.is_some() {
         return Ok(());
     }
@@ -181,7 +182,8 @@ mod tests {
     #[test]
     fn repeated_calls_split_a_generation_once() {
         let mut view = view_of(&[whole()]);
-        let (begin, finish) = (Kind::BeginSplit(whole()), Kind::FinishSplit(whole()));
+        let begin = Kind::BeginSplit(whole());
+        let finish = Kind::FinishSplit(whole());
         for call in [&finish, &begin, &begin, &finish, &finish, &begin] {
             view = apply(&view, call.clone()).expect("accepted");
         }

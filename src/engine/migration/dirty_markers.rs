@@ -124,7 +124,8 @@ fn scan(store: &dyn Read, owned: Range<Slot>, list: &ListDirtyMarkers) -> std::r
         slots: Some(slots::to_message(&owned)),
         ..DirtyMarkerPage::default()
     };
-    let (enough, mut bytes) = (list.count_max.max(u64::from(list.limit) + 1), 0);
+    let enough = list.count_max.max(u64::from(list.limit) + 1);
+    let mut bytes = 0;
     let after_slot = (!list.after.is_empty()).then(|| slot_of(&list.namespace_id, &list.after));
     for slot in owned {
         let mut range = keys::dirty_markers(slot, &list.namespace_id);

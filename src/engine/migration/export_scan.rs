@@ -148,7 +148,8 @@ fn scan_slots(rows: &dyn Read, owned: Range<Slot>, request: &ScanRuns) -> std::r
         slots: Some(slots::to_message(&owned)),
         ..ScannedRuns::default()
     };
-    let (mut bytes, beginning) = (0, Cursor::default());
+    let mut bytes = 0;
+    let beginning = Cursor::default();
     for slot in owned {
         let scan = Scan {
             rows,
@@ -176,7 +177,8 @@ fn scan_slots(rows: &dyn Read, owned: Range<Slot>, request: &ScanRuns) -> std::r
 impl Scan<'_> {
     /// Returns the times and ids of up to `limit` runs, oldest first.
     fn after(&self, part: Part, cursor: &Cursor, limit: usize) -> std::result::Result<Vec<(i64, String)>, Error> {
-        let (all, absent) = (&Attribute::All, &IndexValue::Absent);
+        let all = &Attribute::All;
+        let absent = &IndexValue::Absent;
         let range = match part {
             Part::Closed => keys::index_closed(self.slot, self.namespace_id, all, absent, cursor.time, OPEN.0 - 1),
             Part::Open | Part::Blockers => {
@@ -215,7 +217,8 @@ impl Scan<'_> {
             scanned.schedule_head = schedule.as_ref().map(|it| record::ScheduleHead::clone(&it.head));
         } else if listed.close_time.is_some() {
             let head = loader::head(self.rows, self.slot, &run_id)?.ok_or_else(|| unreadable(&id, "no head"))?;
-            (scanned.next_event_id, scanned.skips_time) = (head.next_event_id, head.time_skipping.is_some());
+            scanned.next_event_id = head.next_event_id;
+            scanned.skips_time = head.time_skipping.is_some();
             scanned.restored_time = head.restored_time;
             scanned.lacks_current_run =
                 loader::record(self.rows, self.slot, &id)?.is_none_or(|it| it.current_run_id.is_empty());
@@ -281,7 +284,8 @@ impl Scan<'_> {
         id: &EntityId,
         listed: &record::Visibility,
     ) -> std::result::Result<Vec<(Kind, i64)>, LoadError> {
-        let (mut kinds, mut timed) = (Vec::new(), Vec::new());
+        let mut kinds = Vec::new();
+        let mut timed = Vec::new();
         let mut has_removed_attribute = self.has_removed_attribute(listed.search_attributes.as_ref());
         match id.kind() {
             EntityKind::Activity | EntityKind::NexusOperation => kinds.push(Kind::Standalone),
@@ -358,7 +362,8 @@ impl Scan<'_> {
                 "run {run_id} has no visibility record; run `bristlecone visibility rebuild`"
             ))
         })?;
-        let (namespace_id, encoded_id) = (self.namespace_id.to_owned(), listed.workflow_id.clone());
+        let namespace_id = self.namespace_id.to_owned();
+        let encoded_id = listed.workflow_id.clone();
         Ok((
             EntityId {
                 namespace_id,

@@ -121,7 +121,8 @@ impl Router {
     }
 
     async fn send_import(&self, entity: &EntityId, marker_counter: u64, kind: Kind) -> Result<ImportProgress> {
-        let (import, deadline) = (copy(marker_counter, kind), Instant::now() + INPUT_TIMEOUT);
+        let import = copy(marker_counter, kind);
+        let deadline = Instant::now() + INPUT_TIMEOUT;
         let send = || self.call(entity, import.clone(), deadline);
         // Only an operator can make room, so the migration's status must say so at once.
         let is_retried = |rejection: &Rejection| reply::is_transient(rejection) && rejection.cause() != Cause::NoRoom;
@@ -153,7 +154,8 @@ impl RunImport {
                 "the history has event {id} after event {previous}"
             )));
         }
-        let (bytes, events) = (batch.encoded_len(), batch.events.len());
+        let bytes = batch.encoded_len();
+        let events = batch.events.len();
         if !self.chunk.is_empty()
             && (self.chunk_bytes + bytes > CHUNK_BYTES || self.chunk_events + events > CHUNK_EVENTS)
         {
@@ -185,7 +187,8 @@ impl RunImport {
 
     async fn send(&mut self, state: Option<RunState>) -> Result<ImportProgress> {
         let batches = std::mem::take(&mut self.chunk);
-        (self.chunk_bytes, self.chunk_events) = (0, 0);
+        self.chunk_bytes = 0;
+        self.chunk_events = 0;
         self.has_sent |= state.is_none();
         let part = ImportRun {
             run_id: self.run_id.clone(),
@@ -221,7 +224,9 @@ impl RunImport {
 
 /// Divides a history whose batches are unknown, so that it can be reset to any of its workflow tasks.
 pub fn into_batches(events: Vec<HistoryEvent>) -> Vec<History> {
-    let (mut batches, mut batch, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut batches = Vec::new();
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     for event in events {
         bytes += event.encoded_len();
         let is_task = matches!(

@@ -71,7 +71,8 @@ pub fn request(base_url: &str, request: &Request, timeout: Duration) -> Result<h
 /// # Errors
 /// The handler responded with an error, or the response does not follow the protocol.
 pub fn start_reply(response: &Response<Bytes>) -> Result<Reply, CallError> {
-    let (headers, body) = (response.headers(), response.body());
+    let headers = response.headers();
+    let body = response.body();
     let links = link::from_headers(headers)?;
     match response.status() {
         StatusCode::OK => Ok(Reply::Completed {
@@ -188,7 +189,8 @@ fn handler_error(response: &Response<Bytes>) -> Result<HandlerError, Malformed> 
     let cause = match failure_of(response) {
         Ok(failure) if failure::type_of(&failure) == failure::HANDLER_ERROR => {
             let details: failure::HandlerDetails = failure::details(&failure, "HandlerError")?;
-            let (type_name, retryable) = (details.type_name, details.retryable_override);
+            let type_name = details.type_name;
+            let retryable = details.retryable_override;
             return Ok(HandlerError {
                 type_name,
                 retryable,

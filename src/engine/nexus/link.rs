@@ -153,7 +153,10 @@ fn format_link(link: &Variant) -> Option<NexusLink> {
         ),
         Variant::BatchJob(_) | Variant::Callback(_) => return None,
     };
-    let (namespace, id, run_id, query) = (escape(namespace), escape(id), escape(run_id), query.finish());
+    let namespace = escape(namespace);
+    let id = escape(id);
+    let run_id = escape(run_id);
+    let query = query.finish();
     let separator = if query.is_empty() { "" } else { "?" };
     Some(NexusLink {
         url: format!("temporal:///namespaces/{namespace}/{collection}/{id}/{run_id}{page}{separator}{query}"),
@@ -189,7 +192,9 @@ fn parse_link(link: &NexusLink) -> Option<Variant> {
     let ["namespaces", namespace, collection, id, run_id, page @ ..] = segments.as_slice() else {
         return None;
     };
-    let (namespace, id, run_id) = (unescape(namespace)?, unescape(id)?, unescape(run_id)?);
+    let namespace = unescape(namespace)?;
+    let id = unescape(id)?;
+    let run_id = unescape(run_id)?;
     if namespace.is_empty() || id.is_empty() {
         return None;
     }

@@ -235,7 +235,8 @@ fn handler_failures_reach_new_and_old_callers() {
     };
     let error = worker::reply(TaskOutcome::Failure(reported.clone()), false).unwrap_err();
     let received = |pairs| client::start_reply(&server::error_response(&error, &headers(pairs))).unwrap_err();
-    let (new, old) = (received(&[(header::FAILURE_SUPPORT, "true")][..]), received(&[]));
+    let new = received(&[(header::FAILURE_SUPPORT, "true")][..]);
+    let old = received(&[]);
     assert_eq!(new.to_failure(), reported);
     assert_eq!(
         (old.to_failure().cause, old.to_failure().failure_info),

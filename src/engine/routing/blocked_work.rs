@@ -59,10 +59,8 @@ impl NamespaceData {
             Ok(shard) => shard,
             Err(redirect) => return redirect,
         };
-        let (group_id, open_circuits) = (
-            shard.group.id(),
-            shard.open_circuits.names(&list.namespace_id, LISTED_MAX),
-        );
+        let group_id = shard.group.id();
+        let open_circuits = shard.open_circuits.names(&list.namespace_id, LISTED_MAX);
         let scanned = self.store.read(move |store| {
             let view = store.view();
             let Some(owned) = owned_slots(&*view, group_id, Some(asked))? else {

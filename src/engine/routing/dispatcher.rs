@@ -424,7 +424,8 @@ impl TaskDispatcher {
             .as_ref()
             .map(|token| token.run_id.clone())
             .unwrap_or_default();
-        let (first, end) = (started.first_event_id, started.next_event_id);
+        let first = started.first_event_id;
+        let end = started.next_event_id;
         let events = if batches.is_empty() {
             self.history
                 .read_events(
@@ -510,7 +511,8 @@ impl TaskDispatcher {
     /// again when the task's next attempt fails in the same way.
     fn quarantine(&self, entity: &EntityId, reason: &str) {
         const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-        let (router, entity) = (self.router.clone(), entity.clone());
+        let router = self.router.clone();
+        let entity = entity.clone();
         let request = Quarantine {
             reason: reason.to_string(),
         };

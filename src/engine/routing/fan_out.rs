@@ -53,7 +53,8 @@ pub(crate) async fn fan_out<T, F: Future<Output = Result<(Option<SlotRange>, T)>
     ask: impl Fn(Range<Slot>) -> F,
     mut take: impl FnMut(T) -> Result<()>,
 ) -> Result<()> {
-    let (mut waiting, mut running) = (VecDeque::from(parts), FuturesUnordered::new());
+    let mut waiting = VecDeque::from(parts);
+    let mut running = FuturesUnordered::new();
     loop {
         while running.len() < concurrency.max(1)
             && let Some(asked) = waiting.pop_front()

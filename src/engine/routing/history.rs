@@ -116,8 +116,10 @@ impl HistoryClient {
             group_id: 0,
             generation: 0,
         };
-        let (me, peers) = (self.router.node_id(), self.router.peers());
-        let (mut hint, mut retries) = (None, RETRY.begin().until(deadline));
+        let me = self.router.node_id();
+        let peers = self.router.peers();
+        let mut hint = None;
+        let mut retries = RETRY.begin().until(deadline);
         loop {
             let view = self.router.meta();
             let slot = slot_of(&entity.namespace_id, &entity.encoded_id);

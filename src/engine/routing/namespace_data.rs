@@ -132,7 +132,8 @@ impl NamespaceData {
                 Ok((Some(slots::to_message(&covered)), ()))
             }
             Err(rejection) => {
-                let (group, reason) = (self.router.owner_of(asked.start)?, rejection.message);
+                let group = self.router.owner_of(asked.start)?;
+                let reason = rejection.message;
                 Err(unavailable(&format!(
                     "shard {group} has not confirmed the change: {reason}"
                 )))
@@ -170,7 +171,9 @@ impl NamespaceData {
         limit: u32,
         deadline: Instant,
     ) -> Result<Vec<remains::Item>> {
-        let (mut items, mut left, view) = (Vec::new(), BTreeMap::new(), self.router.meta());
+        let mut items = Vec::new();
+        let mut left = BTreeMap::new();
+        let view = self.router.meta();
         let take = |page: Remains| -> Result<()> {
             let first = keys::slot_of_key(&page.next);
             let end = page.slots.map(|covered| slots::of_message(covered).end);
@@ -189,7 +192,9 @@ impl NamespaceData {
                 .get(&asked.start)
                 .map(|(_, from)| from.clone())
                 .unwrap_or_default();
-            let (namespace_id, table, slots) = (namespace_id.to_owned(), sweep.table.into(), slots::to_message(&asked));
+            let namespace_id = namespace_id.to_owned();
+            let table = sweep.table.into();
+            let slots = slots::to_message(&asked);
             let list = ListRemains {
                 group_id: 0,
                 namespace_id,
@@ -254,19 +259,15 @@ fn scan_remains(store: &dyn Read, owned: Range<Slot>, list: &ListRemains) -> std
         slots: Some(slots::to_message(&owned)),
         ..Remains::default()
     };
-    let (id, limit) = (
-        list.namespace_id.as_str(),
-        usize::try_from(list.limit).unwrap_or(usize::MAX).max(1),
-    );
+    let id = list.namespace_id.as_str();
+    let limit = usize::try_from(list.limit).unwrap_or(usize::MAX).max(1);
     let tables: &[fn(Slot, &str) -> KeyRange] = match list.table() {
         Table::Runs => &[keys::visibility],
         Table::Outbox => &[keys::outbox_of_namespace],
         Table::Entities => &[keys::entities_of_namespace, keys::outbox_of_namespace, keys::run_counts],
     };
-    let (mut cursor, until) = (
-        store.cursor(&keys::slot_range(owned.start, owned.end))?,
-        Instant::now() + SCAN_TIME_MAX,
-    );
+    let mut cursor = store.cursor(&keys::slot_range(owned.start, owned.end))?;
+    let until = Instant::now() + SCAN_TIME_MAX;
     for slot in owned.clone() {
         // Deleted rows take time too.
         if slot > owned.start && Instant::now() >= until {

@@ -95,7 +95,8 @@ impl Background {
         let mut runs = self.runs.lock();
         let namespace_id = &resetter.entity.namespace_id;
         if has_room(&runs, namespace_id) && runs.insert(run_id.clone(), namespace_id.clone()).is_none() {
-            let (runs, run_id) = (Arc::clone(&self.runs), run_id.clone());
+            let runs = Arc::clone(&self.runs);
+            let run_id = run_id.clone();
             self.tasks.spawn(async move {
                 resetter.finish().await;
                 runs.lock().remove(&run_id);
@@ -135,7 +136,8 @@ impl Resetter {
             self.deadline = Instant::now() + ROUND_TIMEOUT;
             let Err(rejection) = self.run().await else { return };
             if !reply::is_transient(&rejection) || self.staged.is_none() || !retries.has_next() {
-                let (namespace, workflow_id) = (self.entity.namespace.as_str(), self.entity.encoded_id.as_str());
+                let namespace = self.entity.namespace.as_str();
+                let workflow_id = self.entity.encoded_id.as_str();
                 tracing::warn!(
                     namespace,
                     workflow_id,
@@ -149,7 +151,8 @@ impl Resetter {
     }
 
     async fn attempt(&mut self) -> Result<Reply> {
-        let (history, entity) = (self.history.clone(), self.entity.clone());
+        let history = self.history.clone();
+        let entity = self.entity.clone();
         let request = self.reset.request.clone().unwrap_or_default();
         let size = ChunkSize::of(self.settings.core.chunk_events_max);
         let mut reader = Reader::open(&history, &entity, &request, size, self.deadline).await?;
@@ -212,7 +215,9 @@ impl Resetter {
     /// Returns a lower bound for the bytes of the chunks that are still unread. It is exact if a storage quota could
     /// hold them, and they can be read in a quarter of the remaining time.
     async fn measure_rest(&self, reader: &mut Reader<'_>) -> Result<usize> {
-        let (quota, now, mut bytes) = (self.settings.quotas.stored_bytes_max, Instant::now(), 0);
+        let quota = self.settings.quotas.stored_bytes_max;
+        let now = Instant::now();
+        let mut bytes = 0;
         let has_quota = quota != QuotaSettings::default().stored_bytes_max;
         let until = now + self.deadline.saturating_duration_since(now) / 4;
         while has_quota && bytes <= quota && !reader.is_at_end() && Instant::now() < until {
@@ -304,10 +309,8 @@ impl Resetter {
             if planted!(ResetPublishedEarly) && reader.is_past_reset_point() {
                 chunk = reader.skip_rest(chunk).await?;
             }
-            let (cursor, end) = (
-                Some(reader.position()),
-                chunk.end_of_last_run().filter(|_| reader.is_at_end()),
-            );
+            let cursor = Some(reader.position());
+            let end = chunk.end_of_last_run().filter(|_| reader.is_at_end());
             let Chunk { copied, later, .. } = chunk;
             let events = later.into_iter().flat_map(|(_, events)| events).collect();
             let reapply = reader.is_past_reset_point().then(|| Reapply {

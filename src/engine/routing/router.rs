@@ -273,7 +273,8 @@ impl Router {
                     }
                 }
                 Attempt::NotExecuted(next) => {
-                    let (me, group_id) = (self.inner.me, shard.group_id);
+                    let me = self.inner.me;
+                    let group_id = shard.group_id;
                     if self.is_cut_off_from(shard) {
                         let message =
                             format!("node {me} cannot reach a quorum of shard {group_id}; retry on another node");
@@ -419,7 +420,8 @@ impl Router {
 
     /// Returns another node to ask about a slot that this node has failed to serve, if it knows one.
     pub(super) fn redirect_for(&self, slot: Slot) -> Option<u64> {
-        let (view, shards) = (self.meta(), &self.inner.shards);
+        let view = self.meta();
+        let shards = &self.inner.shards;
         let owner = view.shard_of(slot)?;
         let is_other = |node: &u64| *node != self.inner.me;
         if let Some(local) = shards.of_slot(slot, owner.group_id) {
@@ -502,18 +504,14 @@ impl Router {
                 ..head
             }),
         };
-        let (request, now) = (
-            Request {
-                timeout_ms: 0,
-                trace: None,
-                kind: Some(message),
-            },
-            Instant::now(),
-        );
-        let (timeout, linger) = (
-            deadline.saturating_duration_since(now),
-            self.inner.shards.group_commit().linger(now),
-        );
+        let request = Request {
+            timeout_ms: 0,
+            trace: None,
+            kind: Some(message),
+        };
+        let now = Instant::now();
+        let timeout = deadline.saturating_duration_since(now);
+        let linger = self.inner.shards.group_commit().linger(now);
         let answer = tokio::select! {
             biased;
             answer = self.inner.peers.call_lingering(node, request, timeout, linger) => answer.map(|it| it.kind),

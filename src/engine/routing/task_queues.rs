@@ -133,7 +133,8 @@ impl NamespaceData {
             if probes.is_empty() {
                 return Ok(None);
             }
-            let (mut unserved, mut listed) = (Vec::new(), 0);
+            let mut unserved = Vec::new();
+            let mut listed = 0;
             let mut selections = selections_for(namespace_id, &probes);
             while let Some(selection) = selections.pop() {
                 if listed >= FILTERED_QUEUES_MAX {
@@ -214,10 +215,8 @@ impl NamespaceData {
 
     /// Lists the queues of a shard that this node leads.
     pub async fn serve_queues(&self, list: ListShardQueues) -> response::Kind {
-        let (selection, asked) = (
-            list.selection.unwrap_or_default(),
-            list.slots.map_or(slots::ALL, slots::of_message),
-        );
+        let selection = list.selection.unwrap_or_default();
+        let asked = list.slots.map_or(slots::ALL, slots::of_message);
         let shard = match self.router.confirm_leader(list.group_id, Some(asked.start)).await {
             Ok(shard) => shard,
             Err(redirect) => return redirect,
@@ -244,7 +243,8 @@ impl NamespaceData {
             held => held,
         };
         ::metrics::counter!("task_queue_list_scans").increment(1);
-        let (group_id, meta) = (shard.group.id(), self.router.meta());
+        let group_id = shard.group.id();
+        let meta = self.router.meta();
         let scanned = self.store.read(move |store| {
             let view = store.view();
             let Some(owned) = owned_slots(&*view, group_id, Some(asked))? else {

@@ -126,7 +126,9 @@ impl VisibilityClient {
         let mut merged = Merged::new(list.page_size);
         list.range_cost_max = FIRST_RANGE_COST;
         loop {
-            let (began, held, mut round) = (Instant::now(), merged.bytes(), Merged::new(list.page_size));
+            let began = Instant::now();
+            let held = merged.bytes();
+            let mut round = Merged::new(list.page_size);
             let take = |page: ListPage| -> Result<()> {
                 round.add(page);
                 Ok(memory::charge_response(held + round.bytes())?)
@@ -147,7 +149,8 @@ impl VisibilityClient {
             let Some(horizon) = merged.horizon() else {
                 return Ok(merged.into_page());
             };
-            (list.after, list.is_continued) = (horizon, true);
+            list.after = horizon;
+            list.is_continued = true;
             if began.elapsed() < SHORT_ROUND {
                 list.range_cost_max = list.range_cost_max.saturating_mul(2);
             }
@@ -374,10 +377,8 @@ impl Merged {
     }
 
     fn into_page(self) -> ListPage {
-        let (horizon, is_truncated) = (
-            self.horizon().unwrap_or_default(),
-            matches!(self.end, Some((_, End::Truncated))),
-        );
+        let horizon = self.horizon().unwrap_or_default();
+        let is_truncated = matches!(self.end, Some((_, End::Truncated)));
         let rows = self.rows.into_iter().map(|(row, _)| row).collect();
         ListPage {
             rows,

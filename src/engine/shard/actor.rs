@@ -354,7 +354,8 @@ impl Actor {
         let instant =
             |due: UnixNanos| now_at + Duration::from_nanos(u64::try_from(due.saturating_sub(now)).unwrap_or(0));
         let due = self.wakes.next_due(&self.deadlines, instant);
-        let (send_at, page_at) = (self.outbox.next_send().map(instant), self.outbox.next_page_at());
+        let send_at = self.outbox.next_send().map(instant);
+        let page_at = self.outbox.next_page_at();
         let due = [
             due,
             send_at,
@@ -620,7 +621,8 @@ impl Actor {
                 });
             task.is_poll_overdue = idle.is_none_or(|idle| idle > STICKY_IDLE_TIMEOUT);
         }
-        (offer.first_slot, offer.end_slot) = (self.slots.start.into(), self.slots.end.into());
+        offer.first_slot = self.slots.start.into();
+        offer.end_slot = self.slots.end.into();
         self.ctx.queues.offer(offer);
     }
 
@@ -699,7 +701,8 @@ async fn check_for_pollers(ctx: Arc<ShardContext>, mailbox: Mailbox, check: Poll
         queue,
         version,
     } = check;
-    let (by, is_drained) = (Instant::now() + queries::NO_POLLER_MARGIN, version.is_none());
+    let by = Instant::now() + queries::NO_POLLER_MARGIN;
+    let is_drained = version.is_none();
     let filter = version.map(|version| VersionFilter {
         version,
         ..VersionFilter::default()

@@ -64,7 +64,8 @@ impl Background {
 
     /// Runs `read` on a *reader task*, which may block on disk.
     pub fn read_rows(&self, read: impl FnOnce(&dyn StateStore) -> Event + Send + 'static) {
-        let (store, tasks) = (Arc::clone(&self.ctx.store), self.ctx.tasks.clone());
+        let store = Arc::clone(&self.ctx.store);
+        let tasks = self.ctx.tasks.clone();
         self.spawn(async move { tasks.blocking(move || read(&*store)).await });
     }
 

@@ -328,7 +328,8 @@ impl Backlog {
             // Other shards may have grown, or this one may have drained.
             self.share.invalidate();
         }
-        let (mut queues, mut tasks) = (0, 0);
+        let mut queues = 0;
+        let mut tasks = 0;
         while queues < REOFFER_QUEUES
             && tasks < REOFFER_TASKS
             && let Some((key, round)) = self.round.pop()
@@ -365,7 +366,8 @@ impl Backlog {
     /// Returns the offers to send and the rows to read. Each [`Refill`] must be passed back to [`Backlog::refilled`].
     /// Call this only when every row reported to the backlog has been applied.
     pub fn take_work(&mut self, group_id: u64) -> (Vec<Offer>, Vec<Refill>) {
-        let (mut offers, mut refills) = (Vec::new(), Vec::new());
+        let mut offers = Vec::new();
+        let mut refills = Vec::new();
         self.continue_round();
         self.begin_reloads();
         for key in std::mem::take(&mut self.changed) {
@@ -490,7 +492,9 @@ impl Backlog {
             }
         });
         self.uses += 1;
-        (queue.is_changed, queue.used, queue.weight) = (true, self.uses, None);
+        queue.is_changed = true;
+        queue.used = self.uses;
+        queue.weight = None;
         queue
     }
 }
@@ -683,7 +687,8 @@ fn offered(
     task: &record::Task,
     target_version: &str,
 ) -> OfferedTask {
-    let (namespace_id, workflow_id) = (namespace_id.to_string(), task.workflow_id.clone());
+    let namespace_id = namespace_id.to_string();
+    let workflow_id = task.workflow_id.clone();
     OfferedTask {
         entity: Some(EntityId {
             namespace_id,

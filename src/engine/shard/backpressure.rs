@@ -38,7 +38,8 @@ impl Backpressure {
     /// Returns when a start of `bytes` may begin, or `None` if it must be rejected. `pressure` is in percent.
     pub fn admit(&self, namespace_id: &str, bytes: usize, pressure: u8, deadline: Option<Instant>) -> Option<Instant> {
         metrics::counter!("storage_starts_slowed").increment(1);
-        let (now, mut queues) = (Instant::now(), self.next.lock());
+        let now = Instant::now();
+        let mut queues = self.next.lock();
         let next = queues.get_mut(xxhash_rust::xxh3::xxh3_64(namespace_id.as_bytes()) as usize % QUEUES)?;
         let turn = next.map_or(now, |next| next.max(now));
         if turn - now > deadline.map_or(WAIT_MAX, |deadline| WAIT_MAX.min((deadline - now) / 2)) {
@@ -57,7 +58,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_rate_falls_smoothly_and_only_for_the_busy_namespace() {
         let admitted = |bytes, pressure| {
-            let (starts, now) = (Backpressure::default(), Instant::now());
+            let starts = Backpressure::default();
+            let now = Instant::now();
             let deadline = Some(now + Duration::from_secs(2));
             let count = std::iter::from_fn(|| starts.admit("busy", bytes, pressure, deadline)).count();
             assert_eq!(starts.admit("other", bytes, pressure, deadline), Some(now));

@@ -516,7 +516,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_long_poll_survives_eviction_until_cancelled() {
-        let (mut entities, key) = (EntityCache::new(8), EntityKey::new("n", "w"));
+        let mut entities = EntityCache::new(8);
+        let key = EntityKey::new("n", "w");
         let mut cached = Box::new(CachedEntity {
             turn: Turn::Idle,
             ..CachedEntity::new(Entity::new(EntityId::default()))

@@ -216,7 +216,8 @@ impl Deadlines {
     /// horizon.
     pub fn next_scan(&mut self, now: UnixNanos) -> Option<Scan> {
         // Settling takes the account's lock, so skip it when nothing has changed.
-        let (bytes, evictions) = (self.near.bytes(), self.near.take_evictions());
+        let bytes = self.near.bytes();
+        let evictions = self.near.take_evictions();
         if evictions > 0 || self.share.bytes() != bytes.max(1) {
             self.share.settle(bytes, evictions);
         }
@@ -313,7 +314,8 @@ impl Scan {
     ) -> Result<Option<UnixNanos>, Error> {
         let mut range = keys::deadlines(slot);
         if let Some((due, entity)) = first {
-            let (namespace, workflow) = (Id::new(entity.namespace_id()), entity.workflow_id().into());
+            let namespace = Id::new(entity.namespace_id());
+            let workflow = entity.workflow_id().into();
             range = KeyRange::new(
                 Key::Deadline {
                     due: *due,
@@ -324,7 +326,8 @@ impl Scan {
                 range.end,
             );
         }
-        let (mut far, mut passed) = (None, 0);
+        let mut far = None;
+        let mut passed = 0;
         rows.scan(&range, Direction::Forward, &mut |key, _| {
             let Ok((
                 _,
@@ -397,9 +400,11 @@ mod tests {
             let store = RocksStore::in_memory(RocksOptions::small()).unwrap();
             let mut deadlines = Deadlines::new(CacheShare::alone(BYTES_MAX));
             assert!(deadlines.next_scan(0).is_none());
-            let (mut batch, mut expected) = (BatchBuilder::new(), BTreeMap::<i64, BTreeSet<EntityKey>>::new());
+            let mut batch = BatchBuilder::new();
+            let mut expected = BTreeMap::<i64, BTreeSet<EntityKey>>::new();
             for number in 0..1_500 {
-                let (second, entity) = (1 + number * 7 % 5, EntityKey::new("ns", &number.to_string()));
+                let second = 1 + number * 7 % 5;
+                let entity = EntityKey::new("ns", &number.to_string());
                 let id = EntityId {
                     namespace_id: "ns".into(),
                     encoded_id: number.to_string(),
@@ -443,10 +448,8 @@ mod tests {
             ..EntityId::default()
         };
         let burst = (0..BURST).map(|number| (id("busy", number), SECOND));
-        let (store, mut batch) = (
-            RocksStore::in_memory(RocksOptions::small()).unwrap(),
-            BatchBuilder::new(),
-        );
+        let store = RocksStore::in_memory(RocksOptions::small()).unwrap();
+        let mut batch = BatchBuilder::new();
         for (id, due) in burst.chain((0..3).map(|number| (id("quiet", number), 2 * SECOND))) {
             let row = bristlecone_machine::Row::Deadline { due, armed: true };
             rows::write(keys::slot_of(&id.namespace_id, &id.encoded_id), &id, &row, &mut batch);
@@ -454,7 +457,8 @@ mod tests {
         store.write(&[batch.finish().unwrap()]).unwrap();
 
         for bytes_max in [100_000, 10_000_000] {
-            let (mut deadlines, mut woken) = (Deadlines::new(CacheShare::alone(bytes_max)), Vec::new());
+            let mut deadlines = Deadlines::new(CacheShare::alone(bytes_max));
+            let mut woken = Vec::new();
             let found = deadlines.first_scan(0..keys::SLOTS, 5 * SECOND).read(&store).unwrap();
             deadlines.finish_scan(found);
             while deadlines.next().is_some() {
@@ -475,15 +479,15 @@ mod tests {
 
     #[test]
     fn a_scan_continues_after_many_rows_of_a_frozen_namespace() {
-        let (store, mut batch) = (
-            RocksStore::in_memory(RocksOptions::small()).unwrap(),
-            BatchBuilder::new(),
-        );
-        let (frozen, last) = (EntityKey::new("frozen", "a"), 2 * PASSED_PER_SLOT_MAX as i64 + 5);
+        let store = RocksStore::in_memory(RocksOptions::small()).unwrap();
+        let mut batch = BatchBuilder::new();
+        let frozen = EntityKey::new("frozen", "a");
+        let last = 2 * PASSED_PER_SLOT_MAX as i64 + 5;
         let mut others = (0..u32::MAX).map(|number| EntityKey::new("other", &number.to_string()));
         let neighbor = others.find(|entity| entity.slot() == frozen.slot()).unwrap();
         for (due, entity) in (0..last).map(|due| (due, &frozen)).chain([(last, &neighbor)]) {
-            let (namespace, workflow) = (Id::new(entity.namespace_id()), entity.workflow_id().into());
+            let namespace = Id::new(entity.namespace_id());
+            let workflow = entity.workflow_id().into();
             batch.put(
                 &Key::Deadline {
                     due,
@@ -496,12 +500,14 @@ mod tests {
         }
         store.write(&[batch.finish().unwrap()]).unwrap();
 
-        let (mut deadlines, mut scans) = (Deadlines::new(CacheShare::default()), 0);
+        let mut deadlines = Deadlines::new(CacheShare::default());
+        let mut scans = 0;
         deadlines.set_frozen(&Arc::new(["frozen".to_owned()].into()), &(0..keys::SLOTS));
         let mut scan = Some(deadlines.first_scan(0..keys::SLOTS, 0));
         while let Some(next) = scan {
             deadlines.finish_scan(next.read(&store).unwrap());
-            (scan, scans) = (deadlines.next_scan(0), scans + 1);
+            scan = deadlines.next_scan(0);
+            scans = scans + 1;
         }
         assert_eq!((scans, deadlines.due(SECOND, &[])), (3, vec![neighbor]));
     }

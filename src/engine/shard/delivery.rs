@@ -90,7 +90,8 @@ fn deliver(
     delivery: Option<Delivery>,
 ) {
     let Some(mut delivery) = delivery else { return };
-    let ((backlog_count_hint, poller_delta), to) = (advice, poll.node_id);
+    let (backlog_count_hint, poller_delta) = advice;
+    let to = poll.node_id;
     let entity = task.entity.unwrap_or_default();
     let undo = delivery.undo(&poll.request_id);
     let envelope = Deliver {
@@ -116,7 +117,8 @@ fn deliver(
         ),
         Some(wanted) => {
             let tasks = &ctx.tasks;
-            let (ctx, mailbox) = (Arc::clone(ctx), mailbox.clone());
+            let ctx = Arc::clone(ctx);
+            let mailbox = mailbox.clone();
             let starting = queues.begin_start();
             tasks.spawn(async move {
                 let _starting = starting;

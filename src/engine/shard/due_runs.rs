@@ -73,7 +73,9 @@ struct Queue {
 impl DueRuns {
     /// Creates the empty state of an epoch that begins at the shard time `began`.
     pub fn new(group_id: u64, slots: Range<Slot>, began: UnixNanos) -> Self {
-        let (state, new_queue, ended) = (Mutex::default(), Notify::new(), watch::Sender::new(false));
+        let state = Mutex::default();
+        let new_queue = Notify::new();
+        let ended = watch::Sender::new(false);
         Self {
             group_id,
             slots,

@@ -112,7 +112,9 @@ pub fn plan(
     is_quarantined: bool,
     now: UnixNanos,
 ) -> Result<ErasurePlan, Error> {
-    let (rows, run_ids, usage) = (BatchBuilder::new(), BTreeSet::new(), Usage::default());
+    let rows = BatchBuilder::new();
+    let run_ids = BTreeSet::new();
+    let usage = Usage::default();
     let mut erasure = ErasurePlan {
         target,
         rows,
@@ -230,7 +232,9 @@ impl ErasurePlan {
             {
                 self.rows.delete(raw);
                 let kind = rows::row_task_kind(kind.into());
-                let (queue, version, run_id) = (queue.into_owned(), version.into_owned(), run.to_string());
+                let queue = queue.into_owned();
+                let version = version.into_owned();
+                let run_id = run.to_string();
                 self.tasks.push(TaskKey {
                     kind,
                     queue,

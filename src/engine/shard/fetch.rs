@@ -153,7 +153,8 @@ impl Fetcher {
 
 fn fetch_some(store: &dyn StateStore, fetches: Vec<Fetch>, mut charge: Charge, loads: &Operation) -> Event {
     let mut fetches = fetches.into_iter();
-    let (mut all, mut bytes) = (Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut bytes = 0;
     while bytes < LOADED_BYTES_MAX
         && let Some(one) = fetches.next()
     {
@@ -221,7 +222,8 @@ fn fetch_rows(
         .as_ref()
         .and_then(|entity| entity.record.as_ref())
         .map(|record| &record.current_run_id);
-    let (mut runs, mut faults) = (Vec::with_capacity(run_ids.len()), Faults::default());
+    let mut runs = Vec::with_capacity(run_ids.len());
+    let mut faults = Faults::default();
     for run_id in run_ids {
         let is_current = current == Some(&run_id);
         let run = match loader::run(store, slot, id, &run_id) {

@@ -211,7 +211,8 @@ impl ShardCommits {
     /// whether small batches are being delayed.
     pub fn begin(&mut self, changes: usize, pressure: impl FnOnce() -> f64, now: Instant) -> bool {
         self.set_busy(changes > 0, now);
-        (self.changes, self.began_at) = (changes, Some(now));
+        self.changes = changes;
+        self.began_at = Some(now);
         let mut state = self.node.0.lock();
         state.advance(now);
         if changes > 0 {

@@ -83,7 +83,8 @@ impl EventReader {
         slot: Slot,
         wanted: EventRange,
     ) -> Result<EventPage, ReadError> {
-        let (store, began) = (Arc::clone(&self.store), Instant::now());
+        let store = Arc::clone(&self.store);
+        let began = Instant::now();
         let read = move || match owner {
             Some(owner) if !loader::is_in_namespace(&*store, slot, &owner, &wanted.run_id)? => Err(ReadError::Behind),
             Some(_) | None => page(&*store, slot, &wanted),
@@ -145,7 +146,9 @@ fn page(store: &dyn StateStore, slot: Slot, wanted: &EventRange) -> Result<Event
         Direction::Forward
     };
     let mut page = EventPage::default();
-    let (mut events, mut bytes, mut read_to) = (0, 0, wanted.first);
+    let mut events = 0;
+    let mut bytes = 0;
+    let mut read_to = wanted.first;
     store.scan(&range, direction, &mut |key, value| {
         let Ok((_, Key::History { first_event, .. })) = Key::parse(key) else {
             return ControlFlow::Continue(());

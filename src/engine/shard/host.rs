@@ -99,7 +99,8 @@ impl Host {
                 self.split_without_actor().await;
             }
             if leadership.borrow().leader.is_some_and(|leader| leader != self.ctx.me) {
-                (self.soft_starts, self.paused_at) = (SoftStarts::new(), None);
+                self.soft_starts = SoftStarts::new();
+                self.paused_at = None;
             }
             self.is_idle.send_replace(self.soft_starts.is_empty());
             // A sender that saw this node as leader a moment ago may still have queued a message.
@@ -149,7 +150,8 @@ impl Host {
 
     /// Runs one epoch, and returns why it ended, or `None` if no actor could start.
     async fn epoch(&mut self) -> Option<EpochEndReason> {
-        let (began, began_at) = (Instant::now(), self.ctx.clocks.wall());
+        let began = Instant::now();
+        let began_at = self.ctx.clocks.wall();
         let epoch = match self.group.begin().await {
             Ok(epoch) => epoch,
             Err(error) => {

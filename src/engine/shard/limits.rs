@@ -79,7 +79,8 @@ impl BatchLimits {
         rows: &[Row],
         batch: &mut BatchBuilder,
     ) -> Result<Vec<WrittenHistory>, Unwritable> {
-        let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
+        let savepoint = batch.savepoint();
+        let start = batch.bytes_len();
         let mut written = Vec::new();
         let write_all = || {
             rows.iter().try_for_each(|row| {
@@ -136,7 +137,8 @@ mod tests {
 
     #[test]
     fn an_oversized_step_leaves_the_batch_unchanged() {
-        let (limits, entity) = (BatchLimits::new(80_000), Entity::new(EntityId::default()));
+        let limits = BatchLimits::new(80_000);
+        let entity = Entity::new(EntityId::default());
         let mut batch = BatchBuilder::new();
         limits.append(1, &entity, &[signal(10)], &mut batch).expect("small");
         let before = batch.clone().finish().expect("well-formed");

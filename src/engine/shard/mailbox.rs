@@ -168,10 +168,8 @@ impl Responder {
 
     #[cfg(test)]
     pub fn for_test() -> (Self, super::ReplyReceiver) {
-        let (budget, (sender, answered)) = (
-            Budget::new(bristlecone_base::memory::Plan::development()),
-            oneshot::channel(),
-        );
+        let budget = Budget::new(bristlecone_base::memory::Plan::development());
+        let (sender, answered) = oneshot::channel();
         (
             Self::new(
                 sender,
@@ -222,7 +220,9 @@ impl Responder {
         ) {
             return Ok(());
         }
-        let (account, tenant, length) = (&self.budget.responses, self.charge.tenant(), reply.encoded_len());
+        let account = &self.budget.responses;
+        let tenant = self.charge.tenant();
+        let length = reply.encoded_len();
         if length <= SMALL_BYTES {
             return Ok(());
         }
@@ -285,7 +285,8 @@ impl Claim {
                 poll,
             })
         } else if self.queue.kind() == node::TaskKind::StartQueue {
-            let (run_id, scheduled_event_id) = (task.run_id.clone(), task.scheduled_event_id);
+            let run_id = task.run_id.clone();
+            let scheduled_event_id = task.scheduled_event_id;
             input::Kind::DequeueWorkflow(DequeueWorkflow {
                 run_id,
                 scheduled_event_id,

@@ -253,7 +253,8 @@ fn reweigh(budget: &Budget, shard: Tenant, cached: &mut CachedEntity) {
     } = cached;
     // Weighing takes time linear in the entity's size, so repeat it only after a proportional amount was written.
     if weight.written * GROWTH_FACTOR >= weight.weighed {
-        (weight.weighed, weight.written) = (weigh_entity(entity), 0);
+        weight.weighed = weigh_entity(entity);
+        weight.written = 0;
     }
     charge_pages(budget, entity, &mut weight.pages);
     let known = std::mem::take(&mut weight.admitted);

@@ -313,7 +313,8 @@ impl Shard {
             self.pauses.fetch_add(1, Ordering::Relaxed);
             *stop = true;
         });
-        let (paused, mut is_idle) = (Paused(self.clone()), self.is_idle.clone());
+        let paused = Paused(self.clone());
+        let mut is_idle = self.is_idle.clone();
         if tokio::time::timeout(wait, is_idle.wait_for(|is_idle| *is_idle))
             .await
             .is_err()
@@ -328,7 +329,8 @@ impl Shard {
     /// # Errors
     /// Any [`CallError`]. The state machine's rejections are replies, not errors.
     pub async fn call(&self, entity: EntityId, input: Input, deadline: Option<Instant>) -> Result<Reply, CallError> {
-        let (bytes, priority) = (input_bytes(&input), Properties::of(&input).priority);
+        let bytes = input_bytes(&input);
+        let priority = Properties::of(&input).priority;
         let (respond, reply) = self.responder(&entity, bytes, priority)?;
         let pressure = if priority == Priority::Start {
             self.store.pressure()
@@ -638,7 +640,8 @@ impl LocalShards for Shards {
         };
         let (done, outcome) = oneshot::channel();
         let entity = task.entity.clone().unwrap_or_default();
-        let (backlog_count_hint, poller_delta) = (claim.backlog_count_hint, claim.poller_delta);
+        let backlog_count_hint = claim.backlog_count_hint;
+        let poller_delta = claim.poller_delta;
         let trace = shard
             .tracer
             .follow(poll.trace.as_deref())

@@ -191,7 +191,8 @@ impl Outbox {
     /// Takes the queue heads that are ready to be sent.
     fn take_ready(&mut self) -> Vec<(EntityKey, u64, Send)> {
         // A pair is listed twice if its head was settled before it was sent, by a reply to an earlier epoch.
-        let (mut ready, mut seen) = (std::mem::take(&mut self.ready), HashSet::new());
+        let mut ready = std::mem::take(&mut self.ready);
+        let mut seen = HashSet::new();
         ready.retain(|pair| seen.insert(pair.clone()));
         let heads = ready.into_iter().filter_map(|pair| {
             let (sequence, send) = self.pairs.get(&pair)?.front()?;
@@ -219,7 +220,8 @@ pub struct Sender {
 impl Sender {
     /// Returns the expiry time for an attempt made now, or `None` if the epoch has ended. The next epoch then resends.
     async fn valid_until(&mut self) -> Option<UnixNanos> {
-        let (mut now, mut retries) = (self.ctx.clocks.wall(), QUORUM_RETRY.begin());
+        let mut now = self.ctx.clocks.wall();
+        let mut retries = QUORUM_RETRY.begin();
         while now.saturating_sub(self.led_at) > nanos(LEADERSHIP_CHECK_INTERVAL) {
             match self.group.confirm(&self.epoch).await {
                 // Even after a slow confirmation, most of the validity period remains.
@@ -287,8 +289,10 @@ async fn attempt(
     mut reports: BlockedReports<'_>,
 ) -> Option<Reply> {
     const OPERATION: &str = "TransferActiveTaskSend";
-    let (sends, first_began) = (Operation::task(OPERATION), Instant::now());
-    let (target, kind) = (send.target.as_ref()?, &send.input.as_ref()?.kind);
+    let sends = Operation::task(OPERATION);
+    let first_began = Instant::now();
+    let target = send.target.as_ref()?;
+    let kind = &send.input.as_ref()?.kind;
     let mut attempts = 0u32;
     loop {
         let valid_until = from.valid_until().await.filter(|_| token.is_valid())?;
@@ -328,7 +332,8 @@ mod tests {
 
     #[test]
     fn a_delivery_stops_when_its_row_is_withdrawn_or_deleted() {
-        let (sender, mut outbox) = (EntityKey::new("n", "schedule"), Outbox::default());
+        let sender = EntityKey::new("n", "schedule");
+        let mut outbox = Outbox::default();
         let send = Send {
             target: Some(EntityKey::new("n", "workflow").to_id()),
             ..Send::default()

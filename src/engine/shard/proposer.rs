@@ -98,7 +98,8 @@ impl Proposer {
         time: UnixNanos,
     ) -> impl Future<Output = Result<Option<u64>, EpochEndReason>> + use<> {
         let decision = (!rows.is_empty() || meta_index != 0).then(|| self.next_decision(rows, meta_index, time));
-        let (group, epoch) = (self.group.clone(), self.epoch);
+        let group = self.group.clone();
+        let epoch = self.epoch;
         let operation = if decision.is_some() {
             &self.writes
         } else {
@@ -141,7 +142,8 @@ impl Proposer {
     /// the recovered outbox need no barrier.
     pub fn opened(&mut self, began: Instant, began_at: UnixNanos) {
         // That commit is older than this proposer, which has not read the distance to the voters yet.
-        (self.began, self.round_trip_expires) = (began, began);
+        self.began = began;
+        self.round_trip_expires = began;
         self.confirmed(began_at);
     }
 

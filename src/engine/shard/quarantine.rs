@@ -131,7 +131,8 @@ impl CachedEntity {
         );
         metrics::counter!("workflow_quarantines").increment(1);
         let slot = key.slot();
-        let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
+        let savepoint = batch.savepoint();
+        let start = batch.bytes_len();
         batch.put(
             &index_key(slot, key.namespace_id(), key.workflow_id()),
             reason.as_bytes(),
@@ -174,7 +175,8 @@ impl CachedEntity {
             drop(respond.send(Err(error.clone())));
         }
         for run in self.entity.runs.values_mut().map(Arc::make_mut) {
-            (run.soft_start, run.speculative) = (None, None);
+            run.soft_start = None;
+            run.speculative = None;
             run.admitted.clear();
         }
     }

@@ -468,7 +468,8 @@ mod tests {
 
     fn waiting_query(deadline: Instant) -> (WaitingQuery, crate::shard::ReplyReceiver) {
         let (respond, caller) = Responder::for_test();
-        let (run_id, request) = (String::new(), Box::default());
+        let run_id = String::new();
+        let request = Box::default();
         (
             WaitingQuery {
                 id: 1,
@@ -484,7 +485,8 @@ mod tests {
 
     #[test]
     fn a_query_with_a_long_deadline_checks_for_pollers_after_29_seconds() {
-        let (now, mut queries) = (Instant::now(), Queries::new(0));
+        let now = Instant::now();
+        let mut queries = Queries::new(0);
         let at = |seconds| now + Duration::from_secs(seconds);
         let (query, _caller) = waiting_query(at(70));
         queries.add(query, EntityId::default(), DirectQuery::default(), now);
@@ -497,7 +499,8 @@ mod tests {
     #[test]
     fn a_query_for_a_drained_version_checks_for_pollers_at_once() {
         let mut batch = BatchBuilder::new();
-        let (namespace, status) = (|| Id::new("n"), WorkerDeploymentVersionStatus::Drained.into());
+        let namespace = || Id::new("n");
+        let status = WorkerDeploymentVersionStatus::Drained.into();
         let info = Some(WorkerDeploymentVersionInfo {
             status,
             ..Default::default()
@@ -522,7 +525,8 @@ mod tests {
         );
         let meta = MetaView::default().after(1, &batch.finish().unwrap()).unwrap();
 
-        let (now, mut queries) = (Instant::now(), Queries::new(0));
+        let now = Instant::now();
+        let mut queries = Queries::new(0);
         let (query, mut caller) = waiting_query(now + Duration::from_secs(70));
         let route = DirectQuery {
             key_version: "shop:v1".into(),

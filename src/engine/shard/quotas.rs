@@ -247,7 +247,8 @@ impl Quotas {
             generation: slots::FIRST_GENERATION,
             ..Extent::default()
         };
-        let (extent, mut state) = (report.extent.unwrap_or(unnamed), self.state.lock());
+        let extent = report.extent.unwrap_or(unnamed);
+        let mut state = self.state.lock();
         let is_outdated = state.overlaps(&extent, |generation| generation > extent.generation);
         // Only complete sums can be taken out of an ancestor's.
         if is_outdated || (!report.is_complete && state.overlaps(&extent, |generation| generation < extent.generation))
@@ -269,12 +270,11 @@ impl Quotas {
     /// Returns the reports that are due from the shards that this node leads. With `all`, they list every namespace.
     pub fn take_reports(&self, all: bool) -> Vec<UsageReport> {
         let report = |shard: &mut ShardUsage| {
-            let (extent, term) = (shard.extent?, shard.term);
+            let extent = shard.extent?;
+            let term = shard.term;
             let leading = shard.leading.as_mut().filter(|leading| leading.is_exact)?;
-            let (is_complete, changed) = (
-                std::mem::take(&mut leading.owes_all) || all,
-                std::mem::take(&mut leading.unreported),
-            );
+            let is_complete = std::mem::take(&mut leading.owes_all) || all;
+            let changed = std::mem::take(&mut leading.unreported);
             let describe = |id: &String| {
                 let Usage {
                     stored_bytes,
@@ -311,7 +311,8 @@ impl Quotas {
     pub fn lead(self: &Arc<Self>, extent: Extent, term: u64) -> ShardQuotas {
         let mut state = self.state.lock();
         let shard = state.usage_of(extent.group_id, Some(extent));
-        (shard.term, shard.leading) = (term, Some(Leading::default()));
+        shard.term = term;
+        shard.leading = Some(Leading::default());
         ShardQuotas {
             quotas: Arc::clone(self),
             extent,
@@ -453,7 +454,8 @@ impl State {
         let generation = extent.map_or(slots::FIRST_GENERATION, |extent| extent.generation);
         let shard = self.shards.entry((group_id, generation)).or_default();
         if let (None, Some(extent)) = (shard.extent, extent) {
-            (shard.extent, shard.slots) = (Some(extent), slots::of_extent(&extent).collect());
+            shard.extent = Some(extent);
+            shard.slots = slots::of_extent(&extent).collect();
         }
         shard
     }
@@ -607,8 +609,10 @@ mod tests {
 
     #[test]
     fn a_quota_covers_the_shards_of_all_leaders_and_survives_a_failover() {
-        let (one, two) = (node(), node());
-        let (first, mut second) = (one.lead(lower(), 5), two.lead(extent(2, 1, 512..1024), 5));
+        let one = node();
+        let two = node();
+        let first = one.lead(lower(), 5);
+        let mut second = two.lead(extent(2, 1, 512..1024), 5);
         // This step is decided while the counters are being read.
         first.add("a", TEN_RUNS, runs(3));
         assert_eq!(one.take_reports(true), []);
@@ -673,13 +677,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn running_work_and_batch_jobs_trickle_far_above_a_quota() {
-        let (mut shard, quota) = (
-            node().lead(lower(), 1),
-            QuotaSettings {
-                stored_bytes_max: 1,
-                ..QuotaSettings::default()
-            },
-        );
+        let mut shard = node().lead(lower(), 1);
+        let quota = QuotaSettings {
+            stored_bytes_max: 1,
+            ..QuotaSettings::default()
+        };
         let mut accepts = |work| {
             shard
                 .check(
@@ -701,13 +703,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn far_above_a_quota_a_burst_of_eight_children_starts_and_then_one_every_four_seconds() {
-        let (mut shard, quota) = (
-            node().lead(lower(), 1),
-            QuotaSettings {
-                open_runs_max: 1,
-                ..QuotaSettings::default()
-            },
-        );
+        let mut shard = node().lead(lower(), 1);
+        let quota = QuotaSettings {
+            open_runs_max: 1,
+            ..QuotaSettings::default()
+        };
         shard.finish_read([("a".to_owned(), runs(2))].into());
         for expected in [8, 1, 1] {
             let started = (0..20).filter(|_| shard.check("a", quota, Work::Running, runs(1)).is_ok());
@@ -718,7 +718,8 @@ mod tests {
 
     #[test]
     fn the_largest_namespace_runs_out_of_disk_space_first() {
-        let (node, unlimited) = (node(), QuotaSettings::default());
+        let node = node();
+        let unlimited = QuotaSettings::default();
         let mut shard = node.lead(lower(), 1);
         shard.finish_read([("large".to_owned(), runs(9)), ("small".to_owned(), runs(1))].into());
         let mut accepted = |room, namespaces| {

@@ -199,7 +199,8 @@ mod tests {
     /// Runs one batch in which each step of the namespaces `x` and `y` uses the whole budget.
     fn batch(ready: &mut ReadyQueue) -> Vec<String> {
         ready.begin_batch();
-        let (mut decided, now) = (Vec::new(), Instant::now());
+        let mut decided = Vec::new();
+        let now = Instant::now();
         while let Some(ShardMessage { entity, .. }) = ready.next(0, 1_000, now) {
             ready.charge(if ["x", "y"].contains(&entity.namespace_id.as_str()) {
                 BATCH_WORK

@@ -89,7 +89,8 @@ impl ReofferRequests {
 
     /// Requests a page of the queues that have waiting tasks. It arrives only while an actor runs.
     pub fn request_list(&self, selection: QueueSelection) -> oneshot::Receiver<WaitingQueues> {
-        let ((respond, page), mut requested) = (oneshot::channel(), self.requested.lock());
+        let (respond, page) = oneshot::channel();
+        let mut requested = self.requested.lock();
         requested.lists.retain(|(_, respond)| !respond.is_closed());
         requested.lists.push((selection, respond));
         self.notify.notify_one();

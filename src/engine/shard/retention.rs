@@ -278,7 +278,9 @@ impl Sweeper {
     /// Reads a page on a reader task. Its result must be passed to [`Sweeper::page_read`].
     pub fn start(&mut self, background: &Background, meta: Arc<MetaView>, slots: Range<Slot>, now: UnixNanos) {
         self.begin_page();
-        let (after, owed, skipped) = (self.after.clone(), self.owed, self.skipped.clone());
+        let after = self.after.clone();
+        let owed = self.owed;
+        let skipped = self.skipped.clone();
         background.read_rows(move |store| {
             let begun = Instant::now();
             let policy_of = |id: &str| meta.namespace_by_id(id).map(|entry| Policy::of(entry, now));
@@ -387,7 +389,8 @@ impl Policy {
         };
         let is_mixed = self.retentions.iter().any(|(_, retention)| *retention != shortest);
         let index = |number, attribute, value, retention, is_mixed| {
-            let (floor, oldest_kept) = (floors.of(&at.namespace_id, self, number), now.saturating_sub(retention));
+            let floor = floors.of(&at.namespace_id, self, number);
+            let oldest_kept = now.saturating_sub(retention);
             let last = oldest_kept.saturating_sub(1);
             let range = keys::index_closed(at.slot, &at.namespace_id, &attribute, &value, floor, last);
             Index {

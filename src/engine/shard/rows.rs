@@ -199,7 +199,8 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
             scheduled_event_id: event,
             permit,
         } => {
-            let (namespace, workflow) = (Id::new(&id.namespace_id), Text::from(id.encoded_id.as_str()));
+            let namespace = Id::new(&id.namespace_id);
+            let workflow = Text::from(id.encoded_id.as_str());
             let key = Key::Permit {
                 namespace,
                 workflow,
@@ -241,7 +242,8 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
             index::write(slot, &id.namespace_id, run_id, before.as_ref(), now.as_ref(), batch);
         }
         Row::ArchiveDue { run_id, due, is_due } => {
-            let (namespace, workflow) = (Id::new(&id.namespace_id), Text::from(id.encoded_id.as_str()));
+            let namespace = Id::new(&id.namespace_id);
+            let workflow = Text::from(id.encoded_id.as_str());
             let key = Key::ArchiveDue {
                 namespace,
                 due: *due,
@@ -386,7 +388,8 @@ pub fn due_callback_key<'a>(id: &'a EntityId, run_id: &'a str, number: i64) -> K
 
 /// Returns the storage key of the result that due callbacks deliver.
 pub fn callback_result_key<'a>(id: &'a EntityId, run_id: &'a str, number: i64) -> Key<'a> {
-    let (namespace, workflow) = (Id::new(&id.namespace_id), Text::from(id.encoded_id.as_str()));
+    let namespace = Id::new(&id.namespace_id);
+    let workflow = Text::from(id.encoded_id.as_str());
     Key::CallbackResult {
         namespace,
         workflow,

@@ -79,7 +79,8 @@ impl SizeWarnings {
             .is_none_or(|last| last.elapsed() >= WARNING_INTERVAL)
         {
             self.0.insert(threshold, Instant::now());
-            let (namespace, workflow) = (&entity.id.namespace, &entity.id.encoded_id);
+            let namespace = &entity.id.namespace;
+            let workflow = &entity.id.encoded_id;
             tracing::warn!(
                 namespace,
                 workflow,

@@ -144,7 +144,9 @@ mod tests {
     fn the_limit_holds_across_all_shards() {
         let mut sent = Vec::new();
         for slots in [0..341, 341..682, 682..1_024] {
-            let (mut limiter, mut now, mut rows) = (StartRateLimiter::default(), START, starts("limited", 1_000));
+            let mut limiter = StartRateLimiter::default();
+            let mut now = START;
+            let mut rows = starts("limited", 1_000);
             let mut sequences = Vec::new();
             while now <= START + 29 * SECOND {
                 let due = limiter.admit(std::mem::take(&mut rows), (&slots, now), |_| 10.0, |_| true);

@@ -129,13 +129,16 @@ impl Monitor {
     /// Records that an actor has started.
     pub fn epoch_began(&self) {
         let mut progress = self.0.lock();
-        (progress.has_actor, progress.no_actor_since, progress.work) = (true, None, Work::default());
+        progress.has_actor = true;
+        progress.no_actor_since = None;
+        progress.work = Work::default();
     }
 
     /// Records that the actor has stopped, and counts the epoch if it failed.
     pub fn epoch_ended(&self, group_id: u64, reason: EpochEndReason) {
         let mut progress = self.0.lock();
-        (progress.has_actor, progress.iteration_began) = (false, None);
+        progress.has_actor = false;
+        progress.iteration_began = None;
         if let Some(due_runs) = progress.due_runs.take() {
             due_runs.end();
         }

@@ -115,7 +115,10 @@ impl TableScan {
         rows_max: usize,
         visit: &mut impl FnMut(&[u8], &[u8]),
     ) -> Result<Option<KeyRange>, Error> {
-        let (mut group_end, mut rows, mut last_owner, mut rest) = (Bytes::new(), 0, None::<Vec<u8>>, None);
+        let mut group_end = Bytes::new();
+        let mut rows = 0;
+        let mut last_owner = None::<Vec<u8>>;
+        let mut rest = None;
         store.scan(range, Direction::Forward, &mut |key, value| {
             if key >= &group_end[..] {
                 group_end = (self.group_end)(key).unwrap_or_else(|| KeyRange::one(key.to_vec()).end);
@@ -151,10 +154,8 @@ mod tests {
 
     /// Stores three rows for each of `owners` entities in each (slot, namespace), and returns the keys of each page.
     fn pages(groups: &[(u16, &str, usize)], page_rows: usize) -> Vec<Vec<Vec<u8>>> {
-        let (store, mut batch) = (
-            RocksStore::in_memory(RocksOptions::small()).unwrap(),
-            BatchBuilder::new(),
-        );
+        let store = RocksStore::in_memory(RocksOptions::small()).unwrap();
+        let mut batch = BatchBuilder::new();
         for &(slot, namespace, owners) in groups {
             for (owner, sequence) in (0..owners).flat_map(|owner| (0..3).map(move |sequence| (owner, sequence))) {
                 let key = Key::Outbox {
@@ -166,10 +167,8 @@ mod tests {
             }
         }
         store.write(&[batch.finish().unwrap()]).unwrap();
-        let (mut scan, mut pages) = (
-            TableScan::new((0..4).map(keys::outbox), namespace_end, page_rows),
-            Vec::new(),
-        );
+        let mut scan = TableScan::new((0..4).map(keys::outbox), namespace_end, page_rows);
+        let mut pages = Vec::new();
         while !scan.is_finished() {
             let mut page = Vec::new();
             scan.read_page(&store, |key, _| page.push(key.to_vec())).unwrap();
@@ -201,10 +200,8 @@ mod tests {
 
     #[test]
     fn a_tail_continues_after_keys_that_cannot_be_parsed() {
-        let (store, mut batch) = (
-            RocksStore::in_memory(RocksOptions::small()).unwrap(),
-            BatchBuilder::new(),
-        );
+        let store = RocksStore::in_memory(RocksOptions::small()).unwrap();
+        let mut batch = BatchBuilder::new();
         for owner in 100..300 {
             let key = Key::Outbox {
                 namespace: Id::new("n"),
@@ -214,7 +211,8 @@ mod tests {
             batch.put(&key.encode(0), b"");
         }
         store.write(&[batch.finish().unwrap()]).unwrap();
-        let (mut scan, mut rows) = (TableScan::new(std::iter::empty(), |_| None, 10), 0);
+        let mut scan = TableScan::new(std::iter::empty(), |_| None, 10);
+        let mut rows = 0;
         scan.tails.push_back(keys::outbox(0));
         while !scan.is_finished() {
             scan.read_page(&store, |_, _| rows += 1).unwrap();

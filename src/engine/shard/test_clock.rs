@@ -144,7 +144,8 @@ impl TestClock {
     /// Records what an entity is waiting for after a step.
     pub(super) fn track(&self, key: &EntityKey, waits: Waits) {
         let mut state = self.state.lock();
-        let (mut queued_at, mut unpolled) = (Instant::now(), BTreeSet::new());
+        let mut queued_at = Instant::now();
+        let mut unpolled = BTreeSet::new();
         if let Some(before) = state.forget(key) {
             if before.waits.is_busy || before.waits.attempts > 0 {
                 state.worked_at = Some(queued_at);
@@ -265,7 +266,8 @@ impl State {
             let Some(mut tracked) = self.forget(&key) else { continue };
             for queue in tracked.waits.queued.keys() {
                 if tracked.unpolled.insert(queue.clone()) {
-                    let (workflow_id, (kind, task_queue)) = (key.workflow_id(), queue);
+                    let workflow_id = key.workflow_id();
+                    let (kind, task_queue) = queue;
                     tracing::warn!(
                         workflow_id,
                         task_queue,
@@ -350,7 +352,8 @@ mod tests {
 
     #[test]
     fn jumps_to_the_next_deadline_only_when_unlocked_and_idle() {
-        let (clock, other) = (locked_with(TIMER), EntityKey::new("n", "other"));
+        let clock = locked_with(TIMER);
+        let other = EntityKey::new("n", "other");
         assert!(!clock.try_jump());
         // A second unlock must not make up for work in flight.
         assert_eq!([clock.unlock(), clock.unlock()], [Ok(()), Ok(())]);
@@ -377,7 +380,8 @@ mod tests {
             deadline,
             ..TIMER
         };
-        let (clock, key) = (locked_with(queued(2, Some(100))), EntityKey::new("n", "w"));
+        let clock = locked_with(queued(2, Some(100)));
+        let key = EntityKey::new("n", "w");
         tokio::time::advance(UNPOLLED_AFTER).await;
         assert_eq!(clock.unlock(), Ok(()));
         assert!(!clock.try_jump(), "the wait begins when the test needs the clock");

@@ -84,7 +84,8 @@ impl UpdateWaits {
             .history_wait_ms;
         let longest = Instant::now() + Duration::from_millis(wait_ms.unsigned_abs());
         let until = deadline.map_or(longest, |deadline| deadline.min(longest));
-        let (input, status) = (input.clone(), status.clone());
+        let input = input.clone();
+        let status = status.clone();
         cached.updates.push(WaitingUpdate {
             wanted,
             status,

@@ -116,10 +116,8 @@ impl WideBatches {
         let Some((first_event_id, offsets)) = index(bytes).filter(|(_, offsets)| offsets.len() > EVENTS_MIN) else {
             return;
         };
-        let (size, size_max) = (
-            bytes.len() + size_of_val(&*offsets),
-            budget.entities.capacity() / ACCOUNT_DIVISOR,
-        );
+        let size = bytes.len() + size_of_val(&*offsets);
+        let size_max = budget.entities.capacity() / ACCOUNT_DIVISOR;
         let mut batches = self.batches.lock();
         if size > size_max || budget.is_under_pressure() {
             return;
@@ -132,11 +130,9 @@ impl WideBatches {
         while batches.len() >= BATCHES_MAX || used(&batches) + size > size_max {
             batches.pop_front();
         }
-        let (run_id, bytes, charge) = (
-            run_id.to_owned(),
-            bytes.clone(),
-            budget.entities.charge(Tenant::NONE, size),
-        );
+        let run_id = run_id.to_owned();
+        let bytes = bytes.clone();
+        let charge = budget.entities.charge(Tenant::NONE, size);
         batches.push_back(Batch {
             slot,
             run_id,
@@ -208,11 +204,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn returns_single_events_of_wide_batches_until_they_are_idle() {
-        let (cache, budget, tasks) = (
-            WideBatches::default(),
-            Budget::new(Plan::development()),
-            Tasks::single_threaded(),
-        );
+        let cache = WideBatches::default();
+        let budget = Budget::new(Plan::development());
+        let tasks = Tasks::single_threaded();
         for ids in [1..4, 4..2_000] {
             cache.add(7, "run", &batch(ids), &budget, &tasks);
         }
@@ -240,7 +234,9 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_misses_share_one_read_and_a_failed_read_fails_only_its_caller() {
-        let (cache, tasks, reads) = (WideBatches::default(), Tasks::single_threaded(), Cell::new(0));
+        let cache = WideBatches::default();
+        let tasks = Tasks::single_threaded();
+        let reads = Cell::new(0);
         let budget = Budget::new(Plan::development());
         let read = async || {
             tokio::task::yield_now().await;
@@ -277,7 +273,8 @@ mod tests {
 
     #[tokio::test]
     async fn evicts_the_least_recently_used_batch() {
-        let (cache, tasks) = (WideBatches::default(), Tasks::single_threaded());
+        let cache = WideBatches::default();
+        let tasks = Tasks::single_threaded();
         let budget = Budget::new(Plan {
             entities: ACCOUNT_DIVISOR * 3_000,
             ..Plan::development()

@@ -93,7 +93,9 @@ pub fn audit(rows: &dyn Read, slot: Slot, range: &KeyRange, scope: &Scope) -> Re
         faults: VisibilityFaults::default(),
         suspects: BTreeMap::new(),
     };
-    let (mut left, mut miscounted, mut next) = (scope.rows_max, Vec::new(), None);
+    let mut left = scope.rows_max;
+    let mut miscounted = Vec::new();
+    let mut next = None;
     for (table, namespace_id) in tables.into_iter().filter(|(table, _)| table.overlaps(range)) {
         if table == keys::run_counts(slot, namespace_id) {
             let (wrong, records) = wrong_counts(rows, slot, namespace_id)?;
@@ -180,7 +182,8 @@ pub type Counts = BTreeMap<Vec<u8>, i64>;
 /// # Errors
 /// Fails if the store cannot be read.
 pub fn wrong_counts(rows: &dyn Read, slot: Slot, namespace_id: &str) -> Result<(Counts, usize), Error> {
-    let (mut wrong, mut records) = (Counts::new(), 0);
+    let mut wrong = Counts::new();
+    let mut records = 0;
     rows.scan(
         &keys::visibility(slot, namespace_id),
         Direction::Forward,
@@ -210,7 +213,9 @@ pub fn wrong_counts(rows: &dyn Read, slot: Slot, namespace_id: &str) -> Result<(
 /// Returns the number of a namespace's records in the slot, if its index has exactly their rows. Comparing checksums
 /// avoids looking up the record of each row. Returns `None` if there are too many for one slice.
 fn records_if_index_is_exact(rows: &dyn Read, slot: Slot, namespace_id: &str) -> Result<Option<usize>, Error> {
-    let (mut checksum, mut records, mut encoded) = (0, 0, Vec::new());
+    let mut checksum = 0;
+    let mut records = 0;
+    let mut encoded = Vec::new();
     rows.scan_uncached(&keys::visibility(slot, namespace_id), &mut |key, record| {
         if let (Ok((_, Key::Visibility { run, .. })), Ok(record)) = (Key::parse(key), Visibility::decode(record)) {
             for row in index::index_rows(namespace_id, &run.to_string(), &record) {
@@ -321,7 +326,8 @@ impl Auditor<'_> {
         else {
             return Ok(None);
         };
-        let (workflow_id, head) = (started.workflow_id, loader::head(self.rows, self.slot, run_id)?);
+        let workflow_id = started.workflow_id;
+        let head = loader::head(self.rows, self.slot, run_id)?;
         if let Some(head) = head {
             return Ok(Some(entity_id(&head.namespace_id, &workflow_id)));
         }

@@ -66,10 +66,8 @@ pub fn write(
     for row in new.difference(&old) {
         batch.put(&row.encode(slot), now.map_or(&b""[..], mark));
     }
-    let (old, new) = (
-        before.map(|run| counter(namespace_id, run)),
-        now.map(|run| counter(namespace_id, run)),
-    );
+    let old = before.map(|run| counter(namespace_id, run));
+    let new = now.map(|run| counter(namespace_id, run));
     if old != new {
         old.inspect(|row| batch.add_to_row(slot, row, -1));
         new.inspect(|row| batch.add_to_row(slot, row, 1));

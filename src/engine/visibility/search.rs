@@ -198,7 +198,9 @@ impl ShardSearch {
     /// # Errors
     /// See [`SearchError`]. The search cannot continue afterwards.
     pub fn run(&mut self, rows: &dyn Read, slice: &Slice) -> Result<u64, SearchError> {
-        let (filter, list, mut meter) = (&self.filter, &self.list, Meter::new(slice));
+        let filter = &self.filter;
+        let list = &self.list;
+        let mut meter = Meter::new(slice);
         if let Some(scan) = &list.scan {
             self.scanned = Some(scan::scan(
                 rows,
@@ -220,7 +222,8 @@ impl ShardSearch {
         }
         search.found = std::mem::take(&mut self.found);
         for slot in self.rest() {
-            let (counts, place) = (&mut search.found.counts, (slot, list.namespace_id.as_str()));
+            let counts = &mut search.found.counts;
+            let place = (slot, list.namespace_id.as_str());
             match &self.plan {
                 Some((plan, lookup)) => search.slot(slot, plan, lookup, &mut *cursor)?,
                 None if from_counters => counts.add_counters((&mut *cursor, search.meter), place, filter)?,
@@ -312,7 +315,8 @@ impl<'a, 's> Search<'a, 's> {
         } else {
             Ok(Some(0))
         };
-        (self.is_sample, self.meter.budget_end) = (false, u64::MAX);
+        self.is_sample = false;
+        self.meter.budget_end = u64::MAX;
         // If all are expensive, one that can stop early can at least return a short page.
         let sorted = || {
             plans
@@ -352,13 +356,17 @@ impl<'a, 's> Search<'a, 's> {
             .div_ceil(slots.len().max(1));
         for budget in (0..BUDGETS).map(|times| FIRST_BUDGET << (2 * times)) {
             // Abandon a plan as soon as it costs as much as the best one so far.
-            let (mut least, mut best) = (budget, None);
+            let mut least = budget;
+            let mut best = None;
             for (at, (plan, lookup)) in plans.iter().enumerate() {
                 let began = self.meter.cost;
                 self.meter.budget_end = began + least;
                 self.found.page = Page::new(u32::try_from(rows.max(1)).unwrap_or(u32::MAX));
                 match sampled().try_for_each(|slot| self.slot(slot, plan, lookup, cursor)) {
-                    Ok(()) if self.meter.cost - began < least => (least, best) = (self.meter.cost - began, Some(at)),
+                    Ok(()) if self.meter.cost - began < least => {
+                        least = self.meter.cost - began;
+                        best = Some(at);
+                    }
                     Ok(()) | Err(SearchError::OverBudget) => {}
                     Err(error) => return Err(error),
                 }

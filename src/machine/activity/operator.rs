@@ -229,7 +229,8 @@ pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActi
     if let Err(rejection) = check_copies(&draft, ids.len(), validate::encoded_len(given)) {
         return draft.reject(rejection);
     }
-    let (now, limits) = (draft.now(), draft.ctx().limits);
+    let now = draft.now();
+    let limits = draft.ctx().limits;
     draft.begin_transition(&run_id);
     let mut last = None;
     for id in ids {

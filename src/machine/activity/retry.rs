@@ -100,7 +100,8 @@ fn next_attempt(
     failure: Option<&Failure>,
     interval: Option<i64>,
 ) {
-    let (now, limits) = (draft.now(), draft.ctx().limits);
+    let now = draft.now();
+    let limits = draft.ctx().limits;
     let run = draft.run_mut(run_id);
     let Some(activity) = run.activities.get_mut(&scheduled_event_id) else {
         return;

@@ -230,10 +230,8 @@ fn state(activity: &record::Activity) -> &'static str {
 }
 
 fn backoff_seconds(activity: &record::Activity) -> Option<i64> {
-    let (scheduled, ended) = (
-        activity.scheduled_time.as_ref()?,
-        activity.last_attempt_complete_time.as_ref()?,
-    );
+    let scheduled = activity.scheduled_time.as_ref()?;
+    let ended = activity.last_attempt_complete_time.as_ref()?;
     (activity.attempt > 1).then(|| nanos(scheduled).saturating_sub(nanos(ended)) / SECOND)
 }
 

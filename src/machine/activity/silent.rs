@@ -98,7 +98,8 @@ fn mark(draft: &mut Draft<'_>, run_id: &str, id: i64, queue: &str) {
     };
     let worker = activity.identity.clone();
     let permit = activity.permit.get_or_insert_with(|| permit.into());
-    (permit.busy_version, permit.busy_worker) = (Some(version), worker);
+    permit.busy_version = Some(version);
+    permit.busy_worker = worker;
 }
 
 /// Returns whether an attempt is running, and may outlast the memory of its worker's last poll.

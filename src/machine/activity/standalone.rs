@@ -192,7 +192,8 @@ fn may_start_eagerly(
     request: &StartActivityExecutionRequest,
     command: &ScheduleActivityTaskCommandAttributes,
 ) -> bool {
-    let (ctx, queue) = (draft.ctx(), command.task_queue.as_ref().map_or("", |queue| &queue.name));
+    let ctx = draft.ctx();
+    let queue = command.task_queue.as_ref().map_or("", |queue| &queue.name);
     ctx.limits.eager_activities
         && duration_nanos(request.start_delay.as_ref()) == 0
         && !ctx.namespaces.has_dispatch_limit(&draft.id().namespace_id, queue)

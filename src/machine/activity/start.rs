@@ -29,7 +29,8 @@ pub(crate) fn start_activity(mut draft: Draft<'_>, input: &StartActivity) -> Ste
     let Some(poll) = &input.poll else {
         return draft.reject(reply::invalid_argument("Request is nil."));
     };
-    let (run_id, id) = (&input.run_id, input.scheduled_event_id);
+    let run_id = &input.run_id;
+    let id = input.scheduled_event_id;
     match claim(&draft, input, poll) {
         Err(rejection) => return draft.reject(rejection),
         Ok(Claim::Retry) => {
@@ -157,7 +158,8 @@ pub(crate) fn started_eagerly(draft: &Draft<'_>, run: &Run, request_id: &str) ->
 /// Undoes a start that was not delivered to the worker, and offers the attempt again. Does nothing if that start is no
 /// longer the current one.
 pub(crate) fn undo_activity_start(mut draft: Draft<'_>, input: &UndoActivityStart) -> Step {
-    let (run_id, id) = (&input.run_id, input.scheduled_event_id);
+    let run_id = &input.run_id;
+    let id = input.scheduled_event_id;
     let activity = draft
         .get(run_id)
         .filter(|run| run.is_running())
@@ -167,7 +169,8 @@ pub(crate) fn undo_activity_start(mut draft: Draft<'_>, input: &UndoActivityStar
     }) else {
         return draft.unchanged(reply::done());
     };
-    let (cancel_requested, identity) = (activity.cancel_requested, activity.identity.clone());
+    let cancel_requested = activity.cancel_requested;
+    let identity = activity.identity.clone();
     let is_reset = activity.reset_requested && draft.id().kind().is_standalone_activity();
     draft.begin_transition(run_id);
     if let Some(activity) = draft.run_mut(run_id).activities.get_mut(&id) {

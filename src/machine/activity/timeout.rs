@@ -95,7 +95,8 @@ fn time_out(draft: &mut Draft<'_>, run_id: &str, activity: &record::Activity, ti
         // A closed standalone activity still describes how its last attempt ended.
         let now = timestamp(draft.now());
         if is_standalone && let Some(closing) = draft.run_mut(run_id).activities.get_mut(&activity.scheduled_event_id) {
-            (closing.last_failure, closing.last_attempt_complete_time) = (Some(of_attempt), Some(now));
+            closing.last_failure = Some(of_attempt);
+            closing.last_attempt_complete_time = Some(now);
         }
     }
     add_started_event(draft, run_id, activity, None);

@@ -91,10 +91,8 @@ pub(crate) fn check_room_for_update(
         return Ok(());
     }
     check_room(run, new, Subject::Update, limits)?;
-    let (attached, limit) = (
-        of_updates(run).filter(|(id, _)| *id == update_id).count(),
-        limits.callbacks.per_update_max,
-    );
+    let attached = of_updates(run).filter(|(id, _)| *id == update_id).count();
+    let limit = limits.callbacks.per_update_max;
     if attached + new.len() > limit {
         return Err(too_many(
             limit,
@@ -258,7 +256,8 @@ fn check_handler(handler: &callback::NexusHandler, limits: &Limits) -> Result<()
 }
 
 fn check_sizes<'a>(callbacks: impl Iterator<Item = &'a Callback>, limits: &Limits) -> Result<(), String> {
-    let (mut bytes, mut context_bytes) = (0, 0);
+    let mut bytes = 0;
+    let mut context_bytes = 0;
     for callback in callbacks {
         bytes += callback.encoded_len();
         if let Some(callback::Variant::NexusHandler(handler)) = &callback.variant {

@@ -262,7 +262,8 @@ fn ended(message: &str, info: FailureInfo) -> CallbackResult {
 
 /// Returns the link that a caller records if the completion overtakes the response to its start request.
 fn start_link(draft: &Draft<'_>, run_id: &str, row: &record::Callback) -> Link {
-    let (namespace, id) = (draft.id().namespace.clone(), draft.id().business_id().to_string());
+    let namespace = draft.id().namespace.clone();
+    let id = draft.id().business_id().to_string();
     let run = draft.run(run_id);
     let run_id = run_id.to_string();
     let variant = match draft.id().kind() {

@@ -42,7 +42,8 @@ pub(crate) fn archived(mut draft: Draft<'_>, archived: &Archived) -> Step {
         make_due(&mut draft, run_id);
     } else {
         let head = &mut draft.run_mut(run_id).head;
-        (head.archive_due, head.expired_retention) = (0, 0);
+        head.archive_due = 0;
+        head.expired_retention = 0;
     }
     draft.finish(reply::done())
 }

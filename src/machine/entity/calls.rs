@@ -144,7 +144,8 @@ pub fn change(before: Option<CallKey>, now: Option<CallKey>, rows: &mut Vec<Row>
 pub fn mark_blocked(reply: &mut Reply, is_blocked: impl Fn(&str) -> bool) {
     let mark = |(state, reason): (&mut i32, &mut String), (scheduled, blocked): (i32, i32), destination: &str| {
         if *state == scheduled && is_blocked(destination) {
-            (*state, *reason) = (blocked, "The circuit breaker is open.".into());
+            *state = blocked;
+            *reason = "The circuit breaker is open.".into();
         }
     };
     let mark_callback = |fields: (&mut i32, &mut String), callback: Option<&Callback>| {

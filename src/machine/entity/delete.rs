@@ -41,7 +41,8 @@ pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteWorkflowExecutionRequ
 /// unknown, was restored less than a retention period ago, or if archival has just been turned off.
 pub(crate) fn purge(mut draft: Draft<'_>, purge: &PurgeRun) -> Step {
     let is_kept = |run: &Run| {
-        let (restored, ctx) = (run.head.restored_time, draft.ctx());
+        let restored = run.head.restored_time;
+        let ctx = draft.ctx();
         let retention = ctx.namespace.retention_of(run.head.status(), ctx.now);
         ctx.namespace.keeps_all_runs(ctx.now) || (restored != 0 && ctx.now.0 < restored.saturating_add(retention))
     };

@@ -106,7 +106,8 @@ pub(crate) fn check_restored(draft: &Draft<'_>, event: &HistoryEvent) -> Result<
     } else {
         format!("which needs {SETTING}")
     };
-    let (event_id, name) = (event.event_id, &other.name);
+    let event_id = event.event_id;
+    let name = &other.name;
     Err(reply::failed_precondition(format!(
         "event {event_id} refers to another namespace, {name}, {problem}"
     )))

@@ -258,7 +258,8 @@ impl Loader {
 
 impl ScheduleRows {
     fn assemble(self) -> Option<Schedule> {
-        let (definition, head) = (self.definition?, self.head?);
+        let definition = self.definition?;
+        let head = self.head?;
         let spec = Spec::of(&definition).map(Arc::new);
         Some(Schedule {
             definition,

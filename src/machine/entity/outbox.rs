@@ -146,7 +146,8 @@ pub(crate) fn apply_reply(mut draft: Draft<'_>, input: &OutboxReply) -> Step {
 
 /// Handles `DeliveryBlocked`. Ignores a message that has been delivered meanwhile.
 pub(crate) fn apply_blocked(mut draft: Draft<'_>, report: &DeliveryBlocked) -> Step {
-    let (sequence, obstacle) = (report.sequence, report.obstacle());
+    let sequence = report.sequence;
+    let obstacle = report.obstacle();
     let Some(send) = draft
         .entity()
         .sends
@@ -155,7 +156,8 @@ pub(crate) fn apply_blocked(mut draft: Draft<'_>, report: &DeliveryBlocked) -> S
     else {
         return draft.unchanged(reply::done());
     };
-    let (blocks, is_from_schedule) = (is_newly_blocked(send, obstacle), send.run_id.is_empty());
+    let blocks = is_newly_blocked(send, obstacle);
+    let is_from_schedule = send.run_id.is_empty();
     let is_recorded = stuck::messages::record(&mut draft, sequence, obstacle);
     if blocks && let Some(send) = draft.send_mut(sequence) {
         send.set_state(State::Blocked);

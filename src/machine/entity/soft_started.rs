@@ -40,7 +40,8 @@ impl SoftStartedTask {
             .filter(|run| run.head.transitions == self.start.transitions)
         {
             let run = Arc::make_mut(run);
-            (run.soft_start, run.speculative) = (Some(self.start), self.speculative);
+            run.soft_start = Some(self.start);
+            run.speculative = self.speculative;
         }
         tasks::speculative_change(&before, entity)
     }

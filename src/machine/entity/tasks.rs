@@ -32,7 +32,9 @@ pub fn of_workflow(workflow_id: &str, run: &Run) -> Option<Offer> {
         .filter(|task| task.started_event_id == 0)?;
     let (mut key, task) = of_task(workflow_id, run, task);
     if let Some(lane) = start_queue::lane(run) {
-        (key.kind, key.queue, key.version) = (TaskKind::StartQueue, start_queue::QUEUE.into(), lane);
+        key.kind = TaskKind::StartQueue;
+        key.queue = start_queue::QUEUE.into();
+        key.version = lane;
     }
     Some((key, task))
 }
@@ -69,7 +71,8 @@ pub fn speculative_change(before: &Entity, now: &Entity) -> Vec<(TaskKey, Option
             Some(of_task(&entity.id.encoded_id, run, task))
         })
     };
-    let (before, now) = (of(before), of(now));
+    let before = of(before);
+    let now = of(now);
     if before == now {
         return Vec::new();
     }

@@ -93,7 +93,8 @@ fn task_queue(run: &Run) -> String {
 /// externally stored payloads.
 fn search_attributes(kind: EntityKind, run: &Run) -> Option<SearchAttributes> {
     let own = with_registered_types(run.fields.search_attributes.as_ref(), &run.fields.registered_types);
-    let (count, bytes) = (run.head.external_payload_count, run.head.external_payload_bytes);
+    let count = run.head.external_payload_count;
+    let bytes = run.head.external_payload_bytes;
     let is_external = count > 0 && !run.is_running();
     if run.head.standalone.is_none() && !is_external && run.head.stuck.is_empty() {
         return own;

@@ -102,9 +102,8 @@ mod tests {
 
     #[test]
     fn a_full_marker_drops_the_run_that_was_named_longest_ago() {
-        let (mut marker, id) = (DirtyMarker::default(), |n| {
-            alloc::format!("00000000-0000-4000-8000-{n:012}")
-        });
+        let mut marker = DirtyMarker::default();
+        let id = |n| alloc::format!("00000000-0000-4000-8000-{n:012}");
         for counter in 0..=RUNS_MAX as u64 {
             assert!(!marker.has_dropped_runs);
             name_runs(&mut marker, &[id(9_999 - counter)], counter);

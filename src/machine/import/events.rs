@@ -125,7 +125,8 @@ pub(super) fn accept(run: &mut Run, event: &HistoryEvent, has_all_pending: bool)
         && a.new_run_id == run.id
     {
         run.start_time = event.event_time.as_ref().map_or(0, nanos);
-        (run.head.reset_start_time, run.head.last_reset_time) = (event.event_time, event.event_time);
+        run.head.reset_start_time = event.event_time;
+        run.head.last_reset_time = event.event_time;
     }
     Ok(())
 }

@@ -77,16 +77,16 @@ fn detach(run: &mut Run, count: usize) {
 /// # Errors
 /// `FAILED_PRECONDITION` if the open run waits for a workflow in a namespace that it may not reach.
 pub(super) fn normalize(draft: &mut Draft<'_>, run_id: &str) -> Result<(), Rejection> {
-    let (namespace_id, may_cross) = (
-        draft.id().namespace_id.clone(),
-        draft.ctx().limits.cross_namespace_commands,
-    );
+    let namespace_id = draft.id().namespace_id.clone();
+    let may_cross = draft.ctx().limits.cross_namespace_commands;
     draft.finish_folding(run_id);
     let run = draft.run_mut(run_id);
     let queue = current_queue(run);
     if let Some(task) = &mut run.head.workflow_task {
         // No worker has a sticky queue here. A task that has events is treated like a first attempt.
-        (task.queue, task.schedule_to_start_timeout, task.attempt) = (Some(queue), None, 1);
+        task.queue = Some(queue);
+        task.schedule_to_start_timeout = None;
+        task.attempt = 1;
         run.head.next_workflow_task_attempt = 1;
     } else if let Some(versioning) = &mut run.head.versioning {
         versioning.version_transition = None;
@@ -141,10 +141,12 @@ pub(super) fn apply(
     is_copy: bool,
     has_all_pending: bool,
 ) -> Result<(), Rejection> {
-    let (now, limits) = (draft.now(), draft.ctx().limits);
+    let now = draft.now();
+    let limits = draft.ctx().limits;
     let run = draft.run_mut(run_id);
     if run.head.next_event_id != state.next_event_id {
-        let (last, expected) = (run.head.next_event_id - 1, state.next_event_id.saturating_sub(1));
+        let last = run.head.next_event_id - 1;
+        let expected = state.next_event_id.saturating_sub(1);
         return Err(reply::invalid_argument(format!(
             "the history ends at event {last} instead of event {expected}"
         )));
@@ -156,7 +158,8 @@ pub(super) fn apply(
         .start_time
         .filter(|time| run.head.reset_start_time.is_some() && events::is_valid_time(time))
     {
-        (run.start_time, run.head.reset_start_time) = (nanos(&time), Some(time));
+        run.start_time = nanos(&time);
+        run.head.reset_start_time = Some(time);
     }
     if !run.is_running() {
         callback::import_finished(run, &state.callbacks);
@@ -207,7 +210,8 @@ fn add_retried_task(run: &mut Run, known: &record::WorkflowTask) -> Result<(), R
     if run.head.workflow_task.is_some() {
         return Ok(());
     }
-    let (next_event_id, is_started) = (run.head.next_event_id, known.started_event_id > 0);
+    let next_event_id = run.head.next_event_id;
+    let is_started = known.started_event_id > 0;
     let has_its_ids = if is_started {
         (known.scheduled_event_id, known.started_event_id) == (next_event_id, next_event_id + 1)
     } else {
@@ -233,8 +237,10 @@ fn add_retried_task(run: &mut Run, known: &record::WorkflowTask) -> Result<(), R
         ..record::WorkflowTask::default()
     };
     if is_started {
-        (task.started_event_id, task.started_time) = (known.started_event_id, known.started_time);
-        (task.request_id, task.identity) = (known.request_id.clone(), known.identity.clone());
+        task.started_event_id = known.started_event_id;
+        task.started_time = known.started_time;
+        task.request_id = known.request_id.clone();
+        task.identity = known.identity.clone();
         task.started_event = Some(started_event(run, known));
     }
     run.head.next_workflow_task_attempt = task.attempt;
@@ -271,14 +277,12 @@ fn add_buffered(
     event: &HistoryEvent,
     has_all_pending: bool,
 ) -> Result<(), Rejection> {
-    let (run, mut event) = (
-        draft.run(run_id),
-        HistoryEvent {
-            event_id: 0,
-            task_id: 0,
-            ..event.clone()
-        },
-    );
+    let run = draft.run(run_id);
+    let mut event = HistoryEvent {
+        event_id: 0,
+        task_id: 0,
+        ..event.clone()
+    };
     let fault = events::fault(run, &event, has_all_pending).or_else(|| {
         let waits = event::is_buffered(event.event_type()) && run.has_started_task();
         (!waits).then(|| String::from("it cannot be waiting for a workflow task"))
@@ -299,7 +303,8 @@ fn update_activity(run: &mut Run, known: &record::Activity, now: UnixNanos, is_c
         .activity_ids
         .get(&known.activity_id)
         .filter(|_| known.scheduled_event_id == 0);
-    let (id, is_open) = (by_name.copied().unwrap_or(known.scheduled_event_id), run.is_running());
+    let id = by_name.copied().unwrap_or(known.scheduled_event_id);
+    let is_open = run.is_running();
     let invalid = |text: &str| reply::invalid_argument(format!("the state of the activity of event {id} {text}"));
     let times = [
         known.first_scheduled_time,

@@ -112,7 +112,8 @@ fn kept_links(links: &[Link], limits: &Limits) -> Vec<Link> {
 }
 
 fn check_sizes(input: &CompleteNexusOperation, limits: &Limits) -> Result<(), Rejection> {
-    let (length, limit) = (input.operation_token.len(), limits.nexus.token_bytes_max);
+    let length = input.operation_token.len();
+    let limit = limits.nexus.token_bytes_max;
     if length > limit {
         return Err(reply::invalid_argument(format!(
             "operation token length exceeds allowed limit ({length}/{limit}) \
@@ -185,7 +186,8 @@ fn started(operation: &NexusOperation, token: &str) -> A {
 
 /// Records that the handler accepted the cancellation request, or that the request failed for good.
 fn end_cancel_call(mut draft: Draft<'_>, run_id: &str, operation: &NexusOperation, failure: Option<&Failure>) -> Step {
-    let (now, scheduled_event_id) = (draft.now(), operation.scheduled_event_id);
+    let now = draft.now();
+    let scheduled_event_id = operation.scheduled_event_id;
     let failure = failure.map(|failure| validate::failure::truncate_to(failure, ATTEMPT_FAILURE_BYTES_MAX));
     if !draft.ctx().limits.nexus.cancel_events {
         fold::nexus::cancel_call_ended(draft.run_mut(run_id), scheduled_event_id, now, failure);

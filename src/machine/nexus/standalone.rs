@@ -148,7 +148,8 @@ fn starts_new_run(record: &record::Entity, request: &Request) -> Result<bool, Re
     match (record.current_status(), request.id_reuse_policy()) {
         (Status::Running, _) if request.id_conflict_policy() == Conflict::UseExisting => Ok(false),
         (Status::Running, _) | (_, Reuse::RejectDuplicate) | (Status::Completed, Reuse::AllowDuplicateFailedOnly) => {
-            let (start_request_id, run_id) = (start_request_id(record), record.current_run_id.clone());
+            let start_request_id = start_request_id(record);
+            let run_id = record.current_run_id.clone();
             let text =
                 format!("nexus operation execution already started: request_id={start_request_id}, run_id={run_id}");
             let detail = NexusOperationExecutionAlreadyStartedFailure {
@@ -216,7 +217,8 @@ fn validate_request(
     let timeouts = timeouts
         .map_err(|(name, reason)| reply::invalid_argument(format!("{name} is invalid: {reason}")))?
         .capped(nexus.schedule_to_close_ms_max.saturating_mul(NANOS_PER_MS));
-    let (bytes, limit) = (validate::encoded_len(request.input.as_ref()), ctx.limits.blob_bytes_max);
+    let bytes = validate::encoded_len(request.input.as_ref());
+    let limit = ctx.limits.blob_bytes_max;
     if bytes > limit {
         return Err(reply::invalid_argument(format!(
             "input exceeds size limit. Length={bytes} Limit={limit} (setting: limit.blobSize.error)"
@@ -281,7 +283,8 @@ fn check_names(request: &Request, limits: &Limits) -> Result<(), Rejection> {
 
 /// Validates the search attributes, callbacks, links and on-conflict options.
 fn check_attached(draft: &Draft<'_>, request: &mut Request) -> Result<(), Rejection> {
-    let (ctx, attributes) = (draft.ctx(), request.search_attributes.as_ref());
+    let ctx = draft.ctx();
+    let attributes = request.search_attributes.as_ref();
     validate::search_attributes::check(attributes, ctx).map_err(reply::invalid_argument)?;
     validate::search_attributes::check_size(attributes, ctx.limits).map_err(reply::invalid_argument)?;
     callback::check(

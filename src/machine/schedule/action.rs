@@ -130,7 +130,8 @@ pub(super) fn send_start(
     };
     send(draft, &workflow_id, input::Kind::ScheduledStart(message.into()));
     // An action may outlast its window while it waits for an earlier run. It then gets a new one, like a manual action.
-    let (now, due) = (draft.now(), start.actual_time.as_ref().map_or(0, nanos));
+    let now = draft.now();
+    let due = start.actual_time.as_ref().map_or(0, nanos);
     let has_new_window = start.manual || (!overlapping && now.saturating_sub(due) > catchup_window(&schedule));
     if let Some(schedule) = draft.schedule_mut() {
         schedule.head.starting.push(record::ScheduleStarting {
@@ -462,7 +463,9 @@ fn record_start(head: &mut record::ScheduleHead, starting: record::ScheduleStart
         ..
     } = starting;
     head.action_count += 1;
-    (head.skipped_actions, head.rejected_starts, head.last_rejection) = (0, 0, String::new());
+    head.skipped_actions = 0;
+    head.rejected_starts = 0;
+    head.last_rejection = String::new();
     if head.recent_actions.len() >= RECENT_ACTIONS {
         head.recent_actions.remove(0);
     }

@@ -95,7 +95,8 @@ fn buffer_due_times(draft: &mut Draft<'_>, probes: &mut usize) -> bool {
         set_cutover_delay(draft, None);
         return true;
     }
-    let (window, mut cutover_delay) = (catchup_window(schedule), schedule.head.cutover_delay);
+    let window = catchup_window(schedule);
+    let mut cutover_delay = schedule.head.cutover_delay;
     let updated = schedule.head.update_time.as_ref().map_or(i64::MIN, nanos);
     let processed = schedule.head.processed.as_ref().map_or(now, nanos);
     let mut search = spec.after(&seed, processed, *probes).until(now);
@@ -236,7 +237,8 @@ fn buffer_backfills(draft: &mut Draft<'_>, probes: &mut usize) {
         && let Some(backfill) = schedule.head.backfills.first().copied()
     {
         let end = backfill.end_time.as_ref().map_or(0, nanos);
-        let (mut after, mut done) = (backfill.start_time.as_ref().map_or(0, nanos), true);
+        let mut after = backfill.start_time.as_ref().map_or(0, nanos);
+        let mut done = true;
         let mut times = spec.after(&seed, after, *probes).until(end);
         while let Some(next) = times.next().filter(|next| next.actual <= end) {
             if left == 0 {

@@ -123,7 +123,9 @@ impl Times {
 
     /// Returns the first matching time at or after `at` on the same day.
     fn from(&self, at: DateTime) -> Option<DateTime> {
-        let (hour, minute, second) = (at.hour(), at.minute(), at.second());
+        let hour = at.hour();
+        let minute = at.minute();
+        let second = at.second();
         let on = |hour: i8, minute: i8, second: i8| at.date().at(hour, minute, second, 0);
         if has(self.hour, hour) {
             if has(self.minute, minute)
@@ -175,7 +177,8 @@ fn years(ranges: &[Range]) -> u128 {
 /// Returns the values of `range` that lie in `min..=max`. Exclusion calendars are not validated, so they may exceed it.
 fn values(range: &Range, min: i32, max: i32) -> impl Iterator<Item = i32> + use<> {
     let end = range.end.max(range.start).min(max);
-    let (start, step) = (range.start.max(0), range.step.max(1));
+    let start = range.start.max(0);
+    let step = range.step.max(1);
     // Jump to the first value that is at least `min`, because a range of years may start at 0.
     let first = if start < min {
         min.saturating_add((start - min).rem_euclid(step))

@@ -67,7 +67,8 @@ pub(crate) fn describe(draft: Draft<'_>) -> Step {
     let Some(schedule) = &draft.entity().schedule else {
         return draft.reject(not_found());
     };
-    let (definition, head) = (&schedule.definition, &schedule.head);
+    let definition = &schedule.definition;
+    let head = &schedule.head;
     let mut spec = definition.spec.clone().unwrap_or_default();
     complete_ranges(&mut spec);
     // A paused schedule does not advance `processed` on its own, so skip the times that have passed.
@@ -201,7 +202,8 @@ fn listed_times(entity: &EntityId, schedule: &Schedule) -> FutureTimes {
 }
 
 fn record_with(entity: &EntityId, schedule: &Schedule, times: Vec<UnixNanos>) -> record::Visibility {
-    let (definition, head) = (&schedule.definition, &schedule.head);
+    let definition = &schedule.definition;
+    let head = &schedule.head;
     let next = times.first().copied();
     let mut memo = definition.memo.clone().unwrap_or_default();
     memo.fields
@@ -268,7 +270,8 @@ fn record_with(entity: &EntityId, schedule: &Schedule, times: Vec<UnixNanos>) ->
 }
 
 fn list_info(schedule: &Schedule, times: Vec<UnixNanos>) -> ScheduleListInfo {
-    let (definition, head) = (&schedule.definition, &schedule.head);
+    let definition = &schedule.definition;
+    let head = &schedule.head;
     let requested = definition.spec.as_ref();
     let spec = ScheduleSpec {
         structured_calendar: requested.map_or_else(Vec::new, |spec| first(&spec.structured_calendar)),

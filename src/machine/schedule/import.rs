@@ -97,7 +97,8 @@ pub(crate) fn import(draft: &mut Draft<'_>, input: &Import, imported: &ImportSch
         ask_running: true,
         ..record::ScheduleHead::default()
     };
-    (schedule.head, schedule.result) = (head.into(), imported.result.clone().unwrap_or_default().into());
+    schedule.head = head.into();
+    schedule.result = imported.result.clone().unwrap_or_default().into();
     draft.set_schedule(Some(schedule));
     Ok(())
 }
@@ -147,10 +148,8 @@ fn processed(draft: &Draft<'_>, schedule: &Schedule, imported: &ImportSchedule, 
     let recent = info.recent_actions.iter().rev().take(RECENT_ACTIONS);
     // A backfill can run times of the future.
     let started = recent.filter_map(|action| {
-        let (due, actual) = (
-            nanos(action.schedule_time.as_ref()?),
-            nanos(action.actual_time.as_ref()?),
-        );
+        let due = nanos(action.schedule_time.as_ref()?);
+        let actual = nanos(action.actual_time.as_ref()?);
         (due <= actual).then_some(due)
     });
     let buffered = imported

@@ -160,11 +160,13 @@ mod tests {
 
     /// Returns how many of five actions that are due at once start, if each workflow closes before the next plan.
     fn starts(policy: Policy, mut is_running: bool) -> usize {
-        let (mut waiting, mut starts) = (buffered(&[policy; 5]), 0);
+        let mut waiting = buffered(&[policy; 5]);
+        let mut starts = 0;
         while !waiting.is_empty() {
             let plan = plan(&waiting, is_running, policy);
             starts += plan.overlapping.len() + usize::from(plan.exclusive.is_some());
-            (waiting, is_running) = (plan.kept, false);
+            waiting = plan.kept;
+            is_running = false;
         }
         starts
     }

@@ -173,10 +173,8 @@ fn check_calendar(calendar: &StructuredCalendarSpec) -> Result<(), String> {
 }
 
 fn check_interval(spec: &IntervalSpec) -> Result<(), String> {
-    let (interval, phase) = (
-        duration_nanos(spec.interval.as_ref()),
-        duration_nanos(spec.phase.as_ref()),
-    );
+    let interval = duration_nanos(spec.interval.as_ref());
+    let phase = duration_nanos(spec.phase.as_ref());
     let error = if interval < SECOND {
         "interval is too small"
     } else if phase < 0 {
@@ -407,7 +405,8 @@ fn cron_string(text: &str) -> Result<CronString, String> {
             .ok_or("CronString has time zone but missing fields")?;
     }
     let (fields, comment) = text.split_once('#').unwrap_or((text, ""));
-    let (fields, comment) = (fields.trim(), comment.trim());
+    let fields = fields.trim();
+    let comment = comment.trim();
     if fields.starts_with("@every") {
         // Intervals do not depend on the time zone.
         return Ok(CronString {

@@ -127,10 +127,8 @@ impl Spec {
             .iter()
             .map(|calendar| calendar.can_match().then_some(unknown))
             .collect();
-        let (until, probes_max) = (
-            self.end.unwrap_or(UnixNanos::MAX),
-            1 + probes + known.len() * (1 + SCAN_PROBES),
-        );
+        let until = self.end.unwrap_or(UnixNanos::MAX);
+        let probes_max = 1 + probes + known.len() * (1 + SCAN_PROBES);
         let probes = known.len();
         Search {
             spec: self,
@@ -216,7 +214,8 @@ impl Spec {
     /// possible match in a day, hour or minute, that is the end of the day, hour or minute.
     fn last_excluded(&self, exclude: &Calendar, at: i64, local: DateTime) -> i64 {
         let covers = |named: u64, excluded: u64| named & !excluded == 0;
-        let (named, excluded) = (&self.times, &exclude.times);
+        let named = &self.times;
+        let excluded = &exclude.times;
         let seconds = covers(named.second, excluded.second);
         let minutes = seconds && covers(named.minute, excluded.minute);
         let hours = minutes && covers(named.hour, excluded.hour);
@@ -308,7 +307,8 @@ impl Search<'_> {
 
     /// Returns the jitter bound in milliseconds. It is capped at the distance to the next match, even an excluded one.
     fn jitter_ms_max(&mut self, nominal: i64) -> u64 {
-        let (limit, mut after) = (self.spec.jitter_ms.min(JITTER_MS_MAX), nominal);
+        let limit = self.spec.jitter_ms.min(JITTER_MS_MAX);
+        let mut after = nominal;
         let distance = |at: i64| at.abs_diff(nominal).saturating_mul(1_000);
         while distance(after) < limit {
             match self.next_candidate(after) {
@@ -707,7 +707,8 @@ mod tests {
             }),
             ..ScheduleSpec::default()
         });
-        let (mut after, end) = (at("2026-01-01T00:00:00Z"), at("2050-01-01T00:00:00Z"));
+        let mut after = at("2026-01-01T00:00:00Z");
+        let end = at("2050-01-01T00:00:00Z");
         let uninterrupted: Vec<ActionTime> = spec.after("seed", after, 1_000_000).until(end).collect();
         assert!(
             uninterrupted
@@ -736,7 +737,8 @@ mod tests {
             jitter: Some(Duration { seconds, nanos: 0 }),
             ..cron("* * * * *")
         };
-        let (short, long) = (compiled(&spec(10)), compiled(&spec(3_600)));
+        let short = compiled(&spec(10));
+        let long = compiled(&spec(3_600));
         let mut after = at("2026-01-01T00:00:00Z");
         let mut moved = 0;
         for _ in 0..200 {

@@ -82,7 +82,8 @@ pub(super) fn charge_to_new_limit(draft: &mut Draft<'_>) {
 
 /// Handles the confirmation that a withdrawn start has not taken effect.
 pub(super) fn withdrawn(draft: &mut Draft<'_>, start: &ScheduleStarting) {
-    let (is_late, buffer_max) = (is_late(draft, start), draft.ctx().limits.schedules.buffer_max);
+    let is_late = is_late(draft, start);
+    let buffer_max = draft.ctx().limits.schedules.buffer_max;
     let Some((action, schedule)) = start.buffered.zip(draft.schedule_mut()) else {
         return;
     };
@@ -106,7 +107,8 @@ pub(super) fn withdrawn(draft: &mut Draft<'_>, start: &ScheduleStarting) {
 
 /// If a start has waited beyond its catchup window, drops the automatic actions that became late behind it.
 pub(super) fn drop_late_behind(draft: &mut Draft<'_>, start: &ScheduleStarting) {
-    let (now, is_late) = (draft.now(), is_late(draft, start));
+    let now = draft.now();
+    let is_late = is_late(draft, start);
     let Some(schedule) = draft.schedule_mut().filter(|_| is_late) else {
         return;
     };

@@ -32,7 +32,8 @@ pub(crate) fn for_successor(closed: &Run, failure: Option<&Failure>) -> Option<B
     } else {
         closed.head.previous_started_event_id
     };
-    let (failed_runs, failed_at_event_id) = (count.saturating_add(1), furthest.max(failed_at));
+    let failed_runs = count.saturating_add(1);
+    let failed_at_event_id = furthest.max(failed_at);
     Some(Box::new(StuckState {
         failed_runs,
         failed_at_event_id,

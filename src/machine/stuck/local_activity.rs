@@ -152,7 +152,8 @@ fn read(marker: &MarkerRecordedEventAttributes) -> Option<LocalBackoff> {
             number(&data, "/Backoff")? / NANOS_PER_MS,
         )
     };
-    let (activity_type, attempt) = (name.as_str()?.into(), attempt.try_into().ok()?);
+    let activity_type = name.as_str()?.into();
+    let attempt = attempt.try_into().ok()?;
     Some(LocalBackoff {
         activity_type,
         attempt,

@@ -29,7 +29,8 @@ pub(crate) fn record(draft: &mut Draft<'_>, sequence: u64, obstacle: Obstacle) -
     else {
         return false;
     };
-    let (run_id, reason) = (send.run_id.clone(), reason(send, obstacle));
+    let run_id = send.run_id.clone();
+    let reason = reason(send, obstacle);
     if recorded(draft, &run_id).iter().any(|known| known.reason == reason) {
         return false;
     }

@@ -139,13 +139,11 @@ impl Fixture {
             feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
             request_id_version: 0,
         };
-        let (input, before) = (
-            Input {
-                kind: Some(kind),
-                origin: None,
-            },
-            cpu_time(),
-        );
+        let input = Input {
+            kind: Some(kind),
+            origin: None,
+        };
+        let before = cpu_time();
         let mut step = step(&self.entity, &input, &ctx);
         if let Some(next) = step.next.take() {
             self.entity = next;

@@ -69,7 +69,8 @@ fn an_unknown_message_is_redelivered_and_leaves_no_receipt() {
 }
 
 fn step(entity: &Entity, input: &Input) -> Step {
-    let (limits, namespace) = (Limits::default(), Namespace::default());
+    let limits = Limits::default();
+    let namespace = Namespace::default();
     let ctx = StepContext {
         now: bristlecone_machine::time::RealTime(1),
         seed: 1,

@@ -41,7 +41,8 @@ pub(crate) fn complete(
         (activity_type, "activityType"),
     ] {
         if value.len() > limits.id_bytes_max {
-            let (length, limit) = (value.len(), limits.id_bytes_max);
+            let length = value.len();
+            let limit = limits.id_bytes_max;
             return Err(format!(
                 "{what} exceeds length limit. Length={length} Limit={limit} (setting: limit.maxIDLength)"
             ));

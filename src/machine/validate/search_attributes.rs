@@ -89,7 +89,8 @@ pub(crate) fn check(attributes: Option<&SearchAttributes>, ctx: &StepContext<'_>
             "Namespace {namespace} has no mapping defined for search attribute {name}"
         ));
     }
-    let (count, limit) = (attributes.indexed_fields.len(), ctx.limits.search_attributes_max);
+    let count = attributes.indexed_fields.len();
+    let limit = ctx.limits.search_attributes_max;
     if count > limit {
         return Err(format!(
             "number of search attributes {count} exceeds limit {limit} \
@@ -119,7 +120,8 @@ pub(crate) fn check(attributes: Option<&SearchAttributes>, ctx: &StepContext<'_>
 pub(crate) fn check_size(attributes: Option<&SearchAttributes>, limits: &Limits) -> Result<(), String> {
     let Some(attributes) = attributes else { return Ok(()) };
     for (name, payload) in &attributes.indexed_fields {
-        let (bytes, limit) = (payload.data.len(), limits.search_attribute_bytes_max);
+        let bytes = payload.data.len();
+        let limit = limits.search_attribute_bytes_max;
         if bytes > limit {
             return Err(format!(
                 "search attribute {name} value size {bytes} exceeds size limit {limit} \
@@ -127,7 +129,8 @@ pub(crate) fn check_size(attributes: Option<&SearchAttributes>, limits: &Limits)
             ));
         }
     }
-    let (bytes, limit) = (attributes.encoded_len(), limits.search_attributes_bytes_max);
+    let bytes = attributes.encoded_len();
+    let limit = limits.search_attributes_bytes_max;
     if bytes > limit {
         return Err(format!(
             "total size of search attributes {bytes} exceeds size limit {limit} \

@@ -127,7 +127,8 @@ fn create(
     }
     draft.create_run(new);
     let head = &mut draft.run_mut(&run_id).head;
-    (head.awaits_parent, head.depth) = (true, input.depth);
+    head.awaits_parent = true;
+    head.depth = input.depth;
     let response = ChildStarted {
         run_id: run_id.clone(),
         first_run_id: run_id,
@@ -194,7 +195,8 @@ pub(crate) fn parent_closed(mut draft: Draft<'_>, input: &ParentClosed) -> Step 
         ParentClosePolicy::Abandon => draft.unchanged(reply::done()),
         ParentClosePolicy::RequestCancel => {
             let head = &draft.run(&run_id).head;
-            let (requested, awaits_parent) = (head.cancel_requested, head.awaits_parent);
+            let requested = head.cancel_requested;
+            let awaits_parent = head.awaits_parent;
             if requested && !awaits_parent {
                 return draft.unchanged(reply::done());
             }
@@ -450,7 +452,8 @@ pub(crate) fn pending_namespace_id<'a>(draft: &'a Draft<'_>, input: &ChildClosed
 
 /// Returns the run that is waiting for the child: the run that started it, or the run that replaced it in a reset.
 fn current_parent(draft: &Draft<'_>, input: &ChildClosed) -> String {
-    let (run_id, id) = (&input.parent_run_id, input.initiated_event_id);
+    let run_id = &input.parent_run_id;
+    let id = input.initiated_event_id;
     let starting =
         || run_awaiting_start(draft, run_id, id).filter(|_| outbox::start_child_of(draft, run_id, id).is_some());
     run_with_started_child(draft, id, &input.first_run_id)
@@ -534,7 +537,8 @@ impl ClosedChild<'_> {
         let namespace_id = self.child.namespace_id.clone();
         let workflow_execution = Some(self.execution.clone());
         let workflow_type = workflow_type(self.child);
-        let (initiated_event_id, started_event_id) = (self.child.initiated_event_id, self.started_event_id);
+        let initiated_event_id = self.child.initiated_event_id;
+        let started_event_id = self.started_event_id;
         Some(match end {
             A::WorkflowExecutionCompletedEventAttributes(end) => {
                 A::ChildWorkflowExecutionCompletedEventAttributes(ChildWorkflowExecutionCompletedEventAttributes {

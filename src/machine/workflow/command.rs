@@ -270,7 +270,8 @@ fn resolve_target(
     workflow_id: &str,
     cause: Cause,
 ) -> Result<EntityId, CommandFailure> {
-    let (own, ctx) = (draft.id(), draft.ctx());
+    let own = draft.id();
+    let ctx = draft.ctx();
     if namespace.is_empty() || namespace == own.namespace || namespace == ctx.namespace.name {
         return Ok(EntityId {
             encoded_id: workflow_id.into(),
@@ -295,7 +296,8 @@ fn timer_id<'a>(id: &'a str, command: &str, cause: Cause, limits: &Limits) -> Re
     if id.is_empty() {
         return Err(CommandFailure::new(cause, format!("TimerId is not set on {command}.")));
     }
-    let (length, limit) = (id.len(), limits.id_bytes_max);
+    let length = id.len();
+    let limit = limits.id_bytes_max;
     if length > limit {
         let message = format!(
             "TimerId on {command} exceeds length limit. TimerId={id} Length={length} Limit={limit} \

@@ -145,7 +145,8 @@ fn extended_info(run: &Run, ctx: &StepContext<'_>) -> WorkflowExecutionExtendedI
         .iter()
         .filter(|(_, request)| request.event_id != 0)
         .map(|(id, request)| {
-            let (event_type, event_id) = (EventType::WorkflowExecutionSignaled.into(), request.event_id.max(0));
+            let event_type = EventType::WorkflowExecutionSignaled.into();
+            let event_id = request.event_id.max(0);
             (
                 id.clone(),
                 RequestIdInfo {
@@ -272,7 +273,8 @@ pub(crate) fn activity_state(pending: &record::Activity, started: bool) -> Pendi
 fn pause(pending: &record::Activity, rules: &[Rule]) -> Option<PauseInfo> {
     let rule_id = &pending.paused_by_rule;
     let paused_by = if rule_id.is_empty() {
-        let (identity, reason) = (pending.paused_by.clone(), pending.pause_reason.clone());
+        let identity = pending.paused_by.clone();
+        let reason = pending.pause_reason.clone();
         pause_info::PausedBy::Manual(pause_info::Manual { identity, reason })
     } else {
         let rule = rules.iter().find(|rule| rule.id == *rule_id);

@@ -81,7 +81,8 @@ fn validate_request(draft: &Draft<'_>, request: &UpdateWorkflowExecutionOptionsR
         return Err(reply::invalid_argument(format!("error parsing UpdateMask: {error}")));
     }
     validate::priority(options.priority.as_ref()).map_err(reply::invalid_argument)?;
-    let (ctx, mut config) = (draft.ctx(), options.time_skipping_config.clone());
+    let ctx = draft.ctx();
+    let mut config = options.time_skipping_config.clone();
     time_skipping::check_config(config.as_mut(), ctx.limits)?;
     draft.find_running(request.workflow_execution.as_ref())
 }
@@ -299,7 +300,8 @@ pub(crate) fn check_override_fields(requested: &VersioningOverride) -> Result<()
         Some(Override::Pinned(_) | Override::OneTime(_) | Override::AutoUpgrade(true)) => return Ok(()),
         _ => {}
     }
-    let (deployment, version) = (requested.deployment.as_ref(), requested.pinned_version.as_str());
+    let deployment = requested.deployment.as_ref();
+    let version = requested.pinned_version.as_str();
     match VersioningBehavior::try_from(requested.behavior) {
         Ok(VersioningBehavior::Pinned) => match deployment {
             Some(deployment) if deployment.series_name.is_empty() => Err("deployment name cannot be empty".into()),

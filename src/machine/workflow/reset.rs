@@ -380,7 +380,8 @@ fn branch(
         ));
     }
     let base = draft.run(base_id);
-    let (mut request_ids, scheduled_by) = (base.head.request_ids.clone(), base.head.scheduled_by.clone());
+    let mut request_ids = base.head.request_ids.clone();
+    let scheduled_by = base.head.scheduled_by.clone();
     let last_task_id = last_task_id.max(base.last_task_id());
     request_ids.retain(|_, info| info.event_type == EventType::WorkflowExecutionStarted as i32);
     let head = &mut draft.run_mut(new_run_id).head;

@@ -241,7 +241,8 @@ pub(crate) fn note_completion(draft: &mut Draft<'_>, run_id: &str, worker_versio
 
 /// Returns the version that the entity's tasks on `queue` go to, if they have `key_version`.
 pub(crate) fn target(draft: &Draft<'_>, kind: TaskKind, queue: &str, key_version: &str) -> Target {
-    let (lookup, id) = (draft.ctx().namespaces, draft.id());
+    let lookup = draft.ctx().namespaces;
+    let id = draft.id();
     Route::of_tasks(lookup, &id.namespace_id, kind, queue, key_version).target(lookup, &id.encoded_id)
 }
 

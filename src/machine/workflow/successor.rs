@@ -145,7 +145,8 @@ pub(crate) fn continue_as_new(
         priority: run.head.priority.clone(),
         ..inherited(draft, run, &new_run_id)
     };
-    let (queue, initial) = (command.task_queue.as_ref(), command.initial_versioning_behavior());
+    let queue = command.task_queue.as_ref();
+    let initial = command.initial_versioning_behavior();
     inherit::apply(
         inherit::for_continue_as_new(draft, run, queue, initial),
         &mut attributes,

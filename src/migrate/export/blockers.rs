@@ -58,7 +58,8 @@ impl ExpectedPause {
 
 impl std::fmt::Display for ExpectedPause {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (shortest, longest) = (self.shortest.as_secs_f64(), self.longest.as_secs_f64());
+        let shortest = self.shortest.as_secs_f64();
+        let longest = self.longest.as_secs_f64();
         write!(f, "{shortest:.1}s to {longest:.1}s, depending on Temporal's database")?;
         if longest >= 10.0 {
             write!(f, ". Calls fail after their timeout, which is 10s in the Go SDK")?;
@@ -318,7 +319,8 @@ mod tests {
 
     #[test]
     fn a_drain_waits_for_activities_until_its_timeout() {
-        let (running, options) = (found(&[Kind::RunningActivity]), Options::default());
+        let running = found(&[Kind::RunningActivity]);
+        let options = Options::default();
         let restarting = Options {
             restarts_activities: true,
             ..options
@@ -371,7 +373,8 @@ mod tests {
             };
             check_deadlines(&found(&[kind]), options, 0, drain * SECOND, pause * SECOND).is_err()
         };
-        let (waiting, running) = (Kind::WaitingActivityDeadline, Kind::RunningActivityDeadline);
+        let waiting = Kind::WaitingActivityDeadline;
+        let running = Kind::RunningActivityDeadline;
         assert!(is_late(waiting, false, 0, 10) && !is_late(waiting, false, 60, 9));
         assert!(is_late(running, true, 5, 5) && !is_late(running, true, 5, 4) && !is_late(running, false, 60, 60));
         assert_eq!(of_open_runs(&found(&[waiting, running]), Options::default()), None);

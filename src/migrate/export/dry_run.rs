@@ -36,7 +36,8 @@ pub fn dry_run<'a>(
 }
 
 async fn check(ctx: &Context, client: Client, namespace: &Namespace, options: Options) -> Result<Vec<Finding>> {
-    let (id, start) = (&namespace.id, BTreeMap::new());
+    let id = &namespace.id;
+    let start = BTreeMap::new();
     let scan = |part| ctx.scanner.scan_runs(id, part, &start, deadline());
     let (count, pause) = ctx.expected_pause(id).await?;
     let fits = blockers::check_copy_time(count, pause.shortest, pause_max(options));
@@ -46,7 +47,9 @@ async fn check(ctx: &Context, client: Client, namespace: &Namespace, options: Op
     } else {
         Vec::new()
     };
-    let (now, began, mut lasting) = (ctx.clock.wall(), Instant::now(), Lasting::default());
+    let now = ctx.clock.wall();
+    let began = Instant::now();
+    let mut lasting = Lasting::default();
     lasting.update(&found, options, began);
     if lasting.describe_since(began).is_some() {
         sleep(SAMPLE_TIME).await;
@@ -94,7 +97,8 @@ async fn check(ctx: &Context, client: Client, namespace: &Namespace, options: Op
 
 /// Checks the closed runs, oldest first. Returns whether there was time for all.
 async fn check_closed_runs(ctx: &Context, namespace: &Namespace, options: Options) -> Result<bool> {
-    let (mut cursors, began) = (BTreeMap::<u32, Cursor>::new(), Instant::now());
+    let mut cursors = BTreeMap::<u32, Cursor>::new();
+    let began = Instant::now();
     while began.elapsed() < CLOSED_RUNS_TIME {
         let closed = ctx
             .scanner

@@ -257,7 +257,9 @@ impl Export<'_> {
             version_history: Some(VersionHistory { items }),
             ..ImportRequest::default()
         };
-        let (mut digests, mut first, end) = (Vec::new(), 1, run.next_event_id);
+        let mut digests = Vec::new();
+        let mut first = 1;
+        let end = run.next_event_id;
         while first != 0 {
             let read = self.ctx.history.read_events(
                 &entity,
@@ -337,7 +339,8 @@ impl Export<'_> {
             }
             response => response?,
         };
-        (request.token, request.history_batches) = (response.token, Vec::new());
+        request.token = response.token;
+        request.history_batches = Vec::new();
         Ok(())
     }
 
@@ -365,7 +368,8 @@ impl Export<'_> {
                 events.extend(crate::temporal::decode::<History>("GetWorkflowExecutionHistory", blob.data)?.events);
             }
             for event in events {
-                let (event_id, kind) = (event.event_id, event.event_type());
+                let event_id = event.event_id;
+                let kind = event.event_type();
                 match expected.next() {
                     Some(expected) if *expected == digest(event) => {}
                     Some(_) => return differs(format!("event {event_id} ({kind:?}) is different in Temporal")),
@@ -388,11 +392,9 @@ impl Export<'_> {
     /// Copies an activity's changed options and its pause, which no event records. Temporal restarts its attempts at 1,
     /// so the attempts that it has used are subtracted from its maximum.
     async fn copy_activity_state(&self, execution: &WorkflowExecution, activity: &record::Activity) -> Result<()> {
-        let (namespace, execution, id) = (
-            self.target.name(),
-            Some(execution.clone()),
-            activity.activity_id.clone(),
-        );
+        let namespace = self.target.name();
+        let execution = Some(execution.clone());
+        let id = activity.activity_id.clone();
         let mut retry_policy = activity.retry_policy.clone();
         if let Some(policy) = retry_policy.as_mut().filter(|policy| policy.maximum_attempts > 0) {
             policy.maximum_attempts = (policy.maximum_attempts - (activity.attempt - 1)).max(1);

@@ -54,7 +54,9 @@ impl Export<'_> {
         let action = Some(schedule::ScheduleAction {
             action: Some(schedule::schedule_action::Action::StartWorkflow(start)),
         });
-        let (namespace, schedule_id, identity) = (self.target.name(), PROBE_ID.to_owned(), IDENTITY.to_owned());
+        let namespace = self.target.name();
+        let schedule_id = PROBE_ID.to_owned();
+        let identity = IDENTITY.to_owned();
         let create = api::CreateScheduleRequest {
             namespace: namespace.clone(),
             schedule_id: schedule_id.clone(),
@@ -82,7 +84,8 @@ impl Export<'_> {
     }
 
     pub(super) async fn copy_schedule(&self, definition: &Schedule, head: &ScheduleHead) -> Result<()> {
-        let (id, state) = (&definition.schedule_id, head.state.clone().unwrap_or_default());
+        let id = &definition.schedule_id;
+        let state = head.state.clone().unwrap_or_default();
         let needs_update = state.limited_actions || jitter(definition) > 0;
         let notes = if needs_update {
             UNFINISHED.to_owned()
@@ -91,10 +94,8 @@ impl Export<'_> {
         };
         // Temporal runs a backfill whatever the schedule's state, and does not count it against the limit.
         let policy = definition.policies.unwrap_or_default().overlap_policy();
-        let (allowed, mut automatic) = (
-            automatic_starts_max(policy, &state, &schedule::ScheduleInfo::default()),
-            0,
-        );
+        let allowed = automatic_starts_max(policy, &state, &schedule::ScheduleInfo::default());
+        let mut automatic = 0;
         let mut buffered = head.buffered.clone();
         buffered.retain(|it| {
             automatic += usize::from(!it.manual);

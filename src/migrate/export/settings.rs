@@ -157,8 +157,10 @@ impl Export<'_> {
     /// Copies the versions that are current, ramping or draining. Temporal registers the others when their workers
     /// poll.
     async fn copy_deployment(&self, deployment: &DeploymentEntry) -> Result<()> {
-        let (name, manager) = (&deployment.record.name, &deployment.record.manager_identity);
-        let (subject, routing) = (format!("worker deployment {name:?}"), deployment.record.routing.clone());
+        let name = &deployment.record.name;
+        let manager = &deployment.record.manager_identity;
+        let subject = format!("worker deployment {name:?}");
+        let routing = deployment.record.routing.clone();
         let routing = routing.unwrap_or_default();
         // If an earlier attempt has set the manager, Temporal accepts changes only from that identity.
         let identity = if manager.is_empty() { IDENTITY } else { manager };
@@ -244,7 +246,8 @@ impl Export<'_> {
         let mut data = namespace.data.clone();
         data.remove(STAGE_KEY);
         let binaries = namespace.bad_binaries.iter().map(|(checksum, it)| {
-            let (reason, operator) = (it.reason.clone(), it.operator.clone());
+            let reason = it.reason.clone();
+            let operator = it.operator.clone();
             (
                 checksum.clone(),
                 BadBinaryInfo {

@@ -111,7 +111,8 @@ impl Session<'_> {
         self.deferrals
             .lock()
             .retain(|_, it| urgency == Urgency::Background && it.until > Instant::now());
-        let (mut pass, mut after) = (Pass::default(), String::new());
+        let mut pass = Pass::default();
+        let mut after = String::new();
         loop {
             let page = self
                 .ctx
@@ -180,7 +181,8 @@ impl Session<'_> {
     async fn copy_and_clear(&self, entity: &EntityId, marker: DirtyMarker) -> Result<Copied> {
         let named: Vec<String> = marker.runs.into_keys().collect();
         let mut copied = self.copy(entity, named.clone(), marker.counter, None).await?;
-        let (is_partial, counter) = (!copied.is_complete(), marker.counter);
+        let is_partial = !copied.is_complete();
+        let counter = marker.counter;
         let remaining_run_ids = if is_partial {
             copied.remaining(named.clone())
         } else {
@@ -245,7 +247,8 @@ impl Session<'_> {
     /// Removes the copies of runs that Temporal is deleting. Returns `false` while a run could still be copied again,
     /// which is until Temporal has deleted it or the namespace is sealed.
     async fn copy_deletion(&self, workflow_id: &str, run_ids: &[String]) -> Result<bool> {
-        let (source, entity) = (self.source().await?, self.entity(EntityKind::Workflow, workflow_id));
+        let source = self.source().await?;
+        let entity = self.entity(EntityKind::Workflow, workflow_id);
         if self.inspect(&entity, "").await?.dirty_marker.is_some() {
             return Ok(false);
         }
@@ -382,7 +385,10 @@ impl Pass {
             Error::Refused { .. } => {}
             // The operator must see a permanent error, so a transient one does not replace it.
             _ if self.failure.as_ref().is_some_and(|known| !known.is_transient()) => {}
-            error => (self.blocker, self.failure) = (Some(error.to_string()), Some(error)),
+            error => {
+                self.blocker = Some(error.to_string());
+                self.failure = Some(error);
+            }
         }
     }
 }

@@ -204,7 +204,8 @@ impl Attempt<'_> {
 
     /// Pauses the schedules, and copies until a pass is short enough for the pause.
     async fn prepare(&self, compared: UnixNanos) -> Result<()> {
-        let (session, since) = (self.session, compared.saturating_sub(LAG_NANOS_MAX));
+        let session = self.session;
+        let since = compared.saturating_sub(LAG_NANOS_MAX);
         self.copy_since(Listing::TimedOutSince, since).await;
         session.begin_handover().await?;
         session.mark_schedules_dirty(Schedules::All).await;
@@ -441,7 +442,8 @@ mod tests {
     #[test]
     fn an_outage_is_not_blamed_on_the_limit_of_the_pause() {
         let text = |pass| too_slow(Duration::from_secs(5), &Delay::after(pass)).to_string();
-        let (outage, mut busy) = (text(Err(Error::Transient("down".into()))), Pass::default());
+        let outage = text(Err(Error::Transient("down".into())));
+        let mut busy = Pass::default();
         assert!(outage.contains("down") && !outage.contains("--max-pause"));
         busy.example = Some("workflow a".into());
         assert!(text(Ok(busy)).contains("workflow a); try again, or raise --max-pause"));

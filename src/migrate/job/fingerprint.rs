@@ -58,7 +58,8 @@ enum Write {
 impl Poller<'_> {
     /// Returns the fingerprint of a poll that begins at this time.
     pub fn of_call(self, time: UnixNanos) -> u64 {
-        let (minute, kind) = ((time / MINUTE_NANOS).to_le_bytes(), [self.kind as u8]);
+        let minute = (time / MINUTE_NANOS).to_le_bytes();
+        let kind = [self.kind as u8];
         let parts = [
             self.namespace_id.as_bytes(),
             self.queue.as_bytes(),

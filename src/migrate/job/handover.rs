@@ -49,12 +49,11 @@ impl Session<'_> {
 
     /// Records the commit, and locks the namespace. Gives up at `end`. Idempotent.
     pub async fn finish_handover(&self, cutover: &Cutover, end: Instant) {
-        let (queues, committed) = (self.names.recent_queues(), Handover::Committed(self.cluster_id()));
+        let queues = self.names.recent_queues();
+        let committed = Handover::Committed(self.cluster_id());
         let finish = async {
-            let (committed, source) = (
-                &committed,
-                RETRY.begin().run(|| self.source(), Error::is_transient).await?,
-            );
+            let committed = &committed;
+            let source = RETRY.begin().run(|| self.source(), Error::is_transient).await?;
             self.change_source(|source| async move { source.record_handover(committed).await })
                 .await?;
             if cutover.skips_lock {
@@ -84,7 +83,8 @@ impl Session<'_> {
     /// Commits a cutover that copies nothing more, and names the entities whose copies were known to be outdated.
     pub async fn commit_without_temporal(&self, attempt: u64) -> Result<()> {
         self.ctx.data.fence_shards(&self.id, call_deadline()).await?;
-        let (mut after, mut count) = (String::new(), 0);
+        let mut after = String::new();
+        let mut count = 0;
         loop {
             let page = self
                 .ctx
@@ -95,10 +95,8 @@ impl Session<'_> {
             after.clone_from(&last.encoded_id);
             for item in page.items {
                 let (kind, business_id) = EntityKind::decode(&item.encoded_id);
-                let (entity, counter) = (
-                    self.entity(kind, business_id),
-                    item.dirty_marker.unwrap_or_default().counter,
-                );
+                let entity = self.entity(kind, business_id);
+                let counter = item.dirty_marker.unwrap_or_default().counter;
                 self.add_note(
                     &subject(&entity),
                     "its last changes were not copied; check it, and reset it if it is stuck",

@@ -107,8 +107,10 @@ impl LeaderJob for MigrationJob {
 
     /// Serves migrations until none has work left. Each session retries its own steps.
     async fn pass(&mut self) -> Outcome {
-        let (ctx, memory) = (&self.0, Semaphore::new(HISTORY_KIB_MAX as usize));
-        let (mut sessions, mut served) = (FuturesUnordered::new(), BTreeSet::new());
+        let ctx = &self.0;
+        let memory = Semaphore::new(HISTORY_KIB_MAX as usize);
+        let mut sessions = FuturesUnordered::new();
+        let mut served = BTreeSet::new();
         // These outlive a session, because the one after the commit locks the task queues that the one before found.
         let mut names: BTreeMap<String, Names> = BTreeMap::new();
         let mut recording = pin!(ctx.record_outcomes(Self::JOB, |namespace| assignment(namespace).is_some()));

@@ -241,7 +241,8 @@ impl Session<'_> {
     /// Repeats a step until it succeeds, so that a long sweep never has to start over. After a permanent error, this
     /// waits for the operator to fix the cause; see [`Backoff`].
     pub async fn retry_forever<T, F: Future<Output = Result<T>>>(&self, attempt: impl Fn() -> F) -> T {
-        let (guard, mut backoff) = (self.begin_retries(), Backoff::new());
+        let guard = self.begin_retries();
+        let mut backoff = Backoff::new();
         loop {
             let error = match Box::pin(attempt()).await {
                 Ok(value) => return value,
@@ -300,7 +301,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_transient_error_is_shown_once_it_lasts_and_a_permanent_one_at_once() {
-        let (mut progress, down) = (Progress::default(), Error::Transient("down".into()));
+        let mut progress = Progress::default();
+        let down = Error::Transient("down".into());
         assert!(progress.add_error(Operation::Step, &down));
         assert_eq!(shown(&progress), "");
         tokio::time::advance(TRANSIENT_ERROR_GRACE).await;

@@ -76,7 +76,9 @@ pub(super) enum Schedules {
 impl Session<'_> {
     /// Returns a selection of schedules. Temporal's listing lags, so it may lack the newest ones.
     pub async fn schedules(&self, which: Schedules) -> Result<Vec<EntityId>> {
-        let (source, mut theirs, mut token) = (self.source().await?, BTreeSet::new(), Some(Bytes::new()));
+        let source = self.source().await?;
+        let mut theirs = BTreeSet::new();
+        let mut token = Some(Bytes::new());
         while let Some(position) = token {
             let page = source.list_schedules(position).await?;
             theirs.extend(page.items);
@@ -88,7 +90,8 @@ impl Session<'_> {
             token = Some(page.next).filter(|next| !next.is_empty());
         }
         self.progress.lock().counts.schedules_total = theirs.len() as u64;
-        let (mut ours, mut after) = (BTreeSet::new(), Some(Bytes::new()));
+        let mut ours = BTreeSet::new();
+        let mut after = Some(Bytes::new());
         while let Some(position) = after {
             let (copies, next) = self.copies(Copies::Schedules, position).await?;
             ours.extend(
@@ -107,7 +110,9 @@ impl Session<'_> {
 
     /// Copies a schedule as its owner left it. During a cutover, it is paused in Temporal first.
     pub async fn copy_schedule(&self, entity: &EntityId, marker_counter: u64) -> Result<Copied> {
-        let (source, id, now) = (self.source().await?, entity.business_id(), self.ctx.clock.wall());
+        let source = self.source().await?;
+        let id = entity.business_id();
+        let now = self.ctx.clock.wall();
         let Some(mut description) = source.read_schedule(id).await? else {
             self.ctx.router.remove_copy(entity, "", marker_counter).await?;
             return Ok(Copied::default());
@@ -150,7 +155,8 @@ impl Session<'_> {
             runs_in_turn: runs_in_turn(&description, time),
             is_buffered: false,
         });
-        let (description, processed) = (Some(description), Some(timestamp(processed.unwrap_or(now))));
+        let description = Some(description);
+        let processed = Some(timestamp(processed.unwrap_or(now)));
         let mut schedule = ImportSchedule {
             description,
             processed,
@@ -198,13 +204,16 @@ impl Session<'_> {
 
     /// Takes the steps that resume a schedule. Each is one write, which also changes the notes.
     async fn resume_schedule(&self, entity: EntityId) -> Result<()> {
-        let (source, id) = (self.source().await?, entity.business_id());
-        let (mut removed_jitter, mut before) = (0, None);
+        let source = self.source().await?;
+        let id = entity.business_id();
+        let mut removed_jitter = 0;
+        let mut before = None;
         for _ in 0..RESUME_STEPS_MAX {
             let Some(description) = source.read_schedule(id).await? else {
                 return Ok(());
             };
-            let (mut state, mut unpaused) = (state_of(&description), description.clone());
+            let mut state = state_of(&description);
+            let mut unpaused = description.clone();
             let notes_now = if state.paused {
                 String::new()
             } else {
@@ -225,7 +234,8 @@ impl Session<'_> {
                 let times = [first, self.ctx.clock.wall()];
                 let unpause = notes(RESUMING, times, removed_jitter, &state_of(&unpaused).notes);
                 if uses_update {
-                    (state.paused, state.notes) = (false, unpause);
+                    state.paused = false;
+                    state.notes = unpause;
                     self.update(&source, id, description, state, Some(0)).await?;
                 } else {
                     self.patch(
@@ -264,7 +274,8 @@ impl Session<'_> {
                 self.patch(&source, id, &description, backfill(missed, jitter, former))
                     .await?;
             } else if let Some((_, jitter, former)) = parse_notes(RESUMED, &state.notes.clone()) {
-                (removed_jitter, state.notes) = (jitter, former.to_owned());
+                removed_jitter = jitter;
+                state.notes = former.to_owned();
                 self.update(&source, id, description, state, (jitter > 0).then_some(jitter))
                     .await?;
             } else if removed_jitter > 0 && jitter(&description) == 0 {
@@ -503,10 +514,8 @@ async fn first_missed(
     let info = description.info.clone().unwrap_or_default();
     // A triggered action has no scheduled time, and a backfill can run times in the future.
     let taken = info.recent_actions.iter().filter_map(|action| {
-        let (due, started) = (
-            nanos(action.schedule_time.as_ref()?),
-            nanos(action.actual_time.as_ref()?),
-        );
+        let due = nanos(action.schedule_time.as_ref()?);
+        let started = nanos(action.actual_time.as_ref()?);
         (due <= started).then_some(due)
     });
     let taken: BTreeSet<UnixNanos> = taken.collect();
@@ -620,7 +629,8 @@ async fn matching_times(source: &Source, id: &str, after: UnixNanos, last: UnixN
 fn backfill([first, last]: [UnixNanos; 2], jitter: i64, former: &str) -> SchedulePatch {
     // In older releases, a backfill excludes its start.
     let start = if is_of_spec(first) { first - NANOS_PER_MS } else { first };
-    let (start_time, end_time) = (Some(timestamp(start)), Some(timestamp(last)));
+    let start_time = Some(timestamp(start));
+    let end_time = Some(timestamp(last));
     let missed = BackfillRequest {
         start_time,
         end_time,
@@ -731,7 +741,8 @@ mod tests {
     #[test]
     fn an_action_that_waits_after_the_resumption_is_not_missed() {
         // The schedule runs every second. It was resumed during second 58, and has not started the action of 59 yet.
-        let (mut description, resumed) = (described(ScheduleState::default()), 58 * SECOND + NANOS_PER_MS);
+        let mut description = described(ScheduleState::default());
+        let resumed = 58 * SECOND + NANOS_PER_MS;
         for (updated, last_second) in [(resumed + NANOS_PER_MS, 58), (55 * SECOND, 59), (70 * SECOND, 59)] {
             description.info.as_mut().unwrap().update_time = Some(timestamp(updated));
             assert_eq!(last_missed(&description, 50 * SECOND, resumed) / SECOND, last_second);

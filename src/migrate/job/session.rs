@@ -218,7 +218,8 @@ impl<'a> Session<'a> {
         // Deployments and task queue configurations have no version, so the lock keeps an older read from overwriting a
         // newer one.
         let _lock = self.metadata_lock.lock().await;
-        let (source, view) = (self.source().await?, self.ctx.meta.view());
+        let source = self.source().await?;
+        let view = self.ctx.meta.view();
         let (changes, queues) = source.metadata_changes(&view, part).await?;
         for change in changes {
             Box::pin(self.ctx.meta.call(change, call_deadline())).await?;

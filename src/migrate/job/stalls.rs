@@ -72,7 +72,8 @@ mod tests {
                 state("stuck", Some(1)),
             ]
         };
-        let (mut stalls, began) = (Stalls::default(), Instant::now());
+        let mut stalls = Stalls::default();
+        let began = Instant::now();
         assert_eq!(stalls.update(&pass(1), began), []);
         assert_eq!(
             stalls.update(&pass(2), began + STALL_TIME),

@@ -52,7 +52,8 @@ impl Context {
                 .dial(&endpoint)
                 .map_err(|status| reply::invalid_argument(status.message()))?;
             let unreadable = |problem: String| {
-                let (name, address) = (&request.namespace, &endpoint.address);
+                let name = &request.namespace;
+                let address = &endpoint.address;
                 reply::failed_precondition(format!(
                     "cannot copy namespace {name} from Temporal at {address}: {problem}"
                 ))
@@ -122,7 +123,8 @@ impl Context {
 
     /// Deletes a namespace if it is empty, and returns its id. A write that races with this keeps the namespace.
     async fn delete_if_empty(&self, mut namespace: Namespace, deadline: Instant) -> Result<String, Rejection> {
-        let (id, name) = (namespace.id.clone(), namespace.name.clone());
+        let id = namespace.id.clone();
+        let name = namespace.name.clone();
         let in_use = || {
             reply::failed_precondition(format!(
                 "namespace {name} exists in this cluster and is not empty; delete it here, and not in Temporal: \

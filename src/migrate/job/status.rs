@@ -91,7 +91,8 @@ pub fn sample(gauges: &mut SampledGauges, view: &MetaView, now: UnixNanos) {
         let Some(migration) = entry.record.migration.as_deref() else {
             continue;
         };
-        let (phase, progress) = (migration.phase(), migration.progress.clone().unwrap_or_default());
+        let phase = migration.phase();
+        let progress = migration.progress.clone().unwrap_or_default();
         let mut set = |name, value: f64| gauges.max(&entry.metrics, name, [&[], &[]], value);
         if late_write(migration, now).is_some() {
             set("migration_late_writes", 1.0);

@@ -75,7 +75,9 @@ impl Session<'_> {
         // The number of the cutover's request, and when this leader first saw it.
         let mut requested = None;
         loop {
-            let (migration, began, timer) = (self.migration(), self.ctx.clock.wall(), Instant::now());
+            let migration = self.migration();
+            let began = self.ctx.clock.wall();
+            let timer = Instant::now();
             // A request needs a sweep that began after it, so it does not wait for this one.
             let is_interruptible = !has_request(&migration) && self.progress.lock().counts.is_first_pass_done;
             tokio::select! {
@@ -132,7 +134,8 @@ impl Session<'_> {
         self.retry_forever(|| self.refresh()).await;
         self.count_runs().await;
         // Temporal's listings do not show that an open run has changed, or that a run was deleted.
-        let (mut compared, mut after) = (BTreeSet::new(), Some(Bytes::new()));
+        let mut compared = BTreeSet::new();
+        let mut after = Some(Bytes::new());
         while let Some(position) = after {
             let (runs, next) = self
                 .retry_forever(|| self.copies(Copies::OpenRuns, position.clone()))
@@ -185,7 +188,8 @@ impl Session<'_> {
                 }
             };
             let Some((runs, next)) = self.retry_forever(page).await else {
-                (position.page_token, is_resumed) = (Bytes::new(), false);
+                position.page_token = Bytes::new();
+                is_resumed = false;
                 continue;
             };
             self.copy_page(runs, expect).await;
@@ -263,7 +267,8 @@ impl Session<'_> {
 
     /// Copies the deployments, and looks for what cannot move and belongs to no run or schedule.
     async fn check_namespace(&self) -> Result<()> {
-        let (source, read) = (self.source().await?, self.ctx.clock.wall());
+        let source = self.source().await?;
+        let read = self.ctx.clock.wall();
         let queues = self.copy_metadata(Metadata::All).await?;
         self.find_direct_workers(&queues, read).await?;
         // An operator has taken the namespace over from an earlier cutover, so Temporal serves it again.
@@ -324,7 +329,8 @@ impl Session<'_> {
     pub async fn count_copies(&self) {
         if let (Ok(runs), Ok(schedules)) = (self.count(Copies::Runs).await, self.count(Copies::Schedules).await) {
             let progress = &mut self.progress.lock().counts;
-            (progress.runs_copied, progress.schedules_copied) = (runs, schedules);
+            progress.runs_copied = runs;
+            progress.schedules_copied = schedules;
         }
     }
 
@@ -425,7 +431,8 @@ mod tests {
 
     #[test]
     fn a_resumed_listing_keeps_its_query_and_the_time_at_which_it_began() {
-        let (first_sweep, later_sweep) = (100 * LISTED_STEP_NANOS + 7, 900 * LISTED_STEP_NANOS);
+        let first_sweep = 100 * LISTED_STEP_NANOS + 7;
+        let later_sweep = 900 * LISTED_STEP_NANOS;
         let interrupted = after_page(&ImportPosition::default(), first_sweep, Some("2".into()));
         let resumed = after_page(&interrupted, later_sweep, Some("3".into()));
         assert_eq!(

@@ -50,7 +50,8 @@ impl Session<'_> {
             runs_different: refused,
             ..Verification::default()
         };
-        let (mut differences, mut after) = (Vec::new(), Some(Bytes::new()));
+        let mut differences = Vec::new();
+        let mut after = Some(Bytes::new());
         while let Some(position) = after {
             let (runs, next) = self.retry_forever(|| self.copies(Copies::Runs, position.clone())).await;
             let verdicts = stream::iter(runs).map(|run| self.verify_run(run));
@@ -129,7 +130,8 @@ impl Session<'_> {
             run_id: run_id.to_owned(),
         };
         // The copy is read first, so the original is never older.
-        let (source, copy) = (self.source().await?, self.inspect(entity, run_id).await?);
+        let source = self.source().await?;
+        let copy = self.inspect(entity, run_id).await?;
         let mut difference = None;
         if copy.exists {
             let describe = DescribeWorkflowExecutionRequest {
@@ -138,7 +140,8 @@ impl Session<'_> {
             };
             let ours = self.ctx.router.call(entity, describe, call_deadline()).await?;
             if let Some(theirs) = source.describe(execution).await? {
-                let (in_state, original) = (state_difference(&ours, &theirs), source.run_of(theirs));
+                let in_state = state_difference(&ours, &theirs);
+                let original = source.run_of(theirs);
                 let is_current =
                     (copy.transitions, copy.next_event_id) == (original.transitions, original.next_event_id);
                 let event = self
@@ -175,8 +178,10 @@ impl Session<'_> {
         if copy.next_event_id > run.next_event_id {
             return Ok(Some(run.next_event_id));
         }
-        let (source, _memory) = (self.source().await?.public(), self.memory_for(run).await);
-        let (mut history, mut ours) = (source.history(run, 1), Vec::new().into_iter());
+        let source = self.source().await?.public();
+        let _memory = self.memory_for(run).await;
+        let mut history = source.history(run, 1);
+        let mut ours = Vec::new().into_iter();
         while let Some(batches) = history.next().await? {
             let events: Vec<HistoryEvent> = batches.into_iter().flat_map(|batch| batch.events).collect();
             for event in events {

@@ -82,7 +82,8 @@ impl Workers {
 fn pollers_since(queues: &[Queue], since: UnixNanos) -> Vec<(Poller<'_>, UnixNanos)> {
     let mut found = Vec::new();
     for Queue { key, pollers, .. } in queues {
-        let (namespace_id, kind) = (&key.namespace_id, TaskQueueType::try_from(key.kind).unwrap_or_default());
+        let namespace_id = &key.namespace_id;
+        let kind = TaskQueueType::try_from(key.kind).unwrap_or_default();
         found.extend(pollers.iter().filter_map(|it| {
             let time = it.last_access_time.as_ref().map(nanos).filter(|time| *time >= since)?;
             Some((

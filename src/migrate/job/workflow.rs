@@ -43,7 +43,9 @@ enum CurrentRun {
 impl Workflow<'_> {
     /// Copies the current run and those in `run_ids`. `seen` is what the copy has of the first of those.
     pub async fn copy(mut self, seen: Option<ImportProgress>) -> Result<Copied> {
-        let (session, entity, mut copied) = (self.session, self.entity, Copied::default());
+        let session = self.session;
+        let entity = self.entity;
+        let mut copied = Copied::default();
         // In a first copy there is no current run, so `seen` is complete, which saves two reads.
         let (inspected_id, local) = match seen.filter(|seen| seen.current_run_id.is_empty()) {
             Some(seen) => (self.run_ids.first().cloned().unwrap_or_default(), seen),
@@ -90,7 +92,8 @@ impl Workflow<'_> {
 
     /// Adds the closed runs that Temporal lists and the copy lacks to `run_ids`. Returns whether those are all.
     async fn add_listed_runs(&mut self) -> Result<bool> {
-        let (mut token, most) = (Bytes::new(), self.run_ids.len() + LISTED_RUNS_MAX);
+        let mut token = Bytes::new();
+        let most = self.run_ids.len() + LISTED_RUNS_MAX;
         loop {
             let page = self.source.list_runs_of(self.entity.business_id(), token).await?;
             for run in page.items {
@@ -159,7 +162,8 @@ impl Workflow<'_> {
     /// Imports the events and the state that the copy of a run lacks. `known` describes that copy.
     async fn copy_run(&self, run: Run, known: &ImportProgress, current: CurrentRun) -> Result<Copied> {
         self.source.check_run(&run)?;
-        let (mut reason, mut history_bytes) = (self.source.unsettled(&run).await?, 0);
+        let mut reason = self.source.unsettled(&run).await?;
+        let mut history_bytes = 0;
         let is_recent = run
             .close_time
             .is_none_or(|time| nanos(&time) >= self.session.listed_before());
@@ -170,7 +174,8 @@ impl Workflow<'_> {
             self.mark_parent_and_children_dirty(&run).await?;
         }
         // Without a dirty marker, a crash after the import would forget that the run is unsettled.
-        let (is_recorded, mut is_waiting) = (self.marker_counter != 0 || reason.is_none(), known.is_unsettled);
+        let is_recorded = self.marker_counter != 0 || reason.is_none();
+        let mut is_waiting = known.is_unsettled;
         if is_recorded && (!is_copied(known, &run) || current == CurrentRun::Replaced) {
             if !known.exists {
                 self.mark_missing_family_dirty(&run, is_recent).await?;
@@ -201,7 +206,8 @@ impl Workflow<'_> {
             .ctx
             .router
             .begin_import(self.entity, &run.run_id, self.marker_counter);
-        let (mut history, mut is_reapplied) = (self.source.history(run, first), false);
+        let mut history = self.source.history(run, first);
+        let mut is_reapplied = false;
         while let Some(batches) = history.next().await? {
             let mut relatives = Vec::new();
             for event in batches.iter().flat_map(|batch| &batch.events) {
@@ -248,7 +254,8 @@ impl Workflow<'_> {
 
     /// Marks the relatives and the schedule of a new copy dirty, because Temporal's listings may lack them.
     async fn mark_missing_family_dirty(&self, run: &Run, is_recent: bool) -> Result<()> {
-        let (session, mut missing) = (self.session, Vec::new());
+        let session = self.session;
+        let mut missing = Vec::new();
         for relative in run.family() {
             if !self.inspect(&relative).await?.is_current_open {
                 missing.push(Relative {

@@ -77,14 +77,12 @@ impl Session<'_> {
         let Some(identity) = source::client_identity(event) else {
             return;
         };
-        let (writer, time) = (
-            Writer {
-                namespace_id: &self.id,
-                workflow_id,
-                identity,
-            },
-            event.event_time.as_ref().map_or(0, nanos),
-        );
+        let writer = Writer {
+            namespace_id: &self.id,
+            workflow_id,
+            identity,
+        };
+        let time = event.event_time.as_ref().map_or(0, nanos);
         if time > self.started() {
             self.remember(
                 writer.of_event(event),
@@ -138,11 +136,10 @@ impl Session<'_> {
             let Some(it) = progress.unconfirmed_writes.remove(&writer).filter(is_direct) else {
                 continue;
             };
-            let (event, time) = (
-                it.event_type
-                    .map_or_else(|| "a heartbeat".into(), |it| format!("{it:?}")),
-                timestamp(it.time),
-            );
+            let event = it
+                .event_type
+                .map_or_else(|| "a heartbeat".into(), |it| format!("{it:?}"));
+            let time = timestamp(it.time);
             let remedy = it.event_type.filter(|_| is_lost).map_or("", remedy_for_lost);
             let message = format!(
                 "wrote to Temporal directly at {time} ({event} in workflow {}){remedy}",
@@ -346,7 +343,8 @@ impl Session<'_> {
         events.retain(|event| source::client_identity(event).is_some());
         // The newest comes first. If the copy has an event, it has the earlier ones.
         for event in events {
-            let (id, time) = (event.event_id, event.event_time.as_ref().map_or(0, nanos));
+            let id = event.event_id;
+            let time = event.event_time.as_ref().map_or(0, nanos);
             if time <= self.started() {
                 break;
             }
@@ -398,7 +396,8 @@ mod tests {
 
     #[test]
     fn the_node_with_the_shortest_memory_limits_which_writes_can_be_called_direct() {
-        let (second, seconds) = (1_000 * NANOS_PER_MS, |count| Some(Duration::from_secs(count)));
+        let second = 1_000 * NANOS_PER_MS;
+        let seconds = |count| Some(Duration::from_secs(count));
         let since = forwarding_known_since(100 * second, [seconds(60), seconds(10), None].into_iter());
         assert_eq!(since, 90 * second + SLACK_NANOS);
         assert_eq!(forwarding_known_since(100 * second, [None].into_iter()), 0);

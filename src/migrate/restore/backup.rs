@@ -99,7 +99,8 @@ impl Restorer<'_> {
         selection: &Selection,
         now: UnixNanos,
     ) -> anyhow::Result<()> {
-        let (mut open, mut closed) = (Open::default(), Vec::new());
+        let mut open = Open::default();
+        let mut closed = Vec::new();
         for (index, mut range) in selection.index_ranges(&self.rename.from_id).into_iter().enumerate() {
             let mut is_empty = true;
             loop {
@@ -238,7 +239,8 @@ impl Restorer<'_> {
             ));
         }
         let running = head.running.into_iter().map(|it| {
-            let (workflow_id, run_id) = (it.workflow_id, it.first_run_id);
+            let workflow_id = it.workflow_id;
+            let run_id = it.first_run_id;
             WorkflowExecution { workflow_id, run_id }
         });
         let info = ScheduleInfo {

@@ -23,7 +23,8 @@ impl Restorer<'_> {
     /// The cluster failed.
     pub async fn restore_settings(&self, view: &MetaView) -> anyhow::Result<()> {
         for (subject, change) in changes(view, &self.rename.from_id) {
-            let (namespace, change) = (self.rename.to_name.clone(), Some(change));
+            let namespace = self.rename.to_name.clone();
+            let change = Some(change);
             let request = RecreateNamespaceRequest {
                 namespace,
                 change,
@@ -52,13 +53,11 @@ fn changes(view: &MetaView, id: &str) -> Vec<(String, Change)> {
             .versions()
             .map(|it| (it.version.build_id.clone(), it.info.clone()))
             .collect();
-        let (name, deployment) = (
-            &entry.record.name,
-            Deployment {
-                record: entry.record.clone(),
-                versions,
-            },
-        );
+        let name = &entry.record.name;
+        let deployment = Deployment {
+            record: entry.record.clone(),
+            versions,
+        };
         for call in deployment_changes(id, name, None, Some(&deployment)) {
             if let meta_call::Kind::Deployment(change) = call {
                 changes.push((format!("worker deployment {name:?}"), Change::Deployment(change)));

@@ -135,7 +135,8 @@ impl Source {
         query: String,
         finding: fn(WorkflowExecutionInfo) -> Option<SourceFinding>,
     ) -> Result<Vec<SourceFinding>> {
-        let (mut findings, mut token) = (Vec::new(), Bytes::new());
+        let mut findings = Vec::new();
+        let mut token = Bytes::new();
         loop {
             let page = self.list(query.clone(), token).await?;
             findings.extend(page.items.into_iter().filter_map(finding));
@@ -150,7 +151,8 @@ impl Source {
     async fn check_endpoints(&self) -> Result<Vec<SourceFinding>> {
         const REMEDY: &str = "create it here. Just before the cutover, point Temporal's endpoint at its URL, or \
                               delete that one. Temporal retries the requests until the cutover";
-        let (mut findings, mut request) = (Vec::new(), ListNexusEndpointsRequest::default());
+        let mut findings = Vec::new();
+        let mut request = ListNexusEndpointsRequest::default();
         loop {
             let page: ListNexusEndpointsResponse = match self.client.operator("ListNexusEndpoints", &request).await {
                 // The release has no Nexus, or has it turned off.

@@ -49,7 +49,8 @@ pub(super) fn convert(namespace_id: &str, mut described: DescribeWorkflowExecuti
     let info = described.workflow_execution_info.take().unwrap_or_default();
     let needs_history = described.workflow_extended_info.is_none();
     let extended = described.workflow_extended_info.take().unwrap_or_default();
-    let (status, next_event_id) = (info.status(), info.history_length + 1);
+    let status = info.status();
+    let next_event_id = info.history_length + 1;
     let task = described.pending_workflow_task.take();
     let has_workflow_task = task
         .as_ref()
@@ -146,10 +147,8 @@ fn activity(info: PendingActivityInfo) -> record::Activity {
     // Temporal clears the time when an attempt ends. The `state` field does not show whether an attempt is running once
     // a cancellation is requested.
     let started_time = if_set(info.last_started_time);
-    let (options, pause) = (
-        info.activity_options.unwrap_or_default(),
-        info.pause_info.unwrap_or_default(),
-    );
+    let options = info.activity_options.unwrap_or_default();
+    let pause = info.pause_info.unwrap_or_default();
     let (paused_by, pause_reason, paused_by_rule) = match pause.paused_by {
         Some(PausedBy::Manual(manual)) => (manual.identity, manual.reason, String::new()),
         Some(PausedBy::Rule(rule)) => (rule.identity, rule.reason, rule.rule_id),

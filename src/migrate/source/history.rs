@@ -281,7 +281,8 @@ pub(super) fn rename(settings: &Settings, attributes: &mut SearchAttributes) -> 
         .indexed_fields
         .keys()
         .any(|field| settings.aliases.contains_key(field));
-    let (mut renamed, mut unnamed) = (BTreeMap::new(), Vec::new());
+    let mut renamed = BTreeMap::new();
+    let mut unnamed = Vec::new();
     for (field, mut value) in std::mem::take(&mut attributes.indexed_fields) {
         let name = settings.aliases.get(&field).cloned().unwrap_or(field);
         let registered = settings.record.search_attributes.get(&name).copied();

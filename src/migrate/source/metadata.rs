@@ -82,7 +82,8 @@ impl Source {
         view: &MetaView,
         part: Metadata<'_>,
     ) -> Result<(Vec<meta_call::Kind>, Vec<Queue>)> {
-        let (id, mut changes) = (self.namespace_id(), Vec::new());
+        let id = self.namespace_id();
+        let mut changes = Vec::new();
         // The listing lags, so a deployment that it lacks may still exist.
         let ours = view.deployments(id).into_iter().flat_map(NamespaceDeployments::iter);
         let mut names: BTreeSet<String> = ours.map(|entry| entry.record.name.clone()).collect();
@@ -243,10 +244,8 @@ impl Source {
     }
 
     async fn read_queues(&self, names: &BTreeSet<String>) -> Result<Vec<Queue>> {
-        let (mut reads, nexus) = (
-            Vec::new(),
-            self.has(Ability::QueueConfig).then_some(TaskQueueType::Nexus),
-        );
+        let mut reads = Vec::new();
+        let nexus = self.has(Ability::QueueConfig).then_some(TaskQueueType::Nexus);
         for name in names {
             for kind in [TaskQueueType::Workflow, TaskQueueType::Activity]
                 .into_iter()
@@ -419,7 +418,8 @@ pub(crate) fn queue_change(
         let reason = theirs.and_then(|config| config.metadata).unwrap_or_default().reason;
         (limit(ours) != rate_limit).then_some(RateLimitUpdate { rate_limit, reason })
     };
-    let (known, mut weights) = (&ours.fairness_weight_overrides, theirs.fairness_weight_overrides);
+    let known = &ours.fairness_weight_overrides;
+    let mut weights = theirs.fairness_weight_overrides;
     let removed = known
         .keys()
         .filter(|key| !weights.contains_key(*key))

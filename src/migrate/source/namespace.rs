@@ -27,10 +27,8 @@ pub(super) async fn read(client: &Client) -> Result<Settings> {
         outcome => outcome?,
     };
     let mut findings = findings(name, &described);
-    let (mut info, config) = (
-        described.namespace_info.unwrap_or_default(),
-        described.config.unwrap_or_default(),
-    );
+    let mut info = described.namespace_info.unwrap_or_default();
+    let config = described.config.unwrap_or_default();
     if info.state() == NamespaceState::Deleted {
         return Err(missing(name));
     }

@@ -62,7 +62,8 @@ impl Release {
             let problem = "applications can hang while a namespace moves from this release";
             return Some((problem.into(), format!("upgrade Temporal to 1.{}", FAILED + 1)));
         }
-        let (oldest, newest) = (TESTED.start(), TESTED.end());
+        let oldest = TESTED.start();
+        let newest = TESTED.end();
         let remedy = if self.0 < *oldest {
             format!("upgrade Temporal to 1.{oldest}")
         } else {

@@ -335,7 +335,9 @@ impl Run {
                     last_complete_time: info.last_attempt_complete_time,
                     due: None,
                 };
-                let (callback, state, call) = (info.callback.clone(), info.state, Some(call));
+                let callback = info.callback.clone();
+                let state = info.state;
+                let call = Some(call);
                 self.state.callbacks.push(record::Callback {
                     callback,
                     state,

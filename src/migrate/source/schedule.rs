@@ -68,7 +68,8 @@ impl Source {
 
     /// Returns the ids of up to `limit` schedules that will take further actions.
     pub(crate) async fn active_schedules(&self, limit: usize) -> Result<Vec<String>> {
-        let (mut active, mut token) = (Vec::new(), Some(Bytes::new()));
+        let mut active = Vec::new();
+        let mut token = Some(Bytes::new());
         while let Some(position) = token {
             let page = self.list_schedule_entries(position).await?;
             for ScheduleListEntry { schedule_id, info, .. } in page.items {
@@ -134,10 +135,8 @@ impl Source {
             .as_ref()
             .and_then(|schedule| schedule.state.as_ref());
         if is_active(description) && state.is_some_and(|state| state.notes.len() > NOTES_BYTES_MAX) {
-            let (problem, remedy) = (
-                "a cutover could not restore its notes",
-                format!("shorten them to {NOTES_BYTES_MAX} bytes"),
-            );
+            let problem = "a cutover could not restore its notes";
+            let remedy = format!("shorten them to {NOTES_BYTES_MAX} bytes");
             return Err(refused("long-notes", format_args!("schedule {id}"), problem, &remedy));
         }
         match description.info.as_ref().filter(|info| info.buffer_size > 0) {
@@ -180,10 +179,8 @@ impl Source {
             info,
             ..
         } = schedule.description.clone().unwrap_or_default();
-        let (info, policies) = (
-            info.unwrap_or_default(),
-            definition.and_then(|it| it.policies).unwrap_or_default(),
-        );
+        let info = info.unwrap_or_default();
+        let policies = definition.and_then(|it| it.policies).unwrap_or_default();
         let overlaps = |policy| match policy {
             ScheduleOverlapPolicy::Unspecified => policies.overlap_policy() == ScheduleOverlapPolicy::AllowAll,
             policy => policy == ScheduleOverlapPolicy::AllowAll,
@@ -196,7 +193,8 @@ impl Source {
         {
             return Err(running_backfill(id));
         }
-        (schedule.buffered, schedule.backfills) = (state.buffered_starts, state.ongoing_backfills);
+        schedule.buffered = state.buffered_starts;
+        schedule.backfills = state.ongoing_backfills;
         // Temporal does not follow workflows that may overlap.
         let last = info
             .recent_actions
@@ -226,7 +224,8 @@ impl Source {
         if let Some(state) = state.filter(|state| policies.pause_on_failure && !state.paused)
             && let Some(note) = closed.filter(is_new).and_then(|run| failure_note(&run, &result))
         {
-            (state.paused, state.notes) = (true, note);
+            state.paused = true;
+            state.notes = note;
         }
         schedule.result = Some(result);
         Ok(())
@@ -400,10 +399,8 @@ fn refuse_if_buffered(id: &str, info: &ScheduleInfo) -> Result<()> {
 
 /// Returns the notes of a schedule that pauses itself because of this run, or `None` if it would not.
 fn failure_note(run: &Run, result: &ScheduleResult) -> Option<String> {
-    let (id, failure) = (
-        &run.workflow_id,
-        result.continued_failure.as_ref().map_or("", |it| &it.message),
-    );
+    let id = &run.workflow_id;
+    let failure = result.continued_failure.as_ref().map_or("", |it| &it.message);
     match run.status {
         WorkflowExecutionStatus::Failed => Some(format!("paused due to workflow failure: {id}: {failure}")),
         WorkflowExecutionStatus::TimedOut => Some(format!("paused due to workflow timeout: {id}")),

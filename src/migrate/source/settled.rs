@@ -85,7 +85,8 @@ impl Source {
     /// Returns whether Temporal has yet to report the close of `child` to `parent`, or to the run that it was reset to.
     async fn awaits_close_report(&self, parent: &Relative, child: &Run) -> Result<bool> {
         let closed = |run: &Run| nanos(&run.close_time.unwrap_or_default());
-        let (mut run_id, mut was_closed) = (parent.run_id.clone(), false);
+        let mut run_id = parent.run_id.clone();
+        let mut was_closed = false;
         for _ in 0..RESETS_MAX {
             let Some(found) = self.read_relative(&parent.workflow_id, &run_id).await? else {
                 break;

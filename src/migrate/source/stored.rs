@@ -35,7 +35,8 @@ impl Source {
             unless_missing(self.client.admin("DescribeMutableState", &request).await)?;
         let Some(response) = response else { return Ok(None) };
         let mut stored = response.database_mutable_state.unwrap_or_default();
-        let (buffered, parts) = (std::mem::take(&mut stored.buffered_events), parts(&stored));
+        let buffered = std::mem::take(&mut stored.buffered_events);
+        let parts = parts(&stored);
         let mut run = convert(workflow_id, stored)?;
         self.check_namespace_id(&run.relations.namespace_id)?;
         for event in buffered {
@@ -76,10 +77,8 @@ fn parts(stored: &MutableState) -> Vec<String> {
 }
 
 fn convert(workflow_id: String, stored: MutableState) -> Result<Run> {
-    let (info, execution) = (
-        stored.execution_info.unwrap_or_default(),
-        stored.execution_state.unwrap_or_default(),
-    );
+    let info = stored.execution_info.unwrap_or_default();
+    let execution = stored.execution_state.unwrap_or_default();
     let start_time = if_set(execution.start_time).or(info.start_time);
     let request_id = |(id, info): (String, wire::RequestIdInfo)| {
         (

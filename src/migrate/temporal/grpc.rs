@@ -58,7 +58,8 @@ impl Dialer for SystemDialer {
         let invalid = |error: anyhow::Error| Status::invalid_argument(format!("{error:#}"));
         let connector = connector(endpoint).map_err(invalid)?;
         connector.channel(&endpoint.address, None).map_err(invalid)?;
-        let (for_short_calls, for_waits) = (Mutex::new(Pool::new()), Mutex::new(Pool::new()));
+        let for_short_calls = Mutex::new(Pool::new());
+        let for_waits = Mutex::new(Pool::new());
         Ok(Arc::new(Connection {
             address: endpoint.address.clone(),
             connector,
@@ -206,10 +207,8 @@ fn connector(endpoint: &TemporalEndpoint) -> anyhow::Result<Connector> {
             bail!("a client certificate needs both --temporal-tls-cert-path and --temporal-tls-key-path")
         }
         (cert, key) => {
-            let (cert, key) = (
-                Pem::new("--temporal-tls-cert-path", cert),
-                Pem::new("--temporal-tls-key-path", key),
-            );
+            let cert = Pem::new("--temporal-tls-cert-path", cert);
+            let key = Pem::new("--temporal-tls-key-path", key);
             Some(pem::certified_key(&cert, &key, Purpose::Client, unix_now())?)
         }
     };

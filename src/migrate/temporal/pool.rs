@@ -57,7 +57,8 @@ mod tests {
 
     #[test]
     fn a_pool_grows_and_shrinks_with_its_calls() {
-        let (mut pool, open) = (Pool::new(), || Ok::<_, ()>(()));
+        let mut pool = Pool::new();
+        let open = || Ok::<_, ()>(());
         let calls: Vec<_> = (0..1_000).map(|_| pool.acquire(open).unwrap()).collect();
         assert!(
             calls

@@ -81,7 +81,8 @@ impl Applicant {
             reached: Vec::new(),
             is_committed: false,
         };
-        let (callers, tasks) = (node.callers.clone(), node.env.tasks.clone());
+        let callers = node.callers.clone();
+        let tasks = node.env.tasks.clone();
         Ok(Self {
             candidate,
             settings,
@@ -95,7 +96,8 @@ impl Applicant {
     /// Returns the response to another node's join request, or `None` if this node has found its cluster.
     pub async fn describe(&self) -> Option<Unjoined> {
         let state = self.state.lock().await;
-        let (candidate, reached) = (Some(self.candidate.clone()), state.reached.clone());
+        let candidate = Some(self.candidate.clone());
+        let reached = state.reached.clone();
         (!state.is_committed).then_some(Unjoined {
             candidate,
             settings: self.settings,

@@ -133,13 +133,15 @@ impl SeedAnswers {
         settings: BootstrapSettings,
         candidates: &[Candidate],
     ) -> Result<(), String> {
-        let (found, expect) = (candidates.len(), settings.expect);
+        let found = candidates.len();
+        let expect = settings.expect;
         if found < expect as usize {
             return Err(format!(
                 "the seeds lead to only {found} of {expect} nodes with --bootstrap-expect {expect}"
             ));
         }
-        let (keys, unjoined) = (keys(candidates), self.entries().filter_map(Entry::unjoined));
+        let keys = keys(candidates);
+        let unjoined = self.entries().filter_map(Entry::unjoined);
         for (node, theirs) in unjoined.filter(|(node, theirs)| theirs.settings.is_some() && node.key != me.key) {
             if theirs.reached.is_empty() {
                 return Err(format!("{} has not heard from all of its own seeds", name_of(node)));
@@ -197,7 +199,8 @@ pub(super) fn keys(candidates: &[Candidate]) -> Vec<String> {
 
 /// Returns whether two records describe the same machine, which may have moved or lost its disk in between.
 pub(super) fn is_same_machine(one: &Candidate, other: &Candidate) -> bool {
-    let ((name, address), (other_name, other_address)) = (name_and_address(one), name_and_address(other));
+    let (name, address) = name_and_address(one);
+    let (other_name, other_address) = name_and_address(other);
     one.key == other.key || address == other_address || (!name.is_empty() && name == other_name)
 }
 

@@ -70,7 +70,8 @@ impl LeaderJob for NamespaceDeletion {
         // The namespaces that wait or have failed, by id, each with the time of its next turn and its outcome.
         let mut resting: BTreeMap<String, (Instant, Outcome)> = BTreeMap::new();
         loop {
-            let (view, mut shown) = (self.meta.view(), Vec::new());
+            let view = self.meta.view();
+            let mut shown = Vec::new();
             let deleted: Vec<_> = view.namespaces().filter(|entry| is_deleted(&entry.record)).collect();
             let is_listed = |id: &String| deleted.iter().any(|entry| entry.record.id == *id);
             self.unfinished.retain(|id, _| is_listed(id));
@@ -199,7 +200,8 @@ impl NamespaceDeletion {
                 (Table::Runs, false)
             }
         };
-        (progress.sweep, progress.has_found) = (Sweep::new(next), false);
+        progress.sweep = Sweep::new(next);
+        progress.has_found = false;
         Ok(continues)
     }
 

@@ -62,7 +62,9 @@ impl LeaderJob for WorkflowCounting {
     async fn pass(&mut self) -> Outcome {
         loop {
             let limits = counting(&self.view.borrow_and_update());
-            let (mut known, mut has_more, mut outcome) = (std::mem::take(&mut self.unfinished), false, Ok(()));
+            let mut known = std::mem::take(&mut self.unfinished);
+            let mut has_more = false;
+            let mut outcome = Ok(());
             let this = &*self;
             let turns = stream::iter(limits).map(|limit| {
                 let mut progress = known.remove(&limit).unwrap_or_default();
@@ -115,7 +117,8 @@ impl WorkflowCounting {
         if progress.after.is_empty() {
             self.data.fence_shards(namespace_id, call_deadline()).await?;
         }
-        let (filter, after) = (open_runs(workflow_type)?, progress.after.clone());
+        let filter = open_runs(workflow_type)?;
+        let after = progress.after.clone();
         let page = self
             .visibility
             .list(namespace_id, &filter, PAGE_SIZE, after, call_deadline())
@@ -169,7 +172,8 @@ fn counting(view: &MetaView) -> Vec<Limit> {
             continue;
         };
         for (workflow_type, limit) in record.workflow_types.iter().filter(|(_, limit)| limit.is_counting) {
-            let (namespace, namespace_id) = (entry.record.name.clone(), namespace_id.clone());
+            let namespace = entry.record.name.clone();
+            let namespace_id = namespace_id.clone();
             limits.push(Limit {
                 namespace,
                 namespace_id,

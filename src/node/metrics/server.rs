@@ -35,7 +35,8 @@ pub(super) async fn accept_all(listener: Listener, routes: Router, tasks: Tasks)
         match listener.socket.accept().await {
             Ok((stream, _)) => {
                 let Some(slot) = pool.admit().await else { continue };
-                let (routes, tls) = (routes.clone(), listener.tls.clone());
+                let routes = routes.clone();
+                let tls = listener.tls.clone();
                 tasks.spawn_request(async move {
                     slot.run(serve_connection(stream, tls.as_ref(), routes, &slot)).await;
                 });

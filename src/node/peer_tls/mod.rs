@@ -150,7 +150,8 @@ impl NodeTls {
     /// The certificate or the token is unfit for this node, or the keyring cannot be written.
     pub(super) async fn adopt(&self, startup: &Startup) -> anyhow::Result<()> {
         let Some(shared) = &self.0 else { return Ok(()) };
-        let (cluster_id, node_id) = (startup.identity.cluster_id.clone(), startup.identity.node_id);
+        let cluster_id = startup.identity.cluster_id.clone();
+        let node_id = startup.identity.node_id;
         let mut keyring = Keyring {
             cluster_id,
             node_id,
@@ -205,7 +206,8 @@ impl Shared {
     async fn store(&self, keyring: Keyring) -> anyhow::Result<()> {
         let issued = Issued::new(&keyring, self.now())?;
         let keyring = Arc::new(keyring);
-        let (dir, written) = (Arc::clone(&self.dir), Arc::clone(&keyring));
+        let dir = Arc::clone(&self.dir);
+        let written = Arc::clone(&keyring);
         self.tasks.blocking(move || dir.write_keyring(&written)).await?;
         *self.state.lock() = State { keyring, issued };
         self.publish();
@@ -269,7 +271,8 @@ fn starting_keyring(dir: &DataDir, stored: Option<Keyring>, source: &Source) -> 
             stored
         }
         (None, Some(identity)) => {
-            let (cluster_id, node_key) = (identity.cluster_id.clone(), authority::generate_key()?);
+            let cluster_id = identity.cluster_id.clone();
+            let node_key = authority::generate_key()?;
             Keyring {
                 cluster_id,
                 node_id: identity.node_id,

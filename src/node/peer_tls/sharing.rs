@@ -46,7 +46,8 @@ impl Handler for AuthorityHandler {
         ) {
             return self.inner.request(from, request);
         }
-        let (shared, inner) = (Arc::clone(&self.shared), Arc::clone(&self.inner));
+        let shared = Arc::clone(&self.shared);
+        let inner = Arc::clone(&self.inner);
         async move {
             let served = match &request.kind {
                 Some(request::Kind::FetchAuthority(fetch)) => serve_fetch(&shared, &from, fetch).await,
@@ -77,7 +78,8 @@ pub(super) async fn fetch(
 ) -> anyhow::Result<Authority> {
     ensure!(!addresses.is_empty(), "no member's address is known");
     let ask = |address: String| {
-        let (cluster_id, node_id) = (keyring.cluster_id.clone(), keyring.node_id);
+        let cluster_id = keyring.cluster_id.clone();
+        let node_id = keyring.node_id;
         let fetch = FetchAuthority {
             cluster_id,
             node_id,
@@ -181,7 +183,8 @@ async fn serve_fetch(
 
 /// Checks against the current metadata that the caller holds the key of the present member `node_id`.
 async fn confirm_member(shared: &Shared, from: &PeerIdentity, node_id: u64) -> Result<(), Rejection> {
-    let (meta, key) = (started(shared)?, &from.credential.key);
+    let meta = started(shared)?;
+    let key = &from.credential.key;
     meta.catch_up().await?;
     if !key.is_empty()
         && meta

@@ -41,9 +41,11 @@ impl World {
             next_node_id: members + 1,
             ..Cluster::default()
         };
-        let (mut view, mut keyrings) = (MetaView::default(), BTreeMap::new());
+        let mut view = MetaView::default();
+        let mut keyrings = BTreeMap::new();
         for node_id in 1..=members {
-            let (name, peer_key) = (format!("n{node_id}"), node_id.to_be_bytes().to_vec().into());
+            let name = format!("n{node_id}");
+            let peer_key = node_id.to_be_bytes().to_vec().into();
             let member = Member {
                 node_id,
                 name,
@@ -57,7 +59,8 @@ impl World {
                     &bootstrap_rows(&cluster, &member, &[]).finish().expect("small"),
                 )
                 .expect("valid");
-            let (authority, token) = (Some(fake_authority(0)), Some(initial_token.clone()));
+            let authority = Some(fake_authority(0));
+            let token = Some(initial_token.clone());
             keyrings.insert(
                 node_id,
                 Keyring {
@@ -240,7 +243,8 @@ fn fake_authority(number: u64) -> Authority {
 #[test]
 fn rotations_complete_without_separating_members() {
     for seed in 0..200 {
-        let (mut world, mut random) = (World::new(4), StdRng::seed_from_u64(seed));
+        let mut world = World::new(4);
+        let mut random = StdRng::seed_from_u64(seed);
         let tokens = [
             world.initial_token.clone(),
             world.create_token(SECOND).expect("created"),

@@ -48,7 +48,8 @@ enum Pass {
 /// Runs a loop for each local replica.
 pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
     let mut list = ctx.groups.watch_list();
-    let (mut attended, mut loops) = (BTreeSet::new(), FuturesUnordered::new());
+    let mut attended = BTreeSet::new();
+    let mut loops = FuturesUnordered::new();
     loop {
         let new = ctx
             .groups
@@ -78,7 +79,9 @@ async fn attend(ctx: &ReconcilerContext, group: Group) -> u64 {
 
 /// Reconciles a group until this node stops leading it.
 async fn lead(ctx: &ReconcilerContext, group: &Group) {
-    let (mut since, mut pace, mut leadership) = (Instant::now(), Pace::new(ctx), group.leadership());
+    let mut since = Instant::now();
+    let mut pace = Pace::new(ctx);
+    let mut leadership = group.leadership();
     while leads(ctx, group) {
         match reconcile(ctx, group, &mut since).await {
             Ok(Pass::Changed) => pace.wait(true).await,
@@ -120,7 +123,8 @@ async fn reconcile(ctx: &ReconcilerContext, group: &Group, since: &mut Instant) 
         let Some(current) = assess(ctx, group, *since) else {
             return Ok(Pass::Waiting);
         };
-        (step, situation) = (current.membership_step(), current);
+        step = current.membership_step();
+        situation = current;
     }
     match step.or_else(|| situation.next_leader().map(Step::TransferTo)) {
         // The meta group's voters also depend on which learners have caught up, which nothing announces.
@@ -208,7 +212,8 @@ fn meta_voters(ctx: &ReconcilerContext, view: &MetaView, status: &GroupStatus, r
 
 /// Returns `None` if this node does not lead the group, the voters are changing, or the metadata lacks the group.
 fn assess(ctx: &ReconcilerContext, group: &Group, since: Instant) -> Option<Situation> {
-    let (view, status) = (ctx.meta.view(), group.status());
+    let view = ctx.meta.view();
+    let status = group.status();
     if status.leader != ctx.me || !status.joint_configs.is_empty() || !view.is_initialized() {
         return None;
     }

@@ -74,7 +74,8 @@ impl Situation {
 
     /// Returns the voter that should lead instead, if it should take over now.
     pub fn next_leader(&self) -> Option<u64> {
-        let (me, voters) = (self.status.leader, self.voters());
+        let me = self.status.leader;
+        let voters = self.voters();
         if planted!(OutgoingLeadersAlternate) && (self.is_leaving || !self.planned_voters.contains(&me)) {
             return self.best_leader(voters.intersection(&self.ready).filter(|node| **node != me));
         }
@@ -97,7 +98,8 @@ impl Situation {
     }
 
     fn voter_step(&self) -> Option<Step> {
-        let (me, voters) = (self.status.leader, self.voters());
+        let me = self.status.leader;
+        let voters = self.voters();
         let incoming = &self.planned_voters - &voters;
         let is_caught_up = incoming.is_subset(&self.ready) && incoming.is_disjoint(&self.removed);
         // A removed node never votes again, so dropping it need not wait for its replacement.

@@ -35,7 +35,8 @@ const RESTARTS_MAX: u32 = 2;
 const SPLIT_TIME_MAX: Duration = Duration::from_secs(15);
 
 pub(super) fn run(ctx: Arc<ReconcilerContext>) -> BoxFuture<'static, ()> {
-    let (jobs, pace) = (ctx.meta.jobs().clone(), Pace::new(&ctx));
+    let jobs = ctx.meta.jobs().clone();
+    let pace = Pace::new(&ctx);
     jobs.run(PlacementJob {
         ctx,
         pace,
@@ -153,7 +154,8 @@ impl Planner {
 
     /// Replaces the observed state, and adds what only a series of reports can tell.
     fn observe(&mut self, view: &MetaView, reports: &Reports) {
-        let (mut observed, now) = (reports.observe(view), Instant::now());
+        let mut observed = reports.observe(view);
+        let now = Instant::now();
         let members = view.present_members().map(|member| {
             let node = member.node_id;
             (
@@ -165,7 +167,8 @@ impl Planner {
         });
         let members: Vec<_> = members.collect();
         if members != self.members {
-            (self.members, self.stable_since) = (members, None);
+            self.members = members;
+            self.stable_since = None;
         }
         observed.stable_for = now - *self.stable_since.get_or_insert(now);
         let is_calm = placement::outage(view, &observed).is_none();
@@ -174,7 +177,8 @@ impl Planner {
         observed
             .expected
             .retain(|node| observed.silent.get(node).is_none_or(|time| *time < RETURN_GRACE));
-        let (mut splits, mut oversized) = (BTreeMap::new(), BTreeMap::new());
+        let mut splits = BTreeMap::new();
+        let mut oversized = BTreeMap::new();
         for shard in view.shards() {
             let is_stuck = self.follow(view, shard, reports.of_settled_leader(shard.group_id));
             let child = shard.current_split.map(|split| split.child_group_id);
@@ -191,12 +195,15 @@ impl Planner {
                 }
             }
         }
-        (self.observed, self.splits, self.oversized) = (observed, splits, oversized);
+        self.observed = observed;
+        self.splits = splits;
+        self.oversized = oversized;
     }
 
     /// Updates the progress of a shard's move from its leader's report, and returns whether the move is stuck.
     fn follow(&mut self, view: &MetaView, shard: &Shard, led: Option<&GroupStatus>) -> bool {
-        let (group, known) = (shard.group_id, self.moves.remove(&shard.group_id));
+        let group = shard.group_id;
+        let known = self.moves.remove(&shard.group_id);
         let before = known.as_ref().map(|known| Move {
             source: known.status.source,
             target: known.status.target,
@@ -252,11 +259,9 @@ async fn commit(ctx: &ReconcilerContext, changes: &Changes) -> Result<bool> {
 
 /// Writes a shard's record.
 async fn put(ctx: &ReconcilerContext, changes: &Changes, shard: Shard) -> Result<()> {
-    let (group, voters, leader) = (
-        shard.group_id,
-        placement::planned_voters(&shard),
-        shard.preferred_leader,
-    );
+    let group = shard.group_id;
+    let voters = placement::planned_voters(&shard);
+    let leader = shard.preferred_leader;
     call(ctx, meta_call::Kind::PutShard(shard)).await?;
     if let Some(&reason) = changes.abandoned.get(&group) {
         tracing::info!(group, reason, "abandoned a move");
@@ -328,7 +333,8 @@ struct Progress {
 
 impl Progress {
     fn new() -> Self {
-        let (status, advanced_at) = (MoveStatus::default(), Instant::now());
+        let status = MoveStatus::default();
+        let advanced_at = Instant::now();
         Self {
             status,
             advanced_at,

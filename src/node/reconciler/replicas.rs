@@ -23,7 +23,8 @@ use super::{Pace, REPORT_TIMEOUT, REST_MAX, ReconcilerContext};
 const REMOVAL_GRACE: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
-    let (mut pace, mut list) = (Pace::new(&ctx), ctx.groups.watch_list());
+    let mut pace = Pace::new(&ctx);
+    let mut list = ctx.groups.watch_list();
     let mut unassigned: BTreeMap<u64, Instant> = BTreeMap::new();
     loop {
         // The shutdown is about to close the groups. Skip the pass, which would mistake them for missing replicas.
@@ -94,7 +95,8 @@ pub(super) async fn host_shards(ctx: Arc<ReconcilerContext>) {
 
 /// `unassigned` holds the time at which the grace period of each unassigned replica began.
 async fn remove_dropped(ctx: &ReconcilerContext, unassigned: &mut BTreeMap<u64, Instant>) {
-    let (view, mut due) = (ctx.meta.view(), ctx.groups.list());
+    let view = ctx.meta.view();
+    let mut due = ctx.groups.list();
     due.retain(|group| view.shard(group.id()).is_some_and(|shard| !is_assigned(shard, ctx.me)));
     unassigned.retain(|id, _| due.iter().any(|group| group.id() == *id));
     due.retain(|group| unassigned.entry(group.id()).or_insert_with(Instant::now).elapsed() >= REMOVAL_GRACE);
@@ -103,7 +105,8 @@ async fn remove_dropped(ctx: &ReconcilerContext, unassigned: &mut BTreeMap<u64, 
     }
     let reports = ctx.control.reports(REPORT_TIMEOUT).await;
     for group in due {
-        let (id, view) = (group.id(), ctx.meta.view());
+        let id = group.id();
+        let view = ctx.meta.view();
         unassigned.remove(&id);
         if view
             .shard(id)

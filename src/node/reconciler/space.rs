@@ -23,21 +23,23 @@ const COMPACTION_DELAY: Duration = Duration::from_secs(1);
 
 /// Measures the disk, and acts on the result.
 pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
-    let (quotas, tasks) = (&ctx.shard_context.quotas, &ctx.shard_context.tasks);
-    let (mut peak_bytes, mut compact_at) = (None, None);
+    let quotas = &ctx.shard_context.quotas;
+    let tasks = &ctx.shard_context.tasks;
+    let mut peak_bytes = None;
+    let mut compact_at = None;
     loop {
-        let (store, disk, was_shedding) = (
-            Arc::clone(&ctx.shard_context.store),
-            Arc::clone(&ctx.disk),
-            ctx.health.is_disk_full(),
-        );
+        let store = Arc::clone(&ctx.shard_context.store);
+        let disk = Arc::clone(&ctx.disk);
+        let was_shedding = ctx.health.is_disk_full();
         let shedding = tasks
             .blocking(move || disk.check(store.usage().unwrap_or_default(), was_shedding))
             .await;
         ctx.health.set_shedding(&shedding.unwrap_or_default());
 
-        let (view, mine) = (ctx.meta.view(), ctx.disk.room());
-        let (mut rooms, mut most) = (Vec::new(), Room(0));
+        let view = ctx.meta.view();
+        let mine = ctx.disk.room();
+        let mut rooms = Vec::new();
+        let mut most = Room(0);
         for shard in view.shards() {
             let of_quorum = room_of_quorum(&ctx, &Vec::from_iter(placement::planned_voters(shard)));
             most = most.max(of_quorum);
@@ -78,7 +80,8 @@ pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
         }
         peak_bytes = peak_bytes.filter(|_| mine < Room::AMPLE).map(|peak| stored.max(peak));
         if compact_at.take_if(|at| *at <= Instant::now()).is_some() {
-            let (store, blocker) = (Arc::clone(&ctx.shard_context.store), tasks.clone());
+            let store = Arc::clone(&ctx.shard_context.store);
+            let blocker = tasks.clone();
             // A failure stops the store, which its next write reports.
             tasks.spawn(async move { drop(blocker.blocking(move || store.compact()).await) });
         }
@@ -119,7 +122,8 @@ fn room_of_quorum(ctx: &ReconcilerContext, voters: &[u64]) -> Room {
 /// Sends the usage of the shards that this node leads to all other members.
 pub(super) async fn report_usage(ctx: Arc<ReconcilerContext>) {
     let quotas = &ctx.shard_context.quotas;
-    let (mut complete_at, mut was_urgent) = (Instant::now(), false);
+    let mut complete_at = Instant::now();
+    let mut was_urgent = false;
     loop {
         if was_urgent {
             sleep(REPORT_INTERVAL_MIN).await;

@@ -16,7 +16,8 @@ use tokio::time::{Instant, sleep};
 use super::{PASS_INTERVAL, ReconcilerContext, STEP_TIMEOUT};
 
 pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
-    let (mut views, mut groups) = (ctx.meta.watch(), ctx.groups.watch_list());
+    let mut views = ctx.meta.watch();
+    let mut groups = ctx.groups.watch_list();
     // The children of the intents that had been seen before the latest flush.
     let mut flushed_for = BTreeSet::new();
     loop {

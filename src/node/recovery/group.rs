@@ -142,7 +142,8 @@ impl Recovered {
             });
         }
         if let Some((backup, stored)) = backup.zip(stored).filter(|_| !missing.is_empty()) {
-            let (slots, last_write) = (std::mem::take(&mut missing), backup.plan.name.time);
+            let slots = std::mem::take(&mut missing);
+            let last_write = backup.plan.name.time;
             self.rows.merge(Overlay::of(&(backup.load)(stored)?, &slots));
             self.reach.extend(slots.iter().map(|slot| {
                 (

@@ -133,10 +133,8 @@ mod tests {
 
     #[test]
     fn each_slot_goes_to_its_highest_generation() {
-        let (old, meta) = (
-            [extent(2, 1, 0, 512), extent(3, 1, 512, 1024)],
-            extent(1, 1, 65_000, 65_001),
-        );
+        let old = [extent(2, 1, 0, 512), extent(3, 1, 512, 1024)];
+        let meta = extent(1, 1, 65_000, 65_001);
         assert_eq!(shards(&[old[1], meta, old[0], old[0]], 4), old);
         let new = [
             extent(2, 2, 0, 256),
@@ -152,7 +150,9 @@ mod tests {
 
     #[test]
     fn a_half_that_no_source_knows_gets_an_unused_id() {
-        let (whole, lower, upper) = (extent(2, 1, 0, 1024), extent(2, 2, 0, 512), extent(6, 2, 512, 1024));
+        let whole = extent(2, 1, 0, 1024);
+        let lower = extent(2, 2, 0, 512);
+        let upper = extent(6, 2, 512, 1024);
         assert_eq!(shards(&[whole, lower], 6), [lower, upper]);
         assert_eq!(shards(&[whole, upper], 3), [lower, upper]);
         let quarter = extent(8, 3, 768, 1024);

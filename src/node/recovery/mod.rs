@@ -105,7 +105,8 @@ impl Recovery {
         } else {
             latest.cast_unsigned()
         };
-        let (backup, cluster) = (known_backup(&meta), meta.description());
+        let backup = known_backup(&meta);
+        let cluster = meta.description();
         let corrections = Reconciliation::new(&mut rows, meta, &reach, sequence_min).run(feature_level, progress)?;
         let report = Report {
             cluster_id,
@@ -143,7 +144,8 @@ impl Recovery {
             );
         }
         let last_write = self.report.last_write();
-        let (base_id, time) = (to.new_base_id(last_write), Some(timestamp(last_write)));
+        let base_id = to.new_base_id(last_write);
+        let time = Some(timestamp(last_write));
         let mut base = Base {
             id: base_id.clone(),
             started: time,
@@ -158,7 +160,8 @@ impl Recovery {
             let group_id = position.extent.unwrap_or_default().group_id;
             let mut from = Some(bytes::Bytes::new());
             while let Some(start) = from {
-                let (rows, sequence_min) = (Arc::clone(&self.rows), self.sequence_min);
+                let rows = Arc::clone(&self.rows);
+                let sequence_min = self.sequence_min;
                 let cut = tasks
                     .blocking(move || next_chunk(&rows, group_id, &start, sequence_min))
                     .await?;
@@ -193,7 +196,8 @@ impl Recovery {
 pub fn common_cluster(disks: &[Disk]) -> anyhow::Result<String> {
     let first = disks.first().context("there is no data directory to recover from")?;
     for (count, disk) in disks.iter().enumerate() {
-        let (dir, identity) = (disk.dir.display(), &disk.identity);
+        let dir = disk.dir.display();
+        let identity = &disk.identity;
         ensure!(
             identity.cluster_id == first.identity.cluster_id,
             "{dir} belongs to cluster {}, but {} to cluster {}; pass the directories of one cluster",

@@ -271,7 +271,8 @@ impl<'a> Reconciliation<'a> {
     }
 
     fn list(&mut self, id: &EntityId, problem: Problem, other: &str) {
-        let (namespace, workflow_id) = (id.namespace.clone(), id.business_id().to_string());
+        let namespace = id.namespace.clone();
+        let workflow_id = id.business_id().to_string();
         self.done.list(Finding {
             problem,
             namespace,

@@ -44,7 +44,8 @@ pub(crate) fn spawn_checks(ctx: &Arc<ReconcilerContext>, env: &Env) {
 }
 
 async fn scrub(ctx: Arc<ReconcilerContext>) {
-    let (shards, groups) = (&ctx.shard_context, ctx.groups.clone());
+    let shards = &ctx.shard_context;
+    let groups = ctx.groups.clone();
     let applied = move || groups.list().iter().map(Group::applied).sum::<u64>();
     let report = |error| shards.read_failures.report(&error);
     scrub_periodically(&shards.store, &shards.tasks, &shards.dynamic, Arc::new(applied), report).await;
@@ -59,7 +60,8 @@ pub(crate) async fn scrub_periodically(
     report: impl Fn(state::Error),
 ) -> Infallible {
     loop {
-        let (store, progress) = (Arc::clone(store), Arc::clone(&progress));
+        let store = Arc::clone(store);
+        let progress = Arc::clone(&progress);
         // End the scrub when this task is aborted, so that a repair or a shutdown need not wait for it.
         let (_running, task) = mpsc::channel::<()>();
         let verify = move || {

@@ -190,7 +190,8 @@ pub(super) async fn damaged(env: &Env, ctx: &ReconcilerContext) -> String {
 
 /// Decides how a running node ends after a `failure`, and records the damage if it will repair itself.
 pub(super) fn after_failure(node: &Node, failure: FatalError) -> Ending {
-    let (env, health) = (&node.env, &node.reconciler.health);
+    let env = &node.env;
+    let health = &node.reconciler.health;
     let Some(reason) = damage(env, health).filter(|_| env.repairable.is_some()) else {
         return Ending::Failed(failure);
     };

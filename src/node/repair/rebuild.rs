@@ -121,7 +121,8 @@ impl Repairer<'_> {
 
     /// Records that the replacement is complete. Each group was durable once it was installed.
     fn commit(&self) -> anyhow::Result<()> {
-        let (record, now) = (&self.repairable.record, self.env.clock.wall());
+        let record = &self.repairable.record;
+        let now = self.env.clock.wall();
         let completed = recent_repairs(record, now).into_iter().chain([now]).collect();
         let record = Repair {
             phase: Phase::Discarding.into(),
@@ -173,7 +174,8 @@ impl Repairer<'_> {
     /// Copies what it can from the old store.
     async fn copy_sound_groups(&self, rebuild: &Rebuild) -> anyhow::Result<()> {
         self.report("opening the old store");
-        let (files, handle) = (Arc::clone(&self.repairable.files), rebuild.clone());
+        let files = Arc::clone(&self.repairable.files);
+        let handle = rebuild.clone();
         let open = move || files.open_read_only().inspect(|old| handle.read_previous(&**old));
         let Ok(old) = self.env.tasks.blocking(open).await else {
             return Ok(());

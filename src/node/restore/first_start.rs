@@ -97,7 +97,8 @@ pub fn new_cluster(
         );
     }
     let mut founding = founding::new_cluster(env, settings, candidates);
-    let (fresh, source) = (founding.cluster.take().unwrap_or_default(), read_cluster(&*env.state)?);
+    let fresh = founding.cluster.take().unwrap_or_default();
+    let source = read_cluster(&*env.state)?;
     let mut restore = source.restore.unwrap_or_default();
     restore.timeline = (env.entropy.next() as u64).max(1);
     if restore.is_inconsistent {

@@ -51,7 +51,8 @@ impl Loader<'_> {
     pub fn load_group<'a>(&'a self, group: &'a GroupPlan) -> BoxFuture<'a, anyhow::Result<()>> {
         Box::pin(async move {
             let mut reader = self.open_reader(group).await?;
-            let (mut sorted, mut flushed): (Vec<Batch>, _) = (Vec::new(), Instant::now());
+            let mut sorted: Vec<Batch> = Vec::new();
+            let mut flushed = Instant::now();
             loop {
                 match reader.next().await {
                     Ok(Some(Rows::Chunk(chunk))) => {
@@ -114,7 +115,9 @@ impl Loader<'_> {
 
     /// Returns a reader of what the store still lacks.
     async fn open_reader(&self, group: &GroupPlan) -> anyhow::Result<GroupReader> {
-        let (target, rows, id) = (group.target, group.keys(), group.group_id());
+        let target = group.target;
+        let rows = group.keys();
+        let id = group.group_id();
         let read_progress = self.with_store(move |store| {
             let state = store.get(&keys::group_state(id))?.map(GroupState::decode).transpose()?;
             let extent = store.get(&keys::group_extent(id))?.map(Extent::decode).transpose()?;
@@ -150,10 +153,8 @@ impl Loader<'_> {
         if sorted.is_empty() {
             return Ok(());
         }
-        let (sorted, file) = (
-            std::mem::take(sorted),
-            self.staging.join(format!("{}.sst", group.group_id())),
-        );
+        let sorted = std::mem::take(sorted);
+        let file = self.staging.join(format!("{}.sst", group.group_id()));
         self.with_store(move |store| Ok(store.load(&sorted, &file)?)).await
     }
 

@@ -114,7 +114,8 @@ pub async fn restore(
 ) -> anyhow::Result<Summary> {
     target.require_vacant()?;
     let dir = target.data_dir()?;
-    let (mut restored, interrupted) = (describe(plan, options), target.interrupted(plan, options)?);
+    let mut restored = describe(plan, options);
+    let interrupted = target.interrupted(plan, options)?;
     restored.from_uri = repository.root_uri().to_string();
     if interrupted.is_none() {
         dir.begin_restore(&restored)?;

@@ -42,7 +42,8 @@ pub struct Summary {
 /// # Errors
 /// Storage failed, a row is not valid metadata, or the backup of a clone would become a regular cluster.
 pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData) -> anyhow::Result<Summary> {
-    let (source, mut restore) = (MetaView::load(store, 0)?, restored.restore.clone().unwrap_or_default());
+    let source = MetaView::load(store, 0)?;
+    let mut restore = restored.restore.clone().unwrap_or_default();
     ensure!(
         restore.is_clone || !source.is_clone(),
         "this is the backup of a clone for testing, of cluster {}. Choose the real cluster with --cluster-id, or pass \
@@ -60,7 +61,8 @@ pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData) -> anyho
         .present_members()
         .map(|member| member.api_address.clone())
         .collect();
-    let (mut summary, mut has_cluster) = (Summary::default(), false);
+    let mut summary = Summary::default();
+    let mut has_cluster = false;
     let mut changes = BatchBuilder::new();
     each_row(store, keys::one_slot(META_SLOT), |key, value, _| {
         let (_, row) = Key::parse(key).context("metadata row")?;
@@ -161,7 +163,9 @@ fn each_row(
     mut visit: impl FnMut(&[u8], &[u8], &mut BatchBuilder) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     loop {
-        let (mut changes, mut next, mut outcome) = (BatchBuilder::new(), None, Ok(()));
+        let mut changes = BatchBuilder::new();
+        let mut next = None;
+        let mut outcome = Ok(());
         store.scan(&range, Direction::Forward, &mut |key, value| {
             if changes.bytes_len() >= BATCH_BYTES {
                 next = Some(Bytes::copy_from_slice(key));
@@ -341,7 +345,10 @@ mod tests {
     /// Returns a store with one run whose workflow task waits in `queue`.
     fn store_with(queue: TaskQueue) -> RocksStore {
         let is_sticky = queue.kind() == TaskQueueKind::Sticky;
-        let (namespace, run, name, version) = (Id::new("n"), Id::new("r"), queue.name.clone().into(), "".into());
+        let namespace = Id::new("n");
+        let run = Id::new("r");
+        let name = queue.name.clone().into();
+        let version = "".into();
         let task = Key::Task {
             namespace,
             kind: 1,
@@ -374,7 +381,9 @@ mod tests {
                 ..Task::default()
             },
         );
-        let (namespace, attribute, value) = (Id::new("n"), Attribute::All, IndexValue::Absent);
+        let namespace = Id::new("n");
+        let attribute = Attribute::All;
+        let value = IndexValue::Absent;
         rows.add_to_row(
             7,
             &Key::Usage {
@@ -383,7 +392,8 @@ mod tests {
             },
             1,
         );
-        let (close, start) = (keys::OPEN, std::cmp::Reverse(1));
+        let close = keys::OPEN;
+        let start = std::cmp::Reverse(1);
         rows.put(
             &Key::Index {
                 namespace,
@@ -448,7 +458,8 @@ mod tests {
             kind: TaskQueueKind::Sticky.into(),
             normal_name: "q".into(),
         };
-        let (moved, expected) = (store_with(sticky), store_with(normal));
+        let moved = store_with(sticky);
+        let expected = store_with(normal);
         leave_sticky_queues(&moved, 7..8).expect("rewritten");
         let all = Limit {
             rows: 9,

@@ -220,7 +220,8 @@ impl ServerBuilder {
     /// Serves TLS on the API, HTTP, console and metrics ports.
     pub fn tls(self, options: TlsOptions) -> Self {
         self.with(|settings| {
-            (settings.tls_cert, settings.tls_key) = (Some(options.cert), Some(options.key));
+            settings.tls_cert = Some(options.cert);
+            settings.tls_key = Some(options.key);
             // `Required` is passed on even without a CA, so that validation rejects it.
             let applies = options.client_ca.is_some() || options.client_auth == ClientAuth::Required;
             settings.tls_client_auth = applies.then_some(options.client_auth);
@@ -240,8 +241,10 @@ impl ServerBuilder {
             PeerTlsOptions::JoinToken(token) => settings.join_token = Some(token.into()),
             PeerTlsOptions::JoinTokenFile(path) => settings.join_token_file = Some(path),
             PeerTlsOptions::External(files) => {
-                (settings.peer_cert, settings.peer_key) = (Some(files.cert), Some(files.key));
-                (settings.peer_ca, settings.peer_name) = (Some(files.ca), Some(files.name));
+                settings.peer_cert = Some(files.cert);
+                settings.peer_key = Some(files.key);
+                settings.peer_ca = Some(files.ca);
+                settings.peer_name = Some(files.name);
             }
         })
     }

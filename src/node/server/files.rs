@@ -136,7 +136,8 @@ impl Settings {
             &mut self.tls_key,
             &mut self.tls_client_ca,
         ]) {
-            (self.tls_client_auth, self.tls_min_version) = (None, None);
+            self.tls_client_auth = None;
+            self.tls_min_version = None;
         }
         if clear(&mut [
             &mut self.join_token_file,

@@ -600,7 +600,8 @@ impl Settings {
             .transpose()
             .map_err(anyhow::Error::msg)
             .context("--ui-ip")?;
-        let (public_path, codec_endpoint) = (self.ui_public_path.clone(), self.ui_codec_endpoint.clone());
+        let public_path = self.ui_public_path.clone();
+        let codec_endpoint = self.ui_codec_endpoint.clone();
         let codec_auth = self.ui_codec_auth.clone();
         ConsoleFlags {
             port: self.ui_port,

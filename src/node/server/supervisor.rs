@@ -190,7 +190,8 @@ impl Running {
             console_address: node.console_address,
             metrics_address: node.metrics_address,
         };
-        let (dynamic, guard) = (Arc::clone(node.dynamic()), Arc::downgrade(node.guard()));
+        let dynamic = Arc::clone(node.dynamic());
+        let guard = Arc::downgrade(node.guard());
         Self {
             info,
             health: node.internals().health,

@@ -192,7 +192,8 @@ async fn a_server_that_waits_for_its_cluster_can_be_stopped() {
 /// After a failure, the node is dropped without a graceful stop.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_ends_abruptly_is_released() {
-    let (dir, resources) = (tempfile::tempdir().unwrap(), Resources::default());
+    let dir = tempfile::tempdir().unwrap();
+    let resources = Resources::default();
     let config = NodeConfig::development("127.0.0.22:0".parse().unwrap());
     let namespaces = vec![RequestedNamespace::named("shop")];
     let config = NodeConfig {
@@ -269,7 +270,8 @@ impl ClaimMapperWrapper for Guest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn serves_tls_with_a_wrapped_claim_mapper_and_a_configuration_file() {
-    let (dir, admin_key) = (tempfile::tempdir().unwrap(), random_key());
+    let dir = tempfile::tempdir().unwrap();
+    let admin_key = random_key();
     let certified = rcgen::generate_simple_self_signed(["127.0.0.1".to_string()]).unwrap();
     for (name, text) in [
         ("server.crt", certified.cert.pem()),
@@ -328,7 +330,9 @@ async fn rejects_what_the_command_line_rejects() {
     std::fs::write(&file, "log-level = 'debug'").unwrap();
     let memory = || Server::builder().in_memory();
     let exposed = || memory().listen("192.0.2.1:7233").internal_listen("127.0.0.1:0");
-    let (cert, key, client_auth) = ("c".into(), "k".into(), ClientAuth::Required);
+    let cert = "c".into();
+    let key = "k".into();
+    let client_auth = ClientAuth::Required;
     let without_ca = TlsOptions {
         cert,
         key,

@@ -181,10 +181,8 @@ impl TraceFlags {
         }
         let mut file = |flag: Option<PathBuf>, name| flag.or(env.take_exporter(name).map(|given| given.value.into()));
         options.ca = file(self.otlp_ca, "CERTIFICATE");
-        let (cert, key) = (
-            file(self.otlp_cert, "CLIENT_CERTIFICATE"),
-            file(self.otlp_key, "CLIENT_KEY"),
-        );
+        let cert = file(self.otlp_cert, "CLIENT_CERTIFICATE");
+        let key = file(self.otlp_key, "CLIENT_KEY");
         ensure!(
             cert.is_some() == key.is_some(),
             "a client certificate needs both --otlp-cert and --otlp-key"

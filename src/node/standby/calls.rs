@@ -48,7 +48,8 @@ impl Standby {
             Kind::Reach(promotion) | Kind::Accept(promotion) | Kind::Commit(promotion) => promotion.ballot,
         };
         let changing = self.changing.lock().await;
-        let (node, until) = (self.describe(), Instant::now() + PAUSE_TIME);
+        let node = self.describe();
+        let until = Instant::now() + PAUSE_TIME;
         ensure!(
             !self.read(|state| state.is_closed),
             "the node is restarting, or joining a cluster"
@@ -72,7 +73,8 @@ impl Standby {
 
     /// Makes the follower look for newer points, and waits until it has applied them or failed.
     async fn await_follower(&self) {
-        let (asked, mut states) = (Instant::now(), self.state.subscribe());
+        let asked = Instant::now();
+        let mut states = self.state.subscribe();
         self.wake.notify_one();
         let is_done = |state: &State| state.settled >= Some(asked) || state.report.load_bytes > 0;
         if timeout(FOLLOW_WAIT, states.wait_for(is_done)).await.is_err() {
@@ -121,7 +123,8 @@ mod tests {
 
     #[test]
     fn a_node_refuses_an_earlier_ballot_and_a_role_that_it_cannot_fill() {
-        let (mut own, decided) = (node('a', "1"), promotion("ab", "1"));
+        let mut own = node('a', "1");
+        let decided = promotion("ab", "1");
         let commit = |node: &StandbyNode, it: &Promotion| after(node, it.ballot, &Kind::Commit(it.clone()));
         assert_eq!(commit(&own, &decided).unwrap().committed, Some(decided.clone()));
         assert_eq!(commit(&node('c', "0"), &decided).unwrap().committed, None);

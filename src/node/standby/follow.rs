@@ -60,7 +60,8 @@ pub(super) async fn run(standby: &Standby) -> anyhow::Error {
     };
     let mut failures = 0_u32;
     loop {
-        let (began, outcome) = (Instant::now(), follower.round().await);
+        let began = Instant::now();
+        let outcome = follower.round().await;
         let (problem, is_settled) = match outcome.map_err(anyhow::Error::downcast::<Error>) {
             Ok(round) => (String::new(), round == Round::Settled),
             Err(Ok(Error::Key(reason))) => (format!("{reason}. A node takes --backup-key-file, at its start"), true),
@@ -94,7 +95,8 @@ pub(super) async fn run(standby: &Standby) -> anyhow::Error {
 
 /// Refuses a point whose rows this process could not serve.
 pub(super) fn check_level(config: &NodeConfig, point: &Point) -> Result<(), Error> {
-    let (level, supported) = (point.feature_level, config.feature_levels());
+    let level = point.feature_level;
+    let supported = config.feature_levels();
     if supported.contains(level) {
         return Ok(());
     }
@@ -133,10 +135,8 @@ impl Follower<'_> {
         let allowed = later
             .iter()
             .take_while(|point| standby.read(|state| state.allows(&point.key())));
-        let (allowed, content) = (
-            allowed.cloned().collect::<Vec<_>>(),
-            current.content.clone().unwrap_or_default(),
-        );
+        let allowed = allowed.cloned().collect::<Vec<_>>();
+        let content = current.content.clone().unwrap_or_default();
         let mut failure = None;
         for (index, point) in candidates(&allowed) {
             match self
@@ -223,7 +223,8 @@ impl Follower<'_> {
             return Ok(id.clone());
         }
         let stored = Repository::clusters(root).await?;
-        let (lineage, uri) = (self.standby.lineage(root, &stored).await, root.uri());
+        let lineage = self.standby.lineage(root, &stored).await;
+        let uri = root.uri();
         if let Some(reason) = lineage.failures.values().next() {
             return Err(Error::NoMatch(format!(
                 "cannot tell which cluster in {uri} is the primary: {reason}. If this lasts, pass --standby-cluster-id"
@@ -318,7 +319,9 @@ impl Follower<'_> {
             .open_point_after(&current.content.clone().unwrap_or_default(), next)
             .await?;
         check_level(config, &plan.point)?;
-        let (mut point, beginning, journal) = (named(&plan), journal.clone(), journal.clone());
+        let mut point = named(&plan);
+        let beginning = journal.clone();
+        let journal = journal.clone();
         let download = Mutex::new(env.tasks.blocking(move || beginning.begin()).await?);
         let groups: Vec<_> = plan
             .groups
@@ -374,10 +377,8 @@ impl Follower<'_> {
 /// The first choice stays within one base, because a new one forgets the writers of the earlier log. The others get as
 /// near to a fault as possible, or past a point that is corrupt or belongs to a copy of the primary.
 fn candidates(later: &[PointRef]) -> Vec<(usize, &PointRef)> {
-    let (base, near) = (
-        later.first().map(|point| &point.base_id),
-        later.iter().enumerate().take(STEP_POINTS_MAX),
-    );
+    let base = later.first().map(|point| &point.base_id);
+    let near = later.iter().enumerate().take(STEP_POINTS_MAX);
     let best = near
         .clone()
         .take_while(|(_, point)| Some(&point.base_id) == base)

@@ -99,7 +99,8 @@ impl Journal {
             .into_iter()
             .map(Batch::decode)
             .collect::<Result<Vec<_>, _>>()?;
-        (progress.offset, progress.loading) = (end, None);
+        progress.offset = end;
+        progress.loading = None;
         if frame.point.is_some() {
             (progress.point, progress.steps, progress.offset) = (frame.point, progress.steps + 1, 0);
         }
@@ -135,7 +136,8 @@ impl Download {
     }
 
     fn write(&self, frame: &JournalFrame) -> anyhow::Result<()> {
-        let (body, end) = (frame.encode_to_vec(), self.0.len()?);
+        let body = frame.encode_to_vec();
+        let end = self.0.len()?;
         let header = [u32::try_from(body.len())?, crc32c::crc32c(&body)].map(u32::to_le_bytes);
         self.0.write_at(header.as_flattened(), end)?;
         Ok(self.0.write_at(&body, end + HEADER_BYTES)?)

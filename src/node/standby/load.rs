@@ -43,7 +43,8 @@ impl<'a> Loads<'a> {
     /// # Errors
     /// [`Restart`] once a replacement is complete. Otherwise the backup cannot be read, or storage failed.
     pub async fn load(&mut self, repository: &Repository, newest: &PointRef) -> anyhow::Result<()> {
-        let (standby, own) = (self.standby, self.standby.read(|state| state.report.point.clone()));
+        let standby = self.standby;
+        let own = self.standby.read(|state| state.report.point.clone());
         let store = if own.is_some() {
             self.open_replacement()?
         } else {
@@ -142,7 +143,8 @@ impl<'a> Loads<'a> {
         } = self.standby;
         let plan = repository.open_point(name).await?;
         check_level(config, &plan.point)?;
-        let (point, bytes) = (named(&plan), plan.groups.iter().map(GroupPlan::stored_bytes).sum());
+        let point = named(&plan);
+        let bytes = plan.groups.iter().map(GroupPlan::stored_bytes).sum();
         let state = state.clone();
         state.send_modify(|state| (state.report.loaded_bytes, state.report.load_bytes) = (0, bytes));
         let progress = Arc::new(move |bytes| state.send_modify(|state| state.report.loaded_bytes += bytes));

@@ -145,7 +145,8 @@ pub(super) fn finish(config: &NodeConfig, env: &Env) -> anyhow::Result<()> {
 
 impl Standby {
     fn new(node: Newcomer<'_>, source: &StandbyOf) -> anyhow::Result<Self> {
-        let (env, dir) = (node.env.clone(), Arc::new(node.env.data_dir(node.config)?));
+        let env = node.env.clone();
+        let dir = Arc::new(node.env.data_dir(node.config)?);
         let stored = dir.standby()?;
         ensure!(
             stored.is_some() || dir.restored()?.is_none(),
@@ -278,13 +279,11 @@ impl Standby {
                 replication_factor: promotion.replication_factor,
             };
             // The replaced cluster, or the founder of an earlier decision, may still call this address.
-            let (config, callers) = (
-                NodeConfig {
-                    role,
-                    ..node.config.clone()
-                },
-                Callers::default(),
-            );
+            let config = NodeConfig {
+                role,
+                ..node.config.clone()
+            };
+            let callers = Callers::default();
             let node = Newcomer {
                 config: &config,
                 callers: &callers,
@@ -317,7 +316,8 @@ impl Standby {
         let name = name_of(&point)?;
         let mut restored = restore::describe_point(&name, &point.content.unwrap_or_default(), promotion.is_clone);
         restored.from_uri.clone_from(&promotion.uri);
-        let (dir, store) = (Arc::clone(&self.dir), Arc::clone(&self.env.state));
+        let dir = Arc::clone(&self.dir);
+        let store = Arc::clone(&self.env.state);
         self.env
             .tasks
             .blocking(move || restore::finish_in_place(&dir, &*store, restored))
@@ -340,10 +340,8 @@ impl Standby {
     }
 
     async fn find_cluster(self: &Arc<Self>) -> Option<PromotedCluster> {
-        let (site, followed) = (
-            self.survey(false).await,
-            self.read(|state| state.stored.source_cluster_id.clone()),
-        );
+        let site = self.survey(false).await;
+        let followed = self.read(|state| state.stored.source_cluster_id.clone());
         // A node that lost its disk after the promotion may have begun to follow the new cluster itself.
         site.cluster.filter(|cluster| {
             let source = cluster.restore.as_ref().map(|restore| &restore.source_cluster_id);
@@ -386,7 +384,8 @@ impl Standby {
     }
 
     async fn lineage(&self, root: &Store, ids: &[String]) -> Lineage {
-        let (uri, ids) = (root.uri().to_string(), ids.iter().cloned().collect());
+        let uri = root.uri().to_string();
+        let ids = ids.iter().cloned().collect();
         Lineage::search([&uri].into(), ids, &|id, _| Ok(self.repository(root, id))).await
     }
 
@@ -408,7 +407,8 @@ impl Standby {
 
     /// Makes the stored state durable, and then publishes it. Once calls are served, the caller must hold `changing`.
     async fn save(&self, stored: StandbyState) -> anyhow::Result<()> {
-        let (dir, written) = (Arc::clone(&self.dir), stored.clone());
+        let dir = Arc::clone(&self.dir);
+        let written = stored.clone();
         self.env.tasks.blocking(move || dir.write_standby(&written)).await?;
         self.update(|state| state.stored = stored);
         Ok(())

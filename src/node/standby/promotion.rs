@@ -193,7 +193,8 @@ fn check(site: &Site, request: &PromoteStandbyRequest) -> Result<(), Halt> {
         .point()
         .ok_or_else(|| Halt::Refused("no node has loaded a restore point yet".into()))?;
     if point.id < request.point_id {
-        let (id, confirmed) = (&point.id, &request.point_id);
+        let id = &point.id;
+        let confirmed = &request.point_id;
         return Err(Halt::Refused(format!(
             "the nodes that respond can be promoted only at point {id}, which is older than {confirmed}; repeat the \
              command to accept that"
@@ -315,7 +316,8 @@ mod tests {
                 .content
                 .get_or_insert_default();
             point.read_only_since = Some(timestamp(1));
-            (site.nodes[1].problem, request.is_switchover) = ("down".into(), true);
+            site.nodes[1].problem = "down".into();
+            request.is_switchover = true;
         };
         assert!(verdict(unreadable).contains("can read the newest point"));
     }

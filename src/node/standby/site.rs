@@ -35,8 +35,11 @@ impl Standby {
     /// Describes this node and those that its seeds lead to. If `is_fresh`, each first looks for a newer point.
     pub(super) fn survey<'a>(self: &'a Arc<Self>, is_fresh: bool) -> BoxFuture<'a, Site> {
         Box::pin(async move {
-            let (seeds, own) = (self.config.role.seeds(), &self.me.internal_address);
-            let (mut addresses, mut unresolved, mut size) = (Vec::new(), Vec::new(), 0);
+            let seeds = self.config.role.seeds();
+            let own = &self.me.internal_address;
+            let mut addresses = Vec::new();
+            let mut unresolved = Vec::new();
+            let mut size = 0;
             let lookups = join_all(seeds.iter().map(|seed| self.peers.resolve(seed, LOOKUP_WAIT))).await;
             for (seed, lookup) in seeds.iter().zip(lookups) {
                 let found = if seed == own { Ok(vec![own.clone()]) } else { lookup };

@@ -45,7 +45,8 @@ impl Standby {
             if let Some(error) = self.env.state.corruption() {
                 return anyhow::anyhow!("{error}");
             }
-            let (node, now) = (self.describe(), self.env.clock.wall());
+            let node = self.describe();
+            let now = self.env.clock.wall();
             // A first member reports its steps itself.
             if let Some(reason) = self.read(|state| state.active().is_none().then(|| unready_reason(state))) {
                 ports.report_waiting(reason.to_owned());

@@ -23,7 +23,10 @@ impl Standby {
                 .find_successor(self.read(|state| state.stored.source_cluster_id.clone()))
                 .await;
             self.update(|State { report, .. }| match outcome {
-                Ok(id) => (report.successor_id, report.takeover_problem) = (id.unwrap_or_default(), String::new()),
+                Ok(id) => {
+                    report.successor_id = id.unwrap_or_default();
+                    report.takeover_problem = String::new();
+                }
                 Err(error) => {
                     if report.takeover_problem.is_empty() {
                         tracing::warn!(%error, "cannot check whether the primary has been replaced; will retry");

@@ -123,7 +123,8 @@ fn azure(settings: &Settings, connector: Connector) -> object_store::Result<Clie
     let endpoint = settings
         .get("endpoint")
         .map_or_else(|| format!("https://{account}.blob.core.windows.net"), Into::into);
-    let (credentials, container) = (Arc::clone(bucket.credentials()), settings.uri.bucket().to_string());
+    let credentials = Arc::clone(bucket.credentials());
+    let container = settings.uri.bucket().to_string();
     let deleter = AzureDeleter {
         http,
         credentials,

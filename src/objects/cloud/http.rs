@@ -203,7 +203,8 @@ async fn rejection(response: HttpResponse) -> Cause {
         let found = in_header.or_else(|| Some(pattern.as_ref()?.captures(&body)?.get(1)?.as_bytes()))?;
         Some(String::from_utf8_lossy(found).into_owned())
     };
-    let (code, region) = (find("x-ms-error-code", &CODE), find("x-amz-bucket-region", &REGION));
+    let code = find("x-ms-error-code", &CODE);
+    let region = find("x-amz-bucket-region", &REGION);
     Cause::Rejected {
         status: head.status,
         code,

@@ -182,7 +182,8 @@ impl Backend for Cloud {
 
     fn list_dirs<'a>(&'a self, prefix: &'a str) -> Attempt<'a, Vec<String>> {
         Box::pin(async move {
-            let (mut names, mut page_token) = (Vec::new(), None);
+            let mut names = Vec::new();
+            let mut page_token = None;
             loop {
                 let delimiter = Some(Cow::Borrowed("/"));
                 let options = PaginatedListOptions {

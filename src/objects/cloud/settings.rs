@@ -215,10 +215,8 @@ impl Settings {
         }
         // The fallback would send the token of the machine's AWS role to another provider.
         if self.uri.scheme() == Scheme::S3 && self.get("endpoint").is_some() && !self.has_credentials() {
-            let (id, key) = (
-                self.variable("AWS_ACCESS_KEY_ID"),
-                self.variable("AWS_SECRET_ACCESS_KEY"),
-            );
+            let id = self.variable("AWS_ACCESS_KEY_ID");
+            let key = self.variable("AWS_SECRET_ACCESS_KEY");
             return Err(Error::Invalid(format!(
                 "its server needs credentials of its own; set {id} and {key}"
             )));

@@ -57,8 +57,10 @@ fn assert_error(error: &Error, kind: &str, text: &str) {
 
 #[tokio::test]
 async fn obtains_aws_credentials_from_each_source() {
-    let (server, token) = (Server::start("http").await, file("token"));
-    let (url, token) = (server.url.as_str(), token.path().to_str().unwrap());
+    let server = Server::start("http").await;
+    let token = file("token");
+    let url = server.url.as_str();
+    let token = token.path().to_str().unwrap();
     assert_authorizes(&server, s3(&server, &KEYS), "Credential=static/").await;
 
     server.queue("200 OK", ROLE);
@@ -97,8 +99,10 @@ async fn obtains_aws_credentials_from_each_source() {
 
 #[tokio::test]
 async fn obtains_azure_credentials_from_each_source() {
-    let (server, token) = (Server::start("http").await, file("token"));
-    let (url, token) = (server.url.as_str(), token.path().to_str().unwrap());
+    let server = Server::start("http").await;
+    let token = file("token");
+    let url = server.url.as_str();
+    let token = token.path().to_str().unwrap();
     let application = [
         ("AZURE_CLIENT_ID", "id"),
         ("AZURE_TENANT_ID", "tenant"),

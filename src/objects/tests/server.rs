@@ -42,7 +42,8 @@ impl Server {
         let shared = Arc::clone(&state);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (tls, state) = (tls.clone(), Arc::clone(&shared));
+                let tls = tls.clone();
+                let state = Arc::clone(&shared);
                 tokio::spawn(async move {
                     match scheme {
                         "https" => respond(tls.accept(stream).await?, &state).await,
@@ -80,7 +81,8 @@ pub fn file(content: &str) -> NamedTempFile {
 }
 
 async fn respond(stream: impl AsyncRead + AsyncWrite + Unpin, state: &Mutex<State>) -> io::Result<()> {
-    let (mut stream, mut head) = (BufReader::new(stream), String::new());
+    let mut stream = BufReader::new(stream);
+    let mut head = String::new();
     while stream.read_line(&mut head).await? > 2 {}
     let response = {
         let mut state = state.lock();

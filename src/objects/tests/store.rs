@@ -84,7 +84,8 @@ async fn check_listings(store: &Store) {
 #[tokio::test]
 async fn a_directory_is_private_and_ignores_what_others_put_in_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (root, outside) = (dir.path().join("root"), dir.path().join("outside"));
+    let root = dir.path().join("root");
+    let outside = dir.path().join("outside");
     let store = directory(&root);
     store.put("z/object", Bytes::new()).await.unwrap();
     for (path, mode) in [("", 0o700), ("z", 0o700), ("z/object", 0o600)] {

@@ -107,7 +107,9 @@ impl State {
     /// models TCP's retransmission.
     pub(super) fn heal(&mut self, from: &str, to: &str) {
         let condition = self.condition(from, to);
-        (condition.clogged, condition.drops_dials, condition.drops_large_packets) = (false, false, false);
+        condition.clogged = false;
+        condition.drops_dials = false;
+        condition.drops_large_packets = false;
         let lasted = condition
             .cut_since
             .take()

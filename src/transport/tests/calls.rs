@@ -16,7 +16,8 @@ over_both!(call_gets_a_response, |net: Net| async move {
 });
 
 over_both!(a_call_by_address_needs_no_id, |net: Net| async move {
-    let (one, two) = (Node::start(&net, 1).await, Node::start(&net, 2).await);
+    let one = Node::start(&net, 1).await;
+    let two = Node::start(&net, 2).await;
     let response = one
         .peers
         .call_address(&two.address, status(), TIMEOUT)
@@ -29,7 +30,8 @@ over_both!(a_call_by_address_needs_no_id, |net: Net| async move {
 });
 
 over_both!(a_slow_call_by_address_stays_connected, |net: Net| async move {
-    let (one, two) = (Node::start(&net, 1).await, Node::start(&net, 2).await);
+    let one = Node::start(&net, 1).await;
+    let two = Node::start(&net, 2).await;
     let call = tokio::spawn(one.peers.call_address(&two.address, read("hold", 0), TIMEOUT));
     until(&two.handler.begun, |begun| begun.len() == 1).await;
     tokio::time::sleep(Duration::from_millis(2_500)).await;

@@ -71,7 +71,9 @@ fn run(seed: u64) -> Outcome {
 
 #[test]
 fn errors_report_the_outcome_correctly() {
-    let (mut answered, mut unknown, mut refused) = (0, 0, 0);
+    let mut answered = 0;
+    let mut unknown = 0;
+    let mut refused = 0;
     for seed in 0..60 {
         let Outcome {
             calls, begun, notices, ..

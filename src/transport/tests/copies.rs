@@ -85,7 +85,8 @@ async fn connect(one: &Node, other: &Node) {
 #[tokio::test(start_paused = true)]
 async fn power_cuts_and_moves_never_look_like_a_copy() {
     let model = Model::new(3);
-    let (mut disk, two) = (Disk::new(1), Disk::new(2).start(&model, "n2").await);
+    let mut disk = Disk::new(1);
+    let two = Disk::new(2).start(&model, "n2").await;
     for round in 0..3 * OWN_RUNS_MAX as u64 {
         disk.files.set_sync_delay(Duration::from_millis(3));
         let one = disk.start(&model, &format!("host{}", round % 3)).await;
@@ -100,8 +101,10 @@ async fn power_cuts_and_moves_never_look_like_a_copy() {
 #[tokio::test(start_paused = true)]
 async fn rejects_an_older_copy_after_any_number_of_restarts() {
     let model = Model::new(3);
-    let (mut disk, mut other_disk) = (Disk::new(1), Disk::new(2));
-    let (one, two) = (disk.start(&model, "n1").await, other_disk.start(&model, "n2").await);
+    let mut disk = Disk::new(1);
+    let mut other_disk = Disk::new(2);
+    let one = disk.start(&model, "n1").await;
+    let two = other_disk.start(&model, "n2").await;
     connect(&one, &two).await;
     let mut copied = disk.copy();
     sleep(TICKS).await;
@@ -111,7 +114,8 @@ async fn rejects_an_older_copy_after_any_number_of_restarts() {
         let copy = copied.start(&model, "copy").await;
         copied.cut_power(copy).await;
     }
-    let (copy, two) = (copied.start(&model, "copy").await, other_disk.start(&model, "n2").await);
+    let copy = copied.start(&model, "copy").await;
+    let two = other_disk.start(&model, "n2").await;
     assert_eq!(refusal(&copy, &two).await, Some(Refusal::OlderCopy));
     assert!(matches!(
         copy.add_peer(&two).ask(2, "hello").await,
@@ -125,7 +129,8 @@ async fn rejects_an_older_copy_after_any_number_of_restarts() {
 async fn a_copy_from_just_before_an_orderly_stop_is_older() {
     let model = Model::new(3);
     let mut disk = Disk::new(1);
-    let (one, two) = (disk.start(&model, "n1").await, Disk::new(2).start(&model, "n2").await);
+    let one = disk.start(&model, "n1").await;
+    let two = Disk::new(2).start(&model, "n2").await;
     connect(&one, &two).await;
     let mut copied = disk.copy();
     one.peers.tick_now();
@@ -140,8 +145,10 @@ async fn a_copy_from_just_before_an_orderly_stop_is_older() {
 #[tokio::test(start_paused = true)]
 async fn snapshots_from_different_moments_form_a_cluster_that_never_mixes_with_the_original() {
     let model = Model::new(3);
-    let (mut disk, mut other_disk) = (Disk::new(1), Disk::new(2));
-    let (one, two) = (disk.start(&model, "n1").await, other_disk.start(&model, "n2").await);
+    let mut disk = Disk::new(1);
+    let mut other_disk = Disk::new(2);
+    let one = disk.start(&model, "n1").await;
+    let two = other_disk.start(&model, "n2").await;
     connect(&one, &two).await;
     let mut first = disk.copy();
     sleep(TICKS).await;
@@ -154,7 +161,8 @@ async fn snapshots_from_different_moments_form_a_cluster_that_never_mixes_with_t
         &second.copy().start(&elsewhere, "n2").await,
     )
     .await;
-    let (copy_one, copy_two) = (first.start(&model, "c1").await, second.start(&model, "c2").await);
+    let copy_one = first.start(&model, "c1").await;
+    let copy_two = second.start(&model, "c2").await;
     connect(&copy_one, &copy_two).await;
     disk.cut_power(one).await;
     assert_eq!(refusal(&copy_one, &two).await, Some(Refusal::Fork));
@@ -167,10 +175,8 @@ async fn a_node_that_has_only_seen_the_copy_is_cut_off_from_the_others() {
     let model = Model::new(3);
     let mut disk = Disk::new(1);
     let one = disk.start(&model, "n1").await;
-    let (two, three) = (
-        Disk::new(2).start(&model, "n2").await,
-        Disk::new(3).start(&model, "n3").await,
-    );
+    let two = Disk::new(2).start(&model, "n2").await;
+    let three = Disk::new(3).start(&model, "n3").await;
     connect(&one, &two).await;
     connect(&two, &three).await;
     connect(&three, &two).await;
@@ -186,8 +192,10 @@ async fn a_node_that_has_only_seen_the_copy_is_cut_off_from_the_others() {
 #[tokio::test(start_paused = true)]
 async fn starting_node_waits_for_the_original_before_accepting_a_moved_peer() {
     let model = Model::new(3);
-    let (mut disk, mut other_disk) = (Disk::new(1), Disk::new(2));
-    let (one, two) = (disk.start(&model, "n1").await, other_disk.start(&model, "n2").await);
+    let mut disk = Disk::new(1);
+    let mut other_disk = Disk::new(2);
+    let one = disk.start(&model, "n1").await;
+    let two = other_disk.start(&model, "n2").await;
     connect(&one, &two).await;
     sleep(TICKS).await;
     disk.cut_power(one).await;
@@ -203,7 +211,8 @@ async fn starting_node_waits_for_the_original_before_accepting_a_moved_peer() {
 #[tokio::test(start_paused = true)]
 async fn probe_distinguishes_duplicates_paused_processes_and_other_servers() {
     use tokio::io::AsyncReadExt;
-    let (model, time) = (Model::new(3), Duration::from_millis(500));
+    let model = Model::new(3);
+    let time = Duration::from_millis(500);
     let mut disk = Disk::new(1);
     let one = disk.start(&model, "n1").await;
     sleep(TICKS).await;

@@ -26,7 +26,8 @@ impl Network for Named {
 async fn every_address_of_a_name_is_tried() {
     let model = Model::new(3);
     let net = Net::Model(model.clone());
-    let (two, three) = (Node::start(&net, 2).await, Node::start(&net, 3).await);
+    let two = Node::start(&net, 2).await;
+    let three = Node::start(&net, 3).await;
     model.cut("n1", "unreachable");
     model.set_latency("n1", "n2", Duration::from_millis(20)..=Duration::from_millis(20));
     let addresses = vec![

@@ -32,7 +32,8 @@ over_both!(a_nodes_own_id_is_refused, |net: Net| async move {
 });
 
 over_both!(a_wrong_address_is_noticed, |net: Net| async move {
-    let (one, three) = (Node::start(&net, 1).await, Node::start(&net, 3).await);
+    let one = Node::start(&net, 1).await;
+    let three = Node::start(&net, 3).await;
     one.peers.set_address(2, &three.address).expect("few nodes");
     assert_eq!(
         one.ask(2, "hello").await,
@@ -56,7 +57,8 @@ over_both!(a_wrong_address_is_noticed, |net: Net| async move {
 over_both!(
     a_node_without_the_feature_level_is_refused_in_both_directions,
     |net: Net| async move {
-        let (one, two) = (Node::start(&net, 1).await, Node::start(&net, 2).await);
+        let one = Node::start(&net, 1).await;
+        let two = Node::start(&net, 2).await;
         *two.policy.cluster_level.lock() = 999;
         for answer in [
             one.add_peer(&two).ask(2, "hello").await,

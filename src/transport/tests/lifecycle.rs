@@ -17,7 +17,8 @@ over_both!(a_call_to_a_node_that_dies_is_lost, |net: Net| async move {
     let raft = one.peers.raft_call(2, Lane::append(1), "hold".into(), TIMEOUT);
     until(&two.handler.begun, |begun| begun.len() == 2).await;
     kill(&two);
-    let (call, raft) = (call.await.expect_err("dead"), raft.await.expect_err("dead"));
+    let call = call.await.expect_err("dead");
+    let raft = raft.await.expect_err("dead");
     assert!(matches!(call, PeerError::Lost(_)) && call.outcome_unknown(), "{call:?}");
     assert!(matches!(raft, PeerError::Lost(_)) && raft.outcome_unknown(), "{raft:?}");
     // Closing a connection cancels the handlers of its calls.
@@ -124,7 +125,8 @@ async fn queued_message_fails_as_not_sent() {
     assert!(timeout(Duration::from_millis(100), &mut written).await.is_err());
     let queued = one.peers.raft_call(2, lane, "queued".into(), TIMEOUT);
     model.reset("n1", "n2");
-    let (written, queued) = (written.await.expect_err("reset"), queued.await.expect_err("reset"));
+    let written = written.await.expect_err("reset");
+    let queued = queued.await.expect_err("reset");
     assert!(
         matches!(&written, PeerError::Lost(_)) && written.outcome_unknown(),
         "{written:?}"
@@ -210,7 +212,8 @@ async fn a_clog_delays_and_loses_nothing() {
 async fn configured_latency_is_applied() {
     let model = Model::new(3);
     let (one, _two) = pair(&Net::Model(model.clone())).await;
-    let (there, back) = (Duration::from_millis(30), Duration::from_millis(70));
+    let there = Duration::from_millis(30);
+    let back = Duration::from_millis(70);
     model.set_latency("n1", "n2", there..=there);
     model.set_latency("n2", "n1", back..=back);
     assert!(one.ask(2, "connect").await.is_ok());

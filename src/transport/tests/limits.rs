@@ -158,7 +158,8 @@ impl Network for Counting {
     }
 
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>> {
-        let (connecting, writes) = (self.network.connect(address), Arc::clone(&self.writes));
+        let connecting = self.network.connect(address);
+        let writes = Arc::clone(&self.writes);
         async move {
             Ok(Box::new(CountingStream {
                 stream: connecting.await?,
@@ -198,7 +199,8 @@ impl AsyncWrite for CountingStream {
 
 /// Starts two nodes, and returns them with a count of node 1's writes.
 async fn counted(net: &Net) -> (Node, Node, Arc<AtomicUsize>) {
-    let (mut one, two) = (Node::start(net, 1).await, Node::start(net, 2).await);
+    let mut one = Node::start(net, 1).await;
+    let two = Node::start(net, 2).await;
     let writes = Arc::new(AtomicUsize::new(0));
     let counting = Counting {
         network: net.host("n1"),
@@ -226,7 +228,8 @@ async fn notices_of_tasks_that_are_ready_together_share_a_write() {
     let net = Net::Model(Model::new(1));
     let (one, two, writes) = counted(&net).await;
     assert!(one.ask(2, "connect").await.is_ok());
-    let (before, peers) = (writes.load(Ordering::Relaxed), one.peers.clone());
+    let before = writes.load(Ordering::Relaxed);
+    let peers = one.peers.clone();
     // The tasks run one after the other, so the writer is woken between any two notices.
     tokio::spawn(async move {
         for number in 0..TASKS {
@@ -260,7 +263,8 @@ async fn heartbeats_of_many_groups_share_writes() {
         assert!(call.await.is_ok());
     }
     assert_eq!(two.handler.begun.borrow().len(), BEATS);
-    let (writes, windows) = (writes.load(Ordering::Relaxed), BEATS / 50);
+    let writes = writes.load(Ordering::Relaxed);
+    let windows = BEATS / 50;
     assert!(
         writes <= 3 * windows + COALESCE_AFTER_FRAMES,
         "{writes} writes in {windows} windows"

@@ -162,7 +162,8 @@ impl Node {
 
 /// Two nodes, 1 and 2, where 1 knows 2.
 async fn pair(net: &Net) -> (Node, Node) {
-    let (one, two) = (Node::start(net, 1).await, Node::start(net, 2).await);
+    let one = Node::start(net, 1).await;
+    let two = Node::start(net, 2).await;
     one.add_peer(&two);
     (one, two)
 }
@@ -238,7 +239,8 @@ impl TestHandler {
     }
 
     fn answer(&self, text: String) -> impl Future<Output = Result<String, String>> + Send + use<> {
-        let (begun, mut release) = (self.begun.clone(), self.release.subscribe());
+        let begun = self.begun.clone();
+        let mut release = self.release.subscribe();
         let mut unfinished = Unfinished {
             text: Some(text.clone()),
             dropped: self.dropped.clone(),

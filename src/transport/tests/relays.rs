@@ -8,7 +8,8 @@ use super::*;
 /// Returns three nodes, of which 1 cannot reach 2. Node 3 tells node 1 that it lacks connections to `unconnected`.
 async fn triangle(model: &Model, unconnected: &[u64]) -> [Node; 3] {
     let net = Net::Model(model.clone());
-    let ((one, two), three) = (pair(&net).await, Node::start(&net, 3).await);
+    let (one, two) = pair(&net).await;
+    let three = Node::start(&net, 3).await;
     one.add_peer(&three).ask(3, "").await.expect("connected");
     three.add_peer(&two).ask(2, "").await.expect("connected");
     model.cut_both("n1", "n2");
@@ -77,7 +78,8 @@ async fn a_relay_serves_only_members() {
         ..identity(0)
     };
     let stranger = Node::start_as(&Net::Model(model), "n4", unjoined, None).await;
-    let (address, path) = (three.address.as_str().into(), crate::handshake::Path::RelayTo(2));
+    let address = three.address.as_str().into();
+    let path = crate::handshake::Path::RelayTo(2);
     let any = crate::handshake::Expected::AnyNode;
     let refused = crate::handshake::dial(&stranger.peers.context, &address, any, Lane::Calls, path).await;
     assert!(refused.is_err_and(|failure| failure.error.to_string().contains("cannot relay")));

@@ -84,7 +84,8 @@ over_both!(
 
 #[tokio::test(start_paused = true)]
 async fn dropping_a_ca_loses_no_notice_that_was_written() {
-    let (net, ca) = (Net::Model(Model::new(7)), authority::create().expect("a CA"));
+    let net = Net::Model(Model::new(7));
+    let ca = authority::create().expect("a CA");
     let ((one, _), (two, tls)) = (
         start(&net, 1, member(&ca, 1, &[])).await,
         start(&net, 2, member(&ca, 2, &[])).await,
@@ -140,7 +141,8 @@ over_both!(a_token_never_makes_its_holder_a_member, async |net: Net| {
 
 #[tokio::test(start_paused = true)]
 async fn a_flood_of_handshakes_is_limited_and_does_not_keep_members_out() {
-    let (net, ca) = (Net::Model(Model::new(7)), authority::create().expect("a CA"));
+    let net = Net::Model(Model::new(7));
+    let ca = authority::create().expect("a CA");
     let ((one, _), (two, _)) = (
         start(&net, 1, member(&ca, 1, &[])).await,
         start(&net, 2, member(&ca, 2, &[])).await,
@@ -174,7 +176,8 @@ async fn a_listener_that_never_responds_is_hung() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_stops_reading_stalls_the_flush() {
-    let (net, ca) = (Net::Model(Model::new(7)), authority::create().expect("a CA"));
+    let net = Net::Model(Model::new(7));
+    let ca = authority::create().expect("a CA");
     let ((one, _), (two, _)) = (
         start(&net, 1, member(&ca, 1, &[])).await,
         start(&net, 2, member(&ca, 2, &[])).await,
@@ -188,7 +191,8 @@ async fn a_peer_that_stops_reading_stalls_the_flush() {
 
 #[tokio::test(start_paused = true)]
 async fn a_certificate_from_the_ca_does_not_replace_a_join_token() {
-    let (net, ca) = (Net::Model(Model::new(7)), authority::create().expect("a CA"));
+    let net = Net::Model(Model::new(7));
+    let ca = authority::create().expect("a CA");
     let (one, _) = start(&net, 1, member(&ca, 1, &[])).await;
     let (forger, forger_tls) = start(&net, 2, member(&ca, 2, &[])).await;
     for (cluster_id, node_id, is_accepted) in [("blue", 2, true), ("", 2, false), ("blue", 0, false)] {

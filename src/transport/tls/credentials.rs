@@ -227,10 +227,8 @@ impl Trust {
         roots.add(self.certificate.clone())?;
         match side {
             Side::Acceptor => {
-                let (leaf, algorithms) = (
-                    ParsedCertificate::try_from(leaf)?,
-                    provider().signature_verification_algorithms,
-                );
+                let leaf = ParsedCertificate::try_from(leaf)?;
+                let algorithms = provider().signature_verification_algorithms;
                 verify_server_cert_signed_by_trust_anchor(&leaf, &roots, intermediates, now, algorithms.all)
             }
             Side::Dialler => {

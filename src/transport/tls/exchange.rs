@@ -28,7 +28,8 @@ const EXPORTER_LABEL: &[u8] = b"EXPORTER-bristlecone-join";
 
 /// Authenticates the acceptor, and this node to it.
 pub(super) async fn as_dialler(tls: &Arc<PeerTls>, stream: Box<dyn ByteStream>) -> Result<Secured, TlsError> {
-    let (credentials, now) = (tls.current(), tls.now());
+    let credentials = tls.current();
+    let now = tls.now();
     let mut stream = session::connect(&credentials, stream).await?;
     let (chain, session) = presented(stream.get_ref().1)?;
     let basis = if is_anonymous(&chain) {
@@ -59,7 +60,8 @@ pub(super) async fn as_dialler(tls: &Arc<PeerTls>, stream: Box<dyn ByteStream>) 
 
 /// Authenticates the dialler, and this node to it.
 pub(super) async fn as_acceptor(tls: &Arc<PeerTls>, stream: Box<dyn ByteStream>) -> Result<Secured, TlsError> {
-    let (credentials, now) = (tls.current(), tls.now());
+    let credentials = tls.current();
+    let now = tls.now();
     let (mut stream, is_identified) = session::accept(tls, &credentials, stream).await?;
     let (chain, session) = presented(stream.get_ref().1)?;
     let proofs = receive(&mut stream).await?;
@@ -112,7 +114,8 @@ async fn send(stream: &mut impl ByteStream, objection: Option<Failure>, proofs: 
 
 /// Reads the peer's verdict, and returns its proofs unless it objects.
 async fn receive(stream: &mut impl ByteStream) -> Result<Vec<Digest32>, TlsError> {
-    let (objection, count) = (stream.read_u8().await?, usize::from(stream.read_u8().await?));
+    let objection = stream.read_u8().await?;
+    let count = usize::from(stream.read_u8().await?);
     if objection != 0 {
         let failure = Failure::from_number(objection);
         return Err(TlsError::Rejected(Rejection {

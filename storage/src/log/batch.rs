@@ -77,7 +77,10 @@ impl Batch {
 
     /// Starts an empty batch at `offset` in `segment`.
     pub(super) fn start(&mut self, number: u64, segment: u64, offset: u64, begins_segment: bool) {
-        (self.number, self.segment, self.offset, self.begins_segment) = (number, segment, offset, begins_segment);
+        self.number = number;
+        self.segment = segment;
+        self.offset = offset;
+        self.begins_segment = begins_segment;
         sector::put(&mut self.sectors, &[0; HEADER_BYTES]);
         self.len = HEADER_BYTES;
     }

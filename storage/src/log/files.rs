@@ -98,7 +98,8 @@ impl Files {
     /// Opens all segment files in `dir` as `how` says, and changes nothing.
     pub(super) fn find(vfs: Arc<dyn Vfs>, dir: PathBuf, how: Open) -> io::Result<(Self, Vec<Arc<SegmentFile>>)> {
         let mut found = Vec::new();
-        let (mut next_name, mut bytes) = (1, 0);
+        let mut next_name = 1;
+        let mut bytes = 0;
         for name in vfs.list(&dir)? {
             let Some((number, SEGMENT_EXTENSION)) = parse_name(&name) else {
                 continue;

@@ -139,7 +139,8 @@ impl Group {
     /// Removes all entries, and sets both the purged and the last log id to `id`.
     pub(super) fn reset(&mut self, id: LogId, on_removed: &mut dyn FnMut(Location)) {
         self.remove(on_removed);
-        (self.log.purged, self.log.last) = (Some(id), Some(id));
+        self.log.purged = Some(id);
+        self.log.last = Some(id);
     }
 
     /// Removes all entries.

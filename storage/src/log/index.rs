@@ -113,7 +113,8 @@ impl Index {
                 }
                 next = at;
             } else {
-                let (segment, later) = (run.segment, run.spans.split_off(inside + 1));
+                let segment = run.segment;
+                let later = run.spans.split_off(inside + 1);
                 let bytes = total_len(later.iter());
                 run.bytes -= bytes;
                 run.pop_back();
@@ -236,11 +237,13 @@ mod tests {
                 .wrapping_add(1_442_695_040_888_963_407);
             (seed >> 33) % end
         };
-        let (mut index, mut model) = (Index::default(), BTreeMap::new());
+        let mut index = Index::default();
+        let mut model = BTreeMap::new();
         for step in 0..20_000u32 {
             // Each step compares all entries, so start again before there are many.
             if step.is_multiple_of(1_000) {
-                (index, model) = (Index::default(), BTreeMap::new());
+                index = Index::default();
+                model = BTreeMap::new();
             }
             let bounds = index.bounds();
             assert_eq!(

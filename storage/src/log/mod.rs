@@ -225,7 +225,8 @@ impl Log {
             .await?;
         let created = {
             let state = shared.state.lock();
-            let (segments, groups) = (state.segments.len(), state.groups.len());
+            let segments = state.segments.len();
+            let groups = state.groups.len();
             tracing::info!(dir = %shared.files.dir().display(), segments, groups, "opened the log");
             state.head == 0
         };

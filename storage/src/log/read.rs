@@ -56,7 +56,8 @@ pub(super) fn plan(
     let Some(bounds) = group.index.bounds() else {
         return Ok(plan);
     };
-    let (mut open, mut bytes) = (0, 0usize);
+    let mut open = 0;
+    let mut bytes = 0usize;
     for index in range.start.max(bounds.start)..range.end.min(bounds.end) {
         let missing = || Corruption {
             file: dir.to_owned(),
@@ -114,7 +115,8 @@ impl Part {
                 if next < start || next > end + COALESCE_GAP_BYTES || next_end > start + READ_BYTES_MAX {
                     break;
                 }
-                (end, count) = (end.max(next_end), count + 1);
+                end = end.max(next_end);
+                count = count + 1;
             }
             let (now, later) = rest.split_at(count);
             let bytes = read_sectors(&self.file, start, end)?;

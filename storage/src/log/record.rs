@@ -161,7 +161,8 @@ impl<'a> Record<'a> {
     /// Decodes the record at the start of `bytes`. Returns its group, the record and its encoded length.
     pub(super) fn decode(bytes: &'a [u8]) -> Result<(u64, Self, usize), &'static str> {
         let mut frame = Reader(bytes);
-        let (crc, body) = (frame.u32()?, frame.u32()?);
+        let crc = frame.u32()?;
+        let body = frame.u32()?;
         let len = FRAME
             .checked_add(usize::try_from(body).map_err(|_| TOO_SHORT)?)
             .ok_or(TOO_SHORT)?;

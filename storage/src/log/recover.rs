@@ -98,7 +98,8 @@ pub(super) fn recover(
             );
         }
         rewrite_last_batch(last).map_err(|error| open_error(&last.scan.file, &error))?;
-        (position.batch, position.hash_chain) = (state.synced, last.scan.hash_chain().unwrap_or(0));
+        position.batch = state.synced;
+        position.hash_chain = last.scan.hash_chain().unwrap_or(0);
         let live = claims.split_off(&last.first_live);
         for (number, claim) in &live {
             position.enter(*number, &claim.file);
@@ -216,7 +217,8 @@ fn corruption_in(files: &Files, number: Option<u32>, offset: u64, what: String) 
 
 /// Splits the files into those that start a segment and those that are blank.
 fn classify_files(found: Vec<Arc<SegmentFile>>) -> Result<(Claims, Vec<Arc<SegmentFile>>), Corruption> {
-    let (mut claims, mut blank) = (Claims::new(), Vec::new());
+    let mut claims = Claims::new();
+    let mut blank = Vec::new();
     for file in found {
         let mut first = [0; SECTOR];
         let read = file
@@ -251,7 +253,8 @@ fn last_segment(claims: &mut Claims) -> Result<(Option<LastSegment>, Option<Clai
     while let Some(newest) = claims.last_entry() {
         let segment = *newest.key();
         let mut scan = Scan::open(&newest.get().file, segment, newest.get().number, None)?;
-        let (mut first_live, mut batch) = (0, (0, 0));
+        let mut first_live = 0;
+        let mut batch = (0, 0);
         while let Some(found) = scan.next()? {
             batch = (found.offset, found.extent);
             first_live =
@@ -280,7 +283,8 @@ fn last_segment(claims: &mut Claims) -> Result<(Option<LastSegment>, Option<Clai
 
 /// Returns the first live segment according to a batch's records, or 0 if they do not specify one.
 fn first_live_in(stream: &[u8]) -> Result<u64, &'static str> {
-    let (mut at, mut first_live) = (HEADER_BYTES, 0);
+    let mut at = HEADER_BYTES;
+    let mut first_live = 0;
     while at < stream.len() {
         let (_, record, len) = Record::decode(stream.get(at..).unwrap_or_default())?;
         match record {
@@ -315,7 +319,8 @@ fn read(
         })?;
         let (number, hash_chain) = match before.take() {
             Some(before) if before.next_number() < claim.number => {
-                let (end, next) = (before.next_number() - 1, claim.number);
+                let end = before.next_number() - 1;
+                let next = claim.number;
                 let what = format!("the segment ends at batch {end}, but the next one begins with batch {next}");
                 return Err(before.file.corruption(before.end(), &what));
             }
@@ -337,8 +342,12 @@ fn read(
     });
     let number = last.scan.next_number();
     state.groups = replay.groups;
-    (state.head, state.head_bytes, state.end) = (last.segment, last.scan.file.bytes, last.scan.end());
-    (state.next_number, state.synced, state.synced_segment) = (number, number - 1, last.segment);
+    state.head = last.segment;
+    state.head_bytes = last.scan.file.bytes;
+    state.end = last.scan.end();
+    state.next_number = number;
+    state.synced = number - 1;
+    state.synced_segment = last.segment;
     Ok(state)
 }
 

@@ -123,7 +123,8 @@ impl Scan {
         if !self.is_complete(session, sector::count(header.len))? {
             return Ok(None);
         }
-        let (offset, extent) = (self.at, sector::extent(header.len));
+        let offset = self.at;
+        let extent = sector::extent(header.len);
         let sealed = self.bytes(offset, extent);
         let hash_chain = batch::hash_chain_after(header.hash_chain, sealed);
         let mut stream = Vec::with_capacity(extent);
@@ -131,7 +132,9 @@ impl Scan {
             stream.extend_from_slice(sector::payload(sector));
         }
         stream.truncate(header.len);
-        (self.at, self.number, self.hash_chain) = (offset + extent, number + 1, Some(hash_chain));
+        self.at = offset + extent;
+        self.number = number + 1;
+        self.hash_chain = Some(hash_chain);
         Ok(Some(ScannedBatch {
             offset,
             stream,
@@ -161,7 +164,8 @@ impl Scan {
 
     /// Checks the sectors of the next batch, whose first sector is valid. Returns `false` if the batch is torn.
     fn is_complete(&self, session: u32, count: usize) -> Result<bool, Corruption> {
-        let (mut torn, mut corrupt) = (false, None);
+        let mut torn = false;
+        let mut corrupt = None;
         for at in (self.at..).step_by(SECTOR).take(count) {
             match self.inspect(at) {
                 Sector::Blank => torn = true,

@@ -147,7 +147,9 @@ pub(super) fn extract(sectors: &[u8], offset: u64, position: u64, len: usize) ->
         }
         let found = sector.get(skip..).ok_or(at)?;
         taken.extend_from_slice(found.get(..found.len().min(len - taken.len())).ok_or(at)?);
-        (rest, skip, at) = (after, HEADER_BYTES, at + SECTOR as u64);
+        rest = after;
+        skip = HEADER_BYTES;
+        at = at + SECTOR as u64;
     }
     Ok(taken)
 }

@@ -108,7 +108,9 @@ impl State {
                     next.unwrap_or(0)
                 )));
             }
-            let (index, length, max) = (id.index, bytes.len(), self.options.entry_bytes_max());
+            let index = id.index;
+            let length = bytes.len();
+            let max = self.options.entry_bytes_max();
             if length > max {
                 return Err(rejected(format!(
                     "group {group}: entry {index} is too large ({length} of {max} bytes)"

@@ -70,7 +70,8 @@ impl Position {
     pub(super) fn enter(&mut self, segment: u64, file: &SegmentFile) {
         self.files.truncate(FILES_MAX - 1);
         self.files.insert(0, file.number().unwrap_or(0));
-        (self.segment, self.segment_bytes) = (segment, file.bytes);
+        self.segment = segment;
+        self.segment_bytes = file.bytes;
     }
 
     /// Returns the number of the file that held `segment`, if it is recorded.

@@ -117,10 +117,17 @@ impl<'a> Change<&'a [u8]> {
     /// Extends the change by the next operation on its key.
     fn fold(&mut self, op: Op<'a>) {
         match op {
-            Op::Put { value, .. } => (self.put, self.added) = (Some(value), None),
+            Op::Put { value, .. } => {
+                self.put = Some(value);
+                self.added = None;
+            }
             Op::Add { amount, .. } => self.added = Some(self.added.unwrap_or(0).wrapping_add(amount)),
             Op::Delete { .. } if planted!(BufferedDeleteCanceled) && self.put.is_some() => self.put = None,
-            Op::Delete { .. } => (self.removal, self.put, self.added) = (Some(Removal::Plain), None, None),
+            Op::Delete { .. } => {
+                self.removal = Some(Removal::Plain);
+                self.put = None;
+                self.added = None;
+            }
             Op::SingleDelete { .. } => {
                 self.added = None;
                 if self.put.take().is_none() {

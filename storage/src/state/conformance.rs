@@ -525,8 +525,10 @@ fn parts_of_a_snapshot_are_from_one_moment(subject: &mut dyn Subject) {
     let Some(directory) = subject.scratch() else { return };
     let store = subject.store();
     write(store, &[("b", "1"), ("b1", "1"), ("b2", "1")]);
-    let (view, before) = (store.view(), all_rows(store));
-    let (mut rest, mut files) = (range("b", "c"), Vec::new());
+    let view = store.view();
+    let before = all_rows(store);
+    let mut rest = range("b", "c");
+    let mut files = Vec::new();
     while !rest.is_empty() {
         let part = SnapshotPart {
             directory: &directory,

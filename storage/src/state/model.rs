@@ -248,7 +248,8 @@ impl Tables {
                     rows.insert(Bytes::copy_from_slice(key), row);
                 }
                 Op::DeleteRange { start, end } => {
-                    let (start, end) = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
+                    let start = Bytes::copy_from_slice(start);
+                    let end = Bytes::copy_from_slice(end);
                     self.deleted
                         .extract_if(start.clone()..end.clone(), |_| true)
                         .for_each(drop);

@@ -105,7 +105,8 @@ mod tests {
 
     #[test]
     fn adjacent_ranges_do_not_overlap() {
-        let (low, high) = (KeyRange::new(&b"a"[..], &b"b"[..]), KeyRange::new(&b"b"[..], &b"c"[..]));
+        let low = KeyRange::new(&b"a"[..], &b"b"[..]);
+        let high = KeyRange::new(&b"b"[..], &b"c"[..]);
         assert!(!low.overlaps(&high));
         assert!(low.overlaps(&KeyRange::new(&b"aa"[..], &b"z"[..])));
         assert!(!low.overlaps(&KeyRange::new(&b"a"[..], &b"a"[..])));

@@ -358,7 +358,8 @@ impl StateStore for RocksStore {
     }
 
     fn probe(&self) -> Probe<'_> {
-        let (mut undrained, mut rows) = (None, None);
+        let mut undrained = None;
+        let mut rows = None;
         Box::new(move |range| {
             if self.check_running().is_err() || !has_one_owner(range) {
                 return false;
@@ -631,7 +632,8 @@ impl Read for RocksView<'_> {
     }
 
     fn scan_uncached(&self, range: &KeyRange, visit: &mut Visitor<'_>) -> Result<()> {
-        let (mut options, direction) = (self.options(), Direction::Forward);
+        let mut options = self.options();
+        let direction = Direction::Forward;
         options.fill_cache(false);
         options.set_readahead_size(BULK_READ_BYTES);
         self.overlay.scan(range, direction, visit, |visit| {

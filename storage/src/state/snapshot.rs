@@ -56,7 +56,8 @@ pub(super) fn export_part(
     mut sink: impl Sink,
 ) -> Result<(SnapshotFile, KeyRange)> {
     check_ranges(std::slice::from_ref(range))?;
-    let (mut end, mut written) = (range.end.clone(), Ok(()));
+    let mut end = range.end.clone();
+    let mut written = Ok(());
     view.scan_uncached(range, &mut |key, value| {
         // A span is never empty, so every file makes progress.
         if sink.bytes() >= bytes && range.start != key {

@@ -42,7 +42,8 @@ fn model_conforms() {
 fn removing_a_directory_also_removes_files_that_appear_meanwhile() {
     const FILES: usize = 2_000;
     let root = tempfile::tempdir().unwrap();
-    let (dir, inner) = (root.path().join("dir"), root.path().join("dir/inner"));
+    let dir = root.path().join("dir");
+    let inner = root.path().join("dir/inner");
     RealVfs.create_dir_all(&inner).unwrap();
     for number in 0..FILES {
         RealVfs.open(&inner.join(number.to_string()), Open::CreateNew).unwrap();
@@ -125,7 +126,8 @@ fn allocating_keeps_bytes_and_adds_zeros(vfs: &dyn Vfs, dir: &Path) {
 }
 
 fn renaming_replaces(vfs: &dyn Vfs, dir: &Path) {
-    let (old, new) = (dir.join("old"), dir.join("new"));
+    let old = dir.join("old");
+    let new = dir.join("new");
     vfs.open(&new, Open::Create).unwrap().write_at(b"replaced", 0).unwrap();
     let file = vfs.open(&old, Open::Create).unwrap();
     file.write_at(b"kept", 0).unwrap();

@@ -72,7 +72,8 @@ impl CorruptionKind {
         } else {
             used.div_ceil(3).max(1)
         };
-        let (middle, last) = (used / 2 / unit * unit, used.saturating_sub(1) / unit * unit);
+        let middle = used / 2 / unit * unit;
+        let last = used.saturating_sub(1) / unit * unit;
         let zero = |range: Range<usize>| file.write_at(&vec![0; range.end.min(used) - range.start], range.start as u64);
         match self {
             Self::ZeroStart => zero(0..unit),

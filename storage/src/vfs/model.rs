@@ -268,7 +268,8 @@ impl Disk {
             && path.to_string_lossy().contains(place)
         {
             // Add one so that the triggering change itself succeeds.
-            (self.faults.power, self.faults.power_at) = (Some(changes + 1), None);
+            self.faults.power = Some(changes + 1);
+            self.faults.power_at = None;
         }
         if let Some(left) = &mut self.faults.power {
             *left -= 1;

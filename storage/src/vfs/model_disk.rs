@@ -203,7 +203,8 @@ impl Content {
             return;
         };
         let pieces: Vec<_> = sectors(*offset, bytes).collect();
-        let (how, cut) = (rng.below(3), rng.below(pieces.len() + 1));
+        let how = rng.below(3);
+        let cut = rng.below(pieces.len() + 1);
         for (number, (offset, piece)) in pieces.into_iter().enumerate() {
             let survives = match how {
                 0 => number < cut,
@@ -219,11 +220,13 @@ impl Content {
 
 /// Splits a write at sector boundaries.
 fn sectors(offset: usize, bytes: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
-    let (mut at, mut rest) = (offset, bytes);
+    let mut at = offset;
+    let mut rest = bytes;
     std::iter::from_fn(move || {
         let (piece, after) = rest.split_at(rest.len().min(SECTOR - at % SECTOR));
         let found = (at, piece);
-        (at, rest) = (at + piece.len(), after);
+        at = at + piece.len();
+        rest = after;
         (!piece.is_empty()).then_some(found)
     })
 }

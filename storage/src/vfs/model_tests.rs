@@ -31,7 +31,8 @@ fn durable(vfs: &ModelVfs, path: &Path, sectors: usize) -> std::sync::Arc<dyn Vf
 
 #[test]
 fn synced_data_survives_and_unsynced_data_tears_at_sector_boundaries() {
-    let (mut outcomes, mut torn) = (BTreeSet::new(), 0);
+    let mut outcomes = BTreeSet::new();
+    let mut torn = 0;
     for seed in 0..400 {
         let (vfs, path) = disk(seed);
         let file = durable(&vfs, &path, 4);

@@ -45,7 +45,8 @@ impl Worker {
     pub async fn with(address: &str, queue: &str, cached: usize) -> Self {
         let (stop, stopped) = oneshot::channel();
         let (ready, started) = oneshot::channel();
-        let (address, queue) = (address.to_string(), queue.to_string());
+        let address = address.to_string();
+        let queue = queue.to_string();
         let thread = std::thread::spawn(move || run(&address, &queue, cached, ready, stopped));
         let worker = Self {
             stop: Some(stop),

@@ -223,7 +223,8 @@ impl Bank {
             let rng = &mut *self.rng.lock();
             (Transfer::draw(number, ACCOUNTS, rng), rng.per_mille(500))
         };
-        let (account, message) = (workflows::account(transfer.from), transfer.to_string());
+        let account = workflows::account(transfer.from);
+        let message = transfer.to_string();
         if is_update {
             self.record(&message, self.update(&account, &message)).await
         } else {
@@ -281,7 +282,8 @@ impl Bank {
     }
 
     async fn workflow_task(&self) -> Result<(), Status> {
-        let (namespace, task_queue) = (NAMESPACE.to_string(), Some(script::queue()));
+        let namespace = NAMESPACE.to_string();
+        let task_queue = Some(script::queue());
         let poll = PollWorkflowTaskQueueRequest {
             namespace,
             task_queue,
@@ -309,7 +311,8 @@ impl Bank {
     }
 
     async fn activity_task(&self) -> Result<(), Status> {
-        let (namespace, task_queue) = (NAMESPACE.to_string(), Some(script::queue()));
+        let namespace = NAMESPACE.to_string();
+        let task_queue = Some(script::queue());
         let poll = PollActivityTaskQueueRequest {
             namespace: namespace.clone(),
             task_queue,

@@ -89,7 +89,8 @@ impl fmt::Display for Transfer {
 
 impl Books {
     pub fn of(events: &[HistoryEvent]) -> Self {
-        let (mut books, mut initiated) = (Self::default(), BTreeMap::new());
+        let mut books = Self::default();
+        let mut initiated = BTreeMap::new();
         for event in events {
             if let Some(message) = message_of(event) {
                 books.requested.extend(Transfer::parse(message));

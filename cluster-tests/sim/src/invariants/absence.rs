@@ -56,7 +56,8 @@ pub async fn run(world: &Arc<World>) -> Option<()> {
     let absent = rng.pick(&world.nodes())?.clone();
     be_absent(&mut load, &absent, (FEW_BYTES, length), has_spare_nodes.into()).await?;
 
-    let (absent, free) = (rng.pick(&world.nodes())?.clone(), rng.between(8..=11) << 20);
+    let absent = rng.pick(&world.nodes())?.clone();
+    let free = rng.between(8..=11) << 20;
     for node in world
         .nodes()
         .iter()
@@ -120,7 +121,8 @@ async fn wait_formed(world: &World) -> Option<()> {
 impl Load {
     /// Starts workflows with inputs of `bytes` in all, spread over `length`, and checks the disks after each.
     async fn write(&mut self, bytes: u64, length: Duration) -> Option<()> {
-        let (world, starts) = (Arc::clone(&self.client.world), bytes / INPUT_BYTES);
+        let world = Arc::clone(&self.client.world);
+        let starts = bytes / INPUT_BYTES;
         for _ in 0..starts {
             self.started += 1;
             let mut start = self.tenant.start(&format!("large-{}", self.started));

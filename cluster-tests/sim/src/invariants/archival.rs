@@ -74,7 +74,8 @@ pub async fn check(world: &World, uri: &str, namespace_id: &str, runs: &[ClosedR
 impl ClosedRun {
     /// Reads a run from a node's replica. Returns `None` unless it is stored there, and closed.
     pub fn read(node: &SimNode, namespace_id: &str, workflow_id: &str, run_id: &str) -> anyhow::Result<Option<Self>> {
-        let (store, slot) = (node.store(), slot_of(namespace_id, workflow_id));
+        let store = node.store();
+        let slot = slot_of(namespace_id, workflow_id);
         let key = Key::Visibility {
             namespace: Id::new(namespace_id),
             run: Id::new(run_id),

@@ -72,7 +72,8 @@ pub async fn watch(world: Arc<World>, max: u32) {
 /// Checks that the broker of a healed cluster counts exactly the running attempts, and then removes the limit.
 pub async fn finish(world: &World) {
     retry(world, async |node| {
-        let (status, running) = (status(world, node).await?, running(world));
+        let status = status(world, node).await?;
+        let running = running(world);
         let is_counted = status.throttle() != Throttle::Counting && status.uncounted_shards.is_empty();
         ensure!(
             is_counted && status.running == running,
@@ -81,7 +82,8 @@ pub async fn finish(world: &World) {
         Ok(())
     })
     .await;
-    let (namespace, task_queue) = (NAMESPACE.to_owned(), QUEUE.to_owned());
+    let namespace = NAMESPACE.to_owned();
+    let task_queue = QUEUE.to_owned();
     let unset = UnsetConcurrencyLimitRequest {
         namespace,
         task_queue,
@@ -187,7 +189,9 @@ fn running_on(node: &SimNode, shard: &GroupStatus, namespace_id: &str) -> Option
         Slot::try_from(shard.first_slot).ok()?,
         Slot::try_from(shard.end_slot).ok()?,
     );
-    let (mut running, mut is_open, mut quarantined) = (0, false, Vec::new());
+    let mut running = 0;
+    let mut is_open = false;
+    let mut quarantined = Vec::new();
     // An entity's record precedes its runs, and a run's head precedes its activities.
     let scanned = node.store().scan(&range, Direction::Forward, &mut |key, value| {
         match Key::parse(key) {

@@ -11,7 +11,8 @@ pub fn sample(world: &World) {
     for node in world.nodes() {
         let Some(up) = node.up() else { continue };
         let levels = &up.internals.control.node().levels;
-        let (number, locked) = (node.number, levels.locked());
+        let number = node.number;
+        let locked = levels.locked();
         let replicas = up
             .internals
             .groups

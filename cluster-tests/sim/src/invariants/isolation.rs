@@ -57,7 +57,8 @@ pub async fn check_foreign_run_id(client: &mut Client, owner: &Tenant, intruder:
         execution: run.clone(),
         ..Default::default()
     };
-    let (namespace, workflow_execution) = (|| intruder.name.clone(), || run.clone());
+    let namespace = || intruder.name.clone();
+    let workflow_execution = || run.clone();
     let describe = DescribeWorkflowExecutionRequest {
         namespace: namespace(),
         execution: run.clone(),

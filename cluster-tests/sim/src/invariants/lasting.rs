@@ -167,10 +167,8 @@ async fn check_claim(
 
 /// Runs workflows with one activity on several queues of a new namespace, until a list shows all as completed.
 pub async fn run_workflows(world: &Arc<World>, rng: &mut Rng) -> anyhow::Result<Tenant> {
-    let (began, name) = (
-        Instant::now(),
-        format!("lasting-{}", world.counters.get("lasting probe")),
-    );
+    let began = Instant::now();
+    let name = format!("lasting-{}", world.counters.get("lasting probe"));
     world.counters.count("lasting probe");
     let mut client = Client {
         world: Arc::clone(world),
@@ -187,7 +185,8 @@ pub async fn run_workflows(world: &Arc<World>, rng: &mut Rng) -> anyhow::Result<
         workers.spawn(work(Arc::clone(world), rng, tenant.name.clone(), queue(number)));
     }
     let starts = (0..WORKFLOWS).map(async |number| {
-        let (task_queue, workflow_task_timeout) = (Some(queue(number)), script::millis(3_000));
+        let task_queue = Some(queue(number));
+        let workflow_task_timeout = script::millis(3_000);
         let start = StartWorkflowExecutionRequest {
             task_queue,
             workflow_task_timeout,
@@ -253,7 +252,8 @@ async fn work(world: Arc<World>, mut rng: Rng, namespace: String, queue: TaskQue
 }
 
 async fn workflow_tasks(mut api: Service, namespace: &str, queue: &TaskQueue) -> Result<(), Status> {
-    let (namespace, task_queue) = (namespace.to_string(), Some(queue.clone()));
+    let namespace = namespace.to_string();
+    let task_queue = Some(queue.clone());
     let poll = PollWorkflowTaskQueueRequest {
         namespace,
         task_queue,
@@ -272,7 +272,8 @@ async fn workflow_tasks(mut api: Service, namespace: &str, queue: &TaskQueue) ->
         } else if let Some(Attributes::ScheduleActivityTaskCommandAttributes(activity)) = &mut command.attributes {
             activity.task_queue = Some(queue.clone());
         }
-        let (task_token, commands) = (task.task_token, vec![command]);
+        let task_token = task.task_token;
+        let commands = vec![command];
         let done = RespondWorkflowTaskCompletedRequest {
             task_token,
             commands,
@@ -283,7 +284,8 @@ async fn workflow_tasks(mut api: Service, namespace: &str, queue: &TaskQueue) ->
 }
 
 async fn activity_tasks(mut api: Service, namespace: &str, queue: &TaskQueue) -> Result<(), Status> {
-    let (namespace, task_queue) = (namespace.to_string(), Some(queue.clone()));
+    let namespace = namespace.to_string();
+    let task_queue = Some(queue.clone());
     let poll = PollActivityTaskQueueRequest {
         namespace,
         task_queue,
@@ -411,7 +413,8 @@ fn has_settled_members(world: &Arc<World>) -> bool {
     else {
         return false;
     };
-    let (view, meta) = (up.internals.meta.view(), up.internals.meta.group().status());
+    let view = up.internals.meta.view();
+    let meta = up.internals.meta.group().status();
     let is_member = |node: &Arc<SimNode>| {
         node.id().is_some_and(|id| view.state_of(id) == State::Active) && !node.corrupted.load(Ordering::Relaxed)
     };

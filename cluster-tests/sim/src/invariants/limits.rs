@@ -25,7 +25,8 @@ const WAKE_SECONDS_MAX: u32 = 60;
 pub async fn send_boundary_input(client: &mut Client, tenant: &Tenant) -> Option<()> {
     let mut start = tenant.start(WORKFLOW_ID);
     let text = |bytes: u64| "x".repeat(usize::try_from(bytes).unwrap_or(0));
-    let (key_max, entry_max) = (KEY_BYTES_MAX as u64, client.world.options.segment_kib * 640);
+    let key_max = KEY_BYTES_MAX as u64;
+    let entry_max = client.world.options.segment_kib * 640;
     match client.rng.below(3) {
         0 => {
             start.workflow_type = Some(WorkflowType {

@@ -59,9 +59,11 @@ pub async fn check(world: &World, rng: &mut Rng, node: Option<&Arc<SimNode>>) ->
         ..Default::default()
     };
     if is_paged {
-        (request.query, request.page_size) = (STABLE_ORDER.into(), i32::try_from(known.len() / 3 + 1).unwrap_or(1));
+        request.query = STABLE_ORDER.into();
+        request.page_size = i32::try_from(known.len() / 3 + 1).unwrap_or(1);
     }
-    let (mut listed, mut page_end) = (BTreeSet::new(), None);
+    let mut listed = BTreeSet::new();
+    let mut page_end = None;
     loop {
         let page = api(rng)
             .list_workflow_executions(timed(request.clone()))

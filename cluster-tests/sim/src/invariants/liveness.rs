@@ -33,7 +33,8 @@ pub async fn wait(world: &Arc<World>) {
         // Workflows that share an id run one after another, so restart the timeout whenever a workflow starts. This
         // cannot extend the wait forever, because the number of workflows is bounded.
         if started > started_before {
-            (since, started_before) = (Instant::now(), started);
+            since = Instant::now();
+            started_before = started;
         }
         // A schedule keeps starting workflows until it is deleted.
         let deleted = world.counters.get("schedule deleted") == world.options.schedules;

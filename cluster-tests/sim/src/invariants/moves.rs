@@ -73,7 +73,8 @@ pub async fn settle(world: &Arc<World>) -> anyhow::Result<()> {
             if before.voters != now.voters {
                 *changes = 0;
             } else if before.term != now.term {
-                (*changes, unsettled_at) = (*changes + u32::from(down_at.elapsed() > AFTERMATH), Instant::now());
+                *changes = *changes + u32::from(down_at.elapsed() > AFTERMATH);
+                unsettled_at = Instant::now();
             }
             ensure!(
                 *changes <= LEADER_CHANGES_MAX,

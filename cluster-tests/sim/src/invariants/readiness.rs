@@ -25,7 +25,8 @@ pub async fn run(world: &World) {
     if !world.options.idle_period || !until(world, || is_formed(world)).await {
         return;
     }
-    let (rng, crashes_before) = (&mut Rng::of(world.options.seed, "idle faults"), crashes(world));
+    let rng = &mut Rng::of(world.options.seed, "idle faults");
+    let crashes_before = crashes(world);
     let outcome = idle_period(world, rng).await;
     for node in world.nodes() {
         heal(world, &node);

@@ -144,8 +144,10 @@ fn check_writes(messages: &BTreeSet<String>, point: &PointRef, writes: &[Write])
 
 /// Counters are the rows that change if an entry is replayed twice or skipped.
 fn check_counters(rows: &[(Bytes, Bytes)]) -> anyhow::Result<()> {
-    let (mut runs, mut counted) = (0_i64, 0_i64);
-    let (mut used, mut usage) = (Usage::default(), Usage::default());
+    let mut runs = 0_i64;
+    let mut counted = 0_i64;
+    let mut used = Usage::default();
+    let mut usage = Usage::default();
     for (key, value) in rows {
         let amount = || anyhow::Ok(i64::from_le_bytes(value[..].try_into()?));
         match Key::parse(key)?.1 {

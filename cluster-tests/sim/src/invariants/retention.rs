@@ -79,7 +79,8 @@ impl Retention {
         for run in std::mem::take(&mut self.runs) {
             let period = self.periods.get(run.outcome).copied().unwrap_or(self.default);
             let grace_ends = self.grace_ends.get(run.outcome).copied().unwrap_or(run.closed);
-            let (expires, began) = (grace_ends.max(run.closed + period), Instant::now());
+            let expires = grace_ends.max(run.closed + period);
+            let began = Instant::now();
             if self.is_stored(api, &run).await? {
                 let is_in_time = began < expires.max(self.changed) + PURGE_TIME;
                 ensure!(

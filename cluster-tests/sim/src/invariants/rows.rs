@@ -54,7 +54,8 @@ fn compare(store: &ModelStore, slots: Range<u32>) -> anyhow::Result<usize> {
     ) else {
         return Ok(0);
     };
-    let (mut found, mut wanted) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut wanted = Vec::new();
     for (key, _) in &page.rows {
         match Key::parse(key)? {
             (_, Key::Deadline { due, workflow, .. }) => {

@@ -49,7 +49,8 @@ pub async fn run(world: &Arc<World>) {
     if !rng.per_mille(SEEDS_PER_MILLE) || !until(world, || is_formed(world)).await {
         return;
     }
-    let (nodes, crashes_before) = (world.nodes(), crashes(world));
+    let nodes = world.nodes();
+    let crashes_before = crashes(world);
     for from in &nodes {
         for to in nodes.iter().filter(|to| to.number != from.number) {
             world
@@ -164,7 +165,8 @@ async fn start(world: Arc<World>, of: (usize, u64), activities: Arc<Mutex<Activi
             }),
             ..StartActivityExecutionRequest::default()
         };
-        let (mut service, activities) = (world.service(&mut rng), Arc::clone(&activities));
+        let mut service = world.service(&mut rng);
+        let activities = Arc::clone(&activities);
         calls.spawn(async move {
             if service.start_activity_execution(request).await.is_ok() {
                 activities.lock().acknowledged.insert(id);

@@ -216,7 +216,9 @@ async fn create(mut service: Service) -> Result<(), Status> {
 }
 
 async fn terminate(mut service: Service) -> Result<(), Status> {
-    let (namespace, activity_id, request_id) = (NAMESPACE.into(), ID.into(), ID.into());
+    let namespace = NAMESPACE.into();
+    let activity_id = ID.into();
+    let request_id = ID.into();
     let activity = api::TerminateActivityExecutionRequest {
         namespace,
         activity_id,
@@ -224,7 +226,8 @@ async fn terminate(mut service: Service) -> Result<(), Status> {
         ..Default::default()
     };
     service.terminate_activity_execution(activity).await?;
-    let (namespace, workflow_execution) = (NAMESPACE.into(), execution(ID, ""));
+    let namespace = NAMESPACE.into();
+    let workflow_execution = execution(ID, "");
     let workflow = api::TerminateWorkflowExecutionRequest {
         namespace,
         workflow_execution,

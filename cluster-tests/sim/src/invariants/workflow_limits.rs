@@ -35,7 +35,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Sets the limit.
 pub async fn set(world: &World, max: u32) {
-    let (namespace, workflow_type) = (NAMESPACE.to_owned(), Some(TYPE.to_owned()));
+    let namespace = NAMESPACE.to_owned();
+    let workflow_type = Some(TYPE.to_owned());
     let set = SetConcurrencyLimitRequest {
         namespace,
         workflow_type,
@@ -80,7 +81,8 @@ pub async fn finish(world: &World) {
         Ok(())
     })
     .await;
-    let (namespace, workflow_type) = (NAMESPACE.to_owned(), Some(TYPE.to_owned()));
+    let namespace = NAMESPACE.to_owned();
+    let workflow_type = Some(TYPE.to_owned());
     let unset = UnsetConcurrencyLimitRequest {
         namespace,
         workflow_type,
@@ -98,7 +100,8 @@ pub async fn finish(world: &World) {
 
 /// Describes the limit through `node`.
 pub async fn status(world: &World, node: &Arc<SimNode>) -> anyhow::Result<LimitStatus> {
-    let (namespace, workflow_type) = (NAMESPACE.to_owned(), Some(TYPE.to_owned()));
+    let namespace = NAMESPACE.to_owned();
+    let workflow_type = Some(TYPE.to_owned());
     let request = DescribeConcurrencyLimitRequest {
         namespace,
         workflow_type,
@@ -131,7 +134,8 @@ fn open_runs_on(node: &SimNode, shard: &GroupStatus, namespace_id: &str) -> Opti
         Slot::try_from(shard.first_slot).ok()?,
         Slot::try_from(shard.end_slot).ok()?,
     );
-    let (store, mut open) = (node.store(), Vec::new());
+    let store = node.store();
+    let mut open = Vec::new();
     let scanned = store.scan(&range, Direction::Forward, &mut |key, value| {
         if let Ok((
             slot,

@@ -44,7 +44,9 @@ pub async fn check_during(
         world: Arc::clone(world),
         rng: Rng::of(world.options.seed, &name),
     };
-    let (received, mut workers, mut senders) = (Received::default(), JoinSet::new(), JoinSet::new());
+    let received = Received::default();
+    let mut workers = JoinSet::new();
+    let mut senders = JoinSet::new();
     for number in 0..WORKFLOWS {
         workers.spawn(work(
             client(format!("worker {number}")),
@@ -99,8 +101,10 @@ async fn send(mut client: Client, tenant: Tenant, number: u64) {
     drop(call!(client, "workflow-tasks", start_workflow_execution, start));
     loop {
         sleep(client.rng.millis(0..=1_200)).await;
-        let (namespace, workflow_execution) = (tenant.name.clone(), execution(&id, ""));
-        let (request_id, name) = (client.rng.next().to_string(), "note".to_owned());
+        let namespace = tenant.name.clone();
+        let workflow_execution = execution(&id, "");
+        let request_id = client.rng.next().to_string();
+        let name = "note".to_owned();
         if number.is_multiple_of(2) {
             let signal = SignalWorkflowExecutionRequest {
                 namespace,
@@ -176,7 +180,8 @@ async fn work(mut client: Client, namespace: String, received: Received) {
 }
 
 async fn history(mut client: Client, tenant: &Tenant, workflow_id: &str) -> anyhow::Result<Vec<HistoryEvent>> {
-    let (namespace, execution) = (tenant.name.clone(), execution(workflow_id, ""));
+    let namespace = tenant.name.clone();
+    let execution = execution(workflow_id, "");
     let mut request = GetWorkflowExecutionHistoryRequest {
         namespace,
         execution,

@@ -63,7 +63,8 @@ pub(super) async fn revoked_behind_a_partition(cluster: &TestCluster) -> anyhow:
         "violated: a restarted node accepts a revoked key"
     );
 
-    let (ahead, behind) = (internals(&leader)?.meta, internals(&lagging)?.meta);
+    let ahead = internals(&leader)?.meta;
+    let behind = internals(&lagging)?.meta;
     until("the purge of the revocation", async || {
         ahead.group().status().purged_index > behind.group().status().last_index
     })

@@ -43,7 +43,8 @@ pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
     runs.extend(close_runs(cluster, &node, &tenant, "histories fail", RUNS).await?);
     close_runs(cluster, &node, &tenant, "deleted", RUNS).await?;
     for number in 0..RUNS {
-        let (namespace, workflow_execution) = (tenant.name.clone(), execution(&format!("deleted {number}"), ""));
+        let namespace = tenant.name.clone();
+        let workflow_execution = execution(&format!("deleted {number}"), "");
         let delete = DeleteWorkflowExecutionRequest {
             namespace,
             workflow_execution,

@@ -35,7 +35,8 @@ const FILLER_MESSAGES: usize = 100;
 /// Checks that a new leader dispatches every task of a long queue.
 pub(super) async fn long_queue(cluster: &TestCluster) -> anyhow::Result<()> {
     let (shard, [leader, next, _]) = cluster.roles().await?;
-    let (mut api, tenant) = (cluster.api(&next), register(cluster, &next).await?);
+    let mut api = cluster.api(&next);
+    let tenant = register(cluster, &next).await?;
     api.start_workflow_execution(tenant.start("w")).await?;
     let activities = (0..ACTIVITIES)
         .map(|number| script::activity(&number.to_string(), ""))
@@ -52,7 +53,8 @@ pub(super) async fn long_queue(cluster: &TestCluster) -> anyhow::Result<()> {
 
     let mut completed = BTreeSet::new();
     let drained = until("all activities", async || {
-        let (namespace, task_queue) = (tenant.name.clone(), Some(script::queue()));
+        let namespace = tenant.name.clone();
+        let task_queue = Some(script::queue());
         let request = PollActivityTaskQueueRequest {
             namespace,
             task_queue,
@@ -78,7 +80,8 @@ pub(super) async fn long_queue(cluster: &TestCluster) -> anyhow::Result<()> {
 /// finds only after several pages.
 pub(super) async fn long_outbox(cluster: &TestCluster) -> anyhow::Result<()> {
     let (shard, [_, next, _]) = cluster.roles().await?;
-    let (mut api, tenant) = (cluster.api(&next), register(cluster, &next).await?);
+    let mut api = cluster.api(&next);
+    let tenant = register(cluster, &next).await?;
     let entity = |id| EntityId::new(&tenant.id, &tenant.name, EntityKind::Workflow, id);
     for id in ["receiver", "dead end"] {
         api.start_workflow_execution(tenant.start(id)).await?;
@@ -103,7 +106,8 @@ pub(super) async fn long_outbox(cluster: &TestCluster) -> anyhow::Result<()> {
     complete_task(&api, &tenant.name, vec![script::signal("receiver", "first")]).await?;
     // The old leader retries for up to a second after its epoch, unless it has backed off for longer by then.
     sleep(Duration::from_secs(4)).await;
-    let (namespace, workflow_execution) = (tenant.name.clone(), execution(&sender, ""));
+    let namespace = tenant.name.clone();
+    let workflow_execution = execution(&sender, "");
     let wake = SignalWorkflowExecutionRequest {
         namespace,
         workflow_execution,
@@ -120,7 +124,8 @@ pub(super) async fn long_outbox(cluster: &TestCluster) -> anyhow::Result<()> {
     };
     admin(&cluster.world, &next).transfer_leader(transfer).await?;
     // This waits until the new leader serves.
-    let (namespace, execution) = (tenant.name.clone(), execution(&sender, ""));
+    let namespace = tenant.name.clone();
+    let execution = execution(&sender, "");
     api.describe_workflow_execution(timed(DescribeWorkflowExecutionRequest { namespace, execution }))
         .await?;
     // From now on the receiver takes whichever message comes first, and the new leader has not read the older one yet.
@@ -153,7 +158,8 @@ pub(super) async fn long_outbox(cluster: &TestCluster) -> anyhow::Result<()> {
 /// Checks that retention purges the runs of every namespace in a slot.
 pub(super) async fn shared_slot(cluster: &TestCluster) -> anyhow::Result<()> {
     let (_, [node, ..]) = cluster.roles().await?;
-    let (mut api, mut runs) = (cluster.api(&node), Vec::new());
+    let mut api = cluster.api(&node);
+    let mut runs = Vec::new();
     for name in ["one", "two", "three"] {
         let tenant = register_with_short_retention(cluster.api(&node), &node, name).await?;
         let id = (0..100_000)
@@ -161,7 +167,8 @@ pub(super) async fn shared_slot(cluster: &TestCluster) -> anyhow::Result<()> {
             .find(|id| slot_of(&tenant.id, id) == 0);
         let id = id.context("no id hashes to the slot")?;
         api.start_workflow_execution(tenant.start(&id)).await?;
-        let (namespace, workflow_execution) = (tenant.name, execution(&id, ""));
+        let namespace = tenant.name;
+        let workflow_execution = execution(&id, "");
         runs.push(DescribeWorkflowExecutionRequest {
             namespace: name.into(),
             execution: workflow_execution.clone(),
@@ -189,7 +196,8 @@ pub(super) async fn shared_slot(cluster: &TestCluster) -> anyhow::Result<()> {
 
 /// Returns the names of the signals in the receiver's history.
 async fn received(api: &Service, tenant: &Tenant) -> anyhow::Result<Vec<String>> {
-    let (namespace, execution) = (tenant.name.clone(), execution("receiver", ""));
+    let namespace = tenant.name.clone();
+    let execution = execution("receiver", "");
     let request = GetWorkflowExecutionHistoryRequest {
         namespace,
         execution,

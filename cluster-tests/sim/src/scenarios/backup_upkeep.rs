@@ -20,7 +20,9 @@ const TASK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// For several times the retention, the store corrupts every new chunk and log segment. Then it recovers.
 pub(super) async fn corrupting_store(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, bank, node) = (&cluster.world, Bank::new(&cluster.world), cluster.other(&[])?);
+    let world = &cluster.world;
+    let bank = Bank::new(&cluster.world);
+    let node = cluster.other(&[])?;
     bank.start("journal", TASK_TIMEOUT).await?;
     let repository = backups::schedule(world).await?;
     let first = first_point(&repository).await?;
@@ -56,7 +58,8 @@ pub(super) async fn corrupting_store(cluster: &TestCluster) -> anyhow::Result<()
 
 /// The store permits no deletion, and from time to time stops returning the objects that it has, as cold storage does.
 pub(super) async fn restricted_store(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, node) = (&cluster.world, cluster.other(&[])?);
+    let world = &cluster.world;
+    let node = cluster.other(&[])?;
     restrict(&world.blobs, Fault::Deny);
     let repository = backups::schedule(world).await?;
     let pruning = ScheduleBackupRequest {
@@ -111,7 +114,9 @@ pub(super) async fn restricted_store(cluster: &TestCluster) -> anyhow::Result<()
 
 /// A round trip between the nodes is longer than the first limit of a hold. No restore point may fail for that.
 pub(super) async fn distant_nodes(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, bank, latency) = (&cluster.world, Bank::new(&cluster.world), Duration::from_millis(60));
+    let world = &cluster.world;
+    let bank = Bank::new(&cluster.world);
+    let latency = Duration::from_millis(60);
     bank.start("journal", TASK_TIMEOUT).await?;
     for from in world.nodes() {
         for to in world.nodes().iter().filter(|to| to.number != from.number) {

@@ -155,16 +155,15 @@ pub(super) async fn bound_to_large_preview(cluster: &TestCluster) -> anyhow::Res
     const SHOWN: i64 = 1_050;
     const LATER: i64 = 50;
     let node = cluster.other(&[])?;
-    let (api, tenant) = (
-        cluster.api(&node),
-        Tenant {
-            name: NAMESPACE.into(),
-            id: String::new(),
-        },
-    );
+    let api = cluster.api(&node);
+    let tenant = Tenant {
+        name: NAMESPACE.into(),
+        id: String::new(),
+    };
     let start = async |id: String| api.clone().start_workflow_execution(tenant.start(&id)).await;
     let terminate = async |id: String| {
-        let (namespace, workflow_execution) = (NAMESPACE.into(), execution(&id, ""));
+        let namespace = NAMESPACE.into();
+        let workflow_execution = execution(&id, "");
         let request = TerminateWorkflowExecutionRequest {
             namespace,
             workflow_execution,

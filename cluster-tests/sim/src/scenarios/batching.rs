@@ -97,7 +97,8 @@ pub(super) async fn with_few_slots(seed: u64, slots: usize) -> anyhow::Result<()
         bench.keep_in_flight(256);
         bench.measure().await.map(|cost| cost.per_second)
     };
-    let (prompt, delayed) = (rate(0.0).await?, rate(1.0).await?);
+    let prompt = rate(0.0).await?;
+    let delayed = rate(1.0).await?;
     ensure!(
         delayed >= 0.9 * prompt,
         "violated: batching: {delayed:.0} workflows a second instead of {prompt:.0}"
@@ -137,7 +138,9 @@ impl Bench {
     async fn new(seed: u64, cpu_pressure: f64, slots: usize, poll_period: Duration) -> anyhow::Result<Self> {
         let metrics = METRICS.clone().context("the process has a recorder already")?;
         // The tiny segments and frequent flushes of other runs would add syncs.
-        let (segment_kib, flush_log_kib, flush_interval) = (4 << 10, 16 << 10, Duration::from_secs(15));
+        let segment_kib = 4 << 10;
+        let flush_log_kib = 16 << 10;
+        let flush_interval = Duration::from_secs(15);
         let options = Options {
             segment_kib,
             flush_log_kib,
@@ -161,7 +164,8 @@ impl Bench {
         let api = cluster.api(&cluster.other(&[])?);
         let mut turns = interval(poll_period);
         turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (slots, turns) = (Arc::new(Semaphore::new(slots)), Arc::new(Mutex::new(turns)));
+        let slots = Arc::new(Semaphore::new(slots));
+        let turns = Arc::new(Mutex::new(turns));
         let tasks = (0..POLLERS)
             .map(|_| work(api.clone(), Arc::clone(&slots), Arc::clone(&turns)))
             .collect();
@@ -204,7 +208,8 @@ impl Bench {
 
     fn keep_in_flight(&mut self, workflows: usize) {
         for _ in 0..workflows {
-            let (world, api) = (Arc::clone(&self.cluster.world), self.api.clone());
+            let world = Arc::clone(&self.cluster.world);
+            let api = self.api.clone();
             self.tasks.spawn(async move {
                 loop {
                     run_workflow(Arc::clone(&world), api.clone()).await?;
@@ -246,7 +251,8 @@ impl Bench {
     }
 
     fn totals(&self) -> anyhow::Result<Totals> {
-        let (world, metrics) = (&self.cluster.world, self.metrics.render());
+        let world = &self.cluster.world;
+        let metrics = self.metrics.render();
         let metric = |name: &str| -> anyhow::Result<u64> {
             let value = metrics
                 .lines()
@@ -284,7 +290,8 @@ async fn work(api: Service, slots: Arc<Semaphore>, turns: Arc<Mutex<Interval>>) 
     loop {
         let slot = Arc::clone(&slots).acquire_owned().await?;
         turns.lock().await.tick().await;
-        let (task_token, commands) = (poll(&api, NAMESPACE).await?.task_token, vec![script::complete("")]);
+        let task_token = poll(&api, NAMESPACE).await?.task_token;
+        let commands = vec![script::complete("")];
         let request = RespondWorkflowTaskCompletedRequest {
             task_token,
             commands,

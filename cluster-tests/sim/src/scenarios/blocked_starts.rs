@@ -33,9 +33,11 @@ pub(super) async fn withdrawn_under_crashes(seed: u64) -> anyhow::Result<()> {
         open_runs_max: 3,
         ..Options::draw(seed)
     };
-    let (cluster, mut rng) = (TestCluster::with_options(options).await?, Rng::of(seed, "crashes"));
+    let cluster = TestCluster::with_options(options).await?;
+    let mut rng = Rng::of(seed, "crashes");
     let api = cluster.api(&cluster.other(&[])?);
-    let (namespace, schedule_id) = (|| NAMESPACE.to_owned(), || ID.to_owned());
+    let namespace = || NAMESPACE.to_owned();
+    let schedule_id = || ID.to_owned();
     let create = CreateScheduleRequest {
         namespace: namespace(),
         schedule_id: schedule_id(),
@@ -61,7 +63,9 @@ pub(super) async fn withdrawn_under_crashes(seed: u64) -> anyhow::Result<()> {
         anyhow::Ok(listed?.into_inner().executions)
     };
     let patch = async |patch: SchedulePatch, request_id: String| {
-        let (namespace, schedule_id, patch) = (namespace(), schedule_id(), Some(patch));
+        let namespace = namespace();
+        let schedule_id = schedule_id();
+        let patch = Some(patch);
         let request = PatchScheduleRequest {
             namespace,
             schedule_id,
@@ -97,7 +101,8 @@ pub(super) async fn withdrawn_under_crashes(seed: u64) -> anyhow::Result<()> {
 
         let runs = list().await?;
         for run in runs.iter().filter(|run| run.close_time.is_none()) {
-            let (namespace, workflow_execution) = (namespace(), run.execution.clone());
+            let namespace = namespace();
+            let workflow_execution = run.execution.clone();
             let terminate = TerminateWorkflowExecutionRequest {
                 namespace,
                 workflow_execution,

@@ -85,7 +85,8 @@ impl Trial {
         let nodes = (1..=machines)
             .map(|number| machine(&world, number, rng.next()))
             .collect();
-        let (writes, doomed) = (Writes::default(), Vec::new());
+        let writes = Writes::default();
+        let doomed = Vec::new();
         Ok(Self {
             world,
             events,
@@ -163,10 +164,8 @@ impl Trial {
     /// Waits at most `time` for a machine to store a promise or an identity, and returns that machine.
     async fn next_progress(&self, time: Duration) -> Option<Arc<SimNode>> {
         let files = |node: &SimNode| ["promised", "identity"].map(|name| node.has_file(name));
-        let (before, end) = (
-            self.nodes.iter().map(|node| files(node)).collect::<Vec<_>>(),
-            Instant::now() + time,
-        );
+        let before = self.nodes.iter().map(|node| files(node)).collect::<Vec<_>>();
+        let end = Instant::now() + time;
         while Instant::now() < end {
             sleep(Duration::from_millis(2)).await;
             if let Some((node, _)) = self

@@ -133,7 +133,8 @@ pub(super) async fn beside_dead_destination(cluster: &TestCluster) -> anyhow::Re
 
 /// Checks that a restored cluster keeps a due callback, and delivers it only once it is resumed.
 pub(super) async fn after_restore(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, node) = (&cluster.world, cluster.other(&[])?);
+    let world = &cluster.world;
+    let node = cluster.other(&[])?;
     let tenant = register(cluster, &node).await?;
     close(cluster, &node, &tenant, "w", &urls("later.test", "w", 1)).await?;
     let repository = backups::schedule(world).await?;
@@ -182,7 +183,8 @@ async fn close(
         ..tenant.start(id)
     };
     cluster.api(node).start_workflow_execution(start).await?;
-    let (namespace, workflow_execution) = (tenant.name.clone(), execution(id, ""));
+    let namespace = tenant.name.clone();
+    let workflow_execution = execution(id, "");
     let terminate = TerminateWorkflowExecutionRequest {
         namespace,
         workflow_execution,

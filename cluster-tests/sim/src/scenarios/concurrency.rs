@@ -37,7 +37,8 @@ pub(super) type Held = Arc<Mutex<Vec<PollActivityTaskQueueResponse>>>;
 
 /// Fills the limit from the shard that the broker leads, kills that node, and then lets two brokers compete.
 pub(super) async fn across_failovers(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, held) = (&cluster.world, Held::default());
+    let world = &cluster.world;
+    let held = Held::default();
     let any = cluster.other(&[])?;
     set(cluster, &any, MAX).await?;
     let watch = tokio::spawn(invariant::watch(Arc::clone(world), MAX));
@@ -151,23 +152,19 @@ pub(super) async fn send_to_leader(
     entity: EntityId,
     kind: input::Kind,
 ) -> anyhow::Result<()> {
-    let (leader, input) = (
-        cluster.leader(group_id)?,
-        Input {
-            kind: Some(kind),
-            origin: None,
-        },
-    );
+    let leader = cluster.leader(group_id)?;
+    let input = Input {
+        kind: Some(kind),
+        origin: None,
+    };
     let call = EntityCall {
         entity: Some(entity),
         input: Some(input),
         group_id,
         generation: 0,
     };
-    let (peers, id) = (
-        internals(&*cluster.other(&[&leader])?)?.peers,
-        leader.id().context("the node has no id")?,
-    );
+    let peers = internals(&*cluster.other(&[&leader])?)?.peers;
+    let id = leader.id().context("the node has no id")?;
     peers
         .ask(id, request::Kind::Entity(call.into()), Instant::now() + QUIET_TIME)
         .await?;

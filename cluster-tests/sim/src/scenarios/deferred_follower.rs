@@ -73,7 +73,8 @@ pub(super) async fn deferred_follower(cluster: &TestCluster) -> anyhow::Result<(
 impl Shard<'_> {
     /// Starts a workflow, and checks that this is quick and that a follower has the entry.
     async fn write(&self, workflow_id: &str) -> anyhow::Result<()> {
-        let (before, began) = (self.applied(&self.leader)?, Instant::now());
+        let before = self.applied(&self.leader)?;
+        let began = Instant::now();
         let started = self
             .cluster
             .api(&self.leader)

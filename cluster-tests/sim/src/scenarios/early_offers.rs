@@ -31,7 +31,8 @@ const SLOW_COMMIT: Duration = Duration::from_secs(1);
 /// A completion fails after its activity was offered. The next one gives that event id to an activity of another queue.
 pub(super) async fn from_failed_batch(cluster: &TestCluster) -> anyhow::Result<()> {
     let (shard, [leader, ..]) = cluster.roles().await?;
-    let (mut api, tenant) = (cluster.api(&leader), register(cluster, &leader).await?);
+    let mut api = cluster.api(&leader);
+    let tenant = register(cluster, &leader).await?;
     api.start_workflow_execution(tenant.start("w")).await?;
     let task_token = poll(&api, &tenant.name).await?.task_token;
     let completion = |queue: &str| RespondWorkflowTaskCompletedRequest {
@@ -71,7 +72,8 @@ pub(super) async fn from_failed_batch(cluster: &TestCluster) -> anyhow::Result<(
 /// The only poll is matched with a task of a slow commit. It gets another shard's task instead.
 pub(super) async fn during_slow_commit(cluster: &TestCluster) -> anyhow::Result<()> {
     let (shard, [leader, ..]) = cluster.roles().await?;
-    let (api, tenant) = (cluster.api(&leader), register(cluster, &leader).await?);
+    let api = cluster.api(&leader);
+    let tenant = register(cluster, &leader).await?;
     let view = internals(&leader)?.meta.view();
     let is_slow = |id: &String| {
         view.shard_of(slot_of(&tenant.id, id))

@@ -59,7 +59,8 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
     let (cluster, target) = form(seed, 2).await?;
     let acknowledged = Mutex::new(BTreeSet::new());
     let work = futures::future::join_all((0..WORKERS).map(|number| run_tasks(&cluster, number)));
-    let (signals, export) = (send_signals(&cluster, &acknowledged), export(&cluster, &acknowledged));
+    let signals = send_signals(&cluster, &acknowledged);
+    let export = export(&cluster, &acknowledged);
     tokio::select! {
         biased;
         ended = async { tokio::try_join!(biased; signals, export) } => ended?,
@@ -208,7 +209,8 @@ async fn form(seed: u64, shards: u32) -> anyhow::Result<(TestCluster, Target)> {
         small_caches: false,
         ..Options::draw(seed)
     };
-    let (cluster, target) = (TestCluster::unstarted(options)?, Target::default());
+    let cluster = TestCluster::unstarted(options)?;
+    let target = Target::default();
     cluster
         .world
         .temporal
@@ -236,7 +238,8 @@ async fn begin(cluster: &TestCluster, node: &Arc<SimNode>) -> Result<(), Status>
 
 /// Exports the namespace, and kills the metadata leader soon after each phase has begun.
 async fn export(cluster: &TestCluster, acknowledged: &Mutex<BTreeSet<String>>) -> anyhow::Result<()> {
-    let (world, mut rng) = (&cluster.world, Rng::of(cluster.world.options.seed, "crashes"));
+    let world = &cluster.world;
+    let mut rng = Rng::of(cluster.world.options.seed, "crashes");
     until("the first signals", async || {
         acknowledged.lock().len() >= 10 * WORKFLOWS.len()
     })
@@ -268,13 +271,11 @@ async fn export(cluster: &TestCluster, acknowledged: &Mutex<BTreeSet<String>>) -
 
 /// Signals the workflows, and now and then replaces a run, until the namespace is gone.
 async fn send_signals(cluster: &TestCluster, acknowledged: &Mutex<BTreeSet<String>>) -> anyhow::Result<()> {
-    let (mut client, tenant) = (
-        client(cluster, "signals"),
-        Tenant {
-            name: NAMESPACE.into(),
-            id: String::new(),
-        },
-    );
+    let mut client = client(cluster, "signals");
+    let tenant = Tenant {
+        name: NAMESPACE.into(),
+        id: String::new(),
+    };
     for (number, id) in WORKFLOWS.into_iter().cycle().enumerate() {
         let name = number.to_string();
         let outcome = if number % 90 < WORKFLOWS.len() {
@@ -307,7 +308,8 @@ async fn send_signals(cluster: &TestCluster, acknowledged: &Mutex<BTreeSet<Strin
 /// Completes workflow tasks slowly, so that signals are usually buffered.
 async fn run_tasks(cluster: &TestCluster, number: usize) {
     let mut client = client(cluster, &format!("worker {number}"));
-    let (namespace, task_queue) = (NAMESPACE.to_string(), Some(script::queue()));
+    let namespace = NAMESPACE.to_string();
+    let task_queue = Some(script::queue());
     let poll = api::PollWorkflowTaskQueueRequest {
         namespace,
         task_queue,

@@ -34,18 +34,21 @@ pub(super) async fn run(seed: u64) -> anyhow::Result<()> {
     // No node starts yet, because each needs its wiretap first.
     let mut cluster = TestCluster::unstarted(Options { shards: 3, ..options })?;
     cluster.supervise();
-    let (world, frames) = (&cluster.world, Arc::new(Counters::default()));
+    let world = &cluster.world;
+    let frames = Arc::new(Counters::default());
     for count in [3, NODES] {
         while world.machines() < count {
             let node = world.add_machine();
-            let (frames, host) = (Arc::clone(&frames), node.host.clone());
+            let frames = Arc::clone(&frames);
+            let host = node.host.clone();
             node.wiretap
                 .get_or_init(|| Wiretap::new(move |_, _| frames.count(&host)));
             world.start(&node);
         }
         cluster.settle().await?;
     }
-    let (nodes, shards) = (world.nodes(), world.shards().len());
+    let nodes = world.nodes();
+    let shards = world.shards().len();
     println!(
         "{NODES} nodes settled with {shards} shards after {:.0?}",
         world.started_at.elapsed()

@@ -77,7 +77,8 @@ pub(super) async fn connection_resets(cluster: &TestCluster) -> anyhow::Result<(
 
 /// Restarts each node gracefully, and then all of them at once.
 pub(super) async fn restarts(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, nodes) = (&cluster.world, cluster.world.nodes());
+    let world = &cluster.world;
+    let nodes = cluster.world.nodes();
     for stopped in nodes.chunks(1).chain([nodes.as_slice()]) {
         ensure!(shutdown::stop(world, stopped, true).await, "a node did not stop");
         for node in stopped {

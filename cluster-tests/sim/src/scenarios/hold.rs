@@ -45,7 +45,9 @@ pub(super) async fn stale_frontend(cluster: &TestCluster) -> anyhow::Result<()> 
 
 /// Holds come and go while money moves. The last is read-only, outlasts a power cut, and ends with a move.
 pub(super) async fn move_under_load(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, bank, node) = (&cluster.world, Bank::new(&cluster.world), cluster.other(&[])?);
+    let world = &cluster.world;
+    let bank = Bank::new(&cluster.world);
+    let node = cluster.other(&[])?;
     let mut rng = Rng::of(world.options.seed, "holds");
     bank.open_accounts().await?;
     let workload = (bank.spawn_workers(), bank.spawn_clients());

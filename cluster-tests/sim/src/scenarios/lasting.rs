@@ -19,7 +19,8 @@ use crate::tenants::timed;
 
 async fn form(seed: u64, nodes: u64, lasting_fault: Option<LastingFault>) -> anyhow::Result<TestCluster> {
     // As many shards as nodes need no split.
-    let (shards, small_caches) = (u32::try_from(nodes)?, false);
+    let shards = u32::try_from(nodes)?;
+    let small_caches = false;
     let options = Options {
         nodes,
         shards,
@@ -119,10 +120,8 @@ pub(super) async fn full_disks_and_new_nodes(seed: u64) -> anyhow::Result<()> {
 /// Nodes stay ready, and become ready after a restart, while some shards have no quorum.
 pub(super) async fn lost_shard(seed: u64) -> anyhow::Result<()> {
     let cluster = form(seed, 5, None).await?;
-    let (world, shard) = (
-        &cluster.world,
-        cluster.world.shards().pop().context("there is no shard")?,
-    );
+    let world = &cluster.world;
+    let shard = cluster.world.shards().pop().context("there is no shard")?;
     let (voters, others): (Vec<_>, Vec<_>) = world
         .nodes()
         .into_iter()

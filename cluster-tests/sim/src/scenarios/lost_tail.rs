@@ -21,10 +21,8 @@ pub(super) async fn is_refused(mut cluster: TestCluster) -> anyhow::Result<()> {
     let tenant = register(&cluster, &leader).await?;
     world.crash(&stale, false);
     cluster.start_workflows(1).await?;
-    let (older, older_rows) = (
-        Image::capture(&victim.disk, Path::new(DATA))?,
-        victim.store().durable_copy(),
-    );
+    let older = Image::capture(&victim.disk, Path::new(DATA))?;
+    let older_rows = victim.store().durable_copy();
     cluster
         .api(&leader)
         .start_workflow_execution(tenant.start("last"))

@@ -37,7 +37,9 @@ const QUIET_TIME: Duration = Duration::from_secs(45);
 
 /// Fills a limit of one per key, and then frees some keys: at first, after the loss of the broker, and after a split.
 pub(super) async fn at_their_limit(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, held, any) = (&cluster.world, Held::default(), cluster.other(&[])?);
+    let world = &cluster.world;
+    let held = Held::default();
+    let any = cluster.other(&[])?;
     let per_key = |max| SetConcurrencyLimitRequest {
         key_default_max: Some(max),
         ..request()
@@ -124,7 +126,8 @@ async fn expect(held: &Held, round: usize, after: &str) -> anyhow::Result<()> {
 
 /// Schedules an activity for each of `keys`, in the shard of `round`.
 async fn schedule(cluster: &TestCluster, node: &Arc<SimNode>, round: usize, keys: Range<usize>) -> anyhow::Result<()> {
-    let (view, mut api) = (internals(node)?.meta.view(), cluster.api(node));
+    let view = internals(node)?.meta.view();
+    let mut api = cluster.api(node);
     let tenant = Tenant {
         name: NAMESPACE.into(),
         id: namespace_id(node)?,

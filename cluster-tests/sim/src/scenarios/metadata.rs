@@ -45,7 +45,8 @@ pub(super) async fn stale_receiver(cluster: &TestCluster) -> anyhow::Result<()> 
             .find(fits)
             .context("no such shard")
     };
-    let (parent, child) = (id_in(&|group| leads(&current, group))?, id_in(&|group| group == shard)?);
+    let parent = id_in(&|group| leads(&current, group))?;
+    let child = id_in(&|group| group == shard)?;
     cluster
         .api(&current)
         .start_workflow_execution(tenant.start(&parent))
@@ -180,7 +181,8 @@ pub(super) async fn removal_before_stale_leader(cluster: &TestCluster) -> anyhow
 
 /// Leaves what a node leaves that dies during `DeleteNamespace`, before it has fenced the shards.
 async fn delete_without_fence(node: &SimNode, namespace: record::Namespace) -> anyhow::Result<()> {
-    let (state, deleted) = (NamespaceState::Deleted.into(), Some(Default::default()));
+    let state = NamespaceState::Deleted.into();
+    let deleted = Some(Default::default());
     let put = meta_call::Kind::PutNamespace(record::Namespace {
         state,
         deleted,
@@ -295,7 +297,8 @@ pub(super) async fn set_retention(node: &SimNode, millis: u64) -> anyhow::Result
 
 /// Replaces a namespace's record, and ends the grace period if that has shortened its retention.
 pub(super) async fn put_without_grace(node: &SimNode, namespace: record::Namespace) -> anyhow::Result<()> {
-    let (meta, mut next) = (internals(node)?.meta, Some(namespace));
+    let meta = internals(node)?.meta;
+    let mut next = Some(namespace);
     while let Some(namespace) = next {
         let put = meta_call::Kind::PutNamespace(record::Namespace {
             retention_grace: None,

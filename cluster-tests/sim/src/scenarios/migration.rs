@@ -169,7 +169,8 @@ pub(super) async fn with_stale_leader(seed: u64) -> anyhow::Result<()> {
 pub(super) async fn over_late_start(seed: u64) -> anyhow::Result<()> {
     let (_temporal, cluster) = clusters(seed).await?;
     let (_, [stale, meta_leader, _]) = cluster.roles().await?;
-    let (meta, stale_meta) = (internals(&meta_leader)?.meta, internals(&stale)?.meta);
+    let meta = internals(&meta_leader)?.meta;
+    let stale_meta = internals(&stale)?.meta;
     until("current metadata", async || stale_meta.catch_up().await.is_ok()).await?;
     super::freeze_metadata(&stale)?;
     let start_late = async {
@@ -196,7 +197,8 @@ pub(super) async fn over_late_start(seed: u64) -> anyhow::Result<()> {
 pub(super) async fn under_signals(seed: u64) -> anyhow::Result<()> {
     let (_temporal, cluster) = clusters(seed).await?;
     begin(&cluster).await?;
-    let (application, node) = (Application::new(&cluster), cluster.other(&[])?);
+    let application = Application::new(&cluster);
+    let node = cluster.other(&[])?;
     cluster.api(&node).start_workflow_execution(start(RECEIVER, "")).await?;
     reach(&cluster, Phase::Preparing, 0).await?;
     for name in (0..1_000).map(|number| format!("signal {number}")) {
@@ -224,7 +226,8 @@ pub(super) async fn under_signals(seed: u64) -> anyhow::Result<()> {
 /// every phase, and so does a proxy.
 pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
     let (temporal, cluster) = clusters(seed).await?;
-    let (application, mut rng) = (Application::new(&cluster), Rng::of(seed, "crashes"));
+    let application = Application::new(&cluster);
+    let mut rng = Rng::of(seed, "crashes");
     let mut direct = temporal.api(&temporal.other(&[])?);
     direct.start_workflow_execution(start(RECEIVER, "")).await?;
     for (number, script) in SCRIPTS.iter().enumerate() {
@@ -398,7 +401,9 @@ async fn reach(cluster: &TestCluster, phase: Phase, attempt: u64) -> anyhow::Res
             "violated: migration: it does not reach {phase:?}: {migration:?}"
         );
         if migration.phase() == Phase::Copying && migration.cutover.is_none_or(|it| it.finished.is_some()) {
-            let (pause_max, watch, quiet) = (script::millis(20_000), script::millis(4_000), script::millis(0));
+            let pause_max = script::millis(20_000);
+            let watch = script::millis(4_000);
+            let quiet = script::millis(0);
             let request = CutOverMigrationRequest {
                 namespace: NAMESPACE.into(),
                 pause_max,
@@ -446,7 +451,8 @@ fn start(workflow_id: &str, script: &str) -> StartWorkflowExecutionRequest {
         id: String::new(),
     }
     .start(workflow_id);
-    let (input, workflow_task_timeout) = (Some(script::payload(script)), script::millis(3_000));
+    let input = Some(script::payload(script));
+    let workflow_task_timeout = script::millis(3_000);
     StartWorkflowExecutionRequest {
         input,
         workflow_task_timeout,
@@ -509,7 +515,8 @@ impl Application {
 
     async fn run_workflow_tasks(self: Arc<Self>, number: u64) {
         let mut client = self.client(&format!("workflow worker {number}"));
-        let (namespace, task_queue) = (NAMESPACE.to_string(), Some(script::queue()));
+        let namespace = NAMESPACE.to_string();
+        let task_queue = Some(script::queue());
         let request = PollWorkflowTaskQueueRequest {
             namespace,
             task_queue,
@@ -557,7 +564,8 @@ impl Application {
             };
             sleep(client.rng.millis(0..=700)).await;
             let text = format!("{} {:x}", task.activity_id, client.rng.next());
-            let (task_token, result) = (task.task_token, Some(script::payload(&text)));
+            let task_token = task.task_token;
+            let result = Some(script::payload(&text));
             let report = RespondActivityTaskCompletedRequest {
                 task_token,
                 result,
@@ -633,8 +641,10 @@ impl Application {
     }
 
     async fn history(&self, workflow_id: &str) -> anyhow::Result<Vec<HistoryEvent>> {
-        let (mut client, mut events) = (self.client("history"), Vec::new());
-        let (namespace, execution) = (NAMESPACE.to_string(), execution(workflow_id, ""));
+        let mut client = self.client("history");
+        let mut events = Vec::new();
+        let namespace = NAMESPACE.to_string();
+        let execution = execution(workflow_id, "");
         let mut request = GetWorkflowExecutionHistoryRequest {
             namespace,
             execution,

@@ -569,10 +569,8 @@ impl TestCluster {
     async fn start_workflows(&self, count: usize) -> anyhow::Result<()> {
         for _ in 0..count {
             let start = self.next_start();
-            let (id, rng) = (
-                start.workflow_id.clone(),
-                Rng::of(self.world.options.seed, &start.workflow_id),
-            );
+            let id = start.workflow_id.clone();
+            let rng = Rng::of(self.world.options.seed, &start.workflow_id);
             let mut client = Client {
                 world: Arc::clone(&self.world),
                 rng,
@@ -673,10 +671,8 @@ impl TestCluster {
     }
 
     async fn transfer(&self, group: u64, to: &Arc<SimNode>) -> anyhow::Result<()> {
-        let (from, id) = (
-            internals(&*self.leader(group)?)?,
-            to.id().context("the node has no id")?,
-        );
+        let from = internals(&*self.leader(group)?)?;
+        let id = to.id().context("the node has no id")?;
         from.control
             .transfer_local_leader(group, id)
             .await

@@ -25,7 +25,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(300);
 /// All three nodes are replaced at once. Calls through the new nodes neither fail nor wait.
 pub(super) async fn replace_all(seed: u64) -> anyhow::Result<()> {
     let (cluster, tenant) = with_slow_snapshots(seed, 130).await?;
-    let (world, old) = (&cluster.world, cluster.world.nodes());
+    let world = &cluster.world;
+    let old = cluster.world.nodes();
     let new = [cluster.join().await?, cluster.join().await?, cluster.join().await?];
     for node in old {
         tokio::spawn(leave(Arc::clone(world), node));
@@ -94,7 +95,8 @@ pub(super) async fn stuck(seed: u64) -> anyhow::Result<()> {
 pub(super) async fn across_power_failure(seed: u64) -> anyhow::Result<()> {
     let (cluster, _) = with_slow_snapshots(seed, 20).await?;
     let (world, (group_id, [_, meta_leader, source])) = (&cluster.world, cluster.roles().await?);
-    let (old, target) = (world.nodes(), cluster.join().await?);
+    let old = world.nodes();
+    let target = cluster.join().await?;
     let ids = source.id().zip(target.id()).context("a node has no id")?;
     admin(world, &meta_leader)
         .move_shard(MoveShardRequest {
@@ -184,7 +186,8 @@ pub(super) async fn rebuild_across_meta_leaders(seed: u64) -> anyhow::Result<()>
         })
         .await?;
     cluster.join().await?;
-    let (dead_id, died) = (dead.id().context("no id")?, Instant::now());
+    let dead_id = dead.id().context("no id")?;
+    let died = Instant::now();
     world.crash(&dead, true);
     loop {
         sleep(DELAY * 2 / 5).await;
@@ -208,7 +211,8 @@ pub(super) async fn rebuild_across_meta_leaders(seed: u64) -> anyhow::Result<()>
 /// A removal succeeds although the meta group's leader dies while it has the request.
 pub(super) async fn removal_across_election(seed: u64) -> anyhow::Result<()> {
     let (cluster, _) = with_slow_snapshots(seed, 0).await?;
-    let (world, dead) = (&cluster.world, cluster.join().await?);
+    let world = &cluster.world;
+    let dead = cluster.join().await?;
     let request = RemoveNodeRequest {
         node_id: dead.id().context("no id")?,
         force: true,
@@ -237,7 +241,8 @@ pub(super) async fn removal_across_election(seed: u64) -> anyhow::Result<()> {
 /// A node is not drained while another has announced a transfer to it.
 pub(super) async fn drain_during_transfer(cluster: &TestCluster) -> anyhow::Result<()> {
     let (_, [leader, meta_leader, drained]) = cluster.roles().await?;
-    let (node_id, control) = (drained.id().context("no id")?, internals(&leader)?.control);
+    let node_id = drained.id().context("no id")?;
+    let control = internals(&leader)?.control;
     let is_drained = async || {
         let mut client = admin(&cluster.world, &meta_leader);
         let outcome = timeout(Duration::from_secs(5), client.drain_node(DrainNodeRequest { node_id })).await;

@@ -100,7 +100,8 @@ pub(super) async fn one_outcome(cluster: &TestCluster) -> anyhow::Result<()> {
 /// The handler's workflow ends while its caller is quarantined. The caller gets the outcome after its release.
 pub(super) async fn completion_outlasts_quarantine(cluster: &TestCluster) -> anyhow::Result<()> {
     let (shard, [node, ..]) = cluster.roles().await?;
-    let (api, tenant) = (cluster.api(&node), register(cluster, &node).await?);
+    let api = cluster.api(&node);
+    let tenant = register(cluster, &node).await?;
     create_endpoint(cluster, &node, &tenant).await?;
     api.clone().start_workflow_execution(tenant.start(CALLER)).await?;
     complete_task(&api, &tenant.name, vec![schedule("async")]).await?;
@@ -203,7 +204,8 @@ async fn start_caller(api: &Service, tenant: &Tenant) -> anyhow::Result<()> {
 
 /// Checks the caller's history, and returns its open operations.
 async fn open_in_caller(api: &Service, tenant: &Tenant) -> anyhow::Result<Vec<String>> {
-    let (namespace, execution) = (tenant.name.clone(), execution(CALLER, ""));
+    let namespace = tenant.name.clone();
+    let execution = execution(CALLER, "");
     let request = GetWorkflowExecutionHistoryRequest {
         namespace,
         execution,
@@ -225,7 +227,8 @@ async fn still_open(api: &Service, tenant: &Tenant) -> anyhow::Result<Vec<String
         if !open.is_empty() {
             break;
         }
-        let (namespace, operation_id) = (tenant.name.clone(), operation.into());
+        let namespace = tenant.name.clone();
+        let operation_id = operation.into();
         let request = DescribeNexusOperationExecutionRequest {
             namespace,
             operation_id,

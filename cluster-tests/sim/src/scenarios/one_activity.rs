@@ -17,13 +17,11 @@ use crate::wire::Service;
 
 /// Runs a workflow, and returns the time until its result arrived.
 pub(super) async fn run(mut api: Service, workflow_id: &str) -> anyhow::Result<Duration> {
-    let (began, tenant) = (
-        Instant::now(),
-        Tenant {
-            name: NAMESPACE.into(),
-            id: String::new(),
-        },
-    );
+    let began = Instant::now();
+    let tenant = Tenant {
+        name: NAMESPACE.into(),
+        id: String::new(),
+    };
     let start = StartWorkflowExecutionRequest {
         input: Some(script::payload("A")),
         ..tenant.start(workflow_id)
@@ -58,7 +56,8 @@ async fn workflow_tasks(mut api: Service) -> anyhow::Result<()> {
     loop {
         let task = poll(&api, NAMESPACE).await?;
         let workflow_id = task.workflow_execution.unwrap_or_default().workflow_id;
-        let (task_token, events) = (task.task_token, task.history.unwrap_or_default().events);
+        let task_token = task.task_token;
+        let events = task.history.unwrap_or_default().events;
         let commands = script::decide(&workflow_id, &events);
         let request = RespondWorkflowTaskCompletedRequest {
             task_token,

@@ -87,7 +87,8 @@ struct Cast {
 }
 
 pub(super) async fn from_one_disk(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, stale) = (&cluster.world, cluster.leader(META_GROUP)?);
+    let world = &cluster.world;
+    let stale = cluster.leader(META_GROUP)?;
     let fresh = cluster.other(&[&stale])?;
     let survivor = cluster.other(&[&stale, &fresh])?;
     let mut cast = Cast::new(cluster, &stale, &fresh)?;
@@ -133,7 +134,8 @@ pub(super) async fn from_one_disk(cluster: &TestCluster) -> anyhow::Result<()> {
 
 /// Recovers from the disk of `survivor`, and runs a new cluster from the result.
 async fn recover(cluster: &TestCluster, survivor: &SimNode) -> anyhow::Result<Report> {
-    let (vfs, store): (Arc<dyn Vfs>, Arc<dyn StateStore>) = (Arc::new(survivor.disk.clone()), survivor.store());
+    let vfs: Arc<dyn Vfs> = Arc::new(survivor.disk.clone());
+    let store: Arc<dyn StateStore> = survivor.store();
     let before = survivor.disk.last_change();
     let recovery = Recovery::plan(
         vec![Disk::open(&vfs, Path::new(DATA), |_| Ok(store))?],
@@ -226,7 +228,8 @@ impl Cast {
     /// Does what only the fresh shard will remember.
     async fn diverge(&self, tasks: &BTreeMap<&'static str, Bytes>) -> anyhow::Result<()> {
         for role in ["awaited", "closer", "scheduled", "handler"] {
-            let (namespace, workflow_execution) = (self.tenant.name.clone(), execution(&self.ids[role], ""));
+            let namespace = self.tenant.name.clone();
+            let workflow_execution = execution(&self.ids[role], "");
             let request = TerminateWorkflowExecutionRequest {
                 namespace,
                 workflow_execution,
@@ -321,7 +324,8 @@ impl Cast {
         self.expect("hasty", EventType::ChildWorkflowExecutionStarted, 1)
             .await?;
         self.expect("unborn", EventType::WorkflowTaskScheduled, 1).await?;
-        let (namespace, schedule_id) = (self.tenant.name.clone(), self.ids["schedule"].clone());
+        let namespace = self.tenant.name.clone();
+        let schedule_id = self.ids["schedule"].clone();
         let request = DescribeScheduleRequest { namespace, schedule_id };
         let is_idle = async || {
             let described = self.api.clone().describe_schedule(timed(request.clone())).await;
@@ -422,7 +426,8 @@ impl Cast {
 
     /// Waits until the workflow's history has exactly `count` events of a type.
     async fn expect(&self, role: &str, event_type: EventType, count: usize) -> anyhow::Result<()> {
-        let (namespace, execution) = (self.tenant.name.clone(), execution(&self.ids[role], ""));
+        let namespace = self.tenant.name.clone();
+        let execution = execution(&self.ids[role], "");
         let request = GetWorkflowExecutionHistoryRequest {
             namespace,
             execution,

@@ -22,7 +22,8 @@ use crate::tenants::{Tenant, execution, timed};
 pub(super) async fn after_new_run(cluster: &TestCluster) -> anyhow::Result<()> {
     let (_, [from, to, _]) = cluster.roles().await?;
     let tenant = register(cluster, &from).await?;
-    let (sender, receiver) = (id_led_by(&from, &tenant)?, id_led_by(&to, &tenant)?);
+    let sender = id_led_by(&from, &tenant)?;
+    let receiver = id_led_by(&to, &tenant)?;
     cluster
         .api(&from)
         .start_workflow_execution(tenant.start(&sender))
@@ -89,7 +90,8 @@ pub(super) async fn has_event(
     workflow_id: &str,
     event_type: EventType,
 ) -> anyhow::Result<bool> {
-    let (namespace, execution) = (tenant.name.clone(), execution(workflow_id, ""));
+    let namespace = tenant.name.clone();
+    let execution = execution(workflow_id, "");
     let request = GetWorkflowExecutionHistoryRequest {
         namespace,
         execution,

@@ -35,7 +35,8 @@ const HOUR_MS: i64 = 3_600_000;
 pub(super) async fn of_membership_changes(cluster: &TestCluster) -> anyhow::Result<()> {
     cluster.freeze(true).await?;
     let (group_id, [leader, meta_leader, third]) = cluster.roles().await?;
-    let (spare, mut client) = (cluster.join().await?, admin(&cluster.world, &meta_leader));
+    let spare = cluster.join().await?;
+    let mut client = admin(&cluster.world, &meta_leader);
     let [Some(leader_id), Some(third_id), Some(spare_id)] = [&leader, &third, &spare].map(|node| node.id()) else {
         anyhow::bail!("a node has no id");
     };
@@ -80,7 +81,8 @@ pub(super) async fn of_the_loss_of_a_shard(cluster: &TestCluster) -> anyhow::Res
     let target = cluster.join().await?.id().context("no id")?;
     cluster.settle().await?;
     let (group_id, [_, meta_leader, third]) = cluster.roles().await?;
-    let (source, mut client) = (third.id().context("no id")?, admin(&cluster.world, &meta_leader));
+    let source = third.id().context("no id")?;
+    let mut client = admin(&cluster.world, &meta_leader);
     client
         .move_shard(MoveShardRequest {
             group_id,
@@ -135,14 +137,13 @@ pub(super) async fn of_a_leave_with_a_stale_voter(cluster: &TestCluster) -> anyh
             .group(META_GROUP)
             .context("the node has no metadata")
     };
-    let (node_id, mut client) = (leaving.id().context("no id")?, admin(&cluster.world, &meta_leader));
-    let (led, leave) = (
-        replica_on(&meta_leader)?,
-        LeaveNodeRequest {
-            node_id,
-            ..Default::default()
-        },
-    );
+    let node_id = leaving.id().context("no id")?;
+    let mut client = admin(&cluster.world, &meta_leader);
+    let led = replica_on(&meta_leader)?;
+    let leave = LeaveNodeRequest {
+        node_id,
+        ..Default::default()
+    };
     replica_on(&stale)?.refuse_entries(true);
     let mut view = internals(&meta_leader)?.meta.watch();
     // A snapshot would update the stale voter. The backup agent releases the log at each change of the metadata.
@@ -185,7 +186,8 @@ pub(super) async fn of_a_leave_with_a_stale_voter(cluster: &TestCluster) -> anyh
 pub(super) async fn for_lack_of_space(cluster: &TestCluster) -> anyhow::Result<()> {
     cluster.freeze(true).await?;
     let (group_id, [leader, meta_leader, third]) = cluster.roles().await?;
-    let (node_id, mut client) = (third.id().context("no id")?, admin(&cluster.world, &meta_leader));
+    let node_id = third.id().context("no id")?;
+    let mut client = admin(&cluster.world, &meta_leader);
     for _ in 0..2 {
         fill(&*cluster.join().await?, 90);
     }
@@ -238,7 +240,8 @@ pub(super) async fn for_lack_of_space(cluster: &TestCluster) -> anyhow::Result<(
 /// namespace stays, and so does a hold after which another cluster may have taken over.
 pub(super) async fn of_deletions_and_takeovers(cluster: &TestCluster) -> anyhow::Result<()> {
     let (_, [.., node]) = cluster.roles().await?;
-    let (tenant, mut client) = (register(cluster, &node).await?, admin(&cluster.world, &node));
+    let tenant = register(cluster, &node).await?;
+    let mut client = admin(&cluster.world, &node);
     cluster
         .api(&node)
         .start_workflow_execution(tenant.start("kept"))

@@ -27,10 +27,13 @@ const CALL_INTERVAL: Duration = Duration::from_millis(50);
 /// Without a fault there is no election, and no restore point fails. Then a region is lost, and nothing else.
 pub(super) async fn lose_one(seed: u64) -> anyhow::Result<()> {
     let cluster = cluster(seed, 3).await?;
-    let (world, bank) = (&cluster.world, Bank::new(&cluster.world));
+    let world = &cluster.world;
+    let bank = Bank::new(&cluster.world);
     bank.open_accounts().await?;
-    let (_workers, repository) = (bank.spawn_workers(), backups::schedule(world).await?);
-    let (before, clients) = (terms(&cluster), bank.spawn_clients());
+    let _workers = bank.spawn_workers();
+    let repository = backups::schedule(world).await?;
+    let before = terms(&cluster);
+    let clients = bank.spawn_clients();
     watch_backups(&cluster).await?;
     drop(clients);
     watch_backups(&cluster).await?;
@@ -44,7 +47,8 @@ pub(super) async fn lose_one(seed: u64) -> anyhow::Result<()> {
         "violated: regions: there are too few restore points"
     );
 
-    let (clients, lost) = (bank.spawn_clients(), cluster.roles().await?.1[0].clone());
+    let clients = bank.spawn_clients();
+    let lost = cluster.roles().await?.1[0].clone();
     sleep(Duration::from_secs(3)).await;
     lose(&cluster, &lost);
     world.drop_node(lost.number);

@@ -22,7 +22,8 @@ const COMMITS: u32 = 5;
 pub(super) async fn costs_no_round_trip(cluster: &TestCluster) -> anyhow::Result<()> {
     let (_, [leader, ..]) = cluster.roles().await?;
     let tenant = register(cluster, &leader).await?;
-    let (nodes, latency) = (cluster.world.nodes(), ROUND_TRIP / 2);
+    let nodes = cluster.world.nodes();
+    let latency = ROUND_TRIP / 2;
     for from in &nodes {
         for to in nodes.iter().filter(|to| to.number != from.number) {
             cluster
@@ -46,7 +47,8 @@ pub(super) async fn costs_no_round_trip(cluster: &TestCluster) -> anyhow::Result
 
 /// Sends each poll together with the call that creates its task, as a worker with idle pollers would.
 async fn run_workflow(api: &Service, tenant: &Tenant, id: &str) -> anyhow::Result<()> {
-    let (mut caller, mut poller) = (api.clone(), api.clone());
+    let mut caller = api.clone();
+    let mut poller = api.clone();
     let completion = |task_token, command| RespondWorkflowTaskCompletedRequest {
         task_token,
         commands: vec![command],
@@ -59,7 +61,8 @@ async fn run_workflow(api: &Service, tenant: &Tenant, id: &str) -> anyhow::Resul
     started?;
 
     let schedule = completion(task?.task_token, script::activity("a", ""));
-    let (namespace, task_queue) = (tenant.name.clone(), Some(script::queue()));
+    let namespace = tenant.name.clone();
+    let task_queue = Some(script::queue());
     let request = timed(PollActivityTaskQueueRequest {
         namespace,
         task_queue,

@@ -98,7 +98,8 @@ pub(super) async fn under_faults(seed: u64, splits: u64) -> anyhow::Result<()> {
 /// A shard and then its child split during a continuous backup, which needs no new base for that. Points from before
 /// and after are restored.
 pub(super) async fn across_splits(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, bank) = (&cluster.world, Bank::new(&cluster.world));
+    let world = &cluster.world;
+    let bank = Bank::new(&cluster.world);
     bank.open_accounts().await?;
     let workload = (bank.spawn_workers(), bank.spawn_clients());
     let repository = backups::schedule(world).await?;
@@ -141,7 +142,8 @@ pub(super) async fn across_splits(cluster: &TestCluster) -> anyhow::Result<()> {
 
 /// The coordinator's calls reach one leader late, while a client writes to that leader and to another in turn.
 pub(super) async fn point_across_slow_link(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, bank) = (&cluster.world, Bank::new(&cluster.world));
+    let world = &cluster.world;
+    let bank = Bank::new(&cluster.world);
     let coordinator = cluster.leader(META_GROUP)?;
     let far = cluster.other(&[&coordinator])?;
     let near = cluster.other(&[&coordinator, &far])?;
@@ -167,7 +169,8 @@ pub(super) async fn point_across_slow_link(cluster: &TestCluster) -> anyhow::Res
     world
         .network
         .set_latency(&coordinator.host, &far.host, latency..=latency);
-    let (wanted, end) = (repository.all_points().await?.len() + 1, Instant::now() + WAIT_TIMEOUT);
+    let wanted = repository.all_points().await?.len() + 1;
+    let end = Instant::now() + WAIT_TIMEOUT;
     for (number, (node, workflow_id)) in targets.iter().cycle().enumerate() {
         bank.signal_through(cluster.api(node), workflow_id, &format!("note-{number}"))
             .await?;
@@ -185,7 +188,8 @@ pub(super) async fn point_across_slow_link(cluster: &TestCluster) -> anyhow::Res
 
 /// The store accepts everything except log segments, and then the cluster is lost.
 pub(super) async fn point_while_log_fails(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, bank) = (&cluster.world, Bank::new(&cluster.world));
+    let world = &cluster.world;
+    let bank = Bank::new(&cluster.world);
     bank.start("journal", TASK_TIMEOUT_MAX).await?;
     let repository = backups::schedule(world).await?;
     first_point(&repository).await?;
@@ -203,7 +207,8 @@ pub(super) async fn point_while_log_fails(cluster: &TestCluster) -> anyhow::Resu
 /// A worker completes a task that it received after the point. The task's counters also fit the restored run.
 /// Worker deployments, in contrast to the token, are kept.
 pub(super) async fn token_from_lost_timeline(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, bank) = (&cluster.world, Bank::new(&cluster.world));
+    let world = &cluster.world;
+    let bank = Bank::new(&cluster.world);
     bank.start("witness", TASK_TIMEOUT_MAX).await?;
     deployments::set_current(cluster, &cluster.other(&[])?, NAMESPACE, "1").await?;
     let deployment = deployments::describe(cluster, &cluster.other(&[])?, NAMESPACE).await?;
@@ -247,10 +252,8 @@ async fn back_up_under_faults(world: &Arc<World>, bank: &Arc<Bank>) -> anyhow::R
         .blobs
         .set_faults(|call| call.name.ends_with(".chunk").then_some(StoreFault::Fail));
     let repository = backups::schedule(world).await?;
-    let (mut rng, chunks_from) = (
-        Rng::of(world.options.seed, "store faults"),
-        Instant::now() + Duration::from_secs(5),
-    );
+    let mut rng = Rng::of(world.options.seed, "store faults");
+    let chunks_from = Instant::now() + Duration::from_secs(5);
     world.blobs.set_faults(move |call| match rng.below(100) {
         _ if call.operation != Operation::Put => None,
         // The chunks are then read again, so they reflect entries that the log has too.

@@ -28,7 +28,8 @@ const WORKFLOWS: usize = 8;
 /// Each workflow continues as new, and then completes or fails. Every run must go in its own time.
 pub(super) async fn by_outcome(cluster: &TestCluster) -> anyhow::Result<()> {
     let (shard, [_, _, node]) = cluster.roles().await?;
-    let (api, tenant) = (cluster.api(&node), register(cluster, &node).await?);
+    let api = cluster.api(&node);
+    let tenant = register(cluster, &node).await?;
     set_retention(&node, LONG.as_secs() * 1_000).await?;
     let mut retention = Retention::new(&tenant.name, LONG);
     for (outcome, period) in [("completed", SHORT), ("failed", SHORT)] {
@@ -86,7 +87,8 @@ async fn set(node: &SimNode, retention: &mut Retention, outcome: &'static str, p
 /// Closes the run of the next workflow task with `command`.
 async fn close(api: &Service, namespace: &str, command: Command) -> anyhow::Result<WorkflowExecution> {
     let task = poll(api, namespace).await?;
-    let (task_token, commands) = (task.task_token, vec![command]);
+    let task_token = task.task_token;
+    let commands = vec![command];
     let request = RespondWorkflowTaskCompletedRequest {
         task_token,
         commands,

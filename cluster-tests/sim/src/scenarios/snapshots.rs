@@ -67,7 +67,8 @@ pub(super) async fn across_partition(seed: u64) -> anyhow::Result<()> {
         world.network.heal_both(&node.host, &receiver.host);
     }
 
-    let (mut transfers, mut sender_files) = (BTreeSet::from([transfer]), 0);
+    let mut transfers = BTreeSet::from([transfer]);
+    let mut sender_files = 0;
     let replica = internals(&receiver)?
         .groups
         .group(shard)
@@ -133,7 +134,8 @@ async fn start_workflows(
 
 /// Returns the name and the number of files of each staging directory of one kind.
 fn staged(node: &SimNode, kind: &str, group: u64) -> Vec<(String, usize)> {
-    let (root, prefix) = (Path::new(DATA).join("snapshots"), format!("{kind}-{group}-"));
+    let root = Path::new(DATA).join("snapshots");
+    let prefix = format!("{kind}-{group}-");
     let list = |dir: &Path| node.disk.list(dir).unwrap_or_default();
     let names = list(&root).into_iter().filter(|name| name.starts_with(&prefix));
     names.map(|name| (name.clone(), list(&root.join(name)).len())).collect()

@@ -30,7 +30,8 @@ const CLOCK_SKEW_MAX: i64 = 2;
 
 pub(super) async fn stops_and_resumes(cluster: &TestCluster) -> anyhow::Result<()> {
     let (shard, [_, _, node]) = cluster.roles().await?;
-    let (tenant, mut api) = (register(cluster, &node).await?, cluster.api(&node));
+    let tenant = register(cluster, &node).await?;
+    let mut api = cluster.api(&node);
     let namespace = || tenant.name.clone();
     for (id, ms) in TIMERS {
         api.start_workflow_execution(tenant.start(id)).await?;

@@ -98,7 +98,8 @@ pub(super) async fn with_crashes(mut cluster: TestCluster) -> anyhow::Result<()>
 /// Queries and updates wait for a worker during a split. Each single call gets its result afterwards.
 pub(super) async fn with_waiting_calls(cluster: &TestCluster) -> anyhow::Result<()> {
     let (_, [_, _, follower]) = cluster.roles().await?;
-    let (api, tenant) = (cluster.api(&follower), register(cluster, &follower).await?);
+    let api = cluster.api(&follower);
+    let tenant = register(cluster, &follower).await?;
     for number in 0..WORKFLOWS {
         api.clone()
             .start_workflow_execution(tenant.start(&number.to_string()))
@@ -121,7 +122,8 @@ pub(super) async fn with_waiting_calls(cluster: &TestCluster) -> anyhow::Result<
 
 /// No node trusts its clock, so no leader runs an actor. The shard splits all the same.
 pub(super) async fn without_actor(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, nodes) = (&cluster.world, cluster.world.nodes());
+    let world = &cluster.world;
+    let nodes = cluster.world.nodes();
     cluster.start_workflows(WORKFLOWS).await?;
     for node in &nodes {
         world.crash(node, false);
@@ -184,7 +186,9 @@ pub(super) async fn without_meta_group(cluster: &TestCluster) -> anyhow::Result<
 
 /// A check of the replicas waits until a split is published, and then continues.
 pub(super) async fn during_check(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, parent, node) = (&cluster.world, widest(cluster)?, cluster.leader(META_GROUP)?);
+    let world = &cluster.world;
+    let parent = widest(cluster)?;
+    let node = cluster.leader(META_GROUP)?;
     tokio::spawn(request(Arc::clone(world), Arc::clone(&parent)));
     ensure!(Step::Applied.wait(world, &parent).await, "the shard did not split");
     internals(&node)?
@@ -260,7 +264,8 @@ pub(super) async fn during_rebuilds(seed: u64) -> anyhow::Result<()> {
         ..Options::draw(seed)
     };
     let cluster = TestCluster::with_options(options).await?;
-    let (world, rebuild_after) = (&cluster.world, REBUILD_AFTER_MIN.try_into().ok());
+    let world = &cluster.world;
+    let rebuild_after = REBUILD_AFTER_MIN.try_into().ok();
     cluster
         .configure(ConfigurePlacement {
             is_frozen: Some(true),
@@ -339,7 +344,9 @@ pub(super) async fn during_leave(seed: u64) -> anyhow::Result<()> {
     let (world, (shard, [leader, _, leaving])) = (&cluster.world, cluster.roles().await?);
     cluster.join().await?;
     cluster.start_workflows(WORKFLOWS).await?;
-    let (parent, leaving_id, node) = (widest(&cluster)?, leaving.id().context("no id")?, internals(&leader)?);
+    let parent = widest(&cluster)?;
+    let leaving_id = leaving.id().context("no id")?;
+    let node = internals(&leader)?;
     let replica = node.groups.group(shard).context("the leader has no replica")?;
     replica.pause_proposals(WAIT_TIMEOUT * 2);
     tokio::spawn(request(Arc::clone(world), Arc::clone(&parent)));
@@ -397,7 +404,8 @@ async fn check_rows(cluster: &TestCluster) -> anyhow::Result<()> {
 
 /// Queries a workflow if its number is even, and otherwise updates it.
 async fn query_or_update(mut api: Service, tenant: &Tenant, number: usize) -> anyhow::Result<()> {
-    let (namespace, execution) = (tenant.name.clone(), execution(&number.to_string(), ""));
+    let namespace = tenant.name.clone();
+    let execution = execution(&number.to_string(), "");
     if number.is_multiple_of(2) {
         let query = Some(WorkflowQuery {
             query_type: "state".into(),

@@ -32,7 +32,8 @@ const RESET_POINT: i64 = 5 + SIGNALS as i64 + 3;
 pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
     let (mut cluster, tenant) = begin(seed).await?;
     cluster.supervise();
-    let (world, reset) = (&cluster.world, long_run(&cluster, &tenant, "long").await?);
+    let world = &cluster.world;
+    let reset = long_run(&cluster, &tenant, "long").await?;
     let (mut client, mut sender) = (client(&cluster, "reset"), client(&cluster, "signals"));
     let resetting = async {
         let outcome = call!(client, "staging", reset_workflow_execution, reset.clone());
@@ -112,7 +113,8 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
 /// and with its namespace.
 pub(super) async fn abandoned(seed: u64) -> anyhow::Result<()> {
     let (cluster, tenant) = begin(seed).await?;
-    let (world, mut client) = (&cluster.world, client(&cluster, "reset"));
+    let world = &cluster.world;
+    let mut client = client(&cluster, "reset");
     let is_gone = async |what: &str| {
         until(what, async || staging::check(world).is_empty())
             .await
@@ -131,7 +133,8 @@ pub(super) async fn abandoned(seed: u64) -> anyhow::Result<()> {
     is_gone("the replacement").await?;
 
     abandon(&cluster, &reset).await?;
-    let (namespace, workflow_execution) = (tenant.name.clone(), reset.workflow_execution);
+    let namespace = tenant.name.clone();
+    let workflow_execution = reset.workflow_execution;
     let deletion = DeleteWorkflowExecutionRequest {
         namespace,
         workflow_execution,
@@ -175,7 +178,8 @@ fn client(cluster: &TestCluster, name: &str) -> Client {
 
 /// Creates a run with a pending activity and many signals, and returns a request that resets it to its middle.
 async fn long_run(cluster: &TestCluster, tenant: &Tenant, id: &str) -> anyhow::Result<ResetWorkflowExecutionRequest> {
-    let (mut api, mut client) = (cluster.api(&cluster.other(&[])?), client(cluster, "history"));
+    let mut api = cluster.api(&cluster.other(&[])?);
+    let mut client = client(cluster, "history");
     let run_id = api
         .start_workflow_execution(tenant.start(id))
         .await?
@@ -213,7 +217,8 @@ async fn signal(client: &mut Client, tenant: &Tenant, id: &str, number: usize) -
 }
 
 async fn signal_names(client: &mut Client, tenant: &Tenant, run_id: &str) -> anyhow::Result<Vec<String>> {
-    let (namespace, execution) = (tenant.name.clone(), execution("long", run_id));
+    let namespace = tenant.name.clone();
+    let execution = execution("long", run_id);
     let request = GetWorkflowExecutionHistoryRequest {
         namespace,
         execution,

@@ -28,7 +28,8 @@ pub(super) async fn commands_across_transfers(cluster: &TestCluster) -> anyhow::
             .transfer(shard, &cluster.other(&[&cluster.leader(shard)?])?)
             .await
     };
-    let (namespace, activity_id) = (|| NAMESPACE.to_owned(), || ID.to_owned());
+    let namespace = || NAMESPACE.to_owned();
+    let activity_id = || ID.to_owned();
     let status = async || {
         let request = DescribeActivityExecutionRequest {
             namespace: namespace(),

@@ -94,8 +94,10 @@ pub(super) async fn after_gap_and_corruption(seed: u64) -> anyhow::Result<()> {
         },
         world,
     ) = (&primary, &primary.cluster.world);
-    let (site, node) = (primary.standby(3).await?, cluster.other(&[])?);
-    let (absent, old) = (&site.nodes[0], point_of(&site.nodes[0]).context("there is no point")?);
+    let site = primary.standby(3).await?;
+    let node = cluster.other(&[])?;
+    let absent = &site.nodes[0];
+    let old = point_of(&site.nodes[0]).context("there is no point")?;
     world.crash(absent, true);
     primary.move_money().await?;
     let keep = |keep_seconds| ScheduleBackupRequest {
@@ -136,7 +138,8 @@ pub(super) async fn after_gap_and_corruption(seed: u64) -> anyhow::Result<()> {
 
 /// The first node, another one or all of them lose power at one write after another.
 pub(super) async fn promotion_with_power_cuts(seed: u64) -> anyhow::Result<()> {
-    let (primary, mut rng) = (Primary::new(seed, 1).await?, Rng::of(seed, "victims"));
+    let primary = Primary::new(seed, 1).await?;
+    let mut rng = Rng::of(seed, "victims");
     primary.move_money().await?;
     for writes in (0..PROMOTION_WRITES)
         .skip(seed as usize % SEEDS_FOR_ALL)
@@ -162,17 +165,16 @@ pub(super) async fn promotion_with_power_cuts(seed: u64) -> anyhow::Result<()> {
 
 /// One node has a fault that never ends. The others must be promoted, and finish every workflow.
 pub(super) async fn promotion_with_lasting_faults(seed: u64) -> anyhow::Result<()> {
-    let (primary, mut rng) = (Primary::new(seed, 1).await?, Rng::of(seed, "victims"));
+    let primary = Primary::new(seed, 1).await?;
+    let mut rng = Rng::of(seed, "victims");
     primary.move_money().await?;
     for fault in LastingFault::ALL
         .into_iter()
         .skip(seed as usize % SEEDS_FOR_ALL)
         .step_by(SEEDS_FOR_ALL)
     {
-        let (victim, delay) = (
-            rng.below(3) as usize,
-            rng.millis(0..=1_000) * u32::from(rng.per_mille(500)),
-        );
+        let victim = rng.below(3) as usize;
+        let delay = rng.millis(0..=1_000) * u32::from(rng.per_mille(500));
         let finished = primary.fail_over_with(fault, victim, move |_| sleep(delay)).await;
         finished.with_context(|| format!("violated: standby: {fault:?} at node {victim} after {delay:?}"))?;
     }
@@ -226,7 +228,8 @@ pub(super) async fn switchover(seed: u64) -> anyhow::Result<()> {
 /// A store that is down stops no cluster, and does not let a replaced one run again.
 pub(super) async fn returning_primary(seed: u64) -> anyhow::Result<()> {
     let primary = Primary::new(seed, 1).await?;
-    let (world, site) = (&primary.cluster.world, primary.standby(1).await?);
+    let world = &primary.cluster.world;
+    let site = primary.standby(1).await?;
     let stop = async || {
         world.nodes().iter().for_each(|node| world.crash(node, true));
         sleep(Duration::from_secs(1)).await;
@@ -270,7 +273,8 @@ pub(super) async fn running_primary(seed: u64) -> anyhow::Result<()> {
     let primary = Primary::new(seed, 3).await?;
     let site = primary.standby(1).await?;
     site.promote(&site.nodes[0], false).await?;
-    let (world, destination) = (&primary.cluster.world, format!("{}/hung", backups::URI));
+    let world = &primary.cluster.world;
+    let destination = format!("{}/hung", backups::URI);
     let moved = ScheduleBackupRequest {
         destination,
         continuous: true,
@@ -430,7 +434,8 @@ impl Primary {
 
     /// The first uploads fail, so that the chunks reflect entries that the log has too.
     async fn take_base(&self) -> anyhow::Result<()> {
-        let (world, before) = (&self.cluster.world, first_point(&self.repository).await?);
+        let world = &self.cluster.world;
+        let before = first_point(&self.repository).await?;
         let end = Instant::now() + Duration::from_secs(3);
         world
             .blobs
@@ -469,10 +474,12 @@ impl Primary {
         victim: usize,
         trigger: impl FnOnce(Arc<SimNode>) -> F,
     ) -> anyhow::Result<()> {
-        let (world, site) = (Arc::clone(&self.cluster.world), self.standby(3).await?);
+        let world = Arc::clone(&self.cluster.world);
+        let site = self.standby(3).await?;
         world.has_balancer.store(true, std::sync::atomic::Ordering::Relaxed);
         site.replace_primary().await;
-        let (faulty, healthy) = (Arc::clone(&site.nodes[victim]), &site.nodes[(victim + 1) % 3]);
+        let faulty = Arc::clone(&site.nodes[victim]);
+        let healthy = &site.nodes[(victim + 1) % 3];
         let trigger = trigger(Arc::clone(&faulty));
         let _fault = JoinSet::from_iter([async move {
             trigger.await;
@@ -507,7 +514,8 @@ impl Primary {
     async fn runs_within(&self, seconds: u64) -> bool {
         let attempts = async {
             for (number, node) in self.cluster.world.nodes().iter().cycle().enumerate() {
-                let (api, name) = (self.cluster.api(node), format!("note-{number}"));
+                let api = self.cluster.api(node);
+                let name = format!("note-{number}");
                 if self.bank.signal_through(api.clone(), "account-0", &name).await.is_ok()
                     || matches!(
                         timeout(Duration::from_millis(200), poll(&api, NAMESPACE)).await,

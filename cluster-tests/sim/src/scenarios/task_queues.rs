@@ -63,13 +63,16 @@ pub(super) async fn busy_worker_without_heartbeats(cluster: &TestCluster) -> any
     const FORGETTING_TIME: Duration = Duration::from_secs(100);
     const LOST_ATTEMPTS: usize = 10;
     let (_, [leader, _, node]) = cluster.roles().await?;
-    let (tenant, mut api) = (register(cluster, &node).await?, cluster.api(&node));
+    let tenant = register(cluster, &node).await?;
+    let mut api = cluster.api(&node);
     api.start_workflow_execution(tenant.start("w")).await?;
     let lost = (0..LOST_ATTEMPTS).map(|number| script::activity_within(&format!("lost-{number}"), "", 95_000));
     let others = ["running", "waiting"].map(|id| script::activity_within(id, "", 300_000));
     complete_task(&api, &tenant.name, lost.chain(others).collect()).await?;
     for worker in std::iter::repeat_n("dead", LOST_ATTEMPTS).chain(["busy"]) {
-        let (namespace, task_queue, identity) = (tenant.name.clone(), Some(script::queue()), worker.into());
+        let namespace = tenant.name.clone();
+        let task_queue = Some(script::queue());
+        let identity = worker.into();
         let poll = PollActivityTaskQueueRequest {
             namespace,
             task_queue,

@@ -27,7 +27,8 @@ const CLOCK_SKEW_MAX: i64 = 1_100_000_000;
 /// Runs both workflows to their end, and moves the shard's leadership after each of the skipper's tasks.
 pub(super) async fn beside_a_bystander(cluster: &TestCluster) -> anyhow::Result<()> {
     let (shard, [_, _, node]) = cluster.roles().await?;
-    let (tenant, mut api) = (register(cluster, &node).await?, cluster.api(&node));
+    let tenant = register(cluster, &node).await?;
+    let mut api = cluster.api(&node);
     let skips = TimeSkippingConfig {
         enabled: true,
         ..TimeSkippingConfig::default()
@@ -77,9 +78,11 @@ pub(super) async fn beside_a_bystander(cluster: &TestCluster) -> anyhow::Result<
 /// Checks that no timer fired early, and that no event is further ahead of `now` than the history accounts for. Returns
 /// the nanoseconds that the run has skipped or inherited.
 fn check_history(id: &str, events: &[HistoryEvent], now: i64) -> anyhow::Result<i64> {
-    let (mut skipped, mut due) = (0, BTreeMap::new());
+    let mut skipped = 0;
+    let mut due = BTreeMap::new();
     for event in events {
-        let (at, event_id) = (nanos(event.event_time), event.event_id);
+        let at = nanos(event.event_time);
+        let event_id = event.event_id;
         if let Some(Attributes::WorkflowExecutionStartedEventAttributes(a)) = &event.attributes {
             skipped = length(
                 a.time_skipping_state_propagation

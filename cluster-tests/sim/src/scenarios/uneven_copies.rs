@@ -37,9 +37,8 @@ pub(super) async fn across_a_split(seed: u64) -> anyhow::Result<()> {
 
 async fn restore_across_split(mut cluster: TestCluster, delay: Duration) -> anyhow::Result<()> {
     let world = &Arc::clone(&cluster.world);
-    let (originals, copy) = (world.nodes(), |node: &SimNode| {
-        node.copy(node.number + COPY_OFFSET, world.started_at)
-    });
+    let originals = world.nodes();
+    let copy = |node: &SimNode| node.copy(node.number + COPY_OFFSET, world.started_at);
     write(&cluster, &originals[0], "before", 3).await?;
     let mut copies = vec![Arc::new(copy(&originals[0])), Arc::new(copy(&originals[1]))];
     splits::split(&cluster, &splits::widest(&cluster)?).await?;
@@ -60,7 +59,8 @@ async fn restore_across_split(mut cluster: TestCluster, delay: Duration) -> anyh
     world.start(&copies[2]);
     write(&cluster, &copies[0], "after", 12).await?;
     let node = internals(&copies[0])?;
-    let (mapped, stored) = (node.meta.view().shards().count(), node.groups.list().len() - 1);
+    let mapped = node.meta.view().shards().count();
+    let stored = node.groups.list().len() - 1;
     ensure!(
         mapped == stored,
         "the map has {mapped} shards, and the store has {stored}"
@@ -75,9 +75,8 @@ async fn restore_across_split(mut cluster: TestCluster, delay: Duration) -> anyh
 
 async fn restore(mut cluster: TestCluster, last: usize, elections: usize) -> anyhow::Result<()> {
     let (world, (shard, _)) = (&Arc::clone(&cluster.world), cluster.roles().await?);
-    let (originals, copy) = (world.nodes(), |node: &SimNode| {
-        node.copy(node.number + COPY_OFFSET, world.started_at)
-    });
+    let originals = world.nodes();
+    let copy = |node: &SimNode| node.copy(node.number + COPY_OFFSET, world.started_at);
     write(&cluster, &originals[0], "before", 3).await?;
     let mut copies = vec![Arc::new(copy(&originals[0])), Arc::new(copy(&originals[1]))];
     for _ in 0..elections {

@@ -46,7 +46,8 @@ pub(super) async fn absent_member(cluster: &TestCluster) -> anyhow::Result<()> {
     }
     until("a formed cluster", async || is_formed(world)).await?;
     let asked = cluster.leader(META_GROUP)?;
-    let (absent, meta) = (cluster.other(&[&asked])?, internals(&asked)?.meta);
+    let absent = cluster.other(&[&asked])?;
+    let meta = internals(&asked)?.meta;
     until("the reports", async || {
         meta.view().members().all(|member| member.feature_level_max == NEW)
     })

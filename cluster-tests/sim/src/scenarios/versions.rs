@@ -38,19 +38,18 @@ pub(super) async fn rollout(cluster: &TestCluster) -> anyhow::Result<()> {
         name: script::queue().name,
         kind: TaskKind::Workflow.into(),
     };
-    let (api, tenant) = (
-        cluster.api(&node),
-        Tenant {
-            name: NAMESPACE.into(),
-            id,
-        },
-    );
+    let api = cluster.api(&node);
+    let tenant = Tenant {
+        name: NAMESPACE.into(),
+        id,
+    };
     let ids = |prefix: &str| {
         (0..6)
             .map(|number| format!("{prefix}-{number}"))
             .collect::<BTreeSet<_>>()
     };
-    let (pinned, upgrading) = (ids("pinned"), ids("upgrading"));
+    let pinned = ids("pinned");
+    let upgrading = ids("upgrading");
     let all: BTreeSet<String> = pinned.union(&upgrading).cloned().collect();
 
     // The first poll of a version registers it.
@@ -100,7 +99,8 @@ async fn work(api: &Service, build_id: &str, expected: &BTreeSet<String>) -> any
         deployment_options: Some(options.clone()),
         ..Default::default()
     };
-    let (mut left, end) = (expected.clone(), Instant::now() + WAIT_TIMEOUT);
+    let mut left = expected.clone();
+    let end = Instant::now() + WAIT_TIMEOUT;
     loop {
         let task = api
             .clone()

@@ -48,7 +48,8 @@ type Running = Arc<Mutex<Vec<String>>>;
 
 /// Sets a limit that is already used up, and then kills its broker, splits shards and restores the cluster.
 pub(super) async fn across_changes(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, running) = (&cluster.world, Running::default());
+    let world = &cluster.world;
+    let running = Running::default();
     let workers = spawn_workers(cluster, &running);
     start(cluster, 0..MAX, "S C").await?;
     expect(&running, 0, "the first starts").await?;
@@ -97,10 +98,8 @@ pub(super) async fn across_changes(cluster: &TestCluster) -> anyhow::Result<()> 
 
 /// Quarantines a running workflow, which lets another begin, and then releases it.
 async fn quarantine_and_release(cluster: &TestCluster, running: &Running) -> anyhow::Result<()> {
-    let (node, workflow_id) = (
-        cluster.other(&[])?,
-        running.lock().first().context("nothing runs")?.clone(),
-    );
+    let node = cluster.other(&[])?;
+    let workflow_id = running.lock().first().context("nothing runs")?.clone();
     let entity = EntityId::new(&namespace_id(&node)?, NAMESPACE, EntityKind::Workflow, &workflow_id);
     let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
     let group_id = internals(&node)?
@@ -132,7 +131,8 @@ async fn quarantine_and_release(cluster: &TestCluster, running: &Running) -> any
 pub(super) async fn many_at_once(cluster: &TestCluster) -> anyhow::Result<()> {
     const LIMITS: u32 = 60;
     const LATENCY: Duration = Duration::from_millis(100);
-    let (world, node) = (&cluster.world, cluster.leader(META_GROUP)?);
+    let world = &cluster.world;
+    let node = cluster.leader(META_GROUP)?;
     let mut client = Client {
         world: Arc::clone(world),
         rng: Rng::of(world.options.seed, "tenants"),
@@ -147,7 +147,8 @@ pub(super) async fn many_at_once(cluster: &TestCluster) -> anyhow::Result<()> {
         .network
         .set_latency(&node.host, &cluster.other(&[&node])?.host, LATENCY..=LATENCY);
     let sets = (0..LIMITS).map(async |number| {
-        let (namespace, workflow_type) = (format!("tenant-{number}"), Some(invariant::TYPE.to_owned()));
+        let namespace = format!("tenant-{number}");
+        let workflow_type = Some(invariant::TYPE.to_owned());
         let set = SetConcurrencyLimitRequest {
             namespace,
             workflow_type,
@@ -157,7 +158,8 @@ pub(super) async fn many_at_once(cluster: &TestCluster) -> anyhow::Result<()> {
         admin(world, &node).set_concurrency_limit(set).await
     });
     try_join_all(sets).await?;
-    let (began, meta) = (Instant::now(), internals(&node)?.meta);
+    let began = Instant::now();
+    let meta = internals(&node)?.meta;
     let is_counted = async || {
         meta.view()
             .concurrency_limits()

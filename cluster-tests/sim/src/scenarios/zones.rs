@@ -32,7 +32,8 @@ pub(super) async fn lost_during_move(seed: u64) -> anyhow::Result<()> {
     for distance in [1, 0] {
         cluster.settle().await?;
         cluster.freeze(true).await?;
-        let (shard, pair) = (widest(&cluster)?, machines_in(world, 0));
+        let shard = widest(&cluster)?;
+        let pair = machines_in(world, 0);
         let (sources, targets): (Vec<u64>, Vec<u64>) = pair
             .iter()
             .filter_map(|node| node.id())

@@ -27,10 +27,8 @@ fn events() -> Vec<(&'static str, Value)> {
         json!({"activityId": id, "activityType": {"name": "Charge"}, "taskQueue": queue, "startToCloseTimeout": "5s",
                "heartbeatTimeout": "2s", "retryPolicy": {"initialInterval": "1s", "backoffCoefficient": 2}})
     };
-    let (child, task) = (
-        json!({"workflowId": "child", "runId": "r"}),
-        json!({"taskQueue": queue, "attempt": 1}),
-    );
+    let child = json!({"workflowId": "child", "runId": "r"});
+    let task = json!({"taskQueue": queue, "attempt": 1});
     let started = json!({"workflowType": {"name": "Order"}, "taskQueue": queue, "workflowTaskTimeout": "10s",
                          "workflowRunTimeout": "3600s", "attempt": 1, "retryPolicy": {"initialInterval": "1s"}});
     vec![
@@ -111,7 +109,8 @@ fn run_until(end: i64) -> ImportRun {
         state.activities.push(activity);
     }
     if end == 19 {
-        let (scheduled_time, started_time) = (TIME, TIME);
+        let scheduled_time = TIME;
+        let started_time = TIME;
         let task = record::WorkflowTask {
             scheduled_time,
             started_time,

@@ -79,10 +79,8 @@ fn nexus_messages() {
 /// Decodes a response if the first line is a status, a request if it is a path, and otherwise a completion.
 fn decode(input: &[u8], tokens: &Tokens) -> Option<&'static str> {
     let end = input.windows(2).position(|pair| pair == b"\n\n")?;
-    let (mut lines, body) = (
-        input[..end].split(|byte| *byte == b'\n'),
-        Bytes::copy_from_slice(&input[end + 2..]),
-    );
+    let mut lines = input[..end].split(|byte| *byte == b'\n');
+    let body = Bytes::copy_from_slice(&input[end + 2..]);
     let first = lines.next()?;
     let headers: HeaderMap = lines.filter_map(header).collect();
     if let Ok(status) = StatusCode::from_bytes(first) {
@@ -122,7 +120,8 @@ fn header(line: &[u8]) -> Option<(HeaderName, HeaderValue)> {
 
 fn response(status: StatusCode, headers: HeaderMap, body: Bytes) -> Option<&'static str> {
     let mut response = http::Response::new(body);
-    (*response.status_mut(), *response.headers_mut()) = (status, headers);
+    *response.status_mut() = status;
+    *response.headers_mut() = headers;
     // A caller stores the failure, so it must decode again.
     let storable = |failure: Failure| Failure::decode(failure.encode_to_vec().as_slice()).expect("it decodes");
     Some(match client::start_reply(&response) {

@@ -33,13 +33,11 @@ impl NamespaceLookup for NoNamespaces {
 
 /// Takes a step at a time in Unix nanoseconds, with the default settings.
 pub fn step_at(entity: &Entity, kind: input::Kind, now: i64) -> Step {
-    let (limits, namespace) = (
-        Limits::default(),
-        Namespace {
-            name: "default".into(),
-            ..Namespace::default()
-        },
-    );
+    let limits = Limits::default();
+    let namespace = Namespace {
+        name: "default".into(),
+        ..Namespace::default()
+    };
     let at = StepContext {
         now: bristlecone_machine::time::RealTime(now),
         seed: now.unsigned_abs().into(),

@@ -88,7 +88,8 @@ impl Target {
                 kept.push(input);
             }
         }
-        let (kinds, slowest) = (verdicts.len(), trial.slowest.get());
+        let kinds = verdicts.len();
+        let slowest = trial.slowest.get();
         println!(
             "{}: {inputs} inputs, seed {seed}, {accepted} accepted, {kinds} distinct results, slowest {slowest:.1?}",
             self.name
@@ -146,9 +147,11 @@ impl Trial {
             .and_then(|()| self.file.write_all_at(input, 0))
             .expect("a file can be written");
         let reporter = PanicReporter { trial: self, input };
-        let (started_at, memory) = (Instant::now(), Region::new(ALLOCATOR));
+        let started_at = Instant::now();
+        let memory = Region::new(ALLOCATOR);
         let verdict = decode(input);
-        let (allocated, took) = (memory.change().bytes_allocated, started_at.elapsed());
+        let allocated = memory.change().bytes_allocated;
+        let took = started_at.elapsed();
         let most = self.bytes + input.len() * ALLOCATION_PER_BYTE;
         assert!(
             allocated <= most,

@@ -10,10 +10,8 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use crate::target::{Target, Verdict};
 
 fn corpus(tokens: &Tokens) -> Vec<Vec<u8>> {
-    let (namespace_id, run_id) = (
-        "32049b68-7872-4094-8e63-d0dd59896a83",
-        "01a2ce8b-f245-7d1c-a1a2-96b94cd5b853",
-    );
+    let namespace_id = "32049b68-7872-4094-8e63-d0dd59896a83";
+    let run_id = "01a2ce8b-f245-7d1c-a1a2-96b94cd5b853";
     let started = HistoryEvent {
         event_id: 3,
         task_id: 9,

@@ -20,10 +20,8 @@ use super::{DAY, Directory, archived_history, archived_run_ids, count_histories,
 #[tier(ci)]
 async fn the_runs_of_a_lost_archive_are_kept_and_archived_again() {
     let (cluster, api, root) = start("archive-lost").await;
-    let (store, runs) = (
-        Directory::new(format!("{root}/east/team")),
-        archive_runs(&cluster, &api, &["a", "b", "c"]).await,
-    );
+    let store = Directory::new(format!("{root}/east/team"));
+    let runs = archive_runs(&cluster, &api, &["a", "b", "c"]).await;
     fs::remove_dir_all(&store.path).expect("lose the archive");
     archival::set_retention(&api, SHORT_RETENTION).await;
     let status = wait_status(&cluster, 1, "the failure", |status| {

@@ -17,10 +17,8 @@ use crate::assert_error;
 async fn a_uri_is_checked_before_it_is_set_and_never_changes() {
     let mut cluster = Cluster::unstarted("archival-settings", 1);
     let root = Directory::new(archival::shared_directory(&mut cluster));
-    let (default, node_dir) = (
-        format!("{}/default", root.uri),
-        format!("file://{}", cluster.node(1).dir.display()),
-    );
+    let default = format!("{}/default", root.uri);
+    let node_dir = format!("file://{}", cluster.node(1).dir.display());
     let in_data_dir = format!("file://{}/archive", cluster.node(1).data_dir().display());
     for (uri, message) in [
         ("ftp://host/path", "--archival-uri: invalid"),
@@ -43,7 +41,8 @@ async fn a_uri_is_checked_before_it_is_set_and_never_changes() {
     cluster.start_all();
     cluster.wait_healthy().await;
     wait_for_warning(&cluster, "cannot use its --archival-uri").await;
-    let (api, address) = (Api::new(&cluster.addresses()), cluster.address(1));
+    let api = Api::new(&cluster.addresses());
+    let address = cluster.address(1);
     let update = |arguments: &str| format!("operator namespace update -n default {arguments}");
     wait_temporal_success(&address, &update("--history-archival-state disabled")).await;
     wait_temporal_error(
@@ -115,7 +114,8 @@ async fn a_uri_is_checked_before_it_is_set_and_never_changes() {
 #[tier(ci)]
 async fn a_development_server_allows_any_directory() {
     let mut cluster = Cluster::unstarted("archival-dev", 1);
-    let (uri, command) = (archival::shared_directory(&mut cluster), cluster.node(1).dev_command());
+    let uri = archival::shared_directory(&mut cluster);
+    let command = cluster.node(1).dev_command();
     cluster
         .node(1)
         .start_command(command, |_| {})

@@ -138,7 +138,8 @@ fn check_list(keys: &Value) {
 
 /// Starts three nodes, and returns them with their admin key.
 async fn start() -> (Cluster, String) {
-    let (mut cluster, key) = (Cluster::unstarted("api-keys", 3), random_key());
+    let mut cluster = Cluster::unstarted("api-keys", 3);
+    let key = random_key();
     let dir = cluster.node(1).dir.clone();
     std::fs::create_dir_all(&dir).expect("created");
     let [keys, config] = ["admin.key", "auth.toml"].map(|name| dir.join(name).display().to_string());

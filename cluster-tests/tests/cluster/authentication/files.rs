@@ -15,7 +15,8 @@ use crate::{assert_error, assert_success, stdout};
 async fn files_are_reloaded_and_a_failed_reload_keeps_the_last_good_state() {
     let mut server = Server::new("auth-reload");
     let issuer = TokenIssuer::new(Path::new(&server.path("auth")));
-    let (config, keys) = (server.path("auth/auth.toml"), server.path("admin.key"));
+    let config = server.path("auth/auth.toml");
+    let keys = server.path("admin.key");
     let [old, new] = [random_key(), random_key()];
     write(&keys, &format!("# the operators\r\n{old}\r\n"));
     let node = server.cluster.node(1);
@@ -60,7 +61,9 @@ async fn files_are_reloaded_and_a_failed_reload_keeps_the_last_good_state() {
 #[tier(ci, idle)]
 async fn invalid_files_are_reported_and_valid_ones_apply_before_the_node_joins() {
     let mut server = Server::new("auth-files");
-    let (keys, node_config, key) = (server.path("admin.key"), server.path("node.toml"), random_key());
+    let keys = server.path("admin.key");
+    let node_config = server.path("node.toml");
+    let key = random_key();
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/auth.toml");
     write(&keys, &key);
     assert_success(&validate(&["--auth-config", example, "--admin-key-file", &keys]));

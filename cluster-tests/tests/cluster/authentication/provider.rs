@@ -39,11 +39,13 @@ impl Provider {
         let tls = tls
             .with_single_cert(vec![identity.cert.der().clone()], key)
             .expect("a matching key");
-        let (acceptor, state) = (TlsAcceptor::from(Arc::new(tls)), Arc::<Mutex<State>>::default());
+        let acceptor = TlsAcceptor::from(Arc::new(tls));
+        let state = Arc::<Mutex<State>>::default();
         let shared = Arc::clone(&state);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (acceptor, state) = (acceptor.clone(), Arc::clone(&shared));
+                let acceptor = acceptor.clone();
+                let state = Arc::clone(&shared);
                 tokio::spawn(async move {
                     match scheme {
                         "https" => respond(acceptor.accept(stream).await?, &state).await,
@@ -88,7 +90,8 @@ impl Provider {
 }
 
 async fn respond(stream: impl AsyncRead + AsyncWrite + Unpin, state: &Mutex<State>) -> std::io::Result<()> {
-    let (mut stream, mut head) = (BufReader::new(stream), String::new());
+    let mut stream = BufReader::new(stream);
+    let mut head = String::new();
     while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).await? > 0 {}
     let path = head.split(' ').nth(1).unwrap_or_default();
     let response = {

@@ -59,7 +59,8 @@ async fn keys_follow_the_provider_and_survive_its_outages() {
 
     client.accepts(&key.sign(&claims("public", "me", &[]))).await;
     let rejected = |issuer: &str| {
-        let (client, token) = (client.clone(), key.sign(&claims(issuer, "me", &[])));
+        let client = client.clone();
+        let token = key.sign(&claims(issuer, "me", &[]));
         async move { client.until_rejected(&token, Code::Unavailable, UNAVAILABLE).await }
     };
     let (current, ..) = tokio::join!(
@@ -120,7 +121,8 @@ async fn rotate(client: &Client, provider: &Provider, issuer: &str) -> SigningKe
     client.accepts(&old_token).await;
 
     // The new key is never denied, although tokens with unknown key ids compete for the refresh.
-    let (begun, before) = (Instant::now(), provider.requests("/keys"));
+    let begun = Instant::now();
+    let before = provider.requests("/keys");
     provider.serve("/keys", &key_set(&[&new]));
     let new_token = new.sign(&claims(issuer, "me", &[]));
     let stranger = SigningKey::generate("unknown", Algorithm::ES256).sign(&claims(issuer, "me", &[]));
@@ -150,7 +152,8 @@ async fn withdraw(client: &Client, provider: &Provider) {
 
 /// Returns issuers whose keys must not be used, each with what the node logs about it.
 fn broken_issuers(secure: &Provider, plain: &Provider) -> Vec<(String, &'static str)> {
-    let (here, downgraded) = (&secure.url, format!("{}/keys", plain.url));
+    let here = &secure.url;
+    let downgraded = format!("{}/keys", plain.url);
     secure.serve("/huge", &" ".repeat(2 << 20));
     secure.serve_with("/error", "503 Service Unavailable", "");
     secure.serve_with("/loop", "302 Found\r\nlocation: /loop", "");

@@ -160,7 +160,9 @@ async fn check_cache(server: &Server, client: &Client, key: &SigningKey, other_k
 fn malformed(key: &SigningKey) -> Vec<(String, &'static str)> {
     let valid = key.sign(&claims(ISSUER, "me", &[]));
     let parts: Vec<&str> = valid.split('.').collect();
-    let (header, payload, signature) = (parts[0], parts[1], parts[2]);
+    let header = parts[0];
+    let payload = parts[1];
+    let signature = parts[2];
     let elevated = encode(&claims(ISSUER, "me", &["temporal-system:admin"]));
     let critical = Header {
         crit: Some(vec!["unknown".into()]),
@@ -285,7 +287,8 @@ fn bad_keys(key: &SigningKey, other_key: &SigningKey, unusable: &SigningKey) -> 
 fn mixed_key_set(key: &SigningKey, unusable: &SigningKey) -> String {
     let restricted = |id: &str, field: &str, value: Value| {
         let mut jwk = unusable.jwk();
-        (jwk["kid"], jwk[field]) = (json!(id), value);
+        jwk["kid"] = json!(id);
+        jwk[field] = value;
         jwk
     };
     let keys = json!([

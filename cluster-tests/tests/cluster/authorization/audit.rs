@@ -66,7 +66,8 @@ pub(super) async fn recorded(path: &Path, expected: Value) -> Value {
 #[tier(ci, current_thread)]
 async fn administrative_and_denied_calls_are_recorded_without_secrets() {
     let (mut secured, path, port) = start_audited("audit", &["--log-level", "trace"]).await;
-    let (root, writer) = (secured.root(), secured.client(1, "line\nbreak", &["shop:write"]));
+    let root = secured.root();
+    let writer = secured.client(1, "line\nbreak", &["shop:write"]);
     let impostor = Client {
         token: Some(format!("{CANARY}.{CANARY}.{CANARY}")),
         ..secured.anonymous(1)
@@ -158,10 +159,8 @@ async fn administrative_and_denied_calls_are_recorded_without_secrets() {
     let as_numbers = |bytes: &[u8]| format!("{bytes:?}").trim_matches(['[', ']']).to_owned();
     let task_token = [format!("{:?}", task.task_token), as_numbers(&task.task_token)];
     let secrets: [String; 2] = [CANARY.to_owned(), as_numbers(CANARY.as_bytes())];
-    let (audit, log) = (
-        std::fs::read_to_string(&path).expect("readable"),
-        secured.cluster.node(1).log(),
-    );
+    let audit = std::fs::read_to_string(&path).expect("readable");
+    let log = secured.cluster.node(1).log();
     for secret in [secrets, signatures, task_token]
         .concat()
         .into_iter()
@@ -179,7 +178,8 @@ async fn administrative_and_denied_calls_are_recorded_without_secrets() {
 }
 
 async fn rotation(secured: &mut Secured, path: &Path) {
-    let (root, rotated) = (secured.root(), path.with_extension("1"));
+    let root = secured.root();
+    let rotated = path.with_extension("1");
     let node = secured.cluster.node(1);
     std::fs::rename(path, &rotated).expect("renamed");
     // If the file cannot be reopened, the old one stays in use.
@@ -244,10 +244,8 @@ async fn a_flood_of_anonymous_calls_uses_no_rate_limit_and_displaces_no_record()
 #[tier(ci)]
 async fn no_successful_change_is_missing_during_a_tenants_flood_or_after_a_crash() {
     let (mut secured, path, _) = start_audited("audit-complete", &[]).await;
-    let (shop, bank) = (
-        &secured.client(1, "shop", &["shop:admin"]),
-        secured.client(1, "bank", &["bank:admin"]),
-    );
+    let shop = &secured.client(1, "shop", &["shop:admin"]);
+    let bank = secured.client(1, "bank", &["bank:admin"]);
     let noise = &message!(RemoveSearchAttributesRequest { namespace: SHOP });
     stream::iter(0..1_500)
         .for_each_concurrent(32, |_| async move { drop(shop.send(noise).await) })

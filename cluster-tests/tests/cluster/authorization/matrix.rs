@@ -128,7 +128,8 @@ async fn every_rpc_admits_exactly_the_expected_roles() {
     let clients =
         CALLERS.map(|caller| caller.map_or_else(|| secured.anonymous(1), |role| secured.client(1, role, &[role])));
     let stranger = secured.client(1, "stranger", &["bank:admin"]);
-    let (rpcs, mut wrong) = (Rpc::all(), Vec::new());
+    let rpcs = Rpc::all();
+    let mut wrong = Vec::new();
     assert!(rpcs.len() > 150, "only {} RPCs were found", rpcs.len());
     for rpc in &rpcs {
         let in_shop = rpc
@@ -266,10 +267,8 @@ async fn denials_say_what_is_missing(secured: &Secured) {
 async fn anonymous_requests_are_not_read(anonymous: &Client) {
     for path in [path::<StartWorkflowExecutionRequest>(), path::<JoinNodeRequest>()] {
         until("a denial before the request is sent", WAIT, || async {
-            let (endless, path) = (
-                Request::new(futures::stream::pending()),
-                path.parse().expect("a valid path"),
-            );
+            let endless = Request::new(futures::stream::pending());
+            let path = path.parse().expect("a valid path");
             let outcome = anonymous.grpc().await?.client_streaming(endless, path, RawCodec).await;
             denial(&outcome).ok_or_else(|| anyhow::anyhow!("{outcome:?}"))
         })

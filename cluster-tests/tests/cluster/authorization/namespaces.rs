@@ -164,7 +164,8 @@ async fn task_tokens(tenants: &Tenants) {
 
 /// Replaces the namespace id in one of `bank`'s tokens with that of `shop`.
 async fn forge(Tenants { shop, bank }: &Tenants, token: &[u8]) -> Bytes {
-    let (old, new) = (bank.namespace_id(BANK).await, shop.namespace_id(SHOP).await);
+    let old = bank.namespace_id(BANK).await;
+    let new = shop.namespace_id(SHOP).await;
     let at = token
         .windows(old.len())
         .position(|window| window == old.as_bytes())

@@ -35,10 +35,8 @@ async fn nexus_routes_need_the_write_role_and_keep_credentials_from_workers() {
     }
 
     let worker = async {
-        let (own, other) = (
-            secured.client(1, "worker", &["shop:write"]),
-            secured.client(1, "other", &["bank:write"]),
-        );
+        let own = secured.client(1, "worker", &["shop:write"]);
+        let other = secured.client(1, "other", &["bank:write"]);
         let poll = message!(PollNexusTaskQueueRequest {
             namespace: SHOP,
             task_queue: message!(TaskQueue { name: "q" })
@@ -57,7 +55,8 @@ async fn nexus_routes_need_the_write_role_and_keep_credentials_from_workers() {
         other.denied(&done).await;
         assert_eq!(own.code(&done).await, Code::Ok);
     };
-    let (path, writer) = (cancel(SHOP), token("shop:write"));
+    let path = cancel(SHOP);
+    let writer = token("shop:write");
     assert_eq!(tokio::join!(post(&address, &path, Some(&writer)), worker).0, 202);
 }
 

@@ -35,7 +35,8 @@ async fn a_tenant_cannot_override_an_operator() {
         limits(&root, &tenant).await;
         settings(&root, &tenant).await;
     }
-    let (root, tenant) = (secured.root(), secured.client(2, "shop", &["shop:admin"]));
+    let root = secured.root();
+    let tenant = secured.client(2, "shop", &["shop:admin"]);
     for client in [&tenant, &root] {
         client
             .send(&message!(DeprecateNamespaceRequest { namespace: SHOP }))

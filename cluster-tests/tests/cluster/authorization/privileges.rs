@@ -60,13 +60,15 @@ async fn a_call_that_began_before_its_key_was_revoked_has_no_effect() {
     });
     let (revoked, is_revoked) = tokio::sync::watch::channel(false);
     let late = |path: String, message: Vec<u8>| {
-        let (holder, mut is_revoked) = (&holder, is_revoked.clone());
+        let holder = &holder;
+        let mut is_revoked = is_revoked.clone();
         let body = futures::stream::once(async move {
             drop(is_revoked.wait_for(|is_revoked| *is_revoked).await);
             Bytes::from(message)
         });
         async move {
-            let (request, path) = (holder.request(body), path.parse().expect("a valid path"));
+            let request = holder.request(body);
+            let path = path.parse().expect("a valid path");
             holder.grpc().await?.client_streaming(request, path, RawCodec).await
         }
     };

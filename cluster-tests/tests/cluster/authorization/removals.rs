@@ -30,7 +30,8 @@ async fn every_cause_of_a_termination_or_deletion_is_recorded() {
         "--set=history.retentionTimerJitterDuration=1s",
     ];
     let (mut secured, log) = started("audit-removals", &flags).await;
-    let (root, worker) = (&secured.root(), &secured.client(1, "worker", &["shop:tasks"]));
+    let root = &secured.root();
+    let worker = &secured.client(1, "worker", &["shop:tasks"]);
     commands(root, worker, &log).await;
     schedules(root, &log).await;
     batch_jobs(root, &log).await;
@@ -241,7 +242,8 @@ async fn activities(root: &Client, log: &Path) {
 #[tier(ci)]
 async fn a_termination_waits_for_a_broken_log_while_other_work_continues() {
     let (mut secured, log) = started("audit-broken", &[]).await;
-    let (root, node) = (&secured.root(), secured.cluster.node(1));
+    let root = &secured.root();
+    let node = secured.cluster.node(1);
     root.send(&start(SHOP, "parent")).await.expect("started");
     complete(root, workflow_task(root, SHOP, "parent").await, "parent", SHOP, child()).await;
     let token = workflow_task(root, SHOP, "parent").await;
@@ -308,7 +310,8 @@ async fn the_log_is_rotated_by_size_and_needs_no_authorization() {
     cluster.start_all();
     client.send(&start(SHOP, "ready")).await.expect("started");
     for number in 0..20 {
-        let (job_id, query) = (number.to_string(), "x".repeat(70_000));
+        let job_id = number.to_string();
+        let query = "x".repeat(70_000);
         let invalid = message!(StartBatchOperationRequest {
             namespace: SHOP,
             job_id: job_id,
@@ -391,10 +394,8 @@ fn terminate(namespace: &str, id: &str) -> TerminateWorkflowExecutionRequest {
 }
 
 fn deletion(job_id: &str, targets: StartBatchOperationRequest) -> StartBatchOperationRequest {
-    let (job_id, operation) = (
-        job_id.to_owned(),
-        Some(Operation::DeletionOperation(Default::default())),
-    );
+    let job_id = job_id.to_owned();
+    let operation = Some(Operation::DeletionOperation(Default::default()));
     StartBatchOperationRequest {
         namespace: SHOP.into(),
         job_id,

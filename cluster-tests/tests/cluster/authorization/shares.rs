@@ -24,7 +24,8 @@ const BYTES_MAX: usize = 2 << 20;
 
 #[tier(ci)]
 async fn quotas_stop_new_work_on_every_node_and_let_running_work_finish() {
-    let (mut secured, port) = (Secured::unstarted("quotas", 3, &[]), free_port());
+    let mut secured = Secured::unstarted("quotas", 3, &[]);
+    let port = free_port();
     let settings = secured.cluster.node(1).dir.join("dynamic.yaml");
     let quota = |key, max| format!("bristlecone.{key}: [{{value: {max}, constraints: {{namespace: shop}}}}]\n");
     std::fs::write(
@@ -147,13 +148,12 @@ async fn a_tenant_that_holds_all_connections_loses_some_to_others() {
         history_event_filter_type: 2,
         ..history(SHOP, "endless")
     };
-    let (mut polls, (refused, mut refusals)) = (JoinSet::new(), tokio::sync::mpsc::unbounded_channel());
+    let mut polls = JoinSet::new();
+    let (refused, mut refusals) = tokio::sync::mpsc::unbounded_channel();
     for _ in 0..700 {
-        let (reader, wait, refused) = (
-            secured.client(1, "reader", &["shop:read"]),
-            wait.encode_to_vec(),
-            refused.clone(),
-        );
+        let reader = secured.client(1, "reader", &["shop:read"]);
+        let wait = wait.encode_to_vec();
+        let refused = refused.clone();
         polls.spawn(async move {
             while reader
                 .send_once(&path::<GetWorkflowExecutionHistoryRequest>(), wait.clone().into())
@@ -165,10 +165,8 @@ async fn a_tenant_that_holds_all_connections_loses_some_to_others() {
     }
     bristlecone_cluster_tests::within("the limit on connections", WAIT, refusals.recv()).await;
     for number in 0..20 {
-        let (bank, request) = (
-            secured.client(1, "bank", &["bank:write"]),
-            start(BANK, &number.to_string()),
-        );
+        let bank = secured.client(1, "bank", &["bank:write"]);
+        let request = start(BANK, &number.to_string());
         bank.send_once(&path::<StartWorkflowExecutionRequest>(), request.encode_to_vec().into())
             .await
             .expect("served");
@@ -185,13 +183,15 @@ async fn every_rpc_of_a_tenant_counts_against_its_rate_limit_and_none_of_an_oper
     secured.cluster.kill_all();
     secured.cluster.node(1).flags.extend(limits);
     secured.cluster.start_all();
-    let (tenant, root) = (secured.client(1, "tenant", &["shop:admin"]), secured.root());
+    let tenant = secured.client(1, "tenant", &["shop:admin"]);
+    let root = secured.root();
     tenant.send(&describe(SHOP)).await.expect("the node is ready");
 
     // The first field of each of these requests is the namespace.
     let request = Bytes::from(describe(SHOP).encode_to_vec());
     for rpc in declared().filter(|rpc| rpc.port == Port::Grpc && rpc.requirement.starts_with("Namespace")) {
-        let (is_admin, began) = (rpc.path.starts_with("/bristlecone."), std::time::Instant::now());
+        let is_admin = rpc.path.starts_with("/bristlecone.");
+        let began = std::time::Instant::now();
         // Other RPCs could delete the namespace, or wait.
         if !is_admin && (rpc.requirement != "NamespaceRead" || rpc.may_wait) {
             continue;
@@ -204,10 +204,8 @@ async fn every_rpc_of_a_tenant_counts_against_its_rate_limit_and_none_of_an_oper
                 .err()
                 .is_none_or(|status| is_admin && status.code() != Code::ResourceExhausted)
         };
-        let (admitted, allowed) = (
-            outcomes.iter().filter(is_admitted).count(),
-            3 + began.elapsed().as_secs(),
-        );
+        let admitted = outcomes.iter().filter(is_admitted).count();
+        let allowed = 3 + began.elapsed().as_secs();
         assert!(
             admitted as u64 <= allowed,
             "{} admitted {admitted} of {CALLS} calls",
@@ -240,10 +238,8 @@ async fn cluster_wide_calls_of_a_tenant_leave_the_node_limit_to_others() {
         .flags
         .extend(["namespaceRPS=1", "rps=20"].map(|key| format!("--set=frontend.{key}")));
     secured.cluster.start_all();
-    let (tenant, other) = (
-        secured.client(1, "tenant", &["shop:read"]),
-        secured.client(1, "other", &["bank:read"]),
-    );
+    let tenant = secured.client(1, "tenant", &["shop:read"]);
+    let other = secured.client(1, "other", &["bank:read"]);
     tenant.send(&describe(SHOP)).await.expect("the node is ready");
     let who_am_i = path::<WhoAmIRequest>();
     let began = std::time::Instant::now();

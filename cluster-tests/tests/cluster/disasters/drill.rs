@@ -25,7 +25,8 @@ const ACCOUNTS_PER_SHARD: usize = 2;
 #[tier(ci, slow, needs(python_sdk, seaweedfs))]
 async fn money_is_conserved_across_the_loss_of_all_disks() {
     let mut cluster = Cluster::unstarted("drill", 3);
-    let (mut operator, key) = (Operator::new(&mut cluster), scratch(&mut cluster, "backup.key"));
+    let mut operator = Operator::new(&mut cluster);
+    let key = scratch(&mut cluster, "backup.key");
     let store = ObjectStore::s3().await;
     operator.set("BACKUPS", store.uri("backups"));
     for (name, value) in store.env() {
@@ -122,10 +123,8 @@ pub(super) async fn point_after(cluster: &Cluster, time: Timestamp) -> Timestamp
 
 /// Starts the clients, with accounts on every shard.
 async fn start_bank(cluster: &Cluster, api: &Api) -> Program {
-    let (status, namespace) = (
-        status_with_leaders(cluster).await,
-        api.namespace_id().await.expect("described"),
-    );
+    let status = status_with_leaders(cluster).await;
+    let namespace = api.namespace_id().await.expect("described");
     let mut accounts = Vec::new();
     for shard in &status.shards {
         let ids = (0..u16::MAX).map(|number| format!("account-{number}"));

@@ -24,7 +24,8 @@ const RECOVER: &str = "bristlecone cluster recover";
 #[tier(long)]
 async fn one_surviving_disk_becomes_a_new_cluster() {
     let mut cluster = Cluster::start("lost-quorum", 3).await;
-    let (mut operator, api) = (Operator::new(&mut cluster), Api::new(&[cluster.address(1)]));
+    let mut operator = Operator::new(&mut cluster);
+    let api = Api::new(&[cluster.address(1)]);
     start_workflows(&api, "early").await;
     replace_a_disk(&mut cluster, &mut operator).await;
     operator.set("DATA", cluster.node(1).data_dir());

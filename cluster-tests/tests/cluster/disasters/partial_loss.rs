@@ -16,7 +16,8 @@ use crate::{assert_error, assert_success, json, status_with_leaders};
 
 #[tier(ci)]
 async fn surviving_shards_keep_the_writes_that_no_backup_has() {
-    let (mut cluster, store) = (Cluster::first_members("partial-loss", 5), ObjectStore::directory());
+    let mut cluster = Cluster::first_members("partial-loss", 5);
+    let store = ObjectStore::directory();
     let backups = Backups::in_store(&store).encrypted(scratch(&mut cluster, "key"));
     backups.prepare(&mut cluster);
     for number in cluster.numbers() {
@@ -34,10 +35,8 @@ async fn surviving_shards_keep_the_writes_that_no_backup_has() {
     cluster.node(doomed[0]).kill();
     let mut expected = start_workflows(&api, "backed-up").await;
     backups.run(&cluster, &[]).await;
-    let (mut later, namespace) = (
-        start_workflows(&api, "later").await,
-        api.namespace_id().await.expect("described"),
-    );
+    let mut later = start_workflows(&api, "later").await;
+    let namespace = api.namespace_id().await.expect("described");
     later.retain(|id| {
         let shard = status
             .shards
@@ -83,7 +82,8 @@ async fn surviving_shards_keep_the_writes_that_no_backup_has() {
 
 #[tier(ci)]
 async fn the_only_node_names_a_remedy_for_its_corrupt_log_that_works() {
-    let (mut cluster, store) = (Cluster::start("only-node", 1).await, ObjectStore::directory());
+    let mut cluster = Cluster::start("only-node", 1).await;
+    let store = ObjectStore::directory();
     let backups = Backups::in_store(&store);
     let expected = start_workflows(&Api::new(&cluster.addresses()), "w").await;
     backups.run(&cluster, &[]).await;

@@ -19,7 +19,8 @@ use crate::{wait_cli_error, wait_cli_success};
 /// In the `ci` tier, this is covered by the simulation scenario `holds-and-move-under-load`.
 #[tier(long, needs(python_sdk))]
 async fn neither_a_hold_nor_a_move_loses_an_acknowledged_write() {
-    let (mut old, store) = (Cluster::start("move-from", 3).await, ObjectStore::directory());
+    let mut old = Cluster::start("move-from", 3).await;
+    let store = ObjectStore::directory();
     let mut new = Cluster::first_members("move-to", 3);
     let mut operator = Operator::new(&mut new);
     operator
@@ -65,7 +66,8 @@ async fn neither_a_hold_nor_a_move_loses_an_acknowledged_write() {
 
 #[tier(ci)]
 async fn a_point_from_before_the_source_was_read_only_is_not_resumed() {
-    let (old, store) = (Cluster::start("stale-from", 1).await, ObjectStore::directory());
+    let old = Cluster::start("stale-from", 1).await;
+    let store = ObjectStore::directory();
     let backups = Backups::in_store(&store);
     let api = Api::new(&old.addresses());
     let run_id = api.start("late", "W", "q", &(), "late").await.expect("started");

@@ -28,8 +28,10 @@ const STATUS: &str = "standby status --address $STANDBY";
 #[tier(ci, slow, needs(go_sdk, python_sdk, seaweedfs))]
 async fn money_is_conserved_through_a_switchover_a_failback_and_a_failover() {
     assert_eq!(PAGE.titles(), ["Start a standby", "Failover", "Switchover", "Rehearse"]);
-    let (mut primary, mut standby) = (Cluster::unstarted("site-a", 3), Cluster::unstarted("site-b", 3));
-    let (mut operator, store) = (Operator::new(&mut primary), ObjectStore::s3().await);
+    let mut primary = Cluster::unstarted("site-a", 3);
+    let mut standby = Cluster::unstarted("site-b", 3);
+    let mut operator = Operator::new(&mut primary);
+    let store = ObjectStore::s3().await;
     operator
         .set("BACKUPS", store.uri("backups"))
         .set("BRISTLECONE_BACKUP_KEY_FILE", scratch(&mut primary, "key"));
@@ -50,10 +52,8 @@ async fn money_is_conserved_through_a_switchover_a_failback_and_a_failover() {
         .start("witness", "W", "unpolled", &(), "witness")
         .await
         .expect("started");
-    let (mut workers, mut bank) = (
-        start_workers(&primary),
-        Program::python("bank", &primary.address(1), &ACCOUNTS),
-    );
+    let mut workers = start_workers(&primary);
+    let mut bank = Program::python("bank", &primary.address(1), &ACCOUNTS);
     bank.ask("open").await;
 
     for _ in ["switchover", "failback"] {

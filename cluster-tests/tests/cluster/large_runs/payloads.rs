@@ -32,7 +32,8 @@ async fn the_largest_payloads_pass_through_a_workflow_its_reset_and_its_archive(
     let uri = archival::shared_directory(&mut cluster);
     archival::configure(&mut cluster, &uri);
     let api = launch(&mut cluster, &[LIMIT, "--memory-limit=1GiB"]).await;
-    let (input, workflow_task_timeout) = (Some(blob(BYTES)), Duration::from_secs(120).try_into().ok());
+    let input = Some(blob(BYTES));
+    let workflow_task_timeout = Duration::from_secs(120).try_into().ok();
     let start = StartWorkflowExecutionRequest {
         input,
         workflow_task_timeout,
@@ -78,10 +79,8 @@ async fn the_largest_payloads_pass_through_a_workflow_its_reset_and_its_archive(
     assert!(matches!(started.attributes,
         Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) if started.input == Some(blob(BYTES))));
 
-    let (namespace, task_token) = (
-        NAMESPACE.to_string(),
-        poll_activity(&api, NAMESPACE, "q").await.task_token,
-    );
+    let namespace = NAMESPACE.to_string();
+    let task_token = poll_activity(&api, NAMESPACE, "q").await.task_token;
     let details = Some(blob(BYTES));
     let heartbeat = RecordActivityTaskHeartbeatRequest {
         namespace,
@@ -90,7 +89,8 @@ async fn the_largest_payloads_pass_through_a_workflow_its_reset_and_its_archive(
         ..Default::default()
     };
     call!(api, record_activity_task_heartbeat, heartbeat).expect("recorded");
-    let (namespace, result) = (NAMESPACE.to_string(), Some(blob(BYTES)));
+    let namespace = NAMESPACE.to_string();
+    let result = Some(blob(BYTES));
     let result = RespondActivityTaskCompletedRequest {
         namespace,
         task_token,
@@ -116,9 +116,11 @@ async fn the_largest_payloads_pass_through_a_workflow_its_reset_and_its_archive(
     let stored = api.history("w", &base).await.expect("read");
     archival::enable(&api, &uri, archival::SHORT_RETENTION).await;
     archival::wait_purged(&api, "w", &base).await;
-    let (mut archived, mut token) = (Vec::new(), Bytes::new());
+    let mut archived = Vec::new();
+    let mut token = Bytes::new();
     while archived.is_empty() || !token.is_empty() {
-        let (namespace, execution) = (NAMESPACE.into(), Some(execution("w", &base)));
+        let namespace = NAMESPACE.into();
+        let execution = Some(execution("w", &base));
         let read = GetWorkflowExecutionHistoryRequest {
             namespace,
             execution,
@@ -171,10 +173,8 @@ async fn the_largest_payloads_pass_through_a_workflow_its_reset_and_its_archive(
         "/nexus/endpoints/{}/services/s/o",
         created.expect("created").into_inner().endpoint.expect("set").id
     );
-    let (address, start) = (
-        cluster.http_address(1),
-        post(&path, "application/octet-stream", &"x".repeat(BYTES)),
-    );
+    let address = cluster.http_address(1);
+    let start = post(&path, "application/octet-stream", &"x".repeat(BYTES));
     let poll = PollNexusTaskQueueRequest {
         namespace: NAMESPACE.into(),
         task_queue: queue("nexus"),

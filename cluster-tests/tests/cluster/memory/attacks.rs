@@ -126,7 +126,8 @@ pub async fn many_sort_keys(hostile: &Hostile) {
 pub async fn worker_heartbeats(hostile: &Hostile) {
     for bytes in [REQUEST_BYTES, 100_000] {
         let record = |n: usize| async move {
-            let (worker_instance_key, worker_identity) = (n.to_string(), "x".repeat(bytes));
+            let worker_instance_key = n.to_string();
+            let worker_identity = "x".repeat(bytes);
             let request = RecordWorkerHeartbeatRequest {
                 namespace: HOSTILE.to_owned(),
                 worker_heartbeat: vec![WorkerHeartbeat {
@@ -278,7 +279,8 @@ pub async fn burst_of_starts(hostile: &Hostile) {
 
 /// Lists runs with large memos. Every page must fit a client's default size limit, and each run must appear once.
 pub async fn large_memo_pages(hostile: &Hostile) {
-    let (large, medium) = (size(8, 400), 60);
+    let large = size(8, 400);
+    let medium = 60;
     for_each_concurrent(large + medium, 2, |n| async move {
         let memo = Payload {
             data: blob().data.slice(..if n < large { BLOB_BYTES } else { 100_000 }),
@@ -466,7 +468,8 @@ pub async fn one_heavy_workflow(hostile: &Hostile) {
     let id = &hostile.ids("heavy", 1)[0];
     let mut rejections = Vec::new();
     for task_token in start_activities(hostile, hostile.leader, id, "heavy", size(6, 60)).await {
-        let (namespace, details) = (HOSTILE.to_owned(), empty_payloads(60_000));
+        let namespace = HOSTILE.to_owned();
+        let details = empty_payloads(60_000);
         let heartbeat = RecordActivityTaskHeartbeatRequest {
             namespace,
             task_token,
@@ -574,7 +577,8 @@ async fn start_activities(hostile: &Hostile, node: usize, id: &str, kind: &str, 
     let namespace = || HOSTILE.to_owned();
     hostile.call_until_ok::<_, ()>(node, &start_request(id, kind)).await;
     let task: PollWorkflowTaskQueueResponse = hostile.call_until_ok(node, &poll_request(HOSTILE, kind)).await;
-    let (task_token, commands) = (task.task_token, (0..count).map(command).collect());
+    let task_token = task.task_token;
+    let commands = (0..count).map(command).collect();
     let done = RespondWorkflowTaskCompletedRequest {
         namespace: namespace(),
         task_token,

@@ -21,7 +21,8 @@ fn name(workflow: usize, number: usize) -> String {
 
 #[tier(ci)]
 async fn task_queues_beyond_the_budget_are_evicted_and_still_served() {
-    let (mut cluster, port) = (Cluster::unstarted("memory-queues", 1), free_port());
+    let mut cluster = Cluster::unstarted("memory-queues", 1);
+    let port = free_port();
     cluster
         .node(1)
         .flags
@@ -53,7 +54,8 @@ async fn schedule_on_many_queues(hostile: &Hostile, workflow: usize) {
     let commands = (0..QUEUES_PER_WORKFLOW)
         .map(|n| schedule_activity(&n.to_string(), &name(workflow, n)))
         .collect();
-    let (namespace, task_token) = (HOSTILE.to_owned(), task.task_token);
+    let namespace = HOSTILE.to_owned();
+    let task_token = task.task_token;
     let done = RespondWorkflowTaskCompletedRequest {
         namespace,
         task_token,
@@ -66,8 +68,10 @@ async fn schedule_on_many_queues(hostile: &Hostile, workflow: usize) {
 /// Polls every hundredth queue, beginning with `first`.
 async fn poll_some(hostile: &Hostile, first: usize) {
     for_each_concurrent(WORKFLOWS * QUEUES_PER_WORKFLOW / 100, 10, |n| async move {
-        let (workflow, number) = (n % WORKFLOWS, n / WORKFLOWS * 100 + first);
-        let (namespace, task_queue) = (HOSTILE.to_owned(), queue(&name(workflow, number)));
+        let workflow = n % WORKFLOWS;
+        let number = n / WORKFLOWS * 100 + first;
+        let namespace = HOSTILE.to_owned();
+        let task_queue = queue(&name(workflow, number));
         let poll = PollActivityTaskQueueRequest {
             namespace,
             task_queue,
@@ -90,7 +94,8 @@ async fn check_accounts(port: u16, accounts: &[&str]) {
             "evictions that keep the account within its capacity",
             TIMEOUT,
             || async {
-                let (evictions, used) = (read("evictions").await, read("used_bytes").await);
+                let evictions = read("evictions").await;
+                let used = read("used_bytes").await;
                 let is_bounded = evictions > 0.0 && used > 1.0 && used <= 1.25 * read("capacity_bytes").await;
                 if is_bounded {
                     Ok(())

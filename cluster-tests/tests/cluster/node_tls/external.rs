@@ -75,9 +75,11 @@ fn expired(params: &mut CertificateParams) {
 
 #[tier(ci)]
 async fn a_ca_that_expires_before_the_nodes_certificate_is_reported() {
-    let (mut cluster, mut params) = (Cluster::unstarted("node-ca-expiry", 1), CertificateParams::default());
+    let mut cluster = Cluster::unstarted("node-ca-expiry", 1);
+    let mut params = CertificateParams::default();
     params.not_after = time::OffsetDateTime::now_utc() + time::Duration::days(3);
-    let (dir, ca) = (cluster.node(1).dir.join("secret"), Ca::with(params));
+    let dir = cluster.node(1).dir.join("secret");
+    let ca = Ca::with(params);
     mount(&dir, &ca.issue(NAME, |_| {}), &[&ca]);
     cluster.node(1).flags.extend(flags(&dir));
     cluster.start_all();
@@ -90,7 +92,9 @@ async fn a_ca_that_expires_before_the_nodes_certificate_is_reported() {
 #[tier(long, slow, needs(go_sdk))]
 async fn certificates_and_cas_are_replaced_under_load() {
     let mut cluster = Cluster::first_members("node-tls-external", 3);
-    let (dir, old, new) = (cluster.node(1).dir.join("secret"), Ca::new(), Ca::new());
+    let dir = cluster.node(1).dir.join("secret");
+    let old = Ca::new();
+    let new = Ca::new();
     let first = old.issue(NAME, |_| {});
     mount(&dir, &first, &[&old]);
     for number in 1..=3 {
@@ -104,7 +108,8 @@ async fn certificates_and_cas_are_replaced_under_load() {
     assert_verdict(&address, NAME, Some(&old.issue("billing", |_| {})), verdict::WRONG_NAME).await;
     assert_verdict(&address, NAME, Some(&old.issue(NAME, expired)), verdict::EXPIRED).await;
     assert_verdict(&address, NAME, Some(&new.issue(NAME, |_| {})), verdict::UNKNOWN_CA).await;
-    let (for_node_3, hello) = (old.issue(NAME, naming_node(3)), Stolen::from(cluster.node(1)).hello(2));
+    let for_node_3 = old.issue(NAME, naming_node(3));
+    let hello = Stolen::from(cluster.node(1)).hello(2);
     assert_hello_refused(
         &address,
         NAME,

@@ -123,7 +123,8 @@ pub async fn dial(
 ) -> anyhow::Result<(TlsStream<TcpStream>, u8)> {
     let mut stream = connect(address, server_name, own).await?;
     stream.write_all(&[verdict::ACCEPTED, 0]).await?;
-    let (verdict, _proofs) = (stream.read_u8().await?, stream.read_u8().await?);
+    let verdict = stream.read_u8().await?;
+    let _proofs = stream.read_u8().await?;
     Ok((stream, verdict))
 }
 
@@ -185,10 +186,8 @@ async fn connect(address: &str, server_name: &str, own: Option<&Certified>) -> a
         )?,
         None => config.with_no_client_auth(),
     };
-    let (name, socket) = (
-        ServerName::try_from(server_name.to_string())?,
-        TcpStream::connect(address).await?,
-    );
+    let name = ServerName::try_from(server_name.to_string())?;
+    let socket = TcpStream::connect(address).await?;
     Ok(TlsConnector::from(Arc::new(config)).connect(name, socket).await?)
 }
 
@@ -200,10 +199,8 @@ async fn exchange(
     expected: u8,
 ) -> anyhow::Result<Vec<u8>> {
     let payload = message.encode_to_vec();
-    let (length, checksum) = (
-        u32::try_from(payload.len())?.to_le_bytes(),
-        crc32c::crc32c(&payload).to_le_bytes(),
-    );
+    let length = u32::try_from(payload.len())?.to_le_bytes();
+    let checksum = crc32c::crc32c(&payload).to_le_bytes();
     let header = [b"Bc\x01".as_slice(), &[kind], &length, &[0; 8], &checksum].concat();
     stream
         .write_all(&[header.as_slice(), &crc32c::crc32c(&header).to_le_bytes(), &payload].concat())

@@ -62,7 +62,8 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
     assert!(stdout(&wait_cli_success(&source, 1, &["resume"]).await).contains("is not held"));
     source.kill_all();
 
-    let (mut cluster, port) = (Cluster::unstarted("restore-held", 1), free_port());
+    let mut cluster = Cluster::unstarted("restore-held", 1);
+    let port = free_port();
     cluster.node(1).flags.push(format!("--metrics-port={port}"));
     let archive = archival::shared_directory(&mut cluster);
     archival::configure(&mut cluster, &archive);
@@ -186,7 +187,8 @@ async fn a_clone_has_neither_the_tokens_nor_the_archive_of_the_original() {
 #[tier(ci)]
 async fn an_operators_hold_accepts_results_and_repairs_until_it_is_read_only() {
     let mut cluster = Cluster::start("hold", 1).await;
-    let (uri, api) = (backup_uri(&mut cluster), Api::new(&cluster.addresses()));
+    let uri = backup_uri(&mut cluster);
+    let api = Api::new(&cluster.addresses());
     let tokens = fill_and_back_up(&cluster, &uri).await;
     let operation = start_batch_operation_request::Operation::TerminationOperation(Default::default());
     call!(

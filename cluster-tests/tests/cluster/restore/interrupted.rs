@@ -23,7 +23,8 @@ const LARGE_WORKFLOWS: i64 = 20;
 
 #[tier(ci, needs(seaweedfs))]
 async fn a_restore_and_a_verification_wait_for_the_end_of_an_outage() {
-    let (store, mut source) = (ObjectStore::s3().await, Cluster::unstarted("restore-outage", 1));
+    let store = ObjectStore::s3().await;
+    let mut source = Cluster::unstarted("restore-outage", 1);
     let backups = Backups::in_store(&store);
     backups.prepare(&mut source);
     source.start_all();
@@ -75,7 +76,8 @@ async fn each_attempt_reads_only_what_the_earlier_ones_have_not_loaded() {
     source.node(1).flags.push("--test-shards=1".into());
     source.start_all();
     source.wait_healthy().await;
-    let (uri, api) = (backup_uri(&mut source), Api::new(&source.addresses()));
+    let uri = backup_uri(&mut source);
+    let api = Api::new(&source.addresses());
     let dir = source.node(1).dir.join("backups");
     // Returns the shard's objects, oldest first.
     let objects = |extension| {
@@ -100,13 +102,15 @@ async fn each_attempt_reads_only_what_the_earlier_ones_have_not_loaded() {
     for id in ["in the base", "in the first segment", "in the second", "in the third"] {
         write_and_back_up(id).await;
     }
-    let (chunks, logs) = (objects("chunk"), objects("log"));
+    let chunks = objects("chunk");
+    let logs = objects("log");
     assert!(chunks.len() > 1 && logs.len() > 2, "{chunks:?} {logs:?}");
     let all = [chunks.as_slice(), &logs].concat();
     source.kill_all();
 
     // Each attempt fails at a later object, and would fail earlier if it read the loaded ones again.
-    let (mut cluster, mut loaded) = (Cluster::unstarted("restore-continued", 1), 0);
+    let mut cluster = Cluster::unstarted("restore-continued", 1);
+    let mut loaded = 0;
     forbid_static_destructors(cluster.node(1));
     for failing in [1, all.len() - 2, all.len() - 1] {
         flip_last_bit(&all[failing..=failing]);
@@ -134,15 +138,14 @@ async fn an_interrupted_restore_that_continues_to_an_earlier_point_drops_the_lat
     source.node(1).flags.push("--test-shards=1".into());
     source.start_all();
     source.wait_healthy().await;
-    let (uri, api) = (backup_uri(&mut source), Api::new(&source.addresses()));
-    let (backups, mut points) = (
-        Backups {
-            uri: uri.clone(),
-            key_file: None,
-            environment: Vec::new(),
-        },
-        Vec::new(),
-    );
+    let uri = backup_uri(&mut source);
+    let api = Api::new(&source.addresses());
+    let backups = Backups {
+        uri: uri.clone(),
+        key_file: None,
+        environment: Vec::new(),
+    };
+    let mut points = Vec::new();
     // The first input makes the base larger than the log, so that these points share it.
     for (id, bytes) in [("kept", 1 << 20), ("loaded", 1), ("not loaded", 1)] {
         api.start(id, "W", "q", &"x".repeat(bytes), id).await.expect("started");

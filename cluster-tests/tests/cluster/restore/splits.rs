@@ -27,10 +27,8 @@ async fn nothing_is_lost_on_either_side_of_two_splits() {
     backups.prepare(&mut source);
     source.start_all();
     source.wait_healthy().await;
-    let (api, first) = (
-        Api::new(&source.addresses()),
-        status_with_leaders(&source).await.shards[0].group_id,
-    );
+    let api = Api::new(&source.addresses());
+    let first = status_with_leaders(&source).await.shards[0].group_id;
     backups.schedule(&source, &["--continuous"]).await;
     wait_status(&source, "the base", |status| status["last_run"].is_object()).await;
 

@@ -34,7 +34,9 @@ async fn succeeds(mut command: Command) -> Output {
 #[tier(ci)]
 async fn commands_use_the_temporal_settings_and_explain_failures() {
     let mut cluster = Cluster::secured("tls-clients", 1);
-    let (certs, address, metrics_port) = (&cluster.certs().clone(), cluster.address(1), free_port());
+    let certs = &cluster.certs().clone();
+    let address = cluster.address(1);
+    let metrics_port = free_port();
     cluster
         .node(1)
         .flags
@@ -46,7 +48,8 @@ async fn commands_use_the_temporal_settings_and_explain_failures() {
         command.envs(variables.iter().copied());
         command
     };
-    let (admin_key, client_key) = (&*certs.read("admin-key"), &*certs.read("clients/admin.key"));
+    let admin_key = &*certs.read("admin-key");
+    let client_key = &*certs.read("clients/admin.key");
     let data = [
         ("TEMPORAL_TLS_SERVER_CA_CERT_DATA", &*certs.read("ca.crt")),
         ("TEMPORAL_TLS_CLIENT_CERT_DATA", &certs.read("clients/admin.crt")),

@@ -334,10 +334,8 @@ async fn serves_every_key_format_through_an_intermediate_and_only_tls_13() {
     ] {
         ok(generate);
         sign("leaf", "leaf", "-CA middle.crt -CAkey middle.key");
-        let (chain, key) = (
-            certs.read("leaf.crt") + &certs.read("middle.crt"),
-            certs.read("leaf.key"),
-        );
+        let chain = certs.read("leaf.crt") + &certs.read("middle.crt");
+        let key = certs.read("leaf.key");
         assert!(key.contains(&format!("BEGIN {label}")), "{generate}");
         server.install(&[("server.crt", &chain), ("server.key", &key), ("previous.key", &key)]);
         wait_until_served(&client, &server.address, &chain).await;

@@ -49,7 +49,8 @@ async fn closed(what: &str, mut stream: impl AsyncRead + Unpin) {
 async fn the_certificates_and_cas_of_clients_are_reported_before_they_expire() {
     const DAY: i64 = 86_400;
     let mut server = Server::start("tls-client-expiry", &[]).await;
-    let (certs, address) = (&server.certs.clone(), &server.address.clone());
+    let certs = &server.certs.clone();
+    let address = &server.address.clone();
     let health = || {
         stdout(&run(
             certs,
@@ -92,7 +93,8 @@ async fn a_client_outlives_neither_its_certificate_nor_its_ca() {
         &["--tls-client-auth=required", "--tls-min-version=1.2"],
     )
     .await;
-    let (certs, address) = (&server.certs.clone(), &server.address.clone());
+    let certs = &server.certs.clone();
+    let address = &server.address.clone();
     let anonymous = run(
         certs,
         &format!("cluster members --address {address} --tls-ca-path ca.crt"),
@@ -170,7 +172,8 @@ async fn hostile_handshakes_neither_lock_clients_out_nor_block_shutdown() {
     server.node().open_files = Some(300);
     server.cluster.start_all();
     server.cluster.wait_healthy().await;
-    let (client, address) = (server.certs.anonymous(), server.address.clone());
+    let client = server.certs.anonymous();
+    let address = server.address.clone();
     let metrics = format!("127.0.0.1:{}", server.metrics_port);
     let config = Arc::clone(client.connector().expect("valid files").config());
     let mut hello = Vec::new();

@@ -36,18 +36,15 @@ fn publish(certs: &Certs, version: &str, cert: &str, key: &str, client_cas: &str
 #[tier(ci, needs(go_sdk))]
 async fn rotating_certificates_and_cas_under_load_fails_no_workflow() {
     let mut cluster = Cluster::secured("tls-rotation", 3);
-    let (old, addresses) = (cluster.certs().clone(), cluster.addresses());
+    let old = cluster.certs().clone();
+    let addresses = cluster.addresses();
     let new = Certs::init(old.dir.join("new"));
-    let (old_cert, old_key, old_ca) = (
-        old.read("server.crt"),
-        old.read("server.key"),
-        old.read("client-ca.crt"),
-    );
-    let (new_cert, new_key, new_ca) = (
-        new.read("server.crt"),
-        new.read("server.key"),
-        new.read("client-ca.crt"),
-    );
+    let old_cert = old.read("server.crt");
+    let old_key = old.read("server.key");
+    let old_ca = old.read("client-ca.crt");
+    let new_cert = new.read("server.crt");
+    let new_key = new.read("server.key");
+    let new_ca = new.read("client-ca.crt");
     let both_cas = format!("{old_ca}{new_ca}");
     publish(&old, "v1", &old_cert, &old_key, &old_ca);
     fs::write(old.path("ca.crt"), old.read("ca.crt") + &new.read("ca.crt")).expect("clients trust both CAs");
@@ -58,13 +55,16 @@ async fn rotating_certificates_and_cas_under_load_fails_no_workflow() {
     let first_client = Api::once(&addresses[0]);
     until("a first call", RECOVERY_TIMEOUT, || first_client.namespace_id()).await;
 
-    let (started, completed, is_done) = (Cell::new(0u32), Cell::new(0u32), Cell::new(false));
+    let started = Cell::new(0u32);
+    let completed = Cell::new(0u32);
+    let is_done = Cell::new(false);
     let load = async |lane: usize| {
         let address = std::slice::from_ref(&addresses[lane]);
         while !is_done.get() {
             let number = started.replace(started.get() + 1);
             // Each workflow has a new connection, so that handshakes happen at every stage.
-            let (api, id) = (Api::new(address), format!("rotation-{number}"));
+            let api = Api::new(address);
+            let id = format!("rotation-{number}");
             let run = api.start(&id, "Doubles", QUEUE, &1, &id).await.expect("started");
             api.signal(&id, "add", &number, &id).await.expect("signaled");
             let closing = api.closed(&id, &run).await.expect("closed");

@@ -125,7 +125,8 @@ impl AuditFile {
 
     /// Appends the records that precede an effect, and waits until they are on disk.
     pub async fn append_synced(&self, records: &[Record], may_use_reserve: bool) -> Result<(), String> {
-        let (mut line, (synced, outcome)) = (Line::new(Lane::Calls, records), oneshot::channel());
+        let mut line = Line::new(Lane::Calls, records);
+        let (synced, outcome) = oneshot::channel();
         if let Some(space) = self.space(Lane::Calls) {
             line._space = space.acquire_many_owned(line.bytes()).await.ok();
         }
@@ -272,7 +273,8 @@ impl Writer {
     }
 
     fn reopen(&mut self) {
-        let (outcome, path) = (self.switch_file(), self.path.display());
+        let outcome = self.switch_file();
+        let path = self.path.display();
         match outcome {
             Ok(()) => tracing::info!(%path, "reopened the audit log"),
             Err(error) => tracing::error!(%path, %error, "cannot reopen the audit log; still writing to the old file"),

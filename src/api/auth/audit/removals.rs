@@ -64,7 +64,8 @@ impl RemovalLog for AuditLog {
     }
 
     fn count_removals(&self, removals: Vec<Removal>) {
-        let (now, mut counts) = (Instant::now(), self.removals.counts.lock());
+        let now = Instant::now();
+        let mut counts = self.removals.counts.lock();
         for removal in removals {
             let new = || {
                 self.removals.has_work.notify_one();

@@ -50,7 +50,8 @@ async fn flush_until(log: &AuditLog, is_done: impl Fn() -> bool) {
 async fn a_flood_of_denials_is_bounded_and_displaces_nothing() {
     const FLOOD: u64 = 20_000;
     let file = tempfile::NamedTempFile::new().expect("a file");
-    let (log, claims) = (open(file.path()), Claims::default());
+    let log = open(file.path());
+    let claims = Claims::default();
     for _ in 0..FLOOD {
         log.record(&event(Outcome::Denied, None, "flood"));
     }

@@ -131,7 +131,8 @@ impl KeyLocation {
                 Address::Url(url) => (url, None),
                 Address::Discovery(url, issuer) => (url, Some(issuer)),
             };
-            let (location, is_local) = (self.clone(), is_loopback(&url));
+            let location = self.clone();
+            let is_local = is_loopback(&url);
             let client = tasks.blocking(move || (location.client(is_local), permit).0).await?;
             let url = match issuer {
                 Some(issuer) => self.endpoint("jwks_uri", Some(discover(&client, url, &issuer).await?.jwks_uri))?,
@@ -150,7 +151,8 @@ impl KeyLocation {
             bail!("{self} is not a discovery document")
         };
         let permit = Arc::clone(threads).acquire_owned().await?;
-        let (location, is_local) = (self.clone(), is_loopback(url));
+        let location = self.clone();
+        let is_local = is_loopback(url);
         let client = tasks.blocking(move || (location.client(is_local), permit).0).await?;
         let document = discover(&client, url.clone(), issuer).await?;
         let methods = document.token_endpoint_auth_methods_supported;
@@ -232,7 +234,8 @@ async fn get(client: &Client, url: Url) -> anyhow::Result<Vec<u8>> {
 
 /// Reads the body of a provider's response, within the size limit.
 pub(super) async fn read_body(mut response: reqwest::Response) -> anyhow::Result<Vec<u8>> {
-    let (url, mut body) = (response.url().clone(), Vec::new());
+    let url = response.url().clone();
+    let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await? {
         ensure!(
             body.len() + chunk.len() <= RESPONSE_BYTES_MAX,

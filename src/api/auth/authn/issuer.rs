@@ -34,7 +34,8 @@ pub(super) struct Issuer {
 impl Issuer {
     /// Starts to fetch the keys in the background. `previous` is the same issuer before a reload.
     pub fn start(config: IssuerConfig, previous: Option<&Self>, tasks: &Tasks) -> Self {
-        let (mut sources, mut refreshers) = (Vec::new(), Vec::new());
+        let mut sources = Vec::new();
+        let mut refreshers = Vec::new();
         for location in &config.locations {
             let known = previous.and_then(|issuer| issuer.sources.iter().find(|source| source.location == *location));
             let source = Arc::new(KeySource::new(location.clone(), known.map(Arc::as_ref)));

@@ -88,7 +88,8 @@ impl JwtVerifier {
         if let Some(claims) = self.cached(digest, now) {
             return Ok(claims);
         }
-        let (issuer, token) = (Arc::clone(issuer), token.to_string());
+        let issuer = Arc::clone(issuer);
+        let token = token.to_string();
         let check = move || {
             // Held by the thread, so that cancelling the call does not admit another check early.
             let _permit = permit;

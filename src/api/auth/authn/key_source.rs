@@ -142,7 +142,8 @@ impl KeySource {
         if error == *last_error {
             return;
         }
-        let (source, keys) = (&self.location, self.current.read().keys.len());
+        let source = &self.location;
+        let keys = self.current.read().keys.len();
         match &error {
             Some(error) => {
                 tracing::warn!(issuer, %source, keys, "failed to fetch JWT signing keys; will retry: {error}");

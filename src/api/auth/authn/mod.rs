@@ -144,7 +144,8 @@ impl BuiltinClaimMapper {
         if let Some(claims) = self.admin_keys.current().claims(&digest) {
             return Ok(claims);
         }
-        let (policy, now) = (self.policy.current(), self.clock.wall());
+        let policy = self.policy.current();
+        let now = self.clock.wall();
         if token.starts_with(api_key::PREFIX) {
             let claims = self
                 .api_keys
@@ -185,7 +186,8 @@ impl ClaimMapper for BuiltinClaimMapper {
 
 impl Policy {
     async fn watch(path: PathBuf, tasks: &Tasks) -> anyhow::Result<Reloadable<Self>> {
-        let (paths, spawner) = (vec![path.clone()], tasks.clone());
+        let paths = vec![path.clone()];
+        let spawner = tasks.clone();
         let latest = Mutex::new(Weak::new());
         let build = move |files: &Files| {
             let config = Config::read(files, &path)?;

@@ -70,7 +70,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn callers_share_the_next_round_and_their_number_is_limited() {
-        let (rounds, waiters, begun) = (Rounds::default(), Semaphore::new(3), Instant::now());
+        let rounds = Rounds::default();
+        let waiters = Semaphore::new(3);
+        let begun = Instant::now();
         let task = async {
             loop {
                 rounds.run(sleep(Duration::from_millis(100)).map(|()| true)).await;

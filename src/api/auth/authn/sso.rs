@@ -153,10 +153,8 @@ impl SsoClient {
         let response = within_timeout("request a token", self.request_token(&provider, code, verifier)).await;
         let response = response.ok_or_else(unreachable_provider)?;
         if let Some(error) = &response.error {
-            let (error, detail) = (
-                shorten(error),
-                shorten(response.error_description.as_deref().unwrap_or_default()),
-            );
+            let error = shorten(error);
+            let detail = shorten(response.error_description.as_deref().unwrap_or_default());
             return Err(invalid(format!(
                 "the identity provider issued no token: {error} ({detail})"
             )));
@@ -184,7 +182,8 @@ impl SsoClient {
     }
 
     pub(super) fn new(config: SsoConfig, tasks: &Tasks) -> Self {
-        let (exchanges, threads) = (Semaphore::new(EXCHANGES_MAX), Arc::new(Semaphore::new(1)));
+        let exchanges = Semaphore::new(EXCHANGES_MAX);
+        let threads = Arc::new(Semaphore::new(1));
         Self {
             config,
             discovered: Mutex::default(),

@@ -40,13 +40,11 @@ pub(crate) async fn check_visibility(
             .id
             .clone()
     };
-    let (mut position, by) = (
-        AuditPosition {
-            next_slot: first,
-            unfinished,
-        },
-        deadline.min(Instant::now() + WORK_PER_CALL),
-    );
+    let mut position = AuditPosition {
+        next_slot: first,
+        unfinished,
+    };
+    let by = deadline.min(Instant::now() + WORK_PER_CALL);
     let slots = admin
         .visibility
         .audit_visibility(&namespace_id, &mut position, rebuild, by, deadline)

@@ -81,7 +81,9 @@ pub(crate) async fn cluster_status(admin: &Admin, request: ClusterStatusRequest)
 
 /// Asks all members for their status, and for their new samples if `history` is given.
 async fn collect(admin: &Admin, history: Option<&Mutex<History>>) -> Report {
-    let (asked, time, view) = (Instant::now(), admin.clock.wall(), admin.meta.view());
+    let asked = Instant::now();
+    let time = admin.clock.wall();
+    let view = admin.meta.view();
     let replies = ask_members(view.present_nodes(), |node| ask(admin, node, history));
     let (replies, backup) = join(replies, admin.backup.status()).await;
     let last_seen = view.members().filter_map(|member| {

@@ -244,10 +244,8 @@ async fn describe_workflows(admin: &Admin, mut request: DescribeLimits) -> Vec<L
     let names = request.workflow_types.clone();
     let deadline = Instant::now() + 2 * STATUS_TIMEOUT;
     let statuses = admin.dispatcher.describe_workflow_limits(request, deadline).await;
-    let (silent_broker, mut statuses) = (
-        statuses.as_ref().err().copied().unwrap_or(0),
-        statuses.into_iter().flatten(),
-    );
+    let silent_broker = statuses.as_ref().err().copied().unwrap_or(0);
+    let mut statuses = statuses.into_iter().flatten();
     let described = names.into_iter().map(|name| LimitedQueue {
         limit: limits.get(&name).cloned(),
         status: statuses.next(),

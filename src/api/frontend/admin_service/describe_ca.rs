@@ -15,7 +15,8 @@ pub(crate) async fn describe_ca(admin: &Admin) -> Result<DescribeCaResponse> {
         .by_node;
     let members = view.present_members().map(|member| {
         let status = statuses.remove(&member.node_id);
-        let (responds, tls) = (status.is_some(), status.and_then(|status| status.peer_tls));
+        let responds = status.is_some();
+        let tls = status.and_then(|status| status.peer_tls);
         Member {
             node_id: member.node_id,
             name: member.name.clone(),

@@ -21,7 +21,8 @@ pub(crate) async fn export_namespace(
     request: ExportNamespaceRequest,
     deadline: Instant,
 ) -> Result<MigrationStatus> {
-    let (name, endpoint) = (request.namespace, request.target.unwrap_or_default());
+    let name = request.namespace;
+    let endpoint = request.target.unwrap_or_default();
     let remote_namespace = if request.target_namespace.is_empty() {
         name.clone()
     } else {
@@ -96,7 +97,8 @@ pub(crate) async fn export_namespace(
             export::prepare(Client::new(dialed, &remote_namespace), namespace).await?
         }
     };
-    let (endpoint, options) = (Some(endpoint), Some(options));
+    let endpoint = Some(endpoint);
+    let options = Some(options);
     let wanted = Migration {
         endpoint,
         options,

@@ -34,7 +34,9 @@ pub(crate) async fn preview_batch(
     deadline: Instant,
 ) -> Result<PreviewBatchResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let (id, visibility, now) = (&namespace.record.id, frontend.visibility(), frontend.query_time(&[]));
+    let id = &namespace.record.id;
+    let visibility = frontend.visibility();
+    let now = frontend.query_time(&[]);
     let operation = batch::request::operation_of(request.operation());
     if operation.is_none() {
         return Err(invalid_argument(
@@ -124,7 +126,10 @@ pub(crate) async fn preview_batch(
         plan.runs = found.into_iter().map(plan::run_of).collect();
     } else {
         match visibility.count(id, &filter, deadline).await {
-            Ok(counted) => (response.count, plan.count_max) = (counted.count, counted.count),
+            Ok(counted) => {
+                response.count = counted.count;
+                plan.count_max = counted.count;
+            }
             Err(rejection) if rejection.code == code::FAILED_PRECONDITION => response.is_lower_bound = true,
             Err(rejection) => return Err(rejection),
         }
@@ -138,7 +143,8 @@ pub(crate) async fn preview_batch(
                 fingerprints.sort_unstable();
                 plan.count_max = i64::try_from(fingerprints.len()).unwrap_or(i64::MAX);
                 plan.fingerprints = fingerprints.concat().into();
-                (response.count, response.is_lower_bound) = (plan.count_max, false);
+                response.count = plan.count_max;
+                response.is_lower_bound = false;
             }
         }
     }
@@ -180,7 +186,8 @@ impl Search<'_> {
     /// Passes the next pages to `take` while it returns `true`, for at most half of the remaining time. Returns whether
     /// `take` has accepted all matches.
     async fn read(&mut self, mut take: impl FnMut(Vec<Target>) -> bool) -> Result<bool> {
-        let (visibility, deadline) = (self.frontend.visibility(), self.deadline);
+        let visibility = self.frontend.visibility();
+        let deadline = self.deadline;
         let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
         while self
             .scan

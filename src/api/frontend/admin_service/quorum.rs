@@ -281,9 +281,11 @@ mod tests {
         for current in [1, 2] {
             let two_leaders = change(reports_of(&[1, 2, 3, 4], &[1, 2, 3], current), |node, status| {
                 if node == current {
-                    (status.term, status.stalled_ms) = (8, [(3, 9_000)].into());
+                    status.term = 8;
+                    status.stalled_ms = [(3, 9_000)].into();
                 } else if node != 3 {
-                    (status.term, status.leader) = (7, node);
+                    status.term = 7;
+                    status.leader = node;
                 }
             });
             assert!(is_needed(&two_leaders, 4), "node {current} leads");

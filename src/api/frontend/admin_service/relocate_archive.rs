@@ -22,7 +22,8 @@ pub(crate) async fn relocate_archive(
     request: RelocateArchiveRequest,
     deadline: Instant,
 ) -> Result<RelocateArchiveResponse> {
-    let (from, to) = (parse(&request.from_uri)?, parse(&request.to_uri)?);
+    let from = parse(&request.from_uri)?;
+    let to = parse(&request.to_uri)?;
     if from != to && (to.is_within(&from) || from.is_within(&to)) {
         return Err(reply::invalid_argument(
             "one URI is inside the other, so a retry could relocate a namespace twice",
@@ -59,7 +60,8 @@ pub(crate) async fn relocate_archive(
 
 /// Returns the namespace's new record, and those of its URIs that are relocated.
 fn relocate(namespace: &Namespace, from: &BlobUri, to: &BlobUri) -> Result<(Namespace, Vec<BlobUri>)> {
-    let (mut namespace, mut uris) = (namespace.clone(), Vec::new());
+    let mut namespace = namespace.clone();
+    let mut uris = Vec::new();
     for text in [
         &mut namespace.history_archival_uri,
         &mut namespace.visibility_archival_uri,

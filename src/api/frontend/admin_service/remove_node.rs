@@ -78,7 +78,8 @@ async fn remove(
 }
 
 pub(super) fn check_silence(node_id: u64, replicas: &ReplicaReports) -> Result<()> {
-    let (silence, needed) = (replicas.silence(node_id).as_secs(), REMOVABLE_AFTER.as_secs());
+    let silence = replicas.silence(node_id).as_secs();
+    let needed = REMOVABLE_AFTER.as_secs();
     if silence >= needed {
         return Ok(());
     }

@@ -176,7 +176,8 @@ pub(crate) async fn restore_entity(
 }
 
 fn check_destination(admin: &Admin, entity: &EntityId) -> Result<()> {
-    let (view, name) = (admin.meta.view(), &entity.namespace);
+    let view = admin.meta.view();
+    let name = &entity.namespace;
     let entry = view.namespace(name).ok_or_else(|| reply::namespace_not_found(name))?;
     if entry.is_deleted() {
         return Err(deleted(name));
@@ -199,7 +200,8 @@ fn deleted(name: &str) -> Rejection {
 fn require_accepts_restores(namespace: &Namespace) -> Result<()> {
     let phase = namespace.migration_phase();
     if phase.is_remote() || phase.is_exporting() {
-        let (name, phase) = (&namespace.name, phase.label());
+        let name = &namespace.name;
+        let phase = phase.label();
         return Err(reply::failed_precondition(format!(
             "namespace {name} is being migrated (phase {phase})"
         )));

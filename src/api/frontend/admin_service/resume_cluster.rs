@@ -126,10 +126,8 @@ pub(crate) async fn resume_cluster(
 
 /// Sets the source's schedule if the new members can use its destination, and returns that URI.
 async fn continue_backups(admin: &Admin, inherited: SetSchedule, deadline: Instant) -> Result<String> {
-    let (source, limit) = (
-        inherited.target.unwrap_or_default(),
-        deadline.min(Instant::now() + DESTINATION_TIMEOUT),
-    );
+    let source = inherited.target.unwrap_or_default();
+    let limit = deadline.min(Instant::now() + DESTINATION_TIMEOUT);
     let (target, _) = admin
         .backup
         .check_destination(&source.uri, Purpose::Schedule { prunes: false }, limit)

@@ -40,7 +40,8 @@ pub(crate) async fn preview_retention(
     deadline: Instant,
 ) -> Result<PreviewRetentionResponse> {
     let entry = frontend.namespace(&request.namespace)?;
-    let (before, grace) = (&entry.record, entry.for_machine.grace_at(RealTime(admin.clock.wall())));
+    let before = &entry.record;
+    let grace = entry.for_machine.grace_at(RealTime(admin.clock.wall()));
     let pending = grace.map(|grace| PendingRetention {
         until: grace.until,
         changes: retention::describe(before, grace),
@@ -106,7 +107,8 @@ pub(crate) async fn confirm_retention(
             .periods
             .retain(|outcome, _| !request.periods.contains_key(outcome));
         if request.without_archival {
-            (grace.archived_history, grace.archived_visibility) = (false, false);
+            grace.archived_history = false;
+            grace.archived_visibility = false;
         }
         admin
             .meta
@@ -149,7 +151,8 @@ pub(super) async fn find_loss(
 ) -> RetentionLoss {
     let now = admin.clock.wall();
     let limit = || deadline.min(Instant::now() + SEARCH_TIMEOUT);
-    let (closed, expired) = (runs(periods, None), runs(periods, Some(now)));
+    let closed = runs(periods, None);
+    let expired = runs(periods, Some(now));
     // This count comes from counters, so it succeeds in a namespace of any size.
     let closed_runs = admin
         .visibility
@@ -198,7 +201,8 @@ pub(super) async fn find_loss(
 fn selected_changes(after: &Namespace, request: &PreviewRetentionRequest) -> RetentionGrace {
     let mut grace = after.retention_grace.clone().unwrap_or_default();
     if !request.include_pending {
-        (grace.archived_history, grace.archived_visibility) = (false, false);
+        grace.archived_history = false;
+        grace.archived_visibility = false;
         grace.periods.retain(|outcome, _| {
             let key = format!("{KEY_PREFIX}{outcome}");
             request.data.contains_key(&key) || (request.default_retention.is_some() && !after.data.contains_key(&key))

@@ -32,7 +32,8 @@ pub(crate) async fn rotate_token_key(
     let step = |keep| meta_call::Kind::ChangeTokenKey(ChangeTokenKey { key: key.clone(), keep });
     admin.meta.call(step(None), deadline).await?;
     admin.meta.catch_up().await?;
-    let (view, applied_by) = (admin.meta.view(), deadline.min(Instant::now() + APPLY_TIMEOUT));
+    let view = admin.meta.view();
+    let applied_by = deadline.min(Instant::now() + APPLY_TIMEOUT);
     let members: Vec<u64> = view.present_nodes().collect();
     for node_id in members {
         while !has_applied(admin, node_id, view.index).await {

@@ -172,7 +172,8 @@ async fn loss_of_points(admin: &Admin, target: &Target, schedule: Schedule) -> R
                 } else {
                     ""
                 };
-                let (count, sample) = (points.count, points.lines().join("\n"));
+                let count = points.count;
+                let sample = points.lines().join("\n");
                 Some(format!(
                     "delete {bound}{count} {which}, and then later ones as they expire:\n{sample}"
                 ))

@@ -12,10 +12,8 @@ use super::{Admin, Result};
 
 pub(crate) async fn standby_status(admin: &Admin) -> Result<StandbyStatusResponse> {
     admin.await_first_metadata().await?;
-    let (cluster, time) = (
-        Some(promoted_cluster(&admin.meta.view())?),
-        Some(timestamp(admin.clock.wall())),
-    );
+    let cluster = Some(promoted_cluster(&admin.meta.view())?);
+    let time = Some(timestamp(admin.clock.wall()));
     Ok(StandbyStatusResponse {
         cluster,
         time,
@@ -56,7 +54,8 @@ pub(crate) async fn promote_standby(admin: &Admin, request: PromoteStandbyReques
 /// # Errors
 /// `FAILED_PRECONDITION` if it was not restored, or is itself being replaced.
 pub fn promoted_cluster(view: &MetaView) -> Result<PromotedCluster> {
-    let (cluster_id, restore) = (view.cluster.cluster_id.clone(), view.cluster.restore.clone());
+    let cluster_id = view.cluster.cluster_id.clone();
+    let restore = view.cluster.restore.clone();
     if restore.is_none() || view.hold() >= Some(HoldKind::ReadOnly) {
         let reason = format!("the node at this address is no standby, but a member of cluster {cluster_id}");
         return Err(reply::failed_precondition(reason));

@@ -122,7 +122,8 @@ impl LeaderJob for DeploymentJob {
 impl DeploymentJob {
     /// Starts the work that is due, and forgets the subjects that are done.
     fn start_due(&mut self) {
-        let (view, mut before) = (self.frontend.meta(), std::mem::take(&mut self.subjects));
+        let view = self.frontend.meta();
+        let mut before = std::mem::take(&mut self.subjects);
         let now = Instant::now();
         for (namespace_id, all) in view.all_deployments() {
             let Some(namespace) = view.namespace_by_id(namespace_id).filter(|entry| !entry.is_deleted()) else {
@@ -152,7 +153,8 @@ impl DeploymentJob {
                         .get(&subject.deployment_name)
                         .is_some_and(|entry| deployments::is_propagated(&entry.record));
                 if has_room && may_start && progress.is_due(&settings, now) {
-                    (progress.is_running, running) = (true, running + 1);
+                    progress.is_running = true;
+                    running = running + 1;
                     self.start(namespace.record.clone(), subject.clone(), progress.last_search);
                 }
                 self.subjects.insert(subject, progress);
@@ -182,7 +184,8 @@ impl DeploymentJob {
             return;
         };
         let now = Instant::now();
-        (progress.is_running, progress.error) = (false, None);
+        progress.is_running = false;
+        progress.error = None;
         match outcome {
             Ok(was_empty) if !subject.build_id.is_empty() => {
                 progress.last_search = Some(Search {
@@ -284,7 +287,8 @@ async fn check_drainage(
     let change = version_change(version, String::new(), Kind::RecordDrainage(result));
     frontend.change_deployment(namespace, change, deadline).await?;
     if was_empty && is_empty {
-        let (deployment, build_id) = (&subject.deployment_name, &subject.build_id);
+        let deployment = &subject.deployment_name;
+        let build_id = &subject.build_id;
         tracing::info!(
             namespace = namespace.name,
             deployment,

@@ -51,7 +51,8 @@ impl Frontend {
         change: &DeploymentChange,
         deadline: Instant,
     ) -> Result<Option<String>> {
-        let (view, namespace_id) = (self.meta(), &change.namespace_id);
+        let view = self.meta();
+        let namespace_id = &change.namespace_id;
         let Some(deployment) = view.deployment(namespace_id, &change.deployment_name) else {
             return Ok(None);
         };
@@ -144,7 +145,8 @@ impl Frontend {
 
     /// Returns whether a version has pollers, or `None` if its brokers may not know them yet.
     async fn find_pollers(&self, namespace_id: &str, entry: &VersionEntry, deadline: Instant) -> Result<Option<bool>> {
-        let (queues, mut is_complete) = (entry.info.task_queue_infos.clone(), true);
+        let queues = entry.info.task_queue_infos.clone();
+        let mut is_complete = true;
         let mut described = self.describe_version_queues(namespace_id, &entry.version, queues, deadline);
         while let Some(queue) = described.try_next().await? {
             if !queue.pollers.is_empty() {

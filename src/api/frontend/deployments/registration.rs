@@ -71,7 +71,8 @@ impl Frontend {
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if a limit of the namespace's deployments is reached, or `UNAVAILABLE`.
     pub(in crate::frontend) async fn register_poller(&self, accepted: &AcceptedPoll, kind: TaskKind) -> Result<()> {
-        let (namespace, poll) = (&accepted.namespace.record, &accepted.poll);
+        let namespace = &accepted.namespace.record;
+        let poll = &accepted.poll;
         let version = versioning::parse(&poll.worker_version);
         let (Some(version), Some(queue)) = (version, &poll.queue) else {
             return Ok(());
@@ -116,7 +117,8 @@ impl Frontend {
         kind: TaskKind,
         name: &str,
     ) -> Result<()> {
-        let (namespace, deadline) = (&accepted.namespace.record, accepted.until);
+        let namespace = &accepted.namespace.record;
+        let deadline = accepted.until;
         let same_change = (&version.deployment_name, &version.build_id, kind, name);
         let _turn = self.change_gates().enter(&namespace.id, same_change).await;
         if self.meta().version_has_queue(&namespace.id, &version, kind, name) {

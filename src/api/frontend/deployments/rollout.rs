@@ -53,7 +53,8 @@ impl Frontend {
             allow_no_pollers,
             ..
         } = request;
-        let (deadline, is_versioned) = (call.work_deadline(), !target.build_id.is_empty());
+        let deadline = call.work_deadline();
+        let is_versioned = !target.build_id.is_empty();
         self.check_deployment_name(&target.deployment_name)?;
         if is_versioned && allow_no_pollers {
             self.check_version(&target)?;
@@ -77,10 +78,8 @@ impl Frontend {
         };
         let changed = self.change_deployment(namespace, change, deadline).await?;
         let after = changed.after.ok_or_else(errors::incomplete_metadata_reply)?;
-        let (previous, routing) = (
-            describe::routing(changed.before.as_ref()),
-            describe::routing(Some(&after)),
-        );
+        let previous = describe::routing(changed.before.as_ref());
+        let routing = describe::routing(Some(&after));
         if routing.revision_number != previous.revision_number {
             log_change(namespace, &after, &routing);
         }

@@ -98,7 +98,8 @@ impl HistorySource for Model {
             batches.reverse();
         }
         let mut page = EventPage::default();
-        let (mut given, mut before) = (0, 0);
+        let mut given = 0;
+        let mut before = 0;
         for batch in batches {
             if given >= events_max as usize {
                 page.next_event_id = if reverse { before } else { batch[0] };

@@ -81,13 +81,11 @@ impl LongPollRequest for api::UpdateWorkflowExecutionRequest {
                 run_id,
                 ..self.workflow_execution?
             });
-            (reference, stage) = (
-                UpdateRef {
-                    workflow_execution,
-                    ..reference
-                },
-                Stage::Accepted,
-            );
+            reference = UpdateRef {
+                workflow_execution,
+                ..reference
+            };
+            stage = Stage::Accepted;
         }
         Some(Self::Response {
             update_ref: Some(reference),
@@ -130,7 +128,8 @@ impl LongPollRequest for api::ExecuteMultiOperationRequest {
     fn pending(self, frontend: &Frontend, found: Option<Found>) -> Option<Self::Response> {
         let (start, update) = start_and_update(self.operations)?;
         let found = found.or_else(|| frontend.started_runs().get(&self.namespace, &start))?;
-        let (run_id, status) = (found.run_id.clone(), WorkflowExecutionStatus::Running.into());
+        let run_id = found.run_id.clone();
+        let status = WorkflowExecutionStatus::Running.into();
         let start = api::StartWorkflowExecutionResponse {
             run_id,
             status,

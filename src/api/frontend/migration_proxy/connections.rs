@@ -38,8 +38,10 @@ impl Frontend {
         known.insert(namespace.id.clone(), (endpoint.clone(), Arc::clone(&connection)));
 
         // The credentials must not stay in memory for longer than they are needed.
-        let (connections, mut view) = (self.connections().clone(), self.metadata().watch());
-        let (id, endpoint) = (namespace.id.clone(), endpoint.clone());
+        let connections = self.connections().clone();
+        let mut view = self.metadata().watch();
+        let id = namespace.id.clone();
+        let endpoint = endpoint.clone();
         self.tasks().spawn(async move {
             let is_used = |view: &MetaView| {
                 view.namespace_by_id(&id).and_then(|entry| endpoint_of(&entry.record)) == Some(&endpoint)

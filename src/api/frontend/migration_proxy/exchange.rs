@@ -68,7 +68,8 @@ impl Passage {
         namespace: Arc<NamespaceEntry>,
         counted: Option<ForwardedCall>,
     ) -> Answer {
-        let (passage, (mut sender, receiver)) = (Arc::clone(self), oneshot::channel());
+        let passage = Arc::clone(self);
+        let (mut sender, receiver) = oneshot::channel();
         self.frontend
             .tasks()
             .spawn_request(memory::within(Some(self.memory.clone()), async move {
@@ -86,7 +87,8 @@ impl Passage {
         counted: Option<ForwardedCall>,
         caller: &mut oneshot::Sender<Answer>,
     ) -> Result<Answer> {
-        let (kind, sent) = (self.kind, Instant::now());
+        let kind = self.kind;
+        let sent = Instant::now();
         if let Some(hold) = self.frontend.meta().hold() {
             return Err(Rejection {
                 code: code::UNAVAILABLE,
@@ -102,10 +104,8 @@ impl Passage {
             };
         }
         let connection = self.frontend.connection_to_temporal(namespace)?;
-        let (call, is_long_poll) = (
-            self.outgoing(namespace, counted.is_some()),
-            kind.is_poll() && counted.is_none(),
-        );
+        let call = self.outgoing(namespace, counted.is_some());
+        let is_long_poll = kind.is_poll() && counted.is_none();
         let overtaken = async {
             self.wait_while(record::Namespace::is_forwarded).await;
             sleep(POLL_GRACE).await;
@@ -223,7 +223,8 @@ impl Passage {
                 metadata.insert(name, value);
             }
         }
-        let (now, deadline) = (Instant::now(), self.deadline());
+        let now = Instant::now();
+        let deadline = self.deadline();
         let poll_end = if is_counted {
             now
         } else {
@@ -292,10 +293,8 @@ impl Passage {
         if !started.is_some_and(|started| forwarded.note_poll(poller.of_queue(nanos(&started)))) {
             return;
         }
-        let (entity, router) = (
-            entity_id(namespace, &format!("{QUEUE_MARKER_PREFIX}{queue}")),
-            self.frontend.router().clone(),
-        );
+        let entity = entity_id(namespace, &format!("{QUEUE_MARKER_PREFIX}{queue}"));
+        let router = self.frontend.router().clone();
         if check::workflow_id(&entity.encoded_id, &self.frontend.settings().core).is_ok() {
             self.frontend.tasks().spawn(async move {
                 let marker = AddDirtyMarker {
@@ -314,7 +313,8 @@ impl Passage {
     /// Like [`Passage::confirm`], for a run that Temporal has closed and will delete. That can take it a minute.
     async fn confirm_deletion(&self, client: temporal::Client) -> Result<bool> {
         let request = api::DeleteWorkflowExecutionRequest::decode(self.request.clone()).unwrap_or_default();
-        let (namespace, execution) = (request.namespace, request.workflow_execution);
+        let namespace = request.namespace;
+        let execution = request.workflow_execution;
         let describe = api::DescribeWorkflowExecutionRequest {
             namespace,
             execution: execution.clone(),

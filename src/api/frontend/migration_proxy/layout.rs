@@ -93,7 +93,8 @@ impl Layout {
         }
         let service = proto_json::pool().get_service_by_name(rpc.service)?;
         let method = service.methods().find(|method| method.name() == rpc.name)?;
-        let (request, response) = (method.input(), method.output());
+        let request = method.input();
+        let response = method.output();
         let field = |name: &str| Path::new(&request, &[name]);
         let layout = Self {
             kind: rpc.while_moving,
@@ -147,7 +148,8 @@ impl Layout {
 
     /// Returns the name of the polled task queue, unless it is a sticky one.
     pub fn queue<'a>(&self, request: &'a [u8]) -> Option<&'a str> {
-        let (name, normal_name) = (self.queue.0.text(request), self.queue.1.text(request));
+        let name = self.queue.0.text(request);
+        let normal_name = self.queue.1.text(request);
         (normal_name.is_empty() || normal_name == name).then_some(name)
     }
 
@@ -307,10 +309,8 @@ mod tests {
             }
             .encode_to_vec()
         };
-        let (layout, request) = (
-            &LAYOUTS["SignalWorkflowExecution"],
-            [named("first"), named("last")].concat(),
-        );
+        let layout = &LAYOUTS["SignalWorkflowExecution"];
+        let request = [named("first"), named("last")].concat();
         assert_eq!(layout.namespace(&request), "last");
         assert_eq!(layout.namespace(&request[..request.len() - 1]), "");
         let filled = SignalWorkflowExecutionRequest::decode(layout.with_ids(request.into(), "other", "id")).unwrap();

@@ -69,7 +69,8 @@ pub fn owners_description(response: &Bytes) -> Option<Bytes> {
 }
 
 fn operators_setting(update: &api::UpdateNamespaceRequest) -> Option<&'static str> {
-    let (info, config) = (update.update_info.as_ref(), update.config.as_ref());
+    let info = update.update_info.as_ref();
+    let config = update.config.as_ref();
     let is_replication = update
         .replication_config
         .as_ref()

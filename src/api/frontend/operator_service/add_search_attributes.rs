@@ -57,10 +57,8 @@ fn add(existing: &mut BTreeMap<String, i32>, new: BTreeMap<String, i32>) -> Resu
             continue;
         }
         let kind = Kind::try_from(number).unwrap_or_default();
-        let (used, limit) = (
-            existing.values().filter(|kind| **kind == number).count(),
-            max_of_type(kind),
-        );
+        let used = existing.values().filter(|kind| **kind == number).count();
+        let limit = max_of_type(kind);
         if used >= limit {
             return Err(reply::invalid_argument(format!(
                 "Unable to create search attributes: cannot have more than {limit} search attribute of type {kind:?}."

@@ -314,10 +314,8 @@ pub(super) fn batch<'a>(request: &'a StartBatchOperationRequest, _: &Tokens) -> 
 
 /// Records the new values of the settings that decide what is kept, and the names of the other fields that are set.
 pub(super) fn updated_namespace<'a>(request: &'a UpdateNamespaceRequest, _: &Tokens) -> Target<'a> {
-    let (info, config) = (
-        request.update_info.clone().unwrap_or_default(),
-        request.config.clone().unwrap_or_default(),
-    );
+    let info = request.update_info.clone().unwrap_or_default();
+    let config = request.config.clone().unwrap_or_default();
     let others = [
         ("description", info.description.is_empty()),
         ("owner_email", info.owner_email.is_empty()),

@@ -177,7 +177,8 @@ fn with_table(page: &str) -> String {
     let section = format!("{BEGIN}\n{}\n{END}", table());
     match (page.find(BEGIN), page.find(END)) {
         (Some(begin), Some(end)) if begin < end => {
-            let (before, after) = (&page[..begin], &page[end + END.len()..]);
+            let before = &page[..begin];
+            let after = &page[end + END.len()..];
             format!("{before}{section}{after}")
         }
         _ => format!("{}\n\n## RPCs\n\n{section}\n", page.trim_end()),

@@ -86,7 +86,8 @@ impl Table {
             if treatment == Treatment::Honored {
                 continue;
             }
-            let (name, message) = (format!("{}.{field}", message.1), find(&message)?);
+            let name = format!("{}.{field}", message.1);
+            let message = find(&message)?;
             let number = message.number_of(field).ok_or_else(|| format!("no field {name}"))?;
             table
                 .rules
@@ -105,7 +106,8 @@ impl Table {
 }
 
 fn entries(text: &'static str) -> Result<Vec<Entry>, String> {
-    let (mut entries, mut message) = (Vec::new(), (String::new(), ""));
+    let mut entries = Vec::new();
+    let mut message = (String::new(), "");
     for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (rest, reason) = line.split_once(" -- ").unwrap_or((line, ""));
         let (head, fields) = rest.split_once(':').ok_or_else(|| format!("no colon in {line:?}"))?;
@@ -178,7 +180,8 @@ mod tests {
             .chain(packed)
             .map(|name| pool.get_message_by_name(&name).unwrap())
             .collect();
-        let (mut visited, mut undecided) = (BTreeSet::new(), Vec::new());
+        let mut visited = BTreeSet::new();
+        let mut undecided = Vec::new();
         while let Some(message) = messages.pop() {
             if message.package_name() == "google.protobuf" || !visited.insert(message.full_name().to_owned()) {
                 continue;

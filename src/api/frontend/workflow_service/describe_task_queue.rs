@@ -193,7 +193,8 @@ async fn by_version(
             name: queue.to_owned(),
             kind,
         };
-        let (dispatcher, deadline) = (frontend.dispatcher(), call.work_deadline());
+        let dispatcher = frontend.dispatcher();
+        let deadline = call.work_deadline();
         let unversioned = dispatcher.describe_queue_version(key.clone(), "", deadline).await?;
         for (name, is_active) in selected_versions(&frontend.meta(), &key, request) {
             let (pollers, stats) = if is_active {

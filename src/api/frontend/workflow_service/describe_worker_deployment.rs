@@ -16,7 +16,8 @@ pub async fn handle(
 ) -> Result<DescribeWorkerDeploymentResponse> {
     let namespace = frontend.deployment_namespace(&request.namespace)?;
     frontend.admit_deployment_read(&request.namespace)?;
-    let (view, name) = (frontend.meta(), &request.deployment_name);
+    let view = frontend.meta();
+    let name = &request.deployment_name;
     frontend.check_deployment_name(name)?;
     let entry = view
         .deployment(&namespace.record.id, name)

@@ -12,7 +12,8 @@ pub async fn handle(
     request: ListArchivedWorkflowExecutionsRequest,
 ) -> Result<ListArchivedWorkflowExecutionsResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
-    let (query, token) = (&request.query, &request.next_page_token);
+    let query = &request.query;
+    let token = &request.next_page_token;
     let page = frontend
         .list_archived(&call, &namespace.record, query, request.page_size, token)
         .await?;

@@ -39,7 +39,8 @@ pub async fn handle(
             closed => conditions.push(status(closed)),
         },
     }
-    let (filter, size) = (Filter::all_of(conditions), request.maximum_page_size);
+    let filter = Filter::all_of(conditions);
+    let size = request.maximum_page_size;
     let page = frontend
         .list_by_filter(&call, &namespace.record, &filter, size, &request.next_page_token)
         .await?;

@@ -20,7 +20,8 @@ pub async fn handle(
         &namespace.record,
         &request.next_page_token,
     )?;
-    let (size, token) = (request.page_size, &request.next_page_token);
+    let size = request.page_size;
+    let token = &request.next_page_token;
     let page = frontend
         .list_by_filter(&call, &namespace.record, &filter, size, token)
         .await?;

@@ -25,7 +25,8 @@ pub async fn handle(
         Filters::ExecutionFilter(execution) => visibility::equals("WorkflowId", &execution.workflow_id),
         Filters::TypeFilter(workflow_type) => visibility::equals("WorkflowType", &workflow_type.name),
     }));
-    let (filter, size) = (Filter::all_of(conditions), request.maximum_page_size);
+    let filter = Filter::all_of(conditions);
+    let size = request.maximum_page_size;
     let page = frontend
         .list_by_filter(&call, &namespace.record, &filter, size, &request.next_page_token)
         .await?;

@@ -8,7 +8,8 @@ pub async fn handle(frontend: Frontend, call: Call, request: ListSchedulesReques
     frontend.check_schedules(&request.namespace)?;
     frontend.check_filtered_lists(&request.namespace)?;
     let query = schedules::query(&request.query)?;
-    let (namespace, size) = (&request.namespace, request.maximum_page_size);
+    let namespace = &request.namespace;
+    let size = request.maximum_page_size;
     let page = frontend
         .list_by_query(&call, namespace, &query, size, &request.next_page_token)
         .await?;

@@ -25,7 +25,8 @@ pub async fn handle(
         .ok()
         .filter(|size| (1..=max).contains(size))
         .unwrap_or(max);
-    let (view, after) = (frontend.meta(), frontend.page_after(&request.next_page_token)?);
+    let view = frontend.meta();
+    let after = frontend.page_after(&request.next_page_token)?;
     let all = view
         .deployments(&namespace.record.id)
         .into_iter()

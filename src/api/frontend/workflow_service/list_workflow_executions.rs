@@ -11,7 +11,8 @@ pub async fn handle(
     call: Call,
     request: ListWorkflowExecutionsRequest,
 ) -> Result<ListWorkflowExecutionsResponse> {
-    let (namespace, query) = (&request.namespace, &request.query);
+    let namespace = &request.namespace;
+    let query = &request.query;
     let page = frontend
         .list_by_query(&call, namespace, query, request.page_size, &request.next_page_token)
         .await?;

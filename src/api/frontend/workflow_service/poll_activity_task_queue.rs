@@ -40,7 +40,8 @@ pub async fn handle(
         .has_heartbeat(&waiting.namespace.record.id, &waiting.poll.worker_instance_key);
     // Brokers keep the poll, and a client chooses its headers.
     let short = |text: &str| text.chars().take(SDK_CHARS_MAX).collect();
-    let (sdk_name, sdk_version) = (short(&call.client_name), short(&call.client_version));
+    let sdk_name = short(&call.client_name);
+    let sdk_version = short(&call.client_version);
     waiting.poll.worker = Some(
         ActivityWorker {
             sdk_name,

@@ -17,7 +17,8 @@ pub async fn handle(
     frontend.check_accepts_starts(&request.namespace)?;
     let start = frontend.admit_start(&request.namespace, &call).await?;
     frontend.fill_id(&mut request.request_id);
-    let (namespace, activity_id) = (request.namespace.clone(), request.activity_id.clone());
+    let namespace = request.namespace.clone();
+    let activity_id = request.activity_id.clone();
     let response = Start::finish(
         start,
         frontend

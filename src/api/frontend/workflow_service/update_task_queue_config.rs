@@ -115,10 +115,8 @@ fn check_request(request: &UpdateTaskQueueConfigRequest, id_bytes_max: usize, ov
             "Identity field too long (max {id_bytes_max} characters). (setting: limit.maxIDLength)"
         ));
     }
-    let (set, unset) = (
-        &request.set_fairness_weight_overrides,
-        &request.unset_fairness_weight_overrides,
-    );
+    let set = &request.set_fairness_weight_overrides;
+    let unset = &request.unset_fairness_weight_overrides;
     let total = set.len() + unset.len();
     if total > overrides_max {
         return invalid(format!(

@@ -97,7 +97,8 @@ impl Decoder {
         let members = json
             .members()
             .ok_or_else(|| format!("a {} must be an object", message.name()))?;
-        let (mut out, mut seen) = (Vec::new(), Vec::<FieldDescriptor>::new());
+        let mut out = Vec::new();
+        let mut seen = Vec::<FieldDescriptor>::new();
         for (name, value) in members {
             let field = name.string().and_then(|name| field_named(message, &name));
             let field = field.ok_or_else(|| format!("unknown field {} in {}", name.text(), message.name()))?;

@@ -80,7 +80,9 @@ pub(in crate::http) fn append_query(
 
 /// Returns the field with a dotted name, after the fields that lead to it, or `None` if there is no such field.
 fn resolve(message: &MessageDescriptor, path: &str) -> Result<Option<(Vec<FieldDescriptor>, FieldDescriptor)>> {
-    let (mut message, mut parents, mut rest) = (message.clone(), Vec::new(), path);
+    let mut message = message.clone();
+    let mut parents = Vec::new();
+    let mut rest = path;
     while let Some((name, after)) = rest.split_once('.') {
         let Some(field) = field_named(&message, name) else {
             return Ok(None);

@@ -36,10 +36,8 @@ impl Round<'_> {
     /// Counts the parts of runs that an operator has deleted from the archive as archived, and returns the runs that
     /// are not delayed.
     pub(super) async fn skip_deleted(&self, mut candidates: Vec<Candidate>) -> Vec<Candidate> {
-        let (history, visibility) = (
-            &self.namespace.history_archival_uri,
-            &self.namespace.visibility_archival_uri,
-        );
+        let history = &self.namespace.history_archival_uri;
+        let visibility = &self.namespace.visibility_archival_uri;
         if history == visibility {
             return self.skip_deleted_parts(history, self.wanted, candidates).await;
         }
@@ -120,7 +118,8 @@ impl Round<'_> {
         let Some(archive) = self.open(&self.namespace.visibility_archival_uri, &candidates).await else {
             return Vec::new();
         };
-        let (archive, mut by_key) = (&archive, BTreeMap::<String, Vec<Candidate>>::new());
+        let archive = &archive;
+        let mut by_key = BTreeMap::<String, Vec<Candidate>>::new();
         for candidate in candidates {
             by_key
                 .entry(candidate.run.records_key.clone())

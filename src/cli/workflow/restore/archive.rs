@@ -7,7 +7,8 @@ use super::Args;
 use crate::archive::source::{RUNS_MAX, Source};
 
 pub(super) async fn run(args: &Args, uri: &str, observer: Observer<'_>) -> anyhow::Result<()> {
-    let (visibility_from, key_file) = (args.visibility_from.clone(), args.archival_key_file.clone());
+    let visibility_from = args.visibility_from.clone();
+    let key_file = args.archival_key_file.clone();
     let source = Source {
         from: uri.to_owned(),
         visibility_from,
@@ -20,7 +21,8 @@ pub(super) async fn run(args: &Args, uri: &str, observer: Observer<'_>) -> anyho
         id: namespace.id(),
         settings: None,
     };
-    let (restorer, archive) = (args.destination.open(origin, observer).await?, &namespace.histories);
+    let restorer = args.destination.open(origin, observer).await?;
+    let archive = &namespace.histories;
     if let Some(query) = &args.query {
         return namespace
             .search(query, async |runs| restorer.restore_archived(archive, runs).await)

@@ -16,7 +16,8 @@ use crate::cluster::client::rpc_error;
 use crate::output;
 
 pub(super) async fn run(args: &Args, uri: &BlobUri, observer: Observer<'_>) -> anyhow::Result<()> {
-    let (cluster_id, key_file) = (args.cluster_id.clone(), args.backup_key_file.clone());
+    let cluster_id = args.cluster_id.clone();
+    let key_file = args.backup_key_file.clone();
     let repository = Source {
         from: uri.clone(),
         cluster_id,
@@ -48,7 +49,8 @@ async fn restore(args: &Args, repository: &Repository, point: &PointRef, observe
         .find(|group| group.group_id() == META_GROUP)
         .context("the point has no metadata")?;
     let rows = download.load(meta, Arc::new(|_| ())).await?;
-    let (view, name) = (MetaView::load(&*rows, 0)?, args.destination.source_namespace()?);
+    let view = MetaView::load(&*rows, 0)?;
+    let name = args.destination.source_namespace()?;
     let entry = view.namespace(&name).filter(|entry| !entry.is_deleted());
     let missing = || format!("the restore point has no namespace {name}; choose an earlier time with --at");
     let namespace = &entry.with_context(missing)?.record;

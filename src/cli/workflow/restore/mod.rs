@@ -138,7 +138,9 @@ pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
             (None, None) => Box::pin(history::run(args, &observer)).await,
         };
         tally.bar.finish_and_clear();
-        let (restored, existed, failed) = (tally.restored.get(), tally.existed.get(), tally.failed.get());
+        let restored = tally.restored.get();
+        let existed = tally.existed.get();
+        let failed = tally.failed.get();
         result?;
         match args.destination.scope.target.output {
             Output::Json => print_json(&json!({ "restored": restored, "existed": existed, "failed": failed })),
@@ -156,7 +158,8 @@ impl Destination {
     }
 
     async fn open<'a>(&self, origin: Origin<'_>, observer: Observer<'a>) -> anyhow::Result<Restorer<'a>> {
-        let (channel, name) = (self.scope.target.channel(CALL_TIMEOUT).await?, self.scope.namespace()?);
+        let channel = self.scope.target.channel(CALL_TIMEOUT).await?;
+        let name = self.scope.namespace()?;
         let opened = Restorer::open(channel, &name, origin, Arc::new(SystemEntropy), observer).await;
         let mut restorer = opened.map_err(rpc_error)?;
         if self.allow_missing_children {

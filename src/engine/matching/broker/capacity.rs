@@ -190,7 +190,8 @@ impl Brokers {
     }
 
     fn has_capacity(&self, namespace_id: &str) -> bool {
-        let (capacity, queues) = (&self.capacity, self.capacity.queues_of(namespace_id));
+        let capacity = &self.capacity;
+        let queues = self.capacity.queues_of(namespace_id);
         queues < capacity.namespace_reserve
             || (queues < capacity.namespace_max && self.queues.len() < capacity.node_max)
     }

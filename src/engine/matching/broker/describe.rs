@@ -205,9 +205,11 @@ impl Queue {
             .filter(|((_, priority), _)| counts(*priority) && self.has_tasks())
         {
             let (count, age) = levels.entry(level).or_default();
-            (*count, *age) = (*count + backlog.count, wall.saturating_sub(backlog.oldest).max(*age));
+            *count = *count + backlog.count;
+            *age = wall.saturating_sub(backlog.oldest).max(*age);
         }
-        let (mut count, mut age) = (0, 0);
+        let mut count = 0;
+        let mut age = 0;
         for ((version, _), (all, level_age)) in levels {
             let share = all as f64 * f64::from(percentage(filter, version)) / 100.0;
             // Unversioned workers get what the versions leave.

@@ -120,7 +120,8 @@ mod tests {
 
     #[test]
     fn a_digest_keeps_the_listed_tasks_and_drops_the_others() {
-        let (now, mut brokers) = (Instant::now(), Brokers::default());
+        let now = Instant::now();
+        let mut brokers = Brokers::default();
         brokers.offer(1, offer(tasks(&["claimed", "gone", "held"])), now);
         brokers.offer(
             1,
@@ -152,7 +153,8 @@ mod tests {
             (1, digest(&["a"], "shop:2")),
             (5, digest(&["a"], "")),
         ] {
-            let (now, mut brokers) = (Instant::now(), Brokers::default());
+            let now = Instant::now();
+            let mut brokers = Brokers::default();
             brokers.offer(1, offer(tasks(&["a"])), now);
             brokers.offer(node, listed, now);
             assert_eq!(

@@ -43,8 +43,10 @@ impl Queue {
         since: Instant,
         now: Instant,
     ) -> (i64, i32) {
-        let (version, sticky) = (pool::of_task(task), task.sticky);
-        let (backlog, backlog_age) = (self.backlog_left(version), self.backlog_age(version, limiter, now));
+        let version = pool::of_task(task);
+        let sticky = task.sticky;
+        let backlog = self.backlog_left(version);
+        let backlog_age = self.backlog_age(version, limiter, now);
         let backlog = if limiter.is_some() && backlog_age.is_none() {
             0
         } else {

@@ -72,7 +72,8 @@ impl Brokers {
         ballot: Ballot,
         now: Instant,
     ) -> LimiterWork {
-        let (mut work, mut changed) = (LimiterWork::default(), Vec::new());
+        let mut work = LimiterWork::default();
+        let mut changed = Vec::new();
         self.limiters.limits = limits.clone();
         let before = std::mem::take(&mut self.limiters.by_queue).into_iter();
         let mut before: BTreeMap<_, _> = before.map(|(queue, limiter)| (queue, limiter.into_inner())).collect();
@@ -222,7 +223,8 @@ pub(super) fn keys_at_limit<'a>(
         .keys()
         .map(String::as_str)
         .chain(waiting.take_while(|_| limit.key_default_max == Some(0)));
-    let (mut full, mut stopped) = (0, BTreeSet::new());
+    let mut full = 0;
+    let mut stopped = BTreeSet::new();
     for (key, count) in running.chain(others.map(|key| (key, 0))) {
         match key_max(limit, key) {
             Some(0) => {

@@ -23,7 +23,8 @@ impl Brokers {
             for ((_, version), (at, _)) in &queue.pollers {
                 let age = Duration::from_nanos(u64::try_from(wall.saturating_sub(*at)).unwrap_or(0));
                 if age < IDLE_RETENTION {
-                    let (pollers, last_poll_time) = ((age < PRESENCE_TIME).into(), Some(timestamp(*at)));
+                    let pollers = (age < PRESENCE_TIME).into();
+                    let last_poll_time = Some(timestamp(*at));
                     let load = versions.entry(version).or_default();
                     *load = sum_of_loads([
                         &*load,

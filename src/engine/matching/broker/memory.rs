@@ -89,7 +89,8 @@ impl Brokers {
     /// requested at its next poll.
     pub fn note_evicted(&mut self, namespace_ids: &[String], now: Instant) -> Vec<QueueKey> {
         self.capacity.note_overflow(now);
-        let (namespace_ids, mut polled) = (BTreeSet::from_iter(namespace_ids), Vec::new());
+        let namespace_ids = BTreeSet::from_iter(namespace_ids);
+        let mut polled = Vec::new();
         for (key, queue) in self
             .queues
             .iter_mut()
@@ -125,7 +126,8 @@ impl Brokers {
 
     /// Measures all queues, and evicts any excess over the limit.
     pub(super) fn trim(&mut self, now: Instant) {
-        let (mut bytes, mut evictions) = (self.bytes(), 0);
+        let mut bytes = self.bytes();
+        let mut evictions = 0;
         let share = self.share.get_mut();
         let exempt = self.limiters.bytes().saturating_sub(share.limit() / 2);
         if let Some(excess) = share.excess(bytes - exempt) {

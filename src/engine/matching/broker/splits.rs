@@ -63,13 +63,15 @@ mod tests {
     #[test]
     fn the_offers_of_the_halves_replace_those_of_their_parent_in_any_order() {
         let whole = offer_of(2, 0..512, &["a", "b", "gone"]);
-        let (parent, child) = (offer_of(2, 0..256, &["a"]), offer_of(4, 256..512, &["b"]));
+        let parent = offer_of(2, 0..256, &["a"]);
+        let child = offer_of(4, 256..512, &["b"]);
         for offers in [
             [&whole, &parent, &child],
             [&whole, &child, &parent],
             [&child, &whole, &parent],
         ] {
-            let (now, mut brokers) = (Instant::now(), Brokers::default());
+            let now = Instant::now();
+            let mut brokers = Brokers::default();
             brokers.offer(1, offer_of(3, 512..1_024, &["c"]), now);
             for offered in offers {
                 brokers.offer(1, offered.clone(), now);

@@ -127,7 +127,8 @@ impl Brokers {
             let is_full = limit.queue_max.is_some_and(|max| running >= max) || limiter.used() >= RUNNING_MAX;
             status.set_throttle(if is_full { Throttle::Queue } else { Throttle::None });
         }
-        (status.running, status.uncounted_shards) = (running.into(), limiter.uncounted_shards());
+        status.running = running.into();
+        status.uncounted_shards = limiter.uncounted_shards();
         let runs = || {
             let pools = queue
                 .iter()

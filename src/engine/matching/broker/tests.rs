@@ -235,7 +235,8 @@ fn holds_two_priorities_of_all_shards_and_then_drops_the_least_urgent_tasks() {
 
 #[test]
 fn a_locked_queue_does_not_delay_another() {
-    let (now, mut brokers) = (Instant::now(), Brokers::default());
+    let now = Instant::now();
+    let mut brokers = Brokers::default();
     brokers.register(poll(1, 60_000), now, 0);
     brokers.register(
         PollRegister {
@@ -449,7 +450,9 @@ fn drain(brokers: &mut Brokers, sticky: bool, age_ms: i64, now: Instant, claim_t
 
 /// Fires all timers, replacing each withdrawn poll. Returns the time in milliseconds and the size of each withdrawal.
 fn withdrawals(brokers: &mut Brokers, start: Instant) -> Vec<(u128, usize)> {
-    let (mut now, mut ids, mut withdrawals) = (start, 100.., Vec::new());
+    let mut now = start;
+    let mut ids = 100..;
+    let mut withdrawals = Vec::new();
     while let Some((queue, pause)) = brokers.take_timers().pop() {
         now += pause;
         brokers.wake(&queue, now);
@@ -464,21 +467,24 @@ fn withdrawals(brokers: &mut Brokers, start: Instant) -> Vec<(u128, usize)> {
 
 #[test]
 fn a_sticky_burst_is_not_reported_and_no_poll_is_withdrawn() {
-    let (mut brokers, now) = (Brokers::default(), Instant::now());
+    let mut brokers = Brokers::default();
+    let now = Instant::now();
     assert_eq!(drain(&mut brokers, true, 200, now, Duration::ZERO), [0, 0, 0]);
     assert_eq!(withdrawals(&mut brokers, now), []);
 }
 
 #[test]
 fn polls_of_a_normal_queue_are_not_withdrawn() {
-    let (mut brokers, now) = (Brokers::default(), Instant::now());
+    let mut brokers = Brokers::default();
+    let now = Instant::now();
     assert_eq!(drain(&mut brokers, false, 201, now, Duration::ZERO), [2, 1, 0]);
     assert_eq!(withdrawals(&mut brokers, now), []);
 }
 
 #[test]
 fn after_a_sticky_hint_half_of_the_idle_polls_are_withdrawn_at_growing_intervals() {
-    let (mut brokers, now) = (Brokers::default(), Instant::now());
+    let mut brokers = Brokers::default();
+    let now = Instant::now();
     assert_eq!(drain(&mut brokers, true, 201, now, Duration::ZERO), [2, 1, 0]);
     assert_eq!(
         withdrawals(&mut brokers, now),
@@ -489,7 +495,8 @@ fn after_a_sticky_hint_half_of_the_idle_polls_are_withdrawn_at_growing_intervals
 
 #[test]
 fn withdrawals_count_from_the_end_of_a_slow_claim() {
-    let (mut brokers, now) = (Brokers::default(), Instant::now());
+    let mut brokers = Brokers::default();
+    let now = Instant::now();
     drain(&mut brokers, true, 201, now, Duration::from_millis(200));
     assert_eq!(withdrawals(&mut brokers, now).first(), Some(&(450, 4)));
 }
@@ -568,7 +575,8 @@ fn serves_a_worker_that_polls_after_announcing_its_shutdown() {
 
 #[test]
 fn a_shutdown_is_remembered_for_a_sticky_queue_that_was_never_polled() {
-    let (mut brokers, now) = (Brokers::default(), Instant::now());
+    let mut brokers = Brokers::default();
+    let now = Instant::now();
     brokers.abandon(&key(), now);
     assert_eq!(
         brokers
@@ -699,10 +707,11 @@ fn a_new_sticky_queue_waits_for_its_first_poll_on_an_old_broker() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
     brokers.note_reassignment(now);
-    let (later, sticky) = (now + IDLE_RETENTION, || OfferedTask {
+    let later = now + IDLE_RETENTION;
+    let sticky = || OfferedTask {
         sticky: true,
         ..task("a", 3, 1)
-    });
+    };
     assert!(brokers.offer(1, offer(vec![sticky()]), later).1.is_empty());
     assert_eq!(brokers.register(poll(1, 60_000), later, 0).len(), 1);
 }
@@ -710,11 +719,9 @@ fn a_new_sticky_queue_waits_for_its_first_poll_on_an_old_broker() {
 /// Returns brokers limited to 30 queues in total and 20 per namespace, with a reserve of 2 per namespace.
 fn small_broker() -> Brokers {
     let mut brokers = Brokers::default();
-    (
-        brokers.capacity.node_max,
-        brokers.capacity.namespace_max,
-        brokers.capacity.namespace_reserve,
-    ) = (30, 20, 2);
+    brokers.capacity.node_max = 30;
+    brokers.capacity.namespace_max = 20;
+    brokers.capacity.namespace_reserve = 2;
     brokers
 }
 
@@ -728,7 +735,8 @@ fn key_in(namespace: &str, number: u64) -> QueueKey {
 
 #[test]
 fn evicts_unpolled_queues_and_requests_their_tasks_again() {
-    let (now, mut brokers) = (Instant::now(), small_broker());
+    let now = Instant::now();
+    let mut brokers = small_broker();
     let offer_to = |queue| Offer {
         queue: Some(queue),
         ..offer(vec![task("a", 3, 1)])
@@ -767,7 +775,8 @@ fn evicts_unpolled_queues_and_requests_their_tasks_again() {
 
 #[test]
 fn polls_beyond_the_limits_are_rejected_and_every_namespace_keeps_its_reserve() {
-    let (now, mut brokers) = (Instant::now(), small_broker());
+    let now = Instant::now();
+    let mut brokers = small_broker();
     let accepted = |brokers: &mut Brokers, namespace, now| {
         let is_accepted = |number: &u64| {
             brokers.register(
@@ -793,7 +802,8 @@ fn polls_beyond_the_limits_are_rejected_and_every_namespace_keeps_its_reserve() 
 #[test]
 fn queues_and_fairness_keys_stay_within_the_memory_share_at_the_cost_of_their_own_namespace() {
     const BYTES_MAX: usize = 1 << 20;
-    let (now, mut brokers) = (Instant::now(), Brokers::new(CacheShare::alone(BYTES_MAX)));
+    let now = Instant::now();
+    let mut brokers = Brokers::new(CacheShare::alone(BYTES_MAX));
     let keyed = |number: i64| OfferedTask {
         fairness_key: number.to_string(),
         ..task(&number.to_string(), 3, number)
@@ -854,7 +864,8 @@ fn queues_and_fairness_keys_stay_within_the_memory_share_at_the_cost_of_their_ow
 
 #[test]
 fn repeated_offers_of_queues_that_do_not_fit_evict_nothing() {
-    let (now, mut brokers) = (Instant::now(), Brokers::new(CacheShare::alone(2 << 20)));
+    let now = Instant::now();
+    let mut brokers = Brokers::new(CacheShare::alone(2 << 20));
     let offer_to = |brokers: &mut Brokers, queue, added| {
         let backlog = [(
             3,
@@ -920,7 +931,8 @@ fn repeated_offers_of_queues_that_do_not_fit_evict_nothing() {
 
 #[test]
 fn expiry_visits_every_queue_in_batches_while_others_are_removed() {
-    let (now, mut brokers) = (Instant::now(), Brokers::default());
+    let now = Instant::now();
+    let mut brokers = Brokers::default();
     for number in 0..3 * EXPIRE_BATCH as u64 {
         brokers.register(
             PollRegister {
@@ -931,7 +943,8 @@ fn expiry_visits_every_queue_in_batches_while_others_are_removed() {
             0,
         );
     }
-    let (mut left, mut calls) = (usize::MAX, 0);
+    let mut left = usize::MAX;
+    let mut calls = 0;
     while left > 0 {
         left = brokers.expire_some(left, now + IDLE_RETENTION);
         brokers.remove(&key_in("ns", calls));
@@ -942,7 +955,8 @@ fn expiry_visits_every_queue_in_batches_while_others_are_removed() {
 
 #[test]
 fn queues_that_a_shard_has_evicted_are_requested_when_they_are_polled() {
-    let (now, mut brokers) = (Instant::now(), Brokers::default());
+    let now = Instant::now();
+    let mut brokers = Brokers::default();
     brokers.register(poll(1, 60_000), now, 0);
     assert_eq!(brokers.note_evicted(&["other".to_owned()], now), []);
     assert_eq!(brokers.note_evicted(&["ns".to_owned()], now), [key()]);

@@ -34,7 +34,8 @@ pub(super) fn change(
     } else if let Some(limit) = record.workflow_types.get_mut(&change.workflow_type)
         && (limit.version, limit.is_counting) == (change.counted_version, true)
     {
-        (limit.is_counting, record.generation) = (false, next);
+        limit.is_counting = false;
+        record.generation = next;
     }
     let row = row(namespace_id, start_queue::QUEUE);
     if record.workflow_types.is_empty() {

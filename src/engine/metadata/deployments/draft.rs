@@ -73,7 +73,9 @@ impl<'a> Draft<'a> {
 
     /// Returns the deployment, and creates it first if it does not exist.
     pub fn deployment_or_new(&mut self) -> Result<&mut record::Deployment, Rejection> {
-        let (change, now, max) = (self.change, self.now, self.limits.deployments_max);
+        let change = self.change;
+        let now = self.now;
+        let max = self.limits.deployments_max;
         let count = self
             .view
             .deployments(&change.namespace_id)
@@ -186,17 +188,16 @@ impl<'a> Draft<'a> {
             if stored.is_some() && version.is_some() && !adds_content {
                 continue;
             }
-            let (before, after) = (
-                stored.map_or(0, VersionEntry::bytes),
-                version.as_ref().map_or(0, VersionEntry::bytes),
-            );
+            let before = stored.map_or(0, VersionEntry::bytes);
+            let after = version.as_ref().map_or(0, VersionEntry::bytes);
             if after > before.max(VERSION_BYTES_MAX) {
                 return Err(reply::invalid_argument(format!(
                     "the version, with its task queues, metadata and compute configuration, would take {after} bytes \
                      of memory; the limit is {VERSION_BYTES_MAX}"
                 )));
             }
-            (added, freed) = (added + after, freed + before);
+            added = added + after;
+            freed = freed + before;
         }
         if added <= freed {
             return Ok(());

@@ -178,7 +178,8 @@ impl NamespaceDeployments {
             Some(now) => versions.insert(build_id.into(), Arc::clone(now)),
             None => versions.remove(build_id),
         };
-        let (before, now) = (before.as_deref(), now.as_deref());
+        let before = before.as_deref();
+        let now = now.as_deref();
         self.bytes = self.bytes + now.map_or(0, VersionEntry::bytes) - before.map_or(0, VersionEntry::bytes);
         for (these, others, change) in [(before, now, -1), (now, before, 1)] {
             for queue in these.iter().flat_map(|version| &version.info.task_queue_infos) {

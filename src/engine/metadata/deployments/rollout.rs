@@ -17,7 +17,8 @@ use super::{conflict_token, errors, versions};
 
 /// Makes a version current, or else unversioned workers. If that was the target of the ramp, the ramp ends.
 pub(super) fn set_current(draft: &mut Draft<'_>, route: &Route) -> Result<(), Rejection> {
-    let (before, target) = (routing(draft, route)?, target(draft));
+    let before = routing(draft, route)?;
+    let target = target(draft);
     let is_same = before.current_deployment_version == target;
     if is_same && is_last_modifier(draft) {
         return Ok(());
@@ -30,13 +31,13 @@ pub(super) fn set_current(draft: &mut Draft<'_>, route: &Route) -> Result<(), Re
         let mut after = before.clone();
         let has_ramp = before.ramping_deployment_version.is_some() || before.ramping_version_percentage > 0.0;
         if has_ramp && before.ramping_deployment_version == target {
-            (after.ramping_deployment_version, after.ramping_version_percentage) = (None, 0.0);
-            (
-                after.ramping_version_changed_time,
-                after.ramping_version_percentage_changed_time,
-            ) = (now, now);
+            after.ramping_deployment_version = None;
+            after.ramping_version_percentage = 0.0;
+            after.ramping_version_changed_time = now;
+            after.ramping_version_percentage_changed_time = now;
         }
-        (after.current_deployment_version, after.current_version_changed_time) = (target.clone(), now);
+        after.current_deployment_version = target.clone();
+        after.current_version_changed_time = now;
         reroute(draft, after, [before.current_deployment_version, target])?;
     }
     record_modifier(draft)
@@ -44,8 +45,10 @@ pub(super) fn set_current(draft: &mut Draft<'_>, route: &Route) -> Result<(), Re
 
 /// Sets the ramp. Without a build id, it leads to unversioned workers, or ends if its percentage is 0.
 pub(super) fn set_ramping(draft: &mut Draft<'_>, route: &Route) -> Result<(), Rejection> {
-    let (before, target) = (routing(draft, route)?, target(draft));
-    let (percentage, percentage_before) = (route.percentage, before.ramping_version_percentage);
+    let before = routing(draft, route)?;
+    let target = target(draft);
+    let percentage = route.percentage;
+    let percentage_before = before.ramping_version_percentage;
     let is_same_target = before.ramping_deployment_version == target
         && (target.is_some() || (percentage > 0.0) == (percentage_before > 0.0));
     let is_same = is_same_target && percentage == percentage_before;
@@ -65,12 +68,11 @@ pub(super) fn set_ramping(draft: &mut Draft<'_>, route: &Route) -> Result<(), Re
         let mut after = before.clone();
         if !is_same_target {
             check_queues(draft, route, &before, "ramping")?;
-            (after.ramping_deployment_version, after.ramping_version_changed_time) = (target.clone(), now);
+            after.ramping_deployment_version = target.clone();
+            after.ramping_version_changed_time = now;
         }
-        (
-            after.ramping_version_percentage,
-            after.ramping_version_percentage_changed_time,
-        ) = (percentage, now);
+        after.ramping_version_percentage = percentage;
+        after.ramping_version_percentage_changed_time = now;
         reroute(draft, after, [before.ramping_deployment_version, target])?;
     }
     record_modifier(draft)
@@ -108,7 +110,8 @@ fn routing(draft: &mut Draft<'_>, route: &Route) -> Result<RoutingConfig, Reject
 }
 
 fn target(draft: &Draft<'_>) -> Option<WorkerDeploymentVersion> {
-    let (deployment_name, build_id) = (draft.change.deployment_name.clone(), draft.change.build_id.clone());
+    let deployment_name = draft.change.deployment_name.clone();
+    let build_id = draft.change.build_id.clone();
     (!build_id.is_empty()).then_some(WorkerDeploymentVersion {
         deployment_name,
         build_id,
@@ -123,7 +126,8 @@ fn is_last_modifier(draft: &Draft<'_>) -> bool {
 }
 
 fn check_conflict_token(draft: &mut Draft<'_>) -> Result<(), Rejection> {
-    let (current, given) = (conflict_token(draft.existing()?), &draft.change.conflict_token);
+    let current = conflict_token(draft.existing()?);
+    let given = &draft.change.conflict_token;
     if given.is_empty() || *given == current {
         Ok(())
     } else {
@@ -183,11 +187,14 @@ fn reroute(
         let Some(info) = draft.version(&version.build_id).map(|entry| &mut entry.info) else {
             continue;
         };
-        (info.current_since_time, info.ramping_since_time, info.ramp_percentage) = (None, None, 0.0);
+        info.current_since_time = None;
+        info.ramping_since_time = None;
+        info.ramp_percentage = 0.0;
         info.routing_changed_time = now;
         if routing.current_deployment_version.as_ref() == Some(&version) {
             info.set_status(Status::Current);
-            (info.current_since_time, info.last_current_time) = (now, now);
+            info.current_since_time = now;
+            info.last_current_time = now;
         } else if routing.ramping_deployment_version.as_ref() == Some(&version) {
             info.set_status(Status::Ramping);
             info.ramping_since_time = routing.ramping_version_changed_time;
@@ -198,7 +205,8 @@ fn reroute(
             continue;
         }
         info.first_activation_time = info.first_activation_time.or(now);
-        (info.drainage_info, info.last_deactivation_time) = (None, None);
+        info.drainage_info = None;
+        info.last_deactivation_time = None;
     }
     routing.revision_number += 1;
     draft.existing()?.routing = Some(routing);
@@ -206,7 +214,8 @@ fn reroute(
 }
 
 fn record_modifier(draft: &mut Draft<'_>) -> Result<(), Rejection> {
-    let (change, now) = (draft.change, draft.now);
+    let change = draft.change;
+    let now = draft.now;
     let deployment = draft.existing()?;
     deployment.conflict_token = now;
     deployment.last_modifier_identity.clone_from(&change.identity);

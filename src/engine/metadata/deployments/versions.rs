@@ -45,7 +45,8 @@ impl VersionEntry {
 
 /// Adds a polled task queue to a version, and creates the version and the deployment if necessary. Idempotent.
 pub(super) fn register_queue(draft: &mut Draft<'_>, queue: &VersionTaskQueueInfo) -> Result<(), Rejection> {
-    let (change, limits) = (draft.change, draft.limits);
+    let change = draft.change;
+    let limits = draft.limits;
     let stored = draft.stored_version(&change.build_id);
     let Err(position) = stored.map_or(Err(0), |version| version.find_queue(queue.r#type, &queue.name)) else {
         return Ok(());
@@ -105,7 +106,8 @@ pub(super) fn create(draft: &mut Draft<'_>, create: &CreateVersion) -> Result<()
 
 /// Adds the version that the change names. In a full deployment, it replaces an unused version without pollers.
 pub(super) fn add(draft: &mut Draft<'_>, status: Status) -> Result<(), Rejection> {
-    let (change, max) = (draft.change, draft.limits.versions_max);
+    let change = draft.change;
+    let max = draft.limits.versions_max;
     let version = WorkerDeploymentVersion {
         deployment_name: change.deployment_name.clone(),
         build_id: change.build_id.clone(),
@@ -198,7 +200,8 @@ pub(super) fn update_compute(draft: &mut Draft<'_>, update: &UpdateCompute) -> R
 
 /// Makes a drained or inactive version drain again.
 pub(super) fn reactivate(draft: &mut Draft<'_>) {
-    let (change, now) = (draft.change, Some(timestamp(draft.now)));
+    let change = draft.change;
+    let now = Some(timestamp(draft.now));
     if let Some(version) = draft
         .version(&change.build_id)
         .filter(|version| version.can_reactivate())
@@ -209,7 +212,8 @@ pub(super) fn reactivate(draft: &mut Draft<'_>) {
 
 /// Records a search for open workflows, unless the version has been activated since the search began.
 pub(super) fn record_drainage(draft: &mut Draft<'_>, result: &RecordDrainage) {
-    let (change, now) = (draft.change, Some(timestamp(draft.now)));
+    let change = draft.change;
+    let now = Some(timestamp(draft.now));
     let Some(version) = draft.version(&change.build_id) else {
         return;
     };

@@ -65,10 +65,8 @@ struct Node {
 
 impl Node {
     fn start<const RUNS_WHILE_HELD: bool>() -> Self {
-        let (view, leadership) = (
-            watch::Sender::new(Arc::default()),
-            watch::Sender::new(Leadership::default()),
-        );
+        let view = watch::Sender::new(Arc::default());
+        let leadership = watch::Sender::new(Leadership::default());
         let jobs = Jobs::new(
             view.subscribe(),
             leadership.subscribe(),

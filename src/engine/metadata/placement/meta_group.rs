@@ -33,7 +33,8 @@ pub fn meta_voters(
     let mut chosen: Vec<u64> = Vec::new();
     while chosen.len() < count {
         let rank = |node: &u64| {
-            let (is_new, is_ready) = (!voters.contains(node), ready.contains(node));
+            let is_new = !voters.contains(node);
+            let is_ready = ready.contains(node);
             // One voter must be allowed to lead.
             let cannot_lead = chosen.is_empty() && view.state_of(*node) != State::Active;
             let unfit = (

@@ -58,7 +58,8 @@ pub fn requested_move(
         .shards
         .get(&group)
         .ok_or_else(|| unavailable(format!("shard {group} has no leader; retry")))?;
-    let (from, to) = (view.node_label(wanted.source), view.node_label(wanted.target));
+    let from = view.node_label(wanted.source);
+    let to = view.node_label(wanted.target);
     if let Some(reason) = Plan::new(view, observed).0.objection(shard, actual, wanted) {
         let message = format!("shard {group} cannot move from {from} to {to}: {reason}");
         return Err(reply::failed_precondition(message));
@@ -362,10 +363,8 @@ impl<'a> Plan<'a> {
 
     /// Returns why a move that keeps the spread is worth making, if it is.
     fn benefit(&self, shard: &Shard, actual: &ObservedShard, Move { source, target }: Move) -> Option<&'static str> {
-        let (from, to) = (
-            self.free_percent(source, 0),
-            self.free_percent(target, actual.data_bytes),
-        );
+        let from = self.free_percent(source, 0);
+        let to = self.free_percent(target, actual.data_bytes);
         // If other files have filled the disk, emptying the node would gain nothing.
         let makes_a_difference = self
             .disk(source)
@@ -393,13 +392,12 @@ impl<'a> Plan<'a> {
     /// Returns why an operator's move must not start.
     fn objection(&self, shard: &Shard, actual: &ObservedShard, wanted: Move) -> Option<String> {
         let Move { source, target } = wanted;
-        let (from, to) = (self.view.node_label(source), self.view.node_label(target));
+        let from = self.view.node_label(source);
+        let to = self.view.node_label(target);
         let remaining = || shard.replicas.iter().copied().filter(|node| *node != source);
         let able = remaining().filter(|node| self.works(*node, actual)).count() + 1;
-        let (before, after) = (
-            self.domains.crowding(shard.replicas.iter().copied()),
-            self.crowding_after(shard, wanted),
-        );
+        let before = self.domains.crowding(shard.replicas.iter().copied());
+        let after = self.crowding_after(shard, wanted);
         let reason = if shard.current_split.is_some() {
             "the shard is splitting".to_string()
         } else if shard.current_move.is_some() || !actual.voters.iter().eq(&shard.replicas) {

@@ -59,7 +59,8 @@ pub fn outage(view: &MetaView, observed: &Observed) -> Option<String> {
         .keys()
         .filter(|node| view.keeps_replicas(**node) && is_empty(**node))
         .count();
-    let (nodes, silent) = (nodes - rebuilt, silent - rebuilt);
+    let nodes = nodes - rebuilt;
+    let silent = silent - rebuilt;
     (silent * 3 > nodes).then(|| format!("{silent} of {nodes} nodes are silent, which is more than a third"))
 }
 

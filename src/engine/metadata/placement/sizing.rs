@@ -59,11 +59,10 @@ pub(super) fn plan(plan: &Plan<'_>, shards: &mut [Shard]) -> Sizing {
     if !is_enabled(plan) {
         return Sizing::default();
     }
-    let (stable_for, wait) = (plan.observed.stable_for, wait_for_nodes(plan));
-    let (count, running) = (
-        shards.len(),
-        shards.iter().filter(|shard| shard.current_split.is_some()).count(),
-    );
+    let stable_for = plan.observed.stable_for;
+    let wait = wait_for_nodes(plan);
+    let count = shards.len();
+    let running = shards.iter().filter(|shard| shard.current_split.is_some()).count();
     let advances = |shard: &Shard| {
         plan.observed
             .shards

@@ -34,9 +34,11 @@ pub enum Proposal {
 /// # Errors
 /// `FAILED_PRECONDITION`, with the bytes that are missing on each node.
 pub fn check_space(view: &MetaView, observed: &Observed, proposal: Proposal) -> Result<(), Rejection> {
-    let (unchanged, mut changed) = (Rehearsal::new(view, observed), Rehearsal::new(view, observed));
+    let unchanged = Rehearsal::new(view, observed);
+    let mut changed = Rehearsal::new(view, observed);
     changed.assume(proposal);
-    let (before, after) = (missing_bytes(unchanged), missing_bytes(changed));
+    let before = missing_bytes(unchanged);
+    let after = missing_bytes(changed);
     let total: u64 = after.values().sum();
     if total <= before.values().sum() {
         return Ok(());
@@ -62,9 +64,11 @@ pub fn check_space(view: &MetaView, observed: &Observed, proposal: Proposal) -> 
 /// Makes the needed moves that fit. Returns the bytes that each node lacks for its share of the others.
 fn missing_bytes(mut end: Rehearsal) -> BTreeMap<u64, u64> {
     end.run_needed_moves();
-    let (view, observed) = (&end.view, &end.observed);
+    let view = &end.view;
+    let observed = &end.observed;
     let (plan, shards) = Plan::new(view, observed);
-    let (mut added, mut missing) = (BTreeMap::<u64, u64>::new(), BTreeMap::<u64, u64>::new());
+    let mut added = BTreeMap::<u64, u64>::new();
+    let mut missing = BTreeMap::<u64, u64>::new();
     for shard in &shards {
         let Some(bytes) = plan.actual(shard).map(|actual| actual.data_bytes) else {
             continue;

@@ -58,7 +58,9 @@ impl Domains {
     }
 
     pub fn new<'a>(members: impl Iterator<Item = &'a Member>, home: BTreeSet<u64>) -> Self {
-        let (mut regions, mut zones, mut places) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut regions = BTreeMap::new();
+        let mut zones = BTreeMap::new();
+        let mut places = BTreeMap::new();
         for member in members {
             let region = *regions.entry(locality::region(member)).or_insert(member.node_id);
             let zone = *zones.entry(locality::zone(member)).or_insert(member.node_id);

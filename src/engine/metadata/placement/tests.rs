@@ -158,14 +158,13 @@ impl Model {
         for _ in 0..500 {
             let rounds = (0..100).take_while(|_| self.plan()).count();
             assert!(rounds < 100, "the plan changes although no data has moved");
-            let (before, mut transfers) = (format!("{:?}", self.observed), BTreeMap::new());
+            let before = format!("{:?}", self.observed);
+            let mut transfers = BTreeMap::new();
             self.finish_splits();
             let domains = Domains::of(&self.view);
             for shard in self.view.shards() {
-                let (actual, planned) = (
-                    self.observed.shards.get_mut(&shard.group_id).unwrap(),
-                    planned_voters(shard),
-                );
+                let actual = self.observed.shards.get_mut(&shard.group_id).unwrap();
+                let planned = planned_voters(shard);
                 assert!(
                     (&planned - &actual.voters).len() <= 1 && (&actual.voters - &planned).len() <= 1,
                     "{shard:?}"
@@ -186,7 +185,8 @@ impl Model {
                 let leaders = [shard.preferred_leader, actual.leader, *planned.first().unwrap()];
                 let leader = leaders.into_iter().find(|node| planned.contains(node)).unwrap();
                 self.leader_changes += usize::from(leader != actual.leader);
-                (actual.leader, actual.voters) = (leader, planned);
+                actual.leader = leader;
+                actual.voters = planned;
             }
             assert!(
                 transfers.values().all(|count| *count <= MOVES_PER_NODE_MAX),
@@ -273,7 +273,8 @@ fn a_record_that_differs_from_the_voters_is_cut_down_to_one_move() {
 fn a_silent_member_keeps_its_replicas_and_leads_only_while_it_is_expected_back() {
     let mut model = Model::new(3, 3, 3);
     model.set([4], Active);
-    (model.observed.live, model.observed.expected) = ([1, 2, 4].into(), [3].into());
+    model.observed.live = [1, 2, 4].into();
+    model.observed.expected = [3].into();
     assert!(!model.plan(), "a shard that lacks a voter is not rebalanced");
     model.observed.expected.clear();
     model.settle();
@@ -299,7 +300,8 @@ fn a_move_is_abandoned_if_its_target_cannot_finish_it() {
 #[test]
 fn a_move_outlasts_a_restart_of_its_target_and_an_election() {
     let mut model = Model::moving();
-    (model.observed.live, model.observed.expected) = ([1, 2, 3, 5].into(), [4].into());
+    model.observed.live = [1, 2, 3, 5].into();
+    model.observed.expected = [4].into();
     assert!(!model.plan());
     model.observed = Observed {
         live: [5].into(),
@@ -313,7 +315,8 @@ fn a_move_keeps_an_unreachable_target_until_it_is_stuck_and_has_another() {
     let mut model = Model::moving();
     model.actual().unreachable = [4].into();
     assert!(!model.plan());
-    (model.actual().is_stuck, model.actual().unreachable) = (true, [4, 5].into());
+    model.actual().is_stuck = true;
+    model.actual().unreachable = [4, 5].into();
     assert!(!model.plan());
 }
 

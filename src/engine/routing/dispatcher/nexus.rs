@@ -45,7 +45,8 @@ impl TaskDispatcher {
         deadline: Instant,
     ) -> std::result::Result<Reply, HandlerError> {
         let settings = self.dynamic.for_namespace(&namespace.name);
-        let (settings, now) = (&settings.nexus_tasks, Instant::now());
+        let settings = &settings.nexus_tasks;
+        let now = Instant::now();
         let margin = Duration::from_millis(settings.deadline_margin_ms.unsigned_abs());
         let wait = deadline
             .saturating_duration_since(now)

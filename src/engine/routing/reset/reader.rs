@@ -149,7 +149,8 @@ impl<'a> Reader<'a> {
         size: ChunkSize,
         deadline: Instant,
     ) -> Result<Self> {
-        let (budget, tenant) = (history.memory(), Tenant::of(&entity.namespace_id));
+        let budget = history.memory();
+        let tenant = Tenant::of(&entity.namespace_id);
         let mut reader = Self {
             history,
             entity,
@@ -230,7 +231,8 @@ impl<'a> Reader<'a> {
 
     /// Reads events from before the reset point, by ascending id. No chunk can be read afterwards.
     pub async fn copied_events(&mut self, ids: &[i64]) -> Result<Vec<HistoryEvent>> {
-        let (mut events, mut bytes) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut bytes = 0;
         if !ids.is_empty() {
             self.seek(None).await?;
         }
@@ -276,7 +278,8 @@ impl<'a> Reader<'a> {
             ..HistoryHead::default()
         };
         self.run = self.history.history_end(self.entity, head, None, self.deadline).await?;
-        (self.next_event_id, self.is_at_end) = (event_id, false);
+        self.next_event_id = event_id;
+        self.is_at_end = false;
         self.page.clear();
         Ok(())
     }
@@ -284,13 +287,11 @@ impl<'a> Reader<'a> {
     /// Records where and how the run ends, and moves to its successor if it has one.
     async fn end_run(&mut self, chunk: &mut Chunk) -> Result<()> {
         let event_id = self.run.next_event_id - 1;
-        let (mut last, mut successor) = (
-            HistoryEvent {
-                event_id,
-                ..HistoryEvent::default()
-            },
-            None,
-        );
+        let mut last = HistoryEvent {
+            event_id,
+            ..HistoryEvent::default()
+        };
+        let mut successor = None;
         if !self.run.running {
             // All other ways to close are alike for a reset.
             last.set_event_type(EventType::WorkflowExecutionTerminated);
@@ -321,11 +322,9 @@ impl<'a> Reader<'a> {
 
     /// Fills the empty page with at least one event.
     async fn fetch(&mut self, events: usize) -> Result<()> {
-        let (first, end, events) = (
-            self.next_event_id,
-            self.run.next_event_id,
-            u32::try_from(events).unwrap_or(1),
-        );
+        let first = self.next_event_id;
+        let end = self.run.next_event_id;
+        let events = u32::try_from(events).unwrap_or(1);
         let read = self.history.read_events(
             self.entity,
             &self.run.run_id,
@@ -340,7 +339,8 @@ impl<'a> Reader<'a> {
             .try_resize(batches.iter().map(Bytes::len).sum(), Priority::Normal)?;
         let mut next_id = None;
         for batch in &batches {
-            let (mut rest, mut begins_batch) = (&batch[..], true);
+            let mut rest = &batch[..];
+            let mut begins_batch = true;
             while let Some((_, Some(encoded))) = next_field(&mut rest) {
                 let encoded = batch.slice_ref(encoded);
                 let id = match next_id {
@@ -354,7 +354,8 @@ impl<'a> Reader<'a> {
                 if (first..end).contains(&id) {
                     self.page.push_back((encoded, begins_batch));
                 }
-                (next_id, begins_batch) = (Some(id + 1), false);
+                next_id = Some(id + 1);
+                begins_batch = false;
             }
         }
         if self.page.is_empty() {
@@ -368,7 +369,8 @@ impl<'a> Reader<'a> {
     fn take_events(&mut self, chunk: &mut Chunk) -> Result<()> {
         let finish = self.request.workflow_task_finish_event_id;
         while let Some((encoded, begins_batch)) = self.page.front().cloned() {
-            let (in_base_run, is_copied) = (self.run.run_id == self.base_run_id, !self.is_past_reset_point());
+            let in_base_run = self.run.run_id == self.base_run_id;
+            let is_copied = !self.is_past_reset_point();
             if in_base_run && self.next_event_id == finish && !begins_batch {
                 return Err(not_at_boundary(finish));
             }
@@ -379,7 +381,8 @@ impl<'a> Reader<'a> {
             }) {
                 break;
             }
-            let (charged, event) = (self.chunk_charge.bytes(), self.decode(&encoded)?);
+            let charged = self.chunk_charge.bytes();
+            let event = self.decode(&encoded)?;
             if event.event_id != self.next_event_id {
                 return Err(missing(self.next_event_id));
             }

@@ -85,7 +85,8 @@ impl VisibilityClient {
     ) -> Result<VisibilityReport> {
         let slot = keys::slot_of_key(from).filter(|slot| *slot < SLOTS);
         let slot = slot.ok_or_else(invalid_position)?;
-        let (group_id, namespace_id) = (self.router.owner_of(slot)?, namespace_id.to_owned());
+        let group_id = self.router.owner_of(slot)?;
+        let namespace_id = namespace_id.to_owned();
         let request = AuditVisibility {
             group_id,
             slot: slot.into(),
@@ -117,7 +118,9 @@ impl VisibilityClient {
                 Ok(shard) => shard,
                 Err(redirect) => return redirect,
             };
-            let (group_id, meta, is_first) = (shard.group.id(), self.router.meta(), report.found.is_none());
+            let group_id = shard.group.id();
+            let meta = self.router.meta();
+            let is_first = report.found.is_none();
             let scope = Scope {
                 namespaces: meta.namespaces().map(|entry| entry.record.id.clone()).collect(),
                 only: request.namespace_id.clone(),
@@ -141,7 +144,8 @@ impl VisibilityClient {
             };
             report.found.get_or_insert(audit.faults);
             if let Some(next) = audit.next.take() {
-                (range.end, report.next) = (next.clone(), next);
+                range.end = next.clone();
+                report.next = next;
             }
             let made_no_progress = report.left.replace(audit.faults) == Some(audit.faults);
             let nothing_to_reindex = audit.suspects.is_empty() && audit.miscounted.is_empty();

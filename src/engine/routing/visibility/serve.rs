@@ -83,7 +83,8 @@ impl VisibilityClient {
         drop(barrier);
         let _search = shard_span("visibility search", group_id);
         let deadline = deadline - (deadline.saturating_duration_since(Instant::now()) / 10).min(MARGIN_MAX);
-        let (mut cost, is_count) = (0, list.count_only);
+        let mut cost = 0;
+        let is_count = list.count_only;
         match timeout_at(deadline, self.search(group_id, Arc::new(list), &mut cost, deadline)).await {
             Ok(Ok(Some(page))) => response::Kind::List(page),
             Ok(Ok(None)) => self.router.not_leader(group_id),
@@ -104,13 +105,17 @@ impl VisibilityClient {
     ) -> Result<Option<ListPage>> {
         let search_bytes = usize::try_from(list.search_bytes).unwrap_or(usize::MAX);
         let reservation = Arc::new(self.memory.search(search_bytes).await);
-        let (cancel, mut forecast) = (CancelOnDrop::default(), Forecast::default());
+        let cancel = CancelOnDrop::default();
+        let mut forecast = Forecast::default();
         let mut is_slow = list.is_continued;
         let mut permit = self.pools.of(is_slow).acquire(&list.namespace_id).await;
         let mut state: Option<Box<ShardSearch>> = None;
         loop {
-            let (began, slots_before) = (Instant::now(), state.as_ref().map(|search| search.rest().len()));
-            let (slice, query, reserved) = (slice(is_slow, &cancel), Arc::clone(&list), Arc::clone(&reservation));
+            let began = Instant::now();
+            let slots_before = state.as_ref().map(|search| search.rest().len());
+            let slice = slice(is_slow, &cancel);
+            let query = Arc::clone(&list);
+            let reserved = Arc::clone(&reservation);
             let meta = self.router.meta();
             // A slice may outlive its caller for a moment, so it holds the permit and the memory itself.
             let work = self.store.read(move |store| {
@@ -149,7 +154,10 @@ impl VisibilityClient {
             match waiting {
                 // Without the memory to wait in, a slow search keeps its turn, and another one starts over.
                 Err(_) if was_slow => continue,
-                Err(_) => (state, is_slow) = (None, true),
+                Err(_) => {
+                    state = None;
+                    is_slow = true;
+                }
                 Ok(_) => {}
             }
             metrics::counter!("visibility_slow_searches").increment(u64::from(is_slow && !was_slow));
@@ -222,7 +230,8 @@ impl Forecast {
 }
 
 fn slice(is_slow: bool, cancel: &CancelOnDrop) -> Slice {
-    let (now, (cost, time)) = (Instant::now(), if is_slow { SLOW_SLICE } else { FIRST_SLICE });
+    let now = Instant::now();
+    let (cost, time) = if is_slow { SLOW_SLICE } else { FIRST_SLICE };
     let hard = (!is_slow).then(|| Limit {
         cost: 2 * CHEAP_COST_MAX,
         until: now + 2 * time,
@@ -300,7 +309,8 @@ mod tests {
 
     #[tokio::test]
     async fn namespaces_take_turns() {
-        let (pool, served) = (Pool::new(1), Mutex::new(String::new()));
+        let pool = Pool::new(1);
+        let served = Mutex::new(String::new());
         let search = async |namespace_id: &str| {
             let _permit = pool.acquire(namespace_id).await;
             served.lock().push_str(namespace_id);

@@ -219,7 +219,8 @@ impl Actor {
 
 /// Notes a batch's commit in the record of each traced request that waited for it.
 fn trace_commit(effects: &Effects, began: Instant, bytes: usize, outcome: &Result<Option<u64>, EpochEndReason>) {
-    let (requests, index) = (effects.requests().count(), outcome.as_ref().ok().copied().flatten());
+    let requests = effects.requests().count();
+    let index = outcome.as_ref().ok().copied().flatten();
     let commit = Commit {
         began,
         ended: Instant::now(),

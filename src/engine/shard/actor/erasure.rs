@@ -34,7 +34,8 @@ impl Actor {
         }
         // Unless the entity is quarantined, only a closed run is deleted this way.
         let is_quarantined = cached.quarantine_reason().is_some();
-        let (key, id) = (key.clone(), message.entity.clone());
+        let key = key.clone();
+        let id = message.entity.clone();
         if let Some(waiting) = self.entities.block(&key) {
             waiting.push_back(message);
         }
@@ -89,7 +90,8 @@ impl Actor {
                     );
                 }
                 self.pending.record_removals(removals);
-                let (namespace_id, workflow) = (key.namespace_id(), key.workflow_id());
+                let namespace_id = key.namespace_id();
+                let workflow = key.workflow_id();
                 tracing::warn!(
                     namespace_id,
                     workflow,
@@ -144,8 +146,10 @@ impl Actor {
 
     fn append_erasure(&mut self, rows: BatchBuilder) -> Result<(), Unwritable> {
         let rows = rows.finish().map_err(Unwritable::Key)?;
-        let (limits, batch) = (self.proposer.limits(), self.pending.rows());
-        let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
+        let limits = self.proposer.limits();
+        let batch = self.pending.rows();
+        let savepoint = batch.savepoint();
+        let start = batch.bytes_len();
         batch.append(&rows);
         limits.check(batch, start).inspect_err(|_| batch.roll_back(savepoint))
     }

@@ -48,7 +48,8 @@ impl Actor {
             prometheus::namespace(&expired.entity.namespace_id)
                 .counter("retention_runs_expired", &[], &[])
                 .increment(1);
-            let ((sender, reply), budget) = (oneshot::channel(), Arc::clone(&self.ctx.memory));
+            let (sender, reply) = oneshot::channel();
+            let budget = Arc::clone(&self.ctx.memory);
             let charge = budget.requests.charge(Tenant::NONE, 0);
             self.admit(expired.into_purge(Responder::new(sender, charge, budget, None)));
             replies.push(reply);

@@ -143,7 +143,8 @@ impl Actor {
 
     /// Starts to read the usage counters, and waits only until the reader has a view that no step of this epoch is in.
     pub(super) async fn read_usage(&self) {
-        let (slots, (opened, is_open)) = (self.slots.clone(), oneshot::channel::<()>());
+        let slots = self.slots.clone();
+        let (opened, is_open) = oneshot::channel::<()>();
         self.background.read_rows(move |store| {
             let view = store.view();
             drop(opened);
@@ -166,7 +167,8 @@ impl Actor {
     pub(super) fn take_task_page(&mut self, page: TaskPage) {
         self.backlog.add_page(page);
         if !self.backlog.is_recovering() {
-            let (group, elapsed) = (self.proposer.group().id(), self.began.elapsed());
+            let group = self.proposer.group().id();
+            let elapsed = self.began.elapsed();
             tracing::info!(group, elapsed_ms = elapsed.as_millis(), "shard tasks recovered");
             metrics::histogram!("sharditem_acquisition_latency", "service_name" => "history").record(elapsed);
         }

@@ -132,7 +132,8 @@ impl Backlog {
     /// Returns the ids of the namespaces with evicted queues, once per round. While a new leader finds many queues,
     /// this periodically includes their namespaces too. The ids must be sent to all brokers.
     pub fn take_announcement(&mut self) -> Vec<String> {
-        let (announces_all, mut ids) = (std::mem::take(&mut self.announces_all), BTreeSet::<&String>::new());
+        let announces_all = std::mem::take(&mut self.announces_all);
+        let mut ids = BTreeSet::<&String>::new();
         if std::mem::take(&mut self.announces) || announces_all {
             ids.extend(self.evicted.namespaces.keys());
         }
@@ -163,13 +164,15 @@ impl Backlog {
                 self.level(key.clone(), level).reload();
             }
             let queue = self.queue(key);
-            (queue.is_partial, queue.awaits_reload) = (false, false);
+            queue.is_partial = false;
+            queue.awaits_reload = false;
         }
     }
 
     /// Weighs the backlog, and shrinks it if it exceeds its share.
     pub(super) fn trim(&mut self) {
-        let (mut bytes, mut evictions) = (self.bytes(), 0);
+        let mut bytes = self.bytes();
+        let mut evictions = 0;
         // The second pass evicts queues that the first has only narrowed.
         for _ in 0..2 {
             let Some(excess) = self.share.excess(bytes) else { break };

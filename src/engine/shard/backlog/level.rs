@@ -381,7 +381,8 @@ impl Level {
 
     /// Records that the broker has been sent [`Level::backlogs`].
     pub fn reported(&mut self) {
-        (self.added, self.has_found) = ((0, 0), false);
+        self.added = (0, 0);
+        self.has_found = false;
     }
 
     /// Starts a read once some flow with unread rows has drained to half of its share. Other flows are topped up too,
@@ -390,7 +391,8 @@ impl Level {
         if self.is_reading() {
             return None;
         }
-        let (recalls, shares) = (self.begin_recalls(), self.shares());
+        let recalls = self.begin_recalls();
+        let shares = self.shares();
         let limit = |id: &FlowId| shares.waiting(id);
         let needs_refill = |id: &FlowId, flow: &Flow| flow.unread.is_some() && flow.waiting.len() <= limit(id) / 2;
         let needs_scan = self.flows.iter().any(|(id, flow)| needs_refill(id, flow));

@@ -122,7 +122,10 @@ impl Scan<'_> {
             name: String::new(),
             kind: kind.into(),
         };
-        let (mut key_version, mut route, mut counted, mut rest) = (String::new(), Route::default(), 0, None);
+        let mut key_version = String::new();
+        let mut route = Route::default();
+        let mut counted = 0;
+        let mut rest = None;
         cursor.scan(range, Direction::Forward, &mut |key, value| {
             let Ok((
                 slot,
@@ -136,12 +139,15 @@ impl Scan<'_> {
             else {
                 return ControlFlow::Continue(());
             };
-            let (name, version) = (&*queue, &*version);
+            let name = &*queue;
+            let version = &*version;
             if !name.starts_with(&self.selection.name_prefix) || self.listing.ends_before(name, kind.into()) {
                 return ControlFlow::Break(());
             }
             if (name, version) != (queue_key.name.as_str(), key_version.as_str()) {
-                (queue_key.name, key_version, counted) = (name.to_owned(), version.to_owned(), 0);
+                queue_key.name = name.to_owned();
+                key_version = version.to_owned();
+                counted = 0;
                 route = Route::of_tasks(self.meta, namespace_id, kind, name, version);
             }
             let Some(task) = decode(value) else {
@@ -149,7 +155,8 @@ impl Scan<'_> {
             };
             if !task.sticky && self.listing.admits(&queue_key) {
                 if counted == 0 || (counted < GROUP_ROWS_MAX && self.rows_left > 0) {
-                    (counted, self.rows_left) = (counted + 1, self.rows_left.saturating_sub(1));
+                    counted = counted + 1;
+                    self.rows_left = self.rows_left.saturating_sub(1);
                     let target = route.clone().target(self.meta, &task.workflow_id);
                     self.listing.add_tasks(&queue_key, &target.version, 1, scheduled);
                     return ControlFlow::Continue(());

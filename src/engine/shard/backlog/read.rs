@@ -42,7 +42,8 @@ impl Refill {
         for slot in slots {
             let queue = (self.queue.name.as_str(), self.level.version.as_str());
             let range = keys::tasks_from(slot, &self.queue.namespace_id, kind, queue, from);
-            let (mut until, mut seen) = (UnixNanos::MAX, 0usize);
+            let mut until = UnixNanos::MAX;
+            let mut seen = 0usize;
             rows.scan(&range, Direction::Forward, &mut |key, value| {
                 // `until` takes time linear in the number of flows, so with N flows call it only once every N rows.
                 if seen.is_multiple_of(self.flows.len()) {

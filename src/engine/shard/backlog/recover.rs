@@ -80,7 +80,8 @@ impl Backlog {
         let recovery = self.recovery.as_mut()?;
         let scan = recovery.scan.take()?;
         if recovery.changes > CHANGES_MAX {
-            (recovery.changed, recovery.changes) = (HashMap::new(), 0);
+            recovery.changed = HashMap::new();
+            recovery.changes = 0;
         }
         Some(TaskPage {
             scan,
@@ -174,7 +175,8 @@ impl TaskPage {
     /// # Errors
     /// Fails if the store cannot be read.
     pub fn read(mut self, rows: &(impl Read + ?Sized)) -> Result<Self, Error> {
-        let (groups, mut last_namespace) = (&mut self.groups, None);
+        let groups = &mut self.groups;
+        let mut last_namespace = None;
         self.scan.read_page(rows, |key, value| {
             let Ok((
                 _,
@@ -201,7 +203,8 @@ impl TaskPage {
                 },
                 task,
             );
-            let (namespace, kind) = (namespace.into_owned(), i32::from(kind));
+            let namespace = namespace.into_owned();
+            let kind = i32::from(kind);
             if let Some(Group {
                 level: (last, level),
                 tasks,

@@ -36,7 +36,9 @@ struct Shard {
 }
 
 fn key(priority: u8, number: i64) -> TaskKey {
-    let (kind, queue, run_id) = (TaskKind::Workflow, "q".into(), "r".into());
+    let kind = TaskKind::Workflow;
+    let queue = "q".into();
+    let run_id = "r".into();
     TaskKey {
         kind,
         queue,
@@ -77,7 +79,8 @@ impl Shard {
     }
 
     fn write_in(&mut self, namespace: &str, key: TaskKey, task: Option<record::Task>) {
-        let (number, mut batch) = (key.scheduled_event_id, BatchBuilder::new());
+        let number = key.scheduled_event_id;
+        let mut batch = BatchBuilder::new();
         self.backlog.on_row(namespace, &number.to_string(), &key, task.clone());
         let entity = EntityId {
             namespace_id: namespace.into(),
@@ -577,7 +580,8 @@ fn a_queue_that_is_evicted_and_reloaded_during_a_scan_offers_each_task_once() {
 #[test]
 fn offers_exactly_the_stored_rows() {
     for (seed, keys) in (0..).zip([1, 3, 100, 4 * FLOWS_MAX]) {
-        let (mut shard, mut rng) = (Shard::new(), StdRng::seed_from_u64(seed));
+        let mut shard = Shard::new();
+        let mut rng = StdRng::seed_from_u64(seed);
         let mut rows = BTreeSet::new();
         for round in 0..60 {
             let page = shard.read_page();
@@ -700,7 +704,8 @@ async fn a_drained_backlog_is_idle_once_a_round_has_released_its_memory() {
 
 #[test]
 fn a_task_that_is_offered_early_is_not_offered_again_unless_its_claim_is_released() {
-    let (mut backlog, meta) = (Backlog::default(), Arc::<MetaView>::default());
+    let mut backlog = Backlog::default();
+    let meta = Arc::<MetaView>::default();
     backlog.reroute(&meta);
     for (number, is_released) in [(1, false), (2, true)] {
         backlog.on_row("n", "", &key(3, number), Some(record::Task::default()));
@@ -803,7 +808,8 @@ fn a_queue_that_never_fits_is_drained_by_its_claims() {
             break;
         }
         for task in tasks {
-            let (priority, number) = (task.priority as u8, task.scheduled_event_id);
+            let priority = task.priority as u8;
+            let number = task.scheduled_event_id;
             assert!(claimed.insert(number), "{number} is offered again after its start");
             shard.backlog.on_poll(&queue("n", "q"));
             if number % 10 == 0 {
@@ -831,7 +837,8 @@ fn a_key_at_its_rate_limit_blocks_neither_lower_priorities_nor_the_overflow_flow
         fairness_keys_rate_limit_default: Some(limit),
         ..Default::default()
     };
-    let (mut batch, kind) = (BatchBuilder::new(), task_kind(TaskKind::Activity) as u8);
+    let mut batch = BatchBuilder::new();
+    let kind = task_kind(TaskKind::Activity) as u8;
     batch.put_row(
         META_SLOT,
         &Key::QueueConfig {

@@ -58,10 +58,8 @@ pub(super) fn record(
         return;
     }
     let Some(run) = transition.run(run_id) else { return };
-    let (fixed, chosen) = (
-        history("CompletionStats"),
-        [("taskqueue", task_queue(run)), ("workflowType", workflow_type(run))],
-    );
+    let fixed = history("CompletionStats");
+    let chosen = [("taskqueue", task_queue(run)), ("workflowType", workflow_type(run))];
     let Some(series) = namespace.group::<TypeSeries>(&fixed, &chosen) else {
         return;
     };

@@ -57,7 +57,8 @@ pub(super) fn record(batch: &mut BatchMetrics, transition: &Transition<'_>, seri
 
 impl Series {
     pub fn new(registrar: &mut Registrar<'_>) -> Self {
-        let (context, completed) = (history("WorkflowContext"), history(COMPLETED));
+        let context = history("WorkflowContext");
+        let completed = history(COMPLETED);
         Self {
             attempts: registrar.histogram("workflow_task_attempt", &context),
             completed: registrar.counter("workflow_tasks_completed", &context),

@@ -48,7 +48,8 @@ impl<'a> BlockedReports<'a> {
         if !is_news && !is_newly_blocked(self.send, obstacle) && self.since.elapsed() < INTERVAL {
             return;
         }
-        (self.since, self.last_obstacle) = (Instant::now(), Some(obstacle));
+        self.since = Instant::now();
+        self.last_obstacle = Some(obstacle);
         let report = DeliveryBlocked {
             sequence: self.sequence,
             run_id: self.send.run_id.clone(),

@@ -185,11 +185,10 @@ mod tests {
 
     #[test]
     fn a_late_page_neither_reorders_messages_nor_brings_one_back() {
-        let (store, mut batch) = (
-            RocksStore::in_memory(RocksOptions::small()).unwrap(),
-            BatchBuilder::new(),
-        );
-        let (budget, sender) = (Budget::new(Plan::development()), EntityKey::new("n", "sender"));
+        let store = RocksStore::in_memory(RocksOptions::small()).unwrap();
+        let mut batch = BatchBuilder::new();
+        let budget = Budget::new(Plan::development());
+        let sender = EntityKey::new("n", "sender");
         let send = Send {
             target: Some(EntityKey::new("n", "receiver").to_id()),
             ..Send::default()

@@ -47,7 +47,8 @@ fn entity() -> EntityKey {
 
 impl Cluster {
     fn new(seed: u64) -> Self {
-        let (queue_max, key_default_max) = (Some(QUEUE_MAX as u32), Some(KEY_MAX as u32));
+        let queue_max = Some(QUEUE_MAX as u32);
+        let key_default_max = Some(KEY_MAX as u32);
         let limit = Arc::new(ConcurrencyLimit {
             queue_max,
             key_default_max,
@@ -80,7 +81,8 @@ impl Cluster {
     }
 
     fn random_step(&mut self) {
-        let (node, group) = (self.rng.random_range(0..2), self.rng.random_range(0..self.shards.len()));
+        let node = self.rng.random_range(0..2);
+        let group = self.rng.random_range(0..self.shards.len());
         if self.shards.len() < self.shards_max && self.rng.random_range(0..500) == 0 {
             self.split(group);
         }
@@ -123,7 +125,8 @@ impl Cluster {
 
     /// Gives the upper slots of a shard to a new one, with a copy of the owner and every other running attempt.
     fn split(&mut self, group: usize) {
-        let (parent, mut child) = (&mut self.shards[group], Permits::default());
+        let parent = &mut self.shards[group];
+        let mut child = Permits::default();
         for ((entity, run_id, event), permit) in parent.granted.clone().into_iter().step_by(2) {
             parent.on_row(&entity, &run_id, event, None);
             child.on_row(&entity, &run_id, event, Some(permit));
@@ -133,7 +136,8 @@ impl Cluster {
             child.queues.entry(self.queue.clone()).or_default().owner = queue.owner;
         }
         let whole = self.extents[group];
-        let (cut, generation) = (whole.first_slot.midpoint(whole.end_slot), whole.generation + 1);
+        let cut = whole.first_slot.midpoint(whole.end_slot);
+        let generation = whole.generation + 1;
         self.extents[group] = Extent {
             end_slot: cut,
             generation,
@@ -288,7 +292,8 @@ fn no_ticket_is_issued_until_both_halves_of_a_split_are_counted() {
 
 #[test]
 fn a_permit_that_is_freed_during_the_read_is_not_counted() {
-    let (mut permits, mut read) = (Permits::unread(), Permits::default());
+    let mut permits = Permits::unread();
+    let mut read = Permits::default();
     for event in [5, 6] {
         read.on_row(
             &entity(),
@@ -310,14 +315,12 @@ fn a_permit_that_is_freed_during_the_read_is_not_counted() {
 #[test]
 fn freeing_a_permit_twice_frees_no_other() {
     let mut permits = Permits::default();
-    let (permit, other) = (
-        Permit {
-            task_queue: "q".into(),
-            fairness_key: "a".into(),
-            ..Permit::default()
-        },
-        EntityKey::new("n", "x"),
-    );
+    let permit = Permit {
+        task_queue: "q".into(),
+        fairness_key: "a".into(),
+        ..Permit::default()
+    };
+    let other = EntityKey::new("n", "x");
     permits.on_row(&entity(), "r", 5, Some(permit.clone()));
     permits.on_row(&other, "s", 5, Some(permit));
     assert_eq!(
@@ -338,12 +341,14 @@ fn freeing_a_permit_twice_frees_no_other() {
 
 #[test]
 fn silent_attempts_are_bounded_for_each_worker_and_each_version() {
-    let (mut permits, queue) = (Permits::default(), LimitedQueue::new("n", "q"));
+    let mut permits = Permits::default();
+    let queue = LimitedQueue::new("n", "q");
     let mut granted = Vec::new();
     for worker in (0..=SILENT_WORKERS_MAX).map(|number| number.to_string()) {
         for event in 0..=i64::from(SILENT_ATTEMPTS_MAX) {
             if permits.wants_silent_attempt(&queue, "v1", &worker) {
-                let (busy_version, busy_worker) = (Some("v1".into()), worker.clone());
+                let busy_version = Some("v1".into());
+                let busy_worker = worker.clone();
                 let permit = Permit {
                     task_queue: "q".into(),
                     busy_version,

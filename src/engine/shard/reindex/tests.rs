@@ -134,7 +134,9 @@ fn scope() -> Scope {
 
 /// Returns the suspects and the number of checked runs of audits that each visit one row.
 fn audit_in_slices(store: &ModelStore) -> (BTreeSet<String>, u64) {
-    let (mut range, mut suspects, mut checked) = (keys::one_slot(slot()), BTreeSet::new(), 0);
+    let mut range = keys::one_slot(slot());
+    let mut suspects = BTreeSet::new();
+    let mut checked = 0;
     loop {
         let found = audit(store, slot(), &range, &Scope { rows_max: 1, ..scope() }).expect("read succeeds");
         suspects.extend(found.suspects.into_iter().map(|suspect| suspect.run_id));

@@ -104,7 +104,9 @@ fn runs_that_are_kept_for_longer_cost_nothing_unless_they_skipped_time() {
         store
             .write(&[batch.finish().expect("a batch")])
             .expect("write succeeds");
-        let (mut found, mut after, mut pages) = (Vec::new(), None, 0);
+        let mut found = Vec::new();
+        let mut after = None;
+        let mut pages = 0;
         while pages == 0 || after.is_some() {
             let swept = sweep(
                 &store,
@@ -117,7 +119,8 @@ fn runs_that_are_kept_for_longer_cost_nothing_unless_they_skipped_time() {
                 0,
             );
             found.extend(swept.expired.into_iter().map(|expired| expired.run_id));
-            (after, pages) = (swept.next, pages + 1);
+            after = swept.next;
+            pages = pages + 1;
         }
         found.sort();
         assert_eq!(
@@ -141,7 +144,8 @@ fn runs_that_are_never_purged_do_not_hide_the_others() {
     store
         .write(&[batch.finish().expect("a batch")])
         .expect("write succeeds");
-    let (mut found, mut after) = (std::collections::BTreeSet::new(), None);
+    let mut found = std::collections::BTreeSet::new();
+    let mut after = None;
     for _ in 0..3 {
         let swept = sweep(&store, uniform(1, false), 10_000, after, 0);
         found.extend(swept.expired.into_iter().map(|expired| expired.run_id));
@@ -178,7 +182,8 @@ fn store_with(runs: usize, namespaces: usize) -> ModelStore {
     let store = ModelStore::new(Arc::new(ModelVfs::new(1)), ModelOptions::default());
     let mut batch = BatchBuilder::default();
     for number in 0..runs {
-        let ((run_id, record), namespace) = (run(number, Some(number as i64)), (number % namespaces).to_string());
+        let (run_id, record) = run(number, Some(number as i64));
+        let namespace = (number % namespaces).to_string();
         crate::visibility::index::write(7, &namespace, &run_id, None, Some(&record), &mut batch);
     }
     store
@@ -189,10 +194,8 @@ fn store_with(runs: usize, namespaces: usize) -> ModelStore {
 
 #[test]
 fn a_page_visits_a_limited_number_of_namespaces_and_the_next_continues() {
-    let (store, policy) = (
-        store_with(PAGE_VISITS_MAX + 10, PAGE_VISITS_MAX + 10),
-        uniform(1, false),
-    );
+    let store = store_with(PAGE_VISITS_MAX + 10, PAGE_VISITS_MAX + 10);
+    let policy = uniform(1, false);
     let first = sweep(&store, policy, 0, None, 0);
     assert!(first.expired.is_empty() && first.next.is_some());
     let second = sweep(&store, policy, 10_000, first.next, 0);
@@ -202,7 +205,8 @@ fn a_page_visits_a_limited_number_of_namespaces_and_the_next_continues() {
 #[tokio::test(start_paused = true)]
 async fn only_a_sweep_over_many_namespaces_lengthens_the_pause() {
     let mut sweeper = Sweeper::after_failover(Arc::new(DynamicConfig::fixed(Default::default())));
-    let (interval, took) = (sweeper.interval(), Duration::from_secs(2));
+    let interval = sweeper.interval();
+    let took = Duration::from_secs(2);
     let mut pause_after = |next| {
         sweeper.page_read(
             Swept {
@@ -228,7 +232,8 @@ async fn only_a_sweep_over_many_namespaces_lengthens_the_pause() {
 
 #[tokio::test(start_paused = true)]
 async fn a_sweep_pauses_on_a_quiet_shard_and_outpaces_a_busy_one() {
-    let (store, policy) = (store_with(4_000, 3), uniform(1, false));
+    let store = store_with(4_000, 3);
+    let policy = uniform(1, false);
     let mut sweeper = Sweeper::after_failover(Arc::new(DynamicConfig::fixed(Default::default())));
     let mut page = |closed| {
         let found = read_page(&mut sweeper, &store, policy, 10_000).len();
@@ -301,7 +306,8 @@ async fn a_namespace_with_many_expired_runs_takes_turns_with_the_others() {
 #[tokio::test(start_paused = true)]
 async fn a_sweep_skips_the_tombstones_of_earlier_purges_but_no_run() {
     const PURGED: usize = 2_000;
-    let (store, place) = (RocksStore::in_memory(RocksOptions::small()).unwrap(), (7, NAMESPACE));
+    let store = RocksStore::in_memory(RocksOptions::small()).unwrap();
+    let place = (7, NAMESPACE);
     set_runs(&store, place, 0..PURGED + 1, true);
     // The view keeps the tombstones from being dropped.
     store.flush().unwrap();
@@ -314,10 +320,8 @@ async fn a_sweep_skips_the_tombstones_of_earlier_purges_but_no_run() {
         let found = read_page(sweeper, &store, policy, PURGED as i64).len();
         (found, store.activity().unwrap().read_rows - before)
     };
-    let (first, second) = (
-        sweep(&mut sweeper, uniform(1, false)),
-        sweep(&mut sweeper, uniform(1, false)),
-    );
+    let first = sweep(&mut sweeper, uniform(1, false));
+    let second = sweep(&mut sweeper, uniform(1, false));
     assert!(first.1 > PURGED as u64 && second.1 < 100, "{first:?}, {second:?}");
 
     assert!(
@@ -342,7 +346,8 @@ fn a_sweep_reads_no_more_from_a_store_with_ten_times_the_runs() {
         let store = RocksStore::in_memory(RocksOptions::small()).unwrap();
         set_runs(&store, (7, NAMESPACE), 0..runs, true);
         store.flush().unwrap();
-        let (skipped, before) = (Skipped::default(), store.activity().unwrap());
+        let skipped = Skipped::default();
+        let before = store.activity().unwrap();
         let page = Page::new(&store, &(6..9), 21, 0, &skipped).unwrap();
         assert_eq!(
             page.read(6..9, &|_| Some(uniform(1, false)), None)

@@ -94,7 +94,8 @@ impl Counts {
                     Ok(runs),
                 ) = (Key::parse(key), value.try_into())
                 {
-                    let (runs, run) = (i64::from_le_bytes(runs), counted(division, status, workflow_type));
+                    let runs = i64::from_le_bytes(runs);
+                    let run = counted(division, status, workflow_type);
                     if runs != 0 && filter.matches(&run) {
                         self.add(Some(run.status()), runs);
                     }

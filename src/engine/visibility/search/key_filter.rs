@@ -108,7 +108,8 @@ impl<'a> KeyFilter<'a> {
     /// Forgets the runs of the previous slot.
     pub fn begin_slot(&mut self) {
         self.tests.all.iter_mut().for_each(|test| test.runs = Runs::Unread);
-        (self.undecided_cost, self.tried_at) = (0, 0);
+        self.undecided_cost = 0;
+        self.tried_at = 0;
     }
 
     /// Returns whether the run of an index row matches, or `None` if that is not known yet. `mark` is the row's value.
@@ -146,7 +147,8 @@ impl<'a> KeyFilter<'a> {
             .collect();
         let mut left = self.undecided_cost / 2;
         while let Some(test) = wanted.pop() {
-            let (began, share) = (meter.cost, left / (wanted.len() as u64 + 1));
+            let began = meter.cost;
+            let share = left / (wanted.len() as u64 + 1);
             test.read((cursor, meter), (slot, ranges), share, self.skips_marked)?;
             left = left.saturating_sub(meter.cost - began);
         }
@@ -345,7 +347,8 @@ impl Test<'_> {
             .flatten()
             .flat_map(|access| ranges.of(slot, access))
             .collect();
-        let (mut runs, end) = (Vec::new(), meter.cost + budget);
+        let mut runs = Vec::new();
+        let end = meter.cost + budget;
         if all.len() as u64 * SEEK_COST > budget {
             return Ok(());
         }

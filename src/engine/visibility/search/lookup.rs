@@ -60,7 +60,8 @@ impl Lookup {
                 continue;
             }
             for rows in ranges.of(0, access) {
-                let (start, end) = (without_slot(&rows.range.start), without_slot(&rows.range.end));
+                let start = without_slot(&rows.range.start);
+                let end = without_slot(&rows.range.end);
                 lookup.ranges.push(Span {
                     start,
                     end,

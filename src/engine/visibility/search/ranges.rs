@@ -158,10 +158,8 @@ impl<'a> Ranges<'a> {
         let Ok((slot, Key::Index { attribute, value, .. })) = Key::parse(last) else {
             return None;
         };
-        let (all, lead) = (
-            keys::index_of(slot, self.namespace_id, &attribute, &value),
-            self.key_of(Some(&value)),
-        );
+        let all = keys::index_of(slot, self.namespace_id, &attribute, &value);
+        let lead = self.key_of(Some(&value));
         let first = all.start.clone();
         let range = if is_exact(&value) {
             self.rest(&first, &lead, all)
@@ -196,7 +194,8 @@ impl<'a> Ranges<'a> {
             ),
             _ => (Vec::new(), false),
         };
-        let (lead_len, mut is_whole) = (key.len(), false);
+        let lead_len = key.len();
+        let mut is_whole = false;
         if let Key::Index {
             attribute,
             close,
@@ -320,7 +319,8 @@ impl<'a> Ranges<'a> {
         if !self.bounds.allows(&[status]) {
             return Vec::new();
         }
-        let (value, started) = (index_value(Value::Status(status)), overlap(started, self.bounds.start));
+        let value = index_value(Value::Status(status));
+        let started = overlap(started, self.bounds.start);
         let range =
             |(from, to)| keys::index_started(slot, self.namespace_id, &Attribute::StatusByStart, &value, from, to);
         if self.lead_of_value(None) != Lead::Start {

@@ -341,7 +341,8 @@ fn run_plan(store: &dyn StateStore, filter: &Filter, list: &VisibilityQuery, pla
     let Some(plan) = plan else {
         return run_search(store, filter, list);
     };
-    let (view, slice) = (store.view(), slice(u64::MAX));
+    let view = store.view();
+    let slice = slice(u64::MAX);
     let mut search = ShardSearch::new(filter.clone(), list.clone(), SLOTS);
     search.plan = Some(Search::new(&*view, filter, list, None, &mut Meter::new(&slice)).prepare(plan.clone()));
     search.run(&*view, &slice).expect("search succeeds");
@@ -392,7 +393,9 @@ fn fill(runs: &[Visibility]) -> RocksStore {
 }
 
 fn list(filter: &Filter, page_size: u32, after: Bytes, count_only: bool) -> VisibilityQuery {
-    let (namespace_id, query, index_version) = (NAMESPACE.to_owned(), filter.to_string(), INDEX_VERSION);
+    let namespace_id = NAMESPACE.to_owned();
+    let query = filter.to_string();
+    let index_version = INDEX_VERSION;
     VisibilityQuery {
         namespace_id,
         query,
@@ -423,7 +426,8 @@ proptest! {
         ),
         is_built in proptest::bool::weighted(0.8),
     ) {
-        let (store, index_version) = (fill(&runs), if is_built { INDEX_VERSION } else { 0 });
+        let store = fill(&runs);
+        let index_version = if is_built { INDEX_VERSION } else { 0 };
         if !is_built {
             unbuild(&store, &runs);
         }
@@ -512,7 +516,8 @@ fn a_scan_skips_nothing_when_records_are_too_large_for_one_page() {
             .write(&[batch.finish().expect("one record")])
             .expect("write succeeds");
     }
-    let (filter, mut found) = (Filter::default(), 0);
+    let filter = Filter::default();
+    let mut found = 0;
     let mut from = ScanPosition {
         slot: SLOTS.start.into(),
         ..ScanPosition::default()
@@ -542,10 +547,8 @@ fn a_long_value_list_costs_in_proportion_to_stored_rows() {
     const RUNS: u32 = 200;
     let store = RocksStore::in_memory(RocksOptions::small()).expect("in memory");
     let mut batch = BatchBuilder::new();
-    let (workflow_id, run_id) = (
-        |at: u32| format!("w{at}"),
-        |at: u32| uuid::Uuid::from_u128(at.into()).to_string(),
-    );
+    let workflow_id = |at: u32| format!("w{at}");
+    let run_id = |at: u32| uuid::Uuid::from_u128(at.into()).to_string();
     for at in (0..RUNS).map(|at| at * 7) {
         let indexed_fields = [("Size".to_owned(), payload(Kind::Int, at.to_string()))].into();
         let search_attributes = Some(SearchAttributes { indexed_fields });
@@ -580,7 +583,9 @@ fn a_long_value_list_costs_in_proportion_to_stored_rows() {
     ];
     for (name, values) in lists {
         let filter = Filter::parse(&format!("{name} IN ({values})"), &custom()).expect("a valid query");
-        let (rows, count, slice) = (store.view(), list(&filter, 0, Bytes::new(), true), slice(u64::MAX));
+        let rows = store.view();
+        let count = list(&filter, 0, Bytes::new(), true);
+        let slice = slice(u64::MAX);
         let plan = Plan::all(&filter, &count).remove(0);
         let mut search = ShardSearch::new(filter.clone(), count.clone(), 0..keys::SLOTS);
         search.plan = Some(Search::new(&*rows, &filter, &count, None, &mut Meter::new(&slice)).prepare(plan));
@@ -656,7 +661,8 @@ fn large_rows_end_a_page_early_and_none_is_lost() {
         "ORDER BY Size DESC, Color",
     ] {
         let filter = Filter::parse(order, &custom()).expect("a valid query");
-        let (mut found, mut after) = (Vec::new(), Bytes::new());
+        let mut found = Vec::new();
+        let mut after = Bytes::new();
         loop {
             let page = run_search(&store, &filter, &list(&filter, 100, after, false));
             assert!(page.rows.len() == 1 || page.encoded_len() < PAGE_BYTES_MAX, "{order}");
@@ -722,7 +728,8 @@ fn a_canceled_search_stops_within_its_slot() {
         run_id: uuid::Uuid::from_u128(at.into()).to_string(),
         ..Visibility::default()
     };
-    let (store, slice) = (fill(&(0..200).map(run).collect::<Vec<_>>()), slice(u64::MAX));
+    let store = fill(&(0..200).map(run).collect::<Vec<_>>());
+    let slice = slice(u64::MAX);
     let filter = Filter::parse("Note != 'x'", &custom()).expect("a valid query");
     let mut search = ShardSearch::new(filter.clone(), list(&filter, 0, Bytes::new(), true), SLOTS);
     slice.is_canceled.store(true, std::sync::atomic::Ordering::Relaxed);

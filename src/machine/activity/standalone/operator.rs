@@ -104,7 +104,8 @@ pub(crate) fn unpause(mut draft: Draft<'_>, request: &UnpauseActivityExecutionRe
             "activity is in {kind} state {state:?}"
         )));
     }
-    let (now, jitter) = (draft.now(), draft.random_below(duration_nanos(request.jitter.as_ref())));
+    let now = draft.now();
+    let jitter = draft.random_below(duration_nanos(request.jitter.as_ref()));
     change(&mut draft, &run_id, |activity, stored| {
         stored.unpause_request_id.clone_from(&request.request_id);
         clear_pause(activity);
@@ -154,7 +155,8 @@ pub(crate) fn reset(mut draft: Draft<'_>, request: &ResetActivityExecutionReques
 /// Carries out the requested reset of an activity that has no running attempt. `jitter` delays the first attempt, in
 /// nanoseconds.
 pub(crate) fn apply_reset(draft: &mut Draft<'_>, run_id: &str, jitter: i64) {
-    let (now, start) = (draft.now(), draft.run(run_id).start_time);
+    let now = draft.now();
+    let start = draft.run(run_id).start_time;
     change(draft, run_id, |activity, stored| {
         if core::mem::take(&mut stored.reset_restores_options) {
             let original = original_options(activity, stored);
@@ -175,7 +177,8 @@ pub(crate) fn update_options(mut draft: Draft<'_>, request: &UpdateActivityExecu
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
-    let (run, now) = (draft.run(&run_id), draft.now());
+    let run = draft.run(&run_id);
+    let now = draft.now();
     if is_retry(run, &request.request_id, |stored| &stored.options_request_id) {
         let reply = options_reply(run);
         return draft.unchanged(reply);
@@ -326,8 +329,8 @@ fn merge(
     {
         let completed = validate::retry_policy::complete(policy, &limits.activity_retries)?;
         // Here 0 attempts and no maximum interval mean no limit, not the default.
-        (policy.initial_interval, policy.backoff_coefficient) =
-            (completed.initial_interval, completed.backoff_coefficient);
+        policy.initial_interval = completed.initial_interval;
+        policy.backoff_coefficient = completed.backoff_coefficient;
     }
     options::normalize(activity, merged, "", limits)
 }

@@ -102,7 +102,8 @@ pub(crate) fn record_outcome(draft: &mut Draft<'_>, run_id: &str, event: History
 }
 
 fn close(draft: &mut Draft<'_>, run_id: &str, outcome: Outcome) {
-    let (now, principal) = (timestamp(draft.now()), draft.principal());
+    let now = timestamp(draft.now());
+    let principal = draft.principal();
     if let Some(stored) = stored_mut(draft, run_id) {
         stored.closed_by = principal.cloned();
     }

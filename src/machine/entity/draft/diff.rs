@@ -212,7 +212,8 @@ impl Draft<'_> {
 
     /// Adds the changes of the run's history and state, without the rows that are derived from them.
     pub(super) fn own_rows(&self, run: &Run, writing: PendingHistory, rows: &mut Vec<Row>) {
-        let (run_id, before) = (run.id.as_str(), self.before.any_run(&run.id));
+        let run_id = run.id.as_str();
+        let before = self.before.any_run(&run.id);
         for events in writing.finished {
             let first_event_id = events.first().map_or(0, |event| event.event_id);
             rows.push(Row::History {
@@ -373,7 +374,8 @@ impl Draft<'_> {
     }
 
     fn schedule_rows(&self, rows: &mut Vec<Row>) {
-        let (before, now) = (self.before.schedule.as_ref(), self.entity.schedule.as_ref());
+        let before = self.before.schedule.as_ref();
+        let now = self.entity.schedule.as_ref();
         let Some(run_id) = now.or(before).map(|schedule| schedule.definition.run_id.clone()) else {
             return;
         };
@@ -397,7 +399,8 @@ impl Draft<'_> {
             return;
         }
         let record_of = |schedule: &Schedule| schedule::visibility_record_charged(self, schedule);
-        let (before, now) = (before.map(record_of), now.map(record_of));
+        let before = before.map(record_of);
+        let now = now.map(record_of);
         if before != now {
             rows.push(Row::Visibility { run_id, before, now });
         }

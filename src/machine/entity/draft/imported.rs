@@ -48,7 +48,8 @@ impl Draft<'_> {
         let record = self.record_mut();
         record.staging.take_if(|staging| staging.run_id == run_id);
         if is_current {
-            (record.current_run_id, record.first_run_id) = (run_id.into(), first_run_id);
+            record.current_run_id = run_id.into();
+            record.first_run_id = first_run_id;
         }
     }
 

@@ -32,7 +32,8 @@ impl Draft<'_> {
     /// # Errors
     /// `INVALID_ARGUMENT` if that event starts no run of this workflow, and `DATA_LOSS` if the run's rows are missing.
     pub fn open_staged(&mut self, first_event: Option<&HistoryEvent>) -> Result<(), Rejection> {
-        let (run_id, chunks) = (self.staging_mut().run_id.clone(), self.staging_mut().chunks);
+        let run_id = self.staging_mut().run_id.clone();
+        let chunks = self.staging_mut().chunks;
         if chunks == 0 {
             return self.open_hidden(&run_id, first_event);
         }
@@ -94,7 +95,8 @@ impl Draft<'_> {
         self.update_state_sizes();
         self.index_due(run_id);
         self.staging_mut().counted_bytes = usage::run_bytes(&self.run(run_id).head);
-        let (writing, mut rows) = (self.writing.remove(run_id).unwrap_or_default(), Vec::new());
+        let writing = self.writing.remove(run_id).unwrap_or_default();
+        let mut rows = Vec::new();
         self.own_rows(self.run(run_id), writing, &mut rows);
         self.spend(rows.len() * budget::ROW_WORK);
         self.entity.staged = self.entity.runs.remove(run_id);
@@ -115,7 +117,8 @@ impl Draft<'_> {
         let first_run_id = run.started.first_execution_run_id.clone();
         self.entity.runs.insert(run.id.clone(), Arc::new(run));
         let record = self.record_mut();
-        (record.current_run_id, record.first_run_id) = (staging.run_id, first_run_id);
+        record.current_run_id = staging.run_id;
+        record.first_run_id = first_run_id;
     }
 
     /// Deletes the staged run, if there is one. It need not be loaded.

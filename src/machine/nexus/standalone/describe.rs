@@ -78,7 +78,8 @@ fn outcome(stored: &record::Standalone) -> Option<Outcome> {
 }
 
 fn info(entity: &EntityId, run: &Run, now: UnixNanos) -> Option<NexusOperationExecutionInfo> {
-    let (operation, stored) = (operation(run)?, run.head.standalone.as_deref()?);
+    let operation = operation(run)?;
+    let stored = run.head.standalone.as_deref()?;
     // A closed operation is described as it was when it closed.
     let now = run.head.close_time.as_ref().map_or(now, nanos);
     let shared = pending(operation, now);

@@ -88,7 +88,8 @@ fn completions_with_the_most_commands() {
     for (what, commands) in cases {
         let mut fixture = Fixture::workflow();
         // Lift two limits that several cases exceed. Otherwise their events would be discarded, hiding the rows' cost.
-        (fixture.limits.transaction_bytes_max, fixture.limits.history_events_max) = (i64::MAX, i64::MAX);
+        fixture.limits.transaction_bytes_max = i64::MAX;
+        fixture.limits.history_events_max = i64::MAX;
         assert_eq!(rejection(&fixture.commands(commands())), None, "{what}");
         fixture.report(what);
         let terminate = TerminateWorkflowExecutionRequest {
@@ -183,7 +184,8 @@ fn a_reset_over_many_builds_keeps_the_latest() {
     let mut base = Base::new();
     let point = base.append((0..=TASKS).flat_map(|number| task(by_build(number))));
     let run = base.reset("reset over builds", point);
-    let (build_ids, last) = (attribute(&run, "BuildIds"), TASKS - 1);
+    let build_ids = attribute(&run, "BuildIds");
+    let last = TASKS - 1;
     assert!(build_ids.starts_with("[\"unversioned\",") && build_ids.ends_with(&format!("\"unversioned:{last}\"]")));
     assert!((2_048 - 20..=2_048).contains(&build_ids.len()), "{}", build_ids.len());
     assert!(attribute(&run, "TemporalUsedWorkerDeploymentVersions").ends_with(&format!("\"d:{last}\"]")));
@@ -335,7 +337,8 @@ impl Base {
     fn append(&mut self, events: impl IntoIterator<Item = Event>) -> i64 {
         let run = Arc::make_mut(self.fixture.entity.runs.values_mut().next().expect("a run"));
         for attributes in events {
-            let (event_id, event_time) = (run.head.next_event_id, Some(timestamp(START)));
+            let event_id = run.head.next_event_id;
+            let event_time = Some(timestamp(START));
             run.head.next_event_id += 1;
             self.batches.push(vec![HistoryEvent {
                 event_id,

@@ -137,10 +137,8 @@ impl Commands {
             "current" | "ramp" | "not-polled" | "versions" => self.versions(line),
             "limit" => self.limit(line),
             "workflow-limit" => {
-                let (limits, name) = (
-                    &mut self.shell.lookup.workflow_limits.workflow_types,
-                    line.or("type", ""),
-                );
+                let limits = &mut self.shell.lookup.workflow_limits.workflow_types;
+                let name = line.or("type", "");
                 let key_max: BTreeMap<_, _> = line.value("key").map(|key| (key.to_owned(), 1)).into_iter().collect();
                 let queue_max = key_max.is_empty().then_some(1);
                 limits.insert(
@@ -162,8 +160,8 @@ impl Commands {
                     archived_history: true,
                     ..Default::default()
                 });
-                (namespace.archives.history, namespace.archives.visibility) =
-                    (line.has("history"), line.has("visibility"));
+                namespace.archives.history = line.has("history");
+                namespace.archives.visibility = line.has("visibility");
                 "set\n".into()
             }
             "grace" => {
@@ -287,7 +285,8 @@ impl Commands {
                     .iter()
                     .find(|(key, _)| key.kind == TaskKind::StartQueue)
                     .expect("a waiting run");
-                let (run_id, scheduled_event_id) = (key.run_id.clone(), key.scheduled_event_id);
+                let run_id = key.run_id.clone();
+                let scheduled_event_id = key.scheduled_event_id;
                 input::Kind::DequeueWorkflow(DequeueWorkflow {
                     run_id,
                     scheduled_event_id,
@@ -374,8 +373,10 @@ impl Commands {
     fn take(&mut self, line: &Line) -> input::Kind {
         let poll = Some(self.poll(line));
         if let Some(token) = line.value("again").map(|name| self.tasks[name].clone()) {
-            let (run_id, scheduled_event_id) = (token.run_id, token.scheduled_event_id);
-            let (attempt, stamp) = (token.attempt, token.stamp);
+            let run_id = token.run_id;
+            let scheduled_event_id = token.scheduled_event_id;
+            let attempt = token.attempt;
+            let stamp = token.stamp;
             return input::Kind::StartWorkflowTask(StartWorkflowTask {
                 run_id,
                 scheduled_event_id,
@@ -531,7 +532,8 @@ impl Commands {
             "pending_cancels_max" => limits.pending_cancels_max = number as usize,
             "pending_nexus_operations_max" => limits.pending_nexus_operations_max = number as usize,
             "nexus_name_bytes_max" => {
-                (limits.nexus.service_bytes_max, limits.nexus.operation_bytes_max) = (number as usize, number as usize);
+                limits.nexus.service_bytes_max = number as usize;
+                limits.nexus.operation_bytes_max = number as usize;
             }
             "nexus_header_bytes_max" => limits.nexus.header_bytes_max = number as usize,
             "nexus_token_bytes_max" => limits.nexus.token_bytes_max = number as usize,

@@ -165,7 +165,8 @@ fn replayable_head(run: &Run, is_limited: bool) -> record::Head {
         ..(*run.head).clone()
     };
     if let Some(versioning) = &mut head.versioning {
-        (versioning.version_transition, versioning.revision_number) = (None, 0);
+        versioning.version_transition = None;
+        versioning.revision_number = 0;
     }
     head.versioning.take_if(|versioning| *versioning == Default::default());
     head.request_ids

@@ -267,7 +267,8 @@ impl Shell {
             .sends
             .get(&sequence)
             .map(|send| send.run_id.clone());
-        let (run_id, message) = (run_id.unwrap_or_default(), "over the quota".into());
+        let run_id = run_id.unwrap_or_default();
+        let message = "over the quota".into();
         let report = DeliveryBlocked {
             sequence,
             run_id,
@@ -417,7 +418,8 @@ fn name_of(entity: &EntityId) -> String {
 
 pub fn entity_id(workflow_id: &str) -> EntityId {
     if let Some(workflow_id) = workflow_id.strip_prefix(OTHER) {
-        let (namespace_id, namespace) = ("other-namespace-id".into(), "other".into());
+        let namespace_id = "other-namespace-id".into();
+        let namespace = "other".into();
         return EntityId {
             namespace_id,
             encoded_id: workflow_id.into(),

@@ -12,7 +12,8 @@ impl Shell {
     /// Stages a reset with one chunk for each batch, and sends each chunk twice. Returns the input that publishes the
     /// run, or `None` if a chunk was rejected.
     pub fn stage(&mut self, workflow_id: &str, reset: &Reset) -> Option<Reset> {
-        let (request, base) = (reset.request.as_ref()?, reset.runs.first()?);
+        let request = reset.request.as_ref()?;
+        let base = reset.runs.first()?;
         let begin = Stage {
             source_run_id: base.run_id.clone(),
             ..Stage::default()
@@ -22,14 +23,16 @@ impl Shell {
             run_id: progress.run_id.clone(),
             ..begin
         };
-        let (mut copied, mut end) = (Vec::new(), RunHistory::default());
+        let mut copied = Vec::new();
+        let mut end = RunHistory::default();
         for (run, batch) in reset
             .runs
             .iter()
             .flat_map(|run| run.batches.iter().map(move |batch| (run, batch)))
         {
             let events = History::decode(batch.clone()).expect("a stored batch").events;
-            let (in_base_run, last_id) = (run.run_id == base.run_id, events.last()?.event_id);
+            let in_base_run = run.run_id == base.run_id;
+            let last_id = events.last()?.event_id;
             let cursor = Some(HistoryPosition {
                 run_id: run.run_id.clone(),
                 event_id: last_id + 1,

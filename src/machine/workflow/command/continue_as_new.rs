@@ -78,7 +78,8 @@ fn validated(
         .as_ref()
         .map(|t: &WorkflowType| t.name.clone())
         .unwrap_or_default();
-    let (length, limit) = (name.len(), ctx.limits.id_bytes_max);
+    let length = name.len();
+    let limit = ctx.limits.id_bytes_max;
     if length > limit {
         return Err(bad(format!(
             "WorkflowType on ContinueAsNewWorkflowExecutionCommand exceeds length limit. \

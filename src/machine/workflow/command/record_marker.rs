@@ -27,7 +27,8 @@ pub(super) fn apply(
             "MarkerName is not set on RecordMarkerCommand.",
         ));
     }
-    let (length, limit) = (name.len(), limits.id_bytes_max);
+    let length = name.len();
+    let limit = limits.id_bytes_max;
     if length > limit {
         return Err(CommandFailure::new(
             CAUSE,

@@ -71,7 +71,9 @@ fn check(
     ctx: &CommandContext,
     limit: usize,
 ) -> Result<(), String> {
-    let (namespace, workflow_id, run_id) = (&attributes.namespace, &attributes.workflow_id, &attributes.run_id);
+    let namespace = &attributes.namespace;
+    let workflow_id = &attributes.workflow_id;
+    let run_id = &attributes.run_id;
     let details = format!("WorkflowId={workflow_id} RunId={run_id} Namespace={namespace}");
     if workflow_id.is_empty() {
         return Err(format!(

@@ -83,7 +83,8 @@ fn check(
     run_id: &str,
     limit: usize,
 ) -> Result<(), String> {
-    let (namespace, signal) = (&attributes.namespace, &attributes.signal_name);
+    let namespace = &attributes.namespace;
+    let signal = &attributes.signal_name;
     if workflow_id.is_empty() {
         return Err(format!(
             "WorkflowId is not set on SignalExternalWorkflowExecutionCommand. \

@@ -213,7 +213,8 @@ fn check_search_attributes(
     command: &StartChildWorkflowExecutionCommandAttributes,
     target: &EntityId,
 ) -> Result<(), String> {
-    let (ctx, attributes) = (draft.ctx(), command.search_attributes.as_ref());
+    let ctx = draft.ctx();
+    let attributes = command.search_attributes.as_ref();
     if target.namespace_id == draft.id().namespace_id {
         return validate::search_attributes::check(attributes, ctx);
     }

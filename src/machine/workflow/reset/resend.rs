@@ -41,7 +41,8 @@ pub(crate) fn resend(
     staged: &[HistoryEvent],
     access: Access,
 ) -> Result<(), Rejection> {
-    let (run, in_flight) = (draft.run(run_id), child::starts_of_reset_runs(draft));
+    let run = draft.run(run_id);
+    let in_flight = child::starts_of_reset_runs(draft);
     let mut pending = unanswered(run);
     pending.retain(|id| !run.children.contains(id) || !in_flight.contains(id));
     for id in pending {

@@ -94,7 +94,8 @@ fn check_spacing(draft: &Draft<'_>, record: &record::Entity, what: &str) -> Resu
     if !limits.starts_are_spaced || interval_min == 0 || interval_min < elapsed {
         return Ok(());
     }
-    let (workflow_id, elapsed) = (&draft.id().encoded_id, elapsed / NANOS_PER_MS);
+    let workflow_id = &draft.id().encoded_id;
+    let elapsed = elapsed / NANOS_PER_MS;
     Err(reply::busy_workflow(format!(
         "Too many {what} for workflow {workflow_id}. Time since last start: {elapsed} ms \
          (setting: history.workflowIdReuseMinimalInterval)"

@@ -51,7 +51,8 @@ pub(super) fn checked<'a>(request: &'a Request, ctx: &StepContext<'_>) -> Result
 /// # Errors
 /// The update or the run would have too many callbacks.
 pub(super) fn attach(draft: &mut Draft<'_>, run_id: &str, update_id: &str, request: &Request) -> Result<(), Rejection> {
-    let (run, request_id) = (draft.run(run_id), &request.request_id);
+    let run = draft.run(run_id);
+    let request_id = &request.request_id;
     let is_known = run
         .admitted
         .iter()

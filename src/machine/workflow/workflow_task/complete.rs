@@ -545,7 +545,8 @@ pub(crate) fn started_by_completion(run: &Run) -> bool {
 /// Returns whether the response carries the next workflow task: the worker has asked for it, and its version may start
 /// it. A worker that forces the task is still running local activities, so a change of the routing waits for it.
 fn returns_next_task(draft: &Draft<'_>, run_id: &str, request: &Request) -> bool {
-    let (run, version) = (draft.run(run_id), worker_version(request));
+    let run = draft.run(run_id);
+    let version = worker_version(request);
     request.return_new_workflow_task
         && routing::stays_with(run, &version)
         && (request.force_create_new_workflow_task

@@ -80,7 +80,9 @@ pub(super) fn merge(run: &Run, token: &WorkflowTaskToken, request: &Request) -> 
         let message = format!("workflow task completion buffer {reason}");
         reply::with_detail(code::ABORTED, message, &WorkflowTaskCompletionBufferLostFailure {})
     };
-    let (event, attempt, last) = (token.scheduled_event_id, token.attempt, request.page_number);
+    let event = token.scheduled_event_id;
+    let attempt = token.attempt;
+    let last = request.page_number;
     let pages =
         of_task(run, token).ok_or_else(|| lost(format!("lost for scheduled event {event} attempt {attempt}")))?;
     let mut commands = Vec::new();

@@ -23,7 +23,8 @@ pub(crate) fn retry_now(mut draft: Draft<'_>, input: &RetryWorkflowTask) -> Step
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
-    let (run, answer) = (draft.run(&run_id), |is_retried| reply::of(Kind::IsRetried(is_retried)));
+    let run = draft.run(&run_id);
+    let answer = |is_retried| reply::of(Kind::IsRetried(is_retried));
     let Some(task) = failing_task(run) else {
         return draft.unchanged(answer(false));
     };

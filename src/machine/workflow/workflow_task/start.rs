@@ -38,7 +38,8 @@ pub(crate) struct Worker<'a> {
 
 impl<'a> Worker<'a> {
     fn of_poll(poll: &'a Poll) -> Self {
-        let (stamp, version) = (version_of(poll), Some(poll.worker_version.clone()));
+        let stamp = version_of(poll);
+        let version = Some(poll.worker_version.clone());
         Self {
             request_id: &poll.request_id,
             identity: &poll.identity,

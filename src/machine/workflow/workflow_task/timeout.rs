@@ -12,7 +12,8 @@ use crate::workflow::fold;
 /// Restarts the start-to-close timeout of a task whose worker has got further in fetching the history. Returns whether
 /// it did. To save writes, it does so only once a quarter of the timeout has passed.
 pub(crate) fn extend(draft: &mut Draft<'_>, run_id: &str, paging: &TaskPaging) -> bool {
-    let (run, now) = (draft.run(run_id), draft.now());
+    let run = draft.run(run_id);
+    let now = draft.now();
     let is_due = run.head.workflow_task.as_ref().is_some_and(|task| {
         let since = task.started_time.as_ref().map_or(0, nanos).max(task.extended_time);
         task.started_event_id != 0
@@ -25,7 +26,8 @@ pub(crate) fn extend(draft: &mut Draft<'_>, run_id: &str, paging: &TaskPaging) -
     }
     draft.begin_quietly(run_id);
     if let Some(task) = &mut draft.run_mut(run_id).head.workflow_task {
-        (task.extended_time, task.extended_at_event_id) = (now, paging.next_event_id);
+        task.extended_time = now;
+        task.extended_at_event_id = paging.next_event_id;
     }
     true
 }

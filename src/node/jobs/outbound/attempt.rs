@@ -85,7 +85,9 @@ pub(super) async fn make(
 
 /// Tells the circuit breaker of an outcome.
 fn record(call: &Call<'_>, destination: &Destination, permit: &mut Permit, is_destination_down: bool) {
-    let (ctx, namespace, name) = (&call.services.ctx, &call.entity.namespace, &*destination.name);
+    let ctx = &call.services.ctx;
+    let namespace = &call.entity.namespace;
+    let name = &*destination.name;
     match permit.record(
         is_destination_down,
         &ctx.dynamic.for_destination(namespace, name).outbound.breaker,
@@ -136,7 +138,8 @@ async fn report(epoch: &Epoch, call: &Call<'_>, outcome: input::Kind) -> Result<
 }
 
 fn publish(call: &Call<'_>, outcome: &'static str, waited: Duration, took: Duration) {
-    let (namespace, outcome) = (metrics_of(call), [("outcome", outcome)]);
+    let namespace = metrics_of(call);
+    let outcome = [("outcome", outcome)];
     namespace
         .histogram("outbound_schedule_latency", &[], &[])
         .record(waited);

@@ -151,7 +151,9 @@ mod tests {
 
     #[test]
     fn opens_after_six_consecutive_failures_and_closes_after_a_trial() {
-        let (mut breaker, settings, now) = (Breaker::default(), BreakerSettings::default(), Instant::now());
+        let mut breaker = Breaker::default();
+        let settings = BreakerSettings::default();
+        let now = Instant::now();
         let late = breaker.allow(&settings, now).expect("closed");
         for failed in [[true; 5].as_slice(), &[false], &[true; 5]].concat() {
             assert_eq!(call(&mut breaker, failed, &settings, now), None);
@@ -181,7 +183,8 @@ mod tests {
             interval_ms: 60_000,
             ..BreakerSettings::default()
         };
-        let (mut breaker, start) = (Breaker::default(), Instant::now());
+        let mut breaker = Breaker::default();
+        let start = Instant::now();
         for minutes in 0..20 {
             assert_eq!(
                 call(&mut breaker, true, &settings, start + MINUTE * (minutes / 5)),

@@ -106,7 +106,10 @@ impl Call<'_> {
         F: Fn(&dyn Read, Slot, &EntityId, &CallKey) -> Result<Option<(T, usize)>, LoadError> + Send + 'static,
     {
         let ctx = &self.services.ctx;
-        let (store, slot, entity, key) = (Arc::clone(&ctx.store), self.slot, self.entity.clone(), self.key.clone());
+        let store = Arc::clone(&ctx.store);
+        let slot = self.slot;
+        let entity = self.entity.clone();
+        let key = self.key.clone();
         let read = move || -> Result<Result<(T, usize), Skipped>, LoadError> {
             let view = store.view();
             if view.get(&rows::call_key(&entity, &key).encode(slot))?.is_none() {

@@ -85,7 +85,8 @@ pub(super) async fn attempt(call: &mut Call<'_>, now: UnixNanos) -> Result<Attem
     if let Some(failed) = &mut failed {
         let age = now.saturating_sub(row.trigger_time.as_ref().map_or(now, nanos));
         if failed.retryable && !has_run && age >= settings.outbound.callback_expiration_nanos() {
-            (failed.retryable, failed.outcome) = (false, "expired");
+            failed.retryable = false;
+            failed.outcome = "expired";
         }
         log(call, failed);
     }
@@ -250,7 +251,8 @@ async fn start_handler(
         variant: Some(Variant::StartOperation(start)),
         ..Request::default()
     };
-    let (queue, deadline) = (&to.task_queue_name, Instant::now() + timeout);
+    let queue = &to.task_queue_name;
+    let deadline = Instant::now() + timeout;
     match call
         .services
         .dispatcher

@@ -186,8 +186,10 @@ impl HttpClient {
 
     /// Returns whether any node uses the URL's port for its API or for other nodes, and the addresses of those that do.
     fn cluster_use_of(&self, url: &Url) -> Result<(bool, Vec<IpAddr>), HttpError> {
-        let (port, view) = (url.port_or_known_default().unwrap_or(0), self.meta.borrow().clone());
-        let (mut is_used, mut members) = (self.own_ports.contains(&port), Vec::new());
+        let port = url.port_or_known_default().unwrap_or(0);
+        let view = self.meta.borrow().clone();
+        let mut is_used = self.own_ports.contains(&port);
+        let mut members = Vec::new();
         let suffix = format!(":{port}");
         for address in view
             .present_members()

@@ -124,10 +124,8 @@ impl Limiter {
             state.destinations.retain(|_, usage| usage.in_flight > 0);
         }
         let usage = state.destinations.entry(destination.clone()).or_default();
-        let (spacing, paid_at) = (
-            spacing(settings.destination_rps),
-            usage.paid_at.map_or(now, |at| at.max(now)),
-        );
+        let spacing = spacing(settings.destination_rps);
+        let paid_at = usage.paid_at.map_or(now, |at| at.max(now));
         let allowed_at = paid_at.checked_sub(BURST.saturating_sub(spacing));
         if let Some(time) = allowed_at.filter(|time| *time > now && !spacing.is_zero()) {
             return Err(Denied::Until(time));
@@ -139,7 +137,8 @@ impl Limiter {
             Blocked::Until(time) => Denied::Until(time),
             Blocked::ByTrials => Denied::Full,
         })?;
-        (usage.in_flight, usage.paid_at) = (usage.in_flight + 1, Some(paid_at + spacing));
+        usage.in_flight = usage.in_flight + 1;
+        usage.paid_at = Some(paid_at + spacing);
         state.in_flight += 1;
         self.in_flight.set(state.in_flight as f64);
         *state.namespaces.entry(destination.namespace_id.clone()).or_default() += 1;
@@ -214,7 +213,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn destinations_that_hang_leave_room_for_others() {
-        let (limiter, settings) = (Arc::new(Limiter::new(2_048)), OutboundSettings::default());
+        let limiter = Arc::new(Limiter::new(2_048));
+        let settings = OutboundSettings::default();
         let held: Vec<_> = (0..14)
             .map(|number| take_all(&limiter, "a", &number.to_string(), &settings))
             .collect();
@@ -238,7 +238,8 @@ mod tests {
             destination_rps: 4.0,
             ..OutboundSettings::default()
         };
-        let (limiter, destination) = (Arc::new(Limiter::new(2_048)), Destination::new("a", "d"));
+        let limiter = Arc::new(Limiter::new(2_048));
+        let destination = Destination::new("a", "d");
         assert_eq!(take_all(&limiter, "a", "d", &settings).len(), 4);
         for mut permit in take_all(&limiter, "a", "d", &settings) {
             permit.record(false, &settings.breaker);

@@ -65,7 +65,8 @@ pub async fn attempt(call: &mut Call<'_>) -> Result<Attempted, Skipped> {
     let settings = ctx
         .dynamic
         .for_destination(&call.entity.namespace, &call.key.destination);
-    let (attempt, now) = (loaded.attempt, ctx.time().saturating_add(loaded.time_offset));
+    let attempt = loaded.attempt;
+    let now = ctx.time().saturating_add(loaded.time_offset);
     let postponed = grace::timeouts_postponed_until(&ctx.metadata.view(), &call.entity.namespace_id, ctx.time());
     let grace_left = postponed.map_or(0, |until| until.saturating_sub(ctx.time()).max(0));
     let report = Attempt {
@@ -94,7 +95,8 @@ pub async fn attempt(call: &mut Call<'_>) -> Result<Attempted, Skipped> {
 
 impl Attempt<'_> {
     async fn perform(self) -> Result<Report, Skipped> {
-        let (operation, limits) = (&self.loaded.operation, &self.limits.nexus);
+        let operation = &self.loaded.operation;
+        let limits = &self.limits.nexus;
         let mut timeout = limits.request_ms.saturating_mul(NANOS_PER_MS);
         if let Some((expiration, timeout_type)) = machine::next_timeout(operation) {
             let left = expiration.saturating_sub(self.now).max(self.grace_left);
@@ -136,7 +138,8 @@ impl Attempt<'_> {
 
     /// Finds the operation's endpoint by id, or else by name, in case it was deleted and created again.
     fn find_target(&self, view: &MetaView) -> Result<Target, HandlerError> {
-        let (operation, caller) = (&self.loaded.operation, &self.call.entity);
+        let operation = &self.loaded.operation;
+        let caller = &self.call.entity;
         let by_id = view.endpoints().get(&operation.endpoint_id).map(AsRef::as_ref);
         let unknown = || HandlerError::new(ErrorType::NotFound, "endpoint not registered");
         let endpoint = by_id
@@ -166,7 +169,9 @@ impl Attempt<'_> {
             header,
             ..
         } = &self.loaded;
-        let (service, name, mut header) = (operation.service.clone(), operation.operation.clone(), header.clone());
+        let service = operation.service.clone();
+        let name = operation.operation.clone();
+        let mut header = header.clone();
         let is_start = self.call.key.kind == CallKind::NexusStart;
         let variant = if is_start {
             if let Some(timeout) = operation_timeout(operation, self.now) {
@@ -310,7 +315,8 @@ fn callback_url(limits: &NexusLimits, entity: &EntityId, target: &Target) -> Opt
 
 /// Returns the link to the event that scheduled the operation, or to the standalone operation.
 fn link_to_caller(call: &Call<'_>) -> Link {
-    let (namespace, id) = (call.entity.namespace.clone(), call.entity.business_id().to_owned());
+    let namespace = call.entity.namespace.clone();
+    let id = call.entity.business_id().to_owned();
     let run_id = call.key.run_id.clone();
     let variant = if call.entity.kind() == EntityKind::NexusOperation {
         link::Variant::NexusOperation(link::NexusOperation {

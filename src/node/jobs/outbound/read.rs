@@ -39,7 +39,8 @@ pub(super) fn due_calls(
     floors: &Floors,
     wanted: &Wanted,
 ) -> Result<(Vec<DueCall>, Floors), Error> {
-    let (mut calls, mut rest) = (Vec::new(), Floors::default());
+    let mut calls = Vec::new();
+    let mut rest = Floors::default();
     for (floor, slot) in floors.oldest_first() {
         if calls.len() == wanted.count || floor > wanted.horizon {
             rest.lower(slot, floor);
@@ -110,7 +111,9 @@ fn parse(key: &[u8]) -> Option<DueCall> {
     else {
         return None;
     };
-    let (destination, run_id, kind) = (destination.into_owned(), run.to_string(), CallKind::from_tag(kind)?);
+    let destination = destination.into_owned();
+    let run_id = run.to_string();
+    let kind = CallKind::from_tag(kind)?;
     Some(DueCall {
         slot,
         encoded_id: workflow.into_owned(),

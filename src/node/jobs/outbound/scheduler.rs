@@ -68,7 +68,8 @@ pub(super) async fn serve(epoch: Arc<Epoch>) {
 }
 
 async fn schedule(epoch: Arc<Epoch>) {
-    let (calls, mut releases) = (Arc::clone(&epoch.calls), epoch.limiter.releases());
+    let calls = Arc::clone(&epoch.calls);
+    let mut releases = epoch.limiter.releases();
     let (sender, mut finished) = mpsc::unbounded_channel();
     let mut scheduler = Scheduler {
         epoch,
@@ -126,7 +127,8 @@ impl Scheduler {
     /// Starts as many of a destination's due calls as the limiter allows.
     async fn take_turn(&mut self, destination: Destination, floors: Floors) {
         let epoch = Arc::clone(&self.epoch);
-        let (ctx, now) = (&epoch.services.ctx, epoch.calls.now());
+        let ctx = &epoch.services.ctx;
+        let now = epoch.calls.now();
         // If the namespace is unknown, this node's metadata may be behind. Otherwise it has been purged, with its rows.
         let namespace = ctx
             .meta
@@ -162,7 +164,8 @@ impl Scheduler {
             count: permits.len(),
             running,
         };
-        let (of, from) = (destination.clone(), floors.clone());
+        let of = destination.clone();
+        let from = floors.clone();
         let Ok((calls, rest)) = epoch
             .read(move |store| read::due_calls(store, &of, &from, &wanted))
             .await
@@ -180,7 +183,8 @@ impl Scheduler {
             .entry(destination.clone())
             .or_default()
             .insert(call.clone());
-        let (epoch, finished) = (Arc::clone(&self.epoch), self.finished.clone());
+        let epoch = Arc::clone(&self.epoch);
+        let finished = self.finished.clone();
         self.epoch.spawn(async move {
             let is_done = attempt::make(&epoch, &destination, namespace, &call, permit).await;
             // The scheduler is gone only if the epoch has ended.

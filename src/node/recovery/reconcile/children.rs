@@ -43,7 +43,8 @@ impl Reconciliation<'_> {
     pub(super) fn check_children(&mut self, parent: &Entity, run: &Run) -> Result {
         for (_, child) in run.children.iter().filter(|_| run.is_running()) {
             let id = self.id(&child.namespace_id, &child.workflow_id);
-            let (entity, current) = (self.load_entity(&id)?, self.load_current(&id)?);
+            let entity = self.load_entity(&id)?;
+            let current = self.load_current(&id)?;
             let first_run_id = match child.started_event_id {
                 0 => already_started(parent, child, &entity, current.as_ref()),
                 _ => Some(child.first_run_id.clone()),
@@ -175,9 +176,11 @@ impl Reconciliation<'_> {
         if !run.is_running() {
             return Ok(());
         }
-        let (sender, initiated_event_id) = (Some(run_ref(parent_id, parent)), child.initiated_event_id);
+        let sender = Some(run_ref(parent_id, parent));
+        let initiated_event_id = child.initiated_event_id;
         let kind = if !parent.is_running() && child.parent_close_policy() != ParentClosePolicy::Abandon {
-            let (policy, first_run_id) = (child.parent_close_policy, child.first_run_id.clone());
+            let policy = child.parent_close_policy;
+            let first_run_id = child.first_run_id.clone();
             Kind::ParentClosed(ParentClosed {
                 parent: sender,
                 policy,
@@ -250,7 +253,8 @@ fn already_started(parent: &Entity, child: &Child, entity: &Entity, current: Opt
         Kind::StartChild(start) if start.initiated_event_id == child.initiated_event_id => Some((sequence, start)),
         _ => None,
     })?;
-    let (namespace_id, workflow_id) = (parent.id.namespace_id.clone(), parent.id.encoded_id.clone());
+    let namespace_id = parent.id.namespace_id.clone();
+    let workflow_id = parent.id.encoded_id.clone();
     match entity.receipts.get(&ReceiptKey {
         namespace_id,
         workflow_id,

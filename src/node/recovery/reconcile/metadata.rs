@@ -34,7 +34,8 @@ impl Reconciliation<'_> {
             .range(..SLOTS)
             .any(|(_, reach)| reach.last_write < built.saturating_add(CLOCK_MARGIN_NANOS))
         {
-            (self.meta.cluster.index_version, self.meta.cluster.index_built_slots) = (0, 0);
+            self.meta.cluster.index_version = 0;
+            self.meta.cluster.index_built_slots = 0;
             self.put(META_SLOT, &Key::Cluster, &self.meta.cluster.clone());
         }
     }

@@ -30,7 +30,8 @@ impl Reconciliation<'_> {
         self.guarded(&id, |this| this.list_lost_runs(&id, &head))?;
         for running in &mut head.running {
             // The overlap policy sends these again if it still needs them.
-            (running.cancel_sent, running.terminate_sent) = (false, false);
+            running.cancel_sent = false;
+            running.terminate_sent = false;
             if !std::mem::replace(&mut running.asked, true) {
                 self.watch(&id, &running.workflow_id, running.first_run_id.clone())?;
             }

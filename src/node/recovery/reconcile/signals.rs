@@ -157,7 +157,8 @@ impl Reconciliation<'_> {
     /// Rebuilds the message that `event` initiated, if it initiated one. Also returns the event's id. An imported
     /// history sends nothing to another namespace (`src/machine/entity/isolation.rs`).
     fn initiated(&self, id: &EntityId, run: &Run, event: HistoryEvent) -> Option<(i64, Delivered)> {
-        let (initiated, initiated_event_id) = (time(&event), event.event_id);
+        let initiated = time(&event);
+        let initiated_event_id = event.event_id;
         let sender = || {
             Some(RunRef {
                 entity: Some(id.clone()),
@@ -282,7 +283,8 @@ impl Reconciliation<'_> {
 
     /// Returns a run's events from the batch that starts with `first_event_id`, followed by the buffered ones.
     pub(super) fn timeline(&self, id: &EntityId, run: &Run, first_event_id: i64) -> Result<Timeline> {
-        let (mut history, mut decoded) = (History::default(), Ok(()));
+        let mut history = History::default();
+        let mut decoded = Ok(());
         self.rows.scan(
             &keys::history_from(slot_of(id), &run.id, first_event_id),
             Direction::Forward,

@@ -76,7 +76,8 @@ fn corrupting_a_file_or_the_directory_never_silently_loses_an_acknowledged_batch
         let vfs = ModelVfs::new(1);
         let log = open(&vfs, SMALL, &Sessions::default()).await.unwrap();
         let mut images = vec![image(&vfs)];
-        let (mut rejected, mut recovered) = (0, 0);
+        let mut rejected = 0;
+        let mut recovered = 0;
         for round in 1..=62 {
             let head = log.owner.shared.state.lock().head;
             write(&log, round).await;
@@ -187,7 +188,9 @@ fn watermark_is_synced_in_the_background() {
         .build()
         .unwrap();
     runtime.block_on(async {
-        let (vfs, tasks, sessions) = (ModelVfs::new(1), Tasks::threaded(), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let tasks = Tasks::threaded();
+        let sessions = Sessions::default();
         let log = Log::open(Arc::new(vfs.clone()), dir(), SMALL, &tasks, &sessions)
             .await
             .unwrap();

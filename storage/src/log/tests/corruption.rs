@@ -8,7 +8,8 @@ use crate::vfs::Vfs;
 /// Builds a closed log with several segments and mixed record kinds. Returns the disk, the expected contents, and
 /// the path and end offset of each live segment.
 async fn sample() -> (ModelVfs, Reference, Vec<(PathBuf, u64)>) {
-    let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+    let vfs = ModelVfs::new(1);
+    let sessions = Sessions::default();
     let log = open(&vfs, SMALL, &sessions).await.unwrap();
     for round in 0..30 {
         for group in 1..4 {
@@ -63,7 +64,8 @@ fn open_detects_every_flipped_bit() {
         let (vfs, contents, live) = sample().await;
         let sessions = Sessions::default();
         assert!(live.len() > 1, "more than one segment");
-        let (mut flips, mut rng) = (0, Rng(1));
+        let mut flips = 0;
+        let mut rng = Rng(1);
         for (path, end) in &live {
             let mut at = 0;
             while at < *end {
@@ -123,7 +125,8 @@ fn reads_and_segment_gc_detect_flipped_bits() {
         let mut hits = 0;
         for _ in 0..500 {
             let (path, end) = &live[usize::try_from(rng.below(live.len() as u64)).unwrap()];
-            let (at, bit) = (rng.below(*end), u8::try_from(rng.below(8)).unwrap());
+            let at = rng.below(*end);
+            let bit = u8::try_from(rng.below(8)).unwrap();
             vfs.flip(path, at, bit);
             match read_all(&log) {
                 Ok(found) => assert_eq!(found, contents),
@@ -195,7 +198,8 @@ fn missing_duplicate_or_shortened_segment_is_corruption() {
     run(async {
         let (vfs, _, live) = sample().await;
         assert!(live.len() >= 2);
-        let (first, last) = (&live[0].0, &live[live.len() - 1].0);
+        let first = &live[0].0;
+        let last = &live[live.len() - 1].0;
 
         let lost = vfs.fork(1);
         lost.remove(first).unwrap();
@@ -218,7 +222,8 @@ fn missing_duplicate_or_shortened_segment_is_corruption() {
 #[test]
 fn gap_before_a_later_batch_is_corruption() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         for index in 1..8 {
             done(|done| log.append(1, entries(1, index..index + 1, 100), done))
@@ -251,7 +256,8 @@ fn gap_before_a_later_batch_is_corruption() {
 #[test]
 fn batch_from_a_diverged_copy_is_corruption() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         done(|done| log.append(1, entries(1, 1..2, 100), done)).await.unwrap();
         log.close().await;
@@ -280,7 +286,8 @@ fn batch_from_a_diverged_copy_is_corruption() {
 #[test]
 fn truncated_segment_is_corruption() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         for index in 1..4 {
             done(|done| log.append(1, entries(1, index..index + 1, 1_400), done))
@@ -302,10 +309,8 @@ fn truncated_segment_is_corruption() {
 }
 
 fn copy(vfs: &ModelVfs, from: &Path, to: &Path) {
-    let (from, to) = (
-        vfs.open(from, crate::vfs::Open::Existing).unwrap(),
-        vfs.open(to, crate::vfs::Open::CreateNew).unwrap(),
-    );
+    let from = vfs.open(from, crate::vfs::Open::Existing).unwrap();
+    let to = vfs.open(to, crate::vfs::Open::CreateNew).unwrap();
     let mut bytes = vec![0; usize::try_from(from.len().unwrap()).unwrap()];
     from.read_at(&mut bytes, 0).unwrap();
     to.write_at(&bytes, 0).unwrap();

@@ -100,7 +100,8 @@ impl Harness {
         let group = 1 + self.rng.below(GROUPS);
         let mut next = self.now().clone();
         let known = next.groups.get(&group).cloned().unwrap_or_default();
-        let (last, purged) = (known.last(), known.log.purged.map_or(0, |purged| purged.index));
+        let last = known.last();
+        let purged = known.log.purged.map_or(0, |purged| purged.index);
         match self.rng.below(100) {
             0..55 => {
                 let count = 1 + self.rng.below(4);
@@ -200,7 +201,8 @@ fn run_scenario(seed: u64, changes: u64, fault: Fault, cuts: u64) {
         }
         for _ in 0..3 {
             let log = harness.reopen(acknowledged).await;
-            let (more, calls) = (1 + harness.rng.below(60), 1 + harness.rng.below(120));
+            let more = 1 + harness.rng.below(60);
+            let calls = 1 + harness.rng.below(120);
             match fault {
                 Fault::PowerCut => harness.vfs.cut_power_after(more),
                 Fault::Kill | Fault::FailedSync | Fault::FailedWrite => {}
@@ -274,7 +276,8 @@ fn a_segment_whose_first_batch_is_torn_stays_discarded() {
     run(async {
         let mut discarded = 0;
         for seed in 0..600 {
-            let (vfs, sessions) = (ModelVfs::new(seed), Sessions::default());
+            let vfs = ModelVfs::new(seed);
+            let sessions = Sessions::default();
             let log = open(&vfs, SMALL, &sessions).await.unwrap();
             done(|done| log.append(1, entries(1, 1..2, 40_000), done))
                 .await
@@ -303,7 +306,8 @@ fn sectors_from_different_torn_writes_are_never_combined() {
     run(async {
         let mut torn = 0;
         for seed in 0..400 {
-            let (vfs, sessions) = (ModelVfs::new(seed), Sessions::default());
+            let vfs = ModelVfs::new(seed);
+            let sessions = Sessions::default();
             let log = open(&vfs, SMALL, &sessions).await.unwrap();
             done(|done| log.append(1, entries(1, 1..2, 10), done)).await.unwrap();
             drop(log);

@@ -177,7 +177,8 @@ impl Reference {
     pub(super) fn reset(&mut self, group: u64, id: LogId) {
         let group = self.group(group);
         group.entries.clear();
-        (group.log.purged, group.log.last) = (Some(id), Some(id));
+        group.log.purged = Some(id);
+        group.log.last = Some(id);
     }
 }
 

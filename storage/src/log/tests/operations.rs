@@ -5,7 +5,8 @@ use super::*;
 #[test]
 fn all_operations_survive_reopening() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         assert!(log.was_created());
         let mut want = Reference::default();
@@ -45,7 +46,8 @@ fn all_operations_survive_reopening() {
 #[test]
 fn empty_log_survives_a_power_loss() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         assert!(open(&vfs, SMALL, &sessions).await.unwrap().was_created());
         vfs.crash();
         assert!(!open(&vfs, SMALL, &sessions).await.unwrap().was_created());
@@ -55,7 +57,8 @@ fn empty_log_survives_a_power_loss() {
 #[test]
 fn truncate_and_purge_handle_boundary_cases() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         let state = || log.state(1);
         done(|done| log.truncate_after(1, None, done)).await.unwrap();
@@ -86,7 +89,8 @@ fn truncate_and_purge_handle_boundary_cases() {
 #[test]
 fn invalid_operations_are_rejected_atomically() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         done(|done| log.append(1, entries(1, 5..7, 1), done)).await.unwrap();
         let gap = vec![entry(1, 7, 1), entry(1, 9, 1)];
@@ -127,7 +131,8 @@ fn longest_of(log: &Log) -> Vec<LogEntry> {
 #[test]
 fn reads_respect_the_byte_limit_from_cache_and_disk() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(
             &vfs,
             LogOptions {
@@ -176,7 +181,8 @@ fn reads_respect_the_byte_limit_from_cache_and_disk() {
 #[test]
 fn unsynced_entries_stay_cached_when_released() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         log.append(1, entries(1, 1..9, 100), ignore());
         log.release(1, 8);
@@ -191,7 +197,8 @@ fn unsynced_entries_stay_cached_when_released() {
 #[test]
 fn cache_stays_within_its_limit() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         for round in 0..50 {
             for group in 1..5 {
@@ -211,7 +218,8 @@ fn cache_stays_within_its_limit() {
 #[test]
 fn pending_operations_share_one_write_and_sync() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         flush(&log).await.unwrap();
         done(|done| log.save_vote(1, Bytes::new(), done)).await.unwrap();
@@ -257,12 +265,14 @@ fn pending_operations_share_one_write_and_sync() {
 #[test]
 fn slow_disk_produces_larger_batches() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         done(|done| log.save_vote(1, Bytes::new(), done)).await.unwrap();
         vfs.set_sync_delay(std::time::Duration::from_millis(20));
         let results = CallbackResults::default();
-        let (writes, syncs) = (vfs.counts().writes, vfs.counts().syncs);
+        let writes = vfs.counts().writes;
+        let syncs = vfs.counts().syncs;
         log.append(1, entries(1, 1..2, 9), record_result(&results, 0));
         while vfs.counts().writes == writes {
             tokio::task::yield_now().await;
@@ -285,7 +295,8 @@ fn slow_disk_produces_larger_batches() {
 #[test]
 fn wait_for_capacity_applies_backpressure() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(
             &vfs,
             LogOptions {
@@ -307,7 +318,8 @@ fn wait_for_capacity_applies_backpressure() {
 #[test]
 fn close_writes_pending_operations() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         let results = CallbackResults::default();
         log.append(1, entries(1, 1..3, 10), record_result(&results, 0));

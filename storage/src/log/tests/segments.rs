@@ -5,7 +5,8 @@ use super::*;
 #[test]
 fn purged_segments_are_reused() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         for round in 0..400 {
             done(|done| log.append(1, entries(1, round * 5 + 1..round * 5 + 6, 1_000), done))
@@ -33,7 +34,8 @@ fn purged_segments_are_reused() {
 #[test]
 fn idle_group_does_not_pin_segments() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         log.save_vote(8, Bytes::from_static(b"old vote"), ignore());
         log.append(9, entries(1, 1..30, 300), ignore());
@@ -64,7 +66,8 @@ fn idle_group_does_not_pin_segments() {
 #[test]
 fn disk_usage_is_bounded_by_live_bytes() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         let mut rng = Rng(5);
         for round in 0..1_500 {
@@ -100,7 +103,8 @@ fn disk_usage_is_bounded_by_live_bytes() {
 #[test]
 fn pending_read_pins_its_segment() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         done(|done| log.append(1, entries(1, 1..30, 1_000), done))
             .await
@@ -123,14 +127,16 @@ fn pending_read_pins_its_segment() {
 #[test]
 fn stale_relocation_is_ignored() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         done(|done| log.append(1, entries(1, 1..3, 10), done)).await.unwrap();
         let location = |index| log.owner.shared.state.lock().groups[&1].index.get(index).unwrap();
         let stale = location(2);
         log.truncate_after(1, Some(id(1, 1)), ignore());
         done(|done| log.append(1, entries(2, 2..3, 10), done)).await.unwrap();
-        let (syncs, locations) = (log.stats().syncs, (location(1), location(2)));
+        let syncs = log.stats().syncs;
+        let locations = (location(1), location(2));
         log.owner.shared.state.lock().move_entry(1, &entry(1, 2, 10), stale);
         flush(&log).await.unwrap();
         assert_eq!((log.stats().syncs, location(2)), (syncs, locations.1));
@@ -167,7 +173,8 @@ fn stale_relocation_is_ignored() {
 #[test]
 fn segment_size_can_change_between_restarts() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let mut want = Reference::default();
         for (restart, segment_bytes) in [128 << 10, 64 << 10, 256 << 10, 64 << 10].into_iter().enumerate() {
             let log = open(&vfs, LogOptions { segment_bytes, ..SMALL }, &sessions)

@@ -8,7 +8,8 @@ use super::*;
 /// Injects `failure` into the next batch and checks that all later calls fail with an error that satisfies `check`.
 fn assert_stops_after(failure: impl Fn(&ModelVfs), check: impl Fn(LogError) -> bool) {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
         done(|done| log.append(1, entries(1, 1..2, 10), done)).await.unwrap();
         let results = CallbackResults::default();
@@ -79,7 +80,8 @@ fn failed_write_stops_the_log() {
 fn data_recovered_after_a_failed_sync_is_durable() {
     for seed in 0..200 {
         run(async {
-            let (vfs, sessions) = (ModelVfs::new(seed), Sessions::default());
+            let vfs = ModelVfs::new(seed);
+            let sessions = Sessions::default();
             let log = open(&vfs, SMALL, &sessions).await.unwrap();
             done(|done| log.append(1, entries(1, 1..9, 700), done)).await.unwrap();
             vfs.fail_next_sync();
@@ -97,7 +99,8 @@ fn data_recovered_after_a_failed_sync_is_durable() {
 #[test]
 fn full_disk_stops_the_log_but_allows_reopening() {
     run(async {
-        let (vfs, sessions) = (ModelVfs::new(1), Sessions::default());
+        let vfs = ModelVfs::new(1);
+        let sessions = Sessions::default();
         // Three segments and the sync watermark.
         vfs.set_capacity(3 * SMALL.segment_bytes + (8 << 10));
         let log = open(&vfs, SMALL, &sessions).await.unwrap();
@@ -136,7 +139,8 @@ fn failures_stop_the_threaded_log() {
         .unwrap();
     let stopped_by = |stop: &dyn Fn(&ModelVfs, &Log)| {
         let vfs = ModelVfs::new(1);
-        let (tasks, sessions) = (Tasks::threaded(), Sessions::default());
+        let tasks = Tasks::threaded();
+        let sessions = Sessions::default();
         let opened = Log::open(Arc::new(vfs.clone()), dir(), SMALL, &tasks, &sessions);
         let log = runtime.block_on(opened).unwrap();
         runtime
@@ -181,11 +185,15 @@ fn no_callback_runs_before_the_hook_finishes() {
         .enable_all()
         .build()
         .unwrap();
-    let (vfs, tasks, sessions) = (ModelVfs::new(1), Tasks::threaded(), Sessions::default());
+    let vfs = ModelVfs::new(1);
+    let tasks = Tasks::threaded();
+    let sessions = Sessions::default();
     let log = runtime
         .block_on(Log::open(Arc::new(vfs.clone()), dir(), SMALL, &tasks, &sessions))
         .unwrap();
-    let ((started_tx, started_rx), (result_tx, result_rx), (raced_tx, raced_rx)) = (channel(), channel(), channel());
+    let (started_tx, started_rx) = channel();
+    let (result_tx, result_rx) = channel();
+    let (raced_tx, raced_rx) = channel();
     log.on_poisoned(Box::new(move |_| {
         started_tx.send(()).unwrap();
         raced_tx
@@ -207,7 +215,8 @@ fn no_callback_runs_before_the_hook_finishes() {
 fn a_power_loss_after_the_recovery_from_any_earlier_fault_loses_nothing() {
     for (seed, changes) in (0..8).flat_map(|seed| (0..36).map(move |changes| (seed, changes))) {
         run(async {
-            let (vfs, sessions) = (ModelVfs::new(seed * 100 + changes), Sessions::default());
+            let vfs = ModelVfs::new(seed * 100 + changes);
+            let sessions = Sessions::default();
             let fill = async |log: &Log, group| {
                 for index in 1..4 {
                     done(|done| log.append(group, entries(1, index..index + 1, 25_000), done)).await?;

@@ -138,7 +138,8 @@ fn enforces_limits_when_building_and_decoding() {
 
 #[test]
 fn keys_are_checked_against_ranges() {
-    let (low, high) = (KeyRange::new(&b"a"[..], &b"c"[..]), KeyRange::new(&b"x"[..], &b"z"[..]));
+    let low = KeyRange::new(&b"a"[..], &b"c"[..]);
+    let high = KeyRange::new(&b"x"[..], &b"z"[..]);
     let mut batch = BatchBuilder::new();
     batch.put(b"a", b"1");
     batch.delete(b"bzz");

@@ -68,7 +68,8 @@ fn choices() -> impl Strategy<Value = Vec<Choice>> {
 /// Applies valid operations to `rows`, and appends them to `buffer`.
 fn write(rows: &mut Versions, buffer: &mut Buffer, choices: &[Choice]) {
     for (key, kind, number) in choices {
-        let (key, mut batch) = (KEYS[*key], BatchBuilder::new());
+        let key = KEYS[*key];
+        let mut batch = BatchBuilder::new();
         match (key.ends_with(&[1]), kind) {
             (true, _) if rows.get(key).is_some() => batch.single_delete(key),
             (true, _) | (false, 0) => batch.put(key, &number.to_le_bytes()),
@@ -90,7 +91,9 @@ fn buffered(rows: &mut Versions, choices: &[Choice]) -> Buffer {
 proptest! {
     #[test]
     fn coalescing_preserves_the_rows(drains in prop::collection::vec(choices(), 1..6)) {
-        let (mut expected, mut stored, all) = (Versions::default(), Versions::default(), KeyRange::all());
+        let mut expected = Versions::default();
+        let mut stored = Versions::default();
+        let all = KeyRange::all();
         for choices in drains {
             let buffer = buffered(&mut expected, &choices);
             assert!(buffer.coalesced().map(|op| op.first_key()).is_sorted());

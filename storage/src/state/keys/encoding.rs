@@ -176,7 +176,8 @@ impl<'a> Part<'a> for Text<'a> {
 
     fn take(rest: &mut &'a [u8]) -> Option<Self> {
         let end = rest.iter().position(|byte| *byte == END)?;
-        let (escaped, after) = (rest.get(..end)?, rest.get(end + 1..)?);
+        let escaped = rest.get(..end)?;
+        let after = rest.get(end + 1..)?;
         *rest = after;
         if !escaped.contains(&ESCAPE) {
             return std::str::from_utf8(escaped).ok().map(Cow::Borrowed);

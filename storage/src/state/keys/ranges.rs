@@ -34,7 +34,8 @@ pub fn entity_rows(slot: Slot, namespace_id: &str, workflow_id: &str) -> KeyRang
 ///
 /// The store calls this for every row that it writes or compacts, so it skips over fields without decoding them.
 pub fn owner(key: &[u8]) -> Option<&[u8]> {
-    let (table, parts) = (*key.get(2)?, key.get(3..)?);
+    let table = *key.get(2)?;
+    let parts = key.get(3..)?;
     let rest = match table {
         // Run, History
         0x10 | 0x11 => skip_id(parts)?,

@@ -261,7 +261,8 @@ proptest! {
         let run = Key::Run { run: a.0.clone(), row }.encode(3);
         prop_assert_eq!(KeyRange::prefix(owner(&run).expect("a run").to_vec()), run_rows(3, &a.0.to_string()));
         let sent = Key::Outbox { namespace: a.0.clone(), workflow: a.1.clone(), sequence: 5 }.encode(3);
-        let (all, others) = (outbox_of(3, &a.0.to_string(), &a.1), entity_rows(3, &b.0.to_string(), &b.1));
+        let all = outbox_of(3, &a.0.to_string(), &a.1);
+        let others = entity_rows(3, &b.0.to_string(), &b.1);
         prop_assert_eq!(owner(&sent), Some(&all.start[..]));
         prop_assert_eq!(owner(&others.start), Some(&others.start[..]), "an owner prefix is its own owner");
         let namespace = Key::Namespace { namespace: a.0.clone() }.encode(3);

@@ -79,7 +79,10 @@ impl Sizes {
 
 /// Returns the tombstones of purges, and their percentage of the other entries.
 pub(super) fn purged(tables: impl Iterator<Item = Table>) -> (u64, u64) {
-    let (mut tombstones, mut bytes, mut known_bytes, mut known_entries) = (0, 0, 0, 0);
+    let mut tombstones = 0;
+    let mut bytes = 0;
+    let mut known_bytes = 0;
+    let mut known_entries = 0;
     for table in tables {
         if table.entries > 0 && table.tombstones * 100 >= table.entries * PURGE_FILE_PERCENT {
             tombstones += table.tombstones;
@@ -143,7 +146,9 @@ mod tests {
             entries,
             tombstones,
         };
-        let (purge, mixed, unread) = (table(10, 100, 100), table(100, 100, 50), table(900, 0, 0));
+        let purge = table(10, 100, 100);
+        let mixed = table(100, 100, 50);
+        let unread = table(900, 0, 0);
         assert_eq!(purged([purge, mixed, unread].into_iter()), (100, 10));
         assert_eq!(purged([purge, table(45_000, 0, 0)].into_iter()), (100, 10));
         assert_eq!(purged([mixed].into_iter()), (0, 0));

@@ -76,7 +76,8 @@ impl Prefix {
 
     fn decode(text: &str) -> Option<Self> {
         let mut fields = text.split(' ');
-        let (manifest, bytes) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+        let manifest = fields.next()?.parse().ok()?;
+        let bytes = fields.next()?.parse().ok()?;
         let prefix = Self {
             manifest,
             bytes,

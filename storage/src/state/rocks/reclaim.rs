@@ -131,9 +131,11 @@ struct Purge {
 
 impl Worker {
     fn run(mut self, requests: &mpsc::Receiver<Deletion>) {
-        let (mut waiting, marker): (Vec<Deletion>, _) = (Vec::new(), self.directory.join(MARKER));
+        let mut waiting: Vec<Deletion> = Vec::new();
+        let marker = self.directory.join(MARKER);
         // The ranges that are left to compact, and whether the work was requested.
-        let (mut parts, mut is_urgent): (Vec<KeyRange>, _) = (Vec::new(), false);
+        let mut parts: Vec<KeyRange> = Vec::new();
+        let mut is_urgent = false;
         let mut pause = CHECK_INTERVAL;
         loop {
             match requests.recv_timeout(std::mem::replace(&mut pause, CHECK_INTERVAL)) {
@@ -141,7 +143,8 @@ impl Worker {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            let (free, unflushed) = (self.free_bytes(), self.property(c"rocksdb.cur-size-all-mem-tables"));
+            let free = self.free_bytes();
+            let unflushed = self.property(c"rocksdb.cur-size-all-mem-tables");
             self.limit_flushes(free, unflushed);
             self.limit_compactions(free);
             // Compacting a range begins with a flush, whose failure would stop the store.
@@ -200,7 +203,8 @@ impl Worker {
                 tombstones: file.num_deletions,
             }));
             if garbage::has_advanced(self.purge.tombstones, tombstones) {
-                (self.purge.tombstones, self.purge.since) = (tombstones, Instant::now());
+                self.purge.tombstones = tombstones;
+                self.purge.since = Instant::now();
             }
             self.purge.percent = percent;
         }

@@ -47,7 +47,8 @@ impl RocksStore {
         let saved = file.as_ref().and_then(|file| fs::read(file).ok()).unwrap_or_default();
         let first = parts.iter().position(|part| part.contains(&saved)).unwrap_or(0);
         parts.rotate_left(first);
-        let (progress, share) = (gauge!("storage_scrub_progress"), 1.0 / parts.len() as f64);
+        let progress = gauge!("storage_scrub_progress");
+        let share = 1.0 / parts.len() as f64;
         for (done, part) in parts.into_iter().take_while(|_| is_wanted()).enumerate() {
             progress.set(done as f64 * share);
             if let Some(Err(error)) = file.as_ref().map(|file| fs::write(file, &part.start)) {

@@ -96,7 +96,8 @@ pub(super) fn check_file(file: &SnapshotFile) -> Result<()> {
 fn checksum(path: &Path) -> io::Result<(u64, u32)> {
     let mut file = File::open(path)?;
     let mut buffer = vec![0; BULK_READ_BYTES];
-    let (mut bytes, mut crc) = (0, 0);
+    let mut bytes = 0;
+    let mut crc = 0;
     loop {
         let read = io::Read::read(&mut file, &mut buffer)?;
         let Some(part) = buffer.get(..read).filter(|part| !part.is_empty()) else {

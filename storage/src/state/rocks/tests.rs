@@ -155,7 +155,8 @@ fn rocksdb_on_disk_conforms() {
 fn rocksdb_in_memory_conforms() {
     let make = || RocksStore::in_memory(options()).expect("the store opens");
     conformance::run(&|| Box::new(MemorySubject(make())), 48);
-    let (one, other) = (make(), make());
+    let one = make();
+    let other = make();
     one.write(&[batch(|batch| batch.put(b"a", b"1"))])
         .expect("the write succeeds");
     assert_eq!(other.get(b"a"), Ok(None), "two stores share nothing");
@@ -339,7 +340,8 @@ fn every_flipped_bit_is_detected_or_harmless() {
             .any(|file| file.extension().is_some_and(|kind| kind == "blob")),
         "expected a blob file"
     );
-    let (mut detected, mut tried) = (0, 0);
+    let mut detected = 0;
+    let mut tried = 0;
     for file in &files {
         // Blob files also contain overwritten values, which are never read, so only SST files are counted.
         let is_rows = file.extension().is_some_and(|kind| kind == "sst");
@@ -376,7 +378,8 @@ fn corrupt_file_is_reported_or_harmless() {
     let mut older_images = Vec::new();
     for round in 0..4u32 {
         for number in 0..100 {
-            let (key, bytes) = (format!("{round} {number}"), if number % 20 == 0 { 6_000 } else { 100 });
+            let key = format!("{round} {number}");
+            let bytes = if number % 20 == 0 { 6_000 } else { 100 };
             let row = batch(|batch| batch.put(key.as_bytes(), &noise(round * 100 + number, bytes)));
             subject.store().write(&[row]).expect("the write succeeds");
         }
@@ -393,7 +396,8 @@ fn corrupt_file_is_reported_or_harmless() {
     let expected = rows(subject.store()).expect("nothing is corrupt");
     subject.store = None;
     let intact = Image::capture(&RealVfs, &state).expect("the files can be read");
-    let (mut named, mut wrong) = (0, Vec::new());
+    let mut named = 0;
+    let mut wrong = Vec::new();
     for path in intact.paths() {
         let name = path.file_name().expect("a file has a name").to_string_lossy();
         for corruption in CorruptionKind::ALL {
@@ -516,7 +520,8 @@ fn snapshots_replace_rows_at_every_level() {
 
 #[test]
 fn the_many_files_of_a_large_snapshot_do_not_stall_writes() {
-    let (mut source, target) = (DiskSubject::new(), DiskSubject::new());
+    let mut source = DiskSubject::new();
+    let target = DiskSubject::new();
     let row = |number: u32| batch(|batch| batch.put(format!("k{number:06}").as_bytes(), &noise(number, 2_000)));
     source
         .store()
@@ -600,7 +605,8 @@ fn reclaim_frees_the_space_of_small_and_large_rows_once_older_views_close_or_aft
         } else {
             drop(view);
         }
-        let (store, began) = (subject.store(), Instant::now());
+        let store = subject.store();
+        let began = Instant::now();
         while settled_disk_usage(&subject) > before / 10 * 7 || subject.state().join("RECLAIMING").exists() {
             assert!(
                 began.elapsed() < Duration::from_secs(60),
@@ -811,7 +817,8 @@ fn activity_counts_flushes_level_0_files_and_cache_lookups() {
     let directory = TempDir::new().unwrap();
     let store = RocksStore::open(directory.path(), options()).unwrap();
     assert_eq!(store.activity().unwrap(), Activity::default());
-    let (key, mut batch) = (keys::group_state(1), BatchBuilder::new());
+    let key = keys::group_state(1);
+    let mut batch = BatchBuilder::new();
     batch.put(&key, b"value");
     store.write(&[batch.finish().unwrap()]).unwrap();
     store.flush().unwrap();
@@ -830,7 +837,8 @@ fn activity_counts_flushes_level_0_files_and_cache_lookups() {
 
 #[test]
 fn an_interrupted_scrub_continues_after_a_restart() {
-    let (mut subject, mut batch) = (DiskSubject::new(), BatchBuilder::new());
+    let mut subject = DiskSubject::new();
+    let mut batch = BatchBuilder::new();
     for slot in 0..keys::SLOTS {
         batch.put(&keys::slot_range(slot, keys::SLOTS).start, b"row");
     }
@@ -841,10 +849,8 @@ fn an_interrupted_scrub_continues_after_a_restart() {
     subject.store().flush().expect("flush succeeds");
     let mut positions = Vec::new();
     for _ in 0..3 {
-        let (checks, part_bytes) = (
-            std::cell::Cell::new(0),
-            subject.store().usage().expect("running").disk / 8,
-        );
+        let checks = std::cell::Cell::new(0);
+        let part_bytes = subject.store().usage().expect("running").disk / 8;
         let is_wanted = || checks.replace(checks.get() + 1) < 300;
         subject
             .rocks()
@@ -882,7 +888,8 @@ fn a_load_an_ingest_and_a_reclaim_make_earlier_writes_durable() {
     let put = |key: &[u8]| batch(|rows| rows.put(key, b"1"));
     let mut subject = DiskSubject::new();
     for operation in ["load", "ingest", "reclaim"] {
-        let (store, staging) = (subject.rocks(), subject.directory.path().join("staged.sst"));
+        let store = subject.rocks();
+        let staging = subject.directory.path().join("staged.sst");
         store.write(&[put(operation.as_bytes())]).unwrap();
         match operation {
             "load" => store.load(&[put(b"zz")], &staging).unwrap(),

@@ -66,7 +66,8 @@ impl CompactionThrottle {
             &mut exempt.lock(),
             level0_files(&db).saturating_sub(L0_TRIGGER_BUSY as u64),
         );
-        let (shared, pressure) = (Arc::clone(&exempt), Arc::<AtomicU8>::default());
+        let shared = Arc::clone(&exempt);
+        let pressure = Arc::<AtomicU8>::default();
         let measured = Arc::clone(&pressure);
         let thread = thread::Builder::new().name("state-throttle".into()).spawn(move || {
             while stopped.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {

@@ -55,7 +55,8 @@ impl<'a> Page<'a> {
         let mut rest = all
             .filter(|(kind, name, _)| Some((*kind, name.as_bytes())) > after)
             .peekable();
-        let (mut page, mut bytes) = (Self::default(), 0);
+        let mut page = Self::default();
+        let mut bytes = 0;
         while let Some((kind, name, limit)) = rest.next() {
             if kind == WORKFLOW_TYPE {
                 &mut page.workflow_types
@@ -92,7 +93,8 @@ mod tests {
             (TASK_QUEUE, "c"),
         ];
         let select = |token: &[u8]| Page::select(all.iter().map(|(kind, name)| (*kind, *name, &large)), token);
-        let (mut pages, mut token) = (Vec::new(), Vec::new());
+        let mut pages = Vec::new();
+        let mut token = Vec::new();
         while pages.is_empty() || !token.is_empty() {
             let page = select(&token).expect("a valid token");
             pages.push((page.workflow_types, page.queues));

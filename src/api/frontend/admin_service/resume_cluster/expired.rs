@@ -50,8 +50,12 @@ pub(super) async fn check(
     let Some(since) = point.or(held).as_ref().map(nanos) else {
         return Ok(None);
     };
-    let (now, began) = (admin.clock.wall(), Instant::now());
-    let (mut lines, mut total, mut uncounted, mut is_refused) = (Vec::new(), 0, 0, false);
+    let now = admin.clock.wall();
+    let began = Instant::now();
+    let mut lines = Vec::new();
+    let mut total = 0;
+    let mut uncounted = 0;
+    let mut is_refused = false;
     let namespaces = Vec::from_iter(
         view.namespaces()
             .filter(|entry| !entry.is_deleted() && !entry.is_frozen()),

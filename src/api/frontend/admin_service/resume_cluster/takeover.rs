@@ -49,9 +49,8 @@ pub(super) struct Resume<'a> {
 /// # Errors
 /// `FAILED_PRECONDITION` if it names the wrong cluster, or a choice is missing.
 pub(super) fn intent<'a>(view: &'a MetaView, request: &ResumeClusterRequest, lineage: &Lineage) -> Result<Intent<'a>> {
-    let (named, refuse) = (request.take_over.as_str(), |reason: String| {
-        Err(reply::failed_precondition(reason))
-    });
+    let named = request.take_over.as_str();
+    let refuse = |reason: String| Err(reply::failed_precondition(reason));
     if request.no_take_over && !named.is_empty() {
         return Err(reply::invalid_argument("pass either --take-over or --no-take-over"));
     }
@@ -153,7 +152,8 @@ impl Resume<'_> {
         );
         let (outcomes, _) = futures::join!(join_all(required.iter().map(|it| self.store(it))), optional);
         let failures: Vec<_> = outcomes.into_iter().collect::<Result<_>>()?;
-        let (is_stored, has_failed) = (failures.contains(&None), failures.iter().any(Option::is_some));
+        let is_stored = failures.contains(&None);
+        let has_failed = failures.iter().any(Option::is_some);
         notes.extend(failures.into_iter().flatten());
         if is_stored {
             notes.extend(self.list_again(intent).await?);
@@ -172,7 +172,8 @@ impl Resume<'_> {
     /// Returns the records that must be stored, and those for the source's former destinations. These only tell the
     /// standbys there of this takeover, so they are tried once.
     fn records_to_take_over(&self, restore: &Restore) -> (Vec<UnwrittenTakeover>, Vec<UnwrittenTakeover>) {
-        let (state, named) = (&self.view.backup, &self.request.take_over);
+        let state = &self.view.backup;
+        let named = &self.request.take_over;
         // The restore may have read a copy of the backups, at which the source does not look.
         let own = state
             .inherited
@@ -199,7 +200,8 @@ impl Resume<'_> {
 
     /// Returns records for the named cluster, and for those whose takeovers are undone with it.
     fn records_to_take_back(&self) -> Vec<UnwrittenTakeover> {
-        let (state, named) = (&self.view.backup, &self.request.take_over);
+        let state = &self.view.backup;
+        let named = &self.request.take_over;
         let mut records = self.records_for_successor(named, "");
         if let Some(target) = state
             .target
@@ -243,7 +245,8 @@ impl Resume<'_> {
         if self.is_repeated(takeover) {
             return Ok(None);
         }
-        let (uri, replaced) = (&takeover.uri, replaced_id(takeover));
+        let uri = &takeover.uri;
+        let replaced = replaced_id(takeover);
         let earlier = self
             .view
             .backup
@@ -279,7 +282,8 @@ impl Resume<'_> {
     /// Fails if there is a further successor. If this cluster runs already, it returns a note instead. It also returns
     /// one for each store that has begun to fail.
     async fn list_again(&self, intent: Intent<'_>) -> Result<Vec<String>> {
-        let (mut lineage, named) = (self.admin.backup.lineage().await, &self.request.take_over);
+        let mut lineage = self.admin.backup.lineage().await;
+        let named = &self.request.take_over;
         lineage
             .failures
             .retain(|uri, _| !self.lineage.failures.contains_key(uri));

@@ -68,7 +68,8 @@ impl Executor<'_> {
     pub async fn operate(&self, target: &Target) -> Result<Effect, OperationError> {
         /// How many times a workflow may start a new run between a lookup and the operation.
         const LOOKUPS_MAX: u32 = 100;
-        let (mut runs, mut effect) = (vec![target.clone()], Effect::Skipped);
+        let mut runs = vec![target.clone()];
+        let mut effect = Effect::Skipped;
         for _ in 0..LOOKUPS_MAX {
             let mut found = false;
             // Process the current run last. Once it is deleted, earlier runs cannot be attributed to the workflow.
@@ -113,7 +114,9 @@ impl Executor<'_> {
         let Some(operation) = &self.request.operation else {
             return Err(OperationError::Permanent("the job has no operation".into()));
         };
-        let (frontend, call, namespace) = (self.frontend.clone(), Call::internal(), self.namespace.to_owned());
+        let frontend = self.frontend.clone();
+        let call = Call::internal();
+        let namespace = self.namespace.to_owned();
         let workflow_execution = Some(execution.clone());
         match operation {
             Operation::TerminationOperation(operation) => {
@@ -203,9 +206,12 @@ impl Executor<'_> {
 
     /// Terminates, cancels or deletes a standalone activity, whose encoded id is in `execution`.
     async fn end_activity(&self, operation: &Operation, execution: &WorkflowExecution) -> Result<(), Rejection> {
-        let (frontend, call, namespace) = (self.frontend.clone(), Call::internal(), self.namespace.to_owned());
+        let frontend = self.frontend.clone();
+        let call = Call::internal();
+        let namespace = self.namespace.to_owned();
         let activity_id = EntityKind::decode(&execution.workflow_id).1.to_owned();
-        let (run_id, request_id) = (execution.run_id.clone(), self.request_id(execution));
+        let run_id = execution.run_id.clone();
+        let request_id = self.request_id(execution);
         match operation.clone() {
             Operation::TerminateActivitiesOperation(BatchOperationTerminateActivities { identity, reason }) => {
                 let request = TerminateActivityExecutionRequest {
@@ -248,9 +254,12 @@ impl Executor<'_> {
 
     /// Terminates, cancels or deletes a standalone Nexus operation, whose encoded id is in `execution`.
     async fn end_operation(&self, operation: &Operation, execution: &WorkflowExecution) -> Result<(), Rejection> {
-        let (frontend, call, namespace) = (self.frontend.clone(), Call::internal(), self.namespace.to_owned());
+        let frontend = self.frontend.clone();
+        let call = Call::internal();
+        let namespace = self.namespace.to_owned();
         let operation_id = EntityKind::decode(&execution.workflow_id).1.to_owned();
-        let (run_id, request_id) = (execution.run_id.clone(), self.request_id(execution));
+        let run_id = execution.run_id.clone();
+        let request_id = self.request_id(execution);
         match operation.clone() {
             Operation::TerminateNexusOperationsOperation(BatchOperationTerminateNexusOperations {
                 identity,

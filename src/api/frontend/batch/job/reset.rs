@@ -98,7 +98,8 @@ async fn find_workflow_task(
     } else {
         EventOrder::OldestFirst
     };
-    let (mut first, mut end) = (1, history.next_event_id);
+    let mut first = 1;
+    let mut end = history.next_event_id;
     let mut scheduled = None;
     loop {
         let page = frontend

@@ -212,7 +212,8 @@ impl Run<'_> {
                 Err(OperationError::Retryable(rejection)) if attempt == RETRIES_MAX => break rejection.message,
                 Err(OperationError::Retryable(rejection)) => rejection,
             };
-            let (workflow_id, reason) = (&target.workflow_id, &rejection.message);
+            let workflow_id = &target.workflow_id;
+            let reason = &rejection.message;
             tracing::debug!(workflow_id, attempt, reason, "batch operation failed; will retry");
             attempt += 1;
             if is_transient(&rejection) {

@@ -56,7 +56,8 @@ impl Targets<'_> {
                 started_until: plan.started_until,
                 ..Cursor::default()
             });
-            let (total_estimate, is_extrapolated) = (plan.count_max, plan.count_max == 0);
+            let total_estimate = plan.count_max;
+            let is_extrapolated = plan.count_max == 0;
             return Ok(Progress {
                 total_estimate,
                 is_extrapolated,
@@ -99,7 +100,8 @@ impl Targets<'_> {
             started_until: started_until.unwrap_or(0),
             ..Cursor::default()
         };
-        let (is_last, cursor) = (started_until.is_none(), Some(cursor));
+        let is_last = started_until.is_none();
+        let cursor = Some(cursor);
         Ok(Progress {
             total_estimate,
             is_extrapolated,
@@ -142,7 +144,9 @@ impl Targets<'_> {
             workflow_id,
             sort_key,
         } = page.next.take().unwrap_or_default();
-        (cursor.slot, cursor.workflow_id, cursor.sort_key) = (slot, workflow_id, sort_key.to_vec());
+        cursor.slot = slot;
+        cursor.workflow_id = workflow_id;
+        cursor.sort_key = sort_key.to_vec();
         next.is_last = slot >= u32::from(SLOTS);
         next.pending = match &self.plan {
             None => runs(page).map(target).collect(),

@@ -54,7 +54,8 @@ pub fn work(
             if !served.lock().insert(namespace_id.clone()) {
                 continue;
             }
-            let (frontend, served) = (frontend.clone(), Arc::clone(&served));
+            let frontend = frontend.clone();
+            let served = Arc::clone(&served);
             let working = workers.begin();
             tasks.spawn(async move {
                 let _working = working;
@@ -215,8 +216,10 @@ impl Worker<'_> {
 
     /// Runs a job's activity and reports its result. If the report is lost, the activity times out and is retried.
     async fn run_activity(&self, task: PollActivityTaskQueueResponse) {
-        let (frontend, namespace) = (self.frontend.clone(), self.namespace.to_owned());
-        let (task_token, identity) = (task.task_token.clone(), IDENTITY.to_owned());
+        let frontend = self.frontend.clone();
+        let namespace = self.namespace.to_owned();
+        let task_token = task.task_token.clone();
+        let identity = IDENTITY.to_owned();
         let Some(end) = self
             .frontend
             .unless_draining(run(self.frontend, self.namespace, &task))

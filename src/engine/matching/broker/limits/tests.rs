@@ -198,7 +198,8 @@ fn permits_are_shared_by_weight() {
         100,
     );
     fixture.offer(2, &task("light", 3), 100);
-    let (mut running, mut heavy) = (fixture.polls(61), 0);
+    let mut running = fixture.polls(61);
+    let mut heavy = 0;
     for _ in 0..60 {
         heavy += usize::from(keys(&running) == ["heavy"]);
         running = fixture.finish(running.remove(0));

@@ -29,7 +29,8 @@ impl Model {
         let mut ids: Vec<u64> = (1..=nodes.len() as u64).collect();
         for (group, &data_bytes) in (SHARD..).zip(shards) {
             ids.shuffle(random);
-            let (leader, voters): (u64, BTreeSet<u64>) = (ids[0], ids[..3].iter().copied().collect());
+            let leader: u64 = ids[0];
+            let voters: BTreeSet<u64> = ids[..3].iter().copied().collect();
             let replicas = voters.iter().copied().collect();
             let shard = Shard {
                 group_id: group,
@@ -102,14 +103,10 @@ impl Model {
                 return;
             }
             for shard in self.view.clone().shards() {
-                let (actual, planned) = (
-                    self.observed.shards.get_mut(&shard.group_id).unwrap(),
-                    planned_voters(shard),
-                );
-                let (bytes, before) = (
-                    actual.data_bytes.cast_signed(),
-                    std::mem::replace(&mut actual.voters, planned.clone()),
-                );
+                let actual = self.observed.shards.get_mut(&shard.group_id).unwrap();
+                let planned = planned_voters(shard);
+                let bytes = actual.data_bytes.cast_signed();
+                let before = std::mem::replace(&mut actual.voters, planned.clone());
                 actual.leader = Some(shard.preferred_leader)
                     .filter(|it| planned.contains(it))
                     .unwrap_or(*planned.first().unwrap());
@@ -142,7 +139,8 @@ impl Model {
 fn placement_settles_fills_no_disk_and_relieves_every_full_one_that_it_can() {
     for seed in 0..40 {
         let mut random = StdRng::seed_from_u64(seed);
-        let (count, zones) = (random.random_range(3..=8), random.random_range(1..=4));
+        let count = random.random_range(3..=8);
+        let zones = random.random_range(1..=4);
         let mut draw_node = |_| {
             (
                 random.random_range(0..zones),

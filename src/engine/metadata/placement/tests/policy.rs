@@ -26,7 +26,8 @@ impl Model {
         model.write(&Key::Cluster, &cluster);
         model.join(places);
         for (group, n) in (SHARD..).zip(0..3_u32) {
-            let (first_slot, end_slot) = (1_024 * n / 3, 1_024 * (n + 1) / 3);
+            let first_slot = 1_024 * n / 3;
+            let end_slot = 1_024 * (n + 1) / 3;
             let shard = Shard {
                 group_id: group,
                 first_slot,
@@ -174,10 +175,8 @@ impl Model {
     }
 
     fn meta_voters(&self, voters: &[u64]) -> Vec<u64> {
-        let (voters, lost) = (
-            BTreeSet::from_iter(voters.iter().copied()),
-            lost(&self.view, &self.observed),
-        );
+        let voters = BTreeSet::from_iter(voters.iter().copied());
+        let lost = lost(&self.view, &self.observed);
         meta_voters(&self.view, 1, &voters, &self.observed.live, &lost)
             .into_iter()
             .collect()
@@ -195,7 +194,8 @@ fn random_changes_converge_to_the_best_spread() {
     for seed in seeds {
         println!("seed {seed}");
         let mut rng = StdRng::seed_from_u64(seed);
-        let (regions, zones) = (rng.random_range(1..=4_u32), rng.random_range(1..=3_u32));
+        let regions = rng.random_range(1..=4_u32);
+        let zones = rng.random_range(1..=3_u32);
         let places = |rng: &mut StdRng, count: u32| {
             let place = |_| format!("r{}/z{}", rng.random_range(0..regions), rng.random_range(0..zones));
             (0..count).map(place).collect::<Vec<String>>().join(" ")
@@ -209,10 +209,8 @@ fn random_changes_converge_to_the_best_spread() {
         let mut voters = vec![1];
         for _ in 0..8 {
             let nodes = Vec::from_iter(model.observed.live.iter().copied());
-            let (node, factor) = (
-                nodes[rng.random_range(0..nodes.len())],
-                model.view.cluster.replication_factor,
-            );
+            let node = nodes[rng.random_range(0..nodes.len())];
+            let factor = model.view.cluster.replication_factor;
             match rng.random_range(0..5_u32) {
                 0 if nodes.len() > 1 => model.leave(node),
                 1 if factor > 1 && nodes.len() > factor as usize => {
@@ -222,7 +220,8 @@ fn random_changes_converge_to_the_best_spread() {
                     model.revive();
                 }
                 2 => drop(model.configure(|it| {
-                    (it.replication_factor, it.force) = (Some(rng.random_range(0..3_u32) * 2 + 1), true);
+                    it.replication_factor = Some(rng.random_range(0..3_u32) * 2 + 1);
+                    it.force = true;
                 })),
                 3 => {
                     let region = format!("r{}", rng.random_range(0..regions));
@@ -312,7 +311,9 @@ fn a_shard_splits_for_size_and_for_load_on_both_halves() {
         let mut model = Model::in_places("a b c", 3);
         model.set_cores(cores);
         let actual = model.actual();
-        (actual.data_bytes, actual.load, actual.quieter_half_share) = (data_bytes, load, quieter_half_share);
+        actual.data_bytes = data_bytes;
+        actual.load = load;
+        actual.quieter_half_share = quieter_half_share;
         actual.oversized_for = OVERSIZED_TIME;
         assert_eq!(model.settled_shards(), shards);
     }
@@ -321,7 +322,8 @@ fn a_shard_splits_for_size_and_for_load_on_both_halves() {
 #[test]
 fn a_size_that_has_not_lasted_splits_nothing() {
     let mut model = Model::in_places("a b c", 3);
-    (model.actual().data_bytes, model.actual().oversized_for) = (SHARD_BYTES_MAX + 1, OVERSIZED_TIME / 2);
+    model.actual().data_bytes = SHARD_BYTES_MAX + 1;
+    model.actual().oversized_for = OVERSIZED_TIME / 2;
     assert_eq!(model.settled_shards(), 3);
     assert!(forecast(&model.view, &model.observed).obstacle.contains("too large"));
 }
@@ -354,7 +356,8 @@ fn splits_wait_only_for_a_base_that_makes_progress() {
 #[test]
 fn a_development_server_splits_nothing() {
     let mut model = Model::in_places("a", 1);
-    (model.actual().data_bytes, model.actual().oversized_for) = (2 * SHARD_BYTES_MAX, OVERSIZED_TIME);
+    model.actual().data_bytes = 2 * SHARD_BYTES_MAX;
+    model.actual().oversized_for = OVERSIZED_TIME;
     model.observed.nodes.insert(
         1,
         ObservedNode {

@@ -64,7 +64,8 @@ impl Actor {
                 (Outcome::Misrouted, None)
             }
             _ => {
-                let (attempt, stamp) = (claim.task.attempt, claim.task.stamp);
+                let attempt = claim.task.attempt;
+                let stamp = claim.task.stamp;
                 self.backlog
                     .on_stale_claim(&entity.namespace_id, &claim.task_key(), attempt, stamp);
                 (Outcome::Stale, None)
@@ -155,7 +156,8 @@ impl Claim {
             sticky,
             ..
         } = self.task;
-        let (workflow_id, fairness_key) = (entity.encoded_id.clone(), self.task.fairness_key.clone());
+        let workflow_id = entity.encoded_id.clone();
+        let fairness_key = self.task.fairness_key.clone();
         record::Task {
             workflow_id,
             attempt,

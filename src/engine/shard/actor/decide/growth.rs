@@ -59,7 +59,8 @@ fn rest_of_staged_run(input: &Input, step: &Step) -> Option<Usage> {
 }
 
 fn work(input: &Input, step: &Step, change: Usage, bytes: usize) -> Option<Work> {
-    let (kind, is_small) = (input.kind.as_ref()?, bytes <= SMALL_BYTES);
+    let kind = input.kind.as_ref()?;
+    let is_small = bytes <= SMALL_BYTES;
     let deletes = step
         .rows
         .iter()

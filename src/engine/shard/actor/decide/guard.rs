@@ -90,12 +90,11 @@ impl Stepper<'_> {
             });
         }
         let has_large_payloads = settings.core.extra_payload_bytes() > 0;
-        let (limits, quotas) = (
-            self.proposer.limits().with_large_payloads(has_large_payloads),
-            settings.quotas,
-        );
+        let limits = self.proposer.limits().with_large_payloads(has_large_payloads);
+        let quotas = settings.quotas;
         let batch = self.pending.rows();
-        let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
+        let savepoint = batch.savepoint();
+        let start = batch.bytes_len();
         let error = match limits.append(key.slot(), &cached.entity, &step.rows, batch) {
             Ok(history) => {
                 // Drop the step only if its sender will retry, as clients and outboxes do. Inputs that the shard
@@ -150,7 +149,8 @@ impl Stepper<'_> {
             .is_err()
         {
             // Not even the receipt for the rejection fits. Write nothing; any redelivery is rejected in the same way.
-            (step.next, step.rows) = (None, Vec::new());
+            step.next = None;
+            step.rows = Vec::new();
         }
         Ok(Appended {
             step,

@@ -66,10 +66,8 @@ impl Actor {
             .batches
             .last()
             .and_then(|batch| History::decode(batch.clone()).ok()?.events.pop());
-        let (first, end) = (
-            last.map_or(i64::MAX, |event| event.event_id + 1),
-            run.head.next_event_id,
-        );
+        let first = last.map_or(i64::MAX, |event| event.event_id + 1);
+        let end = run.head.next_event_id;
         if first < end
             && let Some((batches, _)) = cached.recent.page(&run.id, first, end, i64::MAX)
         {

@@ -49,7 +49,8 @@ impl Actor {
         };
         self.meters.tasks_without_barrier.increment(1);
         // The broker of a sticky queue must know at once whether the worker still has a poll.
-        let (group_id, can_wait) = (self.proposer.group().id(), !claim.task.sticky);
+        let group_id = self.proposer.group().id();
+        let can_wait = !claim.task.sticky;
         let report = finish_claim(
             &self.ctx,
             &self.mailbox,

@@ -116,7 +116,8 @@ impl Actor {
         caller_timeout_ms: u64,
     ) -> Result<(Reply, StepOutcome), CallError> {
         let rejected = |rejection| Ok((reply::rejected(rejection), StepOutcome::default()));
-        let (now, meta) = (RealTime(self.now()), self.ctx.meta.borrow().clone());
+        let now = RealTime(self.now());
+        let meta = self.ctx.meta.borrow().clone();
         let Some(namespace) = meta
             .namespace_by_id(&id.namespace_id)
             .filter(|entry| accepts(entry, id, input))

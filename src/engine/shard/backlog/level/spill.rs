@@ -112,7 +112,8 @@ impl Level {
     /// Spills the requested flows, except those that keep no other key out of the windows.
     pub fn spill_requested(&mut self) {
         // A read in flight has already assigned its rows to flows.
-        let (is_reading, has_many_flows) = (self.is_reading(), self.has_many_flows());
+        let is_reading = self.is_reading();
+        let has_many_flows = self.has_many_flows();
         let Some(spill) = self.spill.as_mut().filter(|it| !is_reading && !it.to_spill.is_empty()) else {
             return;
         };
@@ -127,10 +128,8 @@ impl Level {
             }
         }
         for id in std::mem::take(&mut spill.to_spill) {
-            let (positions, has_own) = (
-                in_overflow.remove(&id).unwrap_or_default(),
-                self.flows.contains_key(&id),
-            );
+            let positions = in_overflow.remove(&id).unwrap_or_default();
+            let has_own = self.flows.contains_key(&id);
             // Flows in memory have a reserve, because due flows wait for their room.
             let spilled_max = SPILLED_MAX + if has_own { 2 * FLOWS_EXTENDED_MAX } else { 0 };
             if self.spilled() < spilled_max && (has_many_flows || !has_own || !positions.is_empty()) {

@@ -29,7 +29,8 @@ impl Limited {
         let ids = (0..3 * SLOTS)
             .filter_map(|index| candidates.find(|id| slot_of("n", id) == index % SLOTS))
             .collect();
-        let (mut shard, mut limits) = (Shard::within(bytes_max), ConcurrencyLimits::default());
+        let mut shard = Shard::within(bytes_max);
+        let mut limits = ConcurrencyLimits::default();
         limits.put("n".into(), "q".into(), record::ConcurrencyLimit::default());
         shard.backlog.set_limits(&limits);
         Self {
@@ -83,7 +84,8 @@ impl Limited {
             recall,
         });
 
-        let (tasks, changes) = (self.shard.step(), self.shard.backlog.take_spill_changes());
+        let tasks = self.shard.step();
+        let changes = self.shard.backlog.take_spill_changes();
         let is_busy = !(tasks.is_empty() && changes.is_empty() && self.shard.in_flight_refills.is_empty());
         self.offered
             .extend(tasks.into_iter().map(|task| (task.scheduled_event_id, task)));
@@ -146,7 +148,8 @@ fn a_key_with_room_is_offered_behind_a_hundred_thousand_at_their_limit() {
 
 #[test]
 fn a_flood_of_one_key_leaves_the_overflow_flow_and_keeps_its_order() {
-    let (mut limited, flows) = (Limited::within(usize::MAX / 2), FLOWS_MAX as i64);
+    let mut limited = Limited::within(usize::MAX / 2);
+    let flows = FLOWS_MAX as i64;
     (0..flows).for_each(|number| limited.write(number, Some(number.to_string())));
     (flows..MANY).for_each(|number| limited.write(number, Some("flood".into())));
     limited.write(MANY, Some("late".into()));
@@ -170,8 +173,10 @@ fn a_flood_of_one_key_leaves_the_overflow_flow_and_keeps_its_order() {
 #[test]
 fn no_task_is_lost_while_limits_tasks_and_the_ramp_change() {
     for (seed, bytes_max) in [(1, usize::MAX / 2), (2, usize::MAX / 2), (3, 1 << 20)] {
-        let (mut rng, mut limited) = (StdRng::seed_from_u64(seed), Limited::within(bytes_max));
-        let (mut stored, mut numbers) = (BTreeSet::new(), 0..);
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut limited = Limited::within(bytes_max);
+        let mut stored = BTreeSet::new();
+        let mut numbers = 0..;
         for round in 0..40 {
             for number in numbers.by_ref().take(250) {
                 let keys = if rng.random_bool(0.2) { 5 } else { 3_000 };

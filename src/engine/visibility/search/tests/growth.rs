@@ -52,13 +52,15 @@ fn run(age: i64, runs: i64) -> Visibility {
 
 /// Like [`run`], but one starts every ten seconds. A few are open, last for days, or wait for days before they execute.
 fn timed_run(age: i64, runs: i64) -> Visibility {
-    let (start, run) = (-age * 10 * SECOND, run(age, runs));
+    let start = -age * 10 * SECOND;
+    let run = run(age, runs);
     let (delay, lasts) = match age % (runs / 20) {
         3 => (0, -start / 2),
         4 => (-start / 2, SECOND),
         _ => (0, age % 4 * SECOND),
     };
-    let (execution_time, close) = (Some(timestamp(start + delay)), timestamp(start + delay + lasts));
+    let execution_time = Some(timestamp(start + delay));
+    let close = timestamp(start + delay + lasts);
     Visibility {
         start_time: Some(timestamp(start)),
         execution_time,
@@ -196,7 +198,8 @@ fn a_search_costs_what_it_returns() {
         "Color = 'c1' AND WorkflowType != 'T1' GROUP BY ExecutionStatus",
     ];
     for query in counts {
-        let (filter, slice) = (Filter::parse(query, &custom()).expect(query), slice(u64::MAX));
+        let filter = Filter::parse(query, &custom()).expect(query);
+        let slice = slice(u64::MAX);
         let mut search = ShardSearch::new(filter.clone(), list(&filter, 0, Bytes::new(), true), SLOTS);
         let cost = search.run(&*STORES[1].view(), &slice).expect("search succeeds");
         let matches = search.into_page().count.cast_unsigned();

@@ -39,7 +39,8 @@ impl Commands {
             .other
             .take()
             .unwrap_or_else(|| self.shell.another_cluster());
-        (next.now, next.namespace.is_held) = (self.shell.now, line.has("held"));
+        next.now = self.shell.now;
+        next.namespace.is_held = line.has("held");
         self.imports.other = Some(std::mem::replace(&mut self.shell, next));
         "switched\n".into()
     }
@@ -117,10 +118,8 @@ impl Commands {
     }
 
     fn exported_schedule(&mut self, line: &Line) -> ImportSchedule {
-        let (source, id) = (
-            self.imports.other.as_mut().expect("another cluster"),
-            EntityKind::Schedule.encode(line.arg()),
-        );
+        let source = self.imports.other.as_mut().expect("another cluster");
+        let id = EntityKind::Schedule.encode(line.arg());
         let Some(reply::Kind::Schedule(described)) = source
             .send(&id, of(Kind::DescribeSchedule(Default::default())))
             .reply
@@ -138,7 +137,8 @@ impl Commands {
             .get_or_insert_default()
             .state
             .get_or_insert_default();
-        (state.paused, state.notes) = (false, String::new());
+        state.paused = false;
+        state.notes = String::new();
         ImportSchedule {
             description: Some(description),
             cutover_delay: None,

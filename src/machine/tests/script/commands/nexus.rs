@@ -56,8 +56,10 @@ pub fn schedule(line: &Line) -> ScheduleNexusOperationCommandAttributes {
 
 impl Commands {
     pub fn nexus_input(&mut self, line: &Line) -> Option<Kind> {
-        let (operation_id, run_id) = (line.or("op", ""), self.names.id(&line.or("run", "")));
-        let (request_id, reason) = (line.or("request", line.name()), line.or("reason", ""));
+        let operation_id = line.or("op", "");
+        let run_id = self.names.id(&line.or("run", ""));
+        let request_id = line.or("request", line.name());
+        let reason = line.or("reason", "");
         Some(match line.name() {
             "nexus-result" => Kind::NexusCallResult(self.call_result(line).into()),
             "nexus-complete" => Kind::CompleteNexusOperation(self.completion(line).into()),

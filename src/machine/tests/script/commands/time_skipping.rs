@@ -27,10 +27,8 @@ impl Commands {
             .iter()
             .flat_map(|event| &event.event_time)
             .map(|at| time(nanos(at)));
-        let (events, now) = (
-            events.collect::<Vec<_>>().join(" "),
-            time(run.virtual_time(RealTime(self.shell.now))),
-        );
+        let events = events.collect::<Vec<_>>().join(" ");
+        let now = time(run.virtual_time(RealTime(self.shell.now)));
         let offered = self.shell.offered(&id);
         let tasks: String = offered
             .keys()

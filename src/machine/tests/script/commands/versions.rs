@@ -26,7 +26,8 @@ use crate::shell::print;
 impl Commands {
     /// Executes one of this module's commands and returns its output.
     pub fn versions(&mut self, line: &Line) -> String {
-        let (lookup, queue) = (&mut self.shell.lookup, line.or("queue", "q"));
+        let lookup = &mut self.shell.lookup;
+        let queue = line.or("queue", "q");
         let version = if line.arg() == "unversioned" { "" } else { line.arg() };
         let target = Target {
             version: version.into(),
@@ -36,7 +37,8 @@ impl Commands {
             "current" => lookup.routes.entry(queue).or_default().current = target,
             "ramp" => {
                 let route = lookup.routes.entry(queue).or_default();
-                (route.ramping, route.ramp_percentage) = (target, line.number("percent").unwrap_or(0) as f32);
+                route.ramping = target;
+                route.ramp_percentage = line.number("percent").unwrap_or(0) as f32;
             }
             "not-polled" => drop(lookup.missing_queues.insert((target.version, queue))),
             _ => return self.print_versions(line),

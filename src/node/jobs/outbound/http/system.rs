@@ -148,7 +148,8 @@ impl SystemHttp {
             }
         }
         let mut response = Response::new(body.freeze());
-        (*response.status_mut(), *response.headers_mut()) = (received.status(), std::mem::take(received.headers_mut()));
+        *response.status_mut() = received.status();
+        *response.headers_mut() = std::mem::take(received.headers_mut());
         Ok(response)
     }
 
@@ -176,7 +177,8 @@ impl SystemHttp {
     async fn build(&self, key: &ClientKey, is_https: bool) -> anyhow::Result<Client> {
         let mut roots = RootCertStore::empty();
         if is_https {
-            let (ca_file, thread) = (key.ca_file.clone(), Arc::clone(&self.threads).acquire_owned().await?);
+            let ca_file = key.ca_file.clone();
+            let thread = Arc::clone(&self.threads).acquire_owned().await?;
             roots = spawn_blocking(move || (read_roots(ca_file.as_deref()), thread).0).await??;
         }
         let resolver = Resolver {
@@ -212,7 +214,8 @@ impl Resolver {
         if let Some(lookup) = last.as_ref().filter(|lookup| lookup.at.elapsed() < LOOKUP_AGE_MAX) {
             return Ok(lookup.addresses.clone());
         }
-        let (thread, policy) = (self.threads.acquire_owned().await?, self.policy);
+        let thread = self.threads.acquire_owned().await?;
+        let policy = self.policy;
         let look_up = move || -> Result<Vec<IpAddr>, Box<dyn Error + Send + Sync>> {
             let _thread = thread;
             let addresses: Vec<IpAddr> = (host.as_str(), 0)

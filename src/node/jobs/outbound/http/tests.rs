@@ -16,17 +16,16 @@ fn client(pattern: &str, own_ports: Vec<u16>) -> HttpClient {
         pattern: pattern.into(),
         insecure: true,
     }];
-    let (dynamic, meta) = (
-        Arc::new(DynamicConfig::fixed(settings)),
-        watch::channel(Arc::default()).1,
-    );
+    let dynamic = Arc::new(DynamicConfig::fixed(settings));
+    let meta = watch::channel(Arc::default()).1;
     HttpClient::new(Arc::new(SystemHttp::default()), dynamic, meta, own_ports)
 }
 
 /// Starts a server that responds to every request with `response`. Returns its port and the requests.
 async fn server(response: &'static str) -> (u16, mpsc::UnboundedReceiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let (port, (sender, requests)) = (listener.local_addr().expect("bound").port(), mpsc::unbounded_channel());
+    let port = listener.local_addr().expect("bound").port();
+    let (sender, requests) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let mut request = String::new();
@@ -152,7 +151,8 @@ async fn follows_no_redirect_and_sets_its_own_framing() {
 #[tokio::test]
 async fn limits_the_size_of_a_response() {
     let (port, _requests) = server("HTTP/1.1 400 Bad\r\nconnection: close\r\n\r\n12345").await;
-    let (client, url) = (client("*", Vec::new()), format!("http://127.0.0.1:{port}/"));
+    let client = client("*", Vec::new());
+    let url = format!("http://127.0.0.1:{port}/");
     assert_eq!(
         post(&client, &url, UrlSource::Endpoint).await,
         Err(HttpError::ResponseTooLarge)

@@ -29,7 +29,8 @@ impl Report {
             Reply::Completed { result, .. } if result.encoded_len() > limits.blob_bytes_max => Self::too_large(),
             Reply::Completed { result, links } => Self::completed(result, link::to_temporal(&links)),
             Reply::Started { token, .. } if token.len() > limits.nexus.token_bytes_max => {
-                let (length, limit) = (token.len(), limits.nexus.token_bytes_max);
+                let length = token.len();
+                let limit = limits.nexus.token_bytes_max;
                 let message = format!(
                     "invalid operation token: length exceeds allowed limit ({length}/{limit}) \
                      (setting: component.nexusoperations.limit.operation.token.length)"

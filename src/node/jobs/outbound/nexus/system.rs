@@ -29,7 +29,8 @@ pub(super) async fn signal_with_start(call: &Call<'_>, loaded: &Loaded, deadline
 }
 
 async fn send(call: &Call<'_>, loaded: &Loaded, deadline: Instant) -> Result<Response, Rejection> {
-    let (caller, request_id) = (&call.entity, &loaded.operation.request_id);
+    let caller = &call.entity;
+    let request_id = &loaded.operation.request_id;
     let namespace = call
         .services
         .ctx

@@ -29,10 +29,10 @@ fn activity(subject: &DiskSubject) -> Activity {
 fn a_cursor_does_not_pass_the_deleted_rows_beyond_a_scan() {
     const ROWS: u32 = 10_000;
     const SCANS: u32 = 20;
-    let (subject, key) = (DiskSubject::new(), |number: u32| Bytes::from(format!("k{number:05}")));
-    let (store, is_kept) = (subject.store(), |number: &u32| {
-        *number < 500 && number.is_multiple_of(100)
-    });
+    let subject = DiskSubject::new();
+    let key = |number: u32| Bytes::from(format!("k{number:05}"));
+    let store = subject.store();
+    let is_kept = |number: &u32| *number < 500 && number.is_multiple_of(100);
     store
         .write(&[batch(|rows| (0..ROWS).for_each(|number| rows.put(&key(number), b"")))])
         .expect("written");
@@ -47,7 +47,8 @@ fn a_cursor_does_not_pass_the_deleted_rows_beyond_a_scan() {
 
     let before = activity(&subject).read_rows;
     for direction in [Direction::Forward, Direction::Reverse] {
-        let (mut cursor, mut found) = (store.cursor(&KeyRange::all()).expect("running"), Vec::new());
+        let mut cursor = store.cursor(&KeyRange::all()).expect("running");
+        let mut found = Vec::new();
         for first in (0..ROWS).step_by((ROWS / SCANS) as usize) {
             let scanned = cursor.scan(
                 &KeyRange::new(key(first), key(first + ROWS / SCANS)),
@@ -70,7 +71,8 @@ fn a_cursor_does_not_pass_the_deleted_rows_beyond_a_scan() {
 /// Level 0 is compacted as a whole, so a snapshot in it would cause a compaction as large as a shard.
 #[test]
 fn a_large_snapshot_between_two_shards_bypasses_level_0() {
-    let (mut source, target) = (DiskSubject::new(), DiskSubject::new());
+    let mut source = DiskSubject::new();
+    let target = DiskSubject::new();
     let fill = |subject: &DiskSubject, slots: &[u16], numbers: std::ops::Range<u32>| {
         let mut rows = BatchBuilder::new();
         for (slot, number) in slots
@@ -96,7 +98,8 @@ fn a_large_snapshot_between_two_shards_bypasses_level_0() {
     }
     settled_disk_usage(&target);
 
-    let (range, directory) = (keys::one_slot(2), source.scratch().expect("on disk"));
+    let range = keys::one_slot(2);
+    let directory = source.scratch().expect("on disk");
     let files = source
         .store()
         .view()
@@ -122,7 +125,8 @@ fn compactions_do_not_copy_live_payloads() {
         put_all(&subject, flush * 16..(flush + 1) * 16, 16 << 10);
         settled_disk_usage(&subject);
     }
-    let (stored, compacted) = (settled_disk_usage(&subject), activity(&subject).compacted_bytes);
+    let stored = settled_disk_usage(&subject);
+    let compacted = activity(&subject).compacted_bytes;
     assert!(
         compacted > 0 && compacted < stored / 10,
         "{compacted} bytes were rewritten of {stored}"
@@ -153,7 +157,8 @@ fn a_purge_does_not_rewrite_the_store_at_every_flush() {
     put_all(&subject, 0..ROWS, 40);
     subject.rocks().drain().expect("the store is running");
     subject.rocks().db.compact_range(None::<&[u8]>, None::<&[u8]>);
-    let (stored, before) = (settled_disk_usage(&subject), activity(&subject).compacted_bytes);
+    let stored = settled_disk_usage(&subject);
+    let before = activity(&subject).compacted_bytes;
     for flush in 0..40 {
         let mut rows = BatchBuilder::new();
         (flush * ROWS / 40..(flush + 1) * ROWS / 40).for_each(|number| rows.delete(&key(number)));
