@@ -184,3 +184,28 @@ impl<E, D: Message + Default> Decoder for MessageCodec<E, D> {
         RawCodec.decode(buffer)?.map(decode).transpose()
     }
 }
+
+/// Returns whether a gRPC call may succeed later. It may also have taken effect, so retry only an idempotent one.
+pub fn is_transient(status: &Status) -> bool {
+    match status.code() {
+        _ if is_too_large(status) => false,
+        tonic::Code::DeadlineExceeded
+        | tonic::Code::Aborted
+        | tonic::Code::Cancelled
+        | tonic::Code::ResourceExhausted => true,
+        _ => is_unavailable(status),
+    }
+}
+
+/// Returns whether the server was unavailable or its connection failed. The client reports the latter under various
+/// codes, such as `INTERNAL` for a call that raced with a GOAWAY, but always with a source.
+pub fn is_unavailable(status: &Status) -> bool {
+    status.code() == tonic::Code::Unavailable || std::error::Error::source(status).is_some()
+}
+
+/// Returns whether a message exceeded the size limit of the client, the server or a proxy. Go's gRPC library reports
+/// this with the code of a rate limit, and only its text differs.
+pub fn is_too_large(status: &Status) -> bool {
+    status.code() == tonic::Code::OutOfRange
+        || (status.code() == tonic::Code::ResourceExhausted && status.message().contains("larger than max"))
+}

@@ -19,7 +19,9 @@ mod own {
     include!(concat!(env!("OUT_DIR"), "/own.rs"));
 }
 mod origin;
+pub mod reply;
 mod secret;
+pub mod time;
 
 pub use bristlecone_raft_proto::record as raft;
 pub use bristlecone_temporal_proto::{API_DESCRIPTORS, google, temporal};

@@ -15,9 +15,9 @@ use bristlecone_raft::{
     Decision, Env, Group, GroupId, Groups, Lane, Members, NodeId, Observer, RaftConfig, Transport, TransportError,
 };
 use bristlecone_raft_proto::record::Extent;
+use bristlecone_runtime::{Entropy, Tasks};
 use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::log::{Log, LogOptions};
-use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::{Batch, BatchBuilder, RocksOptions, RocksStore};
 use bristlecone_storage::vfs::RealVfs;
 use bytes::Bytes;

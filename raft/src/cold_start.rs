@@ -19,8 +19,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bristlecone_runtime::planted;
 use bristlecone_storage::log::Log;
-use bristlecone_storage::planted;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

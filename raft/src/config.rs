@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use openraft::{Config, SnapshotPolicy};
 
 use crate::GroupId;

@@ -21,7 +21,7 @@
 use std::fmt;
 
 use bristlecone_raft_proto::record;
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::entry::{Envelope, Kind};

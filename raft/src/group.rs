@@ -17,8 +17,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bristlecone_raft_proto::record;
+use bristlecone_runtime::planted;
 use bristlecone_storage::log::Log;
-use bristlecone_storage::planted;
 use bristlecone_storage::state::Batch;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;

@@ -20,10 +20,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bristlecone_raft_proto::record;
+use bristlecone_runtime::planted;
+use bristlecone_runtime::{Entropy, Tasks};
 use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::log::{Log, LogError};
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::{self, BatchBuilder, Direction, StateStore, keys};
 use bristlecone_storage::vfs::Vfs;
 use bytes::Bytes;

@@ -15,8 +15,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::next_tick;
+use bristlecone_runtime::next_tick;
+use bristlecone_runtime::planted;
 use futures::future::join_all;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;

@@ -11,8 +11,8 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
 use bristlecone_raft_proto::record;
+use bristlecone_runtime::planted;
 use bristlecone_storage::log::{GroupLog, Log, LogEntry, LogError};
-use bristlecone_storage::planted;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};

@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use bristlecone_raft_proto::record;
+use bristlecone_runtime::planted;
 use bristlecone_storage::log::Log;
-use bristlecone_storage::planted;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use futures::stream::BoxStream;

@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Context;
 use std::time::Duration;
 
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::sync::watch;

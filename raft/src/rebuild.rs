@@ -18,7 +18,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bristlecone_raft_proto::record::Extent;
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use bristlecone_storage::state::{self, Batch, BatchBuilder, StateStore, keys};
 use bytes::Bytes;
 use futures::FutureExt;

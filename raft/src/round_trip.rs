@@ -46,7 +46,7 @@ pub enum Wait {
     /// How long a soft start waits for its task's completion before it is persisted.
     SoftStartPersistence,
     /// The age of a peer's clock reading on arrival.
-    ClockReading,
+    Heartbeat,
 }
 
 /// Estimates the [`RoundTrip`] to one peer. Samples expire, because some peers exchange only a vote, which may be slow.
@@ -82,7 +82,7 @@ impl RoundTrip {
             Wait::SoftStartLease => self.0.min(Duration::from_millis(200)),
             // The task and its completion may each pass through two other nodes.
             Wait::SoftStartPersistence => self.0 * 2,
-            Wait::ClockReading => self.0 / 2,
+            Wait::Heartbeat => self.0 / 2,
         }
     }
 

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bristlecone_raft_proto::record;
+use bristlecone_runtime::planted;
 use bristlecone_storage::fatal::FatalError;
-use bristlecone_storage::planted;
 use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, Read, StateStore, keys};
 use bytes::Bytes;
 use parking_lot::Mutex;

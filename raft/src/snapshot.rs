@@ -22,9 +22,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bristlecone_raft_proto::record;
+use bristlecone_runtime::planted;
+use bristlecone_runtime::{Entropy, Tasks};
 use bristlecone_storage::fatal::FatalError;
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::{BatchBuilder, KeyRange, SnapshotFile, StateStore, keys};
 use bristlecone_storage::vfs::{FileType, Open, Space, Vfs, VfsFile};
 use bytes::Bytes;

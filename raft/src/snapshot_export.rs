@@ -11,7 +11,7 @@
 
 use std::sync::Arc;
 
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use bristlecone_storage::state::{SnapshotFile, SnapshotPart};
 use futures::FutureExt;
 use futures::future::BoxFuture;

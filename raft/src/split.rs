@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bristlecone_raft_proto::record;
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};

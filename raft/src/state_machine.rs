@@ -14,9 +14,9 @@
 use std::io;
 use std::sync::Arc;
 
+use bristlecone_runtime::Tasks;
+use bristlecone_runtime::planted;
 use bristlecone_storage::fatal::FatalError;
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::Tasks;
 use bristlecone_storage::state::{Batch, BatchBuilder, keys};
 use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};

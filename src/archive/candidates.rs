@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
-use bristlecone_machine::time::UnixNanos;
+use bristlecone_proto::time::UnixNanos;
 use bristlecone_query::Condition;
 
 use super::names::{self, DAY, HOUR, MINUTE, RecordsName};

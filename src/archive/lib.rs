@@ -28,7 +28,7 @@ mod verify;
 mod write;
 
 pub use bristlecone_proto::archive::{HistoryLocation, Record, Run};
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 pub use delete::Deletion;
 pub use history::{Batch, History};
 pub use namespaces::Description;

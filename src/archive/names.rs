@@ -10,8 +10,8 @@
 //! Stores list keys only in ascending order, so the close times in the name of a records object count backward from the
 //! end of its hour. A listing then starts with the newest records.
 
-use bristlecone_machine::time::{UnixNanos, parse_datetime};
 use bristlecone_proto::archive::Run;
+use bristlecone_proto::time::{UnixNanos, parse_datetime};
 use jiff::Timestamp;
 use sha2::{Digest, Sha256};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bristlecone_objects::Store;
 use bristlecone_proto::archive::NamespaceHeader;
 use bristlecone_proto::archive::header::Kind;
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use futures::{StreamExt, stream};
 
 use super::object::Layout;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::time;
 use bristlecone_proto::archive::Block;
 use bristlecone_proto::archive::header::Kind;
+use bristlecone_proto::time;
 use bristlecone_proto::{Message, impl_message};
 use bytes::Bytes;
 

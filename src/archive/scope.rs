@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use bristlecone_machine::time::UnixNanos;
+use bristlecone_proto::time::UnixNanos;
 use bristlecone_query::{Check, Condition, Order, Value};
 
 /// Inclusive bounds on a time, in nanoseconds. A query can name times that do not fit in 64 bits.

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bristlecone_base::memory;
-use bristlecone_machine::time::UnixNanos;
 use bristlecone_proto::Message;
+use bristlecone_proto::time::UnixNanos;
 use bristlecone_query::{Filter, Sort};
 use futures::future::{BoxFuture, try_join_all};
 use tokio::time::Instant;

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bristlecone_machine::time;
 use bristlecone_objects::{BlobUri, Fault, ModelBlobs, Stores};
 use bristlecone_proto::Message;
 use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::history::v1::{self as api, HistoryEvent};
+use bristlecone_proto::time;
 use bristlecone_query::Filter;
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use bytes::Bytes;
 use tokio::time::Instant;
 

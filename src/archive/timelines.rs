@@ -3,9 +3,9 @@
 //! A restored cluster shares the archive of its source, which has archived the runs that closed after the point. They
 //! are kept, as the only evidence of what happened then.
 
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::record::Restore;
 use bristlecone_proto::temporal::api::common::v1::Payload;
+use bristlecone_proto::time::nanos;
 use serde_json::json;
 
 use super::Record;
@@ -53,8 +53,8 @@ pub fn mark_if_discarded(record: &mut Record, latest: &Restore) {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_machine::time::timestamp;
     use bristlecone_proto::record::Visibility;
+    use bristlecone_proto::time::timestamp;
 
     use super::*;
 

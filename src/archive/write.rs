@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::time::UnixNanos;
 use bristlecone_proto::Message;
 use bristlecone_proto::archive::header::Kind;
 use bristlecone_proto::archive::{Batches, HistoryHeader, NamespaceHeader, Records, RecordsHeader};
 use bristlecone_proto::record::Namespace;
+use bristlecone_proto::time::UnixNanos;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 

@@ -5,7 +5,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use tokio::time::{sleep, timeout};

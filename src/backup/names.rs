@@ -17,7 +17,7 @@ use bristlecone_objects::Object;
 use bristlecone_objects::frame::FRAMING_BYTES;
 use bristlecone_proto::Message;
 use bristlecone_proto::backup::Point;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::backup::{Base, Chunk, GroupBase, GroupPosition, Point};
 use bristlecone_raft::FIRST_INDEX;
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use bristlecone_storage::state::KeyRange;
 use bristlecone_storage::state::keys::{META_SLOT, SLOTS};
 use futures::TryStreamExt;

@@ -3,7 +3,7 @@
 use std::future::ready;
 
 use bristlecone_proto::backup::Point;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use futures::future::try_join;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};

@@ -18,8 +18,8 @@ use std::future::ready;
 use std::time::Duration;
 
 use bristlecone_objects::Object;
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
+use bristlecone_runtime::planted;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};

@@ -7,7 +7,7 @@
 use bristlecone_proto::FEATURE_LEVEL_TEST;
 use bristlecone_proto::backup::{Chunk, GroupPosition};
 use bristlecone_raft::{Position, Replay};
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, Op};
 use bytes::Bytes;
 

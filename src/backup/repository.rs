@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use bristlecone_machine::time;
 use bristlecone_objects as objects;
 use bristlecone_objects::{BlobUri, KeyId, Keys, Object, Store, frame};
 use bristlecone_proto::Message;
 use bristlecone_proto::backup::{Base, Chunk, LogSegment, Point};
-use bristlecone_storage::runtime::{Entropy, Tasks, UnixNanos};
+use bristlecone_proto::time;
+use bristlecone_runtime::{Entropy, Tasks, UnixNanos};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};

@@ -5,7 +5,7 @@ use std::future::ready;
 
 use bristlecone_objects::KeyId;
 use bristlecone_objects::frame::{HEADER_BYTES, Header};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use futures::TryStreamExt;
 
 use super::{Error, PointRef, Repository, names};

@@ -1,6 +1,6 @@
 //! The notations of durations in queries and in the dynamic configuration.
 
-use bristlecone_machine::time::{self, Units};
+use bristlecone_proto::time::{self, Units};
 
 const SECOND: i64 = 1_000_000_000;
 const MINUTE: i64 = 60 * SECOND;

@@ -12,7 +12,6 @@ pub mod platform;
 pub mod prometheus;
 pub mod proto_json;
 pub mod rate_limit;
-pub mod retry;
 pub mod single_flight;
 pub mod stdio;
 pub mod time_slice;

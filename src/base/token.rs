@@ -21,7 +21,7 @@ use bristlecone_proto::entity::{
     ActivityTaskToken, CompletionToken, HistoryPageToken, NexusTaskToken, QueryTaskToken, WorkflowTaskToken,
 };
 use bristlecone_proto::{Message, impl_message};
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use bytes::{BufMut, Bytes, BytesMut};
 use hmac::{Hmac, KeyInit, Mac};
 use parking_lot::RwLock;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bristlecone_machine::time::{Units, parse_duration};
+use bristlecone_proto::time::{Units, parse_duration};
 
 /// Parses a duration that is not negative.
 pub(crate) fn parse(text: &str) -> Result<Duration, &'static str> {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bristlecone_api::auth::AUDIT_TARGET;
 use bristlecone_base::stdio;
-use bristlecone_control::doctor::warnings::Recorder;
+use bristlecone_diagnostics::doctor::warnings::Recorder;
 use bristlecone_node::server::settings::LogFormat;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt;
@@ -80,7 +80,7 @@ fn log_panics() {
     panic::set_hook(Box::new(|info| {
         let backtrace = std::backtrace::Backtrace::force_capture();
         let thread = std::thread::current();
-        let message = bristlecone_storage::runtime::panic_message(info.payload());
+        let message = bristlecone_runtime::panic_message(info.payload());
         let location = info.location().map(ToString::to_string).unwrap_or_default();
         let was_idle = stdio::stderr().is_idle();
         tracing::error!(location, thread = thread.name().unwrap_or_default(), %backtrace, "panic: {message}");

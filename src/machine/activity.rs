@@ -35,6 +35,7 @@ use alloc::string::String;
 
 use bristlecone_proto::entity::{ActivityRef, Rejection};
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionStamp;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{
@@ -43,7 +44,7 @@ use bristlecone_proto::temporal::api::history::v1::{
 
 use crate::entity::draft::Draft;
 use crate::workflow::event;
-use crate::{payload, reply, validate};
+use crate::{payload, validate};
 
 pub(crate) use heartbeat::heartbeat_activity;
 pub(crate) use operator::{current_options, pause_activity, reset_activity, unpause_activity, update_activity_options};

@@ -28,17 +28,18 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::entity::CallbackAttempted;
 use bristlecone_proto::record::{self, CallState};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::{Callback, callback};
 use bristlecone_proto::temporal::api::enums::v1::CallbackState;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{ApplicationFailureInfo, Failure};
+use bristlecone_proto::time::timestamp;
 use url::Url;
 
 use crate::entity::calls::{self, CallKey, CallKind};
 use crate::entity::draft::Draft;
 use crate::entity::{Run, ids};
-use crate::time::timestamp;
-use crate::{Step, reply, stuck};
+use crate::{Step, stuck};
 
 pub(crate) use attach::{Subject, attach_to_close, attach_to_update, check, check_room, check_room_for_update};
 pub(crate) use describe::{describe, describe_workflow};

@@ -10,6 +10,7 @@ use bristlecone_proto::record::{ConcurrencyLimit, Head, RetentionGrace};
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
 use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionRequest;
+use bristlecone_proto::time::{RealTime, nanos};
 use bytes::Bytes;
 
 use crate::activity::rules::Rule;
@@ -17,7 +18,6 @@ use crate::callback::CallbackLimits;
 use crate::nexus::NexusLimits;
 use crate::retention;
 use crate::schedule::ScheduleLimits;
-use crate::time::{RealTime, nanos};
 use crate::versioning::Route;
 
 /// Everything that a step reads besides the entity and the input.

@@ -12,6 +12,7 @@
 
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::input::Kind;
+use bristlecone_proto::reply;
 
 use crate::activity::{by_execution, standalone};
 use crate::entity::draft::Draft;
@@ -20,7 +21,7 @@ use crate::workflow::{
     cancel, child, describe, external, history_head, options, pause, query, reset, signal, signal_with_start, start,
     terminate, time_skipping, update, workflow_task,
 };
-use crate::{Row, Step, activity, callback, import, nexus, reply, schedule, start_queue, stuck};
+use crate::{Row, Step, activity, callback, import, nexus, schedule, start_queue, stuck};
 
 /// Applies an input to the draft's entity.
 pub(crate) fn decide(draft: Draft<'_>, input: &Kind) -> Step {

@@ -42,12 +42,12 @@ use bristlecone_proto::temporal::api::history::v1::workflow_execution_options_up
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionStartedEventAttributes};
 use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use bristlecone_proto::temporal::api::update::v1 as update;
+use bristlecone_proto::time::{RealTime, UnixNanos};
 
 use crate::CompletionPages;
 use crate::entity::cold::ColdId;
 use crate::entity::rows::{Rows, Shared};
 use crate::schedule::Spec;
-use crate::time::{RealTime, UnixNanos};
 
 /// A workflow, standalone activity or schedule, with the runs that are currently loaded.
 ///

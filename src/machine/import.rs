@@ -28,16 +28,17 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::entity::import::Kind;
 use bristlecone_proto::entity::{Import, ImportProgress, ImportRun, Rejection, Reply, RunState, reply::Kind as Answer};
+use bristlecone_proto::reply;
+use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use bristlecone_proto::time::{nanos, timestamp};
 use bristlecone_proto::{EntityKind, record};
 
 use crate::entity::draft::Draft;
 use crate::entity::isolation::{self, Access};
 use crate::entity::{Run, ids, staging};
-use crate::reply::code;
-use crate::time::{nanos, timestamp};
 use crate::workflow::{child, reset};
-use crate::{Limits, Step, Violation, reply, schedule};
+use crate::{Limits, Step, Violation, schedule};
 
 /// The `Staging.source` of every copy. Each has the same history to stage, so any copier can continue another's.
 const COPY_SOURCE: u64 = 0;

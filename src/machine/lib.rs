@@ -35,12 +35,10 @@ mod import;
 pub mod input;
 pub mod nexus;
 mod payload;
-pub mod reply;
 pub mod retention;
 pub mod schedule;
 pub mod start_queue;
 pub mod stuck;
-pub mod time;
 pub mod validate;
 pub mod versioning;
 pub mod workflow;
@@ -48,7 +46,7 @@ pub mod workflow;
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::Rejection;
-use bristlecone_proto::record;
+use bristlecone_proto::{record, reply};
 
 pub use activity::silent::PRESENCE_TIME;
 pub use bristlecone_proto::entity::{Input, Reply};

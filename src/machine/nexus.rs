@@ -44,11 +44,11 @@ use bristlecone_proto::temporal::api::history::v1::{
     NexusOperationCanceledEventAttributes, NexusOperationCompletedEventAttributes, NexusOperationFailedEventAttributes,
     NexusOperationTimedOutEventAttributes,
 };
+use bristlecone_proto::time::{UnixNanos, duration_nanos, nanos};
 
 use crate::entity::Run;
 use crate::entity::calls::{CallKey, CallKind};
 use crate::entity::draft::Draft;
-use crate::time::{UnixNanos, duration_nanos, nanos};
 use crate::validate;
 
 pub use limits::{NexusLimits, callback_url};

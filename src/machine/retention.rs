@@ -9,8 +9,7 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
-
-use crate::time::{Units, parse_duration};
+use bristlecone_proto::time::{Units, parse_duration};
 
 /// The start of the keys in a namespace's data that set a retention.
 pub const KEY_PREFIX: &str = "bristlecone.retention.";

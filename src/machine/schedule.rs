@@ -39,6 +39,7 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 
 use bristlecone_proto::entity::{Rejection, input, reply::Kind};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{ScheduleOverlapPolicy, WorkflowIdReusePolicy};
 use bristlecone_proto::temporal::api::schedule::v1::{
     BackfillRequest, Schedule as ApiSchedule, ScheduleAction, SchedulePatch, SchedulePolicies, ScheduleSpec,
@@ -49,15 +50,15 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     CreateScheduleRequest, CreateScheduleResponse, ListScheduleMatchingTimesRequest, ListScheduleMatchingTimesResponse,
     PatchScheduleRequest, UpdateScheduleRequest,
 };
+use bristlecone_proto::time::{NANOS_PER_MS, RealTime, duration, duration_nanos, nanos, timestamp};
 use bristlecone_proto::{Message, record};
 use bytes::Bytes;
 
 use crate::context::Limits;
 use crate::entity::draft::Draft;
 use crate::entity::{Entity, Schedule};
-use crate::time::{NANOS_PER_MS, RealTime, duration, duration_nanos, nanos, timestamp};
 use crate::workflow::{new_run, options};
-use crate::{Step, budget, reply, validate, versioning};
+use crate::{Step, budget, validate, versioning};
 
 pub(crate) use action::{closed, notify_closed, start, started, watch, watched};
 pub use advance::Missed;

@@ -22,15 +22,16 @@ use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::reply::Kind;
 use bristlecone_proto::entity::{CountWorkflow, DequeueWorkflow};
 use bristlecone_proto::record::{ConcurrencyLimit, Permit, StartQueueState};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::{Priority, WorkflowType};
 use bristlecone_proto::temporal::api::enums::v1::ContinueAsNewInitiator as Initiator;
+use bristlecone_proto::time::{nanos, timestamp};
 
 use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
-use crate::time::{nanos, timestamp};
 use crate::validate::INTERNAL_TASK_QUEUE;
 use crate::workflow::fold;
-use crate::{Step, payload, reply};
+use crate::{Step, payload};
 
 /// The name of a namespace's start queue. No task queue can have it.
 pub const QUEUE: &str = "";

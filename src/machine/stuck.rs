@@ -23,17 +23,18 @@ use bristlecone_proto::entity::{DescribeProblems, RunProblems};
 use bristlecone_proto::record::{
     Activity, CallState, Callback, NexusOperation, ScheduleBuffered, ScheduleHead, StuckState,
 };
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes};
 use bristlecone_proto::temporal::api::enums::v1::ApplicationErrorCategory;
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
+use bristlecone_proto::time::{SECOND, nanos, timestamp};
 
 use crate::entity::draft::Draft;
 use crate::entity::rows::Rows;
 use crate::entity::{Run, Schedule};
-use crate::time::{SECOND, nanos, timestamp};
 use crate::workflow::workflow_task::retry;
-use crate::{Step, payload, reply};
+use crate::{Step, payload};
 
 /// The `KeywordList` search attribute that holds the reasons. It exists only in visibility records.
 pub const ATTRIBUTE: &str = "BristleconeStuck";

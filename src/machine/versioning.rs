@@ -16,13 +16,13 @@ use alloc::string::String;
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::TaskKind;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::deployment::v1::{WorkerDeploymentOptions, WorkerDeploymentVersion};
 use bristlecone_proto::temporal::api::enums::v1::WorkerVersioningMode;
 use bristlecone_proto::temporal::api::workflow::v1::VersioningOverride;
 use bristlecone_proto::temporal::api::workflow::v1::versioning_override::Override;
 
 use crate::context::NamespaceLookup;
-use crate::reply;
 
 /// The name of the unversioned workers in the API's deprecated version strings.
 pub const UNVERSIONED: &str = "__unversioned__";

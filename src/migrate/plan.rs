@@ -12,12 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::Limits;
-use bristlecone_machine::reply::code;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::import::Kind;
 use bristlecone_proto::entity::{ImportRun, ImportSchedule, Rejection};
 use bristlecone_proto::record::SourceFinding;
+use bristlecone_proto::reply::code;
+use bristlecone_proto::time::timestamp;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
 use tokio::time::{Instant, sleep};

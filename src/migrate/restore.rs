@@ -18,13 +18,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-use bristlecone_base::retry::{RetryPolicy, is_transient};
 use bristlecone_base::tls::client::ApiChannel;
 use bristlecone_proto::admin::{
     RecreateNamespaceRequest, RecreateNamespaceResponse, RestoreEntityRequest, RestoreEntityResponse,
 };
 use bristlecone_proto::entity::{Import, ImportRun, RunState, import};
 use bristlecone_proto::google::rpc;
+use bristlecone_proto::grpc::is_transient;
 use bristlecone_proto::grpc::{AdminServiceClient, WorkflowServiceClient};
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -35,7 +35,8 @@ use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeWorkflowExecutionRequest;
 use bristlecone_proto::{EntityKind, Message};
-use bristlecone_storage::runtime::Entropy;
+use bristlecone_runtime::Entropy;
+use bristlecone_runtime::retry::RetryPolicy;
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Response, Status};
 

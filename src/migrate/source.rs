@@ -28,7 +28,6 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 
-use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::record::{self, SourceFinding};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::filter::v1::WorkflowExecutionFilter;
@@ -40,6 +39,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     ListClosedWorkflowExecutionsRequest, ListWorkflowExecutionsRequest, ListWorkflowExecutionsResponse,
     PollWorkflowExecutionUpdateRequest,
 };
+use bristlecone_proto::time::{nanos, timestamp};
 use bytes::Bytes;
 use prost_types::Timestamp;
 use tonic::{Code, Status};

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::rate_limit::RateLimiter;
-use bristlecone_base::retry::{RetryPolicy, is_transient};
 use bristlecone_engine::metadata::Meta;
+use bristlecone_proto::grpc::is_transient;
+use bristlecone_runtime::retry::RetryPolicy;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -7,7 +7,7 @@ use bristlecone_api::auth::Origin;
 use bristlecone_api::frontend::admission::Endpoint;
 use bristlecone_api::frontend::rpcs::{self, RpcRequest};
 use bristlecone_api::frontend::{CallMetadata, Frontend, Result};
-use bristlecone_machine::reply::code;
+use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceRequest;
 
 use super::{Env, NodeConfig, RequestedNamespace, start};

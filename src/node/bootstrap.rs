@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_base::config::DynamicConfig;
-use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::{META_GROUP, Meta};
 use bristlecone_proto::node::{BootstrapSettings, JoinReply, meta_call};
 use bristlecone_proto::record::{Authority, Candidate, Cluster, Founding, Member, NodeIdentity, Restore, RestoredData};
 use bristlecone_raft::Groups;
+use bristlecone_runtime::planted;
+use bristlecone_runtime::retry::RetryPolicy;
 use bristlecone_storage::log::Log;
-use bristlecone_storage::planted;
 use bristlecone_transport::Peers;
 use tokio::time::{Instant, timeout};
 

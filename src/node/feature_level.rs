@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
-use bristlecone_base::retry::RetryPolicy;
-use bristlecone_control::node::LocalLevels;
-use bristlecone_machine::reply;
+use bristlecone_diagnostics::node::LocalLevels;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record::NodeIdentity;
+use bristlecone_proto::reply;
 use bristlecone_proto::{FEATURE_LEVEL_TEST, FeatureLevels};
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
+use bristlecone_runtime::retry::RetryPolicy;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use metrics::gauge;

@@ -7,10 +7,10 @@
 use anyhow::Context;
 use bristlecone_engine::metadata::{META_GROUP, META_VOTERS_MAX, placement};
 use bristlecone_engine::routing::new_id;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::BootstrapSettings;
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::{Candidate, Cluster, Founding, Member, RestoredData, Shard, member};
+use bristlecone_proto::time::timestamp;
 use bristlecone_raft::Groups;
 use bristlecone_storage::state::keys::{META_SLOT, SLOTS};
 

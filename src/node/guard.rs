@@ -8,7 +8,7 @@ use bristlecone_api::auth::{
     DefaultAuthorizer, Guard,
 };
 use bristlecone_base::node_health::Health;
-use bristlecone_storage::runtime::{Clock, Tasks};
+use bristlecone_runtime::{Clock, Tasks};
 use futures::future::BoxFuture;
 
 use super::NodeConfig;

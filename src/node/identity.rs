@@ -33,8 +33,8 @@ use anyhow::{Context, bail, ensure};
 use bristlecone_proto::backup::{KnownTakeovers, StandbyState};
 use bristlecone_proto::record::{Keyring, NodeIdentity, Promise, Repair, RestoredData};
 use bristlecone_proto::{FeatureLevels, Message};
+use bristlecone_runtime::planted;
 use bristlecone_storage::log::{Log, is_log_file, sync_watermark_path};
-use bristlecone_storage::planted;
 use bristlecone_storage::state::is_store_file;
 use bristlecone_storage::vfs::{FileType, Vfs, create_temporary, read_head};
 use uuid::fmt::Hyphenated;
@@ -691,8 +691,8 @@ fn is_join_key(bytes: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use bristlecone_runtime::Tasks;
     use bristlecone_storage::log::LogOptions;
-    use bristlecone_storage::runtime::Tasks;
     use bristlecone_storage::vfs::{ModelVfs, Open};
 
     use super::*;

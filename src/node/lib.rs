@@ -67,7 +67,7 @@ use bristlecone_api::auth::Guard;
 use bristlecone_api::grpc::ApiService;
 use bristlecone_base::config::DynamicConfig;
 use bristlecone_base::node_health::{Clocks, Disk, Health};
-use bristlecone_control::node::{ClusterControl, NodeInfo};
+use bristlecone_diagnostics::node::{ClusterControl, NodeInfo};
 use bristlecone_engine::matching::Queues;
 use bristlecone_engine::metadata::Meta;
 use bristlecone_engine::routing::NamespaceData;

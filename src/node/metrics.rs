@@ -20,8 +20,8 @@ use bristlecone_base::node_health::Health;
 use bristlecone_base::prometheus::{self, Recorder, SampledGauges};
 use bristlecone_base::tls::Listener;
 use bristlecone_engine::metadata::api_keys::{self, KeyState};
-use bristlecone_machine::time::{RealTime, nanos};
-use bristlecone_storage::runtime::{Clock, Tasks, interval};
+use bristlecone_proto::time::{RealTime, nanos};
+use bristlecone_runtime::{Clock, Tasks, interval};
 use metrics::gauge;
 
 use self::server::Renderer;

@@ -10,16 +10,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_api::frontend::Frontend;
-use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::{Meta, SYSTEM_NAMESPACE};
 use bristlecone_engine::routing::new_id;
-use bristlecone_machine::reply::code;
-use bristlecone_machine::time::{duration, timestamp};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Namespace;
+use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
-use bristlecone_storage::runtime::{Clock, Entropy, UnixNanos};
+use bristlecone_proto::time::{duration, timestamp};
+use bristlecone_runtime::retry::RetryPolicy;
+use bristlecone_runtime::{Clock, Entropy, UnixNanos};
 use tokio::time::Instant;
 
 use super::Env;
@@ -85,7 +85,7 @@ pub async fn ensure(config: &NodeConfig, env: &Env, meta: Meta, frontend: Fronte
 /// `ALREADY_EXISTS` means that an earlier attempt or a client created the namespace first, and there may still be more
 /// to do.
 fn is_retryable(rejection: &Rejection) -> bool {
-    bristlecone_machine::reply::is_unavailable(rejection) || rejection.code == code::ALREADY_EXISTS
+    bristlecone_proto::reply::is_unavailable(rejection) || rejection.code == code::ALREADY_EXISTS
 }
 
 async fn ensure_one(ctx: &NamespaceContext, requested: &RequestedNamespace) -> Result<(), Rejection> {

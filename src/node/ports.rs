@@ -18,7 +18,7 @@ use bristlecone_api::grpc::unjoined::{self, Seed, StandbySlot, Unjoined};
 use bristlecone_api::http::HttpService;
 use bristlecone_base::node_health::Health;
 use bristlecone_base::tls::{Listener, ServerTls};
-use bristlecone_storage::runtime::{SystemClock, Tasks};
+use bristlecone_runtime::{SystemClock, Tasks};
 use futures::FutureExt;
 use futures::future::OptionFuture;
 use socket2::SockRef;

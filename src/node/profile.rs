@@ -6,8 +6,8 @@
 use std::fmt::Display;
 use std::path::Path;
 
-use bristlecone_control::doctor::settings::{local, origin, shared, shared_in_part};
-use bristlecone_control::doctor::{OMITTED, Profile};
+use bristlecone_diagnostics::doctor::settings::{local, origin, shared, shared_in_part};
+use bristlecone_diagnostics::doctor::{OMITTED, Profile};
 use bristlecone_objects::BlobUri;
 use bristlecone_proto::diagnostics::{Protection, Setting};
 

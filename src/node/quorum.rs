@@ -13,7 +13,7 @@ use bristlecone_base::node_health::quorum::Redundancy;
 use bristlecone_engine::metadata::{META_GROUP, MetaView, group_name, voters_wanted};
 use bristlecone_proto::node::StopPhase;
 use bristlecone_proto::raft::GroupStatus;
-use bristlecone_storage::runtime::tick;
+use bristlecone_runtime::tick;
 use metrics::gauge;
 use tokio::time::Instant;
 

@@ -19,20 +19,18 @@ use std::time::Duration;
 
 use bristlecone_base::node_health::quorum::{Redundancy, voter_sets};
 use bristlecone_base::node_health::{Clocks, Disk, Health, clocks, stall};
-use bristlecone_base::retry::RetryPolicy;
-use bristlecone_control::node::ClusterControl;
+use bristlecone_diagnostics::node::ClusterControl;
 use bristlecone_engine::matching::Queues;
 use bristlecone_engine::metadata::{Meta, MetaView, placement};
 use bristlecone_engine::shard::{ShardContext, Shards};
-use bristlecone_proto::node::{
-    ClockReading, MetaCall, Notice, Refusal, Request, StopPhase, meta_call, notice, request,
-};
+use bristlecone_proto::node::{Heartbeat, MetaCall, Notice, Refusal, Request, StopPhase, meta_call, notice, request};
 use bristlecone_proto::record::Member;
 use bristlecone_proto::record::member::State;
 use bristlecone_raft::{Group, Groups};
+use bristlecone_runtime::planted;
+use bristlecone_runtime::retry::RetryPolicy;
+use bristlecone_runtime::{interval, next_tick};
 use bristlecone_storage::fatal::FatalError;
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::{interval, next_tick};
 use bristlecone_transport::{Peers, ProbeResult};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;
@@ -128,7 +126,7 @@ pub(super) fn broadcast_clock(ctx: &ReconcilerContext, view: &MetaView) {
     let declines_leadership =
         ctx.health.is_stopping() || !ctx.clocks.is_trusted() || ineligibility(ctx, view).is_some();
     let others = || view.present_nodes().filter(|node| *node != ctx.me);
-    let reading = ClockReading {
+    let reading = Heartbeat {
         room: Some(ctx.disk.room().0),
         unconnected: others()
             .filter(|node| !ctx.peers.has_direct_connection(*node))

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bristlecone_base::in_flight::wait_until;
 use bristlecone_base::node_health::Health;
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use bristlecone_storage::state::StateStore;
 use bristlecone_storage::vfs::{DirLock, Vfs};
 use parking_lot::Mutex;

@@ -12,7 +12,7 @@ use anyhow::bail;
 use bristlecone_base::node_health::Health;
 use bristlecone_engine::metadata::Meta;
 use bristlecone_proto::node::{Request, StatusRequest, request};
-use bristlecone_storage::runtime::tick;
+use bristlecone_runtime::tick;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 

@@ -20,7 +20,7 @@ use bristlecone_engine::shard::Paused;
 use bristlecone_proto::node::StopPhase;
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_raft::Group;
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use futures::future::{join, join_all};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use anyhow::Context;
 use bristlecone_backup::{Error, Repository};
-use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::{MetaView, backup};
 use bristlecone_proto::backup::{KnownTakeovers, Takeover, Target};
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
+use bristlecone_runtime::retry::RetryPolicy;
 use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};

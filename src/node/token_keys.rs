@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bristlecone_base::token::Tokens;
 use bristlecone_engine::metadata::{MetaView, token_keys};
-use bristlecone_storage::runtime::Clock;
+use bristlecone_runtime::Clock;
 use tokio::sync::watch;
 use tokio::time::timeout;
 

@@ -8,7 +8,7 @@ use std::ops::{Bound, Range};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_storage::runtime::{Clock, SystemClock, UnixNanos};
+use bristlecone_runtime::{Clock, SystemClock, UnixNanos};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bristlecone_base::retry::RetryPolicy;
+use bristlecone_runtime::retry::RetryPolicy;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -4,8 +4,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::retry::RetryPolicy;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
+use bristlecone_runtime::retry::RetryPolicy;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::Semaphore;

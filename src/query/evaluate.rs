@@ -2,10 +2,10 @@
 
 use std::cmp::Ordering;
 
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::common::v1::Payload;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
+use bristlecone_proto::time::nanos;
 use bristlecone_storage::state::keys::{Double, IndexValue, Part};
 
 use super::attribute::Attribute;

@@ -1,6 +1,6 @@
 //! The datetime notation of queries.
 
-use bristlecone_machine::time::{self};
+use bristlecone_proto::time::{self};
 
 /// Parses an RFC 3339 datetime into Unix nanoseconds, clamped to the range of `i64`.
 pub fn parse_datetime(text: &str) -> Option<i64> {

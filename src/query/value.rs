@@ -2,10 +2,10 @@
 
 use std::cmp::Ordering;
 
-use bristlecone_machine::time::parse_datetime;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::common::v1::Payload;
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
+use bristlecone_proto::time::parse_datetime;
 
 use super::FilterError;
 use super::attribute::Attribute;

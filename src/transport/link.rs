@@ -19,9 +19,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bristlecone_base::memory::Budget;
-use bristlecone_base::retry::RetryPolicy;
 use bristlecone_proto::node::{Notice, Refusal, notice};
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
+use bristlecone_runtime::retry::RetryPolicy;
 use bytes::Bytes;
 use futures::future::OptionFuture;
 use parking_lot::Mutex;

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bristlecone_proto::node::{ClockReading, Hello, StopPhase};
+use bristlecone_proto::node::{Heartbeat, Hello, StopPhase};
 use bristlecone_raft::{RoundTrip, RoundTripEstimator};
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use metrics::{Counter, Histogram, counter, histogram};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::time::Instant;
@@ -321,8 +321,8 @@ impl PeerState {
         self.route(Lane::Calls) == Route::Direct && self.inbound.get(Lane::Calls).is_direct.load(Ordering::Relaxed)
     }
 
-    pub(super) fn record_announcement(&self, reading: &ClockReading) {
-        let ClockReading {
+    pub(super) fn record_announcement(&self, reading: &Heartbeat) {
+        let Heartbeat {
             is_withdrawn,
             is_disk_hung,
             ..

@@ -15,9 +15,9 @@ use bristlecone_base::memory::Budget;
 use bristlecone_base::traces::{self, Span, attribute};
 use bristlecone_proto::Message;
 use bristlecone_proto::admin::ConnectionFailure;
-use bristlecone_proto::node::{ClockReading, Notice, PeerTlsStatus, Request, Response, StopPhase, request, response};
+use bristlecone_proto::node::{Heartbeat, Notice, PeerTlsStatus, Request, Response, StopPhase, request, response};
 use bristlecone_raft::{RoundTrip, Wait};
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use tokio::sync::mpsc;
@@ -262,7 +262,7 @@ impl Peers {
     }
 
     /// Records what a node's clock reading says about its connections and its condition.
-    pub fn record_announcement(&self, node_id: u64, reading: &ClockReading) {
+    pub fn record_announcement(&self, node_id: u64, reading: &Heartbeat) {
         if let Some(peer) = self.peers.read().get(&node_id) {
             peer.peer_state.record_announcement(reading);
         }

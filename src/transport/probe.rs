@@ -9,8 +9,8 @@ use std::io;
 use std::time::Duration;
 
 use bristlecone_proto::node::{Notice, Refusal, notice};
+use bristlecone_runtime::next_tick;
 use bristlecone_storage::log::Log;
-use bristlecone_storage::runtime::next_tick;
 use futures::StreamExt;
 use tokio::time::{Instant, timeout_at};
 

@@ -380,7 +380,7 @@ async fn run_request(
     // Decoding from a slice copies the payloads, so that a retained payload does not pin the whole read buffer.
     let decode = || Request::decode(&payload[..]);
     let decoded = if payload.len() > LARGE_BYTES {
-        bristlecone_storage::runtime::compute(decode)
+        bristlecone_runtime::compute(decode)
     } else {
         decode()
     };

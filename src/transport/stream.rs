@@ -12,7 +12,7 @@ use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use bristlecone_proto::Message;
-use bristlecone_storage::runtime::first_tick_after;
+use bristlecone_runtime::first_tick_after;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use metrics::{Counter, counter};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};

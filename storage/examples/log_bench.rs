@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bristlecone_raft_proto::record::LogId;
+use bristlecone_runtime::{Entropy, Tasks};
 use bristlecone_storage::log::{Log, LogEntry, LogOptions};
-use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::vfs::RealVfs;
 use bytes::Bytes;
 

@@ -1,5 +1,5 @@
-//! The persistence layer: the replicated state store ([`state`]), the segment log ([`log`]), the file system
-//! abstraction ([`vfs`]), and access to clocks, randomness and tasks ([`runtime`]).
+//! The persistence layer: the replicated state store ([`state`]), the segment log ([`log`]), and the file system
+//! abstraction ([`vfs`]).
 //!
 //! # Contract
 //! This crate deals with tables, keys, bytes and their durability. It contains no Raft or workflow logic. Each storage
@@ -10,7 +10,5 @@
 
 pub mod fatal;
 pub mod log;
-pub mod planted;
-pub mod runtime;
 pub mod state;
 pub mod vfs;

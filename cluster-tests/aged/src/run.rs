@@ -7,7 +7,6 @@ use anyhow::{Context, bail};
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_engine::shard::freshness::Lookup;
 use bristlecone_engine::shard::rows;
-use bristlecone_machine::time::{RealTime, UnixNanos};
 use bristlecone_machine::{Entity, Limits, Namespace, Row, StepContext, step, waiting_tasks};
 use bristlecone_proto::entity::{
     ActivityRef, CompleteActivity, CompleteWorkflowTask, EntityId, Input, Poll, StartActivity, StartWorkflowTask,
@@ -23,6 +22,7 @@ use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondWorkflowTaskCompletedRequest, StartWorkflowExecutionRequest,
 };
+use bristlecone_proto::time::{RealTime, UnixNanos};
 use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Batch, BatchBuilder};
 use uuid::Uuid;

@@ -10,7 +10,7 @@ use bristlecone_node::{DataDir, Role, restore};
 use bristlecone_objects::{Fault, Stores};
 use bristlecone_proto::admin::{ResumeClusterRequest, ScheduleBackupRequest};
 use bristlecone_proto::record::RestoredData;
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use bristlecone_storage::state::{Direction, KeyRange, Limit, Read, StateStore};
 use bristlecone_storage::vfs::Vfs;
 use parking_lot::Mutex;

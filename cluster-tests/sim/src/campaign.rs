@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use bristlecone_storage::planted::Bug;
+use bristlecone_runtime::planted::Bug;
 use parking_lot::Mutex;
 
 use super::run::{Outcome, SPLIT_COUNTER};

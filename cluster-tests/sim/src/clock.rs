@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use bristlecone_storage::runtime::Clock;
+use bristlecone_runtime::Clock;
 use tokio::time::Instant;
 
 /// The start time of every simulation, 2027-01-01, in Unix nanoseconds.

@@ -3,7 +3,7 @@
 //! A violation of any other invariant does not count as detecting the bug. It means that the bug's effect was
 //! misunderstood, or that something else failed.
 
-use bristlecone_storage::planted::Bug;
+use bristlecone_runtime::planted::Bug;
 
 use super::run::Outcome;
 

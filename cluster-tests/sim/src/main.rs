@@ -48,7 +48,7 @@ fn main() -> anyhow::Result<ExitCode> {
         "scenario" => scenario(flags),
         "campaign" => run_campaign(flags),
         "bugs" => {
-            for bug in bristlecone_storage::planted::Bug::ALL {
+            for bug in bristlecone_runtime::planted::Bug::ALL {
                 println!("{}", bug.name());
             }
             Ok(ExitCode::SUCCESS)
@@ -107,8 +107,8 @@ fn prepare(flags: &Flags) -> anyhow::Result<()> {
             .init();
     }
     if let Some(name) = &flags.plant {
-        let bug = bristlecone_storage::planted::Bug::named(name);
-        bristlecone_storage::planted::plant(bug.with_context(|| format!("unknown bug {name}"))?);
+        let bug = bristlecone_runtime::planted::Bug::named(name);
+        bristlecone_runtime::planted::plant(bug.with_context(|| format!("unknown bug {name}"))?);
     }
     Ok(())
 }

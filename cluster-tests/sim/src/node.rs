@@ -18,9 +18,9 @@ use bristlecone_node::{Ending, Env, Internals, NodeConfig, Restart, Role, Standb
 use bristlecone_objects::Stores;
 use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_raft::RaftConfig;
+use bristlecone_runtime::planted;
+use bristlecone_runtime::{Entropy, Tasks};
 use bristlecone_storage::log::LogOptions;
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::{Direction, KeyRange, Limit, ModelOptions, ModelStore, Read};
 use bristlecone_storage::vfs::{ModelVfs, Open, Vfs};
 use bytes::Bytes;

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bristlecone_engine::loader;
 use bristlecone_machine::Run;
-use bristlecone_machine::time::timestamp;
 use bristlecone_migrate::source::wire;
 use bristlecone_migrate::temporal::{Call, Dialer, Temporal};
 use bristlecone_proto::entity::{ActivityTaskToken, EntityId, WorkflowTaskToken};
@@ -19,6 +18,7 @@ use bristlecone_proto::temporal::api::common::v1::DataBlob;
 use bristlecone_proto::temporal::api::enums::v1::EncodingType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeWorkflowExecutionRequest, GetSystemInfoResponse};
+use bristlecone_proto::time::timestamp;
 use bristlecone_proto::{EntityKind, Message, impl_message, record};
 use bristlecone_storage::state::{Direction, Limit, Read, keys};
 use bytes::Bytes;

@@ -10,11 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Output};
 use std::thread;
 
+use bristlecone_runtime::planted::Bug;
 use bristlecone_sim::campaign::{self, Campaign};
 use bristlecone_sim::invariants::linearizability::{Runs, find_order};
 use bristlecone_sim::linear::{Call, CallResult, Op};
 use bristlecone_sim::scenarios;
-use bristlecone_storage::planted::Bug;
 use bristlecone_tier::tier;
 use parking_lot::Mutex;
 

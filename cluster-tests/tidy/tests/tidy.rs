@@ -29,9 +29,10 @@ const TOP: [&str; 16] = [
 ];
 
 /// The directories of the crates. Each may depend only on those before it.
-const CRATES: [&str; 25] = [
+const CRATES: &[&str] = &[
     "cluster-tests/tidy",
     "cluster-tests/tier",
+    "src/runtime",
     "proto/api",
     "proto/raft",
     "proto",
@@ -48,7 +49,7 @@ const CRATES: [&str; 25] = [
     "src/backup",
     "src/archive",
     "src/migrate",
-    "src/control",
+    "src/diagnostics",
     "src/api",
     "src/node",
     "src/cli",
@@ -171,7 +172,7 @@ fn every_file_has_a_module_doc() {
     );
 }
 
-/// Support bundles hold each warning's message up to its first placeholder (`src/control/doctor/warnings.rs`).
+/// Support bundles hold each warning's message up to its first placeholder (`src/diagnostics/doctor/warnings.rs`).
 #[test]
 fn warnings_begin_with_literal_text() {
     let begins_with_placeholder = |call: &str| {
@@ -802,7 +803,7 @@ fn entity_id_prefixes_appear_in_one_source_file() {
 fn no_decision_depends_on_the_text_of_an_error() {
     let allowed = [
         // These errors of Go's gRPC library, RocksDB and Temporal differ only in their text.
-        "src/base/retry.rs",
+        "proto/src/grpc.rs",
         "storage/src/state/rocks/messages.rs",
         "src/migrate/temporal/errors.rs",
         // This reason is not an error's. It is the note that a cutover has left on a task queue.

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_raft_proto::record;
+use bristlecone_runtime::{Entropy, Tasks};
 use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::log::{Log, LogOptions};
-use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::{Batch, BatchBuilder, Direction, Limit, ModelOptions, ModelStore, Read, StateStore};
 use bristlecone_storage::vfs::ModelVfs;
 use parking_lot::Mutex;

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bristlecone_runtime::{Entropy, Tasks};
 use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::log::{Log, LogOptions};
-use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::{ModelOptions, ModelStore, RocksOptions, RocksStore, StateStore};
 use bristlecone_storage::vfs::{ModelVfs, RealVfs, Vfs};
 use openraft::StorageError;

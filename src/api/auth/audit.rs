@@ -25,10 +25,10 @@ use std::time::Duration;
 
 use bristlecone_base::rate_limit::RateLimiter;
 use bristlecone_base::stdio;
-use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::{self, code};
 use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
-use bristlecone_storage::runtime::Clock;
+use bristlecone_runtime::Clock;
 use parking_lot::{Mutex, RwLock};
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::tls::ClientCertificate;
-use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::{self, code};
 use bristlecone_proto::temporal::api::errordetails::v1::PermissionDeniedFailure;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};

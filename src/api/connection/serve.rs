@@ -21,7 +21,7 @@ use bristlecone_base::memory::Plan;
 use bristlecone_base::node_health::Health;
 use bristlecone_base::time_slice::{Queue, TimeSlice};
 use bristlecone_base::tls::{self, Accepted, Listener, Port, ServerTls, VerifiedClient};
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, OptionFuture};
 use hyper::body::Incoming;

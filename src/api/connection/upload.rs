@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bristlecone_base::memory::{Account, Charge, LARGE_BYTES, Priority, Tenant};
-use bristlecone_machine::reply::{code, plain};
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::{code, plain};
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;

@@ -6,7 +6,7 @@
 //! become links.
 
 use bristlecone_base::memory;
-use bristlecone_machine::reply::invalid_argument;
+use bristlecone_proto::reply::invalid_argument;
 use http::StatusCode;
 use pulldown_cmark::{Event, HeadingLevel, LinkType, Options, Parser, Tag};
 use serde::{Deserialize, Serialize};

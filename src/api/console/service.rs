@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use bristlecone_base::memory;
 use bristlecone_base::tls::{Listener, Port};
-use bristlecone_machine::reply::{code, plain};
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_proto::reply::{code, plain};
+use bristlecone_runtime::Tasks;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};

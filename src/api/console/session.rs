@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bristlecone_base::memory::CallMemory;
 use bristlecone_base::tls::unix_now;
-use bristlecone_machine::reply::{code, invalid_argument, plain};
+use bristlecone_proto::reply::{code, invalid_argument, plain};
 use cookie::SameSite;
 use http::header::{AUTHORIZATION, ORIGIN};
 use http::request::Parts;

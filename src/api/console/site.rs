@@ -1,6 +1,6 @@
 //! The part of the console that needs no running node: its paths, its files and its security headers.
 
-use bristlecone_machine::reply::{code, plain};
+use bristlecone_proto::reply::{code, plain};
 use bytes::Bytes;
 use http::header::{ALLOW, CONTENT_SECURITY_POLICY, LOCATION, REFRESH};
 use http::request::Parts;

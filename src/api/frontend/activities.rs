@@ -1,7 +1,6 @@
 //! Shared code for the RPCs of standalone activities: addressing, descriptions and list entries.
 
 use bristlecone_machine::activity::standalone;
-use bristlecone_machine::time::{duration, nanos};
 use bristlecone_machine::validate::activity_command::ActivityCommand;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::temporal::api::activity::v1::ActivityExecutionListInfo;
@@ -10,6 +9,7 @@ use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeActivityExecutionRequest, DescribeActivityExecutionResponse,
 };
+use bristlecone_proto::time::{duration, nanos};
 use bristlecone_proto::{EntityKind, record};
 use bristlecone_query::NAMESPACE_DIVISION;
 use tokio::time::Instant;

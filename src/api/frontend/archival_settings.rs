@@ -10,9 +10,9 @@
 
 use std::collections::BTreeSet;
 
-use bristlecone_machine::reply;
 use bristlecone_objects::BlobUri;
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::ArchivalState;
 use tokio::time::Instant;
 

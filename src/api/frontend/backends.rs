@@ -9,7 +9,7 @@ use bristlecone_base::memory::Budget;
 use bristlecone_base::node_health::Health;
 use bristlecone_base::token::Tokens;
 use bristlecone_base::traces::Tracer;
-use bristlecone_control::node::NodeInfo;
+use bristlecone_diagnostics::node::NodeInfo;
 use bristlecone_engine::matching::WorkerRegistry;
 use bristlecone_engine::metadata::{Meta, MetaView};
 use bristlecone_engine::routing::{
@@ -18,7 +18,7 @@ use bristlecone_engine::routing::{
 use bristlecone_engine::shard::TestClock;
 use bristlecone_migrate::temporal::Dialer;
 use bristlecone_proto::entity::EntityId;
-use bristlecone_storage::runtime::{Clock, Entropy, Tasks};
+use bristlecone_runtime::{Clock, Entropy, Tasks};
 
 use super::Frontend;
 use super::admin_service::Admin;

@@ -2,9 +2,10 @@
 
 use bristlecone_base::config::Settings;
 use bristlecone_engine::metadata::MetaView;
-use bristlecone_machine::{Limits, reply, validate};
+use bristlecone_machine::{Limits, validate};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::command::v1::{Command, command::Attributes};
 use bristlecone_proto::temporal::api::common::v1::{SearchAttributes, WorkflowExecution};
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentOptions;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bristlecone_base::memory::{self, Priority};
 use bristlecone_base::single_flight::SingleFlight;
 use bristlecone_engine::metadata::NamespaceEntry;
-use bristlecone_machine::reply;
+use bristlecone_proto::reply;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -1,9 +1,9 @@
 //! Decodes protobuf requests and encodes responses within the memory budget.
 
 use bristlecone_base::memory::{self, shape};
-use bristlecone_machine::reply::invalid_argument;
+use bristlecone_proto::reply::invalid_argument;
 use bristlecone_proto::{Message, Name};
-use bristlecone_storage::runtime::compute;
+use bristlecone_runtime::compute;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -2,10 +2,10 @@
 
 use bristlecone_engine::routing;
 pub(crate) use bristlecone_engine::routing::deadline_exceeded;
-pub use bristlecone_machine::reply::namespace_not_found;
-use bristlecone_machine::reply::{code, exhausted, failed_precondition, invalid_argument, plain, with_detail};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record;
+pub use bristlecone_proto::reply::namespace_not_found;
+use bristlecone_proto::reply::{code, exhausted, failed_precondition, invalid_argument, plain, with_detail};
 use bristlecone_proto::temporal::api::enums::v1::{NamespaceState, ResourceExhaustedCause, ResourceExhaustedScope};
 use bristlecone_proto::temporal::api::errordetails::v1::{NamespaceAlreadyExistsFailure, NamespaceInvalidStateFailure};
 use bristlecone_query::FilterError;

@@ -1,10 +1,10 @@
 //! Checks for features that operators can disable per namespace. The rejections match Temporal's.
 
 use bristlecone_base::config::Settings;
-use bristlecone_machine::reply::{code, invalid_argument, permission_denied, plain};
 use bristlecone_machine::validate;
 use bristlecone_machine::workflow::time_skipping;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::{code, invalid_argument, permission_denied, plain};
 use bristlecone_proto::temporal::api::workflow::v1::{
     PostResetOperation, WorkflowExecutionOptions, post_reset_operation,
 };

@@ -13,12 +13,12 @@
 use std::time::Duration;
 
 use bristlecone_base::memory::{self, Priority};
-use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::Name;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::{self, code};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::errordetails::v1::{NamespaceInvalidStateFailure, NamespaceNotFoundFailure};
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 
 use super::rpcs::MetadataAccess;
 use super::{Frontend, Result};

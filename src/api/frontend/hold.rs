@@ -8,8 +8,8 @@
 use std::time::Duration;
 
 use bristlecone_engine::metadata::hold::HoldKind;
-use bristlecone_machine::reply::code;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::code;
 use tokio::time::{Instant, timeout};
 
 use super::rpcs::{Rpc, WhileHeld};

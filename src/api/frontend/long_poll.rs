@@ -15,11 +15,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::memory::{self, Priority};
-use bristlecone_base::retry::RetryPolicy;
-use bristlecone_machine::reply::{code, is_unavailable};
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
-use bristlecone_storage::planted;
+use bristlecone_proto::reply::{code, is_unavailable};
+use bristlecone_runtime::planted;
+use bristlecone_runtime::retry::RetryPolicy;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};

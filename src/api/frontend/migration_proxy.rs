@@ -22,14 +22,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::memory::CallMemory;
-use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::NamespaceEntry;
-use bristlecone_machine::reply::{code, failed_precondition, is_unavailable, plain};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::Phase;
+use bristlecone_proto::reply::{code, failed_precondition, is_unavailable, plain};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;
 use bristlecone_proto::{Message, record};
+use bristlecone_runtime::retry::RetryPolicy;
 use bytes::Bytes;
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until};

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use bristlecone_base::config::Settings;
 use bristlecone_base::memory;
 use bristlecone_engine::metadata::{NamespaceEntry, SYSTEM_NAMESPACE};
-use bristlecone_machine::time::{duration, duration_nanos};
-use bristlecone_machine::{Limits, reply, retention, validate};
+use bristlecone_machine::{Limits, retention, validate};
 use bristlecone_proto::entity::{EntityId, Rejection};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::{NamespaceState, ReplicationState};
 use bristlecone_proto::temporal::api::namespace::v1::{
@@ -16,6 +16,7 @@ use bristlecone_proto::temporal::api::namespace::v1::{
 };
 use bristlecone_proto::temporal::api::replication::v1::{ClusterReplicationConfig, NamespaceReplicationConfig};
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceResponse;
+use bristlecone_proto::time::{duration, duration_nanos};
 use bristlecone_proto::{EntityKind, record};
 use prost_types::Duration;
 

@@ -17,9 +17,9 @@ use bristlecone_engine::nexus::server::bad_request;
 use bristlecone_engine::nexus::{
     Completion, CompletionToken, ErrorType, HandlerError, NexusFailure, Outcome, Reply, failure,
 };
-use bristlecone_machine::reply::{code, invalid_argument};
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::{code, invalid_argument};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::errordetails::v1::NamespaceInvalidStateFailure;
 use bristlecone_proto::temporal::api::errordetails::v1::PermissionDeniedFailure;

@@ -1,7 +1,6 @@
 //! Shared code for the RPCs of standalone Nexus operations: addressing, descriptions and list entries.
 
 use bristlecone_machine::nexus::standalone;
-use bristlecone_machine::time::{duration, nanos};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::temporal::api::nexus::v1::NexusOperationExecutionListInfo;
@@ -9,6 +8,7 @@ use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeNexusOperationExecutionRequest, DescribeNexusOperationExecutionResponse,
 };
+use bristlecone_proto::time::{duration, nanos};
 use bristlecone_query::NAMESPACE_DIVISION;
 use tokio::time::Instant;
 

@@ -11,9 +11,9 @@ use std::sync::{Arc, OnceLock};
 
 use bristlecone_base::prometheus::calls::{Service, ServiceSeries, error_type};
 use bristlecone_base::prometheus::{self, Group, Namespace, Registrar};
-use bristlecone_machine::reply::{code, plain};
 use bristlecone_proto::entity::Rejection;
-use bristlecone_storage::runtime::panic_message;
+use bristlecone_proto::reply::{code, plain};
+use bristlecone_runtime::panic_message;
 use futures::FutureExt;
 use metrics::{Gauge, Histogram};
 use prost_types::Any as Detail;

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use bristlecone_base::config::TaskType;
 use bristlecone_engine::metadata::NamespaceEntry;
-use bristlecone_machine::{Limits, reply, validate, versioning};
+use bristlecone_machine::{Limits, validate, versioning};
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Poll;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionCapabilities;
 use bristlecone_proto::temporal::api::deployment::v1::{WorkerDeploymentOptions, WorkerDeploymentVersion};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;

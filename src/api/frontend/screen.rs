@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bristlecone_base::memory::shape::{MessageType, Screen, Seen};
-use bristlecone_machine::reply::invalid_argument;
+use bristlecone_proto::reply::invalid_argument;
 use parking_lot::Mutex;
 use table::{Rule, TABLE, Treatment};
 use tokio::time::Instant;

@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::reply;
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 use bristlecone_query as query;
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bristlecone_base::memory;
 use bristlecone_base::token::{ActivityChangeToken, BadToken};
-use bristlecone_machine::reply;
 use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{Failure, TerminatedFailureInfo};

@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_machine::reply::code;
+use bristlecone_proto::reply::code;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -2,11 +2,11 @@
 
 use bristlecone_base::token::{BadToken, Token};
 use bristlecone_engine::metadata::token_keys;
-use bristlecone_machine::reply;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{
     ActivityRef, ActivityTaskToken, EntityId, NexusTaskToken, QueryTaskToken, Rejection, WorkflowTaskToken,
 };
+use bristlecone_proto::reply;
 
 use super::migration_proxy::tokens::{self, TaskToken};
 use super::namespaces::entity_id;

@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use bristlecone_base::traces::propagation::{self, TRACEPARENT, TRACESTATE};
 use bristlecone_base::traces::{self, Span, SpanContext, SpanKind, Tracer, attribute};
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::temporal::api::common::v1::{Header, WorkflowExecution};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::execute_multi_operation_request::operation::Operation;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
+use bristlecone_proto::time::nanos;
 use futures::FutureExt;
 use http::HeaderMap;
 use prost_types::Timestamp;

@@ -4,8 +4,9 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use bristlecone_machine::{reply, validate};
+use bristlecone_machine::validate;
 use bristlecone_proto::entity::EntityId;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::UpdateWorkflowExecutionLifecycleStage as Stage;
 use bristlecone_proto::temporal::api::update::v1::{UpdateRef, WaitPolicy};
 use bristlecone_proto::temporal::api::workflowservice::v1::{

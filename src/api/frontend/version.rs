@@ -4,7 +4,7 @@
 //! Clients enable features based on the reported version, so the server reports the version of Temporal whose behavior
 //! it implements. Bristlecone's own version appears only in free-text fields.
 
-use bristlecone_machine::reply::{code, invalid_argument, with_detail};
+use bristlecone_proto::reply::{code, invalid_argument, with_detail};
 use bristlecone_proto::temporal::api::errordetails::v1::{
     ClientVersionNotSupportedFailure, ServerVersionNotSupportedFailure,
 };

@@ -9,9 +9,9 @@
 use std::cmp::Ordering;
 
 use bristlecone_base::memory;
-use bristlecone_machine::{reply, time};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::worker::v1::{WorkerHeartbeat, WorkerListInfo};
+use bristlecone_proto::{reply, time};
 use bristlecone_query as query;
 use bristlecone_query::{Expr, Literal, Operator, Query, Test, parse_datetime};
 

@@ -12,7 +12,7 @@ use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
 
 use bristlecone_base::memory;
-use bristlecone_storage::runtime::compute;
+use bristlecone_runtime::compute;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::bufread::MultiGzDecoder;

@@ -5,10 +5,10 @@
 //! `google.rpc.Status` with the same code and message, plus the detail. `RESOURCE_EXHAUSTED` also reports its cause and
 //! scope in headers.
 
-use bristlecone_machine::reply::code;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::google::rpc;
+use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::errordetails::v1::ResourceExhaustedFailure;
 use bytes::Bytes;
 use prost_types::Any;
@@ -115,7 +115,7 @@ fn details(code: i32, message: &str, detail: Any) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_machine::reply;
+    use bristlecone_proto::reply;
     use bristlecone_proto::temporal::api::errordetails::v1::WorkflowExecutionAlreadyStartedFailure;
 
     use super::*;

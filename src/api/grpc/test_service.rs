@@ -8,10 +8,10 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bristlecone_engine::shard::{TestClock, Unbalanced};
-use bristlecone_machine::reply::{failed_precondition, invalid_argument};
-use bristlecone_machine::time::{UnixNanos, duration_nanos, nanos, timestamp};
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::{failed_precondition, invalid_argument};
 use bristlecone_proto::temporal::api::testservice::v1::{GetCurrentTimeResponse, SleepRequest, SleepUntilRequest};
+use bristlecone_proto::time::{UnixNanos, duration_nanos, nanos, timestamp};
 use bristlecone_proto::{API_DESCRIPTORS, Message};
 use bytes::Bytes;
 use futures::FutureExt;

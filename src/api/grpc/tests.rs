@@ -5,10 +5,10 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_machine::reply;
 use bristlecone_proto::Message;
 use bristlecone_proto::google::rpc;
 use bristlecone_proto::grpc::WorkflowServiceClient;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     SignalWorkflowExecutionRequest, SignalWorkflowExecutionResponse,

@@ -19,7 +19,7 @@ use bristlecone_proto::admin::{
 };
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::grpc::MessageCodec;
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;

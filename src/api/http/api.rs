@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use bristlecone_base::memory;
 use bristlecone_base::traces::propagation::{TRACEPARENT, TRACESTATE};
-use bristlecone_machine::reply::{code, invalid_argument, plain};
-use bristlecone_storage::runtime::compute;
+use bristlecone_proto::reply::{code, invalid_argument, plain};
+use bristlecone_runtime::compute;
 use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::request::Parts;

@@ -9,7 +9,7 @@
 use std::net::IpAddr;
 
 use bristlecone_base::tls::Listener;
-use bristlecone_machine::reply::{code, plain};
+use bristlecone_proto::reply::{code, plain};
 use http::header::{AUTHORIZATION, HOST, ORIGIN};
 use http::request::Parts;
 use http::uri::Authority;

@@ -1,8 +1,8 @@
 //! Builds the responses of the JSON API. An error's body is a `google.rpc.Status`, as in Temporal.
 
 use bristlecone_base::proto_json;
-use bristlecone_machine::reply::Cause;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::Cause;
 use bytes::Bytes;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, StatusCode};

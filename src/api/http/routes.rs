@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 use bristlecone_base::proto_json;
-use bristlecone_storage::runtime::compute;
+use bristlecone_runtime::compute;
 use http::Method;
 use prost_reflect::{MethodDescriptor, ServiceDescriptor};
 

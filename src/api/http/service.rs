@@ -5,9 +5,9 @@ use std::future::ready;
 use std::sync::Arc;
 
 use bristlecone_base::tls::{Listener, Port};
-use bristlecone_machine::reply::{code, plain};
 use bristlecone_proto::entity::Rejection;
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_proto::reply::{code, plain};
+use bristlecone_runtime::Tasks;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bristlecone_base::memory::{Account, Charge, Tenant};
-use bristlecone_machine::reply::invalid_argument;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::invalid_argument;
 use bytes::Bytes;
 use http::request::Parts;
 use http_body_util::Full;

@@ -22,9 +22,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::memory::{Charge, Priority, Tenant};
-use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::shard::{DueRuns, Shard, ShardContext, Shards};
 use bristlecone_proto::record::Namespace;
+use bristlecone_runtime::retry::RetryPolicy;
 use bristlecone_storage::state::{Error, StateStore};
 use futures::StreamExt;
 use futures::future::BoxFuture;

@@ -19,7 +19,7 @@ use bristlecone_objects::{BlobUri, OBJECT_BYTES_MAX};
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{Archived, EntityId, Input, input};
 use bristlecone_proto::record::{Namespace, Visibility};
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::time::Instant;

@@ -8,9 +8,9 @@
 use std::time::Duration;
 
 use bristlecone_base::prometheus;
-use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::shard::{DueRuns, Floors, Shard};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
+use bristlecone_runtime::retry::RetryPolicy;
 use tokio::time::{Instant, sleep};
 
 use super::round::{Outcome, Round, Unfinished};

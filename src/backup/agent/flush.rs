@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::backup::is_continuous;
 use bristlecone_engine::routing::Result;
 use bristlecone_engine::routing::errors::unavailable;
-use bristlecone_machine::reply;
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::backup::{CloseGates, Flush, call};
 use bristlecone_proto::raft::GroupStatus;
+use bristlecone_proto::reply;
+use bristlecone_proto::time::nanos;
+use bristlecone_runtime::retry::RetryPolicy;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 

@@ -27,11 +27,11 @@ mod uploads;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bristlecone_machine::reply;
 use bristlecone_proto::backup::{Call, CoordinatorReport, NodeReport, Reply, Target, call};
 use bristlecone_proto::node::{request, response};
+use bristlecone_proto::reply;
 use bristlecone_raft::{Group, Groups};
-use bristlecone_storage::runtime::{Clock, Entropy, Tasks};
+use bristlecone_runtime::{Clock, Entropy, Tasks};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_raft::Group;
-use bristlecone_storage::runtime::tick;
+use bristlecone_runtime::tick;
 
 use super::BackupAgent;
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 use bristlecone_base::config::BackupSettings;
 use bristlecone_base::members::ask_members;
 use bristlecone_engine::metadata::backup::{restorable_periods, verify_interval};
-use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
 use bristlecone_proto::admin::BackupStatusResponse;
 use bristlecone_proto::backup::{Damage, Describe, NodeReport, State, call};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::{duration_nanos, nanos, timestamp};
+use bristlecone_runtime::UnixNanos;
 use tokio::time::Instant;
 
 use super::BackupAgent;
@@ -250,8 +250,8 @@ fn point_interval(settings: BackupSettings) -> UnixNanos {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_machine::time::duration;
     use bristlecone_proto::backup::{Gap, PointSummary, Progress, Schedule};
+    use bristlecone_proto::time::duration;
 
     use super::*;
 

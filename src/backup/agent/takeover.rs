@@ -12,9 +12,9 @@ use bristlecone_base::members::ask_members;
 use bristlecone_engine::metadata::backup;
 use bristlecone_engine::routing::Result;
 use bristlecone_engine::routing::errors::unavailable;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::backup::{State, Takeover, Target, UnwrittenTakeover, call, change};
-use bristlecone_storage::runtime::tick;
+use bristlecone_proto::time::timestamp;
+use bristlecone_runtime::tick;
 use futures::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep, timeout};
 

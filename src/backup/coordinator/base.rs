@@ -1,8 +1,8 @@
 //! Has the chunks of a new base stored, and then stores its manifest.
 
 use bristlecone_engine::metadata::backup::saved_chunks;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::backup::{Base, BaseProgress, CopyChunk, GroupBase, Reply, State, call};
+use bristlecone_proto::time::timestamp;
 use futures::StreamExt;
 use futures::stream;
 

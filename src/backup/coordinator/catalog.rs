@@ -11,13 +11,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_engine::metadata::backup::{end_chain, full_interval, is_continuous};
-use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
 use bristlecone_proto::backup::{
     BaseProgress, CopiedChunk, Damage, ForeignPoint, Gap, GroupPosition, GroupProgress, NumberedChunk, Pass, Point,
     PointSummary, Progress, SaveProgress, ShippedLog, State, Verification,
 };
+use bristlecone_proto::time::{duration_nanos, nanos, timestamp};
 use bristlecone_raft::FIRST_INDEX;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 
 use super::leader_reports::Positions;
 use crate::Inventory;
@@ -727,9 +727,9 @@ fn is_open(damage: &Damage) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_machine::time::duration;
     use bristlecone_proto::backup::{Chunk, Schedule};
     use bristlecone_proto::raft::Extent;
+    use bristlecone_proto::time::duration;
 
     use super::*;
 

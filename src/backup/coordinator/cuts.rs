@@ -12,14 +12,14 @@
 
 use std::time::Duration;
 
-use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_engine::metadata::backup::is_continuous;
-use bristlecone_machine::time::{duration, nanos};
 use bristlecone_proto::backup::{CloseGates, OpenGates, State, call};
+use bristlecone_proto::time::{duration, nanos};
 use bristlecone_raft::{RoundTrip, Wait};
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
+use bristlecone_runtime::planted;
+use bristlecone_runtime::retry::RetryPolicy;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until};
 

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bristlecone_base::members::name_nodes;
-use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::{META_GROUP, MetaView, group_name};
 use bristlecone_proto::backup::{self, GroupPosition, LedGroup, call};
+use bristlecone_runtime::retry::RetryPolicy;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::Instant;

@@ -1,9 +1,9 @@
 //! Has the log stored up to the cuts, and then stores each cut as a restore point.
 
 use bristlecone_engine::metadata::group_name;
-use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::backup::{BaseProgress, GroupPosition, Point, Reply, ShipLog, ShippedLog, call};
-use bristlecone_storage::planted;
+use bristlecone_proto::time::{nanos, timestamp};
+use bristlecone_runtime::planted;
 use futures::StreamExt;
 use futures::stream;
 use tokio::time::Instant;

@@ -32,11 +32,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::node_health::Clocks;
-use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::jobs::{Job, LeaderJob, Outcome};
-use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::backup::{Failure, Reply, State, Target, call};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::{nanos, timestamp};
+use bristlecone_runtime::UnixNanos;
+use bristlecone_runtime::retry::RetryPolicy;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;

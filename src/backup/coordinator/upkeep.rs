@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use bristlecone_engine::metadata::backup::{call, restorable_periods};
-use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::backup::{CoordinatorReport, SaveProgress, State, Target, change};
-use bristlecone_storage::runtime::{UnixNanos, tick};
+use bristlecone_proto::time::{nanos, timestamp};
+use bristlecone_runtime::{UnixNanos, tick};
 use metrics::gauge;
 use tokio::time::{Instant, sleep};
 

@@ -12,11 +12,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::backup::verify_interval;
-use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::backup::{Gap, Pass, PointSummary, Progress, ReadBack, Verification};
-use bristlecone_storage::runtime::{Clock, UnixNanos};
+use bristlecone_proto::time::{nanos, timestamp};
+use bristlecone_runtime::retry::RetryPolicy;
+use bristlecone_runtime::{Clock, UnixNanos};
 use prost_types::Timestamp;
 use tokio::time::{Instant, sleep};
 

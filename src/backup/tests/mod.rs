@@ -12,14 +12,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-use bristlecone_machine::time::timestamp;
 use bristlecone_objects::{Keys, frame};
 use bristlecone_objects::{ModelBlobs, Stores};
 use bristlecone_proto::backup::{Base, GroupBase, LogSegment, Point};
 use bristlecone_proto::raft::{self, Cursor, Extent, GroupState, LogId};
+use bristlecone_proto::time::timestamp;
 use bristlecone_proto::{FEATURE_LEVEL_MIN, Message};
 use bristlecone_raft::{Replay, extent_keys};
-use bristlecone_storage::runtime::{Clock, Entropy, Tasks, UnixNanos};
+use bristlecone_runtime::{Clock, Entropy, Tasks, UnixNanos};
 use bristlecone_storage::state::keys::{self, META_SLOT, SLOTS};
 use bristlecone_storage::state::{
     Batch, BatchBuilder, Direction, KeyRange, Limit, ModelOptions, ModelStore, Read, StateStore,

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use bristlecone_storage::runtime::{Tasks, next_tick};
+use bristlecone_runtime::{Tasks, next_tick};
 use parking_lot::RwLock;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{timeout, timeout_at};

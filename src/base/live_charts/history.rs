@@ -7,10 +7,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::admin::{StatisticsPoint, statistics_point};
 use bristlecone_proto::node::{Sample, SampleCursor, Samples};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::timestamp;
+use bristlecone_runtime::UnixNanos;
 use tokio::time::Instant;
 
 use super::histogram::Merged;

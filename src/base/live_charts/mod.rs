@@ -17,9 +17,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use bristlecone_machine::reply::code;
 use bristlecone_machine::{Row, Step};
 use bristlecone_proto::node::{Sample, SampleCursor, Samples};
+use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use histogram::Histogram;

@@ -17,8 +17,8 @@
 #[cfg(test)]
 mod tests;
 
-use bristlecone_machine::reply::invalid_argument;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::invalid_argument;
 use bristlecone_proto::temporal::api::failure::v1::{Failure, ServerFailureInfo, failure::FailureInfo};
 use bristlecone_proto::temporal::api::nexus::v1::Failure as NexusFailure;
 use bristlecone_proto::{Message, Name};

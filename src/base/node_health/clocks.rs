@@ -19,9 +19,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bristlecone_proto::node::ClockReading;
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::Clock;
+use bristlecone_proto::node::Heartbeat;
+use bristlecone_runtime::Clock;
+use bristlecone_runtime::planted;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -132,13 +132,13 @@ impl Clocks {
     }
 
     /// Records a reading that a peer broadcast.
-    pub fn record_reading(&self, node_id: u64, reading: ClockReading) {
+    pub fn record_reading(&self, node_id: u64, reading: Heartbeat) {
         let mut readings = self.readings.lock();
         let readings = readings.entry(node_id).or_default();
         if readings.len() == READINGS_MAX {
             readings.pop_front();
         }
-        let ClockReading {
+        let Heartbeat {
             wall,
             declines_leadership,
             scheduling_delay_us,
@@ -161,18 +161,18 @@ impl Clocks {
     }
 
     /// Returns the reading to broadcast.
-    pub fn reading(&self, declines_leadership: bool) -> ClockReading {
+    pub fn reading(&self, declines_leadership: bool) -> Heartbeat {
         // Reading the clock twice a second keeps slow drift from being mistaken for a step.
         self.wall();
         let scheduling_delay_us = u32::try_from(self.stall_detector.peak_delay().as_micros()).unwrap_or(u32::MAX);
         let wall = self.clock.wall();
         let is_too_slow = self.is_too_slow();
-        ClockReading {
+        Heartbeat {
             wall,
             declines_leadership,
             scheduling_delay_us,
             is_too_slow,
-            ..ClockReading::default()
+            ..Heartbeat::default()
         }
     }
 
@@ -381,32 +381,32 @@ mod tests {
         let wrong = Clocks::new(Arc::new(Fixed(3_600 * SECOND)));
         wrong.record_reading(
             2,
-            ClockReading {
+            Heartbeat {
                 wall: 0,
-                ..ClockReading::default()
+                ..Heartbeat::default()
             },
         );
         wrong.record_reading(
             3,
-            ClockReading {
+            Heartbeat {
                 wall: SECOND / 10,
-                ..ClockReading::default()
+                ..Heartbeat::default()
             },
         );
         assert_eq!(wrong.excessive_skew(), Some(SECOND / 10 - 3_600 * SECOND));
         let right = Clocks::new(Arc::new(Fixed(0)));
         right.record_reading(
             1,
-            ClockReading {
+            Heartbeat {
                 wall: 3_600 * SECOND,
-                ..ClockReading::default()
+                ..Heartbeat::default()
             },
         );
         right.record_reading(
             3,
-            ClockReading {
+            Heartbeat {
                 wall: SECOND / 10,
-                ..ClockReading::default()
+                ..Heartbeat::default()
             },
         );
         assert_eq!(right.excessive_skew(), None);
@@ -415,9 +415,9 @@ mod tests {
         assert_eq!(alone.excessive_skew(), None);
         alone.record_reading(
             2,
-            ClockReading {
+            Heartbeat {
                 wall: 3_600 * SECOND,
-                ..ClockReading::default()
+                ..Heartbeat::default()
             },
         );
         assert_eq!(alone.excessive_skew(), None);
@@ -429,9 +429,9 @@ mod tests {
         let record = |node, wall| {
             clocks.record_reading(
                 node,
-                ClockReading {
+                Heartbeat {
                     wall,
-                    ..ClockReading::default()
+                    ..Heartbeat::default()
                 },
             )
         };
@@ -456,16 +456,16 @@ mod tests {
         for node in [2, 3] {
             clocks.record_reading(
                 node,
-                ClockReading {
+                Heartbeat {
                     wall: 3_600 * SECOND,
-                    ..ClockReading::default()
+                    ..Heartbeat::default()
                 },
             );
             clocks.record_reading(
                 node,
-                ClockReading {
+                Heartbeat {
                     wall: 3_597 * SECOND,
-                    ..ClockReading::default()
+                    ..Heartbeat::default()
                 },
             );
         }
@@ -476,16 +476,16 @@ mod tests {
         for node in [2, 3] {
             clocks.record_reading(
                 node,
-                ClockReading {
+                Heartbeat {
                     wall: 3_600 * SECOND,
-                    ..ClockReading::default()
+                    ..Heartbeat::default()
                 },
             );
             clocks.record_reading(
                 node,
-                ClockReading {
+                Heartbeat {
                     wall: 3_597 * SECOND,
-                    ..ClockReading::default()
+                    ..Heartbeat::default()
                 },
             );
         }
@@ -518,7 +518,7 @@ mod tests {
         let clocks = Clocks::new(Arc::new(Fixed(10 * SECOND)));
         clocks.stall_detector.record_delay(Duration::ZERO);
         tokio::time::advance(Duration::from_secs(10)).await;
-        (2..=3).for_each(|node| clocks.record_reading(node, ClockReading::default()));
+        (2..=3).for_each(|node| clocks.record_reading(node, Heartbeat::default()));
         assert_eq!(clocks.excessive_skew(), None, "before the detector has run");
         clocks.stall_detector.record_delay(Duration::from_secs(10));
         assert_eq!(clocks.excessive_skew(), None);
@@ -554,9 +554,9 @@ mod tests {
         tokio::time::advance(Duration::from_nanos(1)).await;
         clocks.record_reading(
             2,
-            ClockReading {
+            Heartbeat {
                 wall: 0,
-                ..ClockReading::default()
+                ..Heartbeat::default()
             },
         );
         assert_eq!(clocks.wall(), 0);
@@ -567,16 +567,16 @@ mod tests {
         assert_eq!(clocks.wall(), SECOND);
         clocks.record_reading(
             2,
-            ClockReading {
+            Heartbeat {
                 wall: SECOND,
-                ..ClockReading::default()
+                ..Heartbeat::default()
             },
         );
         clocks.record_reading(
             3,
-            ClockReading {
+            Heartbeat {
                 wall: SECOND,
-                ..ClockReading::default()
+                ..Heartbeat::default()
             },
         );
         assert_eq!(clocks.wall(), SECOND);
@@ -589,16 +589,16 @@ mod tests {
         tokio::time::advance(Duration::from_millis(500)).await;
         clocks.record_reading(
             2,
-            ClockReading {
+            Heartbeat {
                 wall: 7_200 * SECOND,
-                ..ClockReading::default()
+                ..Heartbeat::default()
             },
         );
         clocks.record_reading(
             3,
-            ClockReading {
+            Heartbeat {
                 wall: 7_200 * SECOND,
-                ..ClockReading::default()
+                ..Heartbeat::default()
             },
         );
         assert_eq!(clocks.wall(), 7_200 * SECOND);
@@ -613,9 +613,9 @@ mod tests {
         // When two clocks disagree, neither is the outlier.
         clocks.record_reading(
             2,
-            ClockReading {
+            Heartbeat {
                 wall: 0,
-                ..ClockReading::default()
+                ..Heartbeat::default()
             },
         );
         assert_eq!(clocks.excessive_skew(), None);
@@ -625,9 +625,9 @@ mod tests {
         wall.set(6 * SECOND);
         clocks.record_reading(
             3,
-            ClockReading {
+            Heartbeat {
                 wall: 6 * SECOND,
-                ..ClockReading::default()
+                ..Heartbeat::default()
             },
         );
         assert!(clocks.is_trusted() && !clocks.lacks_agreement());
@@ -649,9 +649,9 @@ mod tests {
         tokio::time::advance(Duration::from_nanos(1)).await;
         clocks.record_reading(
             3,
-            ClockReading {
+            Heartbeat {
                 wall: 0,
-                ..ClockReading::default()
+                ..Heartbeat::default()
             },
         );
         assert_eq!(clocks.wall(), 0);
@@ -678,16 +678,16 @@ mod tests {
         let clocks = Clocks::new(Arc::new(Fixed(3_600 * SECOND)));
         clocks.record_reading(
             2,
-            ClockReading {
+            Heartbeat {
                 wall: 0,
-                ..ClockReading::default()
+                ..Heartbeat::default()
             },
         );
         clocks.record_reading(
             3,
-            ClockReading {
+            Heartbeat {
                 wall: 0,
-                ..ClockReading::default()
+                ..Heartbeat::default()
             },
         );
         assert!(clocks.excessive_skew().is_some());
@@ -702,10 +702,10 @@ mod tests {
         for declines_leadership in [true, false] {
             clocks.record_reading(
                 2,
-                ClockReading {
+                Heartbeat {
                     wall: SECOND,
                     declines_leadership,
-                    ..ClockReading::default()
+                    ..Heartbeat::default()
                 },
             );
             assert_eq!(clocks.declines_leadership(2), declines_leadership);

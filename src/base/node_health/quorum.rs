@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_machine::reply::{self, Cause};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::NodeStatus;
 use bristlecone_proto::raft::GroupStatus;
-use bristlecone_storage::planted;
+use bristlecone_proto::reply::{self, Cause};
+use bristlecone_runtime::planted;
 use tokio::sync::watch;
 
 use super::stall::DELAY_MAX;

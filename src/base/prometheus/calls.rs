@@ -4,9 +4,9 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bristlecone_machine::camel;
-use bristlecone_machine::reply::code;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::enums::v1::ResourceExhaustedScope;
 use bristlecone_proto::temporal::api::errordetails::v1::ResourceExhaustedFailure;
 use metrics::{Counter, Histogram};

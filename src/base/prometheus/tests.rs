@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-use bristlecone_machine::reply;
+use bristlecone_proto::reply;
 use metrics::{counter, gauge, histogram};
 use regex::Regex;
 use tokio::time::Instant;
@@ -156,7 +156,7 @@ fn each_retry_is_counted_under_its_operation() {
             .start_paused(true)
             .build()
             .unwrap();
-        let policy = crate::retry::RetryPolicy::constant("flaky", MINUTE).with_attempts(3);
+        let policy = bristlecone_runtime::retry::RetryPolicy::constant("flaky", MINUTE).with_attempts(3);
         let run = |outcome: Result<(), ()>| {
             runtime.block_on(async { policy.begin().run(|| std::future::ready(outcome), |()| true).await })
         };

@@ -16,7 +16,7 @@ use std::num::NonZero;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use rustls::server::Acceptor;
 use rustls::{AlertDescription, CertificateError, PeerIncompatible};
 use tokio::io::AsyncWriteExt;

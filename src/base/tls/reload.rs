@@ -17,7 +17,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 

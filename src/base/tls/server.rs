@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bristlecone_proto::node::ServedCertificate;
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use rustls::ServerConfig;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::SpanData;
 use tokio::sync::{mpsc, watch};

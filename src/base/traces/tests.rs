@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bristlecone_proto::node::Request;
 use bristlecone_proto::temporal::api::common::v1::{Header, Payload};
-use bristlecone_storage::runtime::{SystemClock, Tasks};
+use bristlecone_runtime::{SystemClock, Tasks};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use opentelemetry_sdk::trace::SpanData;
 use tokio::io::AsyncReadExt;

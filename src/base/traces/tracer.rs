@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bristlecone_proto::entity::TraceContext;
-use bristlecone_storage::runtime::{Clock, Tasks};
+use bristlecone_runtime::{Clock, Tasks};
 use metrics::Counter;
 use opentelemetry::trace::{SpanContext, SpanKind, TraceFlags, TraceState};
 use opentelemetry::{InstrumentationScope, KeyValue, SpanId};

@@ -8,7 +8,7 @@ use anyhow::{Context, bail, ensure};
 use bristlecone_archive::{Archive, Run, Search, run_of};
 use bristlecone_objects::{BlobUri, Keys, Store};
 use bristlecone_query::Filter;
-use bristlecone_storage::runtime::{Clock, SystemClock, Tasks};
+use bristlecone_runtime::{Clock, SystemClock, Tasks};
 use tokio::time::Instant;
 
 use crate::backup::Retry;

@@ -2,8 +2,8 @@
 
 use anyhow::Context;
 use bristlecone_api::auth::api_key;
-use bristlecone_machine::time::{Units, duration, parse_duration};
 use bristlecone_proto::admin::CreateApiKeyRequest;
+use bristlecone_proto::time::{Units, duration, parse_duration};
 
 use super::keys::{time, to_json};
 use crate::cluster::Output;

@@ -9,7 +9,7 @@ use anyhow::Context;
 use bristlecone_backup::{GroupPlan, PointRef, Progress, Repository, RestorePlan};
 use bristlecone_node::SystemEntropy;
 use bristlecone_node::restore::Loader;
-use bristlecone_storage::runtime::{Entropy, Tasks};
+use bristlecone_runtime::{Entropy, Tasks};
 use bristlecone_storage::state::StateStore;
 use bristlecone_storage::vfs::{RealVfs, Vfs};
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use bristlecone_backup::{Error, FromStart, PruneOptions, Pruned, ReadLimits, Repository, format_time};
-use bristlecone_storage::runtime::{Clock, SystemClock};
+use bristlecone_runtime::{Clock, SystemClock};
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 

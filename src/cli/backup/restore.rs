@@ -8,7 +8,7 @@ use anyhow::{Context, bail, ensure};
 use bristlecone_backup::{GroupPlan, PointRef, PointSelector, Repository, RestorePlan, format_time};
 use bristlecone_node::restore::{self, Occupant, Options, Share, Summary, Target};
 use bristlecone_proto::record::{NodeIdentity, Restore, RestoredData};
-use bristlecone_storage::runtime::{Tasks, UnixNanos};
+use bristlecone_runtime::{Tasks, UnixNanos};
 use bristlecone_storage::state::{RocksOptions, RocksStore, StateStore};
 use bristlecone_storage::vfs::{RealVfs, Vfs};
 use jiff::{SignedDuration, Timestamp};

@@ -10,7 +10,7 @@ use bristlecone_node::SystemEntropy;
 use bristlecone_objects as objects;
 use bristlecone_objects::{BlobUri, Keys, OutageRetry, Store, Stores};
 use bristlecone_proto::backup::ClusterDescription;
-use bristlecone_storage::runtime::{Clock, SystemClock, Tasks};
+use bristlecone_runtime::{Clock, SystemClock, Tasks};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::output;

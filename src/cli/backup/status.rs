@@ -3,9 +3,9 @@
 use bristlecone_backup::agent::restorable;
 use bristlecone_backup::format_time;
 use bristlecone_engine::metadata::backup::{full_interval, is_key_needed, verify_interval};
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::admin::{BackupStatusRequest, BackupStatusResponse};
 use bristlecone_proto::backup::{BaseProgress, GroupProgress, Pass, PointSummary};
+use bristlecone_proto::time::nanos;
 use bristlecone_storage::state::keys::slot_of_key;
 use indicatif::{HumanBytes, HumanCount};
 use prost_types::Timestamp;

@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use bristlecone_base::retry::{RetryPolicy, is_transient};
 use bristlecone_base::tls::client::{ApiChannel, ConnectError, Connector};
+use bristlecone_proto::grpc::is_transient;
 use bristlecone_proto::grpc::{OperatorServiceClient, WorkflowServiceClient};
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceRequest;
+use bristlecone_runtime::retry::RetryPolicy;
 use tonic::{Code, Response, Status};
 
 pub type Service = WorkflowServiceClient<ApiChannel>;

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
-use bristlecone_base::retry::{RetryPolicy, is_transient, is_unavailable};
 use bristlecone_base::tls::client::ApiChannel;
 use bristlecone_proto::Message;
 use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse};
 use bristlecone_proto::google::rpc;
 use bristlecone_proto::grpc::AdminServiceClient;
+use bristlecone_proto::grpc::{is_transient, is_unavailable};
 use bristlecone_proto::temporal::api::errordetails::v1::PermissionDeniedFailure;
+use bristlecone_runtime::retry::RetryPolicy;
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 use tonic_health::pb::HealthCheckRequest;

@@ -1,6 +1,6 @@
 //! `bristlecone cluster health`: derives a list of problems from the cluster status.
 
-use bristlecone_control::cluster_status::{ClusterView, Criteria};
+use bristlecone_diagnostics::cluster_status::{ClusterView, Criteria};
 use bristlecone_proto::admin::problem::Severity;
 use serde_json::json;
 

@@ -1,6 +1,6 @@
 //! `bristlecone cluster members`: lists current and removed members.
 
-use bristlecone_control::cluster_status::ClusterView;
+use bristlecone_diagnostics::cluster_status::ClusterView;
 use serde_json::json;
 
 use super::super::Outcome;

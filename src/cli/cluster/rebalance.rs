@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bristlecone_control::cluster_status::ClusterView;
+use bristlecone_diagnostics::cluster_status::ClusterView;
 use bristlecone_engine::metadata::group_name;
 use bristlecone_proto::admin::rebalance_step::Kind;
 use bristlecone_proto::admin::{PlanRebalanceRequest, PlanRebalanceResponse, RebalanceStep};

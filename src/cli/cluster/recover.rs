@@ -11,7 +11,7 @@ use bristlecone_backup::{GroupPlan, PointRef, Repository};
 use bristlecone_node::SystemEntropy;
 use bristlecone_node::recovery::{Backup, Disk, Recovery, common_cluster};
 use bristlecone_objects::{BlobUri, Keys};
-use bristlecone_storage::runtime::{Clock, SystemClock, Tasks};
+use bristlecone_runtime::{Clock, SystemClock, Tasks};
 use indicatif::ProgressBar;
 use serde_json::json;
 use tokio::runtime::Handle;

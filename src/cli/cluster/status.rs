@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bristlecone_control::cluster_status::{ClusterView, Criteria};
+use bristlecone_diagnostics::cluster_status::{ClusterView, Criteria};
 
 use super::super::Outcome;
 use super::client::Target;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bristlecone_base::retry::is_unavailable;
 use bristlecone_engine::metadata::{META_GROUP, group_name};
 use bristlecone_proto::admin::{CheckReplicasRequest, CheckReplicasResponse};
+use bristlecone_proto::grpc::is_unavailable;
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;

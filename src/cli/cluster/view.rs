@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use bristlecone_control::cluster_status::{ClusterView, GroupView};
+use bristlecone_diagnostics::cluster_status::{ClusterView, GroupView};
 use comfy_table::Table;
 
 use super::{health, table};
@@ -191,7 +191,7 @@ pub(crate) fn period(seconds: i64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_control::cluster_status::example::three_nodes;
+    use bristlecone_diagnostics::cluster_status::example::three_nodes;
     use bristlecone_proto::raft::GroupStatus;
     use bristlecone_proto::record::Shard;
 

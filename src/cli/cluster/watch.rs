@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use bristlecone_base::tls::{format_time, unix_now};
-use bristlecone_control::cluster_status::{ClusterView, Criteria};
+use bristlecone_diagnostics::cluster_status::{ClusterView, Criteria};
 use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse, Percentiles, StatisticsPoint};
 use bristlecone_proto::grpc::AdminServiceClient;
 use bristlecone_proto::record::member::State;
@@ -268,7 +268,7 @@ fn activity_text(point: &StatisticsPoint, members: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_control::cluster_status::example::three_nodes;
+    use bristlecone_diagnostics::cluster_status::example::three_nodes;
 
     use super::*;
 

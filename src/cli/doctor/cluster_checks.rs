@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bristlecone_control::cluster_status::{ClusterView, Criteria, is_development_server};
+use bristlecone_diagnostics::cluster_status::{ClusterView, Criteria, is_development_server};
 use bristlecone_node::VERSION;
 use bristlecone_proto::admin::problem::Severity;
 use bristlecone_proto::admin::{DiagnoseResponse, Problem};

@@ -18,7 +18,7 @@ mod tests;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use bristlecone_control::cluster_status::{ClusterView, Criteria};
+use bristlecone_diagnostics::cluster_status::{ClusterView, Criteria};
 
 use self::bundle::Bundle;
 use self::evidence::Evidence;

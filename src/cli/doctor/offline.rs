@@ -14,13 +14,13 @@ use anyhow::{Context, anyhow};
 use bristlecone_base::config::Severity;
 use bristlecone_base::platform;
 use bristlecone_base::tls::reload::Files;
-use bristlecone_control::doctor::{self, Inspector, Profile};
+use bristlecone_diagnostics::doctor::{self, Inspector, Profile};
 use bristlecone_node::server::settings::Settings;
 use bristlecone_node::{DataDir, NodeConfig, PeerTlsOptions};
 use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::diagnostics::certificate::Purpose;
 use bristlecone_proto::diagnostics::{Certificate, Measurements, Memory, OpenFiles};
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use bristlecone_storage::vfs::RealVfs;
 use rustix::fs::{Access, access};
 

@@ -5,7 +5,7 @@
 //! field that is added to a message later is left out until it is listed here.
 
 use bristlecone_base::proto_json;
-use bristlecone_control::doctor::OMITTED;
+use bristlecone_diagnostics::doctor::OMITTED;
 use bristlecone_proto::Name;
 use prost_reflect::{DynamicMessage, MapKey, Value};
 

@@ -5,9 +5,9 @@ use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use bristlecone_control::cluster_status::Criteria;
-use bristlecone_control::doctor::OMITTED;
-use bristlecone_control::doctor::settings::{local, shared, shared_in_part};
+use bristlecone_diagnostics::cluster_status::Criteria;
+use bristlecone_diagnostics::doctor::OMITTED;
+use bristlecone_diagnostics::doctor::settings::{local, shared, shared_in_part};
 use bristlecone_node::VERSION;
 use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_proto::admin::{ClusterStatusResponse, ConnectionFailure, DiagnoseResponse, Problem};

@@ -7,7 +7,7 @@ use anyhow::anyhow;
 use bristlecone_migrate::plan::{self, Findings, Options, Plan, Runs};
 use bristlecone_migrate::source::Error;
 use bristlecone_migrate::temporal::{Dialer, SystemDialer, check_connection};
-use bristlecone_storage::runtime::{Clock, SystemClock};
+use bristlecone_runtime::{Clock, SystemClock};
 use serde_json::json;
 use tonic::Code;
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_backup::format_time;
-use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos, nanos};
 use bristlecone_proto::migration::finding::Kind;
 use bristlecone_proto::migration::{Cutover, Finding, ListMigrationsRequest, Migration, MigrationStatus, Verification};
+use bristlecone_proto::time::{NANOS_PER_MS, duration_nanos, nanos};
 use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};

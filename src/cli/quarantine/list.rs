@@ -1,6 +1,6 @@
 //! `bristlecone quarantine list`: lists quarantined workflows, schedules and standalone activities.
 
-use bristlecone_control::cluster_status::{ClusterView, shard_status};
+use bristlecone_diagnostics::cluster_status::{ClusterView, shard_status};
 use serde_json::json;
 
 use crate::Outcome;

@@ -1,7 +1,7 @@
 //! `bristlecone shard describe`: shows one shard and its replicas.
 
 use anyhow::Context;
-use bristlecone_control::cluster_status::{ClusterView, GroupView, NodeView};
+use bristlecone_diagnostics::cluster_status::{ClusterView, GroupView, NodeView};
 use comfy_table::Table;
 use serde_json::json;
 

@@ -1,6 +1,6 @@
 //! `bristlecone shard list`: lists the shards in the order of their slots.
 
-use bristlecone_control::cluster_status::{ClusterView, GroupView};
+use bristlecone_diagnostics::cluster_status::{ClusterView, GroupView};
 use comfy_table::Table;
 use serde_json::json;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use bristlecone_control::cluster_status::ClusterView;
+use bristlecone_diagnostics::cluster_status::ClusterView;
 use bristlecone_proto::admin::MoveShardRequest;
 use serde_json::json;
 

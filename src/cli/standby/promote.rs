@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use bristlecone_base::retry::{RetryPolicy, is_transient};
 use bristlecone_proto::admin::{PromoteStandbyRequest, StandbyStatusRequest, StandbyStatusResponse};
 use bristlecone_proto::backup::PromotedCluster;
+use bristlecone_proto::grpc::is_transient;
+use bristlecone_runtime::retry::RetryPolicy;
 use tokio::time::Instant;
 use tonic::Code;
 

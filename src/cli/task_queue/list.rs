@@ -1,10 +1,10 @@
 //! `bristlecone task-queue list`: the task queues of a namespace, with their backlogs and pollers.
 
 use bristlecone_base::tls::format_time;
-use bristlecone_machine::time::{UnixNanos, nanos};
 use bristlecone_proto::admin::ListTaskQueuesRequest;
 use bristlecone_proto::node::listed_queue::State;
 use bristlecone_proto::node::{ListedQueue, QueueLoad, TaskKind};
+use bristlecone_proto::time::{UnixNanos, nanos};
 use prost_types::Timestamp;
 use serde_json::{Map, Value, json};
 

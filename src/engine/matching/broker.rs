@@ -35,7 +35,6 @@ use std::time::Duration;
 
 use bristlecone_base::memory::CacheShare;
 use bristlecone_base::rate_limit::RateLimiter;
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{
@@ -43,7 +42,8 @@ use bristlecone_proto::node::{
 };
 use bristlecone_proto::temporal::api::enums::v1::RateLimitSource;
 use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimitConfig, TaskQueueConfig};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::nanos;
+use bristlecone_runtime::UnixNanos;
 use capacity::Capacity;
 use indexmap::IndexMap;
 use parking_lot::Mutex;

@@ -8,10 +8,10 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bristlecone_base::in_flight::Operation;
-use bristlecone_base::retry::RetryPolicy;
 use bristlecone_proto::entity::input;
 use bristlecone_proto::node::{CheckDeliveries, Deliver, StopPhase, Undelivered, notice, request, response};
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
+use bristlecone_runtime::retry::RetryPolicy;
 use bristlecone_transport::PeerError;
 use tokio::time::Instant;
 

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use bristlecone_machine::start_queue::{self, ALL_TYPES, Lane};
 use bristlecone_proto::node::{KeyStatus, Throttle};
 use bristlecone_proto::record::{ConcurrencyLimit, Permit};
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 
 use super::RUNNING_MAX;
 

@@ -30,7 +30,7 @@ use bristlecone_machine::start_queue::{self, Lane};
 use bristlecone_proto::node::{CountPermits, KeyStatus, PermitReport, QueueKey, Throttle, Ticket};
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::{Ballot, ConcurrencyLimit, LimitOwner};
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use tokio::time::Instant;
 
 use super::holders::{Holders, key_of_class};

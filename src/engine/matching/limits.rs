@@ -10,7 +10,7 @@ use bristlecone_proto::node::{
     DescribeLimits, LimitStatus, LimitStatuses, PermitReport, QueueKey, TaskKind, Throttle, notice,
 };
 use bristlecone_proto::record::Ballot;
-use bristlecone_storage::runtime::next_tick;
+use bristlecone_runtime::next_tick;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 

@@ -7,10 +7,10 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::time::{UnixNanos, nanos, timestamp};
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
 use bristlecone_proto::Message;
 use bristlecone_proto::node::{ListedQueue, QueueKey, QueueLoad, QueuePage, QueueSelection, TaskKind};
+use bristlecone_proto::time::{UnixNanos, nanos, timestamp};
 use prost_types::Timestamp;
 
 use crate::visibility::rows_in_page;

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use bristlecone_base::prometheus::calls::Service;
 use bristlecone_base::prometheus::{self, Group, Namespace, Registrar, SampledGauges};
-use bristlecone_machine::reply::{code, plain};
-use bristlecone_machine::time::nanos;
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{Claim, QueueKey, TaskKind, deliver};
+use bristlecone_proto::reply::{code, plain};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
+use bristlecone_proto::time::nanos;
 use metrics::{Counter, Histogram};
 use tokio::time::Instant;
 

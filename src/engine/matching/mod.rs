@@ -34,15 +34,15 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bristlecone_base::retry::RetryPolicy;
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{
     ClaimResult, Deliver, DescribeQueue, Notice, Offer, OfferedTask, PollCancel, PollRegister, QueueDescription,
     QueueKey, QueuePage, QueueSelection, QueuesEvicted, Subscribe, deliver, notice,
 };
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::{Clock, Tasks, interval};
+use bristlecone_proto::time::nanos;
+use bristlecone_runtime::planted;
+use bristlecone_runtime::retry::RetryPolicy;
+use bristlecone_runtime::{Clock, Tasks, interval};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
@@ -670,7 +670,7 @@ fn notice(kind: notice::Kind) -> Notice {
 #[cfg(test)]
 mod tests {
     use bristlecone_proto::entity::Poll;
-    use bristlecone_storage::runtime::SystemClock;
+    use bristlecone_runtime::SystemClock;
     use bristlecone_transport::{Identity, Policy, TcpNetwork};
 
     use super::*;

@@ -11,7 +11,6 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::entity::NexusTaskToken;
 use bristlecone_proto::node::claim_result::Outcome as ClaimOutcome;
 use bristlecone_proto::node::nexus_task_result::Outcome;
@@ -19,6 +18,7 @@ use bristlecone_proto::node::{
     Claim, Deliver, LevelBacklog, NexusDelivery, Offer, OfferedTask, QueueKey, TaskKind, Undelivered, deliver, notice,
 };
 use bristlecone_proto::temporal::api::nexus::v1::Request;
+use bristlecone_proto::time::{nanos, timestamp};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;

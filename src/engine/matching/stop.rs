@@ -21,7 +21,7 @@ use bristlecone_base::node_health::quorum::{Redundancy, is_far_behind};
 use bristlecone_machine::PRESENCE_TIME;
 use bristlecone_proto::node::{Done, StopPhase, request};
 use bristlecone_proto::raft::GroupStatus;
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use tokio::time::Instant;
 
 use super::rendezvous::Topology;

@@ -5,15 +5,16 @@ use std::time::Duration;
 
 use bristlecone_base::members::{Responses, ask_members};
 use bristlecone_base::memory::{self, Account, Charge, Priority, Tenant, weigh};
-use bristlecone_machine::time::{UnixNanos, nanos};
-use bristlecone_machine::{PRESENCE_TIME, reply};
+use bristlecone_machine::PRESENCE_TIME;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{
     ListWorkersRequest, QueueKey, Request, TaskKind, WorkerList, WorkerShutdown, request, response,
 };
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::WorkerStatus;
 use bristlecone_proto::temporal::api::worker::v1::WorkerHeartbeat;
 use bristlecone_proto::temporal::api::workflowservice::v1::ShutdownWorkerRequest;
+use bristlecone_proto::time::{UnixNanos, nanos};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

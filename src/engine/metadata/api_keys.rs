@@ -6,13 +6,13 @@
 //! restore it. Each creation deletes the records that are no longer needed.
 
 use bristlecone_base::tls::format_time;
-use bristlecone_machine::reply;
-use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::CreateApiKey;
 use bristlecone_proto::record::ApiKey;
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::reply;
+use bristlecone_proto::time::{duration_nanos, nanos, timestamp};
+use bristlecone_runtime::UnixNanos;
+use bristlecone_runtime::planted;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 
@@ -200,8 +200,8 @@ fn row_of(key: &ApiKey) -> Key<'_> {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_machine::time::duration;
     use bristlecone_proto::node::meta_call::Kind;
+    use bristlecone_proto::time::duration;
 
     use super::*;
     use crate::metadata::decide::decide;

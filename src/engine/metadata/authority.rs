@@ -8,18 +8,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::retention::{self, format_period};
-use bristlecone_machine::time::duration_nanos;
 use bristlecone_proto::entity::Rejection;
 pub use bristlecone_proto::node::meta_call::Authority;
 use bristlecone_proto::node::meta_call::Kind;
 use bristlecone_proto::node::{ChangeConcurrencyLimit, MetaReply, QueueKey, TaskKind, UpdateQueueConfig};
 use bristlecone_proto::record::{ConcurrencyLimit, Namespace};
+use bristlecone_proto::reply::{self, code};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::errordetails::v1::PermissionDeniedFailure;
 use bristlecone_proto::temporal::api::taskqueue::v1::RateLimitConfig;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::duration_nanos;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 
 use super::decide::{decide, put_next_version};

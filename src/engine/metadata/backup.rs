@@ -8,15 +8,15 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::reply;
-use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
 use bristlecone_proto::Message;
 use bristlecone_proto::backup::{
     BaseProgress, Change, Chunk, Gap, Progress, RetiredKey, SetSchedule, State, Target, change,
 };
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::meta_call;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::reply;
+use bristlecone_proto::time::{duration_nanos, nanos, timestamp};
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, Limit, StateStore};
 

@@ -5,15 +5,15 @@ mod workflows;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::start_queue;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{ChangeConcurrencyLimit, QueueKey, TaskKind};
 use bristlecone_proto::record::ConcurrencyLimit;
+use bristlecone_proto::reply::{self, code};
 use bristlecone_proto::temporal::api::taskqueue::v1 as api;
 use bristlecone_proto::temporal::api::workflowservice::v1::update_task_queue_config_request::ConcurrencyLimitUpdate;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::timestamp;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 

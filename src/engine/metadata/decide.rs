@@ -1,17 +1,17 @@
 //! Turns a metadata change into the rows to write. Pure: it reads only the view that the change will be applied to.
 
-use bristlecone_machine::reply;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::{AllocateNode, MetaReply, RenameNamespace, SetMemberState, UpdateQueueConfig, meta_call};
 use bristlecone_proto::record;
 use bristlecone_proto::record::member::State;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::errordetails::v1::NamespaceAlreadyExistsFailure;
 use bristlecone_proto::temporal::api::taskqueue::v1::{ConfigMetadata, RateLimitConfig, TaskQueueConfig};
 use bristlecone_proto::temporal::api::workflowservice::v1::update_task_queue_config_request::RateLimitUpdate;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::timestamp;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 

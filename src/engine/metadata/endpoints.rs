@@ -4,14 +4,14 @@
 //! An endpoint is stored as the API's message, except that its target namespace is stored by id, because namespaces are
 //! renamed when they are deleted. [`to_api`] converts it to the form that clients see.
 
-use bristlecone_machine::reply;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::SetEndpointCallers;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::{Variant, Worker};
 use bristlecone_proto::temporal::api::nexus::v1::{Endpoint, EndpointSpec};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::timestamp;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 
@@ -206,9 +206,9 @@ fn put(view: &MetaView, rows: &mut BatchBuilder, endpoint: &Endpoint) -> Endpoin
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_machine::reply::code;
     use bristlecone_proto::node::{DeleteNamespace, MetaReply, RenameNamespace, meta_call};
     use bristlecone_proto::record;
+    use bristlecone_proto::reply::code;
     use bristlecone_proto::temporal::api::nexus::v1::EndpointTarget;
     use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::External;
 

@@ -6,9 +6,9 @@
 //! start on it. The meta group orders the change with joins: an earlier join adds a member that is not locked, and a
 //! later join must support the new level.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::RaiseFeatureLevel;
+use bristlecone_proto::reply;
 use bristlecone_proto::{FeatureLevels, record};
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Key, META_SLOT};

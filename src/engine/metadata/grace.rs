@@ -11,12 +11,12 @@
 //! period is in the same entry as the change, and is therefore the same for every shard and after a failover.
 
 use bristlecone_base::config::{DynamicConfig, GraceSettings};
-use bristlecone_machine::time::{NANOS_PER_MS, nanos, timestamp};
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::MetaReply;
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::{NANOS_PER_MS, nanos, timestamp};
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 use prost_types::Timestamp;
@@ -148,10 +148,10 @@ fn end_of(period_ms: i64, now: UnixNanos) -> Option<Timestamp> {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_machine::time::duration;
     use bristlecone_proto::migration::{Cutover, Migration};
     use bristlecone_proto::node::meta_call::Kind;
     use bristlecone_proto::record::FormerNamespace;
+    use bristlecone_proto::time::duration;
 
     use super::*;
     use crate::metadata::authority::{Authority, decide_as};

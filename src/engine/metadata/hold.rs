@@ -7,12 +7,12 @@
 //! The hold of a replaced cluster is not replicated, because the metadata may have no quorum. Each node adds it to its
 //! own view (`src/node/takeover.rs`).
 
-use bristlecone_machine::reply::{self, code};
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::meta_call::Kind;
 use bristlecone_proto::record::{Cluster, Hold};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::reply::{self, code};
+use bristlecone_proto::time::timestamp;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 

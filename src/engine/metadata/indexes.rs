@@ -1,9 +1,9 @@
 //! Records how far the visibility indexes have been built.
 
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::IndexProgress;
 use bristlecone_proto::record::Cluster;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::timestamp;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Key, META_SLOT, SLOTS};
 

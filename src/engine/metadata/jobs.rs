@@ -16,11 +16,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::retry::RetryPolicy;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::JobStatus;
+use bristlecone_proto::time::timestamp;
 use bristlecone_raft::Leadership;
-use bristlecone_storage::runtime::Clock;
+use bristlecone_runtime::Clock;
+use bristlecone_runtime::retry::RetryPolicy;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;

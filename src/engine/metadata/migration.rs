@@ -5,15 +5,15 @@
 //! attempt that it belongs to, and is `ABORTED` once that has ended: a deposed leader cannot commit a cutover that its
 //! successor has rolled back. Every change is idempotent.
 
-use bristlecone_machine::reply::{self, code};
-use bristlecone_machine::time::{duration, nanos, timestamp};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::{Cutover, Migration, Phase, Verification, finding};
 use bristlecone_proto::node::migration_change::{Advance, Begin, Kind};
 use bristlecone_proto::node::{MigrationChange, meta_call};
 use bristlecone_proto::record::Namespace;
+use bristlecone_proto::reply::{self, code};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::{duration, nanos, timestamp};
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 use tokio::time::Instant;

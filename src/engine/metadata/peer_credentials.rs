@@ -7,14 +7,14 @@
 //! The members that take part in a rotation are fixed when it starts, and no node joins until it is complete. Removing
 //! a member lets the rotation continue without it.
 
-use bristlecone_machine::reply;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{PeerCredentialsChange, RotationReport, peer_credentials_change};
 use bristlecone_proto::record::ca_rotation::Stage;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{CaRotation, JoinToken, PeerCredentials};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::reply;
+use bristlecone_proto::time::timestamp;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 use bristlecone_transport::tls::token::{self, TOKENS_MAX};

@@ -8,11 +8,11 @@
 use std::collections::BTreeMap;
 
 use bristlecone_machine::retention::{KEY_PREFIX, OUTCOMES, format_period, of_data};
-use bristlecone_machine::time::{duration, duration_nanos};
 use bristlecone_proto::record::{Namespace, RetentionGrace};
 use bristlecone_proto::temporal::api::enums::v1::ArchivalState;
 use bristlecone_proto::temporal::api::namespace::v1::{NamespaceConfig, UpdateNamespaceInfo};
 use bristlecone_proto::temporal::api::workflowservice::v1::UpdateNamespaceRequest;
+use bristlecone_proto::time::{duration, duration_nanos};
 
 /// Retentions in nanoseconds, by the name of the outcome.
 pub type Periods = BTreeMap<String, i64>;

@@ -7,15 +7,15 @@
 use std::collections::BTreeMap;
 
 use bristlecone_machine::activity::rules::{Compare, Condition, Field, Predicate, Rule};
-use bristlecone_machine::reply;
-use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{CreateRule, DeleteRule};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::rules::v1::workflow_rule_action::Variant;
 use bristlecone_proto::temporal::api::rules::v1::workflow_rule_spec::Trigger;
+use bristlecone_proto::time::{nanos, timestamp};
 use bristlecone_proto::{Message, record};
 use bristlecone_query::{Expr, Literal, Operator, Query, Test, parse_datetime};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 
 use super::decide::{known_namespace, put_next_version};

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use bristlecone_base::memory::weigh;
-use bristlecone_machine::reply;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::MetaReply;
 use bristlecone_proto::record::Namespace;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 
 use super::view::MetaView;

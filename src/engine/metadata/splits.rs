@@ -8,10 +8,10 @@
 //!   for both halves, which are on the same nodes.
 //! - One entry replaces the intent with both halves, so every view gives each slot to exactly one shard.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Cluster, Shard, Split};
+use bristlecone_proto::reply;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 

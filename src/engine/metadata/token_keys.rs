@@ -5,12 +5,12 @@
 //! accepted until it expires, so running activities can still report.
 
 use bristlecone_base::token::Tokens;
-use bristlecone_machine::reply::{self, code};
-use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::ChangeTokenKey;
 use bristlecone_proto::record::{Cluster, OtherTokenKey};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::reply::{self, code};
+use bristlecone_proto::time::{duration_nanos, nanos, timestamp};
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 

@@ -9,17 +9,17 @@
 
 use std::time::Duration;
 
-use bristlecone_base::retry::RetryPolicy;
-use bristlecone_machine::reply::{self, Cause, code};
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::import::Kind;
 use bristlecone_proto::entity::{
     AddDirtyMarker, ClearDirtyMarker, EntityId, Import, ImportProgress, ImportRun, ImportSchedule, InspectImport,
     Rejection, RunState,
 };
+use bristlecone_proto::reply::{self, Cause, code};
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
+use bristlecone_runtime::retry::RetryPolicy;
 use tokio::time::Instant;
 
 use crate::routing::{Result, Router};

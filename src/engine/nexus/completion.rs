@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
-use bristlecone_machine::time::{self, UnixNanos};
 use bristlecone_proto::temporal::api::common::v1::{Link, Payload};
 use bristlecone_proto::temporal::api::failure::v1::Failure;
+use bristlecone_proto::time::{self, UnixNanos};
 use bytes::Bytes;
 use http::HeaderMap;
 use prost_types::Timestamp;

@@ -1,7 +1,7 @@
 //! The errors of a Nexus call: of the operation itself, of its handler, and of the protocol.
 
-use bristlecone_machine::reply::code;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{ApplicationFailureInfo, CanceledFailureInfo, Failure};
 

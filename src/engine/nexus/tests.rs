@@ -5,7 +5,6 @@
 use std::time::Duration;
 
 use bristlecone_base::token::Tokens;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::nexus_task_result::Outcome as TaskOutcome;
 use bristlecone_proto::temporal::api::common::v1::link::workflow_event::{EventReference, Reference};
 use bristlecone_proto::temporal::api::common::v1::{Link, link as links};
@@ -14,6 +13,7 @@ use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{ApplicationFailureInfo, Failure, NexusHandlerFailureInfo};
 use bristlecone_proto::temporal::api::nexus::v1::request::Variant;
 use bristlecone_proto::temporal::api::nexus::v1::{self as api, Request, StartOperationRequest};
+use bristlecone_proto::time::timestamp;
 use bytes::Bytes;
 use http::HeaderMap;
 

@@ -14,7 +14,6 @@ use bristlecone_base::memory;
 use bristlecone_base::token::Tokens;
 use bristlecone_base::traces::{self, attribute};
 use bristlecone_machine::context::NamespaceLookup;
-use bristlecone_machine::reply;
 use bristlecone_proto::entity::{
     ActivityStarted, CompleteWorkflowTask, EntityId, HistoryPageToken, Poll, Quarantine, WorkflowTaskStarted,
     WorkflowTaskToken,
@@ -23,6 +22,7 @@ use bristlecone_proto::node::{
     DescribeQueue, EventPage, QueryDelivery, QueueDescription, QueueKey, TaskKind, VersionFilter, WorkflowDelivery,
     deliver, request, response,
 };
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -34,7 +34,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
 };
 use bristlecone_proto::{EntityKind, Message, record};
-use bristlecone_storage::runtime::{Entropy, Tasks};
+use bristlecone_runtime::{Entropy, Tasks};
 use bristlecone_transport::PeerError;
 use bytes::Bytes;
 use tokio::time::Instant;

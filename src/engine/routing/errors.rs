@@ -2,8 +2,8 @@
 
 use std::fmt::Display;
 
-use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
 use bristlecone_transport::PeerError;
 pub use bristlecone_transport::reason_of;

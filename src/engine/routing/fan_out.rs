@@ -16,7 +16,7 @@ use bristlecone_proto::Message;
 use bristlecone_proto::entity::SlotRange;
 use bristlecone_proto::node::{NotLeader, response};
 use bristlecone_proto::raft::Extent;
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Error, Read};
 use futures::StreamExt;

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::memory::{self, Budget};
-use bristlecone_base::retry::RetryPolicy;
-use bristlecone_machine::reply::code;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead};
 use bristlecone_proto::node::{AwaitHistory, EventPage, HistoryRead, NotLeader, request, response};
+use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_runtime::retry::RetryPolicy;
 use bristlecone_storage::state::keys::slot_of;
 use bristlecone_transport::PeerError;
 use tokio::time::{Instant, timeout_at};

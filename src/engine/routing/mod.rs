@@ -35,7 +35,7 @@ mod visibility;
 mod workflows;
 
 use bristlecone_proto::entity::Rejection;
-use bristlecone_storage::runtime::Entropy;
+use bristlecone_runtime::Entropy;
 
 pub use batch_condition::only_if;
 pub use dispatcher::TaskDispatcher;

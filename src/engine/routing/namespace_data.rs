@@ -5,11 +5,11 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::retry::RetryPolicy;
-use bristlecone_machine::reply;
 use bristlecone_proto::entity::{EntityId, Fence, SlotRange};
 use bristlecone_proto::node::list_remains::Table;
 use bristlecone_proto::node::{ListRemains, Remains, remains, request, response};
+use bristlecone_proto::reply;
+use bristlecone_runtime::retry::RetryPolicy;
 use bristlecone_storage::state::keys::{self, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! Routes the completion of an asynchronous Nexus operation to the entity that waits for it.
 
-use bristlecone_machine::reply::code;
 use bristlecone_proto::entity::{CompleteNexusOperation, EntityId, NexusOutcome, Rejection};
+use bristlecone_proto::reply::code;
 use tokio::time::Instant;
 
 use super::{Result, Router};

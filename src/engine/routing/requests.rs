@@ -2,9 +2,9 @@
 //!
 //! To route a new input, add a row to the table at the end of this file.
 
-use bristlecone_machine::reply::{code, plain};
 use bristlecone_proto::entity::reply::Kind;
 use bristlecone_proto::entity::{self, Reply, input};
+use bristlecone_proto::reply::{code, plain};
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;
 
 use super::Result;

@@ -18,19 +18,19 @@ use std::time::Duration;
 
 use bristlecone_base::config::{QuotaSettings, Settings};
 use bristlecone_base::memory;
-use bristlecone_base::retry::RetryPolicy;
-use bristlecone_machine::reply::{self, Cause, code};
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{
     EntityId, HistoryHead, Input, Origin, Reapply, Rejection, Reply, Reset, Stage, StageProgress, StagedRun, input,
 };
+use bristlecone_proto::reply::{self, Cause, code};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetWorkflowExecutionRequest, ResetWorkflowExecutionResponse,
 };
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::{Tasks, compute};
+use bristlecone_runtime::planted;
+use bristlecone_runtime::retry::RetryPolicy;
+use bristlecone_runtime::{Tasks, compute};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use bristlecone_machine::reply;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::{
     ActivityTaskToken, ChildOutcome, EntityId, Input, Reply, input, reply::Kind as ReplyKind,
 };
 use bristlecone_proto::node::{QueueDescription, QueueKey, VersionFilter};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use futures::future::BoxFuture;
 use tokio::time::Instant;

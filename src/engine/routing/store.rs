@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bristlecone_base::node_health::ReadFailures;
 use bristlecone_proto::entity::Rejection;
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use bristlecone_storage::state::{Error, StateStore};
 
 use super::errors::unavailable;

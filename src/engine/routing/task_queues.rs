@@ -15,19 +15,19 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bristlecone_base::members::{ask_members, name_nodes};
-use bristlecone_base::retry::RetryPolicy;
-use bristlecone_machine::reply;
-use bristlecone_machine::time::{UnixNanos, nanos};
 use bristlecone_machine::versioning::version_or_empty;
 use bristlecone_proto::entity::SlotRange;
 use bristlecone_proto::node::listed_queue::State;
 use bristlecone_proto::node::{
     ListShardQueues, ListedQueue, QueueLoad, QueuePage, QueueSelection, TaskKind, request, response,
 };
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::WorkerStatus;
 use bristlecone_proto::temporal::api::worker::v1::WorkerHeartbeat;
+use bristlecone_proto::time::{UnixNanos, nanos};
 use bristlecone_query::{Filter, NO_WORKER, Probe, Value};
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
+use bristlecone_runtime::retry::RetryPolicy;
 use bristlecone_storage::state::keys::Slot;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bristlecone_base::config::Settings;
-use bristlecone_machine::reply;
 use bristlecone_proto::entity::{EntityId, Reset, UpdateStatus, UpdateWithStart};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::link::workflow_event::{Reference, RequestIdReference};
 use bristlecone_proto::temporal::api::common::v1::{Link, WorkflowExecution, link};
 use bristlecone_proto::temporal::api::enums::v1::{EventType, UpdateWorkflowExecutionLifecycleStage as Stage};
@@ -15,7 +15,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetWorkflowExecutionResponse, UpdateWorkflowExecutionRequest, UpdateWorkflowExecutionResponse,
     execute_multi_operation_response,
 };
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use tokio::time::Instant;
 
 use super::requests::typed_reply;

@@ -31,8 +31,8 @@ use bristlecone_proto::entity::{Wake, import, input};
 use bristlecone_proto::node::{Offer, VersionFilter};
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::{UnixNanos, compute, next_tick};
+use bristlecone_runtime::planted;
+use bristlecone_runtime::{UnixNanos, compute, next_tick};
 use bristlecone_storage::state::keys::Slot;
 use bristlecone_storage::state::{Error, Probe, keys};
 use futures::FutureExt;
@@ -607,7 +607,7 @@ impl Actor {
     /// Sends an offer. A broker that has seen no poll of a sticky queue cannot tell a new worker from one that is gone,
     /// so the offer says whether the worker has run the workflow recently.
     fn offer(&mut self, mut offer: Offer) {
-        let now = machine::time::RealTime(self.now());
+        let now = bristlecone_proto::time::RealTime(self.now());
         for task in offer.tasks.iter_mut().filter(|task| task.sticky) {
             let cached = task
                 .entity
@@ -616,7 +616,7 @@ impl Actor {
             let idle = cached
                 .and_then(|cached| cached.entity.runs.get(&task.run_id))
                 .and_then(|run| {
-                    let previous = machine::time::nanos(run.head.previous_started_time.as_ref()?);
+                    let previous = bristlecone_proto::time::nanos(run.head.previous_started_time.as_ref()?);
                     Some(Duration::from_nanos(run.virtual_time(now).abs_diff(previous)))
                 });
             task.is_poll_overdue = idle.is_none_or(|idle| idle > STICKY_IDLE_TIMEOUT);

@@ -37,13 +37,13 @@ use std::time::Duration;
 
 use bristlecone_base::memory::CacheShare;
 use bristlecone_machine::entity::row::TaskKey;
-use bristlecone_machine::time::{UnixNanos, timestamp};
 use bristlecone_machine::versioning::Route;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::{LevelBacklog, Offer, OfferedTask, QueueKey, SpilledFlow, TaskKind, VersionBacklog};
 use bristlecone_proto::record;
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::compute;
+use bristlecone_proto::time::{UnixNanos, timestamp};
+use bristlecone_runtime::compute;
+use bristlecone_runtime::planted;
 use evict::Evicted;
 use level::Level;
 use tokio::time::Instant;

@@ -22,8 +22,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::memory::CacheShare;
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
+use bristlecone_runtime::planted;
 use bristlecone_storage::state::keys::{self, Id, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
 use lanes::{Lanes, lane_of};

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bristlecone_proto::node::ArchiveBacklog;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::keys::Slot;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};

@@ -16,7 +16,7 @@ use bristlecone_machine::{Entity, Row, Usage};
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{EntityId, Input, Send};
 use bristlecone_proto::{Message, record};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::keys::{Attribute, EntityRow, Id, IndexValue, Key, RunRow, Slot, UsageRow};
 use bristlecone_storage::state::{BatchBuilder, Direction, Error, KeyRange, Read, keys};
 use bytes::Bytes;

@@ -15,14 +15,14 @@ use std::cell::Cell;
 
 use bristlecone_base::proto_json;
 use bristlecone_machine::context::{Namespace, NamespaceLookup};
-use bristlecone_machine::time::RealTime;
 use bristlecone_machine::versioning::Route;
 use bristlecone_proto::node::{QueueKey, TaskKind};
 use bristlecone_proto::record::ConcurrencyLimit;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionRequest;
+use bristlecone_proto::time::RealTime;
 use bristlecone_raft::Group;
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use bytes::Bytes;
 
 use super::permits::Permits;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_raft::Group;
-use bristlecone_storage::runtime::Clock;
+use bristlecone_runtime::Clock;
 use metrics::{counter, histogram};
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -10,8 +10,8 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bristlecone_machine::{Entity, Row};
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::panic_message;
+use bristlecone_runtime::panic_message;
+use bristlecone_runtime::planted;
 use bristlecone_storage::state::keys::Slot;
 use bristlecone_storage::state::{BatchBuilder, Malformed};
 

@@ -22,7 +22,7 @@ use bristlecone_proto::entity::{
 use bristlecone_proto::node::{OfferedTask, QueueKey};
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
 use bristlecone_proto::{Message, node};
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use bristlecone_storage::state::keys::Slot;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};

@@ -12,11 +12,11 @@ mod workflow_tasks;
 use std::sync::Arc;
 
 use bristlecone_machine::entity::row::TaskKind;
-use bristlecone_machine::time::{RealTime, UnixNanos};
 use bristlecone_machine::{Entity, Input, Row, Run, Step};
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::temporal::api::enums::v1::TimeoutType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use bristlecone_proto::time::{RealTime, UnixNanos};
 use metrics::{Counter, Histogram};
 
 pub use self::schedules::announce_counters;

@@ -74,7 +74,7 @@ use bristlecone_proto::node::{
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
 use bristlecone_raft::Group;
-use bristlecone_storage::runtime::{Clock, Entropy, Tasks, UnixNanos, compute};
+use bristlecone_runtime::{Clock, Entropy, Tasks, UnixNanos, compute};
 use bristlecone_storage::state::StateStore;
 use bristlecone_storage::state::keys::{Slot, slot_of};
 use parking_lot::RwLock;

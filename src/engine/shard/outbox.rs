@@ -26,12 +26,13 @@ use std::time::Duration;
 use bristlecone_base::config::DynamicConfig;
 use bristlecone_base::memory::{Budget, Charge, Tenant, weigh};
 use bristlecone_base::prometheus::Operation;
-use bristlecone_base::retry::RetryPolicy;
-use bristlecone_machine::{needs_redelivery, reply};
+use bristlecone_machine::needs_redelivery;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{DropReceipt, EntityId, Input, Origin, OutboxReply, Reply, Send, input};
+use bristlecone_proto::reply;
 use bristlecone_raft::{Epoch, Group, ReadError};
-use bristlecone_storage::runtime::{Clock, UnixNanos};
+use bristlecone_runtime::retry::RetryPolicy;
+use bristlecone_runtime::{Clock, UnixNanos};
 use bristlecone_storage::state::keys::Slot;
 use tokio::time::Instant;
 

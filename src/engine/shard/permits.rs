@@ -23,7 +23,7 @@ use bristlecone_proto::Message;
 use bristlecone_proto::node::{CountPermits, PermitReport, QueueKey, QueuePage, QueueSelection, SpilledFlow, Ticket};
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::{ConcurrencyLimit, LimitOwner, Permit};
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use bristlecone_storage::state::keys::{self, Id, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, Read};
 

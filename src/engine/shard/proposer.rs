@@ -6,8 +6,8 @@ use std::time::Duration;
 use bristlecone_base::prometheus::Operation;
 use bristlecone_proto::FEATURE_LEVEL_TEST;
 use bristlecone_raft::{Decision, Epoch, Group, ProposeError, ReadError, RoundTrip, Split, Wait};
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
+use bristlecone_runtime::planted;
 use bristlecone_storage::state::BatchBuilder;
 use tokio::time::Instant;
 

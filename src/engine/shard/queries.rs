@@ -7,11 +7,11 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use bristlecone_machine::reply;
 use bristlecone_machine::versioning::{self, Route};
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{DirectQuery, EntityId, QueryTaskToken, Rejection, Reply, input};
 use bristlecone_proto::node::{AwaitHistory, Offer, OfferedTask, QueryDelivery, QueueKey, TaskKind};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::{Link, Payloads, WorkflowExecution, link};
 use bristlecone_proto::temporal::api::enums::v1::{QueryResultType, WorkerDeploymentVersionStatus};
 use bristlecone_proto::temporal::api::errordetails::v1::QueryFailedFailure;
@@ -160,7 +160,7 @@ impl Queries {
             deadline,
             ..
         } = query;
-        let sticky_for = bristlecone_machine::time::duration_nanos(route.sticky_timeout.as_ref());
+        let sticky_for = bristlecone_proto::time::duration_nanos(route.sticky_timeout.as_ref());
         let on_sticky = !route.sticky_queue.is_empty();
         let sticky_until = now + Duration::from_nanos(u64::try_from(sticky_for).unwrap_or(0));
         let direct = DirectQueryTask {

@@ -18,10 +18,11 @@ use std::time::Duration;
 
 use bristlecone_base::config::{DynamicConfig, QuotaSettings};
 use bristlecone_base::node_health::Room;
-use bristlecone_machine::{Usage, reply};
+use bristlecone_machine::Usage;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{UsageReport, usage_report};
 use bristlecone_proto::raft::Extent;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
 use bristlecone_storage::state::keys::{self, Key, Slot, UsageRow};
 use bristlecone_storage::state::{Direction, Error, Read};

@@ -34,15 +34,15 @@ use std::time::Duration;
 
 use bristlecone_base::config::DynamicConfig;
 use bristlecone_machine::retention::OUTCOMES;
-use bristlecone_machine::time::{RealTime, nanos};
 use bristlecone_proto::entity::{EntityId, Input, PurgeRun, input};
 use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
 use bristlecone_proto::temporal::api::workflowservice::v1::DeleteWorkflowExecutionRequest;
+use bristlecone_proto::time::{RealTime, nanos};
 use bristlecone_query::{Value, index_value};
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
+use bristlecone_runtime::planted;
 use bristlecone_storage::state::keys::{Attribute, IndexValue, Key, Slot};
 use bristlecone_storage::state::{Cursor, Direction, Error, KeyRange, Read, keys};
 use bytes::Bytes;

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use bristlecone_proto::entity::{Send, input};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::keys::{self, Slot};
 
 use super::EntityKey;

@@ -12,7 +12,7 @@
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use bristlecone_storage::state::{Direction, Error, KeyRange, Read, keys};
 use bytes::Bytes;
 

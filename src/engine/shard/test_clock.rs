@@ -22,7 +22,7 @@ use std::time::Duration;
 use bristlecone_machine::Waits;
 use bristlecone_machine::workflow::time_skipping::SKIP_TARGET_MAX;
 use bristlecone_proto::node::TaskKind;
-use bristlecone_storage::runtime::{Clock, UnixNanos};
+use bristlecone_runtime::{Clock, UnixNanos};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;

@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bristlecone_base::config::DynamicConfig;
-use bristlecone_machine::{UpdateEvent, UpdateStateChange, reply};
+use bristlecone_machine::{UpdateEvent, UpdateStateChange};
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply, UpdateStatus, UpdateWithStartStatus, input};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::UpdateWorkflowExecutionLifecycleStage as Stage;
 use bristlecone_proto::temporal::api::update::v1::WaitPolicy;
 use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionResponse;

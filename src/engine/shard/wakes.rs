@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use tokio::time::Instant;
 
 use super::deadlines::Deadlines;

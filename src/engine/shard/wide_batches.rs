@@ -16,7 +16,7 @@ use bristlecone_base::memory::{Budget, Charge, Tenant, next_field};
 use bristlecone_proto::Message;
 use bristlecone_proto::node::EventPage;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use bristlecone_storage::state::keys::Slot;
 use bytes::Bytes;
 use futures::future::OptionFuture;

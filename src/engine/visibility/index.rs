@@ -18,15 +18,15 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::common::v1::Payload;
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
+use bristlecone_proto::time::nanos;
 use bristlecone_query::{
     INDEX_VERSION, NAMESPACE_DIVISION, STUCK, Value, declared_type, decode_payload, index_value, system_values, words,
 };
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Attribute, Id, IndexValue, Key, OPEN, Slot, Text};
 

@@ -8,6 +8,7 @@ use alloc::string::String;
 
 use bristlecone_proto::entity::reply::Kind;
 use bristlecone_proto::record::{Activity, ActivityRequestIds};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetActivityExecutionRequest, ResetActivityRequest, UnpauseActivityExecutionRequest, UnpauseActivityRequest,
@@ -16,8 +17,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use super::operator;
+use crate::Step;
 use crate::entity::draft::Draft;
-use crate::{Step, reply};
 
 /// Handles `UnpauseActivityExecution`.
 pub(crate) fn unpause(mut draft: Draft<'_>, request: &UnpauseActivityExecutionRequest) -> Step {

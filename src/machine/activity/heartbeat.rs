@@ -1,14 +1,15 @@
 //! Activity heartbeats, with which a worker reports liveness and progress.
 
 use bristlecone_proto::entity::{HeartbeatActivity, reply::Kind as ReplyKind};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::Payloads;
 use bristlecone_proto::temporal::api::workflowservice::v1::RecordActivityTaskHeartbeatResponse;
+use bristlecone_proto::time::timestamp;
 
 use super::{FoundActivity, find_started, respond, standalone};
+use crate::Step;
 use crate::entity::draft::Draft;
-use crate::time::timestamp;
 use crate::validate::{self, failure};
-use crate::{Step, reply};
 
 /// Stores the details for the next attempt and restarts the heartbeat timeout. Oversized details fail the activity,
 /// and the response tells the worker to cancel.

@@ -17,6 +17,7 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{Rejection, WaitingActivities, reply::Kind as ReplyKind};
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
 use bristlecone_proto::temporal::api::common::v1::{RetryPolicy, WorkflowExecution};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
@@ -25,13 +26,13 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateActivityOptionsResponse, pause_activity_request, reset_activity_request, unpause_activity_request,
     update_activity_options_request,
 };
+use bristlecone_proto::time::{UnixNanos, duration_nanos, nanos, timestamp};
 
 use super::{is_started, options, silent};
 use crate::budget::MASK_PATHS_MAX;
 use crate::entity::draft::{Draft, normal_queue};
-use crate::time::{UnixNanos, duration_nanos, nanos, timestamp};
 use crate::workflow::{fold, retry};
-use crate::{Step, reply, validate};
+use crate::{Step, validate};
 
 /// Selects pending activities of a run.
 enum Selector<'a> {

@@ -130,9 +130,9 @@ pub(crate) fn lower_camel(path: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::time::duration;
     use alloc::string::ToString;
     use bristlecone_proto::temporal::api::common::v1::{Priority, RetryPolicy};
+    use bristlecone_proto::time::duration;
 
     fn mask_paths(names: &[&str]) -> BTreeSet<String> {
         let mask = FieldMask {

@@ -3,6 +3,7 @@
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{CancelActivity, CompleteActivity, FailActivity, reply::Kind as ReplyKind};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionStamp;
 use bristlecone_proto::temporal::api::enums::v1::RetryState;
 use bristlecone_proto::temporal::api::failure::v1::Failure;
@@ -12,12 +13,12 @@ use bristlecone_proto::temporal::api::history::v1::{
     ActivityTaskCanceledEventAttributes, ActivityTaskCompletedEventAttributes, ActivityTaskFailedEventAttributes,
 };
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondActivityTaskFailedResponse;
+use bristlecone_proto::time::timestamp;
 
 use super::{FoundActivity, add_started_event, find, find_started, heartbeat, is_started, retry, standalone};
+use crate::Step;
 use crate::entity::draft::Draft;
-use crate::time::timestamp;
 use crate::validate::{self, failure};
-use crate::{Step, reply};
 
 /// Completes an activity. It can be completed by id even if no worker has started it.
 pub(crate) fn complete_activity(mut draft: Draft<'_>, input: &CompleteActivity) -> Step {

@@ -4,10 +4,10 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType};
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
+use bristlecone_proto::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 
 use crate::activity::{rules, standalone};
 use crate::entity::draft::Draft;
-use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::validate::failure;
 use crate::workflow::retry;
 

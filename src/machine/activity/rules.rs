@@ -12,11 +12,11 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use bristlecone_proto::record;
+use bristlecone_proto::time::{self, SECOND, UnixNanos, nanos};
 
 use crate::activity::is_started;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
-use crate::time::{self, SECOND, UnixNanos, nanos};
 
 /// A parsed workflow rule.
 #[derive(Debug, Clone, PartialEq)]

@@ -10,11 +10,11 @@ use core::time::Duration;
 
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::record::{Activity, Permit};
+use bristlecone_proto::time::duration_nanos;
 
 use super::is_started;
 use crate::entity::draft::Draft;
 use crate::entity::tasks;
-use crate::time::duration_nanos;
 use crate::workflow::routing;
 
 /// A worker counts as present for this long after a poll. A running worker polls or sends a heartbeat every minute.

@@ -24,6 +24,7 @@ use alloc::string::{String, ToString};
 
 use bristlecone_proto::entity::{EntityId, Poll, Rejection, Reply, reply::Kind as ReplyKind};
 use bristlecone_proto::node::TaskKind;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::command::v1::ScheduleActivityTaskCommandAttributes;
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
 use bristlecone_proto::temporal::api::enums::v1::{
@@ -36,19 +37,19 @@ use bristlecone_proto::temporal::api::history::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartActivityExecutionRequest, StartActivityExecutionResponse,
 };
+use bristlecone_proto::time::{duration_nanos, timestamp};
 use bristlecone_proto::{EntityKind, record};
 
 use super::start as attempt;
+use crate::Step;
 use crate::callback::{self, Subject};
 use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
-use crate::time::{duration_nanos, timestamp};
 use crate::validate;
 use crate::workflow::new_run::{self, NewRun};
 use crate::workflow::start::policy::start_request_id;
 use crate::workflow::{fold, routing};
-use crate::{Step, reply};
 
 pub(crate) use describe::describe;
 pub use describe::status;

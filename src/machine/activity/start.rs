@@ -7,18 +7,19 @@ use bristlecone_proto::entity::{
     reply::Kind as ReplyKind,
 };
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionStamp;
 use bristlecone_proto::temporal::api::history::v1::ActivityTaskScheduledEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::time::{duration, duration_nanos, nanos, timestamp};
 
 use super::is_started;
 use crate::activity::{rules, silent, standalone};
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::entity::tasks;
-use crate::time::{duration, duration_nanos, nanos, timestamp};
 use crate::workflow::routing;
-use crate::{Step, reply, versioning};
+use crate::{Step, versioning};
 
 /// Claims the offered attempt for a poll. A retry with the same poll request id gets the same response.
 ///

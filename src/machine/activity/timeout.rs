@@ -9,12 +9,12 @@ use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::history::v1::ActivityTaskTimedOutEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::time::{UnixNanos, duration_nanos, nanos, timestamp};
 use prost_types::{Duration, Timestamp};
 
 use super::{add_started_event, is_started, retry};
 use crate::activity::rules;
 use crate::entity::draft::Draft;
-use crate::time::{UnixNanos, duration_nanos, nanos, timestamp};
 use crate::validate::failure;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -179,7 +179,7 @@ fn after(from: UnixNanos, timeout: Option<&Duration>) -> Option<UnixNanos> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::time::duration;
+    use bristlecone_proto::time::duration;
 
     const SECOND: i64 = 1_000_000_000;
 

@@ -5,6 +5,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::{Callback, Link, callback};
 use bristlecone_proto::temporal::api::enums::v1::CallbackState;
 use bristlecone_proto::{Message, record};
@@ -13,7 +14,7 @@ use prost_types::Timestamp;
 use super::{FIRST_UPDATE_NUMBER, of_close};
 use crate::context::{Limits, StepContext};
 use crate::entity::Run;
-use crate::{reply, validate};
+use crate::validate;
 
 /// Maximum size of all callbacks of a run. The step that closes the run writes them all.
 const RUN_BYTES_MAX: usize = 3 << 20;

@@ -15,12 +15,12 @@ use bristlecone_proto::temporal::api::failure::v1::{CanceledFailureInfo, Failure
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bristlecone_proto::temporal::api::update::v1::{Outcome, outcome};
+use bristlecone_proto::time::timestamp;
 use bristlecone_proto::{EntityKind, Message};
 
 use super::{all, destination, finish, of_close, registered};
 use crate::entity::draft::Draft;
 use crate::entity::{Run, calls};
-use crate::time::timestamp;
 use crate::workflow::update::{self, UpdateEvent};
 
 /// Maximum size of an entity's due callbacks. Without it, an id that is reused while its destination is down would

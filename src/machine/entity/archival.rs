@@ -11,9 +11,10 @@
 
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::Archived;
+use bristlecone_proto::reply;
 
 use crate::entity::draft::Draft;
-use crate::{Run, Step, reply};
+use crate::{Run, Step};
 
 /// Records an upload, or purges an expired run. Does nothing if the run is open or unknown.
 pub(crate) fn archived(mut draft: Draft<'_>, archived: &Archived) -> Step {

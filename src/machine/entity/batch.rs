@@ -9,10 +9,11 @@
 use bristlecone_proto::entity::Origin;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
+use bristlecone_proto::reply;
 
+use crate::Step;
 use crate::dispatch::decide;
 use crate::entity::draft::Draft;
-use crate::{Step, reply};
 
 /// Maximum number of jobs that a workflow remembers. An entry is needed only until its job has recorded its progress.
 const JOBS_MAX: usize = 16;

@@ -20,12 +20,12 @@ use bristlecone_proto::temporal::api::enums::v1::{
     CallbackState, NexusOperationCancellationState, PendingNexusOperationState,
 };
 use bristlecone_proto::temporal::api::failure::v1::Failure;
+use bristlecone_proto::time::{UnixNanos, nanos, timestamp};
 use prost_types::Timestamp;
 
 use crate::callback;
 use crate::entity::draft::Draft;
 use crate::entity::row::Row;
-use crate::time::{UnixNanos, nanos, timestamp};
 
 /// The position of a pending call in its namespace's queue for one destination.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

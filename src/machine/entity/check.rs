@@ -8,11 +8,11 @@ use alloc::format;
 use alloc::string::String;
 
 use bristlecone_proto::record;
+use bristlecone_proto::time::nanos;
 
 use crate::entity::draft::state_size;
 use crate::entity::outbox;
 use crate::entity::{Due, DueKind, Entity, Run};
-use crate::time::nanos;
 use crate::{activity, nexus, schedule, stuck};
 
 /// A description of a violated invariant.

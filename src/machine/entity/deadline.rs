@@ -11,9 +11,9 @@
 use alloc::vec::Vec;
 
 use bristlecone_proto::record::PostponedTimeouts;
+use bristlecone_proto::time::{RealTime, UnixNanos, duration_nanos, nanos};
 
 use crate::entity::{Due, DueKind, Entity, Run, staging};
-use crate::time::{RealTime, UnixNanos, duration_nanos, nanos};
 use crate::workflow::{successor, time_skipping};
 use crate::{activity, start_queue};
 

@@ -4,12 +4,13 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::PurgeRun;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::DeleteWorkflowExecutionRequest;
 
 use crate::entity::archival;
 use crate::entity::draft::Draft;
 use crate::workflow::terminate;
-use crate::{Run, Step, callback, reply, schedule};
+use crate::{Run, Step, callback, schedule};
 
 /// Deletes a run and all its rows. An open run is terminated first, so that its parent and children are notified.
 /// As in Temporal, the deletion does not wait for archival. In a held namespace nobody is notified, because the run may

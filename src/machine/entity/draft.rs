@@ -39,23 +39,24 @@ use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::reply::Kind;
 use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply, Send, WaitingActivities, input};
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::{Link, Principal, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::sdk::v1::{EventGroupMarker, UserMetadata};
+use bristlecone_proto::time::UnixNanos;
 
 use crate::activity::standalone;
 use crate::context::StepContext;
 use crate::entity::{Entity, ReceiptKey, Run, Schedule};
 use crate::entity::{cold, ids, tasks};
 use crate::schedule::Missed;
-use crate::time::UnixNanos;
 use crate::workflow::new_run::NewRun;
 use crate::workflow::update::UpdateStateChange;
 use crate::workflow::workflow_task::pages;
 use crate::workflow::{event, external_payloads, fold, routing, terminate};
-use crate::{Step, budget, nexus, reply, start_queue};
+use crate::{Step, budget, nexus, start_queue};
 
 /// The working state of one step.
 pub(crate) struct Draft<'a> {

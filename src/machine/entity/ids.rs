@@ -3,8 +3,9 @@
 use alloc::format;
 use alloc::string::String;
 
+use bristlecone_proto::time::{NANOS_PER_MS, UnixNanos};
+
 use crate::context::StepContext;
-use crate::time::{NANOS_PER_MS, UnixNanos};
 
 /// Returns the `n`-th version 4 UUID for this seed.
 pub fn uuid(seed: u128, n: u64) -> String {

@@ -17,11 +17,11 @@ use alloc::format;
 
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{EntityId, Rejection};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 
 use crate::entity::draft::Draft;
-use crate::reply;
 use crate::workflow::child;
 
 const SETTING: &str = "system.enableCrossNamespaceCommands";

@@ -15,13 +15,13 @@ use bristlecone_proto::entity::{EntityId, Input};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use bristlecone_proto::time::nanos;
 
 use crate::entity::row::Row;
 use crate::entity::rows::Rows;
 use crate::entity::{Due, DueKind, Entity, Run, Schedule};
 use crate::input::target_run;
 use crate::schedule::Spec;
-use crate::time::nanos;
 use crate::workflow::fold;
 use crate::{activity, nexus};
 

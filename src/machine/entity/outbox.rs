@@ -30,13 +30,14 @@ use bristlecone_proto::entity::{
     DeliveryBlocked, DropReceipt, EntityId, Origin, OutboxReply, Rejection, Reply, Send, StartChild, input,
     reply::Kind as ReplyKind,
 };
+use bristlecone_proto::reply;
 use bristlecone_proto::{Message, record};
 
 use crate::entity::draft::Draft;
 use crate::entity::row::Row;
 use crate::entity::{Entity, ReceiptKey, Run};
 use crate::workflow::{child, external, options};
-use crate::{Step, reply, schedule, stuck};
+use crate::{Step, schedule, stuck};
 
 // ---------------------------------------------------------------- receiving
 

@@ -11,11 +11,11 @@ use alloc::vec::Vec;
 use bristlecone_proto::entity::Send;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use bristlecone_proto::time::UnixNanos;
 
 use crate::entity::ReceiptKey;
 use crate::entity::calls::CallKey;
 use crate::entity::cold::ColdId;
-use crate::time::UnixNanos;
 
 /// A change to one row. A value of `None` deletes the row.
 #[derive(Debug, Clone, PartialEq)]

@@ -23,13 +23,14 @@ use alloc::vec::Vec;
 use bristlecone_proto::entity::reply::Kind;
 use bristlecone_proto::entity::{Rejection, Reply, Stage, StageProgress};
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::time::{NANOS_PER_MS, UnixNanos};
 
+use crate::Step;
 use crate::entity::draft::Draft;
-use crate::time::{NANOS_PER_MS, UnixNanos};
 use crate::workflow::reset;
-use crate::{Step, reply};
 
 /// A staged run is discarded this long after its last chunk.
 const EXPIRY_NANOS: i64 = 600_000 * NANOS_PER_MS;

@@ -5,13 +5,13 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::Priority;
+use bristlecone_proto::time::{nanos, timestamp};
 use prost_types::Timestamp;
 
 use crate::context::Limits;
 use crate::entity::row::{Row, TaskKey, TaskKind};
 use crate::entity::{Entity, Run};
 use crate::start_queue;
-use crate::time::{nanos, timestamp};
 use crate::workflow::workflow_task;
 
 /// The default number of priority levels.

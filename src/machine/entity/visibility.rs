@@ -5,11 +5,11 @@ use alloc::string::String;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::temporal::api::common::v1::SearchAttributes;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
+use bristlecone_proto::time::{duration_nanos, timestamp};
 use bristlecone_proto::{EntityKind, record};
 
 use crate::activity::standalone;
 use crate::entity::Run;
-use crate::time::{duration_nanos, timestamp};
 use crate::validate::search_attributes::with_registered_types;
 use crate::workflow::successor;
 use crate::{nexus, payload, stuck};

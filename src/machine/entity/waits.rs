@@ -4,9 +4,9 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 
 use bristlecone_proto::node::TaskKind;
+use bristlecone_proto::time::{UnixNanos, nanos};
 
 use crate::entity::{Entity, Run, deadline};
-use crate::time::{UnixNanos, nanos};
 use crate::{activity, nexus};
 
 /// The things that will advance an entity without a new request from a client.

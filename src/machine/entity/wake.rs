@@ -7,21 +7,22 @@
 //! step handles at most [`DUE_PER_STEP_MAX`] items, and the deadline stays due if more remain.
 
 use bristlecone_proto::record::PostponedTimeouts;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType, WorkflowTaskFailedCause};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{
     TimerFiredEventAttributes, WorkflowExecutionTimedOutEventAttributes,
 };
+use bristlecone_proto::time::NANOS_PER_MS;
 
 use crate::budget::DUE_PER_STEP_MAX;
 use crate::entity::deadline::{self, DueItem};
 use crate::entity::draft::Draft;
 use crate::entity::staging;
-use crate::time::NANOS_PER_MS;
 use crate::validate::failure;
 use crate::workflow::workflow_task::timeout;
 use crate::workflow::{close, event, successor, time_skipping};
-use crate::{Step, activity, nexus, reply, schedule};
+use crate::{Step, activity, nexus, schedule};
 
 /// Handles the entity's due timers and timeouts.
 pub(crate) fn wake(mut draft: Draft<'_>) -> Step {

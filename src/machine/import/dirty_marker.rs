@@ -13,11 +13,12 @@ use alloc::string::String;
 
 use bristlecone_proto::entity::{AddDirtyMarker, ClearDirtyMarker, Rejection, Reply, reply::Kind};
 use bristlecone_proto::record::DirtyMarker;
+use bristlecone_proto::reply;
 
 use super::outdated;
+use crate::Step;
 use crate::entity::draft::Draft;
 use crate::entity::ids;
-use crate::{Step, reply};
 
 /// Maximum number of runs that a marker names.
 const RUNS_MAX: usize = 1_024;

@@ -9,16 +9,17 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{EntityId, Rejection};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
+use bristlecone_proto::time::{SECOND, duration_nanos, nanos};
 use prost_types::Timestamp;
 
 use super::outdated;
 use crate::entity::Run;
-use crate::time::{SECOND, duration_nanos, nanos};
 use crate::workflow::event;
-use crate::{Limits, activity, nexus, reply, validate};
+use crate::{Limits, activity, nexus, validate};
 
 /// The highest task id of an imported event, so that those of later events and runs cannot overflow.
 const TASK_ID_MAX: i64 = i64::MAX / 2;

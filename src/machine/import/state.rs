@@ -5,18 +5,19 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{Rejection, RunState};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowTaskStartedEventAttributes};
+use bristlecone_proto::time::{UnixNanos, duration_nanos, nanos};
 use bristlecone_proto::{EntityKind, record};
 
 use super::events;
 use crate::entity::Run;
 use crate::entity::draft::{Draft, current_queue};
-use crate::time::{UnixNanos, duration_nanos, nanos};
 use crate::validate::{INTERNAL_TASK_QUEUE, json};
 use crate::workflow::event::{self, Link};
 use crate::workflow::{fold, reset};
-use crate::{activity, callback, reply};
+use crate::{activity, callback};
 
 /// Imported counters are capped, so that incrementing them cannot overflow.
 const ATTEMPT_MAX: i32 = i32::MAX / 2;

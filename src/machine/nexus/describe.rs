@@ -7,9 +7,9 @@ use bristlecone_proto::record::nexus_cancellation::Outcome;
 use bristlecone_proto::record::{NexusCancellation, NexusOperation};
 use bristlecone_proto::temporal::api::enums::v1::{NexusOperationCancellationState, PendingNexusOperationState};
 use bristlecone_proto::temporal::api::workflow::v1::{NexusOperationCancellationInfo, PendingNexusOperationInfo};
+use bristlecone_proto::time::{RealTime, UnixNanos, nanos, timestamp};
 
 use crate::entity::{Run, calls};
-use crate::time::{RealTime, UnixNanos, nanos, timestamp};
 
 /// Describes the pending operations of a workflow.
 pub(crate) fn all(run: &Run, now: RealTime) -> Vec<PendingNexusOperationInfo> {

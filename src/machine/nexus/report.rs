@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 use bristlecone_proto::entity::nexus_call_result::Result as CallResult;
 use bristlecone_proto::entity::{CompleteNexusOperation, NexusCallResult, Rejection};
 use bristlecone_proto::record::{CallState, NexusOperation};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::Link;
 use bristlecone_proto::temporal::api::enums::v1::TimeoutType;
 use bristlecone_proto::temporal::api::failure::v1::Failure;
@@ -15,6 +16,7 @@ use bristlecone_proto::temporal::api::history::v1::{
     HistoryEvent, NexusOperationCancelRequestCompletedEventAttributes,
     NexusOperationCancelRequestFailedEventAttributes, NexusOperationStartedEventAttributes,
 };
+use bristlecone_proto::time::{NANOS_PER_MS, RealTime, nanos, timestamp};
 use bristlecone_proto::{EntityKind, Message};
 use prost_types::Timestamp;
 
@@ -22,10 +24,9 @@ use super::{call_error, close, time_out};
 use crate::context::Limits;
 use crate::entity::calls::{self, Backoff};
 use crate::entity::draft::Draft;
-use crate::time::{NANOS_PER_MS, RealTime, nanos, timestamp};
 use crate::workflow::command::camel;
 use crate::workflow::{event, fold};
-use crate::{Step, reply, validate};
+use crate::{Step, validate};
 
 /// Maximum size of the failure that a pending operation keeps from an attempt, in bytes. It bounds the run's state
 /// without cutting off an ordinary stack trace.

@@ -3,10 +3,10 @@
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 
+use bristlecone_proto::time::{duration, duration_nanos};
 use prost_types::Duration;
 
 use super::NexusLimits;
-use crate::time::{duration, duration_nanos};
 use crate::validate;
 
 /// The three timeouts of an operation. Zero and `None` both mean no timeout.

@@ -16,6 +16,7 @@ use alloc::vec;
 
 use bristlecone_proto::entity::{EntityId, Rejection, Reply, reply::Kind};
 use bristlecone_proto::record::{self, NexusOperation};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::{OnConflictOptions, Payload, Payloads, WorkflowType};
 use bristlecone_proto::temporal::api::enums::v1::{
     NexusOperationIdConflictPolicy as Conflict, NexusOperationIdReusePolicy as Reuse, WorkflowExecutionStatus as Status,
@@ -27,6 +28,7 @@ use bristlecone_proto::temporal::api::history::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartNexusOperationExecutionRequest as Request, StartNexusOperationExecutionResponse,
 };
+use bristlecone_proto::time::NANOS_PER_MS;
 
 use super::request::{self, BadHeader, Timeouts};
 use crate::activity::standalone::attach::{self, Attachment};
@@ -35,11 +37,10 @@ use crate::callback::{self, Subject};
 use crate::context::Limits;
 use crate::entity::draft::Draft;
 use crate::entity::{Run, ids};
-use crate::time::NANOS_PER_MS;
 use crate::workflow::fold;
 use crate::workflow::new_run::{self, NewRun};
 use crate::workflow::start::policy::start_request_id;
-use crate::{Step, payload, reply, validate};
+use crate::{Step, payload, validate};
 
 pub(crate) use describe::describe;
 pub use describe::status;

@@ -9,6 +9,7 @@ use alloc::format;
 use alloc::string::String;
 
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::command::v1::ScheduleNexusOperationCommandAttributes;
 use bristlecone_proto::temporal::api::common::v1::Payload;
 use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionRequest as Request;
@@ -16,7 +17,7 @@ use bytes::Bytes;
 
 use crate::entity::draft::Draft;
 use crate::workflow::signal_with_start;
-use crate::{Limits, reply, validate};
+use crate::{Limits, validate};
 
 /// The name of the endpoint.
 pub const ENDPOINT: &str = "__temporal_system";

@@ -17,6 +17,7 @@ use bristlecone_proto::entity::send::State;
 use bristlecone_proto::entity::{
     EntityId, Rejection, ScheduledClosed, ScheduledStart, ScheduledWatch, input, reply::Kind as ReplyKind,
 };
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::{
     WorkflowExecutionStatus as Status, WorkflowIdConflictPolicy, WorkflowIdReusePolicy,
@@ -28,16 +29,16 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     RequestCancelWorkflowExecutionRequest, StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
     TerminateWorkflowExecutionRequest,
 };
+use bristlecone_proto::time::{SECOND, UnixNanos, nanos, timestamp};
 use bristlecone_proto::{Message, record};
 use jiff::Timestamp;
 
 use super::{Missed, advance, catchup_window, waiting};
 use crate::entity::draft::Draft;
 use crate::stuck::PAUSED_BY_FAILURE;
-use crate::time::{SECOND, UnixNanos, nanos, timestamp};
 use crate::workflow::start::policy::{self, Decision};
 use crate::workflow::{start as workflow_start, time_skipping};
-use crate::{Step, payload, reply};
+use crate::{Step, payload};
 
 /// The number of actions that a schedule remembers.
 pub(super) const RECENT_ACTIONS: usize = 10;

@@ -4,6 +4,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy;
+use bristlecone_proto::time::{NANOS_PER_MS, SECOND, UnixNanos, duration_nanos, nanos, timestamp};
 use bristlecone_proto::{Message, record};
 
 use super::describe::{FutureTimes, future_times};
@@ -11,7 +12,6 @@ use super::import::MOVE_DELAY_MAX;
 use super::{ActionTime, action, catchup_window, overlap, seed, spend, start_workflow, time_skipping, waiting};
 use crate::entity::Schedule;
 use crate::entity::draft::Draft;
-use crate::time::{NANOS_PER_MS, SECOND, UnixNanos, duration_nanos, nanos, timestamp};
 
 /// Maximum number of due times that one step processes. The next step handles the rest.
 const TIMES_MAX: usize = 10_000;

@@ -10,12 +10,12 @@
 
 use alloc::string::String;
 
+use bristlecone_proto::time::{SECOND, Units, UnixNanos, parse_duration};
 use jiff::civil::DateTime;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{SignedDuration, Timestamp};
 
 use super::calendar::has;
-use crate::time::{SECOND, Units, UnixNanos, parse_duration};
 
 /// A parsed cron schedule.
 #[derive(Debug, Clone)]

@@ -5,12 +5,14 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::entity::send::State;
 use bristlecone_proto::entity::{EntityId, ScheduleDescription, reply::Kind};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::{Payload, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
 use bristlecone_proto::temporal::api::schedule::v1::{
     Schedule as ApiSchedule, ScheduleInfo, ScheduleListInfo, ScheduleSpec,
 };
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeScheduleResponse;
+use bristlecone_proto::time::{UnixNanos, nanos, timestamp};
 use bristlecone_proto::{Message, record};
 use bytes::Bytes;
 use jiff::Timestamp;
@@ -21,11 +23,10 @@ use super::{
 };
 use crate::entity::Schedule;
 use crate::entity::draft::Draft;
-use crate::time::{UnixNanos, nanos, timestamp};
 use crate::validate::INTERNAL_TASK_QUEUE;
 use crate::validate::search_attributes::with_registered_types;
 use crate::workflow::time_skipping;
-use crate::{Step, payload, reply, stuck};
+use crate::{Step, payload, stuck};
 
 /// The memo field of the visibility record that holds the encoded `ScheduleListInfo`.
 pub const LIST_INFO: &str = "ScheduleInfo";

@@ -9,16 +9,16 @@ use alloc::sync::Arc;
 
 use bristlecone_proto::entity::{Import, ImportSchedule, Rejection};
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::schedule::v1::ScheduleInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::CreateScheduleRequest;
+use bristlecone_proto::time::{SECOND, UnixNanos, nanos, timestamp};
 
 use super::action::RECENT_ACTIONS;
 use super::{BUFFER_MAX, FIRST_CONFLICT_TOKEN, new_schedule, seed, spend};
 use crate::entity::Schedule;
 use crate::entity::draft::Draft;
-use crate::reply;
-use crate::time::{SECOND, UnixNanos, nanos, timestamp};
 
 /// The longest that a move between Temporal and this cluster delays a scheduled time, in nanoseconds. An older time was
 /// missed for another reason.

@@ -119,7 +119,7 @@ pub(super) fn plan_while_unknown(buffered: &[ScheduleBuffered], default: Policy)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::time::timestamp;
+    use bristlecone_proto::time::timestamp;
 
     fn buffered(policies: &[Policy]) -> Vec<ScheduleBuffered> {
         let start = |(at, policy): (usize, &Policy)| ScheduleBuffered {

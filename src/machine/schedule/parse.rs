@@ -8,10 +8,10 @@ use alloc::vec::Vec;
 use bristlecone_proto::temporal::api::schedule::v1::{
     CalendarSpec, IntervalSpec, Range, ScheduleSpec, StructuredCalendarSpec,
 };
+use bristlecone_proto::time::{SECOND, Units, duration, duration_nanos, parse_duration};
 
 use super::calendar::YEARS;
 use super::cron::expand_shorthand;
-use crate::time::{SECOND, Units, duration, duration_nanos, parse_duration};
 
 const COMMENT_BYTES_MAX: usize = 200;
 /// Maximum total number of calendars, cron strings, intervals and exclusions in a spec.

@@ -3,11 +3,11 @@
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleSpec};
+use bristlecone_proto::time::UnixNanos;
 
 use super::{Spec, canonical_spec};
-use crate::reply;
-use crate::time::UnixNanos;
 
 const TIMES_MAX: usize = 5;
 /// The search budget.

@@ -15,13 +15,13 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::schedule::v1::ScheduleSpec;
+use bristlecone_proto::time::{SECOND, UnixNanos, duration_nanos, nanos};
 use jiff::Timestamp;
 use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
 
 use super::calendar::{Calendar, Scan, Times, YEARS};
 use crate::schedule::cron;
-use crate::time::{SECOND, UnixNanos, duration_nanos, nanos};
 
 const DAY_SECONDS: i64 = 86_400;
 /// Probes spent on one calendar before moving on to the next.
@@ -615,7 +615,7 @@ mod tests {
 
     #[test]
     fn start_and_end_are_inclusive() {
-        let bound = |text| Some(crate::time::timestamp(at(text)));
+        let bound = |text| Some(bristlecone_proto::time::timestamp(at(text)));
         let spec = ScheduleSpec {
             start_time: bound("2026-01-02T00:00:00Z"),
             end_time: bound("2026-01-02T02:00:00Z"),

@@ -7,12 +7,12 @@
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record::ScheduleHead;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::schedule::v1::SchedulePatch;
+use bristlecone_proto::time::{UnixNanos, nanos};
 
 use crate::context::Limits;
 use crate::entity::draft::Draft;
-use crate::reply;
-use crate::time::{UnixNanos, nanos};
 use crate::workflow::fold::time_skipping::{complete_fast_forward, count_skip, session};
 use crate::workflow::time_skipping::{SKIP_TARGET_MAX, check_fields};
 

@@ -16,13 +16,13 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::entity::send::State;
 use bristlecone_proto::record::{ScheduleBuffered, ScheduleStarting};
+use bristlecone_proto::time::{UnixNanos, nanos};
 
 use super::action::REJECTION_CHARS_MAX;
 use super::advance::{self, Missed};
 use super::{catchup_window, is_paused};
 use crate::entity::draft::Draft;
 use crate::entity::outbox;
-use crate::time::{UnixNanos, nanos};
 
 /// Handles the report that the start of `action` is blocked.
 pub(crate) fn blocked(draft: &mut Draft<'_>, action: u64, message: &str) {

@@ -15,11 +15,11 @@ use bristlecone_proto::record::LocalBackoff;
 use bristlecone_proto::temporal::api::history::v1::{
     MarkerRecordedEventAttributes, TimerStartedEventAttributes, WorkflowTaskCompletedEventAttributes,
 };
+use bristlecone_proto::time::{NANOS_PER_MS, duration_nanos};
 use serde_json::Value;
 
 use super::{FAILURES_MIN, REASONS_MAX, is_benign, workflow_type};
 use crate::entity::Run;
-use crate::time::{NANOS_PER_MS, duration_nanos};
 
 /// The marker's name in the SDKs that are built on Temporal's Rust core.
 const CORE_MARKER: &str = "core_local_activity";

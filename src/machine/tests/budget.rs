@@ -10,11 +10,10 @@ use std::time::Duration;
 
 use bristlecone_machine::budget::{COMMANDS_MAX, DUE_PER_STEP_MAX, MESSAGES_MAX};
 use bristlecone_machine::context::NamespaceLookup;
-use bristlecone_machine::reply::code;
-use bristlecone_machine::time::{RealTime, duration, timestamp};
 use bristlecone_machine::{Entity, Input, Limits, Namespace, Row, Step, StepContext, check, step};
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{CompleteWorkflowTask, EntityId, Poll, Rejection, StartWorkflowTask, Wake, reply};
+use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::{
@@ -36,6 +35,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondWorkflowTaskCompletedRequest, StartWorkflowExecutionRequest, UpdateActivityOptionsRequest,
     pause_activity_request, update_activity_options_request,
 };
+use bristlecone_proto::time::{RealTime, duration, timestamp};
 use bristlecone_proto::{EntityKind, Message};
 
 const SECOND: i64 = 1_000_000_000;

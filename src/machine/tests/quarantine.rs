@@ -72,7 +72,7 @@ fn step(entity: &Entity, input: &Input) -> Step {
     let limits = Limits::default();
     let namespace = Namespace::default();
     let ctx = StepContext {
-        now: bristlecone_machine::time::RealTime(1),
+        now: bristlecone_proto::time::RealTime(1),
         seed: 1,
         limits: &limits,
         namespace: &namespace,

@@ -5,11 +5,11 @@ use alloc::format;
 use alloc::string::String;
 
 use bristlecone_proto::temporal::api::command::v1::ScheduleActivityTaskCommandAttributes;
+use bristlecone_proto::time;
 use prost_types::Duration;
 
 use super::{duration, internal_queue_access, priority, retry_policy, task_queue};
 use crate::context::Limits;
-use crate::time;
 
 /// Validates the command, and returns it with all timeouts and the retry policy filled in.
 ///

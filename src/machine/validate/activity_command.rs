@@ -4,6 +4,7 @@ use alloc::format;
 use alloc::string::String;
 
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::invalid_argument;
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
 use bristlecone_proto::temporal::api::workflowservice::v1::UpdateActivityExecutionOptionsRequest;
 use prost_types::Duration;
@@ -13,7 +14,6 @@ use crate::activity::options::lower_camel;
 use crate::activity::standalone::{check_ids, check_length};
 use crate::budget::MASK_PATHS_MAX;
 use crate::context::Limits;
-use crate::reply::invalid_argument;
 
 /// The fields that the four requests share. Those that a request lacks are empty.
 #[derive(Debug, Clone, Copy, Default)]

@@ -5,10 +5,10 @@ use alloc::format;
 use alloc::string::String;
 
 use bristlecone_proto::temporal::api::common::v1::RetryPolicy;
+use bristlecone_proto::time;
 
 use super::duration;
 use crate::context::RetryDefaults;
-use crate::time;
 
 /// Prefix of the entries in `non_retryable_error_types` that name a timeout type.
 pub(crate) const TIMEOUT_PREFIX: &str = "TemporalTimeout:";

@@ -7,11 +7,11 @@ use alloc::string::{String, ToString};
 use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes};
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
+use bristlecone_proto::time;
 use bytes::Bytes;
 
 use super::json::{self, Value};
 use crate::context::{Limits, StepContext};
-use crate::time;
 
 /// An oversized value is type-checked only if it is at most this large. [`check_size`] rejects it in any case.
 const OVERSIZED_PARSED_BYTES_MAX: usize = 64 << 10;

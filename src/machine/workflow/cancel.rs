@@ -2,13 +2,14 @@
 
 use alloc::string::ToString;
 
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::{Link, WorkflowExecution};
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionCancelRequestedEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::RequestCancelWorkflowExecutionRequest;
 
 use crate::entity::draft::Draft;
-use crate::{Step, reply, validate};
+use crate::{Step, validate};
 
 /// A request to cancel a run.
 #[derive(Debug, Clone, Copy)]

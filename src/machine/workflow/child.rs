@@ -33,6 +33,7 @@ use bristlecone_proto::entity::{
     reply::Kind as ReplyKind,
 };
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::{Header, WorkflowExecution, WorkflowType};
 use bristlecone_proto::temporal::api::enums::v1::{
     EventType, ParentClosePolicy, StartChildWorkflowExecutionFailedCause as FailedCause, WorkflowIdConflictPolicy,
@@ -46,6 +47,7 @@ use bristlecone_proto::temporal::api::history::v1::{
 };
 use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest;
 
+use crate::Step;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::entity::outbox;
@@ -53,7 +55,6 @@ use crate::workflow::cancel::{self, Cancel};
 use crate::workflow::routing::inherit;
 use crate::workflow::start::policy::{self, Decision};
 use crate::workflow::{event, new_run, options, start, terminate, time_skipping};
-use crate::{Step, reply};
 
 // ---------------------------------------------------------------- child side
 

@@ -28,6 +28,7 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::{EntityId, Rejection};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes as A;
 use bristlecone_proto::temporal::api::common::v1::{Memo, Payload};
@@ -39,8 +40,8 @@ use bristlecone_proto::temporal::api::protocol::v1::Message as ProtocolMessage;
 use crate::budget::{COMMANDS_MAX, MESSAGES_MAX};
 use crate::context::Limits;
 use crate::entity::draft::Draft;
+use crate::validate;
 use crate::workflow::{close, event, fold, update};
-use crate::{reply, validate};
 
 /// State shared by the commands of one workflow task completion.
 #[derive(Debug)]

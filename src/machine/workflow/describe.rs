@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{EntityId, reply::Kind};
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, RetryPolicy, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::{
@@ -20,6 +21,7 @@ use bristlecone_proto::temporal::api::workflow::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeWorkflowExecutionRequest, DescribeWorkflowExecutionResponse,
 };
+use bristlecone_proto::time::{duration, duration_nanos, nanos, timestamp};
 use prost_types::Timestamp;
 
 use crate::activity::rules::Rule;
@@ -27,10 +29,9 @@ use crate::context::StepContext;
 use crate::entity::Run;
 use crate::entity::deadline;
 use crate::entity::draft::{Draft, normal_queue};
-use crate::time::{duration, duration_nanos, nanos, timestamp};
 use crate::versioning::legacy_string;
 use crate::workflow::{fold, options, successor, time_skipping};
-use crate::{Step, activity, callback, nexus, reply};
+use crate::{Step, activity, callback, nexus};
 
 /// The expiration time reported for a run with no timeout: Go's zero `time.Time`, which Go clients treat as unset.
 const NO_EXPIRATION: Timestamp = Timestamp {

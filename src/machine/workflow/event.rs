@@ -7,8 +7,7 @@
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
-
-use crate::time::{UnixNanos, timestamp};
+use bristlecone_proto::time::{UnixNanos, timestamp};
 
 /// The identity recorded in events that the server generates. Temporal uses the same value.
 pub const SERVER: &str = "history-service";

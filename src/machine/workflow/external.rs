@@ -16,6 +16,7 @@ use alloc::string::String;
 
 use bristlecone_proto::entity::{CancelExternal, Rejection, RunRef, SignalExternal, reply::Kind as ReplyKind};
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::{
     CancelExternalWorkflowExecutionFailedCause as CancelFailed,
@@ -27,12 +28,12 @@ use bristlecone_proto::temporal::api::history::v1::{
     RequestCancelExternalWorkflowExecutionFailedEventAttributes, SignalExternalWorkflowExecutionFailedEventAttributes,
 };
 
+use crate::Step;
 use crate::entity::draft::Draft;
 use crate::entity::outbox;
 use crate::workflow::cancel::{self, Cancel};
 use crate::workflow::signal::{self, Signal};
 use crate::workflow::{child, event};
-use crate::{Step, reply};
 
 // ---------------------------------------------------------------- target side
 

@@ -4,12 +4,13 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{HistoryEnd, HistoryHead, reply::Kind};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
+use crate::Step;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::workflow::workflow_task::{response, timeout};
-use crate::{Step, reply};
 
 /// Handles `HistoryHead`. If the caller wants to see the started workflow task, a soft start is persisted first, so
 /// that no reader sees an event that a leader change could roll back.

@@ -6,11 +6,11 @@ use alloc::vec::Vec;
 use bristlecone_proto::temporal::api::common::v1::{Link, Memo, SearchAttributes};
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionStartedEventAttributes;
 use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
+use bristlecone_proto::time::{NANOS_PER_MS, UnixNanos, duration, duration_nanos, timestamp};
 use prost_types::{Duration, Timestamp};
 
 use crate::context::Limits;
 use crate::entity::draft::Draft;
-use crate::time::{NANOS_PER_MS, UnixNanos, duration, duration_nanos, timestamp};
 use crate::workflow::fold;
 
 /// The arguments of [`Draft::create_run`].

@@ -10,6 +10,7 @@ use alloc::string::String;
 
 use bristlecone_proto::entity::{Rejection, reply::Kind as ReplyKind};
 use bristlecone_proto::node::TaskKind;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::VersioningBehavior;
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionOptionsUpdatedEventAttributes;
@@ -23,13 +24,13 @@ use bristlecone_proto::temporal::api::workflow::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateWorkflowExecutionOptionsRequest, UpdateWorkflowExecutionOptionsResponse,
 };
+use bristlecone_proto::time::timestamp;
 
 use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
-use crate::time::timestamp;
 use crate::versioning::{legacy_string, of_override, parse_legacy, version_string};
 use crate::workflow::{routing, time_skipping};
-use crate::{Step, reply, start_queue, validate};
+use crate::{Step, start_queue, validate};
 
 const TIME_SKIPPING_PATH: &str = "time_skipping_config";
 

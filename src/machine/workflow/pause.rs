@@ -15,6 +15,7 @@
 use alloc::string::ToString;
 
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -25,10 +26,10 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     PauseWorkflowExecutionRequest, UnpauseWorkflowExecutionRequest,
 };
 
+use crate::Step;
 use crate::context::Limits;
 use crate::entity::draft::Draft;
 use crate::workflow::event;
-use crate::{Step, reply};
 
 /// Handles PauseWorkflowExecution. A retry with the same request id succeeds without a change.
 pub(crate) fn pause(mut draft: Draft<'_>, request: &PauseWorkflowExecutionRequest) -> Step {

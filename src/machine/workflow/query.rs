@@ -1,16 +1,17 @@
 //! QueryWorkflow: decides how to deliver a query so that it observes every earlier event.
 
 use bristlecone_proto::entity::{DirectQuery, QueryRoute, Rejection, query_route::Route, reply::Kind};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{QueryRejectCondition, WorkflowExecutionStatus as Status};
 use bristlecone_proto::temporal::api::query::v1::QueryRejected;
 use bristlecone_proto::temporal::api::workflowservice::v1::QueryWorkflowRequest;
+use bristlecone_proto::time::nanos;
 
+use crate::Step;
 use crate::context::StepContext;
 use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
-use crate::time::nanos;
 use crate::workflow::routing;
-use crate::{Step, reply};
 
 /// Validates the query and replies with its [`QueryRoute`]. Changes no state.
 pub(crate) fn query(draft: Draft<'_>, request: &QueryWorkflowRequest) -> Step {

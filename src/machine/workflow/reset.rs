@@ -29,6 +29,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{Rejection, Reset, RunHistory, reply::Kind};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{EventType, RetryState, WorkflowTaskFailedCause};
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{Failure, ResetWorkflowFailureInfo};
@@ -40,17 +41,17 @@ use bristlecone_proto::temporal::api::workflow::v1::post_reset_operation::{Updat
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetWorkflowExecutionRequest, ResetWorkflowExecutionResponse,
 };
+use bristlecone_proto::time::timestamp;
 use bristlecone_proto::{Message, record};
 
 use crate::budget::{EVENT_WORK, RESET_OPERATIONS_MAX};
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::entity::isolation::Access;
-use crate::time::timestamp;
 use crate::workflow::terminate::{self, Terminate};
 use crate::workflow::workflow_task::start::{Worker, start_now};
 use crate::workflow::{child, event, fold, options, rebuild};
-use crate::{Step, activity, reply};
+use crate::{Step, activity};
 
 /// The request id recorded for a workflow task that is started without a poll.
 const NO_REQUEST: &str = "emptyUuid";

@@ -6,8 +6,7 @@ use bristlecone_proto::temporal::api::common::v1::RetryPolicy;
 use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType};
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
-
-use crate::time::{UnixNanos, duration_nanos};
+use bristlecone_proto::time::{UnixNanos, duration_nanos};
 
 /// Returns the delay before the next attempt in nanoseconds, or the reason not to retry.
 ///
@@ -111,8 +110,8 @@ pub(crate) fn exponential(policy: &RetryPolicy, attempt: i32) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::time::duration;
     use bristlecone_proto::temporal::api::failure::v1::ApplicationFailureInfo;
+    use bristlecone_proto::time::duration;
 
     const SECOND: i64 = 1_000_000_000;
 

@@ -18,16 +18,16 @@ use alloc::vec::Vec;
 use bristlecone_proto::entity::{Rejection, RoutedStart};
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::record::RunRouting;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::{ContinueAsNewVersioningBehavior, VersioningBehavior};
 use bristlecone_proto::temporal::api::history::v1::DeclinedTargetVersionUpgrade;
 use bristlecone_proto::temporal::api::workflow::v1::DeploymentVersionTransition;
+use bristlecone_proto::time::{nanos, timestamp};
 
 use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
-use crate::reply;
-use crate::time::{nanos, timestamp};
 use crate::versioning::{RAMPING_KEY, Route, Target, parse, version_or_empty, version_string};
 use crate::workflow::options;
 use crate::workflow::workflow_task::leave_sticky_queue;

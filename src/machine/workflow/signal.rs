@@ -4,6 +4,7 @@ use alloc::string::ToString;
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::entity::reply::Kind;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::{Header, Link, Payloads, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionSignaledEventAttributes;
@@ -14,7 +15,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::entity::draft::Draft;
 use crate::workflow::start::response::link_to_request;
-use crate::{Step, reply, validate};
+use crate::{Step, validate};
 
 /// A signal to deliver to a run.
 #[derive(Debug, Clone, Copy)]

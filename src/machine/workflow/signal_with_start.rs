@@ -74,7 +74,7 @@ fn with_supported_policy(request: StartWorkflowExecutionRequest) -> Result<Start
     if request.workflow_id_conflict_policy() != WorkflowIdConflictPolicy::Fail {
         return Ok(request);
     }
-    Err(crate::reply::invalid_argument(
+    Err(bristlecone_proto::reply::invalid_argument(
         "Invalid WorkflowIDConflictPolicy: WORKFLOW_ID_CONFLICT_POLICY_FAIL is not supported for this operation.",
     ))
 }
@@ -148,7 +148,7 @@ fn create(
 
 /// Builds the response. `run_id` must be the current run.
 fn response(draft: &Draft<'_>, run_id: String, signal: &Signal<'_>, started: bool) -> Reply {
-    crate::reply::of(reply::Kind::SignalWithStart(SignalWithStartWorkflowExecutionResponse {
+    bristlecone_proto::reply::of(reply::Kind::SignalWithStart(SignalWithStartWorkflowExecutionResponse {
         signal_link: Some(signal::link(draft, &run_id, signal)),
         run_id,
         first_execution_run_id: draft

@@ -19,6 +19,7 @@ use alloc::string::String;
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::TaskKind;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{ContinueAsNewInitiator, EventType, WorkflowIdConflictPolicy};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{
@@ -26,16 +27,16 @@ use bristlecone_proto::temporal::api::history::v1::{
 };
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionVersioningInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest;
+use bristlecone_proto::time::{duration, duration_nanos};
 use bristlecone_proto::{Message, record};
 
 use crate::callback::{self, Subject};
 use crate::entity::draft::Draft;
 use crate::schedule::cron;
-use crate::time::{duration, duration_nanos};
 use crate::workflow::new_run::{self, NewRun};
 use crate::workflow::workflow_task::start as task_start;
 use crate::workflow::{event, options, routing, terminate};
-use crate::{Step, payload, reply, start_queue, versioning};
+use crate::{Step, payload, start_queue, versioning};
 use policy::Decision;
 pub(crate) use request::checked;
 pub(crate) use response::{existing, newly_started};

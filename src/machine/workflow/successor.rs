@@ -13,6 +13,7 @@ use bristlecone_proto::temporal::api::enums::v1::{ContinueAsNewInitiator, RetryS
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionStartedEventAttributes;
 use bristlecone_proto::temporal::api::workflow::v1::ResetPoints;
+use bristlecone_proto::time::{NANOS_PER_MS, UnixNanos, duration, duration_nanos, nanos, timestamp};
 use prost_types::Duration;
 
 use crate::context::StepContext;
@@ -21,7 +22,6 @@ use crate::entity::deadline;
 use crate::entity::draft::Draft;
 use crate::schedule::cron;
 use crate::stuck::failed_runs;
-use crate::time::{NANOS_PER_MS, UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::workflow::new_run::{self, NewRun};
 use crate::workflow::routing::{self, inherit};
 use crate::workflow::{retry, time_skipping};

@@ -2,6 +2,7 @@
 
 use alloc::string::ToString;
 
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::{Link, Payloads};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -10,7 +11,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::TerminateWorkflowExec
 
 use crate::entity::draft::Draft;
 use crate::workflow::{close, event};
-use crate::{Step, reply, validate};
+use crate::{Step, validate};
 
 /// A request to terminate a run.
 #[derive(Debug, Clone)]

@@ -14,18 +14,19 @@
 
 use bristlecone_proto::entity::{FastForwardState, Rejection, reply::Kind};
 use bristlecone_proto::record::{self, TimeSkipping};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::{
     TimeSkippingConfig, TimeSkippingFastForwardInfo, TimeSkippingInfo, TimeSkippingStatePropagation,
 };
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionTimeSkippingTransitionedEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::PollWorkflowExecutionTimeSkippingRequest;
+use bristlecone_proto::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 
 use crate::context::{Limits, StepContext};
 use crate::entity::draft::Draft;
 use crate::entity::{Run, deadline};
-use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
-use crate::{Step, activity, reply};
+use crate::{Step, activity};
 
 /// No clock skips beyond the start of the year 2160. The longest timer, of 100 years, then still fits into 64 bits.
 pub const SKIP_TARGET_MAX: UnixNanos = 5_995_814_400 * 1_000_000_000;

@@ -29,6 +29,7 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::Name;
 use bristlecone_proto::entity::{Rejection, UpdateStatus, reply::Kind};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::UpdateWorkflowExecutionLifecycleStage as Stage;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{ApplicationFailureInfo, Failure};
@@ -38,9 +39,9 @@ use bristlecone_proto::temporal::api::update::v1::{Outcome, outcome};
 use bristlecone_proto::temporal::api::workflowservice::v1::PollWorkflowExecutionUpdateRequest;
 use prost_types::Any;
 
+use crate::Step;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
-use crate::{Step, reply};
 
 pub(crate) use admit::update;
 pub use state_change::{UpdateEvent, UpdateStateChange};

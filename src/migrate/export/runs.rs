@@ -10,12 +10,11 @@ use std::collections::BTreeMap;
 
 use bristlecone_engine::migration::RUNS_PER_SLOT;
 use bristlecone_engine::routing::EventOrder;
-use bristlecone_machine::reply::code;
-use bristlecone_machine::time::{duration_nanos, nanos};
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::migration::Options;
 use bristlecone_proto::node::scan_runs::{Cursor, Part};
 use bristlecone_proto::node::scanned_runs::Run;
+use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
 use bristlecone_proto::temporal::api::common::v1::{DataBlob, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::{EncodingType, EventType};
@@ -23,8 +22,9 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as 
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;
+use bristlecone_proto::time::{duration_nanos, nanos};
 use bristlecone_proto::{EntityKind, Message, record};
-use bristlecone_storage::runtime::compute;
+use bristlecone_runtime::compute;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use prost_types::FieldMask;
@@ -509,7 +509,7 @@ fn is_from_a_client(kind: EventType) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_machine::time::duration;
+    use bristlecone_proto::time::duration;
 
     use super::*;
 

@@ -9,7 +9,6 @@
 //! creation, but delayed until after it.
 
 use bristlecone_machine::schedule::{MOVE_DELAY_MAX, automatic_starts_max, complete_ranges};
-use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos, nanos, timestamp};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::record::{Schedule, ScheduleBuffered, ScheduleHead};
 use bristlecone_proto::temporal::api::common::v1::{WorkflowExecution, WorkflowType};
@@ -20,6 +19,7 @@ use bristlecone_proto::temporal::api::schedule::v1::{
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;
+use bristlecone_proto::time::{NANOS_PER_MS, duration_nanos, nanos, timestamp};
 use prost_types::Timestamp;
 use xxhash_rust::xxh3::xxh3_128;
 

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bristlecone_base::retry::is_transient;
 use bristlecone_engine::metadata::deployments::{DeploymentEntry, NamespaceDeployments};
 use bristlecone_machine::retention;
-use bristlecone_machine::time::{duration, duration_nanos};
 use bristlecone_proto::Message;
+use bristlecone_proto::grpc::is_transient;
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::record::Namespace;
@@ -21,6 +20,7 @@ use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimitConfig, TaskQueue
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;
 use bristlecone_proto::temporal::api::workflowservice::v1::set_worker_deployment_manager_request::NewManagerIdentity;
 use bristlecone_proto::temporal::api::workflowservice::v1::update_task_queue_config_request::RateLimitUpdate;
+use bristlecone_proto::time::{duration, duration_nanos};
 use tokio::time::sleep;
 
 use super::target::STAGE_KEY;

@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_base::retry::is_transient;
-use bristlecone_machine::reply::{self, code};
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::grpc::is_transient;
 use bristlecone_proto::record::Namespace;
+use bristlecone_proto::reply::{self, code};
 use bristlecone_proto::temporal::api::enums::v1::{NamespaceState, TaskQueueType};
 use bristlecone_proto::temporal::api::namespace::v1::{NamespaceInfo, UpdateNamespaceInfo};
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;
+use bristlecone_proto::time::nanos;
 use tonic::{Code, Status};
 
 use super::schedules::PROBE_ID;

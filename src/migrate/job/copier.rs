@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
-use bristlecone_machine::reply::code;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{AddDirtyMarker, ClearDirtyMarker, EntityId, ImportProgress, Rejection};
 use bristlecone_proto::migration::{Finding, Phase, finding};
 use bristlecone_proto::node::dirty_marker_page::Item;
 use bristlecone_proto::record::DirtyMarker;
+use bristlecone_proto::reply::code;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep};
@@ -423,7 +423,7 @@ pub(super) fn subject(entity: &EntityId) -> String {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_machine::reply;
+    use bristlecone_proto::reply;
 
     use super::*;
 

@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bristlecone_machine::time::{duration_nanos, timestamp};
 use bristlecone_proto::migration::{AskMigrationProxy, Migration, Phase};
 use bristlecone_proto::node::migration_change::{Advance, Kind};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::{duration_nanos, timestamp};
+use bristlecone_runtime::UnixNanos;
 use futures::future::join;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};

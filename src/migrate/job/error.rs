@@ -7,9 +7,10 @@
 
 use std::time::Duration;
 
-use bristlecone_base::retry::{Retries, RetryPolicy, is_transient};
 use bristlecone_engine::metadata::jobs::Job;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::grpc::is_transient;
+use bristlecone_runtime::retry::{Retries, RetryPolicy};
 use tonic::{Code, Status};
 
 use super::RETRY;
@@ -119,8 +120,8 @@ impl From<source::Error> for Error {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_machine::reply::{self, code};
     use bristlecone_proto::record::SourceFinding;
+    use bristlecone_proto::reply::{self, code};
     use tokio::time::Instant;
 
     use super::*;

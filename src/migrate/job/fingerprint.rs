@@ -15,7 +15,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     ExecuteMultiOperationRequest, SignalWithStartWorkflowExecutionRequest, SignalWorkflowExecutionRequest,
     UpdateWorkflowExecutionRequest,
 };
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

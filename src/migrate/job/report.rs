@@ -5,11 +5,11 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bristlecone_engine::metadata::migration::FINDINGS_MAX;
-use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::migration::{self, Finding, Migration, Phase, finding};
 use bristlecone_proto::node::migration_change::{Kind, Report};
 use bristlecone_proto::record::SourceFinding;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::{nanos, timestamp};
+use bristlecone_runtime::UnixNanos;
 use tokio::time::{Instant, timeout};
 
 use super::error::Backoff;

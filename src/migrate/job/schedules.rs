@@ -11,7 +11,6 @@
 use std::collections::BTreeSet;
 
 use bristlecone_machine::schedule::automatic_starts_max;
-use bristlecone_machine::time::{NANOS_PER_MS, duration, duration_nanos, nanos, timestamp};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, ImportSchedule};
 use bristlecone_proto::migration::Phase;
@@ -26,7 +25,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeScheduleResponse, ListScheduleMatchingTimesRequest, ListScheduleMatchingTimesResponse,
     PatchScheduleRequest, PatchScheduleResponse, UpdateScheduleRequest, UpdateScheduleResponse,
 };
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::{NANOS_PER_MS, duration, duration_nanos, nanos, timestamp};
+use bristlecone_runtime::UnixNanos;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use xxhash_rust::xxh3::xxh3_128;

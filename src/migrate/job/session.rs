@@ -5,13 +5,13 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bristlecone_engine::metadata::migration::copy_settings;
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::migration::{Migration, Phase};
 use bristlecone_proto::node::migration_change::Kind;
 use bristlecone_proto::record::Namespace;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::nanos;
+use bristlecone_runtime::UnixNanos;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 

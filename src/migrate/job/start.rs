@@ -1,14 +1,14 @@
 //! Begins a migration, on the node that the operator called.
 
-use bristlecone_machine::reply::{self, code};
-use bristlecone_machine::time::{duration, duration_nanos, timestamp};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::{Migration, Options, Phase, StartMigrationRequest};
 use bristlecone_proto::node::list_remains;
 use bristlecone_proto::node::migration_change::{Begin, Kind};
 use bristlecone_proto::node::{DeleteNamespace, meta_call};
 use bristlecone_proto::record::{FormerNamespace, Namespace};
+use bristlecone_proto::reply::{self, code};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
+use bristlecone_proto::time::{duration, duration_nanos, timestamp};
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 

@@ -4,7 +4,7 @@ use bristlecone_base::prometheus::SampledGauges;
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_proto::migration::finding::Kind;
 use bristlecone_proto::migration::{Finding, Migration, Phase};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 
 use super::report::time_of;
 

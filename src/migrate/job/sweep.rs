@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use bristlecone_engine::metadata::{MetaView, endpoints};
 use bristlecone_machine::schedule::{NAMESPACE_DIVISION, WORKFLOW_TYPE};
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, ImportProgress};
 use bristlecone_proto::migration::{Cutover, Finding, ImportPosition, Migration, finding};
 use bristlecone_proto::record::Visibility;
+use bristlecone_proto::time::timestamp;
 use bristlecone_query::Filter;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use tokio::time::{Instant, sleep, timeout};

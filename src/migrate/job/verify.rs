@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 
 use bristlecone_engine::routing::EventOrder;
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::entity::{EntityId, ImportProgress};
 use bristlecone_proto::migration::{Finding, Verification, finding};
 use bristlecone_proto::node::migration_change::Kind;
@@ -18,6 +17,7 @@ use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeWorkflowExecutionRequest, DescribeWorkflowExecutionResponse,
 };
+use bristlecone_proto::time::nanos;
 use bristlecone_proto::{EntityKind, Message};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};

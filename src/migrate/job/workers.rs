@@ -9,10 +9,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use bristlecone_machine::time::{NANOS_PER_MS, nanos, timestamp};
 use bristlecone_proto::migration::{Finding, finding};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueType;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::{NANOS_PER_MS, nanos, timestamp};
+use bristlecone_runtime::UnixNanos;
 
 use super::report::{LIST_MAX, new_finding, time_of};
 use super::session::Session;

@@ -4,10 +4,10 @@
 //! The runs that an event names are marked dirty before the event is imported, because it is never read again. A run
 //! that cannot move does not keep the others from being copied.
 
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::entity::{EntityId, ImportProgress, Rejection};
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use bristlecone_proto::time::nanos;
 use bristlecone_proto::{EntityKind, Message};
 use bytes::Bytes;
 

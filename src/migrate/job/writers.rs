@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bristlecone_base::members::{Responses, ask_members, name_nodes};
-use bristlecone_machine::time::{NANOS_PER_MS, duration_nanos, nanos, timestamp};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::migration::{AskMigrationProxy, Migration, MigrationProxyReply, Phase, finding};
 use bristlecone_proto::node::{request, response};
@@ -14,7 +13,8 @@ use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryReverseRequest, GetWorkflowExecutionHistoryReverseResponse,
 };
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::{NANOS_PER_MS, duration_nanos, nanos, timestamp};
+use bristlecone_runtime::UnixNanos;
 use bytes::Bytes;
 use futures::future::join;
 use futures::stream::{self, StreamExt, TryStreamExt};

@@ -1,10 +1,10 @@
 //! Imports a run or a schedule into an entity in memory, to learn whether a cluster would accept it.
 
 use bristlecone_engine::metadata::MetaView;
-use bristlecone_machine::time::RealTime;
 use bristlecone_machine::{Entity, Input, Limits, Namespace, StepContext};
 use bristlecone_proto::entity::import::Kind;
 use bristlecone_proto::entity::{EntityId, Import, Rejection, input, reply};
+use bristlecone_proto::time::RealTime;
 use bristlecone_proto::{EntityKind, record};
 
 /// The import of one run or schedule.

@@ -6,14 +6,14 @@ use std::ops::ControlFlow;
 use bristlecone_engine::loader::{self, LoadError};
 use bristlecone_engine::migration::BATCH_JOB_TYPE;
 use bristlecone_machine::Run;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::entity::{EntityId, ImportSchedule, RunState, import};
 use bristlecone_proto::record::{self, Visibility};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleInfo};
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeScheduleResponse;
+use bristlecone_proto::time::timestamp;
 use bristlecone_proto::{EntityKind, Message};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::keys::{self, Attribute, Id, IndexValue, Key, OPEN, RunRow, Slot};
 use bristlecone_storage::state::{Direction, Error, KeyRange, Limit, StateStore};
 

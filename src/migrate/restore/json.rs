@@ -122,7 +122,7 @@ impl JsonRun {
         self.events
             .first()
             .and_then(|event| event.event_time.as_ref())
-            .map_or(0, bristlecone_machine::time::nanos)
+            .map_or(0, bristlecone_proto::time::nanos)
     }
 }
 

@@ -1,13 +1,13 @@
 //! Restores what a namespace has outside its record: worker deployments, task queue configurations and limits.
 
 use anyhow::anyhow;
-use bristlecone_base::retry::is_transient;
 use bristlecone_engine::matching::LimitedQueue;
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_engine::metadata::deployments::NamespaceDeployments;
 use bristlecone_machine::start_queue;
 use bristlecone_proto::admin::RecreateNamespaceRequest;
 use bristlecone_proto::admin::recreate_namespace_request::Change;
+use bristlecone_proto::grpc::is_transient;
 use bristlecone_proto::node::{ChangeConcurrencyLimit, QueueKey, meta_call};
 use bristlecone_proto::record::ConcurrencyLimit;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueueConfig;

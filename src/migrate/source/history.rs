@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_base::retry::is_too_large;
 use bristlecone_engine::migration::into_batches;
+use bristlecone_proto::grpc::is_too_large;
 use bristlecone_proto::temporal::api::common::v1::{DataBlob, SearchAttributes};
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;

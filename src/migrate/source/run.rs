@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::time::nanos;
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
 use bristlecone_proto::entity::RunState;
 use bristlecone_proto::temporal::api::common::v1::{Payload, WorkerVersionStamp, WorkflowExecution, callback};
 use bristlecone_proto::temporal::api::enums::v1::{CallbackState, ParentClosePolicy, WorkflowExecutionStatus};
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeWorkflowExecutionResponse;
+use bristlecone_proto::time::nanos;
 use bristlecone_proto::{Message, record};
 use prost_types::Timestamp;
 

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use bristlecone_machine::time::{NANOS_PER_MS, nanos};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::ImportSchedule;
 use bristlecone_proto::record::ScheduleResult;
@@ -21,6 +20,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryRequest, GetWorkflowExecutionHistoryResponse, ListSchedulesRequest,
     ListSchedulesResponse, SignalWorkflowExecutionRequest,
 };
+use bristlecone_proto::time::{NANOS_PER_MS, nanos};
 use bytes::Bytes;
 use tokio::time::sleep;
 use tonic::Status;

@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use bristlecone_machine::time::{NANOS_PER_MS, nanos};
 use bristlecone_proto::record::SourceFinding;
 use bristlecone_proto::temporal::api::enums::v1::{EventType, ParentClosePolicy, WorkflowExecutionStatus};
+use bristlecone_proto::time::{NANOS_PER_MS, nanos};
 
 use super::{Ability, Relative, Result, Run, Source, blocker, is_reset};
 

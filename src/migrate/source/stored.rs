@@ -1,12 +1,12 @@
 //! Reads a run's stored state through the admin service.
 
-use bristlecone_machine::time::{duration, nanos};
 use bristlecone_proto::entity::RunState;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{RetryPolicy, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::{EventType, WorkflowExecutionStatus};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowTaskStartedEventAttributes};
+use bristlecone_proto::time::{duration, nanos};
 
 use super::run::{Blocker, Relations, schedule_id};
 use super::wire::{self, ActivityInfo, ExecutionInfo, MutableState};

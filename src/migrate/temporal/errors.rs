@@ -83,7 +83,7 @@ fn has_detail(status: &Status, type_suffix: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_machine::reply;
+    use bristlecone_proto::reply;
 
     use super::*;
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bristlecone_proto::node::{BootstrapSettings, Unjoined};
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::{Candidate, Promise, RestoredData};
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use tokio::sync::Mutex;
 
 use super::seed_answers::{is_same_machine, keys, name_of};

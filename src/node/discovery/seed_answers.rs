@@ -4,7 +4,7 @@ use std::fmt;
 
 use bristlecone_proto::node::{BootstrapSettings, Unjoined};
 use bristlecone_proto::record::Candidate;
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 
 use crate::restore::describe_data;
 

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_engine::shard::rows;
-use bristlecone_machine::time::{RealTime, timestamp};
 use bristlecone_machine::{Entity, Input, Limits, Namespace, Row, Step, StepContext, step, waiting_tasks};
 use bristlecone_proto::entity::{EntityId, input};
 use bristlecone_proto::temporal::api::common::v1::{Payload, Priority, SearchAttributes, WorkflowType};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest;
+use bristlecone_proto::time::{RealTime, timestamp};
 use bristlecone_proto::{EntityKind, record};
 use bristlecone_query::NAMESPACE_DIVISION;
 use bristlecone_storage::state::keys::slot_of;

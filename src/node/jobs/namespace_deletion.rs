@@ -21,7 +21,6 @@ use bristlecone_base::node_health::Clocks;
 use bristlecone_engine::metadata::Meta;
 use bristlecone_engine::metadata::jobs::{Job, LeaderJob, Outcome};
 use bristlecone_engine::routing::{NamespaceData, Result, Router, Sweep};
-use bristlecone_machine::time::{duration_nanos, nanos};
 use bristlecone_proto::entity::{EntityId, PurgeEntity, Rejection};
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::list_remains::Table;
@@ -30,7 +29,8 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::workflowservice::v1::DeleteWorkflowExecutionRequest;
-use bristlecone_storage::runtime::{Clock, tick};
+use bristlecone_proto::time::{duration_nanos, nanos};
+use bristlecone_runtime::{Clock, tick};
 use futures::stream::{self, StreamExt};
 use tokio::time::Instant;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use bristlecone_control::cluster_status::SPLIT_SECONDS_MAX;
+use bristlecone_diagnostics::cluster_status::SPLIT_SECONDS_MAX;
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_proto::node::StatusReply;
 use bristlecone_proto::raft::GroupStatus;

@@ -12,7 +12,7 @@ use bristlecone_api::auth::RemoteAddress;
 use bristlecone_base::listen::{FileBudget, Pool, Slot, State};
 use bristlecone_base::prometheus::Recorder;
 use bristlecone_base::tls::{self, Accepted, Listener, Port, ServerTls};
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpStream;

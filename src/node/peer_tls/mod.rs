@@ -23,7 +23,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::ensure;
 use bristlecone_proto::record::Keyring;
-use bristlecone_storage::runtime::{Clock, Tasks};
+use bristlecone_runtime::{Clock, Tasks};
 use bytes::Bytes;
 use parking_lot::Mutex;
 

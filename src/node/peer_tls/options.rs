@@ -9,7 +9,7 @@ use anyhow::{Context, anyhow};
 use bristlecone_base::tls::reload::{Files, Reloadable};
 use bristlecone_base::tls::{Purpose, pem, unix_now};
 use bristlecone_proto::record::{JoinToken, Keyring};
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use bristlecone_transport::tls::{Credentials, Trust, token};
 
 /// How nodes authenticate each other. All nodes of a cluster must use the built-in CA, or all external certificates.

@@ -6,13 +6,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use bristlecone_base::retry::RetryPolicy;
 use bristlecone_base::tls::format_time;
 use bristlecone_engine::metadata::{Meta, MetaView};
 use bristlecone_proto::node::{PeerCredentialsChange, meta_call, peer_credentials_change};
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Authority, Keyring};
-use bristlecone_storage::runtime::{next_tick, tick};
+use bristlecone_runtime::retry::RetryPolicy;
+use bristlecone_runtime::{next_tick, tick};
 use bristlecone_transport::tls::{authority, token};
 use tokio::time::{Instant, timeout_at};
 

@@ -15,7 +15,7 @@ use bristlecone_proto::node::StopPhase;
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::member::State;
 use bristlecone_raft::Group;
-use bristlecone_storage::runtime::{next_tick, tick};
+use bristlecone_runtime::{next_tick, tick};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::Instant;

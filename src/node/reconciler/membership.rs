@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 
 use bristlecone_proto::raft::GroupStatus;
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 
 /// How many entries a replica may lag and still become a voter or the leader.
 pub(super) const LAG_MAX: u64 = 100;

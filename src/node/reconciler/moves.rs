@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_control::node::{RETURN_GRACE, Reports};
+use bristlecone_diagnostics::node::{RETURN_GRACE, Reports};
 use bristlecone_engine::metadata::jobs::{Job, LeaderJob, Outcome};
 use bristlecone_engine::metadata::placement::{self, Changes, Observed};
 use bristlecone_engine::metadata::{META_GROUP, MetaView};

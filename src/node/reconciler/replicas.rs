@@ -14,7 +14,7 @@ use bristlecone_proto::node::StopPhase;
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::Shard;
 use bristlecone_raft::{Error, Group};
-use bristlecone_storage::runtime::next_tick;
+use bristlecone_runtime::next_tick;
 use tokio::time::Instant;
 
 use super::{Pace, REPORT_TIMEOUT, REST_MAX, ReconcilerContext};

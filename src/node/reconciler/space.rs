@@ -7,7 +7,7 @@ use bristlecone_base::node_health::quorum::voter_sets;
 use bristlecone_base::node_health::{Room, free_min};
 use bristlecone_engine::metadata::{SYSTEM_NAMESPACE, placement, slots};
 use bristlecone_proto::node::{Notice, notice};
-use bristlecone_storage::runtime::{next_tick, tick};
+use bristlecone_runtime::{next_tick, tick};
 use bristlecone_storage::vfs::Space;
 use tokio::time::{Instant, sleep, timeout_at};
 

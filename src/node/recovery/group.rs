@@ -25,8 +25,8 @@ use bristlecone_proto::backup::GroupPosition;
 use bristlecone_proto::raft::{Cursor, Entry, Extent, GroupState, LogId, Membership, entry};
 use bristlecone_proto::{FEATURE_LEVEL_TEST, Message};
 use bristlecone_raft::Replay;
+use bristlecone_runtime::planted;
 use bristlecone_storage::log::LogReader;
-use bristlecone_storage::planted;
 use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Direction, StateStore};
 

@@ -20,12 +20,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
-use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::backup::{Base, ClusterDescription, GroupBase, GroupPosition, Point};
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::Shard;
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::{Tasks, UnixNanos};
+use bristlecone_proto::time::{nanos, timestamp};
+use bristlecone_runtime::planted;
+use bristlecone_runtime::{Tasks, UnixNanos};
 use bristlecone_storage::state::StateStore;
 use bristlecone_storage::state::keys::META_SLOT;
 use futures::TryStreamExt;

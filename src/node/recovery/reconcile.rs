@@ -28,11 +28,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bristlecone_engine::loader::{self, LoadError};
 use bristlecone_engine::metadata::MetaView;
-use bristlecone_machine::time::nanos;
 use bristlecone_machine::{Entity, Run};
 use bristlecone_proto::entity::{EntityId, Input, Send, input};
+use bristlecone_proto::time::nanos;
 use bristlecone_proto::{EntityKind, Message, record};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::keys::{self, EntityRow, Id, Key, SLOTS, Slot};
 use bristlecone_storage::state::{Batch, BatchBuilder, Direction, KeyRange, Limit, Malformed, Op, Read};
 use bytes::Bytes;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use bristlecone_backup::format_time;
 use bristlecone_proto::raft::{Extent, Membership};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::keys::Slot;
 use serde::{Serialize, Serializer};
 

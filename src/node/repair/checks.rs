@@ -14,7 +14,7 @@ use std::time::Duration;
 use bristlecone_base::config::DynamicConfig;
 use bristlecone_proto::admin::CheckReplicasResponse;
 use bristlecone_raft::Group;
-use bristlecone_storage::runtime::{Clock, Tasks, tick};
+use bristlecone_runtime::{Clock, Tasks, tick};
 use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{self, KeyRange, StateStore};
 use metrics::gauge;

@@ -31,8 +31,8 @@ use anyhow::{Context, anyhow};
 use bristlecone_proto::record::repair::Phase;
 use bristlecone_proto::record::{Divergence, Repair};
 use bristlecone_raft::Group;
+use bristlecone_runtime::next_tick;
 use bristlecone_storage::fatal::FatalError;
-use bristlecone_storage::runtime::next_tick;
 use bristlecone_storage::state::{self, StateStore};
 use tokio::time::{sleep, timeout_at};
 

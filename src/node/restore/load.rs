@@ -14,7 +14,7 @@ use bristlecone_backup::{GroupPlan, GroupReader, Progress, Repository, Rows};
 use bristlecone_proto::Message;
 use bristlecone_proto::backup::GroupPosition;
 use bristlecone_proto::raft::{Extent, GroupState, LogId};
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use bristlecone_storage::state::{Batch, BatchBuilder, Direction, Limit, StateStore, keys};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};

@@ -23,11 +23,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::backup::{GroupPosition, Point};
 use bristlecone_proto::raft::{Cursor, Extent};
 use bristlecone_proto::record::{NodeIdentity, Restore, RestoredData, restored_data};
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_proto::time::timestamp;
+use bristlecone_runtime::Tasks;
 use bristlecone_storage::state::keys::{SLOTS, Slot};
 use bristlecone_storage::state::{Direction, KeyRange, Limit, StateStore};
 use bristlecone_storage::vfs::Vfs;

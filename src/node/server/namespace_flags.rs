@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, anyhow, ensure};
-use bristlecone_machine::time::{Units, duration, parse_duration};
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
+use bristlecone_proto::time::{Units, duration, parse_duration};
 
 use crate::RequestedNamespace;
 use bristlecone_api::frontend::{check_namespace_name, check_retention, check_search_attribute_name, max_of_type};

@@ -18,9 +18,9 @@ use bristlecone_base::listen::host_of;
 use bristlecone_base::memory::Plan;
 use bristlecone_base::tls::{ClientAuth, TlsOptions, TlsVersion};
 use bristlecone_base::traces::{Protocol, TraceOptions};
-use bristlecone_machine::time::{Units, parse_duration};
 use bristlecone_objects::Keys;
 use bristlecone_proto::FeatureLevels;
+use bristlecone_proto::time::{Units, parse_duration};
 use serde::Deserialize;
 
 pub use self::alternatives::ALTERNATIVES;

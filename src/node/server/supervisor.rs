@@ -14,7 +14,7 @@ use std::time::Duration;
 use bristlecone_api::auth::Guard;
 use bristlecone_base::config::DynamicConfig;
 use bristlecone_base::node_health::Health;
-use bristlecone_storage::runtime::panic_message;
+use bristlecone_runtime::panic_message;
 use futures::FutureExt;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};

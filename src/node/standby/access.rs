@@ -7,7 +7,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use bristlecone_base::retry::RetryPolicy;
+use bristlecone_runtime::retry::RetryPolicy;
 use tokio::time::sleep;
 
 use super::{Standby, State};

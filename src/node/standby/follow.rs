@@ -13,11 +13,11 @@ use bristlecone_backup::{
     CLOCK_DIFFERENCE_MAX, Error, GroupPlan, PointRef, PointSelector, Repository, RestorePlan, Rows,
 };
 use bristlecone_base::node_health::free_min;
-use bristlecone_base::retry::RetryPolicy;
-use bristlecone_machine::time::timestamp;
 use bristlecone_objects::Store;
 use bristlecone_proto::backup::{NamedPoint, Point, StandbyState};
-use bristlecone_storage::planted;
+use bristlecone_proto::time::timestamp;
+use bristlecone_runtime::planted;
+use bristlecone_runtime::retry::RetryPolicy;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};

@@ -15,12 +15,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bristlecone_api::grpc::unjoined::StandbyService;
-use bristlecone_machine::reply;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::admin::{PromoteStandbyRequest, StandbyStatusResponse};
 use bristlecone_proto::backup::standby_call::Kind;
 use bristlecone_proto::backup::{Promotion, StandbyNode};
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply;
+use bristlecone_proto::time::timestamp;
 use futures::future::BoxFuture;
 
 use super::Standby;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::backup::StandbyNode;
-use bristlecone_storage::runtime::tick;
+use bristlecone_proto::time::nanos;
+use bristlecone_runtime::tick;
 use metrics::gauge;
 
 use super::{Standby, State, program};

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use bristlecone_proto::node::Refusal;
+use bristlecone_runtime::Entropy;
 use bristlecone_storage::log::{Log, LogOptions};
-use bristlecone_storage::runtime::Entropy;
 use bristlecone_storage::vfs::ModelVfs;
 use tokio::time::sleep;
 

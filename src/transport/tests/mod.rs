@@ -21,7 +21,7 @@ use bristlecone_proto::node::{
     EntityCall, NodeStatus, Notice, PollCancel, Request, Response, StatusReply, StatusRequest, notice, request,
     response,
 };
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -1,6 +1,6 @@
 //! A broken link is bridged by a third node, for as long as it is broken.
 
-use bristlecone_proto::node::ClockReading;
+use bristlecone_proto::node::Heartbeat;
 use tokio::time::sleep;
 
 use super::*;
@@ -15,9 +15,9 @@ async fn triangle(model: &Model, unconnected: &[u64]) -> [Node; 3] {
     model.cut_both("n1", "n2");
     one.peers.record_announcement(
         3,
-        &ClockReading {
+        &Heartbeat {
             unconnected: unconnected.into(),
-            ..ClockReading::default()
+            ..Heartbeat::default()
         },
     );
     [one, two, three]

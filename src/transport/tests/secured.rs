@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bristlecone_base::tls::unix_now;
 use bristlecone_proto::record::{Authority, JoinToken};
-use bristlecone_storage::runtime::SystemClock;
+use bristlecone_runtime::SystemClock;
 
 use super::*;
 use crate::send_queue::{Item, Payload};

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_proto::node::{PeerTlsStatus, Refusal};
-use bristlecone_storage::runtime::Clock;
+use bristlecone_runtime::Clock;
 use rustls::sign::CertifiedKey;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};

@@ -79,12 +79,13 @@ pub use options::LogOptions;
 pub use reader::LogReader;
 pub use sync_watermark::sync_watermark_path;
 
+use bristlecone_runtime::{Entropy, Tasks};
+
 use self::files::Files;
 use self::recover::Recovered;
 use self::shared::Shared;
 use self::state::{Phase, State};
 use self::sync_watermark::SyncWatermark;
-use crate::runtime::{Entropy, Tasks};
 use crate::vfs::{Open, Vfs};
 
 /// A callback that is called once, when its operation is durable or has failed.

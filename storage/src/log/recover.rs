@@ -14,6 +14,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use bristlecone_runtime::planted;
+
 use super::Expect;
 use super::batch::{HEADER_BYTES, Header};
 use super::error::{Corruption, LogError};
@@ -25,7 +27,6 @@ use super::scan::Scan;
 use super::sector::{self, SECTOR, Sector};
 use super::state::State;
 use super::sync_watermark::Position;
-use crate::planted;
 
 /// Bytes per read call when checking a spare file.
 const SPARE_CHUNK: usize = 1 << 20;

@@ -11,6 +11,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 
+use bristlecone_runtime::Tasks;
+use bristlecone_runtime::planted;
 use metrics::{Counter, Histogram, counter, histogram};
 use tokio::time::Instant;
 
@@ -21,8 +23,6 @@ use super::gc;
 use super::shared::Shared;
 use super::state::Phase;
 use super::sync_watermark::Position;
-use crate::planted;
-use crate::runtime::Tasks;
 
 pub(super) struct Writer {
     shared: Arc<Shared>,

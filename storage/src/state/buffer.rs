@@ -18,9 +18,10 @@ mod overlay;
 #[cfg(test)]
 mod tests;
 
+use bristlecone_runtime::planted;
+
 use super::batch::{self, Batch, Op};
 use super::keys::SLOTS;
-use crate::planted;
 
 pub(super) use overlay::{Overlay, SharedBuffer};
 

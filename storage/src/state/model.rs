@@ -14,6 +14,7 @@ use std::ops::{Bound, ControlFlow};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+use bristlecone_runtime::planted;
 use bytes::Bytes;
 use parking_lot::RwLock;
 
@@ -25,7 +26,6 @@ use super::snapshot::{self, Sink, corrupt_file};
 use super::store::{
     Cursor, Direction, Limit, Probe, Read, SnapshotFile, SnapshotPart, StateStore, Usage, View, Visitor,
 };
-use crate::planted;
 use crate::vfs::{Open, Vfs};
 
 /// Size limits of a [`ModelStore`].

@@ -20,7 +20,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollWorkflowTaskQueueRequest, RespondActivityTaskCompletedRequest, RespondWorkflowTaskCompletedRequest,
     SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest, UpdateWorkflowExecutionRequest,
 };
-use bristlecone_storage::runtime::{Clock, UnixNanos};
+use bristlecone_runtime::{Clock, UnixNanos};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;

@@ -11,7 +11,7 @@ use bristlecone_objects::{ModelBlobs, Stores};
 use bristlecone_proto::Message;
 use bristlecone_proto::record::Visibility;
 use bristlecone_query::Filter;
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use bristlecone_storage::state::keys::{self, Id, Key, slot_of};
 use bristlecone_storage::state::{Direction, Limit, Read};
 use bytes::Bytes;

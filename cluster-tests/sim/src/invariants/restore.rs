@@ -10,7 +10,7 @@ use bristlecone_backup::{PointRef, Repository, Rows};
 use bristlecone_machine::Usage;
 use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::keys::{self, EntityRow, Key, RunRow, SLOTS, UsageRow};
 use bristlecone_storage::state::{Direction, Limit, ModelOptions, ModelStore, Read, StateStore};
 use bristlecone_storage::vfs::ModelVfs;

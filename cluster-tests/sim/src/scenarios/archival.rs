@@ -12,7 +12,7 @@ use bristlecone_proto::temporal::api::namespace::v1::NamespaceConfig;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DeleteWorkflowExecutionRequest, TerminateWorkflowExecutionRequest, UpdateNamespaceRequest,
 };
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use bristlecone_storage::state::keys::{self, SLOTS};
 use bristlecone_storage::state::{Direction, Limit, Read};
 use tokio::time::{Instant, sleep};

@@ -68,7 +68,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollWorkflowTaskQueueRequest, PollWorkflowTaskQueueResponse, RespondWorkflowTaskCompletedRequest,
     StartWorkflowExecutionRequest,
 };
-use bristlecone_storage::planted::Bug;
+use bristlecone_runtime::planted::Bug;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use bristlecone_control::cluster_status::{ClusterView, REMOVABLE_AFTER};
+use bristlecone_diagnostics::cluster_status::{ClusterView, REMOVABLE_AFTER};
 use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_proto::admin::{ClusterStatusRequest, DrainNodeRequest, MoveShardRequest, RemoveNodeRequest};
 use bristlecone_proto::node::ConfigurePlacement;

@@ -26,7 +26,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     CreateScheduleRequest, DescribeScheduleRequest, GetWorkflowExecutionHistoryRequest, PollWorkflowTaskQueueRequest,
     RespondWorkflowTaskCompletedRequest, StartWorkflowExecutionRequest, TerminateWorkflowExecutionRequest,
 };
-use bristlecone_storage::runtime::{Clock, Tasks};
+use bristlecone_runtime::{Clock, Tasks};
 use bristlecone_storage::state::StateStore;
 use bristlecone_storage::state::keys::slot_of;
 use bristlecone_storage::vfs::Vfs;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use bristlecone_control::cluster_status::REMOVABLE_AFTER;
+use bristlecone_diagnostics::cluster_status::REMOVABLE_AFTER;
 use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_proto::admin::leave_node_request::Step;
 use bristlecone_proto::admin::{

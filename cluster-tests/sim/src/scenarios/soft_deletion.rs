@@ -11,7 +11,7 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{RestoreNamespaceRequ
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryRequest, StartWorkflowExecutionRequest, TerminateWorkflowExecutionRequest,
 };
-use bristlecone_storage::runtime::Clock;
+use bristlecone_runtime::Clock;
 use tokio::time::sleep;
 
 use super::metadata::{exists, register, set_retention};

@@ -10,7 +10,7 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondWorkflowTaskCompletedRequest, StartWorkflowExecutionRequest,
 };
-use bristlecone_storage::runtime::Clock;
+use bristlecone_runtime::Clock;
 use prost_types::Timestamp;
 
 use super::metadata::register;

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bristlecone_proto::raft::LogId;
+use bristlecone_runtime::{Entropy, Tasks};
 use bristlecone_storage::log::{Done, Log, LogEntry, LogError, LogOptions, sync_watermark_path};
-use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::vfs::{ModelVfs, Open, SECTOR, Vfs};
 use tokio::runtime::Runtime;
 

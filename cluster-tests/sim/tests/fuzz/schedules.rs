@@ -39,7 +39,7 @@ pub fn step_at(entity: &Entity, kind: input::Kind, now: i64) -> Step {
         ..Namespace::default()
     };
     let at = StepContext {
-        now: bristlecone_machine::time::RealTime(now),
+        now: bristlecone_proto::time::RealTime(now),
         seed: now.unsigned_abs().into(),
         limits: &limits,
         namespace: &namespace,

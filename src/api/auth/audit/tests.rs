@@ -1,6 +1,6 @@
 //! Tests of the audit log's limits.
 
-use bristlecone_storage::runtime::SystemClock;
+use bristlecone_runtime::SystemClock;
 use serde_json::Value;
 
 use super::*;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use bristlecone_base::tls::reload::Files;
-use bristlecone_machine::time::{Units, parse_duration};
+use bristlecone_proto::time::{Units, parse_duration};
 use jsonwebtoken::{Algorithm, AlgorithmFamily};
 use regex::Regex;
 use serde::Deserialize;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use bristlecone_base::tls::reload::Files;
 use bristlecone_base::tls::unix_now;
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use reqwest::Client;
 use reqwest::redirect::Policy;
 use rustls::RootCertStore;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bristlecone_base::tls::format_time;
 use bristlecone_engine::metadata::SYSTEM_NAMESPACE;
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use jsonwebtoken::errors::ErrorKind;

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use jsonwebtoken::Header;
 use jsonwebtoken::crypto::{CryptoProvider, rust_crypto};
 use serde_json::Value;

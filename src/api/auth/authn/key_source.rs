@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
-use bristlecone_base::retry::RetryPolicy;
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
+use bristlecone_runtime::retry::RetryPolicy;
 use parking_lot::RwLock;
 use tokio::sync::Semaphore;
 

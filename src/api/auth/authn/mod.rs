@@ -24,8 +24,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bristlecone_machine::time::timestamp;
-use bristlecone_storage::runtime::{Clock, Tasks};
+use bristlecone_proto::time::timestamp;
+use bristlecone_runtime::{Clock, Tasks};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 

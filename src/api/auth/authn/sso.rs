@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use serde::Deserialize;
 use tokio::sync::{Mutex, Semaphore};

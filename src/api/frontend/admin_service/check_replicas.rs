@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use bristlecone_machine::reply;
 use bristlecone_proto::admin::{CheckReplicasRequest, CheckReplicasResponse};
+use bristlecone_proto::reply;
 use bristlecone_storage::state::KeyRange;
 use tokio::time::{Instant, timeout_at};
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bristlecone_engine::routing::AuditPosition;
-use bristlecone_machine::reply;
 use bristlecone_proto::admin::{CheckVisibilityRequest, CheckVisibilityResponse};
+use bristlecone_proto::reply;
 use bristlecone_storage::state::keys::{SLOTS, Slot};
 use tokio::time::Instant;
 

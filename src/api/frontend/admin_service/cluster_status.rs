@@ -12,15 +12,15 @@ use bristlecone_backup::agent::current_as_of;
 use bristlecone_base::live_charts::History;
 use bristlecone_base::members::ask_members;
 use bristlecone_base::single_flight::SingleFlight;
-use bristlecone_control::cluster_status::{self, ClusterView};
+use bristlecone_diagnostics::cluster_status::{self, ClusterView};
 use bristlecone_engine::metadata::{MetaView, api_keys};
-use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::admin::{
     BackupStatusResponse, BackupSummary, ClusterStatusRequest, ClusterStatusResponse, Overview,
 };
 use bristlecone_proto::node::{StatusReply, StatusRequest};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::ArchivalState;
+use bristlecone_proto::time::{nanos, timestamp};
 use bytes::Bytes;
 use futures::future::join;
 use parking_lot::Mutex;

@@ -11,7 +11,7 @@ use bristlecone_engine::matching::{self, RUNNING_MAX};
 use bristlecone_engine::metadata::concurrency::KEY_LIMITS_MAX;
 use bristlecone_engine::routing::NamespaceData;
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
-use bristlecone_machine::{Limits, reply, start_queue};
+use bristlecone_machine::{Limits, start_queue};
 use bristlecone_proto::admin::{
     DescribeConcurrencyLimitRequest, DescribeConcurrencyLimitResponse, LimitedQueue, ListConcurrencyLimitsRequest,
     ListConcurrencyLimitsResponse, SetConcurrencyLimitRequest, SetConcurrencyLimitResponse,
@@ -19,6 +19,7 @@ use bristlecone_proto::admin::{
 };
 use bristlecone_proto::node::{ChangeConcurrencyLimit, DescribeLimits, QueueKey, meta_call};
 use bristlecone_proto::record::ConcurrencyLimit;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use tokio::time::Instant;
 

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bristlecone_engine::metadata::{MetaView, SYSTEM_NAMESPACE};
-use bristlecone_machine::reply;
-use bristlecone_machine::time::{duration, duration_nanos};
 use bristlecone_proto::admin::{CreateApiKeyRequest, CreateApiKeyResponse};
 use bristlecone_proto::node::{CreateApiKey, meta_call};
 use bristlecone_proto::record::ApiKey;
+use bristlecone_proto::reply;
+use bristlecone_proto::time::{duration, duration_nanos};
 use tokio::time::Instant;
 
 use super::list_api_keys::describe;

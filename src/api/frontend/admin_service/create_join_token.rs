@@ -1,10 +1,10 @@
 //! `CreateJoinToken` creates a token with which nodes can join until it expires.
 
 use bristlecone_base::tls::unix_now;
-use bristlecone_machine::reply;
 use bristlecone_proto::admin::{CreateJoinTokenRequest, CreateJoinTokenResponse, JoinTokenInfo};
 use bristlecone_proto::node::peer_credentials_change;
 use bristlecone_proto::record::JoinToken;
+use bristlecone_proto::reply;
 use bristlecone_transport::tls::token;
 use bytes::Bytes;
 use prost_types::Timestamp;

@@ -1,9 +1,9 @@
 //! `DrainNode` moves all leadership off a node and keeps it from becoming a leader.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::admin::{DrainNodeRequest, DrainNodeResponse};
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::member::State;
+use bristlecone_proto::reply;
 use tokio::time::Instant;
 
 use super::{Admin, POLL_INTERVAL, Result, STATUS_TIMEOUT};

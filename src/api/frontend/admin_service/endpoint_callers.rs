@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use bristlecone_engine::metadata::endpoints;
-use bristlecone_machine::reply;
 use bristlecone_proto::admin::{ListEndpointCallersResponse, SetEndpointCallersRequest, SetEndpointCallersResponse};
 use bristlecone_proto::node::{SetEndpointCallers, meta_call};
 use bristlecone_proto::record::EndpointCallers;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::nexus::v1::Endpoint;
 use tokio::time::Instant;
 

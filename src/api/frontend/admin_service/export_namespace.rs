@@ -1,11 +1,11 @@
 //! `ExportNamespace` prepares the namespace in Temporal and records the export. The job on the metadata leader does the
 //! rest. A repeated call changes the credentials, also for the forwarding after the export.
 
-use bristlecone_machine::reply;
 use bristlecone_migrate::export;
 use bristlecone_migrate::temporal::Client;
 use bristlecone_proto::migration::{ExportNamespaceRequest, Migration, MigrationStatus, Options, Phase};
 use bristlecone_proto::node::migration_change::Kind;
+use bristlecone_proto::reply;
 use tokio::time::Instant;
 
 use super::migrations::{checked, status};

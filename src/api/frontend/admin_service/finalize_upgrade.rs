@@ -10,10 +10,10 @@
 //! | the locking | the old level, and some members can no longer be rolled back | finalize again |
 //! | the commit | either level, and no member can be rolled back | finalize again |
 
-use bristlecone_machine::reply;
 use bristlecone_proto::admin::{FinalizeUpgradeResponse, MemberLevels, UpgradeStatusResponse};
 use bristlecone_proto::node::{RaiseFeatureLevel, meta_call};
-use bristlecone_storage::planted;
+use bristlecone_proto::reply;
+use bristlecone_runtime::planted;
 use futures::future::try_join_all;
 use tokio::time::Instant;
 

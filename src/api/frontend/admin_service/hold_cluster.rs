@@ -3,7 +3,7 @@
 use bristlecone_proto::admin::{HoldClusterRequest, HoldClusterResponse};
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Hold;
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use tokio::time::Instant;
 
 use super::{Admin, Result};

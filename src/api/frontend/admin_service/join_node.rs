@@ -1,7 +1,7 @@
 //! `JoinNode` fails, because this node is already a member. `crate::grpc::unjoined` serves nodes that are not.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::admin::JoinNodeResponse;
+use bristlecone_proto::reply;
 
 use super::{Admin, Result};
 

@@ -2,11 +2,11 @@
 
 use bristlecone_engine::metadata::placement::Proposal;
 use bristlecone_engine::metadata::{META_GROUP, placement};
-use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::admin::leave_node_request::Step;
 use bristlecone_proto::admin::{LeaveNodeRequest, LeaveNodeResponse};
 use bristlecone_proto::node::{SetMemberState, meta_call};
 use bristlecone_proto::record::member::State;
+use bristlecone_proto::reply::{self, code};
 use tokio::time::Instant;
 
 use super::quorum::ReplicaReports;

@@ -2,9 +2,9 @@
 
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_engine::metadata::api_keys::KeyState;
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::admin::{ApiKeyInfo, ListApiKeysResponse};
 use bristlecone_proto::record::ApiKey;
+use bristlecone_proto::time::nanos;
 
 use super::{Admin, Result};
 

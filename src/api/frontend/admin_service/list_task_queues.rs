@@ -1,10 +1,10 @@
 //! `ListTaskQueues` returns a page of the task queues that have waiting tasks or recent pollers.
 
-use bristlecone_machine::reply;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::Message;
 use bristlecone_proto::admin::{ListTaskQueuesRequest, ListTaskQueuesResponse};
 use bristlecone_proto::node::QueueSelection;
+use bristlecone_proto::reply;
+use bristlecone_proto::time::timestamp;
 use tokio::time::Instant;
 
 use super::super::{Result, errors};

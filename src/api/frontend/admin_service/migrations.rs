@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use bristlecone_machine::reply;
 use bristlecone_migrate::job;
 use bristlecone_proto::migration::{
     AbortMigrationRequest, CutOverMigrationRequest, Cutover, ListMigrationsRequest, ListMigrationsResponse,
@@ -12,6 +11,7 @@ use bristlecone_proto::migration::{
 use bristlecone_proto::node::Done;
 use bristlecone_proto::node::migration_change::Kind;
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use tokio::time::Instant;
 
 use super::{Admin, Result};

@@ -61,17 +61,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_backup::agent::BackupAgent;
-use bristlecone_base::retry::RetryPolicy;
-use bristlecone_control::doctor::Diagnoser;
-use bristlecone_control::node::ClusterControl;
+use bristlecone_diagnostics::doctor::Diagnoser;
+use bristlecone_diagnostics::node::ClusterControl;
 use bristlecone_engine::metadata::placement::{self, Proposal};
 use bristlecone_engine::metadata::{META_GROUP, Meta};
 use bristlecone_engine::routing::{NamespaceData, Router, TaskDispatcher, VisibilityClient};
-use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{PeerCredentialsChange, SetMemberState, StopPhase, meta_call, peer_credentials_change};
 use bristlecone_proto::record::member::State;
-use bristlecone_storage::runtime::Clock;
+use bristlecone_proto::reply;
+use bristlecone_runtime::Clock;
+use bristlecone_runtime::retry::RetryPolicy;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Call, Frontend, Result};

@@ -2,7 +2,7 @@
 
 use bristlecone_engine::metadata::placement;
 use bristlecone_proto::admin::PlanRebalanceResponse;
-use bristlecone_storage::runtime::compute;
+use bristlecone_runtime::compute;
 
 use super::{Admin, Result, STATUS_TIMEOUT};
 

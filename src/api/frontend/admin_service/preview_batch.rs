@@ -5,9 +5,9 @@
 //! runs, or has their fingerprints. Otherwise it holds only their number and the latest start time.
 
 use bristlecone_base::memory;
-use bristlecone_machine::reply::{code, invalid_argument, plain};
 use bristlecone_proto::admin::{BatchPlan, PreviewBatchRequest, PreviewBatchResponse};
 use bristlecone_proto::node::Scan;
+use bristlecone_proto::reply::{code, invalid_argument, plain};
 use bristlecone_proto::temporal::api::enums::v1::BatchOperationType;
 use bristlecone_proto::temporal::api::workflowservice::v1::StartBatchOperationRequest;
 use bristlecone_query::{Check, Filter, FilterError, Query, Value, parsing_bytes};

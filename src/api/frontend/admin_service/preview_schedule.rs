@@ -1,8 +1,8 @@
 //! `PreviewSchedule` returns the next times of a spec, with the parser and the time zones that a schedule would use.
 
 use bristlecone_machine::schedule;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::admin::{PreviewScheduleRequest, PreviewScheduleResponse};
+use bristlecone_proto::time::timestamp;
 
 use super::{Admin, Frontend, Result};
 

@@ -67,7 +67,7 @@ impl ReplicaReports {
 
     /// Returns for how long no responding node has heard from `node`.
     pub(super) fn silence(&self, node: u64) -> Duration {
-        bristlecone_control::cluster_status::silence(self.nodes.iter(), node)
+        bristlecone_diagnostics::cluster_status::silence(self.nodes.iter(), node)
     }
 
     /// Returns the responding nodes other than `node`. A decision to remove `node` relies on them.

@@ -1,8 +1,8 @@
 //! `ReleaseWorkflow` resumes a workflow that was quarantined because its steps kept failing.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::admin::{ReleaseWorkflowRequest, ReleaseWorkflowResponse};
 use bristlecone_proto::entity::Release;
+use bristlecone_proto::reply;
 use tokio::time::Instant;
 
 use super::{Admin, Result};

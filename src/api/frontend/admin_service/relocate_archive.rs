@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::reply;
 use bristlecone_objects::BlobUri;
 use bristlecone_proto::admin::{RelocateArchiveRequest, RelocateArchiveResponse};
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Namespace;
+use bristlecone_proto::reply;
 use tokio::time::Instant;
 
 use super::super::archival_settings::parse;

@@ -1,10 +1,10 @@
 //! `RemoveNode` removes a dead node from the cluster. Its id is never reused.
 
-use bristlecone_control::cluster_status::REMOVABLE_AFTER;
+use bristlecone_diagnostics::cluster_status::REMOVABLE_AFTER;
 use bristlecone_engine::metadata::placement::Proposal;
 use bristlecone_engine::metadata::{META_GROUP, group_name};
-use bristlecone_machine::reply;
 use bristlecone_proto::admin::{RemoveNodeRequest, RemoveNodeResponse};
+use bristlecone_proto::reply;
 use tokio::time::Instant;
 
 use super::quorum::ReplicaReports;

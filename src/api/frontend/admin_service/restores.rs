@@ -2,8 +2,6 @@
 //! itself, so the cluster needs neither access to the backup nor its key.
 
 use bristlecone_engine::metadata::migration::copy_settings;
-use bristlecone_machine::reply::{self, code};
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::admin::recreate_namespace_request::Change;
 use bristlecone_proto::admin::{
@@ -14,7 +12,9 @@ use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::migration_change::Kind;
 use bristlecone_proto::node::{Done, deployment_change, meta_call};
 use bristlecone_proto::record::Namespace;
+use bristlecone_proto::reply::{self, code};
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
+use bristlecone_proto::time::timestamp;
 use tokio::time::Instant;
 
 use super::{Admin, Result};

@@ -11,12 +11,12 @@ use bristlecone_backup::agent::{Lineage, Purpose};
 use bristlecone_backup::{CLOCK_DIFFERENCE_MAX, Error, PointRef, PointSelector, Repository, format_time};
 use bristlecone_engine::metadata::backup;
 use bristlecone_engine::metadata::hold::HoldKind;
-use bristlecone_machine::reply;
 use bristlecone_migrate::job;
 use bristlecone_proto::admin::{ResumeClusterRequest, ResumeClusterResponse};
 use bristlecone_proto::backup::{SetSchedule, change};
 use bristlecone_proto::node::{Done, meta_call};
 use bristlecone_proto::record::Restore;
+use bristlecone_proto::reply;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::takeover::Resume;

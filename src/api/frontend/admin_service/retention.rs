@@ -11,9 +11,7 @@ use std::time::Duration;
 use bristlecone_backup::format_time;
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_engine::metadata::retention::{self, Periods};
-use bristlecone_machine::reply;
 use bristlecone_machine::retention::{KEY_PREFIX, OUTCOMES, name_of};
-use bristlecone_machine::time::{RealTime, UnixNanos, nanos};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::admin::{
     ConfirmRetentionRequest, ConfirmRetentionResponse, PendingRetention, PreviewRetentionRequest,
@@ -21,6 +19,8 @@ use bristlecone_proto::admin::{
 };
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::{Namespace, RetentionGrace};
+use bristlecone_proto::reply;
+use bristlecone_proto::time::{RealTime, UnixNanos, nanos};
 use bristlecone_query::{Check, Condition, Filter, Order, Value};
 use bytes::Bytes;
 use tokio::time::Instant;

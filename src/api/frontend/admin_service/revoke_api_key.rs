@@ -1,9 +1,9 @@
 //! `RevokeApiKey` permanently revokes an API key.
 
 use bristlecone_engine::metadata::hold::HoldKind;
-use bristlecone_machine::reply;
 use bristlecone_proto::admin::{RevokeApiKeyRequest, RevokeApiKeyResponse};
 use bristlecone_proto::node::meta_call;
+use bristlecone_proto::reply;
 use tokio::time::Instant;
 
 use super::list_api_keys::describe;

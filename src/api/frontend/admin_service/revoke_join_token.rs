@@ -1,8 +1,8 @@
 //! `RevokeJoinToken` invalidates an expiring or initial token. Nodes that have joined with it are not affected.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::admin::{RevokeJoinTokenRequest, RevokeJoinTokenResponse};
 use bristlecone_proto::node::peer_credentials_change;
+use bristlecone_proto::reply;
 use tokio::time::Instant;
 
 use super::{Admin, Result, list_join_tokens};

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bristlecone_engine::metadata::META_GROUP;
-use bristlecone_machine::reply;
-use bristlecone_machine::time::duration;
 use bristlecone_proto::admin::{RotateTokenKeyRequest, RotateTokenKeyResponse};
 use bristlecone_proto::node::{ChangeTokenKey, meta_call};
+use bristlecone_proto::reply;
+use bristlecone_proto::time::duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 

@@ -6,11 +6,11 @@ use bristlecone_backup::agent::Purpose;
 use bristlecone_backup::format_time;
 use bristlecone_engine::metadata::backup::{call, dropped_target_warning, is_continuous};
 use bristlecone_engine::metadata::hold::HoldKind;
-use bristlecone_machine::reply;
 use bristlecone_machine::retention::format_period;
-use bristlecone_machine::time::{duration, duration_nanos};
 use bristlecone_proto::admin::{ScheduleBackupRequest, ScheduleBackupResponse};
 use bristlecone_proto::backup::{Schedule, SetSchedule, Target, change};
+use bristlecone_proto::reply;
+use bristlecone_proto::time::{duration, duration_nanos};
 use tokio::time::{Instant, timeout};
 
 use super::{Admin, Result};

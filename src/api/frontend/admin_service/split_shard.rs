@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bristlecone_engine::metadata::MetaView;
-use bristlecone_machine::reply;
 use bristlecone_proto::admin::{SplitShardRequest, SplitShardResponse};
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Shard;
+use bristlecone_proto::reply;
 use tokio::time::Instant;
 
 use super::{Admin, RETRY, Result, STATUS_TIMEOUT};

@@ -3,10 +3,10 @@
 
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_engine::metadata::hold::HoldKind;
-use bristlecone_machine::reply;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::admin::{PromoteStandbyRequest, PromoteStandbyResponse, StandbyStatusResponse};
 use bristlecone_proto::backup::PromotedCluster;
+use bristlecone_proto::reply;
+use bristlecone_proto::time::timestamp;
 
 use super::{Admin, Result};
 

@@ -2,11 +2,11 @@
 //! preferred leader.
 
 use bristlecone_engine::metadata::META_GROUP;
-use bristlecone_machine::reply;
 use bristlecone_proto::admin::{TransferLeaderRequest, TransferLeaderResponse};
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Shard;
 use bristlecone_proto::record::member::State;
+use bristlecone_proto::reply;
 use tokio::time::Instant;
 
 use super::{Admin, Result};

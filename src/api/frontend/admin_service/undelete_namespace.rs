@@ -1,8 +1,8 @@
 //! `UndeleteNamespace` restores a soft-deleted namespace, or a deleted one whose deletion delay has not expired.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::admin::{UndeleteNamespaceRequest, UndeleteNamespaceResponse};
 use bristlecone_proto::node::meta_call;
+use bristlecone_proto::reply;
 use tokio::time::Instant;
 
 use super::{Admin, Result};

@@ -1,8 +1,8 @@
 //! `UndrainNode` lets a drained node lead again. Also cancels a `LeaveNode` that is in progress.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::admin::{UndrainNodeRequest, UndrainNodeResponse};
 use bristlecone_proto::record::member::State;
+use bristlecone_proto::reply;
 use tokio::time::Instant;
 
 use super::{Admin, Result};

@@ -4,7 +4,7 @@ use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::admin::{MemberLevels, UpgradeStatusResponse};
 use bristlecone_proto::node::StatusReply;
 use bristlecone_proto::record::Member;
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 
 use super::{Admin, Result, STATUS_TIMEOUT};
 

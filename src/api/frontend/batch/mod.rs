@@ -10,7 +10,7 @@ pub(crate) mod progress;
 pub(crate) mod request;
 pub mod workflow;
 
-use bristlecone_machine::reply::invalid_argument;
+use bristlecone_proto::reply::invalid_argument;
 
 use super::{Result, errors};
 

@@ -9,10 +9,10 @@
 //! preview did not show has the fingerprint of another with a probability below 1 in 40,000.
 
 use bristlecone_base::proto_json;
-use bristlecone_machine::reply::invalid_argument;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::admin::{BatchPlan, batch_plan};
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::invalid_argument;
 use bristlecone_proto::temporal::api::common::v1::reset_options::Target as ResetTarget;
 use bristlecone_proto::temporal::api::workflowservice::v1::StartBatchOperationRequest;
 use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;

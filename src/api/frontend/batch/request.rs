@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::reply::{invalid_argument, plain};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::{invalid_argument, plain};
 use bristlecone_proto::temporal::api::batch::v1::{
     BatchOperationReset, BatchOperationUpdateActivityOptions, batch_operation_reset_activities,
     batch_operation_unpause_activities, batch_operation_update_activity_options,

@@ -12,19 +12,21 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bristlecone_proto::node::deployment_change::{Kind, RecordDrainage};
+use bristlecone_proto::record;
+use bristlecone_proto::reply;
+use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
+use bristlecone_runtime::planted;
+use bristlecone_runtime::{next_tick, tick};
+
 use crate::frontend::Frontend;
 use crate::frontend::deployments::version_change;
 use bristlecone_base::config::DeploymentSettings;
 use bristlecone_engine::metadata::deployments::{self, NamespaceDeployments};
 use bristlecone_engine::metadata::jobs::{Job, LeaderJob, Outcome};
 use bristlecone_engine::routing::Result;
-use bristlecone_machine::{reply, versioning};
-use bristlecone_proto::node::deployment_change::{Kind, RecordDrainage};
-use bristlecone_proto::record;
-use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
+use bristlecone_machine::versioning;
 use bristlecone_query::Filter;
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::{next_tick, tick};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};

@@ -14,11 +14,11 @@ mod rollout;
 use std::sync::Arc;
 
 use bristlecone_engine::metadata::NamespaceEntry;
-use bristlecone_machine::reply::invalid_argument;
 use bristlecone_machine::{validate, versioning};
 use bristlecone_proto::node::deployment_change::{Kind, Limits};
 use bristlecone_proto::node::{DeploymentChange, DeploymentChanged, meta_call};
 use bristlecone_proto::record;
+use bristlecone_proto::reply::invalid_argument;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use tokio::time::Instant;
 

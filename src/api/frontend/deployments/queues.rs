@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::metadata::deployments::VersionEntry;
-use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::versioning::version_string;
 use bristlecone_proto::node::deployment_change::{Kind, QueueCheck};
 use bristlecone_proto::node::{DeploymentChange, QueueDescription, QueueKey, TaskKind};
+use bristlecone_proto::reply::{self, code};
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::deployment::v1::worker_deployment_version_info::VersionTaskQueueInfo;
+use bristlecone_runtime::retry::RetryPolicy;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use tokio::time::Instant;
 

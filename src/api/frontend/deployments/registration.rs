@@ -11,11 +11,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bristlecone_engine::metadata::deployments;
-use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::versioning;
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::deployment_change::Kind;
 use bristlecone_proto::node::{QueueKey, TaskKind};
+use bristlecone_proto::reply::{self, code};
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::deployment::v1::worker_deployment_version_info::VersionTaskQueueInfo;
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;

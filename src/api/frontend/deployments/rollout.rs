@@ -9,13 +9,13 @@
 use std::time::Duration;
 
 use bristlecone_engine::metadata::deployments;
-use bristlecone_machine::reply::invalid_argument;
 use bristlecone_machine::versioning;
 use bristlecone_proto::node::DeploymentChange;
 use bristlecone_proto::node::deployment_change::{ConfirmRouting, Kind, Route};
 use bristlecone_proto::record;
+use bristlecone_proto::reply::invalid_argument;
 use bristlecone_proto::temporal::api::deployment::v1::{RoutingConfig, WorkerDeploymentVersion};
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 

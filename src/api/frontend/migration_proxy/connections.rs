@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bristlecone_engine::metadata::MetaView;
-use bristlecone_machine::reply::{code, plain};
 use bristlecone_migrate::temporal::Temporal;
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::record::{self, TemporalEndpoint};
+use bristlecone_proto::reply::{code, plain};
 use parking_lot::Mutex;
 
 use crate::frontend::{Frontend, Result};

@@ -1,8 +1,8 @@
 //! The few calls that the migration proxy refuses for their content, or does not pass on unchanged.
 
-use bristlecone_machine::reply;
 use bristlecone_migrate::job::undo_cutover_changes;
 use bristlecone_migrate::source::HANDOVER_KEY;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{NamespaceState, UpdateWorkflowExecutionLifecycleStage as Stage};
 use bristlecone_proto::temporal::api::update::v1::WaitPolicy;
 use bristlecone_proto::temporal::api::workflowservice::v1 as api;

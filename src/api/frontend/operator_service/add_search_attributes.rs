@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::reply;
 use bristlecone_proto::node::meta_call;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 use bristlecone_proto::temporal::api::operatorservice::v1::{AddSearchAttributesRequest, AddSearchAttributesResponse};
 use bristlecone_query as query;

@@ -2,9 +2,10 @@
 //! call returns.
 
 use bristlecone_base::config::Settings;
-use bristlecone_machine::{reply, validate};
+use bristlecone_machine::validate;
 use bristlecone_proto::Message;
 use bristlecone_proto::node::meta_call;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::Variant;
 use bristlecone_proto::temporal::api::nexus::v1::{Endpoint, EndpointSpec};
 use bristlecone_proto::temporal::api::operatorservice::v1::{CreateNexusEndpointRequest, CreateNexusEndpointResponse};

@@ -2,13 +2,13 @@
 //! until its delay expires. Deleting it again with a different delay reschedules the removal.
 
 use bristlecone_engine::metadata::DELETED_INFIX;
-use bristlecone_machine::reply;
-use bristlecone_machine::time::{duration, duration_nanos, timestamp};
 use bristlecone_proto::node::{DeleteNamespace, RenameNamespace, meta_call};
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::operatorservice::v1::{DeleteNamespaceRequest, DeleteNamespaceResponse};
-use bristlecone_storage::planted;
+use bristlecone_proto::time::{duration, duration_nanos, timestamp};
+use bristlecone_runtime::planted;
 
 use crate::frontend::{Call, Frontend, Result, namespaces};
 

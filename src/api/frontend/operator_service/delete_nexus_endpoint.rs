@@ -1,8 +1,8 @@
 //! `DeleteNexusEndpoint` deletes an endpoint. The request must carry a version, but it is not compared with the
 //! endpoint's.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::node::meta_call;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::operatorservice::v1::{DeleteNexusEndpointRequest, DeleteNexusEndpointResponse};
 
 use super::get_nexus_endpoint::id_issue;

@@ -1,7 +1,7 @@
 //! `DescribeNamespaceRestore` reports a namespace's latest restore. A restore rewrites no execution, so it is complete
 //! as soon as it is recorded, and its counts are zero.
 
-use bristlecone_machine::reply;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceRestoreState;
 use bristlecone_proto::temporal::api::operatorservice::v1::{
     DescribeNamespaceRestoreRequest, DescribeNamespaceRestoreResponse,

@@ -1,7 +1,7 @@
 //! `GetNexusEndpoint` looks up an endpoint by id.
 
 use bristlecone_engine::metadata::endpoints;
-use bristlecone_machine::reply;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::operatorservice::v1::{GetNexusEndpointRequest, GetNexusEndpointResponse};
 use uuid::Uuid;
 

@@ -4,8 +4,8 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use bristlecone_base::config::FrontendSettings;
 use bristlecone_engine::metadata::endpoints;
-use bristlecone_machine::reply;
 use bristlecone_proto::Message;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::operatorservice::v1::{ListNexusEndpointsRequest, ListNexusEndpointsResponse};
 use bytes::Bytes;
 

@@ -1,8 +1,8 @@
 //! `RemoveSearchAttributes` unregisters custom search attributes, ignoring unknown names. Stored values remain, but can
 //! no longer be queried.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::node::meta_call;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::operatorservice::v1::{
     RemoveSearchAttributesRequest, RemoveSearchAttributesResponse,
 };

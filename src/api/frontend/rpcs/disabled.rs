@@ -4,8 +4,8 @@
 //! features are deprecated, unfinished in the API, or depend on something that this server lacks. Every function takes
 //! the name of the RPC.
 
-use bristlecone_machine::reply::{code, not_found, permission_denied, plain};
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::{code, not_found, permission_denied, plain};
 
 pub(super) fn version_sets(_: &str) -> Rejection {
     permission_denied("Worker versioning v0.1 (Version Set-based, deprecated) is disabled on this namespace.")

@@ -1,6 +1,6 @@
 //! `CreateSchedule` creates a schedule.
 
-use bristlecone_machine::reply as rejections;
+use bristlecone_proto::reply as rejections;
 use bristlecone_proto::temporal::api::workflowservice::v1::{CreateScheduleRequest, CreateScheduleResponse};
 
 use crate::frontend::{Call, Frontend, Result, check, schedules};

@@ -1,9 +1,9 @@
 //! `CreateWorkerDeployment` creates a deployment before its workers poll.
 
 use bristlecone_engine::metadata::deployments::conflict_token;
-use bristlecone_machine::reply;
 use bristlecone_proto::node::DeploymentChange;
 use bristlecone_proto::node::deployment_change::{Create, Kind};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     CreateWorkerDeploymentRequest, CreateWorkerDeploymentResponse,
 };

@@ -1,8 +1,8 @@
 //! `CreateWorkflowRule` adds a rule that pauses matching activities of the namespace before they start.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::node::{CreateRule, meta_call};
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::rules::v1::WorkflowRule;
 use bristlecone_proto::temporal::api::workflowservice::v1::{CreateWorkflowRuleRequest, CreateWorkflowRuleResponse};
 

@@ -1,6 +1,6 @@
 //! `DeleteSchedule` deletes a schedule. Workflows that it started keep running.
 
-use bristlecone_machine::reply::code;
+use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::workflowservice::v1::{DeleteScheduleRequest, DeleteScheduleResponse};
 
 use crate::frontend::{Call, Frontend, Result, schedules};

@@ -1,7 +1,7 @@
 //! `DeleteWorkflowRule` deletes a rule. Activities that it paused stay paused.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::node::{DeleteRule, meta_call};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{DeleteWorkflowRuleRequest, DeleteWorkflowRuleResponse};
 
 use crate::frontend::{Call, Frontend, Result};

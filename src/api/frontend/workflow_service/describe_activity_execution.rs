@@ -1,6 +1,6 @@
 //! `DescribeActivityExecution` describes a standalone activity, immediately or after its next change.
 
-use bristlecone_machine::reply;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeActivityExecutionRequest, DescribeActivityExecutionResponse,
 };

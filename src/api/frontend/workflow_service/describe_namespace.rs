@@ -1,6 +1,6 @@
 //! `DescribeNamespace` looks up a namespace by name or id. Workers enable features based on the response.
 
-use bristlecone_machine::reply;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeNamespaceRequest, DescribeNamespaceResponse};
 
 use crate::frontend::{Call, Frontend, Result, errors};

@@ -1,7 +1,7 @@
 //! `DescribeNexusOperationExecution` describes a standalone Nexus operation, immediately or after its next change.
 
 use bristlecone_machine::nexus::standalone::check_ids;
-use bristlecone_machine::reply;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeNexusOperationExecutionRequest, DescribeNexusOperationExecutionResponse,
 };

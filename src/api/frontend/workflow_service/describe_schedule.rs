@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use bristlecone_machine::reply::code;
 use bristlecone_proto::entity::{EntityId, ScheduleDescription};
+use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
 use bristlecone_proto::temporal::api::workflowservice::v1::{

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bristlecone_engine::metadata::{MetaView, QueueRouting, concurrency};
-use bristlecone_machine::time::nanos;
-use bristlecone_machine::{Limits, reply, versioning};
+use bristlecone_machine::{Limits, versioning};
 use bristlecone_proto::node::{QueueDescription, QueueKey, TaskKind};
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{
     BuildIdTaskReachability, DescribeTaskQueueMode, TaskQueueKind, TaskQueueType,
 };
@@ -16,6 +16,7 @@ use bristlecone_proto::temporal::api::taskqueue::v1::{
 };
 use bristlecone_proto::temporal::api::workflowservice::v1::describe_task_queue_response::EffectiveRateLimit;
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeTaskQueueRequest, DescribeTaskQueueResponse};
+use bristlecone_proto::time::nanos;
 use prost_types::{Duration, Timestamp};
 
 use crate::frontend::{Call, Frontend, Result, check};

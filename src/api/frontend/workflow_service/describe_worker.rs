@@ -1,6 +1,6 @@
 //! `DescribeWorker` returns a worker's latest heartbeat.
 
-use bristlecone_machine::reply;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::worker::v1::WorkerInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeWorkerRequest, DescribeWorkerResponse};
 

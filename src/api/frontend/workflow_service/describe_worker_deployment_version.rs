@@ -1,7 +1,8 @@
 //! `DescribeWorkerDeploymentVersion` returns the state of a version and its task queues, with statistics on request.
 
-use bristlecone_machine::{reply, versioning};
+use bristlecone_machine::versioning;
 use bristlecone_proto::node::QueueDescription;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeWorkerDeploymentVersionRequest, DescribeWorkerDeploymentVersionResponse,
     describe_worker_deployment_version_response::VersionTaskQueue,

@@ -1,7 +1,7 @@
 //! `DescribeWorkflowRule` returns one workflow rule.
 
 use bristlecone_engine::metadata::rules;
-use bristlecone_machine::reply;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeWorkflowRuleRequest, DescribeWorkflowRuleResponse,
 };

@@ -3,13 +3,13 @@
 //! # Contract
 //! If either operation is rejected, both fail, and the error carries a status for each.
 
-use bristlecone_machine::reply;
-use bristlecone_machine::time::duration_nanos;
 use bristlecone_proto::entity::{Rejection, UpdateWithStart};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ExecuteMultiOperationRequest, ExecuteMultiOperationResponse, StartWorkflowExecutionRequest,
     UpdateWorkflowExecutionRequest,
 };
+use bristlecone_proto::time::duration_nanos;
 
 use crate::frontend::updates::{StartedRuns, no_wait, prepare_update, start_and_update, update_ref};
 use crate::frontend::{Call, Frontend, Result, check, entity_id};

@@ -1,7 +1,7 @@
 //! `ListClosedWorkflowExecutions` (deprecated) lists closed executions by close time, and by workflow id, type or
 //! status.
 
-use bristlecone_machine::reply;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
 use bristlecone_proto::temporal::api::workflowservice::v1::list_closed_workflow_executions_request::Filters;
 use bristlecone_proto::temporal::api::workflowservice::v1::{

@@ -2,8 +2,8 @@
 
 use bristlecone_base::token::NamePageToken;
 use bristlecone_engine::visibility::rows_in_page;
-use bristlecone_machine::reply;
 use bristlecone_proto::Message;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::worker::v1::WorkerInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{ListWorkersRequest, ListWorkersResponse};
 

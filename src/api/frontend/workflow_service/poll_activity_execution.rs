@@ -1,6 +1,6 @@
 //! `PollActivityExecution` waits for the outcome of a standalone activity.
 
-use bristlecone_machine::reply::code;
+use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::activity::v1::{ActivityExecutionOutcome, activity_execution_outcome::Value};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeActivityExecutionRequest, DescribeActivityExecutionResponse, PollActivityExecutionRequest,

@@ -1,7 +1,7 @@
 //! `PollNexusOperationExecution` waits until a standalone Nexus operation has started or closed.
 
 use bristlecone_machine::nexus::standalone::DELETE_REASON;
-use bristlecone_machine::reply::{self, code};
+use bristlecone_proto::reply::{self, code};
 use bristlecone_proto::temporal::api::enums::v1::{NexusOperationWaitStage as Stage, PendingNexusOperationState};
 use bristlecone_proto::temporal::api::nexus::v1::PropagatedSerializationContext;
 use bristlecone_proto::temporal::api::workflowservice::v1::describe_nexus_operation_execution_response as described;

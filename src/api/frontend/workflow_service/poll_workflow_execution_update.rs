@@ -1,6 +1,6 @@
 //! `PollWorkflowExecutionUpdate` returns the stage of an update, optionally waiting for a later stage.
 
-use bristlecone_machine::reply;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollWorkflowExecutionUpdateRequest, PollWorkflowExecutionUpdateResponse,
 };

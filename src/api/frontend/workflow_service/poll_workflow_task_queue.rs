@@ -1,8 +1,8 @@
 //! `PollWorkflowTaskQueue` waits for a workflow task. The response is empty if none arrives in time.
 
 use bristlecone_base::config::TaskType;
-use bristlecone_machine::reply;
 use bristlecone_proto::node::TaskKind;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollWorkflowTaskQueueRequest, PollWorkflowTaskQueueResponse,
 };

@@ -1,7 +1,7 @@
 //! `QueryWorkflow` sends a query to a worker and waits for the result.
 
-use bristlecone_machine::reply::{code, invalid_argument, plain};
 use bristlecone_machine::validate;
+use bristlecone_proto::reply::{code, invalid_argument, plain};
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, QueryWorkflowResponse};
 
 use crate::frontend::{Call, Frontend, Result, check, entity_id, errors};

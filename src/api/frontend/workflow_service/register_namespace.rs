@@ -1,11 +1,11 @@
 //! `RegisterNamespace` creates a namespace. Every live node knows about it when the call returns.
 
-use bristlecone_machine::reply;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::workflowservice::v1::{RegisterNamespaceRequest, RegisterNamespaceResponse};
+use bristlecone_proto::time::timestamp;
 
 use crate::frontend::archival_settings::Setting;
 use crate::frontend::{Call, Frontend, Result, errors, namespaces};

@@ -1,8 +1,8 @@
 //! `ResetWorkflowExecution` starts a new run from a point in an existing run's history.
 
-use bristlecone_machine::reply;
 use bristlecone_machine::validate;
 use bristlecone_proto::entity::Reset;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::ResetReapplyType;
 use bristlecone_proto::temporal::api::workflow::v1::post_reset_operation::Variant;
 use bristlecone_proto::temporal::api::workflowservice::v1::{

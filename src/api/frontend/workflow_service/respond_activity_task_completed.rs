@@ -4,7 +4,7 @@ use bristlecone_proto::entity::CompleteActivity;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondActivityTaskCompletedRequest, RespondActivityTaskCompletedResponse,
 };
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 
 use crate::frontend::{Call, Frontend, Result, check};
 

@@ -2,9 +2,9 @@
 
 use bristlecone_base::config::Settings;
 use bristlecone_engine::nexus;
-use bristlecone_machine::reply::invalid_argument;
 use bristlecone_proto::entity::NexusTaskToken;
 use bristlecone_proto::node::nexus_task_result::Outcome;
+use bristlecone_proto::reply::invalid_argument;
 use bristlecone_proto::temporal::api::nexus::v1::response;
 use bristlecone_proto::temporal::api::nexus::v1::start_operation_response::Variant;
 use bristlecone_proto::temporal::api::workflowservice::v1::{

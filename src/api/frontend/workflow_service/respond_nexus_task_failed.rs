@@ -1,8 +1,8 @@
 //! `RespondNexusTaskFailed` delivers a worker's handler error to the caller of a Nexus task.
 
-use bristlecone_machine::reply::invalid_argument;
 use bristlecone_proto::entity::NexusTaskToken;
 use bristlecone_proto::node::nexus_task_result::Outcome;
+use bristlecone_proto::reply::invalid_argument;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondNexusTaskFailedRequest, RespondNexusTaskFailedResponse,

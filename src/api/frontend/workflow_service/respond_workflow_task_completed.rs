@@ -1,13 +1,14 @@
 //! `RespondWorkflowTaskCompleted` completes a workflow task and applies the worker's commands.
 
-use bristlecone_machine::time::timestamp;
-use bristlecone_machine::{reply, validate};
+use bristlecone_machine::validate;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondWorkflowTaskCompletedRequest, RespondWorkflowTaskCompletedResponse,
 };
-use bristlecone_storage::planted;
+use bristlecone_proto::time::timestamp;
+use bristlecone_runtime::planted;
 use bytes::Bytes;
 
 use crate::frontend::{Call, Frontend, Result, check, entity_id};

@@ -1,6 +1,6 @@
 //! `SetWorkerDeploymentCurrentVersion` routes new and auto-upgrading workflows to a version, or to unversioned workers.
 
-use bristlecone_machine::reply;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     SetWorkerDeploymentCurrentVersionRequest, SetWorkerDeploymentCurrentVersionResponse,
 };

@@ -1,9 +1,9 @@
 //! `SetWorkerDeploymentManager` gives one identity the exclusive right to change routing and to delete versions.
 
 use bristlecone_engine::metadata::deployments::conflict_token;
-use bristlecone_machine::reply;
 use bristlecone_proto::node::DeploymentChange;
 use bristlecone_proto::node::deployment_change::Kind;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::set_worker_deployment_manager_request::NewManagerIdentity;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     SetWorkerDeploymentManagerRequest, SetWorkerDeploymentManagerResponse,

@@ -1,6 +1,6 @@
 //! `SetWorkerDeploymentRampingVersion` routes a share of the workflow ids away from the current version.
 
-use bristlecone_machine::reply;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     SetWorkerDeploymentRampingVersionRequest, SetWorkerDeploymentRampingVersionResponse,
 };

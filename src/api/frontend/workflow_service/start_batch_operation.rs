@@ -1,8 +1,8 @@
 //! `StartBatchOperation` starts a job that applies one operation to many executions.
 
 use bristlecone_base::memory;
-use bristlecone_machine::reply::invalid_argument;
 use bristlecone_proto::EntityKind;
+use bristlecone_proto::reply::invalid_argument;
 use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
 use bristlecone_proto::temporal::api::workflowservice::v1::{StartBatchOperationRequest, StartBatchOperationResponse};
 use bristlecone_query as query;

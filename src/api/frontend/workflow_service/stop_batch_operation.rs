@@ -1,6 +1,6 @@
 //! `StopBatchOperation` terminates a batch job. Executions that it has not reached are left unchanged.
 
-use bristlecone_machine::reply::invalid_argument;
+use bristlecone_proto::reply::invalid_argument;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     StopBatchOperationRequest, StopBatchOperationResponse, TerminateWorkflowExecutionRequest,
 };

@@ -1,12 +1,12 @@
 //! `UpdateNamespace` changes the fields that the request sets and keeps the others.
 
-use bristlecone_machine::reply;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{NamespaceState as State, ReplicationState};
 use bristlecone_proto::temporal::api::namespace::v1::{NamespaceConfig, UpdateNamespaceInfo};
 use bristlecone_proto::temporal::api::workflowservice::v1::{UpdateNamespaceRequest, UpdateNamespaceResponse};
+use bristlecone_proto::time::timestamp;
 
 use crate::frontend::archival_settings::Setting;
 use crate::frontend::{Call, Frontend, Result, errors, namespaces, search_attributes};

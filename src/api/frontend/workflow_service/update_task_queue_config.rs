@@ -2,9 +2,9 @@
 
 use bristlecone_base::config::TaskType;
 use bristlecone_engine::matching::RUNNING_MAX;
-use bristlecone_machine::reply;
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
 use bristlecone_proto::node::{QueueKey, UpdateQueueConfig, meta_call};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueType;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::update_task_queue_config_request::RateLimitUpdate;

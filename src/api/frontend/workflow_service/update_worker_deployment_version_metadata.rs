@@ -1,7 +1,7 @@
 //! `UpdateWorkerDeploymentVersionMetadata` sets and removes the key-value pairs that users attach to a version.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::node::deployment_change::{Kind, UpdateMetadata};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateWorkerDeploymentVersionMetadataRequest, UpdateWorkerDeploymentVersionMetadataResponse,
 };

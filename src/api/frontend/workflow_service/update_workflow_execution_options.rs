@@ -1,6 +1,6 @@
 //! `UpdateWorkflowExecutionOptions` changes the priority, versioning override or time skipping of an open workflow.
 
-use bristlecone_machine::reply::invalid_argument;
+use bristlecone_proto::reply::invalid_argument;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateWorkflowExecutionOptionsRequest, UpdateWorkflowExecutionOptionsResponse,
 };

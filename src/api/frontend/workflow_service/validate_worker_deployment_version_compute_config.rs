@@ -1,8 +1,8 @@
 //! `ValidateWorkerDeploymentVersionComputeConfig` checks an update of scaling groups. The version need not exist.
 
 use bristlecone_engine::metadata::deployments::compute;
-use bristlecone_machine::reply::invalid_argument;
 use bristlecone_proto::node::deployment_change::UpdateCompute;
+use bristlecone_proto::reply::invalid_argument;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ValidateWorkerDeploymentVersionComputeConfigRequest, ValidateWorkerDeploymentVersionComputeConfigResponse,
 };

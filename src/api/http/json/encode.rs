@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use bristlecone_base::memory::{self, next_field};
-use bristlecone_machine::reply::{code, plain};
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::{code, plain};
 use bristlecone_proto::temporal::api::common::v1::Payload;
 use bytes::Bytes;
 use prost_reflect::{DynamicMessage, FieldDescriptor, MessageDescriptor};

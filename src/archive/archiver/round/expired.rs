@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use bristlecone_machine::ArchiveParts;
-use bristlecone_machine::time::UnixNanos;
+use bristlecone_proto::time::UnixNanos;
 use futures::{StreamExt, stream};
 
 use super::{Candidate, RECORDS_BYTES, Round, UPLOADS_MAX};

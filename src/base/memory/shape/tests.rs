@@ -1,6 +1,6 @@
 //! Tests with requests that are small on the wire but expensive or impossible to decode.
 
-use bristlecone_machine::reply::code;
+use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads};
 use bristlecone_proto::temporal::api::protocol::v1::Message as ProtocolMessage;

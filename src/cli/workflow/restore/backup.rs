@@ -8,7 +8,7 @@ use bristlecone_engine::metadata::{META_GROUP, MetaView};
 use bristlecone_migrate::restore::{Observer, Origin, Selection};
 use bristlecone_objects::BlobUri;
 use bristlecone_proto::EntityKind;
-use bristlecone_storage::runtime::{Clock, SystemClock};
+use bristlecone_runtime::{Clock, SystemClock};
 
 use super::Args;
 use crate::backup::{Download, Source, byte_progress, point_or_newest};

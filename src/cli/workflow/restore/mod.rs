@@ -12,7 +12,7 @@ use std::time::Duration;
 use bristlecone_migrate::restore::{self, Observer, Origin, Restorer};
 use bristlecone_node::SystemEntropy;
 use bristlecone_objects::BlobUri;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use clap::ArgGroup;
 use indicatif::ProgressBar;
 use serde_json::json;

@@ -7,14 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bristlecone_machine::time::{duration, timestamp};
 use bristlecone_machine::versioning::RAMPING_KEY;
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{OfferedTask, QueueDescription, QueueKey, VersionFilter};
 use bristlecone_proto::temporal::api::enums::v1::RateLimitSource;
 use bristlecone_proto::temporal::api::taskqueue::v1::{PollerInfo, TaskQueueStats};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::{duration, timestamp};
+use bristlecone_runtime::UnixNanos;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

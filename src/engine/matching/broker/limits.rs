@@ -8,7 +8,7 @@ use bristlecone_machine::start_queue::key_max;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{CountPermits, LimitStatus, PermitReport, QueueKey, Throttle};
 use bristlecone_proto::record::{Ballot, ConcurrencyLimit};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 

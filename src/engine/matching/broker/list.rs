@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bristlecone_machine::PRESENCE_TIME;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::QueueLoad;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::timestamp;
+use bristlecone_runtime::UnixNanos;
 use tokio::time::Instant;
 
 use super::{Brokers, IDLE_RETENTION, REGISTRATION_TIME};

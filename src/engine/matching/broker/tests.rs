@@ -1,8 +1,8 @@
 //! Tests of match order, failed claims, rate limits, hints and capacity limits.
 
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::{VersionBacklog, VersionFilter};
 use bristlecone_proto::temporal::api::taskqueue::v1::RateLimit;
+use bristlecone_proto::time::timestamp;
 
 use super::*;
 

@@ -4,11 +4,12 @@
 //! A limit that applies to more runs than before is *counting* until a job has visited the open runs. The record then
 //! gets a new generation, so that its broker has the shards report their permits again before it dequeues a run.
 
-use bristlecone_machine::{reply, start_queue};
+use bristlecone_machine::start_queue;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::ChangeConcurrencyLimit;
 use bristlecone_proto::record::ConcurrencyLimit;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::reply;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::META_SLOT;
 

@@ -7,9 +7,9 @@
 
 use std::collections::BTreeSet;
 
-use bristlecone_machine::reply::{code, invalid_argument, plain};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::deployment_change::UpdateCompute;
+use bristlecone_proto::reply::{code, invalid_argument, plain};
 use bristlecone_proto::temporal::api::compute::v1::{ComputeConfig, ComputeConfigScalingGroup, ComputeProvider};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueType;
 use serde_json::{Map, Value};

@@ -7,14 +7,14 @@
 use std::collections::BTreeMap;
 
 use bristlecone_base::memory::weigh;
-use bristlecone_machine::reply;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::deployment_change::{Kind, Limits};
 use bristlecone_proto::node::{DeploymentChange, DeploymentChanged};
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::deployment::v1::RoutingConfig;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::timestamp;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 

@@ -1,8 +1,8 @@
 //! Rejections that concern worker deployments. Most messages match Temporal's.
 
-use bristlecone_machine::reply::{code, exhausted, not_found, plain};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record;
+use bristlecone_proto::reply::{code, exhausted, not_found, plain};
 use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
 
 /// Returns `NOT_FOUND` for an unknown deployment.

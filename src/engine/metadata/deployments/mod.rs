@@ -18,14 +18,14 @@ mod routing;
 mod tests;
 mod versions;
 
-use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::deployment_change::{Imported, Kind};
 use bristlecone_proto::node::{DeploymentChange, DeploymentChanged};
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 use bytes::Bytes;
 use draft::Draft;

@@ -4,13 +4,13 @@
 //! A request that repeats the last modifier's change succeeds before its conflict token is checked, which makes retries
 //! idempotent. The revision grows only when the routing changes.
 
-use bristlecone_machine::reply::{self, code};
-use bristlecone_machine::time::timestamp;
 use bristlecone_machine::versioning;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::deployment_change::{ConfirmRouting, Route};
+use bristlecone_proto::reply::{self, code};
 use bristlecone_proto::temporal::api::deployment::v1::{RoutingConfig, WorkerDeploymentVersion};
 use bristlecone_proto::temporal::api::enums::v1::WorkerDeploymentVersionStatus as Status;
+use bristlecone_proto::time::timestamp;
 
 use super::draft::Draft;
 use super::{conflict_token, errors, versions};

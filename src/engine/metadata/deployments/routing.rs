@@ -5,10 +5,10 @@
 //! several deployments apply, the one that was set last wins, which is how a queue moves between deployments. The
 //! current and the ramping version are chosen independently.
 
-use bristlecone_machine::time::nanos;
 use bristlecone_machine::versioning::{Route, Target, version_or_empty};
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::temporal::api::deployment::v1::{RoutingConfig, WorkerDeploymentVersion};
+use bristlecone_proto::time::nanos;
 use prost_types::Timestamp;
 
 use super::index::DeploymentEntry;

@@ -1,10 +1,10 @@
 //! Tests of the rules for deployments, and of the routing that follows from them.
 
-use bristlecone_machine::reply::code;
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::node::deployment_change::{
     ConfirmRouting, DeleteVersion, Limits, Reactivate, RecordDrainage, Route, UpdateMetadata,
 };
+use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::common::v1::Payload;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::deployment::v1::worker_deployment_version_info::VersionTaskQueueInfo;

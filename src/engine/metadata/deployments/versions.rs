@@ -1,16 +1,16 @@
 //! Creates, updates, drains and deletes the versions of a deployment.
 
-use bristlecone_machine::reply::{self, code};
-use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_machine::versioning;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::node::deployment_change::{CreateVersion, RecordDrainage, UpdateCompute, UpdateMetadata};
+use bristlecone_proto::reply::{self, code};
 use bristlecone_proto::temporal::api::deployment::v1::worker_deployment_version_info::VersionTaskQueueInfo;
 use bristlecone_proto::temporal::api::deployment::v1::{
     VersionDrainageInfo, WorkerDeploymentVersion, WorkerDeploymentVersionInfo,
 };
 use bristlecone_proto::temporal::api::enums::v1::{VersionDrainageStatus, WorkerDeploymentVersionStatus as Status};
+use bristlecone_proto::time::{nanos, timestamp};
 use prost_types::Timestamp;
 
 use super::draft::Draft;

@@ -1,7 +1,7 @@
 //! Tests the runner with a job whose passes are scripted.
 
 use bristlecone_proto::record::Hold;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use tokio::time::sleep;
 
 use super::*;

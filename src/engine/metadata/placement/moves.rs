@@ -9,11 +9,11 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 
 use bristlecone_base::node_health::Room;
-use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Move, Shard};
-use bristlecone_storage::planted;
+use bristlecone_proto::reply;
+use bristlecone_runtime::planted;
 
 use super::space::{PLANNED, URGENT};
 use super::spread::{Crowding, Domains};

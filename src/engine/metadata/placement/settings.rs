@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::ConfigurePlacement;
 use bristlecone_proto::record::{Cluster, Placement};
+use bristlecone_proto::reply;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 

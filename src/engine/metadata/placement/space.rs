@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 
 use bristlecone_base::node_health::Room;
-use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply;
 
 use super::forecast::Rehearsal;
 use super::moves::Plan;

@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use bristlecone_base::config::NexusTaskSettings;
 use bristlecone_base::memory::{Priority, Tenant, weigh};
-use bristlecone_machine::time::{self, Units};
+use bristlecone_machine::validate;
 use bristlecone_machine::versioning::version_or_empty;
-use bristlecone_machine::{reply, validate};
 use bristlecone_proto::entity::{NexusTaskToken, Poll};
 use bristlecone_proto::node::nexus_task_result::Outcome;
 use bristlecone_proto::node::{Done, NexusTaskResult, QueueKey, TaskKind, deliver, request, response};
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::nexus::v1::Request;
 use bristlecone_proto::temporal::api::nexus::v1::request::Variant;
 use bristlecone_proto::temporal::api::workflowservice::v1::PollNexusTaskQueueResponse;
+use bristlecone_proto::time::{self, Units};
 use tokio::time::{Instant, timeout_at};
 
 use super::{TaskDispatcher, scaling};

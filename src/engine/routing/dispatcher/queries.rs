@@ -1,8 +1,8 @@
 //! Returns a worker's query result to the node on which the query is waiting.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::entity::{EntityId, QueryTaskToken, Rejection, Reply, reply::Kind as ReplyKind};
 use bristlecone_proto::node::{QueryTaskResult, request, response};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondQueryTaskCompletedRequest;
 use tokio::time::Instant;
 

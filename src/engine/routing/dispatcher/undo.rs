@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use bristlecone_base::retry::RetryPolicy;
-use bristlecone_machine::reply::is_transient;
 use bristlecone_proto::entity::Input;
 use bristlecone_proto::node::Undelivered;
+use bristlecone_proto::reply::is_transient;
+use bristlecone_runtime::retry::RetryPolicy;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 

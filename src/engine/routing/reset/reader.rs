@@ -8,10 +8,11 @@
 use std::collections::VecDeque;
 
 use bristlecone_base::memory::{Charge, Priority, Tenant, next_field, weigh_encoded};
-use bristlecone_machine::{abridge, not_at_boundary, reply};
+use bristlecone_machine::{abridge, not_at_boundary};
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead, RunHistory};
 use bristlecone_proto::record::HistoryPosition;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -19,7 +20,7 @@ use bristlecone_proto::temporal::api::history::v1::{
     History, HistoryEvent, WorkflowExecutionContinuedAsNewEventAttributes,
 };
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetWorkflowExecutionRequest;
-use bristlecone_storage::runtime::compute;
+use bristlecone_runtime::compute;
 use bytes::Bytes;
 use tokio::time::Instant;
 

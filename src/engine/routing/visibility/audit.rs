@@ -4,9 +4,9 @@
 //! The leader of the slot's shard audits a snapshot taken after a read barrier. A rebuild writes its reindexes through
 //! the shard's actor and audits the same rows again, until there is nothing left that it can reindex.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{AuditVisibility, VisibilityReport, request, response};
+use bristlecone_proto::reply;
 use bristlecone_query::INDEX_VERSION;
 use bristlecone_storage::state::keys::{self, SLOTS, Slot};
 use bytes::Bytes;

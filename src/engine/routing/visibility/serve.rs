@@ -11,9 +11,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bristlecone_base::memory::{Priority, Tenant};
-use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{ListPage, VisibilityQuery, response};
+use bristlecone_proto::reply::{self, code};
 use bristlecone_query::Filter;
 use bristlecone_storage::state::Read;
 use parking_lot::Mutex;

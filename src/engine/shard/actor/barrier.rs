@@ -1,7 +1,7 @@
 //! Blocks messages on metadata read barriers, and commits fences. The rules are in `shard::freshness`.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::entity::reply::Kind;
+use bristlecone_proto::reply;
 
 use super::Actor;
 use crate::metadata::slots;

@@ -3,7 +3,7 @@
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 
-use bristlecone_storage::runtime::Clock;
+use bristlecone_runtime::Clock;
 use futures::future::OptionFuture;
 use tokio::time::{Instant, sleep_until};
 

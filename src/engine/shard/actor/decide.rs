@@ -17,8 +17,8 @@ use bristlecone_machine::input::{Class, Properties};
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{EntityId, Input, input};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::{Clock, UnixNanos};
+use bristlecone_runtime::planted;
+use bristlecone_runtime::{Clock, UnixNanos};
 use tokio::time::Instant;
 
 use super::Actor;

@@ -12,9 +12,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bristlecone_machine as machine;
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_storage::planted;
+use bristlecone_proto::time::nanos;
+use bristlecone_runtime::planted;
 use tokio::time::Instant;
 
 use super::Actor;

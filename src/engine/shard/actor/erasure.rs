@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use bristlecone_machine::{Entity, reply};
+use bristlecone_machine::Entity;
+use bristlecone_proto::reply;
 use bristlecone_storage::state::{BatchBuilder, Error};
 
 use super::Actor;

@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use bristlecone_machine::{self as machine, Entity, SoftStartedTask};
 use bristlecone_proto::entity::{Input, PersistTaskStart, input};
 use bristlecone_raft::Split;
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 
 use super::Actor;
 use crate::shard::mailbox::ShardMessage;

@@ -5,9 +5,9 @@
 //! epoch starts held, like the first of a restored cluster. Only that epoch confirms a fence.
 
 use bristlecone_machine::input::{Properties, Writer};
-use bristlecone_machine::reply;
 use bristlecone_proto::entity::Input;
-use bristlecone_storage::planted;
+use bristlecone_proto::reply;
+use bristlecone_runtime::planted;
 
 use super::Actor;
 use crate::metadata::hold::HoldKind;

@@ -1,12 +1,13 @@
 //! Moves entities into and out of quarantine, and screens their messages. The rules are in `shard::quarantine`.
 
 use bristlecone_machine as machine;
+use bristlecone_machine::Row;
 use bristlecone_machine::entity::row::TaskKey;
-use bristlecone_machine::{Row, reply};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::node::claim_result::Outcome;
+use bristlecone_proto::reply;
 
 use super::Actor;
 use crate::shard::erase::Target;

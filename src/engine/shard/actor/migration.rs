@@ -15,13 +15,13 @@
 //! a deposed copier overwrite what has happened since.
 
 use bristlecone_machine::input::{Properties, Writer};
-use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{EntityId, Input, Reply, import};
 use bristlecone_proto::migration::Phase;
-use bristlecone_storage::planted;
+use bristlecone_proto::reply::{self, code};
+use bristlecone_runtime::planted;
 use bristlecone_storage::state::keys::{Key, RunRow};
 
 use super::Actor;

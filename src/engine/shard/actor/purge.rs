@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bristlecone_base::memory::Tenant;
 use bristlecone_base::prometheus;
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::Clock;
+use bristlecone_runtime::Clock;
+use bristlecone_runtime::planted;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 

@@ -16,10 +16,10 @@ mod unread;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use bristlecone_machine::time::UnixNanos;
 use bristlecone_machine::versioning::Route;
 use bristlecone_proto::node::LevelBacklog;
 use bristlecone_proto::record::Task;
+use bristlecone_proto::time::UnixNanos;
 
 use self::spill::Spill;
 pub(super) use self::spill::{LOCATIONS_MAX, Recall};

@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 
-use bristlecone_machine::time::UnixNanos;
 use bristlecone_proto::Message;
 use bristlecone_proto::node::QueueKey;
 use bristlecone_proto::record::Task;
+use bristlecone_proto::time::UnixNanos;
 use bristlecone_storage::state::keys::{self, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::iter::once;
 
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 
 use super::WAKES_MAX;
 use super::near::{Near, Row};

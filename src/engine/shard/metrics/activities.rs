@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use bristlecone_base::prometheus::{Group, Registrar};
 use bristlecone_machine::entity::row::TaskKind;
-use bristlecone_machine::time::nanos;
 use bristlecone_machine::{Row, Run};
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::record::Activity;
@@ -15,6 +14,7 @@ use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::time::nanos;
 use metrics::{Counter, Histogram};
 
 use super::{ACTIVITY_TIMEOUT, BatchMetrics, StepSeries, Transition, history, workflow_type};

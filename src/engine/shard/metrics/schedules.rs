@@ -2,8 +2,8 @@
 
 use bristlecone_base::prometheus::{Group, Namespace, Registrar};
 use bristlecone_machine::schedule::Missed;
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::entity::input::Kind;
+use bristlecone_proto::time::nanos;
 use metrics::Counter;
 
 use super::{BatchMetrics, Transition};

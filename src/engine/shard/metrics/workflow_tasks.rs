@@ -4,13 +4,13 @@ use bristlecone_base::prometheus::calls::Service;
 use bristlecone_base::prometheus::{Namespace, Registrar};
 use bristlecone_machine::Entity;
 use bristlecone_machine::entity::row::TaskKind;
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::enums::v1::{CommandType, TimeoutType};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCompletedRequest;
+use bristlecone_proto::time::nanos;
 use metrics::{Counter, Histogram};
 
 use super::{BatchMetrics, Transition, WORKFLOW_TASK_TIMEOUT, history};

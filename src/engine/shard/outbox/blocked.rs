@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::{is_newly_blocked, needs_operator};
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::delivery_blocked::Obstacle;
 use bristlecone_proto::entity::rejection::Cause;
 use bristlecone_proto::entity::{DeliveryBlocked, EntityId, Rejection, Send, input};
+use bristlecone_proto::reply::{self, code};
 use bristlecone_proto::temporal::api::enums::v1::ResourceExhaustedCause;
 use bristlecone_proto::temporal::api::errordetails::v1::ResourceExhaustedFailure;
 use tokio::time::Instant;

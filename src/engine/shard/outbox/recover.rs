@@ -16,7 +16,7 @@ use bristlecone_base::memory::Budget;
 use bristlecone_machine::Entity;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Send;
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use bristlecone_storage::state::keys::{self, Key, Slot};
 use bristlecone_storage::state::{Error, Read};
 use bytes::Bytes;

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bristlecone_machine::Row;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::VisibilityFaults;
 use bristlecone_proto::record::{self, Head, Visibility};
@@ -13,6 +12,7 @@ use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes, Wo
 use bristlecone_proto::temporal::api::enums::v1::{EventType, WorkflowExecutionStatus as Status};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionStartedEventAttributes};
+use bristlecone_proto::time::timestamp;
 use bristlecone_storage::state::keys::{self, Attribute, Id, Key, Slot, slot_of};
 use bristlecone_storage::state::{BatchBuilder, ModelOptions, ModelStore, StateStore, state_hash};
 use bristlecone_storage::vfs::ModelVfs;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::retention::OUTCOMES;
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use tokio::time::Instant;
 
 use super::Policy;

@@ -1,7 +1,7 @@
 //! Tests of retention sweeps, on a store with only visibility rows.
 
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::record::Head;
+use bristlecone_proto::time::timestamp;
 use bristlecone_storage::state::keys::RunRow;
 use bristlecone_storage::state::{BatchBuilder, ModelOptions, ModelStore, RocksOptions, RocksStore, StateStore};
 use bristlecone_storage::vfs::ModelVfs;

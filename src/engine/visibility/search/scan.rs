@@ -8,10 +8,10 @@
 
 use std::ops::Range;
 
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::node::{ListPage, Scan, ScanPosition, VisibilityQuery, list_page};
 use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
+use bristlecone_proto::time::nanos;
 use bristlecone_query::{Attribute, Check, Filter, Order, Sort, Value};
 use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Error, Read};

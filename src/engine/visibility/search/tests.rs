@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::{Scan, ScanPosition};
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes};
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
+use bristlecone_proto::time::timestamp;
 use bristlecone_query::{ALL_TIMES, INDEX_VERSION, NAMESPACE_DIVISION, Probe, Value, status_name};
 use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore, StateStore};
 use bytes::Bytes;

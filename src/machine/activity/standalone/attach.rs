@@ -3,17 +3,18 @@
 use alloc::format;
 
 use bristlecone_proto::entity::{Rejection, Reply};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::{Callback, Link, OnConflictOptions};
 use bristlecone_proto::temporal::api::enums::v1::EventType;
+use bristlecone_proto::time::timestamp;
 use bristlecone_proto::{Message, record};
 
 use super::SCHEDULED_EVENT_ID;
+use crate::Step;
 use crate::callback::{self, Subject};
 use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
-use crate::time::timestamp;
-use crate::{Step, reply};
 
 /// The parts of a request to start a standalone activity or Nexus operation that can be attached to a run.
 #[derive(Clone, Copy)]

@@ -3,6 +3,7 @@
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{EntityId, reply::Kind};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::activity::v1::{
     ActivityExecutionInfo, ActivityExecutionOutcome, CallbackInfo, activity_execution_outcome::Value, callback_info,
 };
@@ -13,14 +14,14 @@ use bristlecone_proto::temporal::api::enums::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeActivityExecutionRequest, DescribeActivityExecutionResponse,
 };
+use bristlecone_proto::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use bristlecone_proto::{Message, record};
 
 use super::{SCHEDULED_EVENT_ID, activity_type, attach, find, is_paused, latest};
 use crate::entity::Run;
 use crate::entity::draft::Draft;
-use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::workflow::describe::activity_state;
-use crate::{Step, activity, reply};
+use crate::{Step, activity};
 
 /// Describes a run. The frontend derives the long-poll token from the state transition count in the response.
 pub(crate) fn describe(draft: Draft<'_>, request: &DescribeActivityExecutionRequest) -> Step {

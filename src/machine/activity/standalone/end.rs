@@ -4,6 +4,7 @@ use alloc::format;
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{
@@ -19,7 +20,7 @@ use crate::activity::operator::clear_pause;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::validate::activity_command::ActivityCommand;
-use crate::{Step, payload, reply};
+use crate::{Step, payload};
 
 /// Requests cancellation. A started attempt is notified in its next heartbeat response. Otherwise the activity is
 /// canceled immediately. The request replaces a pause or a reset. A retry succeeds even after the run has closed.

@@ -22,12 +22,14 @@ use alloc::string::String;
 
 use bristlecone_proto::entity::{Rejection, Reply, reply::Kind};
 use bristlecone_proto::record::{Activity, Standalone};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
 use bristlecone_proto::temporal::api::enums::v1::{TaskQueueKind, WorkflowExecutionStatus as Status};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PauseActivityExecutionRequest, ResetActivityExecutionRequest, UnpauseActivityExecutionRequest,
     UpdateActivityExecutionOptionsRequest, UpdateActivityOptionsResponse,
 };
+use bristlecone_proto::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 
 use super::{SCHEDULED_EVENT_ID, find, latest};
 use crate::activity::operator::{clear_heartbeat, clear_pause, current_options, set_options};
@@ -35,9 +37,8 @@ use crate::activity::{is_started, options, silent};
 use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
-use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::workflow::retry;
-use crate::{Step, reply, validate};
+use crate::{Step, validate};
 
 /// The state of a standalone activity. The names are those in Temporal's error messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

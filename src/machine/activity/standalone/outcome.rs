@@ -9,10 +9,10 @@ use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{CanceledFailureInfo, Failure, TerminatedFailureInfo};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
+use bristlecone_proto::time::timestamp;
 
 use super::{SCHEDULED_EVENT_ID, stored_mut};
 use crate::entity::draft::Draft;
-use crate::time::timestamp;
 use crate::workflow::fold;
 
 /// The final outcome of the activity.

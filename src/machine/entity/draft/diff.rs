@@ -9,6 +9,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
+use bristlecone_proto::time::nanos;
 use bristlecone_proto::{Feature, record};
 
 use super::{Draft, PendingHistory};
@@ -16,7 +17,6 @@ use crate::entity::row::Row;
 use crate::entity::rows::Rows;
 use crate::entity::{Due, DueKind, Run, Schedule};
 use crate::entity::{archival, calls, deadline, permits, tasks, usage, visibility};
-use crate::time::nanos;
 use crate::{Usage, activity, nexus, schedule};
 
 impl Draft<'_> {
@@ -80,9 +80,9 @@ impl Draft<'_> {
             record.last_task_id = run.last_task_id();
         }
         if run.head.import_id != 0 {
-            record.current_start_time = Some(crate::time::timestamp(run.real_time(run.start_time).0));
+            record.current_start_time = Some(bristlecone_proto::time::timestamp(run.real_time(run.start_time).0));
         } else if !self.before.runs.contains_key(&run.id) {
-            record.current_start_time = Some(crate::time::timestamp(self.ctx.now.0));
+            record.current_start_time = Some(bristlecone_proto::time::timestamp(self.ctx.now.0));
         }
         if record.request_ids != run.head.request_ids {
             record.request_ids.clone_from(&run.head.request_ids);

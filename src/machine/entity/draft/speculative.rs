@@ -19,10 +19,10 @@ use alloc::boxed::Box;
 
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
+use bristlecone_proto::time::{NANOS_PER_MS, duration, timestamp};
 
 use super::Draft;
 use super::task::{current_queue, start_to_close_timeout};
-use crate::time::{NANOS_PER_MS, duration, timestamp};
 use crate::workflow::workflow_task::response;
 
 impl Draft<'_> {

@@ -5,12 +5,13 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{Rejection, Reply};
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
 use super::Draft;
 use crate::entity::usage;
 use crate::workflow::{fold, rebuild};
-use crate::{Step, budget, reply, start_queue};
+use crate::{Step, budget, start_queue};
 
 impl Draft<'_> {
     /// Returns the progress of the staged run, if there is one.

@@ -11,12 +11,12 @@ use bristlecone_proto::temporal::api::history::v1::{
     WorkflowTaskFailedEventAttributes, WorkflowTaskScheduledEventAttributes,
 };
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
+use bristlecone_proto::time::{NANOS_PER_MS, duration, duration_nanos, timestamp};
 use prost_types::{Duration, Timestamp};
 
 use super::Draft;
 use crate::context::Limits;
 use crate::entity::{Run, SoftStart};
-use crate::time::{NANOS_PER_MS, duration, duration_nanos, timestamp};
 use crate::workflow::{event, fold, routing, workflow_task};
 
 impl Draft<'_> {

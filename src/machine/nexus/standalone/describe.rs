@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::{EntityId, reply::Kind};
 use bristlecone_proto::record::{self, CallState, NexusCancellation};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{NexusOperationExecutionStatus, WorkflowExecutionStatus as Status};
 use bristlecone_proto::temporal::api::nexus::v1::{
     NexusOperationExecutionCancellationInfo, NexusOperationExecutionInfo,
@@ -15,13 +16,13 @@ use bristlecone_proto::temporal::api::workflowservice::v1::describe_nexus_operat
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeNexusOperationExecutionRequest, DescribeNexusOperationExecutionResponse,
 };
+use bristlecone_proto::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 
 use super::{check_ids, input, operation};
 use crate::entity::draft::Draft;
 use crate::entity::{Run, calls};
 use crate::nexus::describe::pending;
-use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
-use crate::{Step, callback, reply};
+use crate::{Step, callback};
 
 /// Converts the status of a run to the status of its standalone operation.
 pub fn status(status: Status) -> NexusOperationExecutionStatus {

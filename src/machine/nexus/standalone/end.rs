@@ -4,6 +4,7 @@ use alloc::format;
 use alloc::string::String;
 
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{
@@ -15,10 +16,10 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use super::{SCHEDULED_EVENT_ID, check_ids, operation};
+use crate::Step;
 use crate::activity::standalone::check_length;
 use crate::entity::draft::Draft;
 use crate::workflow::command::camel;
-use crate::{Step, reply};
 
 /// The fields that requests to cancel and to terminate have in common.
 struct EndRequest<'a> {

@@ -8,11 +8,11 @@ use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{Failure, TerminatedFailureInfo};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
+use bristlecone_proto::time::{UnixNanos, timestamp};
 
 use super::SCHEDULED_EVENT_ID;
 use crate::entity::draft::Draft;
 use crate::entity::{Run, calls};
-use crate::time::{UnixNanos, timestamp};
 use crate::workflow::fold;
 
 /// Applies an event that a workflow would record for the operation. Writes nothing to history.

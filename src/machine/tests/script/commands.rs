@@ -156,7 +156,7 @@ impl Commands {
                 let namespace = &mut self.shell.namespace;
                 namespace.retention = line.nanos("retention").unwrap_or(0);
                 namespace.retention_grace = line.nanos("was-archived").map(|period| record::RetentionGrace {
-                    until: Some(bristlecone_machine::time::timestamp(self.shell.now + period)),
+                    until: Some(bristlecone_proto::time::timestamp(self.shell.now + period)),
                     archived_history: true,
                     ..Default::default()
                 });
@@ -166,7 +166,7 @@ impl Commands {
             }
             "grace" => {
                 let end = line.nanos("for").map(|period| self.shell.now + period);
-                self.shell.lookup.grace_ends = end.map(bristlecone_machine::time::RealTime);
+                self.shell.lookup.grace_ends = end.map(bristlecone_proto::time::RealTime);
                 "set\n".into()
             }
             "bad-binary" => {

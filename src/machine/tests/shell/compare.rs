@@ -3,11 +3,11 @@
 use std::fmt::Debug;
 
 use bristlecone_machine::entity::rows::Rows;
-use bristlecone_machine::time::nanos;
 use bristlecone_machine::{Entity, Limits, Run, rebuild};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use bristlecone_proto::time::nanos;
 
 /// Asserts that the entity loaded from rows equals the one in memory, except for state that is never stored.
 pub fn assert_stored(memory: &Entity, stored: &Entity) {

@@ -4,11 +4,11 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bristlecone_machine::context::NamespaceLookup;
-use bristlecone_machine::time::RealTime;
 use bristlecone_machine::versioning::{Route, version_string};
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::record::ConcurrencyLimit;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
+use bristlecone_proto::time::RealTime;
 
 /// Has the namespaces `default` and `other`. A ramp above 50 % includes every workflow, and any other includes none.
 #[derive(Debug, Default)]

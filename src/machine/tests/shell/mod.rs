@@ -124,7 +124,7 @@ impl Shell {
             ..Namespace::default()
         };
         let ctx = StepContext {
-            now: bristlecone_machine::time::RealTime(self.now),
+            now: bristlecone_proto::time::RealTime(self.now),
             seed: self.inputs,
             limits: &self.limits,
             namespace: if workflow_id.starts_with(OTHER) {

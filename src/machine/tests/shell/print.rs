@@ -128,7 +128,7 @@ fn reply_text(reply: &Reply) -> String {
             format!("REJECTED {} {:?}{detail}", rejection.code, rejection.message)
         }
         // The links to signals only repeat ids of the request.
-        Some(reply::Kind::Signal(_)) => reply_text(&bristlecone_machine::reply::done()),
+        Some(reply::Kind::Signal(_)) => reply_text(&bristlecone_proto::reply::done()),
         Some(reply::Kind::SignalWithStart(response)) => {
             let mut response = response.clone();
             response.signal_link = None;

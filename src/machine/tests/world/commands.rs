@@ -1,7 +1,6 @@
 //! Builds the client requests and worker commands for the property tests.
 
 use bristlecone_machine::activity::rules::{Compare, Condition, Field, Predicate, Rule};
-use bristlecone_machine::time::duration;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::{
@@ -26,6 +25,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     UnpauseActivityRequest, UnpauseWorkflowExecutionRequest, UpdateWorkflowExecutionOptionsRequest,
     pause_activity_request, reset_activity_request, unpause_activity_request,
 };
+use bristlecone_proto::time::duration;
 use prost_types::FieldMask;
 
 use super::ops::{Cmd, StartOptions};

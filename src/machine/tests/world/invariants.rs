@@ -1,10 +1,10 @@
 //! Liveness invariants across all entities: everything that waits has a deadline or a message that will wake it.
 
-use bristlecone_machine::time::{duration_nanos, nanos};
 use bristlecone_machine::{Entity, Run, deadline};
 use bristlecone_proto::entity::{Send, input};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::ParentClosePolicy;
+use bristlecone_proto::time::{duration_nanos, nanos};
 
 use prost_types::{Duration, Timestamp};
 

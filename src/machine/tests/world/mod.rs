@@ -867,14 +867,14 @@ fn sticky_attributes() -> StickyExecutionAttributes {
             name: STICKY.into(),
             ..TaskQueue::default()
         }),
-        schedule_to_start_timeout: Some(bristlecone_machine::time::duration(3 * SECOND)),
+        schedule_to_start_timeout: Some(bristlecone_proto::time::duration(3 * SECOND)),
     }
 }
 
 fn failure(retryable: bool, delay_s: i64) -> Failure {
     let info = ApplicationFailureInfo {
         non_retryable: !retryable,
-        next_retry_delay: (delay_s > 0).then(|| bristlecone_machine::time::duration(delay_s * SECOND)),
+        next_retry_delay: (delay_s > 0).then(|| bristlecone_proto::time::duration(delay_s * SECOND)),
         ..ApplicationFailureInfo::default()
     };
     Failure {
@@ -889,7 +889,7 @@ fn is_done(outcome: &Outcome) -> bool {
 
 /// Returns whether a rejection with this code leaves the message in the outbox to be retried.
 fn is_temporary(code: i32) -> bool {
-    use bristlecone_machine::reply::code;
+    use bristlecone_proto::reply::code;
     !matches!(
         code,
         code::NOT_FOUND | code::ALREADY_EXISTS | code::INVALID_ARGUMENT | code::PERMISSION_DENIED

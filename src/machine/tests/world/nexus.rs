@@ -1,10 +1,10 @@
 //! Nexus operations: the workers' commands, and handlers whose reports are repeated, late or out of order.
 
-use bristlecone_machine::time::duration;
 use bristlecone_proto::entity::nexus_call_result::Result as CallResult;
 use bristlecone_proto::entity::{CompleteNexusOperation, NexusCallResult, NexusOutcome, input};
 use bristlecone_proto::temporal::api::command::v1::ScheduleNexusOperationCommandAttributes;
 use bristlecone_proto::temporal::api::enums::v1::TimeoutType;
+use bristlecone_proto::time::duration;
 
 use super::commands::{name, pick_recent};
 use super::ops::{Report, WORKFLOWS};

@@ -17,6 +17,7 @@ use alloc::vec::Vec;
 use bristlecone_proto::entity::{
     AwaitChild, ChildOutcome, EntityId, Rejection, RunRef, input, reply::Kind as ReplyKind,
 };
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::RetryState;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -24,10 +25,10 @@ use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecut
 use bristlecone_proto::{Message, record};
 
 use super::{ClosedChild, is_child_of, run_with_started_child};
+use crate::Step;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::validate::failure;
-use crate::{Step, reply};
 
 const OUTCOME_LOST: &str = "the child workflow closed before its parent was reset, and its history no longer exists";
 

@@ -11,13 +11,13 @@ use bristlecone_proto::temporal::api::enums::v1::{
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionContinuedAsNewEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
+use bristlecone_proto::time::duration_nanos;
 use prost_types::Duration;
 
 use super::{CommandContext, CommandFailure, check_no_buffered_events, close};
 use crate::context::StepContext;
 use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
-use crate::time::duration_nanos;
 use crate::validate::{self, search_attributes};
 use crate::workflow::{new_run, successor};
 

@@ -6,10 +6,10 @@ use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleActivityTas
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Cause;
 use bristlecone_proto::temporal::api::history::v1::ActivityTaskScheduledEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::time::duration_nanos;
 
 use super::{CommandContext, CommandFailure, check_pending_limit};
 use crate::entity::draft::{Draft, normal_queue};
-use crate::time::duration_nanos;
 use crate::validate;
 
 /// Validates the command and schedules the activity.

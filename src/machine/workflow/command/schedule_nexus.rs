@@ -3,17 +3,18 @@
 use alloc::format;
 use alloc::string::String;
 
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleNexusOperationCommandAttributes as Requested};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Cause;
 use bristlecone_proto::temporal::api::history::v1::NexusOperationScheduledEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::time::{NANOS_PER_MS, duration_nanos};
 
 use super::{CommandContext, CommandFailure};
 use crate::entity::draft::Draft;
 use crate::nexus::request::{self, BadHeader, Timeouts};
 use crate::nexus::{NexusLimits, system};
-use crate::time::{NANOS_PER_MS, duration_nanos};
-use crate::{reply, validate};
+use crate::validate;
 
 const CAUSE: Cause = Cause::BadScheduleNexusOperationAttributes;
 

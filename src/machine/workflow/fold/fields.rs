@@ -10,11 +10,11 @@ use bristlecone_proto::temporal::api::history::v1::{
     HistoryEvent, TimerStartedEventAttributes, UpsertWorkflowSearchAttributesEventAttributes,
     WorkflowExecutionSignaledEventAttributes, WorkflowPropertiesModifiedEventAttributes,
 };
+use bristlecone_proto::time::{NANOS_PER_MS, duration_nanos, nanos, timestamp};
 
 use super::BUFFERED_EVENT_ID;
 use crate::context::Limits;
 use crate::entity::Run;
-use crate::time::{NANOS_PER_MS, duration_nanos, nanos, timestamp};
 
 /// Adds a pending timer.
 pub fn timer_started(run: &mut Run, event: &HistoryEvent, a: &TimerStartedEventAttributes, limits: &Limits) {

@@ -15,10 +15,10 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as 
 use bristlecone_proto::temporal::api::history::v1::{
     HistoryEvent, NexusOperationScheduledEventAttributes, NexusOperationStartedEventAttributes,
 };
+use bristlecone_proto::time::{UnixNanos, nanos};
 
 use crate::entity::{Run, calls};
 use crate::nexus;
-use crate::time::{UnixNanos, nanos};
 
 /// Applies an event of a Nexus operation. `batch_id` is the id of the first event in the event's batch.
 pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64) {

@@ -10,13 +10,13 @@ use bristlecone_proto::temporal::api::enums::v1::{VersioningBehavior, WorkflowEx
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionStartedEventAttributes};
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionVersioningInfo;
+use bristlecone_proto::time::{duration_nanos, nanos, timestamp};
 
 use super::builds::Builds;
 use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::rows::{Rows, Shared};
 use crate::entity::tasks;
-use crate::time::{duration_nanos, nanos, timestamp};
 use crate::workflow::event;
 
 /// Returns the run that `event` starts, or `None` if it is not a WorkflowExecutionStarted event. The event is not

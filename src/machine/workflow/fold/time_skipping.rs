@@ -7,10 +7,10 @@ use bristlecone_proto::temporal::api::common::v1::TimeSkippingConfig;
 use bristlecone_proto::temporal::api::history::v1::{
     HistoryEvent, WorkflowExecutionStartedEventAttributes, WorkflowExecutionTimeSkippingTransitionedEventAttributes,
 };
+use bristlecone_proto::time::{UnixNanos, duration_nanos, nanos, timestamp};
 use prost_types::Timestamp;
 
 use crate::entity::Run;
-use crate::time::{UnixNanos, duration_nanos, nanos, timestamp};
 use crate::workflow::time_skipping::inherited_offset;
 
 /// Returns the clock of a run that starts at `start_time`, or `None` if it has no settings and inherits no offset.

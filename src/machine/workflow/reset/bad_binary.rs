@@ -10,11 +10,11 @@ use bristlecone_proto::entity::{Reset, input::Kind};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::workflow::v1::ResetPointInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetWorkflowExecutionRequest;
+use bristlecone_proto::time::nanos;
 
 use crate::context::StepContext;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
-use crate::time::nanos;
 
 impl Draft<'_> {
     /// Sends a reset to this entity if a bad binary has processed the run and no such reset is in flight.

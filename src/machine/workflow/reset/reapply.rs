@@ -14,6 +14,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{
     ResetReapplyExcludeType as Exclude, ResetReapplyType, UpdateAdmittedEventOrigin,
 };
@@ -25,8 +26,8 @@ use bristlecone_proto::temporal::api::update::v1::Request;
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetWorkflowExecutionRequest;
 
 use crate::entity::draft::Draft;
+use crate::nexus;
 use crate::workflow::{event, update};
-use crate::{nexus, reply};
 
 /// Maximum number of updates that wait in the new run, which keeps them in memory. Equal to the default event limit.
 const UPDATES_MAX: usize = 51_200;

@@ -14,13 +14,13 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{Reapply, Rejection, RunHistory, StagedRun};
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{CallbackState, EventType};
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetWorkflowExecutionRequest;
 
 use super::{branch, decode_histories, reapply, restart_clock, terminate_current};
 use crate::entity::draft::Draft;
 use crate::entity::{Run, staging};
-use crate::reply;
 
 /// Reapplies a chunk of events to the staged run. The first such chunk also fails the workflow task at the reset point.
 pub(crate) fn reapply_to_staged(draft: &mut Draft<'_>, run_id: &str, chunk: &Reapply) -> Result<(), Rejection> {

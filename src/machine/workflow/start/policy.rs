@@ -6,13 +6,13 @@ use alloc::string::String;
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{
     EventType, WorkflowExecutionStatus as Status, WorkflowIdConflictPolicy, WorkflowIdReusePolicy,
 };
+use bristlecone_proto::time::{NANOS_PER_MS, nanos};
 
 use crate::entity::draft::Draft;
-use crate::reply;
-use crate::time::{NANOS_PER_MS, nanos};
 
 /// The action to take for a start request. Each run id is that of the open run.
 #[derive(Debug, Clone, PartialEq)]

@@ -4,6 +4,7 @@ use alloc::format;
 use alloc::string::String;
 
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{WorkflowIdConflictPolicy, WorkflowIdReusePolicy};
 use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest;
 
@@ -11,8 +12,8 @@ use crate::callback::{self, Subject};
 use crate::context::Limits;
 use crate::entity::draft::Draft;
 use crate::schedule::cron;
+use crate::validate;
 use crate::workflow::{new_run, options, time_skipping};
-use crate::{reply, validate};
 
 /// Validates the request and returns a copy with its defaults filled in. An empty request id is allowed, and is left
 /// for the caller to generate.

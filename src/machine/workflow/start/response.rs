@@ -91,7 +91,7 @@ pub fn newly_started(draft: &Draft<'_>, run_id: &str) -> StartWorkflowExecutionR
 
 /// Wraps the response in a reply.
 pub fn to_reply(response: StartWorkflowExecutionResponse) -> Reply {
-    crate::reply::of(reply::Kind::Start(response.into()))
+    bristlecone_proto::reply::of(reply::Kind::Start(response.into()))
 }
 
 /// Returns a link to the event that a request caused, which may still be buffered and so have no id.

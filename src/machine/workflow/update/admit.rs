@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::{Rejection, UpdateStatus, reply::Kind};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
 use bristlecone_proto::temporal::api::update::v1::Request;
 use bristlecone_proto::temporal::api::workflowservice::v1::UpdateWorkflowExecutionRequest;
@@ -14,7 +15,7 @@ use super::{callbacks, in_flight, status};
 use crate::context::Limits;
 use crate::entity::draft::Draft;
 use crate::entity::{Admitted, Run};
-use crate::{Step, callback, reply, validate};
+use crate::{Step, callback, validate};
 
 /// Handles UpdateWorkflowExecution.
 pub(crate) fn update(mut draft: Draft<'_>, request: &UpdateWorkflowExecutionRequest) -> Step {

@@ -9,6 +9,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::Link;
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionOptionsUpdatedEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -18,7 +19,7 @@ use bristlecone_proto::temporal::api::update::v1::Request;
 use crate::callback::{self, Subject};
 use crate::context::StepContext;
 use crate::entity::draft::Draft;
-use crate::{reply, validate};
+use crate::validate;
 
 /// Validates the request's callbacks, links and serialization context, and returns the request as it is stored.
 ///

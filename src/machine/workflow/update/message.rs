@@ -11,6 +11,7 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Cause;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{
@@ -26,7 +27,7 @@ use super::{UpdateEvent, aborted_by_closing, callbacks, failed, outgoing_id};
 use crate::entity::Admitted;
 use crate::entity::draft::Draft;
 use crate::workflow::command::{CommandContext, CommandFailure};
-use crate::{callback, reply, validate};
+use crate::{callback, validate};
 
 const CAUSE: Cause = Cause::BadUpdateWorkflowExecutionMessage;
 const PROTOCOL: &str = "temporal.api.update.v1";

@@ -5,11 +5,11 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::update::v1::Outcome;
 
 use super::{aborted_by_closing, failed, run_closed, unprocessed};
 use crate::entity::draft::Draft;
-use crate::reply;
 
 /// A change to one update during a step.
 #[derive(Debug, Clone, PartialEq)]

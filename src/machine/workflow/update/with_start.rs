@@ -10,16 +10,17 @@
 //! The two operations are atomic. A rejection identifies the one that failed.
 
 use bristlecone_proto::entity::{Rejection, Reply, UpdateStatus, UpdateWithStart, UpdateWithStartStatus, reply::Kind};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{EventType, WorkflowIdConflictPolicy};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
 };
 
 use super::{admit, status};
+use crate::Step;
 use crate::entity::draft::Draft;
 use crate::workflow::start;
 use crate::workflow::start::policy::{self, Decision};
-use crate::{Step, reply};
 
 /// Handles ExecuteMultiOperation.
 pub(crate) fn update_with_start(mut draft: Draft<'_>, input: &UpdateWithStart) -> Step {

@@ -18,6 +18,7 @@ use alloc::vec::Vec;
 use bristlecone_proto::entity::{
     CompleteWorkflowTask, Rejection, WorkflowTaskCompleted, WorkflowTaskStarted, WorkflowTaskToken, reply::Kind,
 };
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::{
     VersioningBehavior, WorkerVersioningMode, WorkflowTaskFailedCause as Cause,
@@ -25,6 +26,7 @@ use bristlecone_proto::temporal::api::enums::v1::{
 use bristlecone_proto::temporal::api::history::v1::WorkflowTaskCompletedEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCompletedRequest as Request;
+use bristlecone_proto::time::{NANOS_PER_MS, nanos};
 use bristlecone_proto::{Message, record};
 use prost_types::Timestamp;
 
@@ -32,11 +34,10 @@ use super::{pages, response, start, timeout, token};
 use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
-use crate::time::{NANOS_PER_MS, nanos};
 use crate::validate::{self, failure};
 use crate::workflow::command::{self, CommandContext, CommandFailure};
 use crate::workflow::{routing, terminate, update};
-use crate::{Step, activity, reply, versioning};
+use crate::{Step, activity, versioning};
 
 /// The events of a paged completion are split into batches of about this size, because a page of history never splits
 /// a batch, and must fit into a response.

@@ -1,12 +1,13 @@
 //! RespondWorkflowTaskFailed: the worker reports that it could not process a workflow task.
 
 use bristlecone_proto::entity::FailWorkflowTask;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause;
 
 use super::token;
 use crate::entity::draft::Draft;
 use crate::workflow::terminate;
-use crate::{Step, reply, validate};
+use crate::{Step, validate};
 
 /// Fails the workflow task and schedules the next attempt. Terminates the run if the cause is `GrpcMessageTooLarge`.
 pub(crate) fn fail_workflow_task(mut draft: Draft<'_>, input: &FailWorkflowTask) -> Step {

@@ -12,13 +12,13 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::{Rejection, WorkflowTaskToken};
+use bristlecone_proto::reply::{self, code};
 use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::errordetails::v1::WorkflowTaskCompletionBufferLostFailure;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCompletedRequest as Request;
 
 use crate::entity::Run;
-use crate::reply::{self, code};
 use crate::workflow::command;
 
 /// Maximum number of pages of one completion, as in Temporal.

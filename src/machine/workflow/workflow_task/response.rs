@@ -8,10 +8,10 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowTaskScheduledEventAttributes};
+use bristlecone_proto::time::nanos;
 
 use crate::entity::draft::normal_queue;
 use crate::entity::{Run, SoftStart};
-use crate::time::nanos;
 use crate::workflow::event;
 
 /// Returns the response for a soft start, or `None` if no task is pending.

@@ -8,11 +8,12 @@
 use bristlecone_proto::entity::RetryWorkflowTask;
 use bristlecone_proto::entity::reply::Kind;
 use bristlecone_proto::record::WorkflowTask;
+use bristlecone_proto::reply;
+use bristlecone_proto::time::{SECOND, UnixNanos, duration, duration_nanos, nanos};
 
+use crate::Step;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
-use crate::time::{SECOND, UnixNanos, duration, duration_nanos, nanos};
-use crate::{Step, reply};
 
 /// An attempt keeps this much time from its start, because a worker with the fix may be running it.
 const GRACE: i64 = 10 * SECOND;

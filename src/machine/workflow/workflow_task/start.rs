@@ -11,19 +11,20 @@ use bristlecone_proto::entity::{
     Poll, Rejection, Reply, RoutedStart, StartWorkflowTask, WorkflowTaskStarted, reply::Kind,
 };
 use bristlecone_proto::record;
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionStamp;
 use bristlecone_proto::temporal::api::enums::v1::{SuggestContinueAsNewReason, TaskQueueKind, WorkerVersioningMode};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowTaskStartedEventAttributes};
+use bristlecone_proto::time::{NANOS_PER_MS, duration_nanos};
 
 use super::response::{for_durable_start, for_soft_start};
 use super::undo;
+use crate::Step;
 use crate::context::StepContext;
 use crate::entity::draft::Draft;
 use crate::entity::{Run, SoftStart};
-use crate::time::{NANOS_PER_MS, duration_nanos};
 use crate::workflow::{event, routing, update};
-use crate::{Step, reply};
 
 /// The worker that a workflow task is started for.
 pub(crate) struct Worker<'a> {

@@ -4,9 +4,9 @@ use bristlecone_proto::entity::TaskPaging;
 use bristlecone_proto::temporal::api::enums::v1::TimeoutType;
 use bristlecone_proto::temporal::api::history::v1::WorkflowTaskTimedOutEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::time::{duration_nanos, nanos};
 
 use crate::entity::draft::Draft;
-use crate::time::{duration_nanos, nanos};
 use crate::workflow::fold;
 
 /// Restarts the start-to-close timeout of a task whose worker has got further in fetching the history. Returns whether

@@ -1,12 +1,12 @@
 //! Checks a worker's task token against the pending workflow task.
 
 use bristlecone_proto::entity::{Rejection, WorkflowTaskToken};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::time::nanos;
 
 use crate::entity::draft::Draft;
 use crate::entity::{Run, SoftStart};
-use crate::reply;
-use crate::time::nanos;
 
 /// Accepts the token and makes the start that it describes durable.
 ///

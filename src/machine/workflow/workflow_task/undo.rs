@@ -1,16 +1,17 @@
 //! Undoes or persists the start of a workflow task, and moves tasks from a sticky queue to the normal queue.
 
 use bristlecone_proto::entity::{PersistTaskStart, StickyUnavailable, UndoWorkflowTaskStart};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{TaskQueueKind, WorkflowTaskFailedCause};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetStickyTaskQueueRequest;
+use bristlecone_proto::time::{NANOS_PER_MS, duration};
 
 use super::response;
+use crate::Step;
 use crate::entity::draft::{Draft, current_queue, normal_queue};
-use crate::time::{NANOS_PER_MS, duration};
 use crate::validate::failure;
 use crate::workflow::event;
-use crate::{Step, reply};
 
 /// Undoes a start whose poll has gone away. A soft start is discarded, and a retried attempt, which has no started
 /// event yet, is offered again. A start that is already in history cannot be undone, so its task fails instead of

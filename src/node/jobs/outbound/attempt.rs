@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::prometheus;
-use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::shard::{CallError, Destination};
 use bristlecone_machine::entity::calls::CallKind;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{EntityId, Input, input};
+use bristlecone_runtime::retry::RetryPolicy;
 use tokio::time::Instant;
 
 use super::breaker::Change;

@@ -19,15 +19,15 @@ use bristlecone_engine::nexus::{
 };
 use bristlecone_engine::shard::rows;
 use bristlecone_machine::entity::calls::CallKey;
-use bristlecone_machine::time::{UnixNanos, nanos};
 use bristlecone_proto::entity::{CallbackAttempted, EntityId, input};
 use bristlecone_proto::record::{self, CallbackResult};
 use bristlecone_proto::temporal::api::common::v1::{Payload, callback};
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::nexus::v1::request::{Capabilities, Variant};
 use bristlecone_proto::temporal::api::nexus::v1::{Request, StartOperationRequest};
+use bristlecone_proto::time::{UnixNanos, nanos};
 use bristlecone_proto::{Message, impl_message};
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use bristlecone_storage::state::Read;
 use bristlecone_storage::state::keys::{Key, RunRow, Slot};
 use tokio::time::Instant;

@@ -23,7 +23,6 @@ use bristlecone_engine::nexus::{self, CallError, CompletionToken, ErrorType, Han
 use bristlecone_machine::Limits;
 use bristlecone_machine::entity::calls::CallKind;
 use bristlecone_machine::nexus::{self as machine, NexusLimits};
-use bristlecone_machine::time::{NANOS_PER_MS, UnixNanos, duration_nanos, nanos};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, NexusCallResult, input};
 use bristlecone_proto::record::NexusOperation;
@@ -33,7 +32,8 @@ use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::{Variant as Target, Worker};
 use bristlecone_proto::temporal::api::nexus::v1::request::{Capabilities, Variant};
 use bristlecone_proto::temporal::api::nexus::v1::{CancelOperationRequest, Request, StartOperationRequest};
-use bristlecone_storage::planted;
+use bristlecone_proto::time::{NANOS_PER_MS, UnixNanos, duration_nanos, nanos};
+use bristlecone_runtime::planted;
 use load::Loaded;
 use report::Report;
 use tokio::time::Instant;

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use bristlecone_engine::shard::{Destination, Floors};
 use bristlecone_machine::entity::calls::{CallKey, CallKind};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::keys::{self, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, KeyRange, StateStore};
 

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::retry::RetryPolicy;
 use bristlecone_engine::shard::{Destination, DueCalls, Floors, Shard};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
+use bristlecone_runtime::retry::RetryPolicy;
 use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Error, StateStore};
 use tokio::sync::{mpsc, watch};

@@ -14,7 +14,6 @@
 use bristlecone_engine::loader::LoadError;
 use bristlecone_engine::shard::rows;
 use bristlecone_machine::entity::ReceiptKey;
-use bristlecone_machine::time::{RealTime, nanos};
 use bristlecone_machine::workflow::time_skipping::inherited_offset;
 use bristlecone_machine::{Entity, Limits, Row, Run, StepContext};
 use bristlecone_proto::Message;
@@ -30,6 +29,7 @@ use bristlecone_proto::temporal::api::failure::v1::{Failure, ServerFailureInfo};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionFailedEventAttributes};
 use bristlecone_proto::temporal::api::workflowservice::v1::TerminateWorkflowExecutionRequest;
+use bristlecone_proto::time::{RealTime, nanos};
 use bristlecone_storage::state::BatchBuilder;
 
 use super::{Reconciliation, Result, outbox, outbox_key, slot_of};

@@ -1,10 +1,10 @@
 //! Adds to the metadata what the shards have seen and the surviving copy of the metadata has not.
 
 use bristlecone_engine::metadata::decide;
-use bristlecone_machine::time::{duration, nanos, timestamp};
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_proto::time::{duration, nanos, timestamp};
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::keys::{self, Key, META_SLOT, SLOTS};
 use bristlecone_storage::state::{BatchBuilder, Direction, Limit, Read};
 

@@ -1,11 +1,11 @@
 //! Makes each schedule check the workflows that it waits for, which may have been lost or may have closed unnoticed.
 
 use bristlecone_engine::loader;
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{EntityId, ScheduledWatch};
 use bristlecone_proto::record::ScheduleHead;
+use bristlecone_proto::time::nanos;
 use bristlecone_storage::state::keys::{EntityRow, Key};
 use bytes::Bytes;
 

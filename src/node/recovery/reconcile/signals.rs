@@ -13,15 +13,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use bristlecone_engine::loader::{self, LoadError};
-use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_machine::{Entity, Run};
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{CancelExternal, EntityId, RunRef, SignalExternal};
 use bristlecone_proto::temporal::api::common::v1::Payloads;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
+use bristlecone_proto::time::{nanos, timestamp};
 use bristlecone_proto::{Message, Source};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::{Direction, Read, keys};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 

@@ -14,11 +14,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bristlecone_raft_proto::record::LogId;
+use bristlecone_runtime::{Entropy, Tasks};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{Done, GroupLog, Log, LogEntry, LogError, LogOptions};
-use crate::runtime::{Entropy, Tasks};
 use crate::vfs::ModelVfs;
 
 /// Yields a different session id each time the log is opened.

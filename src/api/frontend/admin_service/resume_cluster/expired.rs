@@ -10,10 +10,10 @@ use std::time::Duration;
 use bristlecone_backup::format_time;
 use bristlecone_engine::metadata::retention::{Periods, is_long_stop};
 use bristlecone_engine::metadata::{MetaView, NamespaceEntry};
-use bristlecone_machine::reply;
 use bristlecone_machine::retention::OUTCOMES;
-use bristlecone_machine::time::{RealTime, UnixNanos, nanos};
 use bristlecone_proto::admin::{ResumeClusterRequest, RetentionLoss};
+use bristlecone_proto::reply;
+use bristlecone_proto::time::{RealTime, UnixNanos, nanos};
 use tokio::time::Instant;
 
 use super::super::retention::find_loss;

@@ -12,12 +12,12 @@ use std::collections::BTreeSet;
 use bristlecone_backup::agent::{Lineage, ListedTakeover};
 use bristlecone_engine::metadata::hold::HoldKind;
 use bristlecone_engine::metadata::{MetaView, backup};
-use bristlecone_machine::reply;
 use bristlecone_proto::admin::ResumeClusterRequest;
 use bristlecone_proto::backup::{Takeover, UnwrittenTakeover, change};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::{Hold, Restore};
+use bristlecone_proto::reply;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 

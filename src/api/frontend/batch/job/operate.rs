@@ -2,12 +2,9 @@
 
 use std::time::Duration;
 
-use crate::frontend::batch::progress::{Effect, Target};
-use crate::frontend::{Call, Frontend, workflow_service as api};
-use bristlecone_engine::routing::only_if;
-use bristlecone_machine::reply::code;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::batch::v1::{
     BatchOperationCancelActivities, BatchOperationCancelNexusOperations, BatchOperationReset,
     BatchOperationResetActivities, BatchOperationTerminateActivities, BatchOperationTerminateNexusOperations,
@@ -25,6 +22,10 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateActivityOptionsRequest, UpdateWorkflowExecutionOptionsRequest, reset_activity_request,
     unpause_activity_request, update_activity_options_request,
 };
+
+use crate::frontend::batch::progress::{Effect, Target};
+use crate::frontend::{Call, Frontend, workflow_service as api};
+use bristlecone_engine::routing::only_if;
 
 use super::reset;
 use super::targets::Targets;

@@ -1,8 +1,5 @@
 //! Finds the event to which a batch reset rewinds an execution.
 
-use crate::frontend::{Call, Frontend, entity_id, workflow_service as api};
-use bristlecone_engine::routing::EventOrder;
-use bristlecone_machine::time;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::HistoryHead;
 use bristlecone_proto::temporal::api::batch::v1::BatchOperationReset;
@@ -12,6 +9,10 @@ use bristlecone_proto::temporal::api::enums::v1::{EventType, ResetType};
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeWorkflowExecutionRequest;
+use bristlecone_proto::time;
+
+use crate::frontend::{Call, Frontend, entity_id, workflow_service as api};
+use bristlecone_engine::routing::EventOrder;
 
 use super::operate::OperationError;
 

@@ -4,19 +4,20 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::entity::EntityId;
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::reply::{code, is_transient};
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    PollActivityTaskQueueResponse, RecordActivityTaskHeartbeatRequest,
+};
+use bristlecone_runtime::retry::RetryPolicy;
+
 use crate::frontend::batch::progress::{Effect, Progress, Target, json, payloads, read};
 use crate::frontend::batch::{plan, request, workflow};
 use crate::frontend::{Call, Frontend, workflow_service as api};
 use bristlecone_base::memory::{Tenant, weigh};
 use bristlecone_base::rate_limit::RateLimiter;
-use bristlecone_base::retry::RetryPolicy;
-use bristlecone_machine::reply::{code, is_transient};
-use bristlecone_proto::EntityKind;
-use bristlecone_proto::entity::EntityId;
-use bristlecone_proto::entity::Rejection;
-use bristlecone_proto::temporal::api::workflowservice::v1::{
-    PollActivityTaskQueueResponse, RecordActivityTaskHeartbeatRequest,
-};
 use bristlecone_query::Filter;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Mutex;
@@ -72,7 +73,7 @@ pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQu
         Err(rejection) => return AttemptOutcome::Failed(rejection),
     };
     // The time at which the job's activity was first scheduled is the same in all of its attempts.
-    let started = task.scheduled_time.as_ref().map_or(0, bristlecone_machine::time::nanos);
+    let started = task.scheduled_time.as_ref().map_or(0, bristlecone_proto::time::nanos);
     let now = plan.as_ref().map_or(started, |plan| plan.now);
     let filter = match request::filter(&request, &entry.record.search_attributes, now) {
         Ok(filter) => filter,

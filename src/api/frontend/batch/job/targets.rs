@@ -4,19 +4,20 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::frontend::batch::progress::{Cursor, Progress, Target};
-use crate::frontend::batch::{plan, request};
-use crate::frontend::{Call, Frontend};
-use bristlecone_engine::routing::VisibilityClient;
-use bristlecone_machine::reply::not_found;
-use bristlecone_machine::time::nanos;
 use bristlecone_proto::admin::BatchPlan;
 use bristlecone_proto::entity::{BatchCondition, Rejection};
 use bristlecone_proto::node::{ListPage, Scan, ScanPosition};
 use bristlecone_proto::record::Visibility;
+use bristlecone_proto::reply::not_found;
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
 use bristlecone_proto::temporal::api::workflowservice::v1::StartBatchOperationRequest;
 use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
+use bristlecone_proto::time::nanos;
+
+use crate::frontend::batch::progress::{Cursor, Progress, Target};
+use crate::frontend::batch::{plan, request};
+use crate::frontend::{Call, Frontend};
+use bristlecone_engine::routing::VisibilityClient;
 use bristlecone_query::{Attribute, Check, Filter, Order, Sort, Value};
 use bristlecone_storage::state::keys::{SLOTS, slot_of};
 use bytes::Bytes;

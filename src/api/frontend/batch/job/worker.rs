@@ -4,10 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::frontend::batch::progress::{json, payloads};
-use crate::frontend::{Call, Frontend, entity_id, workflow_service as api};
-use bristlecone_base::in_flight::InFlight;
-use bristlecone_engine::routing::EventOrder;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
@@ -19,7 +15,12 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollWorkflowTaskQueueResponse, RespondActivityTaskCanceledRequest, RespondActivityTaskCompletedRequest,
     RespondActivityTaskFailedRequest, RespondWorkflowTaskCompletedRequest,
 };
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
+
+use crate::frontend::batch::progress::{json, payloads};
+use crate::frontend::{Call, Frontend, entity_id, workflow_service as api};
+use bristlecone_base::in_flight::InFlight;
+use bristlecone_engine::routing::EventOrder;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;

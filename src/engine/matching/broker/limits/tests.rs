@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bristlecone_base::memory::CacheShare;
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::{FlowKey, LevelBacklog, Offer, OfferedTask, PollRegister, SpillRequest, SpilledFlow};
 use bristlecone_proto::record::{ConcurrencyLimit, LimitOwner};
+use bristlecone_proto::time::timestamp;
 
 use super::super::Followup;
 use super::*;

@@ -1,8 +1,9 @@
 //! Checks that a run still matches the filter of a batch job, in the step that applies the job's operation to it.
 
-use bristlecone_machine::{Entity, Run, reply};
+use bristlecone_machine::{Entity, Run};
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{Input, Rejection};
+use bristlecone_proto::reply;
 use bristlecone_query::Filter;
 
 use crate::metadata::MetaView;

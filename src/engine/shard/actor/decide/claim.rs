@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use bristlecone_machine::entity::row::TaskKey;
-use bristlecone_machine::time::nanos;
 use bristlecone_machine::versioning;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{EntityId, Input, WorkflowTaskStarted};
 use bristlecone_proto::node::WorkflowDelivery;
 use bristlecone_proto::node::claim_result::Outcome;
+use bristlecone_proto::time::nanos;
 use bristlecone_proto::{node, record};
 
 use crate::shard::actor::Actor;

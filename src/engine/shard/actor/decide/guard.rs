@@ -4,10 +4,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bristlecone_machine as machine;
 use bristlecone_machine::input::{Class, Properties};
-use bristlecone_machine::{Entity, Run, Step, StepContext, reply};
+use bristlecone_machine::{Entity, Run, Step, StepContext};
 use bristlecone_proto::entity::input::Kind;
-use bristlecone_storage::planted::IS_TEST_BUILD;
-use bristlecone_storage::runtime::panic_message;
+use bristlecone_proto::reply;
+use bristlecone_runtime::panic_message;
+use bristlecone_runtime::planted::IS_TEST_BUILD;
 
 use super::growth;
 use super::step::{Appended, Discarded, StepRequest, Stepper};

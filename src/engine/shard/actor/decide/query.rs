@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::{self as machine, reply};
+use bristlecone_machine::{self as machine};
 use bristlecone_proto::entity::{EntityId, Input, QueryRoute, Reply, input, query_route, reply::Kind as ReplyKind};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::QueryRejectCondition;
 use bristlecone_proto::temporal::api::query::v1::{WorkflowQuery, WorkflowQueryResult};
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowResponse, RespondQueryTaskCompletedRequest};

@@ -6,7 +6,7 @@
 
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{EntityId, Input, input};
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use bytes::Bytes;
 use tokio::time::Instant;
 

@@ -19,7 +19,7 @@ use bristlecone_machine::{Run, Step};
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{EntityId, Input, input};
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 
 use super::step::StepMode;
 use crate::shard::EntityKey;

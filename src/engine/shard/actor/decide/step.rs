@@ -13,12 +13,13 @@
 use bristlecone_base::config::Settings;
 use bristlecone_machine as machine;
 use bristlecone_machine::input::{Class, Properties};
-use bristlecone_machine::time::RealTime;
-use bristlecone_machine::{Entity, Row, SoftStartedTask, Step, StepContext, reply};
+use bristlecone_machine::{Entity, Row, SoftStartedTask, Step, StepContext};
 use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply, input};
+use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
-use bristlecone_storage::planted;
-use bristlecone_storage::runtime::Clock;
+use bristlecone_proto::time::RealTime;
+use bristlecone_runtime::Clock;
+use bristlecone_runtime::planted;
 
 use super::{Actor, accepts, batch, soft};
 use crate::loader::WrittenHistory;

@@ -13,8 +13,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bristlecone_machine::time::UnixNanos;
 use bristlecone_proto::record::Task;
+use bristlecone_proto::time::UnixNanos;
 use bristlecone_storage::state::keys::{SLOTS, Slot, slot_of};
 
 use super::{FLOWS_EXTENDED_MAX, FLOWS_MAX, FlowId, Level, TaskPosition, WAITING_SHARE_MIN};

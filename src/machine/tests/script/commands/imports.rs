@@ -12,7 +12,6 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{
@@ -20,6 +19,7 @@ use bristlecone_proto::entity::{
     reply,
 };
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::time::timestamp;
 
 use super::{Commands, Line, entity_of};
 use crate::shell::{START, Shell, of};

@@ -9,7 +9,6 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::time::timestamp;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::nexus_call_result::Result as CallResult;
@@ -27,6 +26,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     RequestCancelNexusOperationExecutionRequest, SignalWithStartWorkflowExecutionRequest,
     StartNexusOperationExecutionRequest, TerminateNexusOperationExecutionRequest,
 };
+use bristlecone_proto::time::timestamp;
 
 use super::clients::links;
 use super::{Commands, Line, duration, entity_of, payload};

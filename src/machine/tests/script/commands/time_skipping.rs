@@ -5,10 +5,10 @@
 //! the fast-forward. `clock` prints the current run's virtual time, the times of its latest events, and the real times
 //! at which its tasks were queued.
 
-use bristlecone_machine::time::{RealTime, nanos};
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::temporal::api::common::v1::{FastForwardConfig, TimeSkippingConfig, WorkflowExecution};
 use bristlecone_proto::temporal::api::workflowservice::v1::PollWorkflowExecutionTimeSkippingRequest;
+use bristlecone_proto::time::{RealTime, nanos};
 
 use super::{Commands, Line, duration, entity_of};
 use crate::shell::print::time;

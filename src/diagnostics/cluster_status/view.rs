@@ -13,7 +13,7 @@ use bristlecone_proto::node::ShardStatus;
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Member, Shard};
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use serde::{Serialize, Serializer};
 use serde_json::json;
 

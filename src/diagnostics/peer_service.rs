@@ -13,7 +13,6 @@ use bristlecone_engine::routing::errors::unavailable;
 use bristlecone_engine::routing::router::Ask;
 use bristlecone_engine::routing::{HistoryClient, NamespaceData, Router, TaskDispatcher, VisibilityClient};
 use bristlecone_machine::input::Properties;
-use bristlecone_machine::reply;
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::join_reply::Conflict;
@@ -21,6 +20,7 @@ use bristlecone_proto::node::{
     AllocateNode, ClaimResult, Done, JoinReply, JoinRequest, NodeStatus, Notice, Request, Response, StatusReply,
     StopPhase, meta_call, notice, request, response, shard_control,
 };
+use bristlecone_proto::reply;
 use bristlecone_raft::{Groups, Lane as RaftLane, Rebuild, Wait};
 use bristlecone_transport::{Handler, Lane, PeerIdentity};
 use bytes::Bytes;
@@ -225,7 +225,7 @@ impl PeerService {
             notice::Kind::Clock(mut reading) => {
                 self.router.peers().record_announcement(from, &reading);
                 self.queues.note_stop_phase(from, reading.stop_phase());
-                let age = self.router.peers().round_trip_to(from).allowance(Wait::ClockReading);
+                let age = self.router.peers().round_trip_to(from).allowance(Wait::Heartbeat);
                 reading.wall = reading.wall.saturating_add(i64::try_from(age.as_nanos()).unwrap_or(0));
                 self.clocks.record_reading(from, reading);
             }

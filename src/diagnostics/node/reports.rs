@@ -8,7 +8,7 @@ use bristlecone_engine::metadata::placement::{Observed, ObservedNode, ObservedSh
 use bristlecone_engine::metadata::{META_GROUP, MetaView};
 use bristlecone_proto::node::{NodeStatus, StatusReply};
 use bristlecone_proto::raft::GroupStatus;
-use bristlecone_storage::planted;
+use bristlecone_runtime::planted;
 use futures::future::BoxFuture;
 
 use super::ClusterControl;

@@ -20,14 +20,14 @@ use bristlecone_engine::metadata::{META_GROUP, MetaView};
 use bristlecone_engine::routing::errors::{peer_failure, reason_of, unavailable};
 use bristlecone_engine::routing::{Result, Router};
 use bristlecone_engine::shard::Quotas;
-use bristlecone_machine::reply;
-use bristlecone_machine::time::duration;
 use bristlecone_proto::admin::ConnectionFailure;
 use bristlecone_proto::node::{
     Done, MoveStatus, NodeStatus, Request, ShardControl, StatusReply, StatusRequest, StopPhase, request, response,
     shard_control,
 };
 use bristlecone_proto::raft::GroupStatus;
+use bristlecone_proto::reply;
+use bristlecone_proto::time::duration;
 use bristlecone_raft::{Group, Groups};
 use futures::future::BoxFuture;
 use futures::future::OptionFuture;

@@ -8,7 +8,6 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
 
 /// The largest fraction by which jitter shortens a pause.
 const JITTER: f64 = 0.2;
@@ -136,28 +135,6 @@ impl Retries {
     }
 }
 
-/// Returns whether a gRPC call may succeed later. It may also have taken effect, so retry only an idempotent one.
-pub fn is_transient(status: &Status) -> bool {
-    match status.code() {
-        _ if is_too_large(status) => false,
-        Code::DeadlineExceeded | Code::Aborted | Code::Cancelled | Code::ResourceExhausted => true,
-        _ => is_unavailable(status),
-    }
-}
-
-/// Returns whether the server was unavailable or its connection failed. The client reports the latter under various
-/// codes, such as `INTERNAL` for a call that raced with a GOAWAY, but always with a source.
-pub fn is_unavailable(status: &Status) -> bool {
-    status.code() == Code::Unavailable || std::error::Error::source(status).is_some()
-}
-
-/// Returns whether a message exceeded the size limit of the client, the server or a proxy. Go's gRPC library reports
-/// this with the code of a rate limit, and only its text differs.
-pub fn is_too_large(status: &Status) -> bool {
-    status.code() == Code::OutOfRange
-        || (status.code() == Code::ResourceExhausted && status.message().contains("larger than max"))
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::RefCell;
@@ -219,17 +196,5 @@ mod tests {
                 .len(),
             3
         );
-    }
-
-    #[test]
-    fn a_broken_connection_and_a_rate_limit_are_transient_but_a_size_limit_is_not() {
-        assert!(is_transient(&Status::from_error(std::io::Error::other("reset").into())));
-        assert!(is_transient(&Status::resource_exhausted(
-            "namespace rate limit exceeded"
-        )));
-        assert!(!is_transient(&Status::resource_exhausted(
-            "grpc: received message larger than max (5 vs. 4)"
-        )));
-        assert!(!is_transient(&Status::internal("a bug")));
     }
 }

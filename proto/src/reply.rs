@@ -3,17 +3,15 @@
 //! A rejection has a gRPC status code, a message, and optionally the typed detail that SDKs use to choose an error type
 //! (`temporal.api.errordetails.v1`).
 
-use alloc::format;
-use alloc::string::{String, ToString};
-
-use bristlecone_proto::Name;
-pub use bristlecone_proto::entity::rejection::Cause;
-use bristlecone_proto::entity::{Done, Rejection, Reply, reply};
-use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
-use bristlecone_proto::temporal::api::errordetails::v1 as errordetails;
-use bristlecone_proto::temporal::api::errordetails::v1::multi_operation_execution_failure::OperationStatus;
-use bristlecone_proto::temporal::api::failure::v1::MultiOperationExecutionAborted;
 use prost_types::Any;
+
+use crate::Name;
+pub use crate::entity::rejection::Cause;
+use crate::entity::{Done, Rejection, Reply, reply};
+use crate::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
+use crate::temporal::api::errordetails::v1 as errordetails;
+use crate::temporal::api::errordetails::v1::multi_operation_execution_failure::OperationStatus;
+use crate::temporal::api::failure::v1::MultiOperationExecutionAborted;
 
 /// gRPC status codes that rejections use.
 pub mod code {

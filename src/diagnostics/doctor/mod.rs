@@ -24,7 +24,7 @@ use bristlecone_base::platform;
 use bristlecone_base::tls::{CertificateInfo, ServerTls};
 use bristlecone_proto::diagnostics::certificate::Purpose;
 use bristlecone_proto::diagnostics::{Certificate, Details, Measurements, Memory, OpenFiles, Protection, Setting};
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use prost_types::Timestamp;
 use tokio::sync::Mutex;
 

@@ -11,6 +11,11 @@
 //! Waking a thread costs more than most periodic checks do. So periodic tasks wait with [`tick`] or [`interval`], which
 //! wake all those of a node at the same instants.
 
+#![forbid(unsafe_code)]
+
+pub mod planted;
+pub mod retry;
+
 use std::any::Any;
 use std::fmt::Debug;
 use std::future::Future;

@@ -10,7 +10,7 @@ use prost_types::{Duration, Timestamp};
 /// Nanoseconds per millisecond.
 pub const NANOS_PER_MS: i64 = 1_000_000;
 /// Nanoseconds per second.
-pub(crate) const SECOND: i64 = 1_000_000_000;
+pub const SECOND: i64 = 1_000_000_000;
 
 /// Duration units and their lengths in nanoseconds. Both the micro sign and the Greek letter mu are accepted.
 const UNITS: [(&str, i64); 9] = [
@@ -137,7 +137,7 @@ pub fn parse_datetime(text: &str) -> Option<i128> {
 ///
 /// The layout is that of RFC 3339: `2006-01-02T15:04:05`, an optional fraction, then `Z` or `±hh:mm`. As in Go's
 /// `time.Parse`, leap seconds are rejected, and an offset has at most 24 hours and 60 minutes.
-pub(crate) fn is_rfc3339(text: &str) -> bool {
+pub fn is_rfc3339(text: &str) -> bool {
     const LOCAL: &str = "dddd-dd-ddTdd:dd:dd";
     let Some((local, rest)) = text.split_at_checked(LOCAL.len()) else {
         return false;
@@ -176,68 +176,4 @@ fn has_layout(text: &str, layout: &str) -> bool {
         }
     };
     text.len() == layout.len() && text.bytes().zip(layout.bytes()).all(matches)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parses_go_durations() {
-        for (text, nanos) in [
-            ("0", 0),
-            ("1h2m3.5s", 3_723_500_000_000),
-            ("+250ms", 250_000_000),
-            ("-1.5h", -5_400 * SECOND),
-            (".5s1.us", SECOND / 2 + 1_000),
-            ("1µs1μs", 2_000),
-            ("1.9ns", 1),
-            ("9223372036854775807ns", i64::MAX),
-        ] {
-            assert_eq!(parse_duration(text, Units::Go), Some(nanos), "{text}");
-        }
-        for text in [
-            "", "-", "1", "s", ".s", "1.2.3s", "1x", "1h-2m", "1h2", "1 s", "2562048h", "1d",
-        ] {
-            assert_eq!(parse_duration(text, Units::Go), None, "{text}");
-        }
-        assert_eq!(parse_duration("1d2h", Units::GoAndDays), Some(26 * 3_600 * SECOND));
-    }
-
-    #[test]
-    fn validates_rfc3339_as_go_does() {
-        for zone in ["Z", ".1234567890123Z", "+00:00", ".5-24:00", "+23:60"] {
-            assert!(is_rfc3339(&["2024-02-29T23:59:59", zone].concat()), "{zone}");
-        }
-        for zone in [
-            "",
-            "z",
-            ".Z",
-            "+25:00",
-            "+99:99",
-            "+01:61",
-            "+01",
-            "+0100",
-            "+01:00:00",
-            "Z[UTC]",
-        ] {
-            assert!(!is_rfc3339(&["2024-02-29T23:59:59", zone].concat()), "{zone}");
-        }
-        for text in [
-            "2023-02-29T00:00:00Z",
-            "2024-01-01T24:00:00Z",
-            "2016-12-31T23:59:60Z",
-            "2024-01-01t00:00:00Z",
-        ] {
-            assert!(!is_rfc3339(text), "{text}");
-        }
-        assert!(is_rfc3339("0000-01-01T00:00:00+01:00") && is_rfc3339("9999-12-31T23:59:59-01:00"));
-    }
-
-    /// Validation once accepted any two digits in an offset, so such values may be stored.
-    #[test]
-    fn stored_out_of_range_offsets_keep_their_index_values() {
-        assert_eq!(parse_datetime("1970-01-02T01:00:00+25:00"), Some(0));
-        assert_eq!(parse_datetime("1970-01-01T00:00:00+99:99"), None);
-    }
 }

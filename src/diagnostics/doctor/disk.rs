@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bristlecone_base::platform::{file_system, unnamed_file};
 use bristlecone_proto::diagnostics::{Disk, SyncProbe};
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_runtime::Tasks;
 use bristlecone_storage::vfs::{RealVfs, Vfs};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
