@@ -20,6 +20,7 @@ mod own {
 }
 mod origin;
 pub mod reply;
+mod required;
 mod secret;
 pub mod time;
 
@@ -32,6 +33,7 @@ pub use own::bristlecone::{
     admin::v1 as admin, archive::v1 as archive, backup::v1 as backup, diagnostics::v1 as diagnostics,
     entity::v1 as entity, node::v1 as node, record::v1 as record,
 };
+pub use required::{MissingField, Required};
 
 /// Encoded `FileDescriptorSet` of the project's own files; their imports are in [`API_DESCRIPTORS`].
 pub const OWN_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/own_descriptors.bin"));

@@ -125,8 +125,19 @@ impl Retries {
 
     /// Records a failure, and waits until the next attempt is due.
     pub async fn pause(&mut self) {
+        sleep(self.next_pause()).await;
+    }
+
+    /// Records a failure, and returns the pause before the next attempt. This is for callers that do their own waiting.
+    pub fn next_pause(&mut self) -> Duration {
         self.failures = self.failures.saturating_add(1);
-        sleep(self.policy.pause_after(self.failures).min(self.time_left())).await;
+        self.policy.pause_after(self.failures).min(self.time_left())
+    }
+
+    /// Records a success in a loop that keeps running. The pauses and the policy's limits start over.
+    pub fn reset(&mut self) {
+        self.failures = 0;
+        self.began = Instant::now();
     }
 
     /// Returns what remains of the policy's time limit.
