@@ -9,18 +9,21 @@ import { createOutlet } from './outlet.js';
 import { listenForShortcuts } from './shortcuts.js';
 import { signInPage } from './sign-in.js';
 
+/** @typedef {{path: string, page: string, section?: string, style?: string}} Route */
+
 const SESSION_POLL_MS = 3000;
 const SESSION_TIMEOUT_MS = 8000;
 
 /**
  * Runs the console in the document's body.
- * @param {{path: string, page: string, section?: string, style?: string}[]} routes the first match wins
+ * @param {Route[]} routes the first match wins
  */
 export function start(routes) {
   const screen = h('div');
   const layout = createLayout();
   const outlet = createOutlet(routes, layout);
   // The user whose pages are shown: `null` on the sign-in page, and `undefined` until the session is known.
+  /** @type {string|null|undefined} */
   let user;
 
   const showScreen = () => {

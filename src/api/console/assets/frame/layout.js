@@ -11,6 +11,12 @@ import { CLUSTER_SECTIONS, NAMESPACE_SECTIONS, sectionHref } from './sections.js
 import { showShortcuts } from './shortcuts.js';
 import { showSwitcher } from './switcher.js';
 
+/** @import { ControlEvent } from '../lib/dialogs.js' */
+/** @import { Section } from './sections.js' */
+
+/** @typedef {ReturnType<typeof createLayout>} Layout */
+/** @typedef {{section?: string, namespace?: string}} Place Where the user is in the navigation. */
+
 const THEMES = [['system', 'System theme'], ['light', 'Light'], ['dark', 'Dark']];
 const TIME_ZONES = [['local', 'Local time'], ['utc', 'UTC']];
 
@@ -29,12 +35,16 @@ export function createLayout() {
     patch(codec, codecNotice(/** @type {CustomEvent} */ (event).detail)));
   const main = h('main', { tabindex: -1 });
   const skip = button('Skip to content', { class: 'skip', onclick: () => main.focus() });
-  /** @type {{section?: string, namespace?: string}} */
+  /** @type {Place} */
   const place = {};
   return {
     element: h('div', { class: 'frame' }, skip, side, h('div', { class: 'content' }, top, banner, codec, main)),
     main,
     place,
+    /**
+     * @param {string} [section]
+     * @param {string} [namespace]
+     */
     showRoute(section, namespace) {
       if (namespace) setPreference('namespace', namespace);
       Object.assign(place, { section, namespace: namespace ?? likelyNamespace() });
@@ -42,7 +52,7 @@ export function createLayout() {
       patch(top, topBar(place));
       patch(codec);
     },
-    showHealth: (error) => patch(banner, healthNotice(error)),
+    showHealth: (/** @type {unknown} */ error) => patch(banner, healthNotice(error)),
   };
 }
 
@@ -51,8 +61,9 @@ export function applyTheme() {
   document.documentElement.dataset.theme = preference('theme', 'system');
 }
 
-/** @param {{section?: string, namespace?: string}} place */
+/** @param {Place} place */
 function navigation({ section: current, namespace }) {
+  /** @param {Section} section */
   const link = (section) => h('a', {
     href: sectionHref(section, namespace), title: section.label, 'aria-current': section.id === current ? 'page' : null,
   }, icon(section.icon), h('span', null, section.label));
@@ -65,10 +76,11 @@ function navigation({ section: current, namespace }) {
   ];
 }
 
+/** @param {Place} place */
 function topBar(place) {
   const { signedIn, subject, method, permissions } = session();
   // The subject of an admin key is its line in the key file, and that of an API key ends with the key's id.
-  const name = { 'admin-key': 'Admin key', 'api-key': subject?.replace(/\/\w+$/, '') }[method] ?? subject;
+  const name = { 'admin-key': 'Admin key', 'api-key': subject?.replace(/\/\w+$/, '') }[method ?? ''] ?? subject;
   return [
     h('button', { class: 'button switcher', 'aria-haspopup': 'dialog', onclick: () => showSwitcher(place) },
       h('span', { class: 'muted' }, 'Namespace'), ' ', h('span', { class: 'truncate' }, place.namespace), icon('down')),
@@ -87,7 +99,14 @@ function topBar(place) {
   ];
 }
 
+/**
+ * @param {string} name
+ * @param {string} label
+ * @param {string[][]} choices
+ * @param {() => void} apply
+ */
 function setting(name, label, choices, apply) {
+  /** @param {ControlEvent} event */
   const onchange = ({ currentTarget }) => {
     setPreference(name, currentTarget.value);
     apply();
@@ -107,12 +126,14 @@ async function leave() {
   }
 }
 
+/** @param {{message: string, signInUrl?: string|false}} failure */
 function codecNotice({ message, signInUrl }) {
   return notice('warning', `${message} `,
     signInUrl && [h('a', { href: signInUrl, target: '_blank', rel: 'noreferrer' }, 'Sign in to the codec server'), ' '],
     button('Try again', { small: true, onclick: reload }));
 }
 
+/** @param {unknown} error */
 function healthNotice(error) {
   const { nodeId, unreadyReason, held } = session();
   const link = h('a', { href: href('cluster') }, 'See the cluster');

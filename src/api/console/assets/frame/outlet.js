@@ -6,15 +6,22 @@ import { currentSegments, href, match, reload } from '../lib/router.js';
 import { emptyState, errorState, pageHeader, setTitle } from '../lib/ui.js';
 
 /** @import { Failure } from '../lib/api.js' */
+/** @import { Route } from './index.js' */
+/** @import { Layout } from './layout.js' */
 
 // After one of these, the arrival of content no longer scrolls the page.
 const INPUT_EVENTS = ['wheel', 'keydown', 'pointerdown'];
 const styles = new Map();
 
-/** Returns `{render, leave}`, which show the current URL's page in `layout.main` and stop it. */
+/**
+ * Returns `{render, leave}`, which show the current URL's page in `layout.main` and stop it.
+ * @param {Route[]} routes
+ * @param {Layout} layout
+ */
 export function createOutlet(routes, layout) {
   /** @type {AbortController|null} */
   let controller = null;
+  /** @type {string|undefined} */
   let version;
   const leave = () => {
     controller?.abort();
@@ -37,18 +44,28 @@ export function createOutlet(routes, layout) {
     // The first page leaves the focus at the top of the document, where the skip link is.
     if (!isFirst) layout.main.focus({ preventScroll: true });
     restoreView(root, focusName, controller.signal);
-    if (route) renderPage(route, root, params, controller.signal);
+    if (route) renderPage(route, root, /** @type {Record<string, string>} */ (params), controller.signal);
     else renderNotFound(root);
   };
   addEventListener('unhandledrejection', (event) => isAbort(event.reason) && event.preventDefault());
   return { render, leave };
 }
 
+/**
+ * @param {Route[]} routes
+ * @returns {{route?: Route, params?: Record<string, string>|null}}
+ */
 function findRoute(routes) {
   const segments = currentSegments();
   return routes.map((route) => ({ route, params: match(route.path, segments) })).find(({ params }) => params) ?? {};
 }
 
+/**
+ * @param {Route} route
+ * @param {HTMLElement} root
+ * @param {Record<string, string>} params
+ * @param {AbortSignal} signal
+ */
 async function renderPage(route, root, params, signal) {
   const loading = Promise.all([import(`../pages/${route.page}`), route.style && loadStyle(route.style)]);
   // Browsers remember a failed import, so only a new document can try again.
@@ -65,12 +82,14 @@ async function renderPage(route, root, params, signal) {
   }
 }
 
+/** @param {HTMLElement} root */
 function renderNotFound(root) {
   replace(root, pageHeader({ title: 'Page not found' }),
     emptyState('There is no page at this address', 'Check the link for typing errors.',
       h('a', { class: 'button', href: href() }, 'Go to workflows')));
 }
 
+/** @param {string} name */
 function loadStyle(name) {
   if (!styles.has(name)) {
     styles.set(name, new Promise((onload, reject) => {
@@ -81,11 +100,17 @@ function loadStyle(name) {
   return styles.get(name);
 }
 
-// Content arrives after the navigation. Once it has, this returns the focus to the control with the same `data-focus`
-// as the one that was used, and scrolls to where the user was before they left.
+/**
+ * Content arrives after the navigation. Once it has, this returns the focus to the control with the same `data-focus`
+ * as the one that was used, and scrolls to where the user was before they left.
+ * @param {HTMLElement} root
+ * @param {string|undefined} focusName
+ * @param {AbortSignal} signal
+ */
 function restoreView(root, focusName, signal) {
   const top = history.state?.scrollY;
   scrollTo(0, 0);
+  /** @param {() => unknown} restore */
   const whenReady = (restore) => {
     const observer = new MutationObserver(() => restore() && observer.disconnect());
     observer.observe(root, { childList: true, subtree: true });
@@ -93,6 +118,7 @@ function restoreView(root, focusName, signal) {
   };
   if (focusName) {
     whenReady(() => {
+      /** @type {HTMLElement|null} */
       const control = root.querySelector(`[data-focus="${CSS.escape(focusName)}"]`);
       if (document.activeElement === root.parentElement) control?.focus({ preventScroll: true });
       return control;

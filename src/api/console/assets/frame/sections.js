@@ -2,6 +2,8 @@
 
 import { href } from '../lib/router.js';
 
+/** @typedef {{id: string, label: string, icon: string, key: string}} Section */
+
 /** The sections that show one namespace. */
 export const NAMESPACE_SECTIONS = [
   { id: 'workflows', label: 'Workflows', icon: 'workflow', key: 'w' },
@@ -23,7 +25,11 @@ export const CLUSTER_SECTIONS = [
   { id: 'nexus', label: 'Nexus endpoints', icon: 'link', key: 'x' },
 ];
 
-/** Returns the path of a section's first page. */
+/**
+ * Returns the path of a section's first page.
+ * @param {Section} section
+ * @param {string|undefined} namespace
+ */
 export function sectionHref(section, namespace) {
   return CLUSTER_SECTIONS.includes(section) ? href(section.id) : href('namespaces', namespace, section.id);
 }

@@ -5,13 +5,17 @@ import { h, replace } from '../lib/dom.js';
 import { href } from '../lib/router.js';
 import { button, errorText, field, notice, setTitle } from '../lib/ui.js';
 
-/** Returns the page. `expired` says that the user had a session. */
+/**
+ * Returns the page. `expired` says that the user had a session.
+ * @param {{expired: boolean, onSignedIn: () => void}} options
+ */
 export function signInPage({ expired, onSignedIn }) {
   const { sso, reason } = session();
   const problem = h('div', { role: 'alert' },
     (expired || reason) && notice('warning', 'Your session has ended. Sign in again to continue.',
       reason && h('div', { class: 'hint' }, errorText(reason))));
   const submit = button('Sign in', { type: 'submit', kind: sso ? null : 'primary' });
+  /** @param {SubmitEvent & {currentTarget: {elements: {credential: HTMLInputElement}}}} event */
   const onsubmit = async (event) => {
     event.preventDefault();
     if (submit.ariaBusy) return;

@@ -9,9 +9,14 @@ import { navigate } from '../lib/router.js';
 import { dialog, errorText } from '../lib/ui.js';
 import { NAMESPACE_SECTIONS, sectionHref } from './sections.js';
 
+/** @import { Place } from './layout.js' */
+
 const SHOWN_MAX = 50;
 
-/** Opens the switcher. Any name can be typed, so it works even if namespaces cannot be listed. */
+/**
+ * Opens the switcher. Any name can be typed, so it works even if namespaces cannot be listed.
+ * @param {Place} place
+ */
 export async function showSwitcher(place) {
   const section = NAMESPACE_SECTIONS.find(({ id }) => id === place.section) ?? NAMESPACE_SECTIONS[0];
   const input = h('input', { type: 'text', 'aria-label': 'Namespace', placeholder: 'Type a name' });
@@ -23,6 +28,7 @@ export async function showSwitcher(place) {
       .map((name) => ({ label: name, detail: name === place.namespace ? 'current' : null }));
     return typed && !names.includes(typed) ? [...options, { label: typed, detail: 'open by name' }] : options;
   };
+  /** @param {{label: string}} option */
   const choose = ({ label }) => navigate(sectionHref(section, label));
   const box = combobox(input, { suggest, choose, inline: true });
   const closed = new AbortController();

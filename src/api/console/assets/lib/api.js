@@ -1,6 +1,9 @@
 // Calls to the node that served the console, and the user's session and roles.
 
-/** @typedef {Record<string, any>} Message A message of the API in proto JSON. Its fields are not type-checked. */
+/** @import { FormValues } from './dialogs.js' */
+
+/** @typedef {any} Json Parsed JSON, from the API or a payload. The console has no schema, so this is not checked. */
+/** @typedef {Record<string, Json>} Message A message of the API in proto JSON. */
 
 /** @typedef {Error & Partial<ApiError>} Failure A caught error, which may be an `ApiError`. */
 
@@ -66,7 +69,7 @@ export class ApiError extends Error {
  * @param {string} method such as `DescribeWorkflowExecution`
  * @param {Message} [request]
  * @param {CallOptions} [options] the default timeout is 30 s
- * @returns {Promise<Object>}
+ * @returns {Promise<Message>}
  * @throws {ApiError} or the signal's `AbortError`, which a page may leave uncaught
  */
 export async function rpc(method, request = {}, options = {}) {
@@ -83,13 +86,19 @@ export function session() {
   return current;
 }
 
-/** Loads the session from the node and returns it. Takes the options of `rpc`, and throws like it. */
+/**
+ * Loads the session from the node and returns it. Takes the options of `rpc`, and throws like it.
+ * @param {CallOptions} [options]
+ */
 export async function loadSession(options = {}) {
   current = { permissions: [], ...(await send('GET', 'console/session', undefined, options)) };
   return current;
 }
 
-/** Starts a session with an API key, an admin key or a JWT. Throws an `ApiError` if it is rejected. */
+/**
+ * Starts a session with an API key, an admin key or a JWT. Throws an `ApiError` if it is rejected.
+ * @param {string} credential
+ */
 export async function signIn(credential) {
   await send('POST', 'console/session', { credential }, {});
   return loadSession();
@@ -100,7 +109,11 @@ export async function signOut() {
   await send('DELETE', 'console/session', {}, {});
 }
 
-/** Parses Markdown on the node into a tree of `{tag, href?, start?, children}` and strings. Throws like `rpc`. */
+/**
+ * Parses Markdown on the node into a tree of `{tag, href?, start?, children}` and strings. Throws like `rpc`.
+ * @param {string} text
+ * @param {CallOptions} [options]
+ */
 export function parseMarkdown(text, options = {}) {
   return send('POST', 'console/markdown', { text }, options);
 }
@@ -140,7 +153,7 @@ export function uuid() {
 /**
  * Returns a function that maps a form's values to a request id. The same values get the same id, so submitting them
  * again after a lost response does not act twice. Other values get another, or the server would ignore them.
- * @returns {(values: Object) => string}
+ * @returns {(values: FormValues) => string}
  */
 export function requestIds() {
   const ids = new Map();
@@ -156,9 +169,12 @@ export function serverNow() {
   return Date.now() + clockOffsetMs;
 }
 
-/** Returns whether `error` only says that the user left the page. */
+/**
+ * Returns whether `error` only says that the user left the page.
+ * @param {unknown} error
+ */
 export function isAbort(error) {
-  return error?.name === 'AbortError';
+  return /** @type {Error|undefined} */ (error)?.name === 'AbortError';
 }
 
 /**
@@ -166,7 +182,7 @@ export function isAbort(error) {
  * @param {string} path
  * @param {Message|undefined} body
  * @param {CallOptions} options
- * @returns {Promise<any>} the parsed JSON
+ * @returns {Promise<Json>} the parsed JSON
  */
 async function send(method, path, body, { signal, timeoutMs = DEFAULT_TIMEOUT_MS }) {
   const timeout = AbortSignal.timeout(timeoutMs);
@@ -179,7 +195,7 @@ async function send(method, path, body, { signal, timeoutMs = DEFAULT_TIMEOUT_MS
       cache: 'no-store',
       signal: signal ? AbortSignal.any([signal, timeout]) : timeout,
     });
-    const offset = Date.parse(response.headers.get('Date')) - Date.now();
+    const offset = Date.parse(response.headers.get('Date') ?? '') - Date.now();
     clockOffsetMs = Math.abs(offset) > CLOCK_TOLERANCE_MS ? offset : 0;
     text = await response.text();
   } catch {
@@ -191,6 +207,10 @@ async function send(method, path, body, { signal, timeoutMs = DEFAULT_TIMEOUT_MS
   return parseResponse(response, text);
 }
 
+/**
+ * @param {Response} response
+ * @param {string} text
+ */
 function parseResponse({ ok, status, headers }, text) {
   /** @type {Message|null} */
   let body = null;

@@ -27,13 +27,20 @@ export async function applyCodec(direction, payloads, { namespace, signal }) {
     return await post(`${base}/${direction}`, payloads, namespace, signal);
   } catch (error) {
     if (signal?.reason?.name === 'AbortError') throw signal.reason;
-    const message = `The codec server could not ${direction} payloads: ${reasonOf(error)}.`;
+    const message = `The codec server could not ${direction} payloads: ${reasonOf(/** @type {Error} */ (error))}.`;
     const detail = { message, signInUrl: codecAuth?.cookies && base };
     if (direction === 'decode') codecEvents.dispatchEvent(new CustomEvent('failure', { detail }));
     throw new Error(message);
   }
 }
 
+/**
+ * @param {string} url
+ * @param {Message[]} payloads
+ * @param {string} namespace
+ * @param {AbortSignal|undefined} signal
+ * @returns {Promise<Message[]>}
+ */
 async function post(url, payloads, namespace, signal) {
   const { codecAuth: { cookies, token } = {}, codecToken, authRequired } = session();
   const { hostname, origin } = new URL(url);
@@ -65,6 +72,7 @@ async function post(url, payloads, namespace, signal) {
   return result;
 }
 
+/** @param {Error} error */
 function reasonOf(error) {
   if (error.name === 'TimeoutError') return 'it did not respond in time';
   // Browsers do not tell a script which of the two it was.

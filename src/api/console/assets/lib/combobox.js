@@ -6,8 +6,9 @@ let nextId = 0;
 
 /**
  * Adds suggestions to `input`. Returns `{element, update}`, where `update()` asks for suggestions again.
+ * @template {{label: string, detail?: string|null}} Option
  * @param {HTMLInputElement} input
- * @param {{suggest: () => {label: string, detail?: string|null}[], choose: (option) => void, inline?: boolean}} options
+ * @param {{suggest: () => Option[], choose: (option: Option) => void, inline?: boolean}} options
  *   an `inline` list is always shown, and Enter takes its first option. Otherwise it opens on typing or arrow down
  */
 export function combobox(input, { suggest, choose, inline = false }) {
@@ -15,17 +16,20 @@ export function combobox(input, { suggest, choose, inline = false }) {
   const list = h('ul', {
     id, role: 'listbox', 'aria-label': 'Suggestions', tabindex: -1, hidden: true,
     // Keeps the focus in the field.
-    onmousedown: (event) => event.preventDefault(),
+    onmousedown: (/** @type {MouseEvent} */ event) => event.preventDefault(),
   });
+  /** @type {Option[]} */
   let options = [];
   let active = -1;
 
+  /** @param {number} index */
   const activate = (index) => {
     active = index;
     [...list.children].forEach((item, at) => item.setAttribute('aria-selected', String(at === active)));
     list.children[active]?.scrollIntoView({ block: 'nearest' });
     input.setAttribute('aria-activedescendant', list.children[active]?.id ?? '');
   };
+  /** @param {Option[]} next */
   const show = (next) => {
     options = next;
     replace(list, options.map((option, index) =>
@@ -36,6 +40,7 @@ export function combobox(input, { suggest, choose, inline = false }) {
     activate(inline && !list.hidden ? 0 : -1);
   };
   const update = () => show(suggest());
+  /** @param {number} step */
   const move = (step) => {
     if (list.hidden) update();
     if (!list.hidden) activate((Math.max(active, step < 0 ? 0 : -1) + step + options.length) % options.length);

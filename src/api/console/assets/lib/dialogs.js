@@ -4,7 +4,17 @@ import { h, replace } from './dom.js';
 import { errorText } from './states.js';
 import { button, notice } from './widgets.js';
 
-/** @import { Child } from './dom.js' */
+/** @import { Failure, Json } from './api.js' */
+/** @import { Child, Props } from './dom.js' */
+
+/**
+ * @typedef {Record<string, Json>} FormValues The value of each field by its name: text, or a boolean for a checkbox.
+ */
+/**
+ * @typedef {Event & {target: HTMLInputElement, currentTarget: HTMLInputElement}} ControlEvent
+ *   An event of a form control.
+ */
+/** @typedef {{value: string|number, label: string}} Choice */
 
 /**
  * @typedef {Object} Field
@@ -13,13 +23,13 @@ import { button, notice } from './widgets.js';
  * @property {'text'|'password'|'number'|'datetime-local'|'time'|'textarea'|'select'|'checkbox'|'toggles'|'file'} [type]
  *   the value of `toggles` lists the chosen options, with commas
  * @property {string|number|boolean} [value] the initial value
- * @property {(string|{value: string, label: string})[]} [options] the choices of a select, or suggestions for text
+ * @property {(string|Choice)[]} [options] the choices of a select, or suggestions for text
  * @property {boolean} [required]
  * @property {string} [placeholder]
  * @property {Child} [help]
  * @property {Child} [after] shown on a line of its own after the field
- * @property {string} [section] the title of a collapsed group at the end of the form. Its fields must be optional
- * @property {(values: Object) => boolean} [shownIf] whether the field applies, given the form's values
+ * @property {string|false} [section] the title of a collapsed group at the end of the form. Its fields must be optional
+ * @property {(values: FormValues) => boolean} [shownIf] whether the field applies, given the form's values
  * @property {boolean} [half] whether it shares its line with a neighbor, in a wide dialog
  * @property {boolean} [autofocus] this and the following properties are passed on to the control
  * @property {boolean} [disabled]
@@ -31,7 +41,7 @@ import { button, notice } from './widgets.js';
  * @property {number} [min]
  * @property {number} [max]
  * @property {number|'any'} [step]
- * @property {(event) => void} [onchange]
+ * @property {(event: ControlEvent) => void} [onchange]
  */
 
 let nextId = 0;
@@ -56,7 +66,8 @@ export function dialog({ title, wide = false }, ...children) {
 /**
  * Opens a form. `submit(values)` runs while the dialog is open: if it throws, the error is shown and the input stays.
  * @param {{title: string, message?: Child, fields?: Field[], submitLabel?: string, cancelLabel?: string,
- *   danger?: boolean, wide?: boolean, submit?: (values: Object) => unknown, watch?: (values: Object) => void}} options
+ *   danger?: boolean, wide?: boolean, submit?: (values: FormValues) => unknown,
+ *   watch?: (values: FormValues) => void}} options
  *   `watch` is called with the initial values, and after each change
  * @returns {Promise<*>} the result of `submit`, or the values if it has none; `null` if the user cancelled
  */
@@ -107,7 +118,7 @@ export async function confirm({ confirmLabel = 'Confirm', action, ...options }) 
 
 /** Returns a labelled form control. @param {Field} options */
 export function field({ name, label, type = 'text', value, options = [], help, section, shownIf, half, ...props }) {
-  if (type === 'toggles') return toggles(name, label, value, options);
+  if (type === 'toggles') return toggles(name, label, value, /** @type {Choice[]} */ (options));
   const id = `field-${nextId++}`;
   const common = { ...props, id, name, 'aria-describedby': help ? `${id}-help` : null };
   return h('div', { class: ['field', type === 'checkbox' && 'inline', half && 'half'] },
@@ -117,20 +128,31 @@ export function field({ name, label, type = 'text', value, options = [], help, s
     help && h('div', { class: 'hint', id: `${id}-help` }, help));
 }
 
-/** Returns a function that tells whether the user has changed any of the named fields. */
+/**
+ * Returns a function that tells whether the user has changed any of the named fields.
+ * @param {Field[]} fields
+ * @param {FormValues} values
+ * @returns {(...names: string[]) => boolean}
+ */
 export function changesOf(fields, values) {
   // A text area normalizes line breaks.
+  /** @param {Field} field */
   const initial = ({ type, value }) =>
     (type === 'checkbox' ? Boolean(value) : String(value ?? '').replace(/\r\n?/g, '\n'));
   return (...names) => fields.some((at) => names.includes(at.name) && initial(at) !== values[at.name]);
 }
 
-/** Throws `error` again, in plain words if it says that the form's conflict token is stale. */
+/**
+ * Throws `error` again, in plain words if it says that the form's conflict token is stale.
+ * @param {Failure} error
+ * @returns {never}
+ */
 export function explainConflict(error) {
   if (error.kind !== 'CAUSE_STALE_CONFLICT_TOKEN') throw error;
   throw new Error('This has changed since you opened this form. Close the form, check the change, and try again.');
 }
 
+/** @param {Field[]} fields */
 function fieldGroups(fields) {
   const groups = Map.groupBy(fields, ({ section }) => section || '');
   return [...groups].sort(([a], [b]) => Number(Boolean(a)) - Number(Boolean(b))).map(([section, members]) => {
@@ -139,23 +161,40 @@ function fieldGroups(fields) {
   });
 }
 
-/** Hides the fields of a form whose `shownIf` is false. */
+/**
+ * Hides the fields of a form whose `shownIf` is false.
+ * @param {HTMLFormElement} form
+ * @param {Field[]} fields
+ */
 export function showApplicable(form, fields) {
   for (const { name, shownIf } of fields.filter((at) => at.shownIf)) {
-    const input = form.elements.namedItem(name);
+    const input = /** @type {HTMLInputElement} */ (form.elements.namedItem(name));
     // The browser does not validate a disabled control.
-    input.disabled = !shownIf(formValues(form, fields));
-    input.closest('.field').hidden = input.disabled;
+    input.disabled = !/** @type {Required<Field>['shownIf']} */ (shownIf)(formValues(form, fields));
+    /** @type {HTMLElement} */ (input.closest('.field')).hidden = input.disabled;
   }
 }
 
+/**
+ * @param {string} name
+ * @param {string} label
+ * @param {Field['value']} value
+ * @param {Choice[]} options
+ */
 function toggles(name, label, value, options) {
   const chosen = String(value ?? '').split(',');
+  /** @param {Choice} at */
   const toggle = (at) => h('label', null,
-    h('input', { type: 'checkbox', value: at.value, checked: chosen.includes(at.value) }), at.label);
+    h('input', { type: 'checkbox', value: at.value, checked: chosen.includes(String(at.value)) }), at.label);
   return h('fieldset', { class: 'field toggles', name }, h('legend', null, label), options.map(toggle));
 }
 
+/**
+ * @param {string} type
+ * @param {Props} props
+ * @param {Field['value']} value
+ * @param {HTMLOptionElement[]} choices
+ */
 function control(type, props, value, choices) {
   const text = { autocomplete: 'off', spellcheck: 'false', ...props, value };
   if (type === 'select') return h('select', { ...props, value }, choices);
@@ -166,10 +205,17 @@ function control(type, props, value, choices) {
   return [h('input', { ...text, type, list }), h('datalist', { id: list }, choices)];
 }
 
+/**
+ * @param {HTMLFormElement} form
+ * @param {Field[]} fields
+ */
 function formValues(form, fields) {
   return Object.fromEntries(fields.map(({ name, type }) => {
-    const input = form.elements.namedItem(name);
-    if (type === 'toggles') return [name, [...input.querySelectorAll(':checked')].map((box) => box.value).join()];
+    const input = /** @type {HTMLInputElement} */ (form.elements.namedItem(name));
+    if (type === 'toggles') {
+      const boxes = /** @type {NodeListOf<HTMLInputElement>} */ (input.querySelectorAll(':checked'));
+      return [name, [...boxes].map((box) => box.value).join()];
+    }
     return [name, type === 'checkbox' ? input.checked : input.value];
   }));
 }

@@ -1,6 +1,10 @@
 // Builds and updates DOM trees. Strings only ever become text nodes or attribute values, never markup.
 
 /**
+ * @typedef {{key?: string, keep?: unknown, handlers: Map<string, Function>}} NodeState What `patch` knows about a node.
+ */
+
+/**
  * @typedef {Node|string|number|bigint|boolean|null|undefined|Child[]} Child
  * Arrays are flattened. `null`, `undefined` and booleans render as nothing, so `condition && h(...)` works.
  */
@@ -19,7 +23,7 @@
 const SVG_NAMESPACE = 'http://www.w3.org/2000/svg';
 // Control characters, and the bidirectional controls that can make one id look like another.
 const INVISIBLE = /[\u0000-\u0008\u000b\u000c\u000e-\u001f\u007f\u202a-\u202e\u2066-\u2069]/g;
-/** @type {WeakMap<Node, {key?: string, keep?: boolean, handlers: Map<string, Function>}>} */
+/** @type {WeakMap<Node, NodeState>} */
 const states = new WeakMap();
 
 /**
@@ -79,6 +83,13 @@ export function visible(text) {
   return text.replace(INVISIBLE, (found) => `\\u${found.charCodeAt(0).toString(16).padStart(4, '0')}`);
 }
 
+/**
+ * @template {HTMLElement|SVGElement} Built
+ * @param {Built & {value?: unknown, checked?: unknown}} element
+ * @param {Props|null|undefined} props
+ * @param {Child[]} children
+ * @returns {Built}
+ */
 function build(element, props, children) {
   const { key, keep, value, checked, ...rest } = props ?? {};
   const handlers = new Map();
@@ -94,49 +105,68 @@ function build(element, props, children) {
   return element;
 }
 
+/**
+ * @param {HTMLElement|SVGElement} element
+ * @param {string} name
+ * @param {unknown} value
+ */
 function setAttribute(element, name, value) {
   if (value == null || (value === false && !name.startsWith('aria-'))) return;
   if (name === 'style') {
     for (const [property, setting] of Object.entries(value)) {
       if (property.includes('-')) element.style.setProperty(property, setting);
-      else element.style[property] = setting;
+      else /** @type {CSSStyleDeclaration & Record<string, string>} */ (element.style)[property] = setting;
     }
   } else if (Array.isArray(value)) {
     element.setAttribute(name, value.filter(Boolean).join(' '));
   } else {
-    element.setAttribute(name, value === true && !name.startsWith('aria-') ? '' : value);
+    element.setAttribute(name, value === true && !name.startsWith('aria-') ? '' : /** @type {string} */ (value));
   }
 }
 
+/**
+ * @param {Element} element
+ * @param {NodeState} state
+ */
 function setState(element, state) {
   states.set(element, state);
   for (const type of state.handlers.keys()) element.addEventListener(type, dispatch);
 }
 
-// One shared listener, so that `patch` can swap an element's handlers without removing listeners.
+/**
+ * One shared listener, so that `patch` can swap an element's handlers without removing listeners.
+ * @param {Event} event
+ */
 function dispatch(event) {
-  states.get(event.currentTarget)?.handlers.get(event.type)?.(event);
+  states.get(/** @type {Node} */ (event.currentTarget))?.handlers.get(event.type)?.(event);
 }
 
+/** @param {Child[]} children */
 function toNodes(children) {
-  return children
+  return /** @type {unknown[]} */ (children)
     .flat(Infinity)
     .filter((child) => child != null && typeof child !== 'boolean' && child !== '')
     .map((child) => (child instanceof Node ? child : document.createTextNode(visible(String(child)))));
 }
 
+/** @param {Child[]} children */
 function fragment(children) {
   const result = document.createDocumentFragment();
   for (const node of toNodes(children)) result.append(node);
   return result;
 }
 
+/**
+ * @param {Node} parent
+ * @param {Node[]} wanted
+ */
 function patchChildren(parent, wanted) {
+  /** @type {Map<string, ChildNode[]>} */
   const candidates = new Map();
   for (const node of [...parent.childNodes].reverse()) {
     const name = identity(node);
     if (!candidates.has(name)) candidates.set(name, []);
-    candidates.get(name).push(node);
+    /** @type {ChildNode[]} */ (candidates.get(name)).push(node);
   }
   const nodes = wanted.map((node) => {
     const existing = candidates.get(identity(node))?.pop();
@@ -153,24 +183,36 @@ function patchChildren(parent, wanted) {
   if (focused !== document.activeElement && focused?.isConnected) focused.focus({ preventScroll: true });
 }
 
+/** @param {Node} node */
 function identity(node) {
   return `${node.nodeName} ${states.get(node)?.key ?? ''}`;
 }
 
+/**
+ * @param {Node} existing
+ * @param {Node} wanted
+ * @returns {Node}
+ */
 function patchNode(existing, wanted) {
   const state = states.get(wanted);
   if (existing === wanted || state?.keep) return existing;
   if (!(existing instanceof Element)) {
-    if (existing.data !== wanted.data) existing.data = wanted.data;
+    const text = /** @type {Text} */ (existing);
+    const { data } = /** @type {Text} */ (wanted);
+    if (text.data !== data) text.data = data;
     return existing;
   }
   if (state) setState(existing, state);
   else states.delete(existing);
-  patchAttributes(existing, wanted);
+  patchAttributes(/** @type {HTMLElement} */ (existing), /** @type {HTMLElement} */ (wanted));
   patchChildren(existing, [...wanted.childNodes]);
   return existing;
 }
 
+/**
+ * @param {HTMLElement} existing
+ * @param {HTMLElement} wanted
+ */
 function patchAttributes(existing, wanted) {
   for (const name of new Set([...existing.getAttributeNames(), ...wanted.getAttributeNames()])) {
     const value = wanted.getAttribute(name);

@@ -4,6 +4,8 @@
 import { rpc, serverNow } from './api.js';
 import { quote } from './format.js';
 
+/** @import { CallOptions } from './api.js' */
+
 // Comments, quoted text (possibly unterminated), words, operators, and any other character.
 const TOKEN = new RegExp([
   /(?<comment>(?:--|\/\/|#).*|\/\*[^]*?\*\/)/, /"(?:[^"\\]|\\[^])*"?/, /'(?:[^'\\]|\\[^])*'?/, /`[^`]*`?/,
@@ -31,6 +33,9 @@ let parsed = { query: '', clauses: EMPTY };
 
 /**
  * Has the server split a query into its clauses. Throws an `ApiError` if it is malformed.
+ * @param {string} namespace
+ * @param {string} query
+ * @param {CallOptions} [options]
  * @returns {Promise<Clauses>}
  */
 export async function parseFilter(namespace, query, options = {}) {
@@ -41,7 +46,13 @@ export async function parseFilter(namespace, query, options = {}) {
   return parsed.clauses;
 }
 
-/** Returns `query`, restricted to the records that also match `extra`. Throws like `parseFilter`. */
+/**
+ * Returns `query`, restricted to the records that also match `extra`. Throws like `parseFilter`.
+ * @param {string} namespace
+ * @param {string} query
+ * @param {string} extra
+ * @param {CallOptions} [options]
+ */
 export async function narrow(namespace, query, extra, options = {}) {
   const { condition, rest } = await parseFilter(namespace, query, options);
   return [condition && `(${condition}) AND`, extra, rest].filter(Boolean).join(' ');
@@ -49,6 +60,7 @@ export async function narrow(namespace, query, extra, options = {}) {
 
 /**
  * Returns what could be typed at the end of `text`. Each option's `label` replaces the text from `start` on.
+ * @param {string} text
  * @param {Map<string, string>} attributes the type of each search attribute, such as `Keyword`
  * @returns {{label: string, detail?: string, start: number}[]}
  */
@@ -57,7 +69,9 @@ export function completions(text, attributes) {
   const last = tokens.at(-1);
   const isPartial = last && last.start + last.text.length === text.length && !/^[(),]$/.test(last.text);
   const { text: typed, start } = (isPartial && tokens.pop()) || { text: '', start: text.length };
+  /** @param {string} word */
   const bare = (word) => word.replace(/^["'`]/, '').toLowerCase();
+  /** @param {{label: string}} option */
   const rank = ({ label }) => bare(label).indexOf(bare(typed));
   return candidates(tokens.map((token) => token.text), attributes)
     .filter((option) => rank(option) >= 0 && option.label !== typed)
@@ -65,28 +79,44 @@ export function completions(text, attributes) {
     .map((option) => ({ ...option, start }));
 }
 
-/** Returns the operators for attributes of a type. A `String` is an attribute of a worker. */
+/**
+ * Returns the operators for attributes of a type. A `String` is an attribute of a worker.
+ * @param {string} type
+ */
 export function operatorsOf(type) {
   return [...(OPERATORS.get(type) ?? ORDERED), 'IS NULL', 'IS NOT NULL'];
 }
 
-/** Returns an attribute's name as a query must spell it. */
+/**
+ * Returns an attribute's name as a query must spell it.
+ * @param {string} name
+ */
 export function attributeText(name) {
   return /^[a-z_]\w*$/i.test(name) && !KEYWORD.test(name) ? name : `\`${name.replaceAll('`', '``')}\``;
 }
 
-/** Returns the time `hours` ago as a literal. */
+/**
+ * Returns the time `hours` ago as a literal.
+ * @param {number} hours
+ */
 export function hoursAgo(hours) {
   return quote(new Date(serverNow() - hours * 3_600_000).toISOString().replace(/\.\d+/, ''));
 }
 
+/** @param {string} text */
 function tokenize(text) {
-  return [...text.matchAll(TOKEN)].filter(({ groups }) => !groups.comment)
+  return [...text.matchAll(TOKEN)].filter(({ groups }) => !groups?.comment)
     .map((found) => ({ text: found[0], start: found.index }));
 }
 
+/**
+ * @param {string[]} words
+ * @param {Map<string, string>} attributes
+ */
 function candidates(words, attributes) {
+  /** @param {string} word */
   const typeOf = (word) => attributes.get(word?.replaceAll('`', ''));
+  /** @param {string[]} list */
   const labels = (list) => list.map((label) => ({ label }));
   const previous = words.at(-1) ?? '';
   const subject = words.findLastIndex(typeOf);
@@ -101,14 +131,18 @@ function candidates(words, attributes) {
     return [...attributes].map(([name, detail]) => ({ label: attributeText(name), detail }));
   }
   if (words.some((word) => word.toUpperCase() === 'ORDER')) return labels(typeOf(previous) ? ['DESC', 'ASC'] : []);
-  if (typeOf(previous)) return labels(operatorsOf(typeOf(previous)));
+  if (typeOf(previous)) return labels(operatorsOf(/** @type {string} */ (typeOf(previous))));
   return labels(rest.at(-1) === 'IN' ? ['('] : ['AND', 'OR', 'ORDER BY']);
 }
 
+/**
+ * @param {string} name
+ * @param {string|undefined} type
+ */
 function values(name, type) {
   if (name === 'ExecutionStatus') return STATUSES.map((status) => ({ label: quote(status) }));
   if (type === 'Bool') return [{ label: 'true' }, { label: 'false' }];
   if (type !== 'Datetime') return [];
-  return [[1, 'an hour ago'], [24, 'a day ago'], [168, 'a week ago']]
+  return /** @type {[number, string][]} */ ([[1, 'an hour ago'], [24, 'a day ago'], [168, 'a week ago']])
     .map(([hours, detail]) => ({ label: hoursAgo(hours), detail }));
 }

@@ -3,6 +3,7 @@
 import { svg } from './dom.js';
 
 const CIRCLE = 'M12 3a9 9 0 1 0 0 18 9 9 0 0 0 0-18z';
+/** @type {Record<string, string>} */
 const PATHS = {
   activity: 'M3 12h4l3-7 4 14 3-7h4',
   archive: 'M3 4h18v5H3zM5 9v11h14V9M10 13h4',
@@ -38,7 +39,10 @@ const PATHS = {
   workflow: 'M3 4h7v6H3zM14 14h7v6h-7zM6.5 10v7H14M10 7h7.5v7',
 };
 
-/** Returns a decorative icon in the current text colour. `name` is a key of `PATHS`. */
+/**
+ * Returns a decorative icon in the current text colour. `name` is a key of `PATHS`.
+ * @param {string} name
+ */
 export function icon(name) {
   return svg('svg', { class: 'icon', viewBox: '0 0 24 24', 'aria-hidden': true }, svg('path', { d: PATHS[name] }));
 }

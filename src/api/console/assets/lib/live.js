@@ -32,6 +32,7 @@ export function poll(fn, ms, signal) {
     due = true;
     wake();
   };
+  /** @param {number|null} delay */
   const pause = (delay) => new Promise((resolve) => {
     const timer = delay === null ? undefined : setTimeout(resolve, delay);
     wake = () => resolve(clearTimeout(timer));
@@ -57,19 +58,22 @@ export function poll(fn, ms, signal) {
 /**
  * Fills `target` with `view(await load())`, and refreshes it with `patch`. Shows the loading and error states. If a
  * refresh fails transiently, the last data stays, under a warning.
+ * @template Data
  * @param {Element} target
- * @param {{load: () => Promise<*>, view: (data, refresh: () => void) => Child, signal: AbortSignal, ms?: number,
- *   paused?: () => boolean, failed?: (error, refresh: () => void) => Child, isSearch?: boolean}} options while `paused`
- *   returns true, data is refreshed only on request, or after a transient failure. `failed` may return a view to replace
- *   the error state. A search that the server finds too expensive is repeated less and less often
+ * @param {{load: () => Promise<Data>, view: (data: Data, refresh: () => void) => Child, signal: AbortSignal,
+ *   ms?: number, paused?: () => boolean, failed?: (error: Failure, refresh: () => void) => Child,
+ *   isSearch?: boolean}} options while `paused` returns true, data is refreshed only on request, or after a transient
+ *   failure. `failed` may return a view to replace the error state. A search that the server finds too expensive
+ *   is repeated less and less often
  * @returns {() => void} a function that refreshes now
  */
 export function live(target, { load, view, signal, ms = 5000, paused, failed, isSearch = false }) {
-  /** @type {{data: unknown, time: number}|null} */
+  /** @type {{data: Data, time: number}|null} */
   let last = null;
   let delay = ms;
   /** @type {boolean|undefined} */
   let mustRetry = false;
+  /** @param {Failure} error */
   const showError = (error) => {
     if (last && error.transient) return patch(target, staleNotice(error, last.time), view(last.data, refresh));
     last = null;
@@ -88,7 +92,7 @@ export function live(target, { load, view, signal, ms = 5000, paused, failed, is
       if (isSearch && code === Code.FAILED_PRECONDITION) delay = backoff;
       else delay = LASTING_FAILURES.includes(code) ? PAUSE_MS_MAX : ms;
       mustRetry = transient;
-      if (!signal.aborted) showError(error);
+      if (!signal.aborted) showError(/** @type {Failure} */ (error));
       return;
     }
     if (!signal.aborted) patch(target, view(last.data, refresh));
@@ -96,6 +100,10 @@ export function live(target, { load, view, signal, ms = 5000, paused, failed, is
   return refresh;
 }
 
+/**
+ * @param {Failure} error
+ * @param {number} time
+ */
 function staleNotice(error, time) {
   return h('div', { key: 'stale', role: 'status' },
     notice('warning', `Showing data from ${formatTime(time, { date: false })}. ${errorText(error)}`));

@@ -8,14 +8,19 @@ import { errorText } from './states.js';
 import { button, toast } from './widgets.js';
 
 /** @import { Message } from './api.js' */
+/** @import { Child } from './dom.js' */
+
+/** @typedef {string|{tag: keyof HTMLElementTagNameMap, href?: string, start?: number, children: Tree[]}} Tree */
 
 const SHOWN_CHARS_MAX = 64_000;
 /** Text without any of these looks the same when it is formatted. */
 const SYNTAX = /[\n*_`~[<#>\\|&]|^\s*([-+]|\d+[.)])\s/;
 
 /**
- * Returns a view that shows the text at once, and formats it when the node responds. It keeps its state inside `patch`.
+ * Returns a view that shows the text immediately, and formats it when the node responds.
+ * It keeps its state inside `patch`.
  * @param {{text: string, isPrivate?: boolean}} source private text goes to the node only if the user asks for that
+ * @param {{signal: AbortSignal}} options
  */
 export function markdownView({ text, isPrivate = false }, { signal }) {
   const source = h('div', { class: 'source' }, truncate(text, SHOWN_CHARS_MAX));
@@ -48,6 +53,10 @@ export function markdownPayload(payload, options) {
   return view;
 }
 
+/**
+ * @param {Tree} node
+ * @returns {Child}
+ */
 function build(node) {
   if (typeof node === 'string') return node;
   const { tag, href, start, children } = node;

@@ -1,7 +1,9 @@
-// Finds the namespaces that the user may open. Listing them needs a cluster role, which many users lack.
+// Finds the namespaces that the user may open. Listing them needs a cluster role, which many users do not have.
 
 import { CLUSTER, can, rpc, session } from './api.js';
 import { preference } from './preferences.js';
+
+/** @import { Message } from './api.js' */
 
 const PAGE_SIZE = 1000;
 const PAGES_MAX = 20;
@@ -20,6 +22,8 @@ export function likelyNamespace() {
 /**
  * Returns `{namespaces, isComplete}`, with up to 20,000 `DescribeNamespaceResponse` messages. For a user without a
  * cluster role, they have only `namespaceInfo.name`.
+ * @param {AbortSignal} signal
+ * @returns {Promise<{namespaces: Message[], isComplete: boolean}>}
  * @throws {ApiError}
  */
 export async function listNamespaces(signal) {
@@ -37,9 +41,14 @@ export async function listNamespaces(signal) {
   return { namespaces, isComplete: !nextPageToken };
 }
 
-/** Returns the names that contain `text`, ignoring case. An exact match comes first, then those that start with it. */
+/**
+ * Returns the names that contain `text`, ignoring case. An exact match comes first, then those that start with it.
+ * @param {string[]} names
+ * @param {string} text
+ */
 export function matchingNames(names, text) {
   const wanted = text.toLowerCase();
+  /** @param {string} name */
   const rank = (name) => (name === text ? 0 : 2 - Number(name.toLowerCase().startsWith(wanted)));
   return names.filter((name) => name.toLowerCase().includes(wanted)).sort((a, b) => rank(a) - rank(b));
 }

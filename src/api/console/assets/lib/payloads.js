@@ -10,9 +10,11 @@ import { h, replace } from './dom.js';
 import { formatBytes, truncate } from './format.js';
 import { button, copyButton, download, none } from './widgets.js';
 
-/** @import { Message } from './api.js' */
+/** @import { Json, Message } from './api.js' */
 /** @import { Field } from './dialogs.js' */
 /** @import { Child } from './dom.js' */
+
+/** @typedef {{namespace: string, signal?: AbortSignal}} CodecOptions */
 
 /** @typedef {{encoding?: string, messageType?: string}} Format The values of `formatFields`. */
 
@@ -32,9 +34,11 @@ const decodedLabels = new WeakSet();
 
 /**
  * Decodes a payload without the codec server. Never throws. The `text` of binary data is its base64.
+ * @param {Message|undefined} payload
  * @returns {{kind: 'json'|'text'|'null'|'binary', text: string, encoding: string, messageType: string, size: number}}
  */
 export function decodePayload(payload) {
+  /** @param {string} name */
   const metadata = (name) => toText(fromBase64(payload?.metadata?.[name])) ?? '';
   const bytes = fromBase64(payload?.data);
   const common = { encoding: metadata('encoding'), messageType: metadata('messageType'), size: bytes.length };
@@ -45,7 +49,10 @@ export function decodePayload(payload) {
   return { ...common, kind: isJson ? 'json' : 'text', text };
 }
 
-/** Returns the value of a JSON payload that the server wrote, such as a search attribute, or `undefined`. */
+/**
+ * Returns the value of a JSON payload that the server wrote, such as a search attribute, or `undefined`.
+ * @param {Message|undefined} payload
+ */
 export function payloadValue(payload) {
   try {
     return JSON.parse(decodePayload(payload).text);
@@ -54,23 +61,34 @@ export function payloadValue(payload) {
   }
 }
 
-/** Returns a payload as one short line, without the codec server. A JSON string loses its quotes. */
+/**
+ * Returns a payload as one short line, without the codec server. A JSON string loses its quotes.
+ * @param {Message} payload
+ */
 export function payloadSummary(payload, length = 200) {
   const { kind, text, encoding, size } = decodePayload(payload);
   if (kind === 'binary') return `${encoding || 'binary'}, ${formatBytes(size)}`;
   return truncate(kind === 'json' && text.startsWith('"') ? payloadValue(payload) ?? text : text, length);
 }
 
-/** Returns JSON text with `\uNNNN` as characters, for reading. Some SDKs escape everything beyond ASCII. */
+/**
+ * Returns JSON text with `\uNNNN` as characters, for reading. Some SDKs escape everything beyond ASCII.
+ * @param {string} text
+ */
 export function unescaped(text) {
   return text.replace(/\\(?:u([0-9a-f]{4})|\\)/gi, (all, hex) => (hex ? String.fromCharCode(parseInt(hex, 16)) : all));
 }
 
-/** Indents JSON text and keeps its numbers exact. Returns the text unchanged if that is not possible. */
+/**
+ * Indents JSON text and keeps its numbers exact. Returns the text unchanged if that is not possible.
+ * @param {string} text
+ */
 export function prettyJson(text) {
   if (!JSON.rawJSON || text.length > INDENTED_CHARS_MAX) return text;
   try {
-    const exact = (_, value, context) => (typeof value === 'number' ? JSON.rawJSON(context.source) : value);
+    /** @param {string} _ @param {unknown} value @param {{source: string}} [context] */
+    const exact = (_, value, context) =>
+      (typeof value === 'number' ? JSON.rawJSON(/** @type {{source: string}} */ (context).source) : value);
     return JSON.stringify(JSON.parse(text, exact), null, 2);
   } catch {
     return text;
@@ -102,20 +120,29 @@ export async function decodeLabels(response, { namespace, signal }) {
 /**
  * Returns `{value, isPrivate}` for a JSON payload. A private value came from the codec server, so the node has not
  * seen it. Throws an `Error` if the codec server fails.
+ * @param {Message} payload
+ * @param {CodecOptions} options
  */
 export async function decodeValue(payload, options) {
   const [decoded] = decodedLabels.has(payload) ? [payload] : await applyCodec('decode', [payload], options);
   return { value: payloadValue(decoded), isPrivate: decodedLabels.has(payload) || decoded.data !== payload.data };
 }
 
-/** Returns the payloads anywhere in a message, except in headers. */
+/**
+ * Returns the payloads anywhere in a message, except in headers.
+ * @param {Json} message
+ * @returns {Message[]}
+ */
 export function payloadsIn(message) {
   if (!(message instanceof Object)) return [];
   if (typeof message.metadata?.encoding === 'string') return [message];
   return Object.entries(message).flatMap(([name, field]) => (name === 'header' ? [] : payloadsIn(field)));
 }
 
-/** Returns a `json/plain` payload with exactly this text. Throws an `Error` if the text is not JSON. */
+/**
+ * Returns a `json/plain` payload with exactly this text. Throws an `Error` if the text is not JSON.
+ * @param {string} text
+ */
 export function jsonPayload(text) {
   try {
     JSON.parse(text);
@@ -155,6 +182,7 @@ export function withFormat(payloads, { encoding, messageType = '' }) {
   if (types.length !== payloads.length || !types.some(Boolean)) {
     throw new Error(`Give one message type for each argument. The input has ${payloads.length}.`);
   }
+  /** @param {string} type */
   const metadata = (type) => ({ encoding: toBase64(PROTOBUF), messageType: toBase64(type) });
   return payloads.map((payload, index) => (types[index] ? { ...payload, metadata: metadata(types[index]) } : payload));
 }
@@ -197,6 +225,7 @@ export function payloadsView(value, options) {
 export function codeBlock(text, { caption, actions } = {}) {
   const isLong = text.length > SHOWN_CHARS_MAX;
   const code = h('pre', { tabindex: 0 }, truncate(text, SHOWN_CHARS_MAX));
+  /** @param {Event & {currentTarget: Element}} event */
   const showAll = (event) => {
     replace(code, text).focus();
     event.currentTarget.remove();
@@ -206,21 +235,31 @@ export function codeBlock(text, { caption, actions } = {}) {
     isLong && button('Show all', { small: true, onclick: showAll }));
 }
 
+/**
+ * @param {HTMLElement} view
+ * @param {Message[]} payloads
+ * @param {CodecOptions} options
+ */
 async function decodeInto(view, payloads, options) {
   try {
     replace(view, (await applyCodec('decode', payloads, options)).map(payloadBlock));
   } catch {
     // The frame shows the reason, once for all payloads.
-    replace(view.firstChild, 'Not decoded');
+    replace(/** @type {Element} */ (view.firstChild), 'Not decoded');
   }
 }
 
+/**
+ * @param {Json} message
+ * @returns {Message[]}
+ */
 function labelsOf(message) {
   if (!(message instanceof Object)) return [];
   const own = [message.encodedAttributes, message.userMetadata?.summary].filter((payload) => payload?.data);
   return [...own, ...Object.values(message).flatMap(labelsOf)];
 }
 
+/** @param {Message} payload */
 function payloadBlock(payload) {
   const { kind, text, encoding, messageType, size } = decodePayload(payload);
   const details = [encoding, messageType, formatBytes(size), kind === 'binary' && 'shown as base64'];
@@ -232,7 +271,10 @@ function payloadBlock(payload) {
   return codeBlock(kind === 'json' ? prettyJson(text) : text, { caption, actions });
 }
 
-/** Shows all of a text, in a dialog that is its only scroll area. */
+/**
+ * Shows all of a text, in a dialog that is its only scroll area.
+ * @param {string} text
+ */
 function showText(text) {
   const save = button('Download', { icon: 'download', onclick: () => download('payload.txt', text, 'text/plain') });
   dialog({ title: 'Payload as text', wide: true },
@@ -240,8 +282,12 @@ function showText(text) {
       h('pre', { class: 'text-view' }, text)));
 }
 
-/** Returns JSON text as one `path: value` for each value in it, with strings unescaped and numbers exact. */
+/**
+ * Returns JSON text as one `path: value` for each value in it, with strings unescaped and numbers exact.
+ * @param {string} json
+ */
 function readable(json) {
+  /** @param {Json} value @param {string} path @returns {string[]} */
   const lines = (value, path) => {
     const entries = value instanceof Object ? Object.entries(value) : [];
     if (entries.length > 0) return entries.flatMap(([name, inner]) => lines(inner, path ? `${path}.${name}` : name));
@@ -250,6 +296,7 @@ function readable(json) {
     return [text.includes('\n') ? `${path}:\n${text}\n` : `${path}: ${text}`];
   };
   try {
+    /** @param {string} _ @param {unknown} value @param {{source: string}} [context] */
     const exact = (_, value, context) => (typeof value === 'number' ? context?.source ?? value : value);
     return lines(JSON.parse(json, exact), '').join('\n');
   } catch {
@@ -257,7 +304,10 @@ function readable(json) {
   }
 }
 
-/** Returns the payloads of one JSON value, or of one value per line. Throws an `Error` if the text is neither. */
+/**
+ * Returns the payloads of one JSON value, or of one value per line. Throws an `Error` if the text is neither.
+ * @param {string} text
+ */
 export function parseArguments(text) {
   try {
     return [jsonPayload(text)];
@@ -270,6 +320,7 @@ export function parseArguments(text) {
   }
 }
 
+/** @param {string|undefined} text */
 function fromBase64(text) {
   try {
     const binary = atob(text ?? '');
@@ -279,10 +330,12 @@ function fromBase64(text) {
   }
 }
 
+/** @param {string} text */
 function toBase64(text) {
   return btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(''));
 }
 
+/** @param {Uint8Array} bytes */
 function toText(bytes) {
   try {
     return new TextDecoder('utf-8', { fatal: true }).decode(bytes);

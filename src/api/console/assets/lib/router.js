@@ -4,7 +4,11 @@
 // - `root` is an empty element in the document. If `render` throws, the frame shows the error in it.
 // - `params` has the decoded path parameters of the route (see app.js), and `query` is a `URLSearchParams`.
 // - `signal` aborts when the user leaves. Pass it to `rpc` and `poll`.
-// Every navigation renders the page anew, and so does a change of time zone. `setQuery` does not.
+// Every navigation renders the page again, and so does a change of time zone. `setQuery` does not.
+
+/** @typedef {Record<string, string|number|boolean|null|undefined>} QueryChanges Values of query parameters, by name. */
+/** @typedef {string|undefined|QueryChanges} Segment An argument of `href`. */
+/** @typedef {(...segments: Segment[]) => string} Href A function like `href`, for the paths below one page. */
 
 /** @typedef {{params: Record<string, string>, query: URLSearchParams, signal: AbortSignal}} PageContext */
 
@@ -18,20 +22,30 @@ export const routerEvents = new EventTarget();
 
 /**
  * Returns the absolute path of a console page. A final object holds query parameters, of which empty ones are dropped.
+ * @param {...Segment} segments
  * @example href('namespaces', namespace, 'workflows', {query: 'WorkflowType = "Order"'})
  */
 export function href(...segments) {
-  const query = typeof segments.at(-1) === 'object' ? segments.pop() : null;
+  const query = typeof segments.at(-1) === 'object' ? /** @type {QueryChanges} */ (segments.pop()) : null;
   const path = segments.filter((segment) => segment !== undefined).map(encodeSegment).join('/');
   return basePath() + path + withQuery(new URLSearchParams(), query ?? {});
 }
 
-/** Returns the path of a run, or of the workflow's latest run if `runId` is empty. */
+/**
+ * Returns the path of a run, or of the workflow's latest run if `runId` is empty.
+ * @param {string} namespace
+ * @param {string} workflowId
+ * @param {string} [runId]
+ */
 export function runHref(namespace, workflowId, runId) {
   return href('namespaces', namespace, 'workflows', workflowId, runId || undefined);
 }
 
-/** Shows the page at `url`. With `replace`, the current history entry is replaced. `state` is stored with the entry. */
+/**
+ * Shows the page at `url`. With `replace`, the current history entry is replaced. `state` is stored with the entry.
+ * @param {string} url
+ * @param {{replace?: boolean, state?: unknown}} [options]
+ */
 export function navigate(url, { replace = false, state = null } = {}) {
   const isCurrent = new URL(url, location.href).href === location.href;
   if (replace || isCurrent) {
@@ -44,12 +58,15 @@ export function navigate(url, { replace = false, state = null } = {}) {
   reload();
 }
 
-/** Renders the current page anew. */
+/** Renders the current page again. */
 export function reload() {
   routerEvents.dispatchEvent(new Event('navigate'));
 }
 
-/** Changes query parameters in the address bar without rendering. An empty value removes its parameter. */
+/**
+ * Changes query parameters in the address bar without rendering. An empty value removes its parameter.
+ * @param {QueryChanges} changes
+ */
 export function setQuery(changes) {
   history.replaceState(history.state, '', location.pathname + withQuery(new URLSearchParams(location.search), changes));
 }
@@ -67,6 +84,7 @@ export function currentSegments() {
 export function match(pattern, segments) {
   const parts = pattern.split('/').filter(Boolean);
   if (segments.length > parts.length) return null;
+  /** @type {Record<string, string>} */
   const params = {};
   for (const [index, part] of parts.entries()) {
     const segment = segments[index];
@@ -95,11 +113,13 @@ function basePath() {
   return new URL(document.baseURI).pathname;
 }
 
+/** @param {Segment} segment */
 function encodeSegment(segment) {
   const text = String(segment).toWellFormed();
   return DOT_SEGMENT.test(text) ? `$${text}` : encodeURIComponent(text);
 }
 
+/** @param {string} segment */
 function decodeSegment(segment) {
   if (ESCAPED_DOT_SEGMENT.test(segment)) return segment.slice(1);
   try {
@@ -110,10 +130,14 @@ function decodeSegment(segment) {
   }
 }
 
+/**
+ * @param {URLSearchParams} query
+ * @param {QueryChanges} changes
+ */
 function withQuery(query, changes) {
   for (const [name, value] of Object.entries(changes)) {
     if (value == null || value === '' || value === false) query.delete(name);
-    else query.set(name, value);
+    else query.set(name, /** @type {string} */ (value));
   }
   return query.size > 0 ? `?${query}` : '';
 }

@@ -6,6 +6,9 @@ import { truncate } from './format.js';
 import { icon } from './icons.js';
 import { button } from './widgets.js';
 
+/** @import { Message } from './api.js' */
+/** @import { Child } from './dom.js' */
+
 const ERROR_TITLES = new Map([
   [Code.INVALID_ARGUMENT, 'The request is not valid'],
   [Code.DEADLINE_EXCEEDED, 'The request timed out'],
@@ -20,7 +23,11 @@ export function loadingState(text = 'Loading…') {
   return h('div', { class: 'state loading', role: 'status', key: 'loading' }, h('span', { class: 'spinner' }), text);
 }
 
-/** Returns a placeholder whose children say why there is nothing, and what to do. */
+/**
+ * Returns a placeholder whose children say why there is nothing, and what to do.
+ * @param {string} title
+ * @param {...Child} children
+ */
 export function emptyState(title, ...children) {
   return h('div', { class: 'state', key: 'empty' }, h('h2', null, title),
     children.filter(Boolean).map((child) => (typeof child === 'string' ? h('p', null, child) : child)));
@@ -32,7 +39,8 @@ export function emptyState(title, ...children) {
  * @param {{retry?: () => void, title?: string}} [options]
  */
 export function errorState(error, { retry, title } = {}) {
-  const { namespace } = error.details?.find(({ state }) => state === 'NAMESPACE_STATE_SOFT_DELETED') ?? {};
+  const { namespace } =
+    error.details?.find((/** @type {Message} */ { state }) => state === 'NAMESPACE_STATE_SOFT_DELETED') ?? {};
   if (namespace) {
     return emptyState('This namespace is soft-deleted', 'Its data is kept, and nothing runs until it is restored:',
       h('code', null, `bristlecone namespace undelete --namespace ${namespace}`));
@@ -44,7 +52,10 @@ export function errorState(error, { retry, title } = {}) {
     retry && button('Try again', { onclick: () => retry() }));
 }
 
-/** Returns an error's message, shortened, because it may quote a long input. */
+/**
+ * Returns an error's message, shortened, because it may quote a long input.
+ * @param {unknown} error
+ */
 export function errorText(error) {
-  return truncate(String(error?.message ?? error), 600);
+  return truncate(String(/** @type {Error|undefined} */ (error)?.message ?? error), 600);
 }

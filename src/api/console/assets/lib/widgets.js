@@ -4,19 +4,25 @@ import { h, visible } from './dom.js';
 import { NONE, enumName, formatRelative, formatTime, timeMs, truncate } from './format.js';
 import { icon } from './icons.js';
 
+/** @import { Message } from './api.js' */
 /** @import { Child } from './dom.js' */
+/** @import { Time } from './format.js' */
+
+/** @typedef {false|0|''|null|undefined} Absent The result of `condition && entry` if the entry does not apply. */
+/** @typedef {{label: string, value: Child, hint?: Child, tone?: Tone|false}} Figure */
 
 /** @typedef {'neutral'|'info'|'success'|'warning'|'danger'|'accent'} Tone */
 
 /**
- * @typedef {{title: Child, cell: (row) => Child, class?: string, heading?: () => Child,
+ * @template [Row=Message]
+ * @typedef {{title: Child, cell: (row: Row) => Child, class?: string, heading?: () => Child,
  *   sort?: () => string|false}} Column
  * `class` may be `numeric` or `nowrap`. `heading()` is shown in place of the title, and `sort()` is the value of
  * `aria-sort`.
  */
 
 /**
- * @typedef {{onclick?: Function, kind?: 'primary'|'danger'|'caution'|'quiet'|null, icon?: string, small?: boolean,
+ * @typedef {{onclick?: Function, kind?: 'primary'|'danger'|'caution'|'quiet'|Absent, icon?: string, small?: boolean,
  *   disabled?: string|boolean|null, type?: 'submit', class?: string, title?: string, key?: string, autofocus?: boolean,
  *   [attribute: `aria-${string}`|`data-${string}`]: unknown}} ButtonOptions
  */
@@ -29,7 +35,10 @@ const STATUS_TONES = new Map([
   ['Terminated', 'warning'], ['Paused', 'warning'], ['Continued as new', 'accent'],
 ]);
 
-/** Sets the document's title. */
+/**
+ * Sets the document's title.
+ * @param {string} title
+ */
 export function setTitle(title) {
   document.title = `${visible(truncate(title, 80))} · Bristlecone`;
 }
@@ -64,15 +73,18 @@ export function card({ title, subtitle, actions, flush = false }, ...children) {
 
 /**
  * Returns a table, or `empty` if there are no rows.
- * @param {{label?: string, columns: Column[], rows: Object[], key?: (row) => string, empty?: Child}} options
+ * @template [Row=Message]
+ * @param {{label?: string, columns: Column<Row>[], rows: Row[], key?: (row: Row) => string, empty?: Child}} options
  *   `key` identifies a row across refreshes
  */
 export function table({ label, columns, rows, key, empty = 'None' }) {
   if (rows.length === 0) return typeof empty === 'string' ? h('p', { class: 'table-empty' }, empty) : empty;
   // On a phone, each row becomes a block in which the cells carry their titles.
   const titles = columns.map(({ title }) => (typeof title === 'string' ? title : null));
+  /** @param {Row} row */
   const cells = (row) => columns.map((column, index) =>
     h('td', { class: column.class, 'data-title': titles[index] }, column.cell(row) ?? none()));
+  /** @param {Column<Row>} at */
   const heading = (at) =>
     h('th', { scope: 'col', class: at.class, 'aria-sort': at.sort?.() || null }, at.heading?.() ?? at.title);
   return h('div', { class: 'table-scroll stacks' }, h('table', { 'aria-label': label },
@@ -80,16 +92,24 @@ export function table({ label, columns, rows, key, empty = 'None' }) {
     h('tbody', null, rows.map((row) => h('tr', { key: key?.(row) }, cells(row))))));
 }
 
-/** Returns a list of `[label, value]` pairs. Falsy entries, and those without a value, are left out. */
+/**
+ * Returns a list of `[label, value]` pairs. Falsy entries, and those without a value, are left out.
+ * @param {(Child[]|Absent)[]} entries
+ */
 export function keyValues(entries) {
   const present = entries.filter((entry) => entry && entry[1] != null && entry[1] !== '' && entry[1] !== false);
   return h('dl', { class: 'key-values' },
-    present.map(([label, value]) => h('div', { key: label }, h('dt', null, label), h('dd', null, value))));
+    /** @type {Child[][]} */ (present)
+      .map(([label, value]) => h('div', { key: label }, h('dt', null, label), h('dd', null, value))));
 }
 
-/** Returns a row of large figures, from `{label, value, hint?, tone?}` objects. */
+/**
+ * Returns a row of large figures, from `{label, value, hint?, tone?}` objects.
+ * @param {(Figure|Absent)[]} items
+ */
 export function stats(items) {
-  return h('dl', { class: 'stats' }, items.filter(Boolean).map(({ label, value, hint, tone }) =>
+  return h('dl', { class: 'stats' }, /** @type {Figure[]} */ (items.filter(Boolean))
+    .map(({ label, value, hint, tone }) =>
     h('div', { class: tone && `tone-${tone}`, key: label },
       h('dt', null, label), h('dd', null, value), hint && h('dd', { class: 'hint' }, hint))));
 }
@@ -103,7 +123,10 @@ export function badge(text, tone = 'neutral') {
   return h('span', { class: `badge tone-${tone}` }, text);
 }
 
-/** Returns the badge of a status such as `WORKFLOW_EXECUTION_STATUS_RUNNING` or `TimedOut`. */
+/**
+ * Returns the badge of a status such as `WORKFLOW_EXECUTION_STATUS_RUNNING` or `TimedOut`.
+ * @param {string|undefined} status
+ */
 export function statusBadge(status) {
   const name = enumName(String(status ?? 'Unknown').replace(/^[A-Z_]*(STATUS|STATE)_/, ''));
   return badge(name, STATUS_TONES.get(name));
@@ -115,7 +138,8 @@ export function statusBadge(status) {
  * @param {...Child} children
  */
 export function notice(tone, ...children) {
-  const name = { danger: 'error', warning: 'warning', success: 'check' }[tone] ?? 'info';
+  const name =
+    /** @type {Record<string, string>} */ ({ danger: 'error', warning: 'warning', success: 'check' })[tone] ?? 'info';
   return h('div', { class: `notice tone-${tone}` }, icon(name), h('div', null, children));
 }
 
@@ -126,6 +150,7 @@ export function notice(tone, ...children) {
  */
 export function button(label, { onclick, kind, icon: name, small, disabled, ...props } = {}) {
   const reason = typeof disabled === 'string' ? disabled : null;
+  /** @param {Event} event */
   const explain = (event) => {
     event.preventDefault();
     if (reason) toast(reason, 'neutral');
@@ -155,7 +180,11 @@ export function tabs({ label, current, items, onselect }) {
   }));
 }
 
-/** Returns a user-chosen id on one line, cut to fit, as a link if `href` is given. The tooltip has all of it. */
+/**
+ * Returns a user-chosen id on one line, cut to fit, as a link if `href` is given. The tooltip has all of it.
+ * @param {string|null|undefined} text
+ * @param {string} [href]
+ */
 export function idText(text, href) {
   if (!text) return none();
   return h(href ? 'a' : 'span', { class: 'id', href, title: visible(text) }, text.replaceAll('\n', '\\n'));
@@ -163,7 +192,7 @@ export function idText(text, href) {
 
 /**
  * Returns a time in the chosen zone, or with `relative` its distance from now. Takes the options of `formatTime`.
- * @param {string|number|Date|null|undefined} value
+ * @param {Time} value
  * @param {{relative?: boolean, millis?: boolean, zone?: boolean, date?: boolean}} [options]
  */
 export function time(value, { relative = false, ...options } = {}) {
@@ -178,8 +207,12 @@ export function none() {
   return h('span', { class: 'muted' }, NONE);
 }
 
-/** Returns an icon button that copies `text`, which may be a function that returns it. */
+/**
+ * Returns an icon button that copies `text`, which may be a function that returns it.
+ * @param {string|(() => string)} text
+ */
 export function copyButton(text, label = 'Copy') {
+  /** @param {Event & {currentTarget: HTMLElement}} event */
   const onclick = (event) => copy(typeof text === 'function' ? text() : text, event.currentTarget);
   return button(null, { kind: 'quiet', small: true, icon: 'copy', 'aria-label': label, title: label, onclick });
 }
@@ -197,13 +230,21 @@ export function toast(message, tone = 'success') {
   setTimeout(() => item.remove(), TOAST_MS);
 }
 
-/** Saves `parts`, which are strings or byte arrays, as a file. */
+/**
+ * Saves `parts`, which are strings or byte arrays, as a file.
+ * @param {string} fileName
+ * @param {BlobPart|BlobPart[]} parts
+ */
 export function download(fileName, parts, type = 'application/json') {
   const url = URL.createObjectURL(new Blob([parts].flat(), { type }));
   h('a', { href: url, download: fileName }).click();
   setTimeout(() => URL.revokeObjectURL(url), 60_000);
 }
 
+/**
+ * @param {string} text
+ * @param {HTMLElement} source
+ */
 async function copy(text, source) {
   try {
     await navigator.clipboard.writeText(text);

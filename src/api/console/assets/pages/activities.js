@@ -8,20 +8,29 @@ import { elapsed, taskQueueLink } from './list/cells.js';
 import { PAGE_SIZE } from './list/paged.js';
 import { searchableList } from './list/search.js';
 
+/** @import { Message } from '../lib/api.js' */
+/** @import { PageContext } from '../lib/router.js' */
+
 /** @type {[string, string][]} */
 const ATTRIBUTES = [
   ['ActivityId', 'Keyword'], ['ActivityType', 'Keyword'], ['ExecutionStatus', 'Keyword'], ['TaskQueue', 'Keyword'],
   ['StartTime', 'Datetime'], ['CloseTime', 'Datetime'], ['RunId', 'Keyword'],
 ];
 
-/** Renders the page. */
+/**
+ * Renders the page.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export function render(root, context) {
   const { params: { namespace }, signal } = context;
+  /** @param {string} query @param {string} [nextPageToken] */
   const search = async (query, nextPageToken) => {
     const request = { namespace, query, nextPageToken, pageSize: PAGE_SIZE };
     const page = await rpc('ListActivityExecutions', request, { signal });
     return { ...page, rows: page.executions };
   };
+  /** @param {Message} message */
   const link = ({ activityId, runId }) =>
     idText(activityId, href('namespaces', namespace, 'activities', activityId, runId));
   replace(root, pageHeader({ title: 'Standalone activities' }), searchableList(context, {

@@ -5,8 +5,11 @@ import { h } from '../lib/dom.js';
 import { exactDuration, parseDuration } from '../lib/format.js';
 import { button, changesOf, errorText, formDialog, idText, keyValues, toast } from '../lib/ui.js';
 
-/** @import { Message } from '../lib/api.js' */
-/** @import { Field } from '../lib/dialogs.js' */
+/** @import { Json, Message } from '../lib/api.js' */
+/** @import { Field, FormValues } from '../lib/dialogs.js' */
+
+/** @typedef {{namespace: string, workflowId?: string, runId: string, refresh?: () => void}} Owner */
+/** @typedef {(verb: string, request?: Message, suffix?: string) => Promise<Message>} ActivityCall */
 
 /** @type {Field} */
 const HEARTBEAT_FIELD = { name: 'resetHeartbeat', label: 'Discard the heartbeat details', type: 'checkbox' };
@@ -19,12 +22,13 @@ const DURATIONS = [
 
 /**
  * Returns the buttons that apply to an activity in its present state.
- * @param {{namespace: string, workflowId?: string, runId: string, refresh: () => void}} owner the workflow's run, or
+ * @param {Owner} owner the workflow's run, or
  *   without a workflow id the standalone activity's own
- * @param {Object} activity a `PendingActivityInfo`
+ * @param {Message} activity a `PendingActivityInfo`
  */
 export function activityButtons(owner, activity) {
   const disabled = denied(owner.namespace, 'write');
+  /** @param {string} label @param {(owner: Owner, activity: Message) => unknown} open */
   const action = (label, open) =>
     button(label, { small: true, key: label, disabled, onclick: () => open(owner, activity) });
   const isPaused = activity.paused || /_PAUSE/.test(activity.state);
@@ -37,6 +41,10 @@ export function activityButtons(owner, activity) {
   ];
 }
 
+/**
+ * @param {Owner} owner
+ * @param {Message} activity
+ */
 function retryNow(owner, activity) {
   return ask(owner, activity, {
     title: 'Retry this activity now?', submitLabel: 'Retry now', done: 'Retry requested',
@@ -51,6 +59,10 @@ function retryNow(owner, activity) {
   });
 }
 
+/**
+ * @param {Owner} owner
+ * @param {Message} activity
+ */
 function pause(owner, activity) {
   return ask(owner, activity, {
     title: 'Pause this activity?', submitLabel: 'Pause', done: 'Activity paused',
@@ -60,6 +72,10 @@ function pause(owner, activity) {
   });
 }
 
+/**
+ * @param {Owner} owner
+ * @param {Message} activity
+ */
 function unpause(owner, activity) {
   return ask(owner, activity, {
     title: 'Unpause this activity?', submitLabel: 'Unpause', done: 'Activity unpaused',
@@ -68,6 +84,10 @@ function unpause(owner, activity) {
   });
 }
 
+/**
+ * @param {Owner} owner
+ * @param {Message} activity
+ */
 function reset(owner, activity) {
   return ask(owner, activity, {
     title: 'Reset this activity?', submitLabel: 'Reset', done: 'Activity reset',
@@ -81,9 +101,14 @@ function reset(owner, activity) {
   });
 }
 
+/**
+ * @param {Owner} owner
+ * @param {Message} activity
+ */
 function editOptions(owner, activity) {
+  /** @param {string} path */
   const current = (path) => path.split('.').reduce((message, name) => message?.[name], activity.activityOptions);
-  /** @type {(name: string, label: string, value, parse: Function, rest: Partial<Field>) => [Field, Function]} */
+  /** @type {(name: string, label: string, value: Json, parse: Function, rest: Partial<Field>) => [Field, Function]} */
   const field = (name, label, value, parse, rest) => [{ name, label, value, half: true, ...rest }, parse];
   const parsers = new Map([
     field('taskQueue.name', 'Task queue', current('taskQueue.name'), String, { required: true }),
@@ -93,9 +118,11 @@ function editOptions(owner, activity) {
       field(path, label, exactDuration(current(path)), parseDuration, { placeholder: 'Not set' })),
   ]);
   const fields = [...parsers.keys()];
+  /** @param {FormValues} values @param {ActivityCall} call */
   const submit = (values, call) => {
     const changed = fields.filter(({ name }) => changesOf(fields, values)(name));
     if (changed.length === 0) throw new Error('Nothing is changed.');
+    /** @type {Message} */
     const activityOptions = {};
     for (const at of changed) {
       const [outer, inner] = at.name.split('.');
@@ -112,19 +139,20 @@ function editOptions(owner, activity) {
 
 /**
  * Opens a dialog. Its `submit` also gets `call(verb, request, suffix)`, which calls the RPC for this activity.
- * @param {{namespace: string, workflowId?: string, runId: string, refresh: () => void}} owner
+ * @param {Owner} owner
  * @param {Message} activity
  * @param {{title: string, submitLabel: string, explanation: string, done: string, fields?: Field[], wide?: boolean,
- *   submit: (values, call) => unknown}} options
+ *   submit: (values: FormValues, call: ActivityCall) => unknown}} options
  */
 async function ask(owner, { activityId, activityType }, { explanation, submit, done, ...form }) {
   const { namespace, workflowId, runId } = owner;
   const [noun, target] = workflowId
     ? ['Activity', { execution: { workflowId, runId }, id: activityId }] : ['ActivityExecution', { activityId, runId }];
+  /** @param {string} verb @param {Message} [request] */
   const call = (verb, request, suffix = '') =>
     rpc(verb + noun + suffix, { namespace, identity: identity(), ...target, ...request });
   const names = keyValues([['Activity', idText(activityType?.name)], ['Activity ID', idText(activityId)]]);
   const message = h('div', { class: 'stack' }, h('p', null, explanation), names);
   if (await formDialog({ ...form, message, submit: (values) => submit(values, call) })) toast(done);
-  owner.refresh();
+  owner.refresh?.();
 }

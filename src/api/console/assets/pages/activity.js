@@ -10,7 +10,14 @@ import { activityButtons } from './activity-actions.js';
 import { elapsed, taskQueueLink } from './list/cells.js';
 import { attributesOfFailure, causesOf } from './run/events.js';
 
-/** Renders the page. */
+/** @import { Message } from '../lib/api.js' */
+/** @import { PageContext } from '../lib/router.js' */
+
+/**
+ * Renders the page.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export function render(root, { params: { namespace, activityId, runId }, signal }) {
   const body = h('div', { class: 'stack' });
   const crumbs = [{ label: 'Activities', href: href('namespaces', namespace, 'activities') }];
@@ -23,6 +30,10 @@ export function render(root, { params: { namespace, activityId, runId }, signal 
   });
 }
 
+/**
+ * @param {Message} activity
+ * @param {{namespace: string, signal: AbortSignal, refresh: () => void}} options
+ */
 function view({ runId, info, input, outcome }, options) {
   const failure = outcome?.failure ?? (outcome ? null : info.lastFailure);
   const pending = {
@@ -49,6 +60,7 @@ function view({ runId, info, input, outcome }, options) {
   ];
 }
 
+/** @param {Message} failure */
 function chainText(failure) {
   return causesOf(failure).map((link) => {
     const { message, stackTrace } = attributesOfFailure(link);

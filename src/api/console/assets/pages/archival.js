@@ -9,7 +9,13 @@ import { workflowTable } from './list/cells.js';
 import { PAGE_SIZE } from './list/paged.js';
 import { searchableList } from './list/search.js';
 
-/** Renders the page. */
+/** @import { PageContext } from '../lib/router.js' */
+
+/**
+ * Renders the page.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export async function render(root, context) {
   const { params: { namespace }, signal } = context;
   const header = pageHeader({ title: 'Archive', subtitle: 'Closed workflows that are kept beyond their retention.' });
@@ -17,6 +23,7 @@ export async function render(root, context) {
   const { config } = await rpc('DescribeNamespace', { namespace }, { signal });
   // An archive can still be listed after archival is disabled, so the URI decides and not the state.
   if (!config?.visibilityArchivalUri) return replace(root, header, h('div', { class: 'card' }, notEnabled(namespace)));
+  /** @param {string} query @param {string} [nextPageToken] */
   const search = async (query, nextPageToken) => {
     const request = { namespace, query, nextPageToken, pageSize: PAGE_SIZE };
     const page = await rpc('ListArchivedWorkflowExecutions', request, { signal });
@@ -34,6 +41,7 @@ export async function render(root, context) {
   }));
 }
 
+/** @param {string} namespace */
 function notEnabled(namespace) {
   return emptyState('This namespace does not archive its workflows',
     'An administrator can enable archival with the Temporal CLI:',

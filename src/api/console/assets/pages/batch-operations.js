@@ -12,12 +12,20 @@ import {
 import { elapsed } from './list/cells.js';
 import { PAGE_SIZE, pagedTable } from './list/paged.js';
 
+/** @import { Message } from '../lib/api.js' */
+/** @import { Href, PageContext, Segment } from '../lib/router.js' */
+
 const RUNNING = 'BATCH_OPERATION_STATE_RUNNING';
 /** The operations that are meant to get stuck runs going again. */
 const REMEDIES = /_(RESET_WORKFLOW|RESET_ACTIVITY|UNPAUSE_ACTIVITY|OPTIONS)$/;
 
-/** Renders the list, or one job if the path names it. */
+/**
+ * Renders the list, or one job if the path names it.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export function render(root, { params: { namespace, jobId }, signal }) {
+  /** @param {...Segment} rest */
   const link = (...rest) => href('namespaces', namespace, 'batch-operations', ...rest);
   if (!jobId) return replace(root, pageHeader({ title: 'Batch operations' }), list(namespace, link, signal));
   const body = h('div', { class: 'stack' });
@@ -34,15 +42,23 @@ export function render(root, { params: { namespace, jobId }, signal }) {
     hasEnded = job.state !== RUNNING;
     return { ...job, ...details };
   };
+  /** @param {Message} job @param {() => void} refresh */
   const view = (job, refresh) => jobView(namespace, job, refresh);
   live(body, { load, view, ms: 1000, paused: () => hasEnded, signal });
 }
 
-/** Keeps counting the job's workflows that are stuck, because a run takes three failures to get stuck again. */
+/**
+ * Keeps counting the job's workflows that are stuck, because a run takes three failures to get stuck again.
+ * @param {HTMLElement} target
+ * @param {string} namespace
+ * @param {Message} job
+ * @param {AbortSignal} signal
+ */
 function watchStuckRuns(target, namespace, job, signal) {
+  const ids = job.executions?.map((/** @type {Message} */ { businessId }) => quote(businessId));
   const conditions = [
     'BristleconeStuck IS NOT NULL',
-    job.executions && `WorkflowId IN (${job.executions.map(({ businessId }) => quote(businessId)).join(', ')})`,
+    ids && `WorkflowId IN (${ids.join(', ')})`,
     // A reset starts a new run. The margin allows for the clocks of other nodes.
     job.operationType.endsWith('RESET_WORKFLOW') &&
       `StartTime > ${quote(new Date(Date.parse(job.startTime) - 500).toISOString())}`,
@@ -51,6 +67,7 @@ function watchStuckRuns(target, namespace, job, signal) {
     const query = await narrow(namespace, job.executions ? '' : job.query, conditions, { signal });
     return rpc('CountWorkflowExecutions', { namespace, query }, { signal });
   };
+  /** @param {Message} response */
   const view = ({ count }) => (count
     ? notice('danger', h('strong', null, `${plural(count, 'workflow is', 'workflows are')} stuck again. `),
       h('a', { href: href('namespaces', namespace, 'attention') }, 'See why'))
@@ -59,9 +76,15 @@ function watchStuckRuns(target, namespace, job, signal) {
   live(target, { load, view, signal, isSearch: true });
 }
 
-/** Returns a job's first `failures`, its `skipped` count and why it `ended` early, from the workflow that runs it. */
+/**
+ * Returns a job's first `failures`, its `skipped` count and why it `ended` early, from the workflow that runs it.
+ * @param {string} namespace
+ * @param {Message} job
+ * @param {AbortSignal} signal
+ */
 async function loadDetails(namespace, { jobId, state }, signal) {
   const execution = { workflowId: jobId };
+  /** @param {string} method @param {Message} [request] */
   const call = (method, request) => rpc(method, { namespace, execution, ...request }, { signal });
   const isCompleted = state.endsWith('_COMPLETED');
   const filter = { historyEventFilterType: 'HISTORY_EVENT_FILTER_TYPE_CLOSE_EVENT' };
@@ -77,7 +100,13 @@ async function loadDetails(namespace, { jobId, state }, signal) {
   };
 }
 
+/**
+ * @param {string} namespace
+ * @param {Href} link
+ * @param {AbortSignal} signal
+ */
 function list(namespace, link, signal) {
+  /** @param {string} [nextPageToken] */
   const load = async (nextPageToken) => {
     const page = await rpc('ListBatchOperations', { namespace, nextPageToken, pageSize: PAGE_SIZE }, { signal });
     return { ...page, rows: page.operationInfo };
@@ -96,6 +125,11 @@ function list(namespace, link, signal) {
   });
 }
 
+/**
+ * @param {string} namespace
+ * @param {Message} job
+ * @param {() => void} refresh
+ */
 function jobView(namespace, job, refresh) {
   const failed = Number(job.failureOperationCount ?? 0);
   const done = failed + Number(job.completeOperationCount ?? 0);
@@ -124,8 +158,14 @@ function jobView(namespace, job, refresh) {
   ];
 }
 
+/**
+ * @param {string} namespace
+ * @param {Message} job
+ * @param {number} failed
+ */
 function failuresView(namespace, { failures, operationType }, failed) {
   const section = /_(TERMINATE|CANCEL|DELETE)_ACTIVITY$/.test(operationType) ? 'activities' : 'workflows';
+  /** @param {Message} message */
   const link = ({ BusinessId: id, RunId: runId }) =>
     idText(id, href('namespaces', namespace, section, id, runId || undefined));
   const subtitle = failed > failures.length && `The first ${failures.length}. The log of the node has all.`;
@@ -135,6 +175,10 @@ function failuresView(namespace, { failures, operationType }, failed) {
   }));
 }
 
+/**
+ * @param {string} namespace
+ * @param {string} jobId
+ */
 function stop(namespace, jobId) {
   return formDialog({
     title: 'Stop this job?', message: 'What it has done so far is not undone.', cancelLabel: 'Go back',
@@ -143,6 +187,7 @@ function stop(namespace, jobId) {
   });
 }
 
+/** @param {Message} job */
 function operation(job) {
   return enumName(job.operationType, 'BATCH_OPERATION_TYPE');
 }

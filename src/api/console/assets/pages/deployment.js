@@ -12,16 +12,25 @@ import { currentVersion, rampingVersion } from './deployments.js';
 import { taskQueueLink, workflowsHref } from './list/cells.js';
 
 /** @import { Message } from '../lib/api.js' */
-/** @import { Field } from '../lib/dialogs.js' */
+/** @import { Field, FormValues } from '../lib/dialogs.js' */
+/** @import { Child } from '../lib/dom.js' */
+/** @import { PageContext } from '../lib/router.js' */
 /** @import { Tone } from '../lib/widgets.js' */
+
+/** @typedef {{namespace: string, info: Message, conflictToken: string, refresh: () => void}} Deployment */
 
 /** @type {Map<string, Tone>} */
 const TONES = new Map([['Current', 'success'], ['Ramping', 'info'], ['Draining', 'warning']]);
 
-/** Renders the page. The query parameter `build` selects a version. */
+/**
+ * Renders the page. The query parameter `build` selects a version.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export function render(root, { params: { namespace, name }, query, signal }) {
   const body = h('div', { class: 'stack' });
   const crumbs = [{ label: 'Worker deployments', href: href('namespaces', namespace, 'worker-deployments') }];
+  /** @param {string} method @param {Message} request */
   const call = (method, request) => rpc(method, { namespace, ...request }, { signal });
   const load = async () => {
     const deployment = await call('DescribeWorkerDeployment', { deploymentName: name });
@@ -32,6 +41,7 @@ export function render(root, { params: { namespace, name }, query, signal }) {
     const version = buildId && (await call('DescribeWorkerDeploymentVersion', request).catch((error) => ({ error })));
     return { info, conflictToken, buildId, version };
   };
+  /** @param {Awaited<ReturnType<typeof load>>} loaded @param {() => void} refresh */
   const view = ({ info, conflictToken, buildId, version }, refresh) => [
     routingCard(info, routingButtons({ namespace, info, conflictToken, refresh })),
     versionsCard(namespace, info), version && queuesCard(namespace, buildId, version),
@@ -40,6 +50,7 @@ export function render(root, { params: { namespace, name }, query, signal }) {
   live(body, { load, view, signal });
 }
 
+/** @param {Deployment} deployment */
 function routingButtons(deployment) {
   const disabled = denied(deployment.namespace, 'write');
   return [
@@ -48,6 +59,7 @@ function routingButtons(deployment) {
   ];
 }
 
+/** @param {Deployment} deployment */
 function setCurrent(deployment) {
   const value = deployment.info.routingConfig?.currentDeploymentVersion?.buildId ?? '';
   const options = [...buildIds(deployment), { value: '', label: 'Unversioned workers' }];
@@ -59,6 +71,7 @@ function setCurrent(deployment) {
   });
 }
 
+/** @param {Deployment} deployment */
 function setRamping(deployment) {
   const routing = deployment.info.routingConfig ?? {};
   const current = routing.currentDeploymentVersion?.buildId;
@@ -85,22 +98,28 @@ function setRamping(deployment) {
   });
 }
 
+/**
+ * @param {Deployment} deployment
+ * @returns {string[]}
+ */
 function buildIds({ info }) {
-  return (info.versionSummaries ?? []).map((summary) => summary.deploymentVersion.buildId);
+  return (info.versionSummaries ?? []).map((/** @type {Message} */ summary) => summary.deploymentVersion.buildId);
 }
 
 /**
  * The token is that of the routing on the screen, so a change that someone has made since is not overwritten.
- * @param {{namespace: string, info: Message, conflictToken: string, refresh: () => void}} deployment
+ * @param {Deployment} deployment
  * @param {string} method
- * @param {{title: string, submitLabel: string, message: string, fields: Field[], request: (values) => Message}} options
+ * @param {{title: string, submitLabel: string, message: string, fields: Field[],
+ *   request: (values: FormValues) => Message}} options
  */
 async function changeRouting({ namespace, info, conflictToken, refresh }, method, { fields, request, ...form }) {
   /** @type {Field[]} */
   const overrides = [
     ['allowNoPollers', 'Even if no worker of the version has polled'],
-    ['ignoreMissingTaskQueues', 'Even if the version lacks a task queue that has work'],
+    ['ignoreMissingTaskQueues', 'Even if the version is missing a task queue that has work'],
   ].map(([name, label]) => ({ name, label, type: 'checkbox', section: 'Override safety checks' }));
+  /** @param {FormValues} values */
   const submit = ({ allowNoPollers, ignoreMissingTaskQueues, ...values }) => rpc(method, {
     namespace, deploymentName: info.name, conflictToken, identity: identity(), allowNoPollers, ignoreMissingTaskQueues,
     ...request(values),
@@ -109,6 +128,10 @@ async function changeRouting({ namespace, info, conflictToken, refresh }, method
   refresh();
 }
 
+/**
+ * @param {Message} info
+ * @param {Child} actions
+ */
 function routingCard({ routingConfig: routing, createTime, lastModifierIdentity, managerIdentity, ...info }, actions) {
   return card({ title: 'Routing', actions }, keyValues([
     ['Current version', currentVersion(routing)],
@@ -121,14 +144,22 @@ function routingCard({ routingConfig: routing, createTime, lastModifierIdentity,
   ]));
 }
 
+/**
+ * @param {string} namespace
+ * @param {Message} info
+ */
 function versionsCard(namespace, { name, versionSummaries = [] }) {
+  /** @param {Message} row */
   const build = (row) => row.deploymentVersion?.buildId ?? '';
+  /** @param {Message} row */
   const status = (row) => {
     const text = enumName(row.status, 'WORKER_DEPLOYMENT_VERSION_STATUS');
     return badge(text, TONES.get(text));
   };
+  /** @param {Message} row */
   const select = (row) =>
     idText(build(row), href('namespaces', namespace, 'worker-deployments', name, { build: build(row) }));
+  /** @param {Message} row */
   const workflows = (row) => h('a', {
     href: workflowsHref(namespace, 'TemporalWorkerDeploymentVersion', `${name}:${build(row)}`, { status: 'Running' }),
   }, 'Running');
@@ -151,9 +182,15 @@ function drainage({ status, lastCheckedTime } = {}) {
   return ['Keep its workers running; checked ', time(lastCheckedTime, { relative: true })];
 }
 
+/**
+ * @param {string} namespace
+ * @param {string} buildId
+ * @param {Message} version
+ */
 function queuesCard(namespace, buildId, { versionTaskQueues = [], error }) {
   const header = { title: 'Task queues', subtitle: ['of version ', idText(buildId)] };
   if (error) return card(header, notice('warning', errorText(error)));
+  /** @param {Message} message */
   const age = ({ stats }) => (stats?.approximateBacklogCount > 0 ? formatDuration(stats.approximateBacklogAge) : null);
   return card({ ...header, flush: true }, table({
     rows: versionTaskQueues, key: (row) => `${row.type} ${row.name}`,

@@ -8,13 +8,20 @@ import { emptyState, idText, pageHeader, time } from '../lib/ui.js';
 import { PAGE_SIZE, pagedTable } from './list/paged.js';
 
 /** @import { Message } from '../lib/api.js' */
+/** @import { PageContext } from '../lib/router.js' */
 
-/** Renders the page. */
+/**
+ * Renders the page.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export function render(root, { params: { namespace }, signal }) {
+  /** @param {string} [nextPageToken] */
   const load = async (nextPageToken) => {
     const page = await rpc('ListWorkerDeployments', { namespace, nextPageToken, pageSize: PAGE_SIZE }, { signal });
     return { ...page, rows: page.workerDeployments };
   };
+  /** @param {Message} message */
   const link = ({ name }) => idText(name, href('namespaces', namespace, 'worker-deployments', name));
   replace(root, pageHeader({ title: 'Worker deployments' }), pagedTable({
     label: 'Worker deployments', load, key: (row) => row.name, signal,

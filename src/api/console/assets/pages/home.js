@@ -5,9 +5,15 @@ import { likelyNamespace } from '../lib/namespaces.js';
 import { href, navigate } from '../lib/router.js';
 import { loadingState } from '../lib/ui.js';
 
+/** @import { PageContext } from '../lib/router.js' */
+
 const TIMEOUT_MS = 3000;
 
-/** Redirects to the last or likeliest namespace, or to the list of namespaces if that one cannot be opened. */
+/**
+ * Redirects to the last or likeliest namespace, or to the list of namespaces if the namespace cannot be opened.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export async function render(root, { signal }) {
   const namespace = likelyNamespace();
   root.append(loadingState());

@@ -5,9 +5,15 @@ import { h } from '../lib/dom.js';
 import { enumName, formatBytes, formatCount, formatDuration, plural, truncate } from '../lib/format.js';
 import { badge, button, card, confirm, keyValues, notice, time } from '../lib/ui.js';
 
+/** @import { Message } from '../lib/api.js' */
+/** @import { Child } from '../lib/dom.js' */
+/** @import { Count } from '../lib/format.js' */
+/** @import { Tone } from '../lib/widgets.js' */
+
 const IMPORTING = ['COPYING', 'PREPARING', 'DRAINING', 'PAUSED', 'SEALED'];
 const EXPORTING = ['EXPORT_COPYING', 'EXPORT_DRAINING', 'EXPORT_QUIESCING', 'EXPORT_HELD'];
 const IDS_SHOWN = 5;
+/** @type {Record<string, [Tone, string]>} */
 const FINDINGS = {
   KIND_REFUSED: ['danger', 'Cannot move'],
   KIND_DIRECT_WRITER: ['warning', 'Direct writer'],
@@ -15,24 +21,35 @@ const FINDINGS = {
   KIND_DIFFERENCE: ['warning', 'Difference'],
 };
 
-/** Returns the namespace's `MigrationStatus`, or `null` if it has none or the user may not see it. */
+/**
+ * Returns the namespace's `MigrationStatus`, or `null` if it has none or the user may not see it.
+ * @param {string} namespace
+ * @param {AbortSignal} signal
+ */
 export async function loadMigration(namespace, signal) {
   if (!can(CLUSTER, 'read')) return null;
   const { migrations = [] } = await rpc('ListMigrations', { namespace }, { signal });
   return migrations[0] ?? null;
 }
 
-/** Returns the card of a `MigrationStatus`. `refresh` is called after a step. */
+/**
+ * Returns the card of a `MigrationStatus`. `refresh` is called after a step.
+ * @param {Message} migration
+ * @param {() => void} refresh
+ */
 export function migrationCard({ namespace, summary, migration }, refresh) {
   const { progress, verification, cutover, findings = [] } = migration;
   const phase = migration.phase.replace('PHASE_', '');
+  /** @param {Count} value */
   const count = (value) => formatCount(Number(value ?? 0));
+  /** @param {Message} message */
   const finding = ({ kind, subject, message }) => {
     const [tone, label] = FINDINGS[kind] ?? ['neutral', 'Note'];
     return notice(tone, h('strong', null, `${label}: ${subject}`), ' ', message);
   };
   return card({ title: 'Migration', actions: actions(namespace, phase, refresh) }, h('div', { class: 'stack' },
-    h('p', null, summary.split('`').map((part, index) => (index % 2 ? h('code', null, part) : part))),
+    h('p', null, summary.split('`')
+      .map((/** @type {string} */ part, /** @type {number} */ index) => (index % 2 ? h('code', null, part) : part))),
     progress?.error && notice('danger', progress.error),
     keyValues([
       ['Phase', badge(enumName(migration.phase, 'PHASE'), phase === 'COMPLETED' ? 'success' : 'neutral')],
@@ -48,12 +65,22 @@ export function migrationCard({ namespace, summary, migration }, refresh) {
     findings.map(finding)));
 }
 
+/**
+ * @param {Message} step
+ * @param {() => string} describe
+ */
 function outcome({ finished, failure }, describe) {
   if (!finished) return 'Running';
   return failure ? `Failed: ${failure}` : describe();
 }
 
+/**
+ * @param {string} namespace
+ * @param {string} phase
+ * @param {() => void} refresh
+ */
 function actions(namespace, phase, refresh) {
+  /** @param {string} label @param {string} method @param {() => Child|Promise<Child>} describe */
   const step = (label, method, describe, danger = false) => button(label, {
     small: true,
     disabled: denied(CLUSTER, 'admin'),
@@ -74,6 +101,10 @@ function actions(namespace, phase, refresh) {
   ];
 }
 
+/**
+ * @param {string} namespace
+ * @param {string} phase
+ */
 async function describeAbort(namespace, phase) {
   const request = { namespace, operation: 'BATCH_OPERATION_TYPE_DELETE_WORKFLOW' };
   // An abort must remain possible if the runs cannot be counted.
@@ -85,7 +116,7 @@ async function describeAbort(namespace, phase) {
   const text = IMPORTING.includes(phase)
     ? ['Temporal keeps namespace ', name, '. This deletes its copy in this cluster']
     : ['This deletes the copy in Temporal, if open runs have been copied. This cluster keeps namespace ', name];
-  const ids = sample.slice(0, IDS_SHOWN).map(({ businessId }) => truncate(businessId, 60));
+  const ids = sample.slice(0, IDS_SHOWN).map((/** @type {Message} */ { businessId }) => truncate(businessId, 60));
   if (count > ids.length) ids.push('and more');
   return h('div', { class: 'stack' }, notice('warning', text, ', which has ', runs, '.'),
     ids.length > 0 && h('pre', { class: 'command' }, ids.join('\n')));

@@ -10,10 +10,16 @@ import { stateBadge } from './namespaces.js';
 import { isRetentionKey, pendingRetentionNotice, retentionButton, retentionRows } from './retention.js';
 
 /** @import { Message } from '../lib/api.js' */
+/** @import { Count } from '../lib/format.js' */
+/** @import { PageContext } from '../lib/router.js' */
 
 const REFRESH_MS = 10_000;
 
-/** Renders the page. */
+/**
+ * Renders the page.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export function render(root, { params: { namespace }, signal }) {
   const body = h('div', { class: 'stack' });
   replace(root, pageHeader({
@@ -21,6 +27,7 @@ export function render(root, { params: { namespace }, signal }) {
     crumbs: [{ label: 'Namespaces', href: href('namespaces') }],
     actions: h('a', { class: 'button', href: href('namespaces', namespace, 'workflows') }, 'Open workflows'),
   }), body);
+  /** @param {string} method */
   const call = (method) => rpc(method, { namespace }, { signal });
   // The page is useful without the usage and the pending changes.
   const load = () => Promise.all([
@@ -62,11 +69,17 @@ function view([{ namespaceInfo: info, config = {} }, attributes, usage, migratio
   ];
 }
 
+/**
+ * @param {string} title
+ * @param {Message} response
+ */
 function unreadable(title, response) {
   return response.error && card({ title }, `This could not be read. ${errorText(response.error)}`);
 }
 
+/** @param {Message} message */
 function usageCard({ storedBytes, storedBytesMax, openWorkflows, openWorkflowsMax }) {
+  /** @param {(amount: number) => string} format @param {Count} [used] @param {Count} [max] */
   const show = (format, used = 0, max = null) => (max === null ? `${format(Number(used))}, no quota`
     : [`${format(Number(used))} of ${format(Number(max))} `, Number(used) >= Number(max) && badge('Full', 'warning')]);
   return card({ title: 'Usage' }, keyValues([
@@ -75,11 +88,19 @@ function usageCard({ storedBytes, storedBytesMax, openWorkflows, openWorkflowsMa
   ]));
 }
 
+/**
+ * @param {string} state
+ * @param {string} uri
+ */
 function archival(state, uri) {
   const isEnabled = state === 'ARCHIVAL_STATE_ENABLED';
   return [isEnabled ? badge('Enabled', 'success') : badge('Disabled'), uri && h('div', { class: 'mono' }, uri)];
 }
 
+/**
+ * @param {string} title
+ * @param {Record<string, string>} [types]
+ */
 function attributesCard(title, types = {}) {
   return card({ title, flush: true }, table({
     rows: Object.entries(types).sort(), key: ([name]) => name,

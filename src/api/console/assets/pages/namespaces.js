@@ -8,15 +8,24 @@ import { href, setQuery } from '../lib/router.js';
 import { badge, card, emptyState, icon, idText, live, pageHeader, table } from '../lib/ui.js';
 import { outcomeRetentions } from './retention.js';
 
+/** @import { Message } from '../lib/api.js' */
+/** @import { PageContext } from '../lib/router.js' */
+
+/** @typedef {Awaited<ReturnType<typeof load>>} Listed */
+
 const REFRESH_MS = 30_000;
 const SHOWN_MAX = 100;
 // Without a cluster role, each namespace takes a call of its own.
 const DESCRIBED_MAX = 20;
 
-/** Renders the page. */
+/**
+ * Renders the page.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export function render(root, { query, signal }) {
   const body = h('div', { class: 'stack' });
-  /** @type {Awaited<ReturnType<typeof load>>|null} */
+  /** @type {Listed|null} */
   let listed = null;
   const oninput = () => {
     setQuery({ name: input.value });
@@ -29,6 +38,7 @@ export function render(root, { query, signal }) {
   const subtitle = !can(CLUSTER, 'read') && 'These are the namespaces in which you have a role.';
   replace(root, pageHeader({ title: 'Namespaces', subtitle }),
     h('div', { class: 'row search', role: 'search' }, icon('search'), input), body);
+  /** @param {Listed} data */
   const show = (data) => {
     listed = data;
     return view(data, input.value.trim());
@@ -36,25 +46,36 @@ export function render(root, { query, signal }) {
   live(body, { load: () => load(signal), view: show, ms: REFRESH_MS, signal });
 }
 
-/** Returns the badge of a `NamespaceInfo`'s state. */
+/**
+ * Returns the badge of a `NamespaceInfo`'s state.
+ * @param {Message} info
+ */
 export function stateBadge({ state }) {
   if (!state) return null;
   const name = enumName(state, 'NAMESPACE_STATE');
   return name === 'Registered' ? badge('Active', 'success') : badge(name, 'warning');
 }
 
+/** @param {AbortSignal} signal */
 async function load(signal) {
   const { namespaces, isComplete } = await listNamespaces(signal);
+  /** @param {Message} known @param {number} index */
   const describe = (known, index) => (known.config || index >= DESCRIBED_MAX ? known
     : rpc('DescribeNamespace', { namespace: known.namespaceInfo.name }, { signal }).catch(() => known));
   const described = await Promise.all(namespaces.map(describe));
   return { byName: new Map(described.map((at) => [at.namespaceInfo.name, at])), isComplete };
 }
 
+/**
+ * @param {Listed} listed
+ * @param {string} text
+ */
 function view({ byName, isComplete }, text) {
   const names = matchingNames([...byName.keys()], text);
-  const rows = names.slice(0, SHOWN_MAX).map((name) => ({ ...byName.get(name).namespaceInfo, ...byName.get(name) }));
+  const rows = names.slice(0, SHOWN_MAX).map((name) => ({ ...byName.get(name)?.namespaceInfo, ...byName.get(name) }));
+  /** @param {Message} message */
   const workflows = ({ name }) => h('a', { href: href('namespaces', name, 'workflows') }, 'Workflows');
+  /** @param {Message} row */
   const retention = (row) => [
     formatDuration(row.config?.workflowExecutionRetentionTtl),
     outcomeRetentions(row).map(([label, period]) => h('div', { class: 'hint' }, `${label}: ${truncate(period, 20)}`)),

@@ -12,9 +12,14 @@ import { taskQueueLink } from './list/cells.js';
 import { PAGE_SIZE, pagedTable } from './list/paged.js';
 
 /** @import { Message } from '../lib/api.js' */
-/** @import { Field } from '../lib/dialogs.js' */
+/** @import { Field, FormValues } from '../lib/dialogs.js' */
+/** @import { PageContext } from '../lib/router.js' */
 
-/** Renders the page. As in Temporal's UI, the paths `create` and `ID/edit` open the forms. */
+/**
+ * Renders the page. As in Temporal's UI, the paths `create` and `ID/edit` open the forms.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export async function render(root, { params, signal }) {
   // Asking anyway would put a denial in the audit log at every refresh.
   const message = denied(CLUSTER, 'admin');
@@ -23,6 +28,7 @@ export async function render(root, { params, signal }) {
   });
   const header = pageHeader({ title: 'Nexus endpoints', actions });
   if (message) return replace(root, header, errorState({ code: Code.PERMISSION_DENIED, message }));
+  /** @param {string} [nextPageToken] */
   const load = async (nextPageToken) => {
     const page = await rpc('ListNexusEndpoints', { nextPageToken, pageSize: PAGE_SIZE }, { signal });
     return { ...page, rows: page.endpoints };
@@ -62,6 +68,7 @@ export async function render(root, { params, signal }) {
  */
 async function edit({ id, version, spec = {} }, signal) {
   const { worker, external } = spec.target ?? {};
+  /** @param {FormValues} values */
   const isWorker = ({ kind }) => kind === 'worker';
   /** @type {Field[]} */
   const fields = [
@@ -75,6 +82,7 @@ async function edit({ id, version, spec = {} }, signal) {
     { name: 'url', label: 'URL', required: true, value: external?.url, shownIf: (values) => !isWorker(values) },
     { name: 'description', label: 'Description', type: 'textarea', value: descriptionOf(spec), help: 'Markdown.' },
   ];
+  /** @param {FormValues} values */
   const submit = (values) => {
     const { name, namespace, taskQueue, url, description } = values;
     const to = isWorker(values) ? { worker: { namespace, taskQueue } } : { external: { url } };
@@ -88,6 +96,10 @@ async function edit({ id, version, spec = {} }, signal) {
   if (await formDialog({ title, submitLabel, fields, submit })) finish('Endpoint saved', signal);
 }
 
+/**
+ * @param {Message} row
+ * @param {AbortSignal} signal
+ */
 async function remove({ id, version, spec }, signal) {
   const isDeleted = await confirm({
     title: 'Delete this endpoint?', confirmLabel: 'Delete', danger: true,
@@ -97,12 +109,19 @@ async function remove({ id, version, spec }, signal) {
   if (isDeleted) finish('Endpoint deleted', signal);
 }
 
+/**
+ * @param {string} message
+ * @param {AbortSignal} signal
+ */
 function finish(message, signal) {
   toast(message);
   if (!signal.aborted) navigate(href('nexus') + location.search, { replace: true, state: history.state });
 }
 
-// An endpoint belongs to no namespace, so no codec applies to it.
+/**
+ * An endpoint belongs to no namespace, so no codec applies to it.
+ * @param {Message} spec
+ */
 function descriptionOf({ description }) {
   const value = payloadValue(description);
   return typeof value === 'string' ? value : decodePayload(description).text;

@@ -6,36 +6,58 @@ import { durationMs, formatCount, formatDuration, plural } from '../lib/format.j
 import { errorText } from '../lib/states.js';
 import { button, confirm, formDialog, idText, keyValues, notice, table, time, toast } from '../lib/ui.js';
 
+/** @import { Message } from '../lib/api.js' */
+/** @import { FormValues } from '../lib/dialogs.js' */
+/** @import { Count } from '../lib/format.js' */
+
 const KEY_PREFIX = 'bristlecone.retention.';
 const OUTCOMES = [
   ['completed', 'Completed'], ['failed', 'Failed'], ['timed-out', 'Timed out'], ['canceled', 'Canceled'],
   ['terminated', 'Terminated'], ['continued-as-new', 'Continued as new'],
 ].map(([name, label]) => ({ key: KEY_PREFIX + name, label }));
+/** @type {Record<string, number>} */
 const UNIT_SECONDS = { d: 86_400, h: 3600, m: 60, s: 1 };
 
-/** Returns whether a key of a namespace's data sets the retention of an outcome. */
+/**
+ * Returns whether a key of a namespace's data sets the retention of an outcome.
+ * @param {string} key
+ */
 export function isRetentionKey(key) {
   return OUTCOMES.some((outcome) => outcome.key === key);
 }
 
-/** Returns `[label, duration]` for each outcome that has its own retention in a `NamespaceInfo`. */
+/**
+ * Returns `[label, duration]` for each outcome that has its own retention in a `NamespaceInfo`.
+ * @param {Message} row
+ */
 export function outcomeRetentions({ data = {} }) {
   return OUTCOMES.filter(({ key }) => data[key]).map(({ key, label }) => [label, data[key]]);
 }
 
-/** Returns the rows that describe a namespace's retention. */
+/**
+ * Returns the rows that describe a namespace's retention.
+ * @param {Message} info
+ * @param {Message} config
+ */
 export function retentionRows(info, config) {
   const own = outcomeRetentions(info).map(([label, period]) => [`${label} runs`, `${period} after they close`]);
   const label = own.length > 0 ? 'Default retention' : 'Retention';
   return [[label, `${formatDuration(config.workflowExecutionRetentionTtl)} after a workflow closes`], ...own];
 }
 
-/** Returns the button that changes a namespace's retention, and then calls `done`. */
+/**
+ * Returns the button that changes a namespace's retention, and then calls `done`.
+ * @param {Message} info
+ * @param {Message} config
+ * @param {() => void} done
+ */
 export function retentionButton({ name: namespace, data = {} }, config, done) {
-  const current = exact(durationMs(config.workflowExecutionRetentionTtl) / 1000);
+  const current = exact(/** @type {number} */ (durationMs(config.workflowExecutionRetentionTtl)) / 1000);
   // Only the changed values are sent, so that this does not undo what someone else has set meanwhile.
+  /** @param {FormValues} values */
   const submit = async (values) => {
     const entries = OUTCOMES.map(({ key }) => [key, values[key].trim()]);
+    /** @type {Message} */
     const request = { namespace, updateInfo: { data: {} } };
     for (const [key, period] of entries) if (period !== (data[key] ?? '')) request.updateInfo.data[key] = period;
     if (values.default !== current) {
@@ -64,8 +86,14 @@ export function retentionButton({ name: namespace, data = {} }, config, done) {
   return button('Change retention', { small: true, disabled: denied(namespace, 'admin'), onclick });
 }
 
-/** Returns the notice about a `PendingRetention`, with buttons that undo or confirm it and then call `done`. */
+/**
+ * Returns the notice about a `PendingRetention`, with buttons that undo or confirm it and then call `done`.
+ * @param {string} namespace
+ * @param {Message} pending
+ * @param {() => void} done
+ */
 export function pendingRetentionNotice(namespace, { until, changes, undo }, done) {
+  /** @param {string} label @param {() => Promise<unknown>} act @param {string} message */
   const action = (label, act, message) => button(label, {
     small: true, disabled: denied(namespace, 'admin'),
     onclick: async () => {
@@ -87,8 +115,8 @@ export function pendingRetentionNotice(namespace, { until, changes, undo }, done
 
 /**
  * Previews a change, asks if it affects closed runs, and makes it without a grace period.
- * @param {Object} preview a `PreviewRetentionRequest`
- * @param {Object} [update] the `UpdateNamespaceRequest`, unless the change is already pending
+ * @param {Message} preview a `PreviewRetentionRequest`
+ * @param {Message} [update] the `UpdateNamespaceRequest`, unless the change is already pending
  * @returns {Promise<boolean>} whether the change was made
  */
 async function apply(preview, update) {
@@ -106,7 +134,12 @@ async function apply(preview, update) {
   });
 }
 
+/**
+ * @param {string} namespace
+ * @param {Message} loss
+ */
 function lossDetails(namespace, { changes, closedRuns, expiredRuns, sample = [] }) {
+  /** @param {Count} runs */
   const count = (runs) => (runs === undefined ? 'Unknown: the count did not finish' : formatCount(runs));
   return h('div', { class: 'stack' },
     keyValues([
@@ -124,7 +157,10 @@ function lossDetails(namespace, { changes, closedRuns, expiredRuns, sample = [] 
     h('p', null, 'There is no grace period, and the deletion cannot be undone.'));
 }
 
-/** Formats seconds in the largest unit that divides them. */
+/**
+ * Formats seconds in the largest unit that divides them.
+ * @param {number} seconds
+ */
 function exact(seconds) {
   const [unit, size] = Object.entries(UNIT_SECONDS).find(([, at]) => seconds % at === 0) ?? ['s', 1];
   return `${seconds / size}${unit}`;

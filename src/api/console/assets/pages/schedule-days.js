@@ -3,7 +3,8 @@
 import { DAYS, MONTHS, covers, valuesOf } from './schedule-spec.js';
 
 /** @import { Message } from '../lib/api.js' */
-/** @import { Field } from '../lib/dialogs.js' */
+/** @import { Field, FormValues } from '../lib/dialogs.js' */
+/** @import { CalendarRange } from './schedule-spec.js' */
 
 /** The names of the fields. */
 export const DAY_FIELDS = ['repeat', 'clock', 'weekdays', 'monthDays', 'months'];
@@ -13,7 +14,10 @@ const REPEATS = [
   ['monthly', 'On days of the month'],
 ].map(([value, label]) => ({ value, label }));
 
-/** Returns how the fields would express a calendar, or an empty string if they cannot. */
+/**
+ * Returns how the fields would express a calendar, or an empty string if they cannot.
+ * @param {Message} calendar
+ */
 export function repeatOf({ second, minute, hour, dayOfWeek, dayOfMonth, month, year, comment }) {
   const isOneTime = valuesOf(second).join() === '0' && valuesOf(minute).length === 1 && valuesOf(hour).length === 1;
   if (!isOneTime || year || comment || !dayOfWeek || !dayOfMonth || !month) return '';
@@ -26,10 +30,21 @@ export function repeatOf({ second, minute, hour, dayOfWeek, dayOfMonth, month, y
  * @returns {Field[]}
  */
 export function dayFields(calendar) {
-  const repeat = calendar ? repeatOf(/** @type {*} */ (calendar)) : '';
+  const repeat = calendar ? repeatOf(calendar) : '';
+  /** @param {CalendarRange[]} ranges */
   const twoDigits = (ranges) => String(valuesOf(ranges)[0]).padStart(2, '0');
+  /** @param {number} end */
   const upTo = (end) => valuesOf([{ start: 1, end }]);
-  /** @returns {Field} */
+  /**
+   * @param {string} name
+   * @param {string} label
+   * @param {string} mode
+   * @param {number[]} all
+   * @param {string} part
+   * @param {string[]} [names]
+   * @param {number[]} [initial]
+   * @returns {Field}
+   */
   const toggles = (name, label, mode, all, part, names = [], initial = []) => {
     const chosen = repeat === mode ? valuesOf(calendar?.[part]) : initial;
     return {
@@ -51,17 +66,21 @@ export function dayFields(calendar) {
   ];
 }
 
-/** Returns the calendar that the fields' values stand for, if any. Throws an `Error` if they are incomplete. */
+/**
+ * Returns the calendar that the fields' values stand for, if any. Throws an `Error` if they are incomplete.
+ * @param {FormValues} values
+ */
 export function pickedCalendar({ repeat, clock, weekdays, monthDays, months }) {
   if (!repeat) return undefined;
   if (!clock) throw new Error('Choose a time of day.');
+  /** @param {string} mode @param {string} text @param {string} noun @param {number} start @param {number} end */
   const ranges = (mode, text, noun, start, end) => {
     const chosen = text.split(',');
     if (repeat !== mode || chosen.length > end - start) return [{ start, end }];
     if (!text) throw new Error(`Choose at least one ${noun}.`);
     return chosen.map((at) => ({ start: Number(at) }));
   };
-  const [hour, minute] = clock.split(':').map((at) => [{ start: Number(at) }]);
+  const [hour, minute] = clock.split(':').map((/** @type {string} */ at) => [{ start: Number(at) }]);
   return {
     second: [{ start: 0 }], minute, hour, dayOfWeek: ranges('weekly', weekdays, 'day', 0, 6),
     dayOfMonth: ranges('monthly', monthDays, 'day', 1, 31), month: ranges('monthly', months, 'month', 1, 12),

@@ -1,5 +1,5 @@
 // The dialogs that create and edit a schedule. An edit changes only what the user has changed, so that the parts
-// which the form lacks, such as exclusions, stay as they are.
+// which the form does not show, such as exclusions, stay as they are.
 
 import { identity, isAbort, requestIds, rpc } from '../lib/api.js';
 import { h } from '../lib/dom.js';
@@ -11,8 +11,8 @@ import { timesPreview } from './schedule-preview.js';
 import { cronString } from './schedule-spec.js';
 import { workflowForm } from './start/form.js';
 
-/** @import { Message } from '../lib/api.js' */
-/** @import { Field } from '../lib/dialogs.js' */
+/** @import { CallOptions, Message } from '../lib/api.js' */
+/** @import { Field, FormValues } from '../lib/dialogs.js' */
 
 const LIMITS = 'Limits and policies';
 const OVERLAP_CHOICES = [
@@ -33,6 +33,7 @@ export async function createSchedule({ namespace, signal }) {
     { name: 'paused', label: 'Create it paused', type: 'checkbox' },
   ];
   const requestId = requestIds();
+  /** @param {FormValues} values */
   const submit = async (values) => {
     const { scheduleId, paused } = values;
     const schedule = { ...withRules({ state: { paused } }, rules, values), action: await actionOf(workflow, values) };
@@ -45,14 +46,19 @@ export async function createSchedule({ namespace, signal }) {
   if (url && !signal?.aborted) navigate(url);
 }
 
-/** Opens the dialog for an existing schedule, and calls `refresh` after a change. */
+/**
+ * Opens the dialog for an existing schedule, and calls `refresh` after a change.
+ * @param {{namespace: string, scheduleId: string, signal: AbortSignal, refresh: () => void}} page
+ */
 export async function editSchedule({ namespace, scheduleId, signal, refresh }) {
+  /** @param {CallOptions} [options] */
   const describe = (options) => rpc('DescribeSchedule', { namespace, scheduleId }, options);
   try {
     const { schedule: shown, conflictToken } = await describe({ signal });
     const workflow = await workflowForm({ namespace, signal }, shown.action?.startWorkflow ?? {});
     const { rules, watch } = rulesWithPreview(namespace, shown);
     const requestId = requestIds();
+    /** @param {FormValues} values */
     const submit = async (values) => {
       // Runs that start while the dialog is open count down the remaining ones, without changing the token.
       const { state } = (await describe()).schedule;
@@ -70,10 +76,18 @@ export async function editSchedule({ namespace, scheduleId, signal, refresh }) {
   }
 }
 
+/**
+ * @param {Awaited<ReturnType<typeof workflowForm>>} workflow
+ * @param {FormValues} values
+ */
 async function actionOf(workflow, values) {
   return { startWorkflow: await workflow.read(values) };
 }
 
+/**
+ * @param {string} namespace
+ * @param {Message} schedule
+ */
 function rulesWithPreview(namespace, schedule) {
   const { element, watch } = timesPreview((values) => withRules(schedule, rules, values).spec, async (spec) => {
     const { times = [], isIncomplete } = await rpc('PreviewSchedule', { namespace, spec });
@@ -82,14 +96,19 @@ function rulesWithPreview(namespace, schedule) {
     }
     const format = formatIn(spec.timezoneName);
     return [`Next times (${format.resolvedOptions().timeZone}):`,
-      h('ul', null, times.map((at) => h('li', null, h('time', { datetime: at }, format.format(new Date(at))))))];
+      h('ul', null, times.map((/** @type {string} */ at) =>
+        h('li', null, h('time', { datetime: at }, format.format(new Date(at))))))];
   });
   const rules = ruleFields(schedule, element);
   return { rules, watch };
 }
 
-/** Returns a format with the day of the week, in the schedule's zone if the browser knows that. */
+/**
+ * Returns a format with the day of the week, in the schedule's zone if the browser knows that.
+ * @param {string} zone
+ */
 function formatIn(zone) {
+  /** @param {string} timeZone */
   const format = (timeZone) => new Intl.DateTimeFormat('en-GB', { dateStyle: 'full', timeStyle: 'medium', timeZone });
   try {
     return format(zone || 'UTC');
@@ -98,10 +117,14 @@ function formatIn(zone) {
   }
 }
 
-/** Divides a spec's calendars into the one that the day fields show, if any, and those that are cron strings. */
+/**
+ * Divides a spec's calendars into the one that the day fields show, if any, and those that are cron strings.
+ * @param {Message} spec
+ * @returns {{picked: Message|undefined, others: Message[]}}
+ */
 function calendarsOf({ structuredCalendar: all = [] }) {
   const picked = all.find(repeatOf);
-  return { picked, others: all.filter((calendar) => calendar !== picked) };
+  return { picked, others: all.filter((/** @type {Message} */ calendar) => calendar !== picked) };
 }
 
 /**
@@ -111,8 +134,10 @@ function calendarsOf({ structuredCalendar: all = [] }) {
  */
 function ruleFields({ spec = {}, policies = {}, state = {} }, preview) {
   const { picked, others } = calendarsOf(spec);
+  /** @param {string} name @param {string} label @param {Field['value']} value @param {Partial<Field>} rest */
   const limit = (name, label, value, rest) => ({ name, label, value, half: true, section: LIMITS, ...rest });
   // Seconds are kept unless the field is changed.
+  /** @param {string} name @param {string} label */
   const moment = (name, label) => limit(name, label, spec[name]?.slice(0, 16), { type: 'datetime-local' });
   return [
     ...dayFields(picked),
@@ -142,10 +167,16 @@ function ruleFields({ spec = {}, policies = {}, state = {} }, preview) {
   ];
 }
 
-/** Returns `schedule` with the changes in `values`. Throws an `Error` if one is malformed. */
+/**
+ * Returns `schedule` with the changes in `values`. Throws an `Error` if one is malformed.
+ * @param {Message} schedule
+ * @param {Field[]} fields
+ * @param {FormValues} values
+ */
 function withRules(schedule, fields, values) {
   const isChanged = changesOf(fields, values);
   const [spec, policies, state] = [schedule.spec, schedule.policies, schedule.state].map((part) => ({ ...part }));
+  /** @param {string} text @param {string} separator */
   const split = (text, separator) => text.split(separator).map((part) => part.trim()).filter(Boolean);
   if (isChanged('cron', ...DAY_FIELDS)) {
     const { picked, others } = calendarsOf(spec);
@@ -170,10 +201,12 @@ function withRules(schedule, fields, values) {
   return { ...schedule, spec, policies, state };
 }
 
+/** @param {Message} message */
 function intervalText({ interval, phase }) {
   return exactDuration(interval) + (durationMs(phase) ? `/${exactDuration(phase)}` : '');
 }
 
+/** @param {string} text */
 function parseInterval(text) {
   const [interval, ...phase] = text.split('/');
   return { interval: parseDuration(interval), phase: parseDuration(phase.join('/')) };

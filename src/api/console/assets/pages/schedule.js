@@ -15,7 +15,15 @@ import { createSchedule, editSchedule } from './schedule-form.js';
 import { timesPreview } from './schedule-preview.js';
 import { describeSpec } from './schedule-spec.js';
 
-/** @import { Message } from '../lib/api.js' */
+/** @import { Json, Message } from '../lib/api.js' */
+/** @import { FormValues } from '../lib/dialogs.js' */
+/** @import { Child } from '../lib/dom.js' */
+/** @import { PageContext } from '../lib/router.js' */
+/** @import { Figure } from '../lib/widgets.js' */
+/** @import { StuckReason } from './attention/causes.js' */
+
+/** @typedef {{namespace: string, scheduleId: string, signal: AbortSignal}} SchedulePage */
+/** @typedef {SchedulePage & {isPaused: boolean, listHref: string, refresh: () => void}} ActionContext */
 
 const REFRESH_MS = 3000;
 /** A list needs every shard, and must not keep the page from showing while another shard is down. */
@@ -28,10 +36,15 @@ const OVERLAP_CHOICES = [
   ['BUFFER_ALL', 'Start when it ends'], ['CANCEL_OTHER', 'Cancel it'], ['TERMINATE_OTHER', 'Terminate it'],
 ].map(([name, label]) => ({ value: `${OVERLAP}_${name}`, label }));
 
-/** Renders the page. As in Temporal's UI, the paths `create` and `ID/edit` open the forms. */
+/**
+ * Renders the page. As in Temporal's UI, the paths `create` and `ID/edit` open the forms.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export function render(root, { params: { namespace, scheduleId, action }, signal }) {
   const [header, body] = [h('div'), h('div', { class: 'stack' })];
   const listHref = href('namespaces', namespace, 'schedules');
+  /** @param {{badges: Child, actions: Child}} [extra] */
   const showHeader = (extra) =>
     patch(header, pageHeader({ title: scheduleId, crumbs: [{ label: 'Schedules', href: listHref }], ...extra }));
   replace(root, showHeader(), body);
@@ -61,23 +74,40 @@ export function render(root, { params: { namespace, scheduleId, action }, signal
   }
 }
 
-/** Returns the badges of a schedule with these explained reasons. It is green only if it is known to have none. */
+/**
+ * Returns the badges of a schedule with these explained reasons. It is green only if it is known to have none.
+ * @param {boolean} isPaused
+ * @param {StuckReason[]|undefined} reasons
+ */
 export function stateBadges(isPaused, reasons) {
   const active = badge('Active', reasons?.length === 0 ? 'success' : 'neutral');
   return [isPaused ? badge('Paused', 'warning') : active, stuckBadge(reasons ?? [])];
 }
 
-/** Returns the entry in the list, which has the server's own search attributes, or nothing if the list fails. */
+/**
+ * Returns the entry in the list, which has the server's own search attributes, or nothing if the list fails.
+ * @param {string} namespace
+ * @param {string} scheduleId
+ * @param {AbortSignal} signal
+ */
 function listEntry(namespace, scheduleId, signal) {
   const request = { namespace, query: `ScheduleId = ${quote(scheduleId)}` };
   return rpc('ListSchedules', request, { signal, timeoutMs: LIST_TIMEOUT_MS })
-    .then(({ schedules }) => schedules?.find((entry) => entry.scheduleId === scheduleId), () => undefined);
+    .then(({ schedules }) =>
+      schedules?.find((/** @type {Message} */ entry) => entry.scheduleId === scheduleId), () => undefined);
 }
 
+/**
+ * @param {string} namespace
+ * @param {Message} entry
+ * @param {Message} info
+ */
 function banners(namespace, entry, { runningWorkflows = [], recentActions = [] }) {
   if (!entry) return notice('neutral', 'The schedule could not be checked for problems.');
+  /** @param {string} label @param {string} workflowId @param {string} [runId] */
   const link = (label, workflowId, runId) => h('a', { href: runHref(namespace, workflowId, runId) }, label);
   const [open] = runningWorkflows;
+  /** @param {Message} action */
   const hasFailed = (action) => /_(FAILED|TIMED_OUT)$/.test(action.startWorkflowStatus);
   const failed = recentActions.findLast(hasFailed)?.startWorkflowResult;
   const links = {
@@ -87,18 +117,19 @@ function banners(namespace, entry, { runningWorkflows = [], recentActions = [] }
   const removal = payloadValue(entry.searchAttributes?.indexedFields?.ScheduleIdleCloseTime);
   return [
     reasonsOf(entry).map(({ sentence, remedy, run }) =>
-      notice('danger', h('strong', null, sentence), ' ', remedy, ' ', links[run]?.())),
+      notice('danger', h('strong', null, sentence), ' ', remedy, ' ', run && links[run]())),
     removal && notice('warning', h('strong', null, 'This schedule will be removed on ', time(removal, { zone: true })),
       ', because it has nothing left to do. Pause it to keep it. A trigger or an edit postpones the removal.'),
   ];
 }
 
 /**
- * @param {{namespace: string, scheduleId: string, signal: AbortSignal}} page
+ * @param {SchedulePage} page
  * @param {Message} schedule
  * @param {Message} info
  */
 function view(page, { spec = {}, action, policies = {}, state = {} }, info) {
+  /** @param {string} label @param {Json} value @param {string} hint @returns {Figure} */
   const count = (label, value, hint) => ({ label, value: formatCount(value), hint, tone: value > 0 && 'warning' });
   return [
     state.paused && notice('warning', h('strong', null, 'This schedule is paused. '), state.notes),
@@ -114,7 +145,7 @@ function view(page, { spec = {}, action, policies = {}, state = {} }, info) {
         ['When', describeSpec(spec).map((line) => h('div', null, line))],
         spec.startTime && ['From', time(spec.startTime)],
         spec.endTime && ['Until', time(spec.endTime)],
-        durationMs(spec.jitter) > 0 && ['Jitter', `up to ${formatDuration(spec.jitter)}`],
+        (durationMs(spec.jitter) ?? 0) > 0 && ['Jitter', `up to ${formatDuration(spec.jitter)}`],
         state.limitedActions && ['Runs left', formatCount(state.remainingActions)],
         ['Overlap policy', enumName(policies.overlapPolicy ?? 'SKIP', OVERLAP)],
         ['Catch-up window', formatDuration(policies.catchupWindow)],
@@ -129,6 +160,10 @@ function view(page, { spec = {}, action, policies = {}, state = {} }, info) {
   ];
 }
 
+/**
+ * @param {SchedulePage} page
+ * @param {Message} start
+ */
 function workflowCard(page, start) {
   return card({ title: 'Workflow' }, keyValues([
     ['Type', idText(start.workflowType?.name)],
@@ -138,8 +173,13 @@ function workflowCard(page, start) {
   ]));
 }
 
+/**
+ * @param {SchedulePage} page
+ * @param {Message} info
+ */
 function recentCard({ namespace, scheduleId }, { recentActions = [] }) {
   const all = h('a', { href: workflowsHref(namespace, 'TemporalScheduledById', scheduleId) }, 'All runs');
+  /** @param {Message} run */
   const link = (run) => run && idText(run.workflowId, runHref(namespace, run.workflowId, run.runId));
   return card({ title: 'Recent runs', actions: all, flush: true }, table({
     rows: recentActions.toReversed(), key: (row) => row.startWorkflowResult?.runId, empty: 'No run has started yet.',
@@ -151,6 +191,7 @@ function recentCard({ namespace, scheduleId }, { recentActions = [] }) {
   }));
 }
 
+/** @param {string[]} times */
 function upcomingCard(times) {
   return card({ title: 'Upcoming runs', flush: true }, table({
     rows: times, key: (at) => at, empty: 'No run is planned.',
@@ -161,6 +202,7 @@ function upcomingCard(times) {
   }));
 }
 
+/** @param {ActionContext} page */
 function actions(page) {
   const disabled = denied(page.namespace, 'write');
   return [
@@ -174,6 +216,7 @@ function actions(page) {
   ];
 }
 
+/** @param {ActionContext} page */
 function togglePause(page) {
   const [verb, name] = page.isPaused ? ['Unpause', 'unpause'] : ['Pause', 'pause'];
   return askAndPatch(page, `Schedule ${name}d`, ({ note }) => ({ [name]: note || `${verb}d by ${identity()}` }), {
@@ -184,6 +227,7 @@ function togglePause(page) {
   });
 }
 
+/** @param {ActionContext} page */
 function trigger(page) {
   return askAndPatch(page, 'Schedule triggered', (values) => ({ triggerImmediately: values }), {
     title: 'Trigger this schedule?', submitLabel: 'Trigger', message: 'This starts its workflow now.',
@@ -191,8 +235,10 @@ function trigger(page) {
   });
 }
 
+/** @param {ActionContext} page */
 function backfill(page) {
   const { namespace, scheduleId } = page;
+  /** @param {FormValues} values */
   const range = ({ from, until }) => {
     if (!from || !until) throw new Error('Choose both times to see how many runs this starts.');
     if (until < from) throw new Error('The end is before the start.');
@@ -206,6 +252,7 @@ function backfill(page) {
     const count = `${times.length >= MATCHING_TIMES_MAX ? 'at least ' : ''}${plural(times.length, 'time')}`;
     return [`The schedule has ${count} in this period. The first is `, time(times[0], { zone: true }), '.'];
   });
+  /** @param {FormValues} values */
   const toPatch = (values) => ({ backfillRequest: [{ ...range(values), overlapPolicy: values.overlapPolicy }] });
   return askAndPatch(page, 'Backfill started', toPatch, {
     title: 'Backfill this schedule?', submitLabel: 'Backfill', watch,
@@ -222,17 +269,26 @@ function backfill(page) {
   });
 }
 
+/**
+ * @param {ActionContext} page
+ * @param {string} outcome
+ * @param {(values: FormValues) => Message} toPatch
+ * @param {Parameters<typeof formDialog>[0]} form
+ */
 async function askAndPatch({ namespace, scheduleId, refresh }, outcome, toPatch, form) {
   // Submitting again after a lost response must not trigger twice. Only another period is another request.
   const requestId = requestIds();
+  /** @param {FormValues} values */
   const request = ({ from, until }) =>
     ({ namespace, scheduleId, identity: identity(), requestId: requestId({ from, until }) });
+  /** @param {FormValues} values */
   const submit = (values) => rpc('PatchSchedule', { ...request(values), patch: toPatch(values) });
   if (!(await formDialog({ ...form, submit }))) return;
   toast(outcome);
   refresh();
 }
 
+/** @param {ActionContext} page */
 async function remove({ namespace, scheduleId, listHref, signal }) {
   const isDeleted = await confirm({
     title: 'Delete this schedule?', confirmLabel: 'Delete', danger: true,

@@ -13,20 +13,29 @@ import { createSchedule } from './schedule-form.js';
 import { describeSpec } from './schedule-spec.js';
 
 /** @import { Message } from '../lib/api.js' */
+/** @import { PageContext } from '../lib/router.js' */
 
-/** Renders the page. */
+/**
+ * Renders the page.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export function render(root, context) {
   const { params: { namespace }, signal } = context;
+  /** @param {string} query @param {string} [nextPageToken] */
   const search = async (query, nextPageToken) => {
     const request = { namespace, query, nextPageToken, maximumPageSize: PAGE_SIZE };
     const page = await rpc('ListSchedules', request, { signal });
+    /** @param {Message} entry */
     const row = (entry) => ({ id: entry.scheduleId, reasons: reasonsOf(entry), ...entry.info });
     return { ...page, rows: page.schedules?.map(row) };
   };
   /** @param {Message} [action] */
   const lastRun = ({ actualTime, startWorkflowResult: run } = {}) =>
     run && h('a', { href: runHref(namespace, run.workflowId, run.runId) }, time(actualTime, { relative: true }));
+  /** @param {Message} row */
   const state = (row) => stateBadges(row.paused, row.reasons);
+  /** @param {Message} row */
   const nextRun = (row) => (row.paused ? null : time(row.futureActionTimes?.[0], { relative: true }));
   const actions = button('Create schedule', {
     kind: 'primary', icon: 'plus', disabled: denied(namespace, 'write'),

@@ -11,13 +11,22 @@ import { versionLink, workflowsHref } from './list/cells.js';
 import { TASK_TYPES, describeQueue, isRecent, summarize } from './queue-state.js';
 import { UNKNOWN_WORKERS } from './run/dispatch.js';
 
+/** @import { Message } from '../lib/api.js' */
+/** @import { Child } from '../lib/dom.js' */
+/** @import { PageContext } from '../lib/router.js' */
+/** @import { Column } from '../lib/widgets.js' */
+
 const REFRESH_MS = 3000;
 const POLLERS_SHOWN_MAX = 200;
 const THROTTLES = new Map([
   ['THROTTLE_QUEUE', 'Queue limit'], ['THROTTLE_KEY', 'Key limit'], ['THROTTLE_COUNTING', 'Counting'],
 ]);
 
-/** Renders the page. */
+/**
+ * Renders the page.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export function render(root, { params: { namespace, taskQueue }, signal }) {
   const body = h('div', { class: 'stack' });
   const running = workflowsHref(namespace, 'TaskQueue', taskQueue, { status: 'Running' });
@@ -31,11 +40,16 @@ export function render(root, { params: { namespace, taskQueue }, signal }) {
     rpc('DescribeConcurrencyLimit', { namespace, taskQueue }, { signal }).catch((error) => ({ error })),
     // Only this list knows the workers that are too busy to poll. The queue itself comes first in it.
     rpc('ListTaskQueues', { namespace, namePrefix: taskQueue, pageSize: TASK_TYPES.length }, { signal })
-      .then(({ queues = [] }) => queues.filter(({ name }) => name === taskQueue), () => [{ state: 'STATE_UNKNOWN' }]),
+      .then(({ queues = [] }) =>
+        queues.filter((/** @type {Message} */ { name }) => name === taskQueue), () => [{ state: 'STATE_UNKNOWN' }]),
   ]);
   live(body, { load, view: (responses) => view(namespace, responses), ms: REFRESH_MS, signal });
 }
 
+/**
+ * @param {string} namespace
+ * @param {[Message[], Message, Message[]]} responses
+ */
 function view(namespace, responses) {
   const [parts, limits, listed] = responses;
   const unserved = listed.filter(({ state }) => state === 'STATE_NO_WORKER');
@@ -57,6 +71,11 @@ function view(namespace, responses) {
   ];
 }
 
+/**
+ * @param {ReturnType<typeof summarize> & {unserved: Message[], isUnknown: boolean}} total
+ * @param {Message[]} parts
+ * @param {Message} limit
+ */
 function diagnosis(total, parts, limit) {
   if (total.unserved.length > 0) {
     const types = total.unserved.map(({ kind }) => enumName(kind, 'TASK_KIND')).join(' and ').toLowerCase();
@@ -73,6 +92,7 @@ function diagnosis(total, parts, limit) {
   return total.workers === 0 && notice('info', 'No task is waiting, and no worker has polled this queue recently.');
 }
 
+/** @param {Message[]} parts */
 function typesCard(parts) {
   const rows = parts.flatMap((part) => {
     const priorities = Object.entries(part.statsByPriorityKey ?? {}).filter(([, at]) => at.approximateBacklogCount > 0);
@@ -80,6 +100,7 @@ function typesCard(parts) {
       .map(([key, stats]) => ({ type: `${part.type}, priority ${key}`, stats, isDetail: true }));
     return details.length > 1 ? [part, ...details] : [part];
   });
+  /** @param {string} title @param {(stats: Message) => Child} text @returns {Column} */
   const figure = (title, text) => ({ title, class: 'numeric', cell: (row) => text(row.stats) });
   return card({ title: 'Tasks by type', flush: true }, table({
     rows, key: (row) => row.type,
@@ -94,7 +115,9 @@ function typesCard(parts) {
   }));
 }
 
+/** @param {Message} row */
 function rateLimit({ config, effectiveRateLimit: effective }) {
+  /** @param {Message} limit */
   const perSecond = (limit) => `${formatNumber(limit.requestsPerSecond)}/s`;
   const source = enumName(effective?.rateLimitSource, 'RATE_LIMIT_SOURCE').toLowerCase().replace('api', 'API');
   const perKey = config?.fairnessKeysRateLimitDefault?.rateLimit;
@@ -103,8 +126,13 @@ function rateLimit({ config, effectiveRateLimit: effective }) {
   return texts.some(Boolean) ? h('span', { title: reason }, texts.filter(Boolean).join(', ')) : null;
 }
 
+/**
+ * @param {string} namespace
+ * @param {Message[]} parts
+ */
 function pollersCard(namespace, parts) {
-  const all = parts.flatMap(({ type, pollers }) => pollers.map((poller) => ({ ...poller, type })));
+  const all = parts.flatMap(({ type, pollers }) =>
+    pollers.map((/** @type {Message} */ poller) => ({ ...poller, type })));
   const workers = [...Map.groupBy(all, (poller) => poller.identity ?? '')].sort(([a], [b]) => a.localeCompare(b))
     .map(([identity, pollers]) => ({
       ...pollers.reduce((a, b) => (new Date(a.lastAccessTime) > new Date(b.lastAccessTime) ? a : b)),
@@ -127,9 +155,14 @@ function pollersCard(namespace, parts) {
   }));
 }
 
+/**
+ * @param {string} namespace
+ * @param {Message[]} parts
+ */
 function versionsCard(namespace, parts) {
   const rows = parts.map(({ type, versioningInfo }) => ({ type, ...versioningInfo }))
     .filter((row) => row.currentDeploymentVersion || row.rampingDeploymentVersion);
+  /** @param {Message} message */
   const ramp = ({ rampingDeploymentVersion: version, rampingVersionPercentage: percent = 0 }) =>
     (version || percent ? [versionLink(namespace, version) ?? 'Unversioned', ` at ${formatNumber(percent)}%`] : null);
   return rows.length > 0 && card({ title: 'Versions', flush: true }, table({
@@ -143,6 +176,7 @@ function versionsCard(namespace, parts) {
   }));
 }
 
+/** @param {Message} limits */
 function limitsCard({ queue, error }) {
   const title = 'Concurrency limits';
   if (error) return card({ title }, notice('warning', errorText(error)));
@@ -152,7 +186,9 @@ function limitsCard({ queue, error }) {
   }
   const { limit = {}, status } = queue;
   const unknown = `Unknown: the queue’s broker did not respond (node ${queue.silentBroker})`;
+  /** @param {Message} at */
   const throttle = (at) => (THROTTLES.has(at.throttle) ? badge(THROTTLES.get(at.throttle), 'warning') : null);
+  /** @param {Message} message */
   const keyName = ({ fairnessKey }) => (fairnessKey ? idText(fairnessKey) : h('span', { class: 'muted' }, 'No key'));
   return card({ title, flush: true },
     h('div', { class: 'card-body' }, keyValues([

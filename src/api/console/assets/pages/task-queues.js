@@ -8,6 +8,8 @@ import { badge, button, emptyState, icon, pageHeader, time } from '../lib/ui.js'
 import { taskQueueLink } from './list/cells.js';
 import { PAGE_SIZE, pagedTable } from './list/paged.js';
 
+/** @import { Message } from '../lib/api.js' */
+/** @import { PageContext } from '../lib/router.js' */
 /** @import { Tone } from '../lib/widgets.js' */
 
 /** @type {Map<string, [string, Tone?]>} */
@@ -16,25 +18,36 @@ const STATES = new Map([
   ['STATE_POLLED', ['Polled', 'success']], ['STATE_IDLE', ['Idle']],
 ]);
 
-/** Renders the page. */
+/**
+ * Renders the page.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export function render(root, { params: { namespace }, query, signal }) {
   const namePrefix = query.get('prefix') ?? '';
   const input = h('input', {
     type: 'search', class: 'grow', 'aria-label': 'Task queue name', placeholder: 'Name begins with', value: namePrefix,
   });
+  /** @param {SubmitEvent} event */
   const onsubmit = (event) => {
     event.preventDefault();
     navigate(href('namespaces', namespace, 'task-queues', { prefix: input.value }));
   };
+  /** @param {string} [nextPageToken] */
   const load = async (nextPageToken) => {
     const request = { namespace, namePrefix, nextPageToken, pageSize: PAGE_SIZE };
     const page = await rpc('ListTaskQueues', request, { signal });
-    return { ...page, rows: page.queues?.map((queue) => ({ ...queue, ...queue.total, now: timeMs(page.time) })) };
+    return { ...page, rows: page.queues?.map((/** @type {Message} */ queue) =>
+      ({ ...queue, ...queue.total, now: timeMs(page.time) })) };
   };
+  /** @param {Message} row */
   const backlog = (row) => `${formatCount(row.backlogCount)}${row.isLowerBound ? '+' : ''}`;
+  /** @param {Message} row */
   const age = (row) => row.oldestTaskTime
     && formatDuration(Math.max(Math.round((row.now - (timeMs(row.oldestTaskTime) ?? 0)) / 1000), 0) * 1000);
+  /** @param {Message} row */
   const workers = (row) => (row.state === 'STATE_UNKNOWN' && !row.pollers ? '?' : formatCount(row.pollers));
+  /** @param {Message} row */
   const lastPoll = (row) => row.lastPollTime && time(row.lastPollTime, { relative: true });
   const why = 'A task queue is listed while a task waits in it, and for five minutes after a worker has polled it.';
   replace(root, pageHeader({ title: 'Task queues' }),
@@ -58,7 +71,10 @@ export function render(root, { params: { namespace }, query, signal }) {
     }));
 }
 
-/** Returns a queue's badge. If it has versions, those that lack a worker follow. */
+/**
+ * Returns a queue's badge. If it has versions, those without a worker follow.
+ * @param {Message} message
+ */
 function state({ state: name, versions = {} }) {
   const unserved = Object.entries(versions).filter(([, load]) => load.backlogCount > 0 && !load.pollers)
     .map(([version]) => version || 'unversioned tasks');

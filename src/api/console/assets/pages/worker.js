@@ -9,6 +9,9 @@ import { taskQueueLink, versionLink } from './list/cells.js';
 import { sdkText } from './workers.js';
 
 /** @import { Message } from '../lib/api.js' */
+/** @import { Count } from '../lib/format.js' */
+/** @import { PageContext } from '../lib/router.js' */
+/** @import { Column } from '../lib/widgets.js' */
 
 /** Each type of task, with the fields of the heartbeat that have its slots and its pollers. */
 const TYPES = [
@@ -18,10 +21,15 @@ const TYPES = [
   ['Nexus', 'nexusTaskSlotsInfo', 'nexusPollerInfo'],
 ];
 
-/** Renders the page. */
+/**
+ * Renders the page.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export function render(root, { params: { namespace, instanceKey }, signal }) {
   const crumbs = [{ label: 'Workers', href: href('namespaces', namespace, 'workers') }];
   const load = () => rpc('DescribeWorker', { namespace, workerInstanceKey: instanceKey }, { signal });
+  /** @param {Message} response */
   const view = ({ workerInfo: { workerHeartbeat: worker } }) => [
     pageHeader({ title: worker.workerIdentity || instanceKey, crumbs, badges: statusBadge(worker.status) }),
     figures(worker), slotsCard(worker), summaryCard(namespace, worker),
@@ -45,14 +53,19 @@ function figures({ hostInfo: host = {}, totalStickyCacheHit: hits = 0, totalStic
   ]);
 }
 
+/** @param {Message} worker */
 function slotsCard(worker) {
   const rows = TYPES.filter(([, slots]) => worker[slots]).map(([type, slots, ...pollers]) =>
     ({ type, ...worker[slots], pollers: pollers.map((name) => worker[name]).filter(Boolean) }));
+  /** @param {string} title @param {(row: Message) => Count} value @returns {Column} */
   const count = (title, value) => ({ title, class: 'numeric', cell: (row) => formatCount(value(row)) });
   // A supplier without a fixed number of slots reports -1.
+  /** @param {Message} message */
   const free = ({ currentAvailableSlots: slots = 0, currentUsedSlots: used }) =>
     (slots < 0 ? null : slots === 0 && used > 0 ? badge('None', 'warning') : formatCount(slots));
-  const lastTask = ({ pollers }) => pollers.map((at) => at.lastSuccessfulPollTime).filter(Boolean).sort().at(-1);
+  /** @param {Message} row */
+  const lastTask = ({ pollers }) => pollers.map((/** @type {Message} */ at) => at.lastSuccessfulPollTime)
+    .filter(Boolean).sort().at(-1);
   return card({ title: 'Tasks by type', flush: true }, table({
     rows, key: (row) => row.type, empty: 'The worker reports no slots.',
     columns: [
@@ -61,18 +74,24 @@ function slotsCard(worker) {
       { title: 'Free slots', class: 'numeric', cell: free },
       count('Processed', (row) => row.totalProcessedTasks),
       count('Failed', (row) => row.totalFailedTasks),
-      count('Pollers', (row) => row.pollers.reduce((sum, poller) => sum + (poller.currentPollers ?? 0), 0)),
+      count('Pollers', (row) => row.pollers.reduce((/** @type {number} */ sum, /** @type {Message} */ poller) =>
+        sum + (poller.currentPollers ?? 0), 0)),
       { title: 'Last task', cell: (row) => time(lastTask(row), { relative: true }) },
     ],
   }));
 }
 
+/**
+ * @param {string} namespace
+ * @param {Message} worker
+ */
 function summaryCard(namespace, worker) {
   return card({ title: 'Summary' }, keyValues([
     ['Task queue', taskQueueLink(namespace, worker.taskQueue)],
     ['Version', versionLink(namespace, worker.deploymentVersion) ?? 'Unversioned'],
     ['SDK', sdkText(worker)],
-    ['Plugins', worker.plugins?.map(({ name, version }) => [name, version].filter(Boolean).join(' ')).join(', ')],
+    ['Plugins', worker.plugins?.map((/** @type {Message} */ { name, version }) =>
+      [name, version].filter(Boolean).join(' ')).join(', ')],
     ['Host', worker.hostInfo?.hostName],
     ['Process ID', worker.hostInfo?.processId],
     ['Instance key', idText(worker.workerInstanceKey)],

@@ -9,20 +9,29 @@ import { taskQueueLink, versionLink } from './list/cells.js';
 import { PAGE_SIZE } from './list/paged.js';
 import { searchableList } from './list/search.js';
 
+/** @import { Message } from '../lib/api.js' */
+/** @import { PageContext } from '../lib/router.js' */
+
 const ATTRIBUTES = /** @type {[string, string][]} */ ([
   ...['TaskQueue', 'WorkerIdentity', 'WorkerInstanceKey', 'WorkerStatus', 'HostName', 'DeploymentName', 'BuildId',
     'SdkName', 'SdkVersion'].map((name) => [name, 'String']),
   ['StartTime', 'Datetime'], ['HeartbeatTime', 'Datetime'],
 ]);
 
-/** Renders the page. */
+/**
+ * Renders the page.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export function render(root, context) {
   const { params: { namespace }, signal } = context;
+  /** @param {string} query @param {string} [nextPageToken] */
   const search = async (query, nextPageToken) => {
     const page = await rpc('ListWorkers', { namespace, query, nextPageToken, pageSize: PAGE_SIZE }, { signal });
     // Only the whole heartbeat says when it was sent.
-    return { ...page, rows: page.workersInfo?.map((info) => info.workerHeartbeat) };
+    return { ...page, rows: page.workersInfo?.map((/** @type {Message} */ info) => info.workerHeartbeat) };
   };
+  /** @param {Message} message */
   const link = ({ workerIdentity: name, workerInstanceKey: key = '' }) =>
     idText(name || key, href('namespaces', namespace, 'workers', key));
   replace(root, pageHeader({ title: 'Workers' }), searchableList(context, {
@@ -47,7 +56,10 @@ export function render(root, context) {
   }));
 }
 
-/** Returns the SDK of a `WorkerHeartbeat`, with its version. */
+/**
+ * Returns the SDK of a `WorkerHeartbeat`, with its version.
+ * @param {Message} worker
+ */
 export function sdkText({ sdkName, sdkVersion }) {
   return [sdkName, sdkVersion].filter(Boolean).join(' ');
 }

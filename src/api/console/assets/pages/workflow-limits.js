@@ -6,14 +6,20 @@ import { formatCount, quote } from '../lib/format.js';
 import { href } from '../lib/router.js';
 import { badge, button, card, confirm, emptyState, formDialog, idText, live, pageHeader, table } from '../lib/ui.js';
 
+/** @import { Json, Message } from '../lib/api.js' */
 /** @import { Field } from '../lib/dialogs.js' */
+/** @import { PageContext } from '../lib/router.js' */
 
 const REFRESH_MS = 3000;
 const STATES = new Map([
   ['THROTTLE_QUEUE', 'At its limit'], ['THROTTLE_KEY', 'At its limit'], ['THROTTLE_COUNTING', 'Counting'],
 ]);
 
-/** Renders the page. The URL's `keys` is `all`, or `type:` and a name: the limit whose fairness keys are shown. */
+/**
+ * Renders the page. The URL's `keys` is `all`, or `type:` and a name: the limit whose fairness keys are shown.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export function render(root, { params: { namespace }, query, signal }) {
   const body = h('div', { class: 'stack' });
   const shown = query.get('keys')?.replace(/^(all$|type:)/, '');
@@ -21,6 +27,7 @@ export function render(root, { params: { namespace }, query, signal }) {
     listLimits(namespace, signal),
     shown !== undefined && rpc('DescribeConcurrencyLimit', { namespace, workflowType: shown }, { signal }),
   ]);
+  /** @param {[Message[], Json]} loaded @param {() => void} refresh */
   const view = ([workflows, { queue }], refresh) => [
     limitsCard(namespace, workflows, refresh), queue && keysCard(namespace, queue, refresh),
   ];
@@ -31,7 +38,11 @@ export function render(root, { params: { namespace }, query, signal }) {
   const refresh = live(body, { load, view, ms: REFRESH_MS, signal });
 }
 
-/** Returns all limits on workflows. They come before those of task queues, so the later pages are not read. */
+/**
+ * Returns all limits on workflows. They come before those of task queues, so the later pages are not read.
+ * @param {string} namespace
+ * @param {AbortSignal} signal
+ */
 export async function listLimits(namespace, signal) {
   const limits = [];
   let nextPageToken;
@@ -43,14 +54,23 @@ export async function listLimits(namespace, signal) {
   return limits;
 }
 
+/**
+ * @param {string} namespace
+ * @param {Message[]} rows
+ * @param {() => void} refresh
+ */
 function limitsCard(namespace, rows, refresh) {
   const disabled = denied(namespace, 'admin');
+  /** @param {Message} row */
   const keysHref = ({ workflowType: name }) =>
     href('namespaces', namespace, 'workflow-limits', { keys: name ? `type:${name}` : 'all' });
+  /** @param {Message} row */
   const waitingHref = ({ workflowType: name }) => href('namespaces', namespace, 'workflows', {
     query: `WaitsForLimit = true${name ? ` AND WorkflowType = ${quote(name)}` : ''}`,
   });
+  /** @param {Message} row */
   const waiting = (row) => row.status && h('a', { href: waitingHref(row) }, formatCount(row.status.waiting ?? 0));
+  /** @param {Message} row */
   const actions = (row) => h('div', { class: 'row' },
     button('Edit', { small: true, disabled, onclick: () => edit(namespace, row).then(refresh) }),
     button('Remove', { small: true, disabled, onclick: () => remove(namespace, row).then(refresh) }));
@@ -70,8 +90,15 @@ function limitsCard(namespace, rows, refresh) {
   }));
 }
 
+/**
+ * @param {string} namespace
+ * @param {Message} row
+ * @param {() => void} refresh
+ */
 function keysCard(namespace, row, refresh) {
+  /** @param {Message} message */
   const keyName = ({ fairnessKey }) => (fairnessKey ? idText(fairnessKey) : h('span', { class: 'muted' }, 'No key'));
+  /** @param {string} label @param {string} [key] */
   const change = (label, key) => button(label, {
     small: true, disabled: denied(namespace, 'admin'), onclick: () => editKey(namespace, row, key).then(refresh),
   });
@@ -89,6 +116,7 @@ function keysCard(namespace, row, refresh) {
   }));
 }
 
+/** @param {Message} status */
 function state(status) {
   if (!status) return badge('Unknown');
   if (STATES.has(status.throttle)) return badge(STATES.get(status.throttle), 'warning');
@@ -97,19 +125,31 @@ function state(status) {
   return badge(keys === 1 ? '1 key at its limit' : `${formatCount(keys)} keys at their limit`, 'warning');
 }
 
+/** @param {Message} key */
 function keyState(key) {
   return key.throttle === 'THROTTLE_QUEUE' ? badge('Total limit reached', 'warning') : state(key);
 }
 
+/** @param {Message} row */
 function typeName({ workflowType }) {
   return workflowType || 'All types';
 }
 
-/** @returns {Field} */
+/**
+ * @param {string} name
+ * @param {string} label
+ * @param {number|undefined} value
+ * @param {string} [help]
+ * @returns {Field}
+ */
 function countField(name, label, value, help) {
   return { name, label, value, help, type: 'number', min: 0, step: 1 };
 }
 
+/**
+ * @param {string} namespace
+ * @param {Message} [row]
+ */
 function edit(namespace, row) {
   const { queueMax, keyDefaultMax, reason } = row?.limit ?? {};
   const type = { name: 'type', label: 'Workflow type', help: 'Leave it empty to limit all types together.' };
@@ -138,9 +178,14 @@ function edit(namespace, row) {
   });
 }
 
+/**
+ * @param {string} namespace
+ * @param {Message} row
+ * @param {string} [key]
+ */
 function editKey(namespace, { workflowType, limit: { keyMax = {}, reason } }, key) {
   const request = { namespace, workflowType, reason };
-  const own = Object.hasOwn(keyMax, key) ? keyMax[key] : undefined;
+  const own = Object.hasOwn(keyMax, /** @type {string} */ (key)) ? keyMax[/** @type {string} */ (key)] : undefined;
   return formDialog({
     title: 'Limit of a fairness key',
     fields: [
@@ -154,6 +199,10 @@ function editKey(namespace, { workflowType, limit: { keyMax = {}, reason } }, ke
   });
 }
 
+/**
+ * @param {string} namespace
+ * @param {Message} row
+ */
 function remove(namespace, row) {
   return confirm({
     title: `Remove the limit of ${typeName(row)}?`,
@@ -164,6 +213,7 @@ function remove(namespace, row) {
   });
 }
 
+/** @param {string} text */
 function count(text) {
   return text === '' ? undefined : Number(text);
 }

@@ -15,13 +15,23 @@ import { PAGE_SIZE } from './list/paged.js';
 import { searchableList } from './list/search.js';
 import { startWorkflow } from './start/dialog.js';
 
-/** Renders the page. */
+/** @import { Message } from '../lib/api.js' */
+/** @import { PageContext } from '../lib/router.js' */
+
+/**
+ * Renders the page.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export function render(root, context) {
   const { params: { namespace }, signal } = context;
   // The rows on screen, whose types and task queues the form suggests.
+  /** @type {Message[]} */
   let shown = [];
   // The filter of those rows, including the chosen status.
+  /** @type {string} */
   let shownQuery;
+  /** @param {string} query @param {string} [nextPageToken] */
   const search = async (query, nextPageToken) => {
     const request = { namespace, query, nextPageToken, pageSize: PAGE_SIZE };
     const page = await rpc('ListWorkflowExecutions', request, { signal });
@@ -47,6 +57,7 @@ export function render(root, context) {
   replace(root, header, searchableList(context, list));
 }
 
+/** @returns {[string, string][]} */
 function examples() {
   return [
     ['One type', 'WorkflowType = "Order"'],

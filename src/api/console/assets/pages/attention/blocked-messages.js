@@ -13,7 +13,11 @@ const OBSTACLES = new Map([
 ]);
 const REJECTED = ['the receiver keeps rejecting it', 'Check the state of the receiver and of its namespace.'];
 
-/** Returns the `sentence` and the `remedy`, or `undefined` if `cause` is not about a message. */
+/**
+ * Returns the `sentence` and the `remedy`, or `undefined` if `cause` is not about a message.
+ * @param {string} cause
+ * @param {string} obstacle
+ */
 export function blockedMessage(cause, obstacle) {
   if (!MESSAGES.has(cause)) return undefined;
   const [why, remedy] = OBSTACLES.get(obstacle) ?? REJECTED;

@@ -8,12 +8,23 @@ import { button, card, confirm, idText, time, toast } from '../../lib/ui.js';
 import { listLimits } from '../workflow-limits.js';
 import { named } from './causes.js';
 
+/** @import { Message } from '../../lib/api.js' */
+/** @import { Child } from '../../lib/dom.js' */
+/** @import { Segment } from '../../lib/router.js' */
+
+/** @typedef {Awaited<ReturnType<typeof loadBlockedWork>>} BlockedWork */
+/** @typedef {Awaited<ReturnType<typeof loadWaitingWork>>} WaitingWork */
+
 /** The section of the console for each kind of entity. Standalone Nexus operations have none. */
 const SECTIONS = new Map([['workflow', 'workflows'], ['schedule', 'schedules'], ['activity', 'activities']]);
 const QUEUES_READ_MAX = 1000;
 const LISTED_MAX = 20;
 
-/** Returns what `blockedCards` shows. `problems` is the number of items. Throws like `rpc`. */
+/**
+ * Returns what `blockedCards` shows. `problems` is the number of items. Throws like `rpc`.
+ * @param {string} namespace
+ * @param {AbortSignal} signal
+ */
 export async function loadBlockedWork(namespace, signal) {
   const [blocked, { namespaces: [usage = {}] = [] }] =
     await Promise.all(['ListBlockedWork', 'DescribeUsage'].map((method) => rpc(method, { namespace }, { signal })));
@@ -26,38 +37,55 @@ export async function loadBlockedWork(namespace, signal) {
   return { quarantined, hasMoreQuarantined, openCircuits, quotas, problems };
 }
 
-/** Returns what `waitingCard` shows. Throws like `rpc`. */
+/**
+ * Returns what `waitingCard` shows. Throws like `rpc`.
+ * @param {string} namespace
+ * @param {AbortSignal} signal
+ */
 export async function loadWaitingWork(namespace, signal) {
   const [limits, { queues = [], nextPageToken }] = await Promise.all([
     listLimits(namespace, signal), rpc('ListTaskQueues', { namespace, pageSize: QUEUES_READ_MAX }, { signal }),
   ]);
   return {
     limits: limits.filter(({ status }) => status?.waiting > 0),
-    queues: queues.filter(({ state }) => state === 'STATE_BEHIND'),
+    queues: queues.filter((/** @type {Message} */ { state }) => state === 'STATE_BEHIND'),
     hasMoreQueues: Boolean(nextPageToken),
   };
 }
 
-/** Returns the cards for the result of `loadBlockedWork`. */
+/**
+ * Returns the cards for the result of `loadBlockedWork`.
+ * @param {string} namespace
+ * @param {BlockedWork} work
+ */
 export function blockedCards(namespace, { quarantined, hasMoreQuarantined, openCircuits, quotas }) {
+  /** @param {BlockedWork['quotas'][number]} quota */
   const quota = ({ used, max, setting, format }) => item(setting,
     ['The namespace has reached its quota ', named(`bristlecone.${setting}`), `: ${format(used)} of ${format(max)}.`],
     'Starts are rejected, and at twice the quota running workflows slow down. Raise it, or close or delete workflows.');
+  /** @param {string} name */
   const circuit = (name) => item(name, ['Calls to ', named(name), ' are suspended, because too many have failed.'],
     'All Nexus operations or callbacks for it wait. Repair the receiver, and they resume after the next trial call.');
   return [
-    list('Quarantined', quarantined.map((entity) => quarantinedItem(namespace, entity)),
+    list('Quarantined', quarantined.map((/** @type {Message} */ entity) => quarantinedItem(namespace, entity)),
       hasMoreQuarantined && `Only ${quarantined.length} are shown`),
     list('Quotas and circuit breakers', [...quotas.map(quota), ...openCircuits.map(circuit)]),
   ];
 }
 
-/** Returns the card for the result of `loadWaitingWork`, or `false` if nothing waits. */
+/**
+ * Returns the card for the result of `loadWaitingWork`, or `false` if nothing waits.
+ * @param {string} namespace
+ * @param {WaitingWork} work
+ */
 export function waitingCard(namespace, { limits, queues, hasMoreQueues }) {
+  /** @param {string} label @param {...Segment} path */
   const link = (label, ...path) => h('a', { href: href('namespaces', namespace, ...path) }, label);
+  /** @param {Message} message */
   const limit = ({ workflowType: type, status }) => item(`limit ${type}`,
     ['The limit on ', type ? named(type) : 'all types', ` has ${plural(status.waiting, 'workflow')} waiting.`],
     ['They begin when running workflows close. ', link('Open the workflow limits', 'workflow-limits')]);
+  /** @param {Message} message */
   const queue = ({ name, kind, total }) => item(`${kind} ${name}`,
     ['Task queue ', named(name), ` has workers, but is behind by ${plural(total.backlogCount, 'task')}.`],
     ['The oldest was scheduled ', time(total.oldestTaskTime, { relative: true }),
@@ -67,6 +95,10 @@ export function waitingCard(namespace, { limits, queues, hasMoreQueues }) {
   return list('Waiting for capacity', items, isPartial && 'There may be more');
 }
 
+/**
+ * @param {string} namespace
+ * @param {Message} entity
+ */
 function quarantinedItem(namespace, { kind, id, encodedId, reason }) {
   const onclick = async () => {
     const isReleased = await confirm({
@@ -82,10 +114,21 @@ function quarantinedItem(namespace, { kind, id, encodedId, reason }) {
     button('Release', { small: true, disabled: denied(CLUSTER, 'admin'), onclick }));
 }
 
+/**
+ * @param {string} title
+ * @param {Child[]} items
+ * @param {Child} [subtitle]
+ */
 function list(title, items, subtitle) {
   return items.length > 0 && card({ title, subtitle, flush: true }, h('ul', { class: 'obstacles' }, items));
 }
 
+/**
+ * @param {string} key
+ * @param {Child} sentence
+ * @param {Child} remedy
+ * @param {Child} [action]
+ */
 function item(key, sentence, remedy, action) {
   return h('li', { key, class: 'row' },
     h('div', null, h('h3', null, sentence), h('p', { class: 'muted' }, remedy)), action);

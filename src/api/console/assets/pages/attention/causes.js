@@ -6,14 +6,26 @@ import { payloadValue } from '../../lib/payloads.js';
 import { icon } from '../../lib/ui.js';
 import { blockedMessage } from './blocked-messages.js';
 
+/** @import { Message } from '../../lib/api.js' */
+/** @import { Child } from '../../lib/dom.js' */
+
+/** @typedef {{mark: string, section?: string, actions?: string[], remedy?: string, run?: 'open'|'failed'}} Cause */
+/** @typedef {Cause & {cause: string, subject: string, sentence: Child}} StuckReason */
+
 /** The search attribute. */
 export const STUCK = 'BristleconeStuck';
 
-/** Returns a user-chosen name as part of a sentence. */
+/**
+ * Returns a user-chosen name as part of a sentence.
+ * @param {string} text
+ */
 export const named = (text) => h('code', { title: text }, truncate(text, 80));
 
-// `mark` is the label in lists. `text` takes the reason's subject. `actions` are keys of `ACTIONS` in batch/actions.js.
-// A schedule's `run` says which of its runs to look at.
+/**
+ * `mark` is the label in lists. `text` takes the reason's subject. `actions` are keys of `ACTIONS` in batch/actions.js.
+ * A schedule's `run` says which of its runs to look at.
+ * @type {Map<string, Cause & {text: (subject: string) => Child}>}
+ */
 const CAUSES = new Map(Object.entries({
   WorkflowTaskNondeterministic: {
     section: 'tasks', mark: 'Task failing', actions: ['reset', 'terminate'],
@@ -96,7 +108,11 @@ const CAUSES = new Map(Object.entries({
   },
 }));
 
-/** Returns the entry of a reason's cause, with the reason's `subject` and its `sentence`. */
+/**
+ * Returns the entry of a reason's cause, with the reason's `subject` and its `sentence`.
+ * @param {string} reason
+ * @returns {StuckReason}
+ */
 export function explain(reason) {
   const [cause, ...rest] = reason.split(':');
   const subject = rest.join(':');
@@ -107,12 +123,19 @@ export function explain(reason) {
   return { ...known, cause, subject, sentence: known.text(subject) };
 }
 
-/** Returns the explained reasons in the search attributes of a list's entry. */
+/**
+ * Returns the explained reasons in the search attributes of a list's entry.
+ * @param {Message} entry
+ * @returns {StuckReason[]}
+ */
 export function reasonsOf({ searchAttributes }) {
   return (payloadValue(searchAttributes?.indexedFields?.[STUCK]) ?? []).map(explain);
 }
 
-/** Returns the badge that marks a row as stuck for these explained reasons, or `null` if there are none. */
+/**
+ * Returns the badge that marks a row as stuck for these explained reasons, or `null` if there are none.
+ * @param {{mark: string, sentence: Child}[]} reasons
+ */
 export function stuckBadge(reasons) {
   if (reasons.length === 0) return null;
   const title = reasons.map(({ sentence }) => h('span', null, sentence).textContent).join('\n');

@@ -7,15 +7,23 @@ import { icon, poll } from '../../lib/ui.js';
 import { isRefreshPaused } from '../list/paged.js';
 import { countProblems } from './index.js';
 
+/** @import { Tone } from '../../lib/widgets.js' */
+
 /** A count takes several calls to every shard. */
 const REFRESH_MS = 30_000;
 
-/** Returns an element that links to "Needs attention", unless the namespace is known to have no problem. */
+/**
+ * Returns an element that links to "Needs attention", unless the namespace is known to have no problem.
+ * @param {string} namespace
+ * @param {AbortSignal} signal
+ */
 export function problemCount(namespace, signal) {
   const element = h('span');
   const page = href('namespaces', namespace, 'attention');
+  /** @param {Tone} tone @param {string} text */
   const link = (tone, text) => h('a', { class: `badge tone-${tone}`, href: page }, icon('warning'), ' ', text);
   const unknown = () => link('neutral', 'Problems unknown');
+  /** @param {{count: number, hasMore: boolean}} problems */
   const view = ({ count, hasMore }) =>
     (count > 0 ? link('danger', `${plural(count, 'problem')}${hasMore ? ' or more' : ''}`) : hasMore && unknown());
   poll(async () => {

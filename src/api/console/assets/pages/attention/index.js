@@ -14,7 +14,25 @@ import { STUCK, explain, reasonsOf, stuckBadge } from './causes.js';
 import { endRamp, queuesWithoutWorker } from './no-worker.js';
 import { retryTasks } from './retry-tasks.js';
 
-/** @import { Message } from '../../lib/api.js' */
+/** @import { Json, Message } from '../../lib/api.js' */
+/** @import { Href, PageContext, Segment } from '../../lib/router.js' */
+/** @import { Target } from '../batch/actions.js' */
+/** @import { BlockedWork, WaitingWork } from './blocked-work.js' */
+/** @import { StuckReason } from './causes.js' */
+/** @import { QueueGroup } from './no-worker.js' */
+
+/**
+ * @typedef {{id?: Target['kind'], count: string, nouns: string[]}} RunKind `count` is the RPC that counts such runs.
+ */
+/**
+ * @typedef {Partial<StuckReason & QueueGroup> & {kind: RunKind, count: number, query: string, nouns?: string[]}} Group
+ *   Runs that are stuck for the same reason.
+ */
+/** @typedef {{groups: Group[], schedules: Message, workers: {unknown: string[], isPartial: boolean}}} Found */
+/**
+ * @typedef {Map<string, {time: number, count: number, failures: Promise<Json[]>}>} Examples
+ *   The sampled failures of each group.
+ */
 
 /** @type {[string, string][]} */
 const SECTIONS = [
@@ -22,7 +40,9 @@ const SECTIONS = [
   ['runs', 'Failing runs'], ['messages', 'Blocked messages'], ['callbacks', 'Failing callbacks'],
 ];
 // `id` is the section of the console that lists them. Standalone Nexus operations have none.
+/** @type {RunKind} */
 const WORKFLOWS = { id: 'workflows', count: 'CountWorkflowExecutions', nouns: ['workflow', 'workflows'] };
+/** @type {RunKind} */
 const ACTIVITIES = {
   id: 'activities', count: 'CountActivityExecutions', nouns: ['standalone activity', 'standalone activities'],
 };
@@ -37,14 +57,20 @@ const SAMPLED_RUNS = 10;
 const EXAMPLES_MS = 60_000;
 const SCHEDULES_MAX = 20;
 
-/** Renders the page. */
+/**
+ * Renders the page.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export function render(root, context) {
   const { params: { namespace }, signal } = context;
   const body = h('div', { class: 'stack' });
   const examples = new Map();
   const subtitle = 'Runs that are not making progress, grouped by cause, and schedules that keep failing.';
   replace(root, pageHeader({ title: 'Needs attention', subtitle }), body);
-  const loadAll = () => Promise.all([load, loadBlockedWork, loadWaitingWork].map((part) => part(namespace, signal)));
+  const loadAll = () =>
+    Promise.all([load(namespace, signal), loadBlockedWork(namespace, signal), loadWaitingWork(namespace, signal)]);
+  /** @param {[Found, BlockedWork, WaitingWork]} loaded */
   const viewAll = ([found, blocked, waiting]) => {
     const [first, last] = [blockedCards(namespace, blocked), waitingCard(namespace, waiting)];
     const cards = [...first, ...view(context, found, examples), last].filter(Boolean);
@@ -54,7 +80,11 @@ export function render(root, context) {
   live(body, { load: loadAll, view: viewAll, signal });
 }
 
-/** Returns the number of problems on the page, and whether there may be more. Throws like `rpc`. */
+/**
+ * Returns the number of problems on the page, and whether there may be more. Throws like `rpc`.
+ * @param {string} namespace
+ * @param {AbortSignal} signal
+ */
 export async function countProblems(namespace, signal) {
   const [{ groups, schedules, workers }, blocked] =
     await Promise.all([load(namespace, signal), loadBlockedWork(namespace, signal)]);
@@ -63,29 +93,45 @@ export async function countProblems(namespace, signal) {
   return { count, hasMore: Boolean(schedules.nextPageToken || blocked.hasMoreQuarantined || mayLackWorkers) };
 }
 
+/**
+ * @param {string} namespace
+ * @param {AbortSignal} signal
+ * @returns {Promise<Found>}
+ */
 async function load(namespace, signal) {
+  /** @param {string} method @param {Message} request */
   const call = (method, request) => rpc(method, { namespace, ...request }, { signal });
   // Everything but workflows can be turned off.
+  /** @param {string} method @param {Message} request @returns {Promise<Message>} */
   const optional = (method, request) => call(method, request).catch((error) =>
     ([Code.UNIMPLEMENTED, Code.PERMISSION_DENIED].includes(error.code) ? {} : Promise.reject(error)));
+  /** @param {RunKind} kind @param {string} query */
   const count = (kind, query) => (kind === WORKFLOWS ? call : optional)(kind.count, { query });
-  const marked = async (kind) => ((await count(kind, `GROUP BY ${STUCK}`)).groups ?? []).map((group) => {
+  /** @param {RunKind} kind @returns {Promise<Message[]>} */
+  const countByReason = async (kind) => (await count(kind, `GROUP BY ${STUCK}`)).groups ?? [];
+  /** @param {RunKind} kind */
+  const marked = async (kind) => (await countByReason(kind)).map((group) => {
     const reason = payloadValue(group.groupValues[0]);
     return { ...explain(reason), kind, count: Number(group.count), query: `${STUCK} = ${quote(reason)}` };
   });
+  /** @param {QueueGroup} group */
   const waiting = async (group) => {
     const { query, backlog, activityQueue } = group;
     if (backlog <= COUNTED_BACKLOG_MAX) {
+      /** @param {RunKind} kind */
       const counted = async (kind) => ({ ...group, kind, count: Number((await count(kind, query)).count ?? 0) });
       return Promise.all((activityQueue ? [WORKFLOWS, ACTIVITIES] : [WORKFLOWS]).map(counted));
     }
     // Even a list of one reads the whole backlog, unless its kind of run is rare. So it is the last resort.
+    /** @param {string} list */
     const has = (list) =>
       optional(list, { query, pageSize: 1 }).then((page) => Boolean(page.executions || page.nextPageToken));
     const hasActivities = activityQueue && await has('ListActivityExecutions');
     const hasWorkflows = !hasActivities || await has('ListWorkflowExecutions');
-    return [hasWorkflows && WORKFLOWS, hasActivities && ACTIVITIES].filter(Boolean).map((kind, _, kinds) =>
-      ({ ...group, kind, count: backlog, nouns: ['', kinds.length > 1 ? `tasks, some of ${kind.nouns[1]}` : 'tasks'] }));
+    const kinds = /** @type {RunKind[]} */ ([hasWorkflows && WORKFLOWS, hasActivities && ACTIVITIES].filter(Boolean));
+    return kinds.map((kind) =>
+      ({ ...group,
+        kind, count: backlog, nouns: ['', kinds.length > 1 ? `tasks, some of ${kind.nouns[1]}` : 'tasks'] }));
   };
   const withoutWorker = async () => {
     const { groups, ...rest } = await queuesWithoutWorker(namespace, signal);
@@ -99,12 +145,19 @@ async function load(namespace, signal) {
   return { groups: groups.sort((a, b) => b.count - a.count), schedules, workers };
 }
 
+/**
+ * @param {PageContext} context
+ * @param {Found} found
+ * @param {Examples} examples
+ */
 function view(context, { groups, schedules, workers }, examples) {
+  /** @param {...Segment} rest */
   const page = (...rest) => href('namespaces', context.params.namespace, ...rest);
+  /** @param {[string, string]} section */
   const section = ([id, title]) => {
     const own = groups.filter((group) => group.section === id);
     const more = id === 'workers' && workers.isPartial &&
-      h('a', { href: page('task-queues') }, 'More task queues may lack a worker');
+      h('a', { href: page('task-queues') }, 'More task queues may have no worker');
     const items = own.map((group, index) => groupView(context, group, index < EXAMPLES_MAX && examples));
     const list = h('ul', { class: 'groups' }, items);
     return (own.length > 0 || more) && card({ title, flush: true, actions: more }, list);
@@ -116,6 +169,11 @@ function view(context, { groups, schedules, workers }, examples) {
   return [unknown, ...SECTIONS.map(section), schedules.schedules && schedulesView(page, schedules)];
 }
 
+/**
+ * @param {PageContext} context
+ * @param {Group} group
+ * @param {Examples|false} examples
+ */
 function groupView(context, group, examples) {
   const { namespace } = context.params;
   const { kind, count, query, queue } = group;
@@ -135,12 +193,17 @@ function groupView(context, group, examples) {
     kind.id && actionButtons(context, group));
 }
 
+/**
+ * @param {PageContext} context
+ * @param {Group} group
+ */
 function actionButtons(context, { kind, query, count, actions, cause, subject, activityQueue, ramp }) {
   const activityType = cause?.startsWith('Activity') ? subject : undefined;
-  const target = { kind: kind.id, query, activityType, activityQueue, cause };
+  const target = /** @type {Target} */ ({ kind: kind.id, query, activityType, activityQueue, cause });
   const options = { small: true, disabled: denied(context.params.namespace, 'write') };
+  /** @param {string} name */
   const offer = (name) => {
-    const action = ACTIONS[kind.id][name];
+    const action = ACTIONS[target.kind][name];
     const onclick = () => startAction(context, target, name);
     return action && button(action.label, { ...options, kind: action.danger && 'danger', onclick });
   };
@@ -148,11 +211,17 @@ function actionButtons(context, { kind, query, count, actions, cause, subject, a
     button('Retry now', { ...options, onclick: () => retryTasks(context.params.namespace, { query, count }) });
   return h('div', { class: 'row' }, retry,
     ramp && button('End the ramp', { ...options, onclick: () => endRamp(context.params.namespace, ramp) }),
-    actions.map(offer),
+    /** @type {string[]} */ (actions).map(offer),
     button('More…', { ...options, onclick: () => chooseAction(context, target) }));
 }
 
-/** Returns an element that shows the distinct failures of some of the group's runs, which are loaded later. */
+/**
+ * Returns an element that shows the distinct failures of some of the group's runs, which are loaded later.
+ * @param {PageContext} context
+ * @param {Group} group
+ * @param {string} key
+ * @param {Examples} examples
+ */
 function example({ params: { namespace }, signal }, group, key, examples) {
   const known = examples.get(key);
   const isOutdated = !known || Date.now() - known.time > EXAMPLES_MS ||
@@ -161,16 +230,23 @@ function example({ params: { namespace }, signal }, group, key, examples) {
     const failures = sampleFailures(namespace, group, signal).catch(() => [null]);
     examples.set(key, { time: Date.now(), count: group.count, failures });
   }
-  const { time: loaded, failures } = examples.get(key);
+  const { time: loaded, failures } = /** @type {{time: number, failures: Promise<Json[]>}} */ (examples.get(key));
   const element = h('div', { class: 'example', key: `example ${loaded}`, keep: true });
   failures.then((found) => replace(element, failuresView(namespace, found, group.count)));
   return element;
 }
 
-/** An entry of `sample` is `null` if its run could not be read. */
+/**
+ * An entry of `sample` is `null` if its run could not be read.
+ * @param {string} namespace
+ * @param {Json[]} sample
+ * @param {number} count
+ */
 function failuresView(namespace, sample, count) {
+  /** @param {Message} run */
   const text = ({ type, message }) => truncate([type, message].filter(Boolean).join(': '), 300);
   const distinct = [...Map.groupBy(sample.filter((run) => run && text(run)), text)];
+  /** @param {[string, Message[]]} entry */
   const line = ([failure, runs]) => h('div', null, h('strong', null, `${runs.length}×`), ` ${failure} `,
     idText(runs[0].workflowId, runHref(namespace, runs[0].workflowId, runs[0].runId)));
   const caveat = sample.includes(null) ? 'Some failures could not be read.'
@@ -178,7 +254,13 @@ function failuresView(namespace, sample, count) {
   return [distinct.sort(([, a], [, b]) => b.length - a.length).map(line), caveat && h('p', { class: 'hint' }, caveat)];
 }
 
+/**
+ * @param {string} namespace
+ * @param {Group} group
+ * @param {AbortSignal} signal
+ */
 async function sampleFailures(namespace, group, signal) {
+  /** @param {string} order */
   const list = (order) => rpc('ListWorkflowExecutions',
     { namespace, query: `${group.query} ORDER BY StartTime ${order}`, pageSize: SAMPLED_RUNS / 2 }, { signal });
   const listed = (await Promise.all(['DESC', 'ASC'].map(list))).flatMap(({ executions = [] }) => executions);
@@ -186,15 +268,24 @@ async function sampleFailures(namespace, group, signal) {
   return Promise.all([...runs.values()].map((run) => loadExample(namespace, group, run, signal).catch(() => null)));
 }
 
+/**
+ * @param {string} namespace
+ * @param {Group} group
+ * @param {Message} execution
+ * @param {AbortSignal} signal
+ */
 async function loadExample(namespace, { cause, subject, section }, execution, signal) {
+  /** @param {string} method @param {Message} request */
   const call = (method, request) => rpc(method, { namespace, ...request }, { signal });
+  /** @param {Message} failure */
   const withMessage = async (failure) => failure && {
     ...execution, type: failure.applicationFailureInfo?.type,
     ...attributesOfFailure(await decodeLabels(failure, { namespace, signal })),
   };
   if (section === 'tasks') {
     const { history } = await call('GetWorkflowExecutionHistoryReverse', { execution, maximumPageSize: 10 });
-    const failed = history.events.map((event) => event.workflowTaskFailedEventAttributes).find(Boolean);
+    const failed = history.events.map((/** @type {Message} */ event) => event.workflowTaskFailedEventAttributes)
+      .find(Boolean);
     return withMessage(cause !== 'WorkflowTaskTimingOut' && failed?.failure);
   }
   if (section === 'messages' || cause === 'LocalActivityRetrying') return undefined;
@@ -204,20 +295,28 @@ async function loadExample(namespace, { cause, subject, section }, execution, si
   }
   if (cause === 'LocalActivityFailing') {
     const { history } = await call('GetWorkflowExecutionHistoryReverse', { execution, maximumPageSize: 50 });
-    const markers = history.events.map((event) => event.markerRecordedEventAttributes);
-    return withMessage(markers.find((marker) => marker?.failure && markerOf(marker)?.name === subject)?.failure);
+    const markers = history.events.map((/** @type {Message} */ event) => event.markerRecordedEventAttributes);
+    return withMessage(markers.find((/** @type {Message} */ marker) =>
+      marker?.failure && markerOf(marker)?.name === subject)?.failure);
   }
   const run = await call('DescribeWorkflowExecution', { execution });
   if (section === 'callbacks') {
-    const failing = run.callbacks.find(({ state, attempt }) => attempt > 0 && !/SUCCEEDED|FAILED/.test(state));
+    const failing = run.callbacks.find((/** @type {Message} */ { state, attempt }) =>
+      attempt > 0 && !/SUCCEEDED|FAILED/.test(state));
     return withMessage(failing?.lastAttemptFailure);
   }
-  const failures = cause.startsWith('Activity')
-    ? run.pendingActivities.filter(({ activityType }) => activityType.name === subject).map((at) => at.lastFailure)
-    : run.pendingNexusOperations.filter(({ endpoint }) => endpoint === subject).map((at) => at.lastAttemptFailure);
+  const failures = /** @type {string} */ (cause).startsWith('Activity')
+    ? run.pendingActivities.filter((/** @type {Message} */ { activityType }) => activityType.name === subject)
+      .map((/** @type {Message} */ at) => at.lastFailure)
+    : run.pendingNexusOperations.filter((/** @type {Message} */ { endpoint }) => endpoint === subject)
+      .map((/** @type {Message} */ at) => at.lastAttemptFailure);
   return withMessage(failures.find(Boolean));
 }
 
+/**
+ * @param {Href} page
+ * @param {Message} response
+ */
 function schedulesView(page, { schedules, nextPageToken }) {
   const all = nextPageToken && h('a', { href: page('schedules', { query: `${STUCK} IS NOT NULL` }) }, 'Show all');
   /** @param {Message} [action] */

@@ -6,6 +6,15 @@ import { confirm, toast } from '../../lib/ui.js';
 import { versionText } from '../run/dispatch.js';
 import { named } from './causes.js';
 
+/** @import { Message } from '../../lib/api.js' */
+/** @import { Child } from '../../lib/dom.js' */
+
+/**
+ * @typedef {{section: string, mark: string, queue: string, activityQueue?: string, actions: string[], backlog: number,
+ *   since: string, query: string, sentence: Child, remedy: string, ramp?: string|false}} QueueGroup
+ *   The tasks of one queue that no worker takes. `ramp` names the deployment whose ramp causes that.
+ */
+
 /** @typedef {{prefix: string, type: string, tasks: string}} Kind */
 
 const QUEUE_PAGES_MAX = 10;
@@ -20,7 +29,9 @@ const KINDS = new Map([
 /**
  * Returns a group for each queue without a worker, largest `backlog` first. `isPartial` is set if there may be more.
  * `unknown` names the queues of which the server cannot tell yet.
- * @returns {Promise<{groups: Object[], unknown: string[], isPartial: boolean}>}
+ * @param {string} namespace
+ * @param {AbortSignal} signal
+ * @returns {Promise<{groups: QueueGroup[], unknown: string[], isPartial: boolean}>}
  */
 export async function queuesWithoutWorker(namespace, signal) {
   const queues = [];
@@ -28,8 +39,10 @@ export async function queuesWithoutWorker(namespace, signal) {
   let nextPageToken;
   for (let pages = 0; pages === 0 || (nextPageToken && pages < QUEUE_PAGES_MAX); pages++) {
     const page = await rpc('ListTaskQueues', { namespace, pageSize: 1000, nextPageToken }, { signal });
-    queues.push(...(page.queues ?? []).filter(({ state, kind }) => state === 'STATE_NO_WORKER' && KINDS.has(kind)));
-    page.queues?.filter(({ state }) => state === 'STATE_UNKNOWN').forEach(({ name }) => unknown.add(name));
+    queues.push(...(page.queues ?? [])
+      .filter((/** @type {Message} */ { state, kind }) => state === 'STATE_NO_WORKER' && KINDS.has(kind)));
+    page.queues?.filter((/** @type {Message} */ { state }) => state === 'STATE_UNKNOWN')
+      .forEach((/** @type {Message} */ { name }) => unknown.add(name));
     nextPageToken = page.nextPageToken;
   }
   queues.sort((a, b) => b.total.backlogCount - a.total.backlogCount);
@@ -37,6 +50,12 @@ export async function queuesWithoutWorker(namespace, signal) {
   return { groups, unknown: [...unknown], isPartial: Boolean(nextPageToken) || queues.length > GROUPS_MAX };
 }
 
+/**
+ * @param {string} namespace
+ * @param {Message} queue
+ * @param {AbortSignal} signal
+ * @returns {Promise<QueueGroup>}
+ */
 async function groupOf(namespace, { name, kind, total, versions = {} }, signal) {
   const { prefix, type, tasks } = /** @type {Kind} */ (KINDS.get(kind));
   const isActivity = prefix === 'Activity';
@@ -71,7 +90,11 @@ async function groupOf(namespace, { name, kind, total, versions = {} }, signal) 
   };
 }
 
-/** Asks, and then ends the ramp of a deployment. */
+/**
+ * Asks, and then ends the ramp of a deployment.
+ * @param {string} namespace
+ * @param {string} deploymentName
+ */
 export async function endRamp(namespace, deploymentName) {
   const action = () => rpc('SetWorkerDeploymentRampingVersion', { namespace, deploymentName, identity: identity() });
   const message = ['The tasks of deployment ', named(deploymentName), ` in namespace ${namespace} go to its current ` +

@@ -9,6 +9,11 @@ import { button, dialog, errorText, formDialog, notice } from '../../lib/ui.js';
 import { INPUT_FIELDS } from '../run/query-tab.js';
 import { pendingTypes, resetPoints, versions } from './suggestions.js';
 
+/** @import { Json, Message } from '../../lib/api.js' */
+/** @import { Field, FormValues } from '../../lib/dialogs.js' */
+/** @import { PageContext } from '../../lib/router.js' */
+/** @import { Source } from './suggestions.js' */
+
 /**
  * @typedef {Object} Target
  * @property {'workflows'|'activities'} kind
@@ -19,9 +24,25 @@ import { pendingTypes, resetPoints, versions } from './suggestions.js';
  * @property {string} [cause] why the runs are stuck, if they are a group
  */
 
+/**
+ * @typedef {Object} Action An entry of `ACTIONS`.
+ * @property {string} label
+ * @property {string} type
+ * @property {string} text
+ * @property {boolean} [danger]
+ * @property {boolean} [closedToo]
+ * @property {(source: Source, target: Target) => Promise<Json>} [suggest]
+ * @property {(target: Target, suggested: Json) => Field[]} [fields]
+ * @property {(values: FormValues, target: Target) => Message|false} [options]
+ * @property {(values: FormValues, namespace: string) => [string, Message]|Promise<[string, Message]>} operation returns
+ *   the name of the operation's field in the request, and its value
+ */
+
 const IDS_SHOWN = 5;
 const REASON_FIELD = { name: 'reason', label: 'Reason', required: true, help: 'It is recorded with the operation.' };
+/** @param {FormValues} values */
 const selector = ({ type }) => (type ? { type } : { matchAll: true });
+/** @param {Target} target @param {string[]} types */
 const typeField = (target, types, required = false) => ({
   name: 'type', label: 'Activity type', required, options: types,
   value: target.activityType ?? (required && types.length === 1 ? types[0] : ''),
@@ -32,6 +53,7 @@ const typeField = (target, types, required = false) => ({
  * The actions by kind and name. `type` is a `BatchOperationType`, and `closedToo` marks those that the server also
  * applies to closed runs. `fields` gets the result of `suggest`, and `options` returns further fields of the
  * `BatchPlan`.
+ * @type {Record<Target['kind'], Record<string, Action>>}
  */
 export const ACTIONS = {
   workflows: {
@@ -120,7 +142,8 @@ export const ACTIONS = {
       operation: ({ behavior, version }) => {
         const [deploymentName, buildId] = version.split(/:(.*)/);
         const pinned = { behavior: 'PINNED_OVERRIDE_BEHAVIOR_PINNED', version: { deploymentName, buildId } };
-        const versioningOverride = { pinned: { pinned }, autoUpgrade: { autoUpgrade: true } }[behavior];
+        const versioningOverride =
+          { pinned: { pinned }, autoUpgrade: { autoUpgrade: true } }[/** @type {string} */ (behavior)];
         return ['updateWorkflowOptionsOperation',
           { workflowExecutionOptions: { versioningOverride }, updateMask: 'versioningOverride' }];
       },
@@ -155,8 +178,13 @@ export const ACTIONS = {
   },
 };
 
-/** Lets the user choose among all actions for a `Target`. */
+/**
+ * Lets the user choose among all actions for a `Target`.
+ * @param {PageContext} context
+ * @param {Target} target
+ */
 export function chooseAction(context, target) {
+  /** @param {[string, Action]} entry */
   const choice = ([name, { label, text, danger }]) => {
     const onclick = () => {
       element.close();
@@ -168,7 +196,12 @@ export function chooseAction(context, target) {
     h('dl', { class: 'key-values choices' }, Object.entries(ACTIONS[target.kind]).map(choice)));
 }
 
-/** Opens the dialog of one action for a `Target`, and then the page of the job. */
+/**
+ * Opens the dialog of one action for a `Target`, and then the page of the job.
+ * @param {PageContext} context
+ * @param {Target} target
+ * @param {string} name
+ */
 export async function startAction({ params: { namespace }, signal }, target, name) {
   const action = ACTIONS[target.kind][name];
   const isOff = target.kind === 'activities' && await rpc('DescribeNamespace', { namespace }).then(
@@ -182,6 +215,7 @@ export async function startAction({ params: { namespace }, signal }, target, nam
   const preview = await loadPreview(namespace, target, action, signal);
   if (!preview) return;
   const jobIds = requestIds();
+  /** @param {FormValues} values */
   const submit = async ({ reason, ...values }) => {
     if (!preview.plan) throw new Error('There is nothing to act on.');
     const [field, operation] = await action.operation({ reason, ...values }, namespace);
@@ -205,7 +239,14 @@ export async function startAction({ params: { namespace }, signal }, target, nam
   if (url && !signal.aborted) navigate(url);
 }
 
-/** Returns a `PreviewBatchResponse` with the `suggested` values, or `null` if it failed or the user has left. */
+/**
+ * Returns a `PreviewBatchResponse` with the `suggested` values, or `null` if it failed or the user has left.
+ * @param {string} namespace
+ * @param {Target} target
+ * @param {Action} action
+ * @param {AbortSignal} signal
+ * @returns {Promise<Message|null>}
+ */
 async function loadPreview(namespace, target, action, signal) {
   const status = h('div', { role: 'status' }, notice('neutral', 'Counting…'));
   const element = dialog({ title: action.label }, status);
@@ -224,12 +265,18 @@ async function loadPreview(namespace, target, action, signal) {
   }
 }
 
+/**
+ * @param {string} namespace
+ * @param {Target} target
+ * @param {Action} action
+ * @param {Message} preview
+ */
 function previewView(namespace, { kind, query }, { closedToo, danger, text }, preview) {
   const { plan, count = 0, sample = [], isLowerBound, isEverything } = preview;
   const state = closedToo ? '' : 'open ';
   const [one, many] = kind === 'workflows' ? ['workflow', 'workflows'] : ['activity', 'activities'];
   const amount = h('strong', null, isLowerBound && 'at least ', plural(count, state + one, state + many));
-  const ids = sample.slice(0, IDS_SHOWN).map(({ businessId }) => truncate(businessId, 60));
+  const ids = sample.slice(0, IDS_SHOWN).map((/** @type {Message} */ { businessId }) => truncate(businessId, 60));
   if (isLowerBound) ids.push('and more, too many to count');
   else if (count > ids.length) ids.push(`and ${formatCount(count - ids.length)} more`);
   const isAll = Boolean(plan && isEverything);

@@ -7,8 +7,15 @@ import { chart } from './chart.js';
 import { POINT_MS } from './model.js';
 import { formatCpu } from './nodes.js';
 
+/** @import { Message } from '../../lib/api.js' */
 /** @import { Tone } from '../../lib/widgets.js' */
+/** @import { Axis, Series } from './chart.js' */
 /** @import { Cluster, Timeline } from './model.js' */
+
+/**
+ * @typedef {{range: typeof RANGES[number], cursor: number|null, layout: string|null}} Choices
+ *   What the user has selected on the cluster page.
+ */
 
 /** The periods that the charts can show, each with the distance between the labels of its time axis. */
 export const RANGES = [
@@ -52,20 +59,24 @@ const NODE_CHARTS = [
  * Returns the charts with their heading.
  * @param {Cluster} cluster
  * @param {Timeline} timeline
- * @param {{range: Object, cursor: number|null}} choices an entry of `RANGES`, and the time to read out
- * @param {(changes: Object) => void} choose changes either choice
+ * @param {Choices} choices an entry of `RANGES`, and the time to read out
+ * @param {(changes: Partial<Choices>) => void} choose changes either choice
  */
 export function activity(cluster, timeline, { range, cursor }, choose) {
   // The newest point that all nodes can have reported.
   const end = Math.floor(cluster.time / POINT_MS) * POINT_MS - POINT_MS;
   const start = end - range.ms;
   const points = timeline.points.filter(({ at }) => at >= start && at <= end);
+  /** @type {Axis} */
   const axis = { start, end, tickMs: range.tickMs, points, cursor, oncursor: (at) => choose({ cursor: at }) };
   // A restart discards a node's samples, so the time before its first one does not show that it was down.
+  /** @param {string} id */
   const firstSampleAt = (id) => timeline.points.find((point) => point.nodes[id])?.at;
   const expected = cluster.nodes.map(({ nodeId, member }) =>
     [nodeId, firstSampleAt(nodeId) ?? timeMs(member.joined) ?? 0]);
+  /** @param {Message} point */
   const isPartial = (point) => expected.some(([id, since]) => !point.nodes[id] && since < point.at);
+  /** @param {string} id */
   const onselect = (id) => choose({ range: RANGES.find((option) => option.id === id) });
   return [
     h('div', { class: 'row' }, h('h2', { class: 'grow' }, 'Activity'),
@@ -81,12 +92,16 @@ export function activity(cluster, timeline, { range, cursor }, choose) {
  * @param {string} name
  * @param {string} field
  * @param {Tone} tone
+ * @returns {Series}
  */
 function rate(name, field, tone, dashed = false) {
   return { name, tone, dashed, value: (point) => point[field] ?? 0 };
 }
 
-/** @returns {import('./chart.js').Series[]} */
+/**
+ * @param {string} field
+ * @returns {Series[]}
+ */
 function percentiles(field) {
   return [
     { name: 'p50', tone: 'info', value: (point) => point[field]?.p50Ms },
@@ -94,6 +109,11 @@ function percentiles(field) {
   ];
 }
 
+/**
+ * @param {Cluster} cluster
+ * @param {string} field
+ * @returns {Series[]}
+ */
 function byNode(cluster, field) {
   return cluster.nodes.map(({ nodeId }, index) => ({
     name: `Node ${nodeId}`,

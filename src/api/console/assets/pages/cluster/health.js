@@ -4,30 +4,45 @@ import { h } from '../../lib/dom.js';
 import { NONE, formatCount, formatDuration, formatNumber, plural, timeMs } from '../../lib/format.js';
 import { badge, card, copyButton, notice, stats } from '../../lib/ui.js';
 
+/** @import { Message } from '../../lib/api.js' */
+/** @import { Count } from '../../lib/format.js' */
 /** @import { Tone } from '../../lib/widgets.js' */
+/** @import { Cluster } from './model.js' */
 
+/** @type {Record<string, [string, Tone]>} */
 const SEVERITIES = {
   SEVERITY_CRITICAL: ['Critical', 'danger'],
   SEVERITY_ERROR: ['Error', 'danger'],
   SEVERITY_WARNING: ['Warning', 'warning'],
 };
 
-/** Returns the verdict, with the failures that the cluster survives. */
+/**
+ * Returns the verdict, with the failures that the cluster survives.
+ * @param {Cluster} cluster
+ */
 export function headline(cluster) {
   const [tone, title] = verdict(cluster);
   return h('div', { class: 'cluster-headline' }, notice(tone, h('h2', null, title), h('p', null, tolerance(cluster))));
 }
 
-/** Returns the list of problems, or nothing if there are none. */
+/**
+ * Returns the list of problems, or nothing if there are none.
+ * @param {Cluster} cluster
+ */
 export function problems(cluster) {
   if (cluster.problems.length === 0) return null;
   return card({ title: 'Problems', subtitle: formatCount(cluster.problems.length), flush: true },
     h('ul', { class: 'cluster-problems' }, cluster.problems.map(problem)));
 }
 
-/** Returns the row of key figures. `point` is the current `StatisticsPoint`, or `null`. */
+/**
+ * Returns the row of key figures. `point` is the current `StatisticsPoint`, or `null`.
+ * @param {Cluster} cluster
+ * @param {Message|null} point
+ */
 export function figures(cluster, point) {
   const responding = cluster.nodes.filter((node) => node.report).length;
+  /** @param {Count} value */
   const rate = (value) => (point ? formatNumber(value) : NONE);
   const latency = point?.requestLatency;
   return stats([
@@ -49,7 +64,10 @@ export function figures(cluster, point) {
   ]);
 }
 
-/** @returns {[Tone, string]} */
+/**
+ * @param {Cluster} cluster
+ * @returns {[Tone, string]}
+ */
 function verdict(cluster) {
   if (cluster.quorumLost) return ['danger', 'Quorum lost'];
   if (cluster.problems.some(({ severity }) => severity === 'SEVERITY_CRITICAL')) return ['danger', 'Unhealthy'];
@@ -58,6 +76,7 @@ function verdict(cluster) {
   return ['success', warnings > 0 ? `Healthy, with ${plural(warnings, 'warning')}` : 'Healthy'];
 }
 
+/** @param {Cluster} cluster */
 function tolerance(cluster) {
   if (cluster.quorumLost) {
     const lost = cluster.groups.filter((group) => group.quorumLost).length;
@@ -72,6 +91,7 @@ function tolerance(cluster) {
   return 'Tolerates no further node failure. Do not stop a node now.';
 }
 
+/** @param {Message} message */
 function problem({ severity, kind, summary, remedy, commands = [], details = [] }) {
   const [name, tone] = SEVERITIES[severity] ?? ['Unknown', 'neutral'];
   return h('li', { key: kind },
@@ -79,16 +99,21 @@ function problem({ severity, kind, summary, remedy, commands = [], details = [] 
     h('div', null,
       h('h3', null, summary),
       h('p', { class: 'muted' }, remedy),
-      commands.map((command) => h('div', { class: 'cluster-command', key: command },
+      commands.map((/** @type {string} */ command) => h('div', { class: 'cluster-command', key: command },
         h('code', null, command), copyButton(command, `Copy ${command}`))),
       details.length > 0 && h('details', null, h('summary', null, 'Affected groups'),
-        h('ul', null, details.map((line) => h('li', null, line))))));
+        h('ul', null, details.map((/** @type {string} */ line) => h('li', null, line))))));
 }
 
+/**
+ * @param {Cluster} cluster
+ * @param {string} kind
+ */
 function has(cluster, kind) {
   return cluster.problems.some((found) => found.kind === kind);
 }
 
+/** @param {Cluster} cluster */
 function backup({ backup: state, time }) {
   if (!state) return { value: NONE, hint: 'Not configured' };
   const hint = state.isScheduled ? 'Scheduled' : 'No schedule';
@@ -96,6 +121,7 @@ function backup({ backup: state, time }) {
   return { value: formatDuration(Math.round((time - (timeMs(state.currentAsOf) ?? 0)) / 1000) * 1000), hint };
 }
 
+/** @param {Cluster} cluster */
 function archival({ isArchiving, archiveBacklog, archiveOldestAgeMs, groups }) {
   if (!isArchiving && !archiveBacklog) return { value: NONE, hint: 'Archival is off' };
   // Only leaders report a backlog.

@@ -12,13 +12,19 @@ import { nodes } from './nodes.js';
 import { shards } from './shards.js';
 
 /** @import { Failure } from '../../lib/api.js' */
+/** @import { PageContext } from '../../lib/router.js' */
+/** @import { Choices } from './activity.js' */
 /** @import { Cluster } from './model.js' */
 
 const REFRESH_MS = 1000;
 // A node responds within two seconds, even if its peers hang.
 const TIMEOUT_MS = 5000;
 
-/** Renders the page, and keeps it up to date until `signal` aborts. */
+/**
+ * Renders the page, and keeps it up to date until `signal` aborts.
+ * @param {HTMLElement} root
+ * @param {PageContext} context
+ */
 export function render(root, { query, signal }) {
   const timeline = new Timeline();
   const range = RANGES.find(({ id }) => id === query.get('range')) ?? RANGES[1];
@@ -35,6 +41,7 @@ export function render(root, { query, signal }) {
     page.classList.toggle('stale', Boolean(cluster && failure));
     drawCharts();
   };
+  /** @param {Partial<Choices>} changes @returns {unknown} */
   const choose = (changes) => {
     Object.assign(choices, changes);
     if ('cursor' in changes) return drawCharts();
@@ -63,6 +70,7 @@ export function render(root, { query, signal }) {
   }, REFRESH_MS, signal);
 }
 
+/** @param {Cluster|null} cluster */
 function header(cluster) {
   const subtitle = cluster && [
     cluster.name, ' · ', h('span', { class: 'mono', title: 'Cluster id' }, cluster.id),
@@ -71,6 +79,13 @@ function header(cluster) {
   return pageHeader({ title: 'Cluster', subtitle });
 }
 
+/**
+ * @param {Cluster} cluster
+ * @param {Failure|null} failure
+ * @param {Timeline} timeline
+ * @param {Choices} choices
+ * @param {(changes: Partial<Choices>) => void} choose
+ */
 function overview(cluster, failure, timeline, choices, choose) {
   return [
     h('div', { key: 'headline', role: 'status' }, failure ? staleNotice(cluster, failure) : headline(cluster)),
@@ -81,7 +96,11 @@ function overview(cluster, failure, timeline, choices, choose) {
   ];
 }
 
-// It replaces the headline, because old data must never say that the cluster is healthy.
+/**
+ * It replaces the headline, because old data must never say that the cluster is healthy.
+ * @param {Cluster} cluster
+ * @param {Failure} failure
+ */
 function staleNotice(cluster, failure) {
   // Screen readers must not repeat the notice whenever the age changes.
   const age = h('span', { 'aria-hidden': true }, ` (${formatRelative(cluster.receivedAt)})`);
@@ -92,6 +111,7 @@ function staleNotice(cluster, failure) {
     h('p', null, advice(failure))));
 }
 
+/** @param {Failure|null} failure */
 function placeholder(failure) {
   if (!failure) return loadingState();
   if (failure.code !== Code.PERMISSION_DENIED) {
@@ -105,6 +125,7 @@ function placeholder(failure) {
     h('code', null, 'bristlecone auth key create NAME --role read --cluster'));
 }
 
+/** @param {Failure} failure */
 function advice(failure) {
   // The node responded, so it is running.
   if (failure.status === 503) {

@@ -2,6 +2,10 @@
 
 import { timeMs } from '../../lib/format.js';
 
+/** @import { Message } from '../../lib/api.js' */
+
+/** @typedef {ClusterFields & Message} Cluster The fields of `Overview`, and those that `describeCluster` adds. */
+
 /** The time between two points of the statistics. */
 export const POINT_MS = 2000;
 
@@ -13,10 +17,11 @@ const RECENT_MS = 10_000;
 const CLOCK_STEP_MS_MIN = 5000;
 
 /**
- * @typedef {Object} Cluster The fields of `Overview`, among them:
- * @property {Object[]} groups each `Overview.Group`
- * @property {Object[]} nodes each `Overview.Node`, with its `member`, its `report` (a `NodeStatus`, unless it did not
+ * @typedef {Object} ClusterFields
+ * @property {Message[]} groups each `Overview.Group`
+ * @property {Message[]} nodes each `Overview.Node`, with its `member`, its `report` (a `NodeStatus`, unless it did not
  *   respond), `location` (such as `west/a`, or empty) and `lastSeenMs`. The nodes of a zone are adjacent
+ * @property {Message[]} problems
  * @property {number} time the responding node's time, in Unix milliseconds
  * @property {number} receivedAt the browser's time
  * @property {(nodeId: string) => string} label returns a name such as `node 3 (n3)`
@@ -24,17 +29,18 @@ const CLOCK_STEP_MS_MIN = 5000;
 
 /**
  * Returns what a response with an overview describes.
+ * @param {Message} status
  * @returns {Cluster}
  */
 export function describeCluster(status) {
-  const members = new Map(status.members.map((member) => [member.nodeId, member]));
-  const nodes = status.overview.nodes.map((node) => ({
+  const members = new Map(status.members.map((/** @type {Message} */ member) => [member.nodeId, member]));
+  const nodes = status.overview.nodes.map((/** @type {Message} */ node) => ({
     ...node,
     member: members.get(node.nodeId),
     location: locationOf(members.get(node.nodeId)),
     report: status.nodes?.[node.nodeId]?.node,
     lastSeenMs: status.lastSeenMs?.[node.nodeId],
-  })).sort((a, b) => a.location.localeCompare(b.location));
+  })).sort((/** @type {Message} */ a, /** @type {Message} */ b) => a.location.localeCompare(b.location));
   return {
     ...status.overview,
     nodes,
@@ -52,13 +58,17 @@ export function describeCluster(status) {
   };
 }
 
+/** @param {Message} member */
 function locationOf(member) {
   return [member?.locality?.region, member?.locality?.zone].filter(Boolean).join('/');
 }
 
 /** Accumulates the last 15 minutes of statistics. All times are those of the cluster, never the browser's. */
 export class Timeline {
-  /** The `StatisticsPoint`s, oldest first, each with `at` in Unix milliseconds. */
+  /**
+   * The `StatisticsPoint`s, oldest first, each with `at` in Unix milliseconds.
+   * @type {Message[]}
+   */
   points = [];
   /** @type {number|null} */
   #time = null;
@@ -66,10 +76,14 @@ export class Timeline {
 
   /** Returns the `statisticsSince` of the next request. */
   since() {
-    return new Date(this.points.length > 0 ? this.points.at(-1).at - OVERLAP_MS : 0).toISOString();
+    const newest = this.points.at(-1);
+    return new Date(newest ? newest.at - OVERLAP_MS : 0).toISOString();
   }
 
-  /** Adds the points of a response. */
+  /**
+   * Adds the points of a response.
+   * @param {Message} status
+   */
   add(status) {
     const [time, now] = [/** @type {number} */ (timeMs(status.time)), performance.now()];
     const step = this.#time === null ? 0 : time - this.#time - (now - this.#receivedAt);
@@ -79,7 +93,8 @@ export class Timeline {
       this.points = [];
       return;
     }
-    const added = (status.statistics ?? []).map((point) => ({ ...point, at: timeMs(point.time) }));
+    const added = (status.statistics ?? [])
+      .map((/** @type {Message} */ point) => ({ ...point, at: timeMs(point.time) }));
     const end = added[0]?.at ?? Infinity;
     this.points = [...this.points.filter(({ at }) => at < end && at > time - KEPT_MS), ...added];
   }

@@ -4,6 +4,12 @@ import { h } from '../../lib/dom.js';
 import { durationMs, enumName, formatBytes, formatDuration } from '../../lib/format.js';
 import { badge, card, idText, table } from '../../lib/ui.js';
 
+/** @import { Message } from '../../lib/api.js' */
+/** @import { Child } from '../../lib/dom.js' */
+/** @import { Column, Tone } from '../../lib/widgets.js' */
+/** @import { Cluster } from './model.js' */
+
+/** @type {Map<string, [string, Tone]>} */
 const HEALTH = new Map([
   ['ready', ['Ready', 'success']],
   ['starting', ['Starting', 'info']],
@@ -19,10 +25,15 @@ const BAR_WARNING_SHARE = 0.88;
 // A node does not lead while its clock is further off than this.
 const CLOCK_OFFSET_MS_MAX = 500;
 
-/** Returns the card with all current members. `point` is the current `StatisticsPoint`, or `null`. */
+/**
+ * Returns the card with all current members. `point` is the current `StatisticsPoint`, or `null`.
+ * @param {Cluster} cluster
+ * @param {Message|null} point
+ */
 export function nodes(cluster, point) {
+  /** @param {(report: Message) => Child} cell @returns {Column['cell']} */
   const reported = (cell) => (node) => (node.report ? cell(node.report) : null);
-  const columns = [
+  const columns = /** @type {Column[]} */ (/** @type {(Column|false)[]} */ ([
     { title: 'Node', cell: identity },
     cluster.nodes.some((node) => node.location) && { title: 'Zone', cell: (node) => node.location || null },
     { title: 'State', cell: state },
@@ -33,17 +44,21 @@ export function nodes(cluster, point) {
     { title: 'Memory', cell: reported(memory) },
     { title: 'Disk', cell: reported(disk) },
     { title: 'Clock', cell: reported(clockOffset), class: 'numeric' },
-  ].filter(Boolean);
+  ]).filter(Boolean));
   const subtitle = cluster.preferredRegion && `Leaders prefer the region ${cluster.preferredRegion}`;
   return card({ title: 'Nodes', subtitle, flush: true },
     table({ label: 'Nodes', columns, rows: cluster.nodes, key: (node) => node.nodeId }));
 }
 
-/** Formats CPU seconds per second as a percentage of one core. */
+/**
+ * Formats CPU seconds per second as a percentage of one core.
+ * @param {number} cores
+ */
 export function formatCpu(cores) {
   return `${Number((cores * 100).toFixed(cores < 0.1 ? 1 : 0))}%`;
 }
 
+/** @param {Message} message */
 function identity({ nodeId, member }) {
   return [
     h('div', { class: 'nowrap' }, `Node ${nodeId}`, member.name && [' (', idText(member.name), ')']),
@@ -51,6 +66,7 @@ function identity({ nodeId, member }) {
   ];
 }
 
+/** @param {Message} message */
 function state({ health, member, report, lastSeenMs }) {
   const [name, tone] = HEALTH.get(health) ?? [health, 'neutral'];
   const seen = lastSeenMs == null ? 'Not seen yet' : `Seen ${formatDuration(Math.ceil(lastSeenMs / 1000) * 1000)} ago`;
@@ -61,14 +77,17 @@ function state({ health, member, report, lastSeenMs }) {
   ];
 }
 
+/** @param {Message} report */
 function uptime(report) {
-  return report.uptime ? formatDuration(Math.floor(durationMs(report.uptime) / 1000) * 1000) : null;
+  return report.uptime ? formatDuration(Math.floor((durationMs(report.uptime) ?? 0) / 1000) * 1000) : null;
 }
 
+/** @param {Message} load */
 function cpu(load) {
   return load ? formatCpu(load.cpuCores ?? 0) : null;
 }
 
+/** @param {Message} message */
 function memory({ memoryBytes, memoryLimitBytes }) {
   if (!memoryBytes) return null;
   if (!memoryLimitBytes) return formatBytes(memoryBytes);
@@ -76,12 +95,20 @@ function memory({ memoryBytes, memoryLimitBytes }) {
   return bar('Memory', memoryBytes / memoryLimitBytes, parts);
 }
 
-// The bar shows the whole file system, because other files can fill it too.
+/**
+ * The bar shows the whole file system, because other files can fill it too.
+ * @param {Message} message
+ */
 function disk({ diskBytes, freeBytes = 0, dataBytes = 0 }) {
   if (!diskBytes) return null;
   return bar('Disk', 1 - freeBytes / diskBytes, [`${formatBytes(dataBytes)} data,`, `${formatBytes(freeBytes)} free`]);
 }
 
+/**
+ * @param {string} label
+ * @param {number} share
+ * @param {string[]} parts
+ */
 function bar(label, share, parts) {
   const percent = Math.round(Math.min(share, 1) * 100);
   const meter = { role: 'meter', 'aria-label': label, 'aria-valuenow': percent, title: `${percent}% used` };
@@ -90,6 +117,7 @@ function bar(label, share, parts) {
     parts.map((part) => [h('span', { class: 'hint nowrap' }, part), ' ']));
 }
 
+/** @param {Message} message */
 function clockOffset({ clockOffsetUs }) {
   if (clockOffsetUs == null) return null;
   const ms = Math.abs(clockOffsetUs / 1000);

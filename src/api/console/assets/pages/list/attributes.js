@@ -19,7 +19,10 @@ export async function searchAttributes(namespace, { attributes, lacksCustomAttri
   return new Map(entries.sort(([a], [b]) => Number(isPredefined(a)) - Number(isPredefined(b)) || a.localeCompare(b)));
 }
 
-/** Returns whether the server or the SDKs maintain an attribute among a workflow's own. */
+/**
+ * Returns whether the server or the SDKs maintain an attribute among a workflow's own.
+ * @param {string} name
+ */
 export function isPredefined(name) {
   return /^(Temporal|(BinaryChecksums|BatcherNamespace|BatcherUser|BuildIds)$)/.test(name);
 }

@@ -7,13 +7,14 @@ import { quote } from '../../lib/format.js';
 import { preference } from '../../lib/preferences.js';
 import { button, errorText, formDialog, toast } from '../../lib/ui.js';
 
-/** @import { Field } from '../../lib/dialogs.js' */
+/** @import { Field, FormValues } from '../../lib/dialogs.js' */
 
 const LABELS = new Map([
   ['=', 'is'], ['!=', 'is not'], ['>', 'is above'], ['>=', 'is at least'], ['<', 'is below'], ['<=', 'is at most'],
   ['STARTS_WITH', 'starts with'], ['IN', 'is one of'], ['BETWEEN', 'is between'], ['IS NULL', 'is not set'],
   ['IS NOT NULL', 'is set'],
 ]);
+/** @type {Record<string, Record<string, string>>} */
 const LABELS_BY_TYPE = {
   Datetime: { '>': 'is after', '>=': 'is at or after', '<': 'is before', '<=': 'is at or before' },
   Text: { '=': 'has a word of', '!=': 'has no word of' },
@@ -42,6 +43,7 @@ export async function buildFilter(namespace, loadAttributes, current) {
     list.append(row.element);
   };
   add();
+  /** @param {FormValues} values */
   const submit = ({ join, keeps }) => {
     if (rows.size === 0) throw new Error('Add a condition.');
     const built = [...rows].map((row) => row.text()).join(` ${join} `);
@@ -60,14 +62,21 @@ export async function buildFilter(namespace, loadAttributes, current) {
   });
 }
 
+/**
+ * @param {Map<string, string>} attributes
+ * @param {() => void} remove
+ * @returns {{element: HTMLElement, text: () => string}}
+ */
 function conditionRow(attributes, remove) {
+  /** @param {string} value */
   const option = (value, label = value) => h('option', { value }, label);
   const names = [...attributes.keys()].map((name) => option(name));
   const attribute = h('select', { 'aria-label': 'Attribute', oninput: () => showOperators() }, names);
   const operator = h('select', { 'aria-label': 'Operator', oninput: () => showValues() });
   const values = h('div', { class: 'row' });
   // The server takes a duration as text.
-  const type = () => (attribute.value === 'ExecutionDuration' ? 'Duration' : attributes.get(attribute.value));
+  const type = () =>
+    (attribute.value === 'ExecutionDuration' ? 'Duration' : /** @type {string} */ (attributes.get(attribute.value)));
   const showOperators = () => {
     const offered = attribute.value === 'ExecutionStatus' ? ['=', '!=', 'IN'] : operatorsOf(type());
     replace(operator, offered.map((name) => option(name, LABELS_BY_TYPE[type()]?.[name] ?? LABELS.get(name))));
@@ -87,6 +96,7 @@ function conditionRow(attributes, remove) {
   };
   const text = () => {
     const typed = [...values.children].map((input) => /** @type {HTMLInputElement|HTMLSelectElement} */ (input).value);
+    /** @param {string} value */
     const write = (value) => literal(type(), value);
     const operand = operator.value === 'IN'
       ? `(${typed[0].split(',').map((value) => value.trim()).filter(Boolean).map(write).join(', ')})`
@@ -101,6 +111,7 @@ function conditionRow(attributes, remove) {
   return { element, text };
 }
 
+/** @param {string} type */
 function inputOf(type) {
   return {
     Datetime: { type: 'datetime-local', title: isUtc() ? 'In UTC' : 'In local time' },
@@ -110,6 +121,10 @@ function inputOf(type) {
   }[type];
 }
 
+/**
+ * @param {string} type
+ * @param {string} value
+ */
 function literal(type, value) {
   if (type === 'Datetime') return quote(new Date(isUtc() ? `${value}Z` : value).toISOString().replace('.000', ''));
   if (type === 'Bool') return value;

@@ -13,7 +13,12 @@ import { button, errorText, field, formDialog, icon, idText, time, toast } from 
 import { searchAttributes } from './attributes.js';
 
 /** @import { Message } from '../../lib/api.js' */
-/** @import { PageContext } from '../../lib/router.js' */
+/** @import { Clauses } from '../../lib/filter.js' */
+/** @import { PageContext, QueryChanges } from '../../lib/router.js' */
+/** @import { Column } from '../../lib/widgets.js' */
+/** @import { ListLink, ListOptions } from './search.js' */
+
+/** @typedef {Column & {title: string, isText?: () => boolean}} NamedColumn A column whose title is plain text. */
 
 const COLUMNS_MAX = 20;
 /** The attribute of each default column, by its title. */
@@ -25,8 +30,7 @@ const DEFAULTS = new Map([
 /**
  * Returns `table` with the user's choice of `columns`, and with `tools`, the button that changes it.
  * @param {PageContext} context
- * @param {{columns: Object[], search: (query: string, token?: string) => Promise<Object>}} table has the default
- *   columns
+ * @param {Pick<ListOptions, 'key'|'search'> & {columns: NamedColumn[]}} table has the default columns
  */
 export function chosenColumns({ params: { namespace }, query: url, signal }, table) {
   const key = `columns.${namespace}`;
@@ -38,10 +42,12 @@ export function chosenColumns({ params: { namespace }, query: url, signal }, tab
   const defaults = new Map(table.columns.map((column) => [DEFAULTS.get(column.title) ?? column.title, column]));
   const known = new Map([...defaults, ...systemColumns(namespace)]);
   const names = url.get('columns')?.split(',').slice(0, COLUMNS_MAX).map(unescapeName) ?? [...defaults.keys()];
+  /** @param {QueryChanges} changes */
   const link = (changes) =>
     href('namespaces', namespace, 'workflows', { ...Object.fromEntries(url), page: '', ...changes });
   // Known before the first row is shown.
   const clauses = { condition: '' };
+  /** @param {string} query @param {string} [token] */
   const search = async (query, token) => {
     Object.assign(clauses, await parseFilter(namespace, url.get('query')?.trim() ?? '', { signal }));
     return table.search(query, token);
@@ -68,8 +74,13 @@ export function chosenColumns({ params: { namespace }, query: url, signal }, tab
   return { ...table, search, columns, tools: button('Columns', { kind: 'quiet', onclick: choose }) };
 }
 
-/** The system attributes that are fields of a `WorkflowExecutionInfo`, besides those of the default columns. */
+/**
+ * The system attributes that are fields of a `WorkflowExecutionInfo`, besides those of the default columns.
+ * @param {string} namespace
+ * @returns {[string, NamedColumn][]}
+ */
 function systemColumns(namespace) {
+  /** @param {string} title @param {Column['cell']} cell */
   const count = (title, cell) => ({ title, class: 'numeric', cell });
   /**
    * @param {string} title
@@ -82,8 +93,8 @@ function systemColumns(namespace) {
     cell: ({ [name]: run }) => run && idText(run[id], runHref(namespace, run.workflowId, run.runId)),
   });
   return Object.entries({
-    CloseTime: { title: 'Closed', cell: (run) => time(run.closeTime) },
-    ExecutionTime: { title: 'Execution time', cell: (run) => time(run.executionTime) },
+    CloseTime: { title: 'Closed', cell: (/** @type {Message} */ run) => time(run.closeTime) },
+    ExecutionTime: { title: 'Execution time', cell: (/** @type {Message} */ run) => time(run.executionTime) },
     HistoryLength: count('Events', (run) => run.historyLength && formatCount(run.historyLength)),
     HistorySizeBytes: count('History size', (run) => formatBytes(run.historySizeBytes)),
     StateTransitionCount: count('Transitions', (run) => run.stateTransitionCount),
@@ -94,9 +105,15 @@ function systemColumns(namespace) {
   });
 }
 
+/**
+ * @param {string} name
+ * @returns {NamedColumn}
+ */
 function attributeColumn(name) {
   // Each value says what type it has.
+  /** @type {string|undefined} */
   let type;
+  /** @param {Message} message */
   const cell = ({ searchAttributes: { indexedFields: fields = {} } = {} }) => {
     if (!Object.hasOwn(fields, name)) return null;
     const [payload, value] = [fields[name], payloadValue(fields[name])];
@@ -107,9 +124,16 @@ function attributeColumn(name) {
   return { title: name, class: 'secondary', cell, isText: () => type === 'Text' };
 }
 
-/** Makes a column's title a link that sorts descending, then ascending, and then restores the default order. */
+/**
+ * Makes a column's title a link that sorts descending, then ascending, and then restores the default order.
+ * @param {NamedColumn} column
+ * @param {string} name
+ * @param {Omit<Clauses, 'rest'>} clauses
+ * @param {ListLink} link
+ */
 function sortable(column, name, clauses, link) {
   const sort = () => clauses.sortedBy === name && (clauses.isDescending ? 'descending' : 'ascending');
+  /** @param {Event} event */
   const onclick = (event) => {
     if (!column.isText?.()) return;
     event.preventDefault();
@@ -125,6 +149,11 @@ function sortable(column, name, clauses, link) {
   return { ...column, heading, sort };
 }
 
+/**
+ * @param {Set<string>} offered
+ * @param {string[]} shown
+ * @param {Map<string, NamedColumn>} known
+ */
 function askForColumns(offered, shown, known) {
   const boxes = [...offered].map((name) => field({
     name: `column ${name}`, label: known.get(name)?.title ?? name, type: 'checkbox', value: shown.includes(name),
@@ -135,6 +164,7 @@ function askForColumns(offered, shown, known) {
     const chosen = [...offered].filter((_, index) => boxes[index].querySelector('input')?.checked);
     if (chosen.length > COLUMNS_MAX) throw new Error(`Choose at most ${COLUMNS_MAX} columns.`);
     // Columns with a title of their own keep their usual order.
+    /** @param {string} name */
     const rank = (name) => (known.has(name) ? [...known.keys()].indexOf(name) : known.size);
     return chosen.sort((a, b) => rank(a) - rank(b));
   };
@@ -142,10 +172,12 @@ function askForColumns(offered, shown, known) {
   return formDialog({ title: 'Choose columns', submitLabel: 'Apply', wide: true, message, submit });
 }
 
+/** @param {string} name */
 function escapeName(name) {
   return name.replace(/[%,]/g, encodeURIComponent);
 }
 
+/** @param {string} name */
 function unescapeName(name) {
   return name.replace(/%2[5C]/g, decodeURIComponent);
 }

@@ -5,10 +5,16 @@ import { h, replace } from '../../lib/dom.js';
 import { formatCount, plural } from '../../lib/format.js';
 import { download, formDialog, toast } from '../../lib/ui.js';
 
+/** @import { Message } from '../../lib/api.js' */
+
 const PAGE_SIZE = 1000;
 const RUNS_MAX = 100_000;
 
-/** Opens the dialog. The file is a JSON array of `WorkflowExecutionInfo`. Closing the dialog stops the download. */
+/**
+ * Opens the dialog. The file is a JSON array of `WorkflowExecutionInfo`. Closing the dialog stops the download.
+ * @param {string} namespace
+ * @param {string} query
+ */
 export function downloadList(namespace, query) {
   const progress = h('p', { role: 'status' });
   const submit = async () => {
@@ -19,7 +25,8 @@ export function downloadList(namespace, query) {
       const page = await rpc('ListWorkflowExecutions', { namespace, query, nextPageToken, pageSize });
       if (!progress.isConnected) return;
       // The browser can keep a blob on disk.
-      parts.push(new Blob((page.executions ?? []).map((run) => `${count++ > 0 ? ',' : ''}\n${JSON.stringify(run)}`)));
+      parts.push(new Blob((page.executions ?? [])
+        .map((/** @type {Message} */ run) => `${count++ > 0 ? ',' : ''}\n${JSON.stringify(run)}`)));
       replace(progress, `Read ${plural(count, 'workflow')} so far.`);
       nextPageToken = page.nextPageToken;
     } while (nextPageToken && count < RUNS_MAX);

@@ -8,6 +8,8 @@ import { preference, setPreference } from '../../lib/preferences.js';
 import { navigate } from '../../lib/router.js';
 import { button, card, emptyState, live, table } from '../../lib/ui.js';
 
+/** @import { Failure, Message } from '../../lib/api.js' */
+/** @import { ControlEvent } from '../../lib/dialogs.js' */
 /** @import { Child } from '../../lib/dom.js' */
 /** @import { Column } from '../../lib/widgets.js' */
 
@@ -16,8 +18,8 @@ export const PAGE_SIZE = 50;
 const EARLIER_PAGES_MAX = 200;
 
 /**
- * @typedef {{label: string, columns: Column[], key: (row) => string, empty: () => Child, signal: AbortSignal,
- *   load: (token?: string) => Promise<{rows?: Object[], nextPageToken?: string}>, failed?: (error) => Child,
+ * @typedef {{label: string, columns: Column[], key: (row: Message) => string, empty: () => Child, signal: AbortSignal,
+ *   load: (token?: string) => Promise<{rows?: Message[], nextPageToken?: string}>, failed?: (error: Failure) => Child,
  *   isCostly?: boolean, controls?: Child}} PagedOptions
  * A costly list refreshes only on request. See `table` and `live`.
  */
@@ -30,6 +32,7 @@ export function pagedTable({ label, columns, key, empty, load, failed, isCostly 
   const token = new URLSearchParams(location.search).get('page') ?? undefined;
   const body = h('div', { class: 'list-body' });
   const pager = h('nav', { class: 'row push', 'aria-label': 'Pages' }, pageButtons(token));
+  /** @param {Message} response */
   const view = ({ rows = [], nextPageToken }) => {
     patch(pager, pageButtons(token, nextPageToken));
     if (rows.length > 0) return table({ label, columns, key, rows });
@@ -38,6 +41,7 @@ export function pagedTable({ label, columns, key, empty, load, failed, isCostly 
   };
   const paused = () => isCostly || isRefreshPaused();
   const refresh = live(body, { load: () => load(token), view, failed, paused, signal, isSearch: true });
+  /** @param {ControlEvent} event */
   const toggle = (event) => {
     setPreference('autoRefresh', event.currentTarget.checked ? 'on' : 'off');
     refresh();
@@ -56,9 +60,14 @@ export function isRefreshPaused() {
   return preference('autoRefresh') === 'off';
 }
 
+/**
+ * @param {string|undefined} token
+ * @param {string} [nextToken]
+ */
 function pageButtons(token, nextToken) {
-  // `number` is unknown on a page that was opened from a link, and `earlier` then lacks the pages before it.
+  // `number` is unknown on a page that was opened from a link, and `earlier` then omits the pages before it.
   const { earlier = [], number = token ? null : 1 } = history.state ?? {};
+  /** @param {string|null|undefined} page @param {{earlier: (string|undefined)[], number: number|null}} [state] */
   const open = (page, state) => {
     const url = new URL(location.href);
     if (page) url.searchParams.set('page', page);
@@ -68,6 +77,7 @@ function pageButtons(token, nextToken) {
   const back = () => open(earlier.at(-1), { earlier: earlier.slice(0, -1), number: number && number - 1 });
   const forward = () =>
     open(nextToken, { earlier: [...earlier, token].slice(-EARLIER_PAGES_MAX), number: number && number + 1 });
+  /** @param {string} label @param {unknown} enabled @param {() => void} onclick */
   const step = (label, enabled, onclick) =>
     button(label, { small: true, key: label, 'data-focus': label, disabled: !enabled, onclick });
   return [

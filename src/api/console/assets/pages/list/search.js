@@ -13,9 +13,15 @@ import { buildFilter } from './builder.js';
 import { isRefreshPaused, pagedTable } from './paged.js';
 import { savedViews } from './views.js';
 
+/** @import { Failure, Message } from '../../lib/api.js' */
 /** @import { Child } from '../../lib/dom.js' */
-/** @import { PageContext } from '../../lib/router.js' */
+/** @import { Clauses } from '../../lib/filter.js' */
+/** @import { Count } from '../../lib/format.js' */
+/** @import { PageContext, QueryChanges } from '../../lib/router.js' */
 /** @import { PagedOptions } from './paged.js' */
+
+/** @typedef {Omit<PagedOptions, 'load'|'signal'> & SearchOptions} ListOptions */
+/** @typedef {(changes: QueryChanges) => string} ListLink Returns the list's URL with some parameters changed. */
 
 // The end of the server's message. Its start is Temporal's, with a position in an SQL statement that users never see.
 const SYNTAX_ERROR = /\((\d+) characters into the query(: expected .*)?\)$/;
@@ -27,7 +33,7 @@ const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
  * @property {string} section the page's path segment
  * @property {string} idAttribute the attribute that holds a row's id
  * @property {[string, string][]} examples descriptions and their queries
- * @property {(query: string, token?: string) => Promise<Object>} search takes the place of `load`
+ * @property {(query: string, token?: string) => Promise<Message>} search takes the place of `load`
  * @property {string} [countMethod] the RPC that counts by status
  * @property {[string, string][]} [attributes] names and types to complete instead of those of workflows
  * @property {boolean} [lacksCustomAttributes]
@@ -37,22 +43,25 @@ const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 /**
  * Returns the parts of a list page below its header. The URL holds the `query`, `status`, `columns` and `page`.
  * @param {PageContext} context
- * @param {Omit<PagedOptions, 'load'|'signal'> & SearchOptions} list
+ * @param {ListOptions} list
  */
 export function searchableList({ params: { namespace }, query: url, signal }, list) {
   const query = url.get('query')?.trim() ?? '';
   const status = list.countMethod ? url.get('status') : null;
   const columns = url.get('columns');
+  /** @param {QueryChanges} changes */
   const link = (changes) => href('namespaces', namespace, list.section, { query, status, columns, ...changes });
   const views = savedViews(namespace, list.section, { query, status, columns }, link);
   const input = h('input', {
     type: 'search', class: 'mono', 'aria-label': 'Filter', 'data-focus': 'filter', value: query.replace(/\n/g, ' '),
     placeholder: `Filter, such as ${list.examples[0][1]}`,
   });
+  /** @param {string} [token] */
   const load = async (token) => {
     const selected = status ? await narrow(namespace, query, `ExecutionStatus = ${quote(status)}`, { signal }) : query;
     return list.search(selected, token);
   };
+  /** @param {Failure} error */
   const failed = (error) => {
     if (error.code !== Code.INVALID_ARGUMENT || !(query || status) || url.has('page')) return list.failed?.(error);
     input.ariaInvalid = 'true';
@@ -70,13 +79,22 @@ export function searchableList({ params: { namespace }, query: url, signal }, li
   ];
 }
 
+/**
+ * @param {string} namespace
+ * @param {HTMLInputElement} input
+ * @param {() => Promise<Map<string, string>>} loadAttributes
+ * @param {ListOptions} list
+ * @param {ListLink} link
+ * @param {Child} saveButton
+ */
 function searchForm(namespace, input, loadAttributes, list, link, saveButton) {
   let attributes = new Map();
+  /** @param {{label: string, start: number}} option */
   const choose = ({ label, start }) => {
-    input.setRangeText(`${label} `, start, input.selectionEnd, 'end');
+    input.setRangeText(`${label} `, start, /** @type {number} */ (input.selectionEnd), 'end');
     box.update();
   };
-  const suggest = () => completions(input.value.slice(0, input.selectionStart), attributes);
+  const suggest = () => completions(input.value.slice(0, /** @type {number} */ (input.selectionStart)), attributes);
   const box = combobox(input, { suggest, choose });
   input.addEventListener('focus', async () => {
     if (attributes.size > 0) return;
@@ -85,9 +103,11 @@ function searchForm(namespace, input, loadAttributes, list, link, saveButton) {
     attributes = await loadAttributes().catch(() => attributes);
     if (document.activeElement === input && input.value !== before) box.update();
   });
+  /** @param {SubmitEvent} event */
   const onsubmit = async (event) => {
     event.preventDefault();
     const text = input.value.trim();
+    /** @param {Failure} error */
     const isMalformed = (error) => error.code === Code.INVALID_ARGUMENT;
     const isId = looksLikeId(text) && await parseFilter(namespace, text).then(() => false, isMalformed);
     if (input.isConnected) navigate(link({ query: isId ? idQuery(list, text) : text }));
@@ -102,18 +122,29 @@ function searchForm(namespace, input, loadAttributes, list, link, saveButton) {
     button('Examples', { kind: 'quiet', onclick: () => showExamples(list.examples, link) }), list.tools, saveButton);
 }
 
-/** Returns whether text that is not a filter was probably not meant as one. */
+/**
+ * Returns whether text that is not a filter was probably not meant as one.
+ * @param {string} text
+ */
 function looksLikeId(text) {
   return text !== '' && !/[=<>'"]|\s(in|is|between|starts_with|by)\b/i.test(text);
 }
 
-/** Returns the query for a pasted id. A UUID may be the id of a run. */
+/**
+ * Returns the query for a pasted id. A UUID may be the id of a run.
+ * @param {ListOptions} list
+ * @param {string} id
+ */
 function idQuery({ idAttribute, attributes }, id) {
   const own = `${idAttribute} STARTS_WITH ${quote(id)}`;
   const hasRuns = attributes?.some(([name]) => name === 'RunId') ?? true;
   return hasRuns && UUID.test(id) ? `RunId = ${quote(id.toLowerCase())} OR ${own}` : own;
 }
 
+/**
+ * @param {[string, string][]} examples
+ * @param {ListLink} link
+ */
 function showExamples(examples, link) {
   dialog({ title: 'Filter examples', wide: true }, h('div', { class: 'stack' },
     h('dl', { class: 'key-values' }, examples.map(([description, query]) => h('div', null, h('dt', null, description),
@@ -122,6 +153,12 @@ function showExamples(examples, link) {
       'Attribute names are case-sensitive. Press the down arrow in the filter field to see what can come next.')));
 }
 
+/**
+ * @param {Failure} error
+ * @param {string} query
+ * @param {ListOptions} list
+ * @param {ListLink} link
+ */
 function filterError(error, query, list, link) {
   const [, offset, expected] = SYNTAX_ERROR.exec(error.message) ?? [];
   const message = offset ? `Syntax error${expected ?? ''}.` : error.message;
@@ -134,7 +171,11 @@ function filterError(error, query, list, link) {
   return state;
 }
 
-// Shows the text around an error, and marks the word that ends at `offset`.
+/**
+ * Shows the text around an error, and marks the word that ends at `offset`.
+ * @param {string[]} characters
+ * @param {number} offset
+ */
 function excerpt(characters, offset) {
   const before = characters.slice(Math.max(offset - EXCERPT_CHARS, 0), offset).join('');
   const start = before.search(/\S*\s*$/);
@@ -143,26 +184,37 @@ function excerpt(characters, offset) {
     before.slice(0, start), h('mark', { class: 'syntax-error' }, before.slice(start)), after);
 }
 
-// Counting can take much longer than listing one page, so it has its own call and never delays the table.
+/**
+ * Counting can take much longer than listing one page, so it has its own call and never delays the table.
+ * @param {{namespace: string, method: string, query: string, status: string|null, link: ListLink,
+ *   signal: AbortSignal}} options
+ */
 function statusCounts({ namespace, method, query, status, link, signal }) {
   const target = h('nav', { class: 'row chips', 'aria-label': 'Status' });
+  /** @param {Clauses} clauses */
   const countByStatus = ({ condition }) =>
     rpc(method, { namespace, query: `${condition} GROUP BY ExecutionStatus`.trim() }, { signal });
+  /** @param {string} name @param {Child} label @param {Child} count */
   const chip = (name, label, count) => h('a', {
     key: name, href: link({ status: name === status ? '' : name }), 'data-focus': `status-${name}`,
     'aria-current': name === (status ?? '') || null,
   }, label, ' ', h('strong', null, count));
+  /** @param {string|null} total @param {Map<string, Count>} counts */
   const chips = (total, counts) => [
     chip('', 'All', total),
     [...new Set([...STATUSES, ...counts.keys()])].filter((name) => counts.has(name) || name === status)
       .map((name) => chip(name, statusBadge(name), total && formatCount(counts.get(name)))),
   ];
+  /** @param {Message} response */
   const view = ({ count, groups = [] }) =>
-    chips(formatCount(count), new Map(groups.map((group) => [payloadValue(group.groupValues?.[0]), group.count])));
+    chips(formatCount(count),
+      new Map(groups.map((/** @type {Message} */ group) => [payloadValue(group.groupValues?.[0]), group.count])));
+  /** @param {Failure} error */
   const hint = (error) => {
     if (error.code === Code.FAILED_PRECONDITION) return 'Too many to count. Add a time range to the filter.';
     return error.transient && 'Counts are not available.';
   };
+  /** @param {Failure} error */
   const failed = (error) => [chips(null, new Map()), hint(error) && h('span', { class: 'hint' }, hint(error))];
   // Old counts next to a current list would mislead, so even a transient failure replaces them.
   const load = () => parseFilter(namespace, query, { signal }).then(countByStatus)

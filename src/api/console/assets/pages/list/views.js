@@ -4,25 +4,33 @@ import { h, patch } from '../../lib/dom.js';
 import { preference, setPreference } from '../../lib/preferences.js';
 import { button, formDialog, toast } from '../../lib/ui.js';
 
+/** @import { ListLink } from './search.js' */
+
+/** @typedef {{name: string, query: string, status: ?string, columns: ?string}} View */
+
 const VIEWS_MAX = 30;
-const PARTS = ['query', 'status', 'columns'];
+const PARTS = /** @type {const} */ (['query', 'status', 'columns']);
 
 /**
  * Returns the `element` that lists the views, and the `button` that saves the current one.
  * @param {string} namespace
  * @param {string} section
  * @param {{query: string, status: ?string, columns: ?string}} current the parameters of the URL
- * @param {(changes: Object) => string} link
+ * @param {ListLink} link
  */
 export function savedViews(namespace, section, current, link) {
   const key = `views.${section}.${namespace}`;
   const element = h('nav', { class: 'row chips views', 'aria-label': 'Saved views' });
+  /** @param {View} view */
   const isCurrent = (view) => PARTS.every((part) => (view[part] ?? '') === (current[part] ?? ''));
+  /** @param {string} name */
   const others = (name) => load(key).filter((view) => view.name !== name);
+  /** @param {View[]} views */
   const store = (views) => {
     setPreference(key, JSON.stringify(views.sort((a, b) => a.name.localeCompare(b.name))));
     show();
   };
+  /** @param {string} name */
   const remove = (name) => {
     store(others(name));
     toast('View deleted');
@@ -53,9 +61,13 @@ export function savedViews(namespace, section, current, link) {
   return { element, button: button('Save view', { kind: 'quiet', onclick: save }) };
 }
 
+/**
+ * @param {string} key
+ * @returns {View[]}
+ */
 function load(key) {
   try {
-    return JSON.parse(preference(key, '[]')).filter((view) => typeof view.name === 'string');
+    return JSON.parse(preference(key, '[]')).filter((/** @type {View} */ view) => typeof view.name === 'string');
   } catch {
     return [];
   }

@@ -14,8 +14,9 @@ import { INPUT_FIELDS, loadMetadata } from './query-tab.js';
 import { sendUpdate } from './update.js';
 
 /** @import { Message } from '../../lib/api.js' */
-/** @import { Field } from '../../lib/dialogs.js' */
+/** @import { Field, FormValues } from '../../lib/dialogs.js' */
 /** @import { Child } from '../../lib/dom.js' */
+/** @import { LoadedRun, Run } from './run.js' */
 
 /** The reset dialog offers the first workflow task and this many of the last. The History tab offers all. */
 const RESET_POINTS_MAX = 200;
@@ -25,7 +26,10 @@ const REASON_FIELD = { name: 'reason', label: 'Reason', help: "It is recorded in
 /** The runs whose history is being downloaded. */
 const downloading = new WeakSet();
 
-/** Returns the buttons of the page's header. One that cannot be used says why. */
+/**
+ * Returns the buttons of the page's header. One that cannot be used says why.
+ * @param {LoadedRun} run
+ */
 export function actionButtons(run) {
   if (run.isImported) return null;
   const disabled = unavailable(run) ?? (run.isOpen ? null : 'The run has closed');
@@ -48,14 +52,21 @@ export function actionButtons(run) {
   ];
 }
 
-/** Returns a button that resets the run, by default to its last workflow task. */
+/**
+ * Returns a button that resets the run, by default to its last workflow task.
+ * @param {LoadedRun} run
+ * @param {number} [eventId]
+ */
 export function resetButton(run, eventId) {
   const disabled = unavailable(run) ?? (run.history.lastTaskId ? null : 'No workflow task has finished yet');
   const onclick = () => reset(run, eventId);
   return button(eventId ? 'Reset to here' : 'Reset', { small: Boolean(eventId), disabled, onclick });
 }
 
-/** Returns a button that ends the backoff of the run's failing workflow task. */
+/**
+ * Returns a button that ends the backoff of the run's failing workflow task.
+ * @param {Run} run
+ */
 export function retryTaskButton(run) {
   const onclick = async () => {
     try {
@@ -69,6 +80,7 @@ export function retryTaskButton(run) {
   return button('Retry now', { small: true, disabled: unavailable(run), onclick });
 }
 
+/** @param {Run} run */
 function unavailable(run) {
   if (run.isImported) return 'The run was read from a file';
   return denied(run.namespace, 'write') ?? (run.isGone ? 'The run is no longer in the cluster' : null);
@@ -76,10 +88,10 @@ function unavailable(run) {
 
 /**
  * Opens a dialog that names the run. `request(values)` returns the request's own fields. Resolves to the response.
- * @param {import('./run.js').Run} run
+ * @param {Run} run
  * @param {string} method
  * @param {{title: string, explanation: Child, fields: Field[], submitLabel: string, danger?: boolean, done: string,
- *   request: (values) => Message|Promise<Message>}} options
+ *   request: (values: FormValues) => Message|Promise<Message>}} options
  */
 async function act(run, method, { explanation, request, done, ...options }) {
   const target = keyValues([['Workflow ID', idText(run.workflowId)], ['Run ID', idText(run.runId)]]);
@@ -96,6 +108,7 @@ async function act(run, method, { explanation, request, done, ...options }) {
   return response;
 }
 
+/** @param {Run} run */
 function signal(run) {
   const requestId = requestIds();
   const names = h('datalist', { id: `signals-${uuid()}` });
@@ -112,6 +125,7 @@ function signal(run) {
   });
 }
 
+/** @param {Run} run */
 async function startAgain(run) {
   try {
     // The page's own copy of the event has labels that the codec server has decoded.
@@ -123,6 +137,7 @@ async function startAgain(run) {
   }
 }
 
+/** @param {Run} run */
 async function pause(run) {
   const isOff = await run.call('DescribeNamespace', {})
     .then(({ namespaceInfo }) => !namespaceInfo.capabilities?.workflowPause, () => false);
@@ -144,6 +159,7 @@ async function pause(run) {
   });
 }
 
+/** @param {Run} run */
 function unpause(run) {
   const requestId = uuid();
   return act(run, 'UnpauseWorkflowExecution', {
@@ -156,6 +172,7 @@ function unpause(run) {
   });
 }
 
+/** @param {Run} run */
 function cancel(run) {
   const requestId = uuid();
   return act(run, 'RequestCancelWorkflowExecution', {
@@ -169,6 +186,7 @@ function cancel(run) {
   });
 }
 
+/** @param {Run} run */
 function terminate(run) {
   return act(run, 'TerminateWorkflowExecution', {
     title: 'Terminate this run?',
@@ -181,6 +199,7 @@ function terminate(run) {
   });
 }
 
+/** @param {LoadedRun} run */
 async function reset(run, eventId = run.history.lastTaskId) {
   const requestId = requestIds();
   const response = await act(run, 'ResetWorkflowExecution', {
@@ -208,6 +227,10 @@ async function reset(run, eventId = run.history.lastTaskId) {
   if (response && !run.signal.aborted) navigate(runHref(run.namespace, run.workflowId, response.runId));
 }
 
+/**
+ * @param {LoadedRun} run
+ * @param {number} chosen
+ */
 function resetPoints({ history: { entries } }, chosen) {
   const tasks = entries.filter(endsTask);
   const firstRecent = tasks.length - RESET_POINTS_MAX;
@@ -220,7 +243,10 @@ function resetPoints({ history: { entries } }, chosen) {
   });
 }
 
-/** Saves the history in the format of `temporal workflow show --output json`. Payloads stay encoded, for replay. */
+/**
+ * Saves the history in the format of `temporal workflow show --output json`. Payloads stay encoded, for replay.
+ * @param {LoadedRun} run
+ */
 async function saveHistory(run) {
   if (downloading.has(run)) return toast('The download is being prepared', 'neutral');
   downloading.add(run);

@@ -4,10 +4,12 @@ import { timeMs } from '../../lib/format.js';
 import { at, name, say } from './phrase.js';
 
 /** @import { Message } from '../../lib/api.js' */
+/** @import { Part } from './phrase.js' */
+/** @import { Facts, Reason } from './waiting.js' */
 
 /** A worker with a free slot renews its poll every 60 s, but the server lists it for five minutes. */
 const POLLER_GONE_MS = 90_000;
-/** An open poll takes a task at once, so a task that has waited this long has met none. */
+/** An open poll takes a task immediately, so if a task has waited this long, no poll was open. */
 const DISPATCH_SLOW_MS = 10_000;
 
 /** Why the state of a queue can be unknown. */
@@ -18,7 +20,7 @@ export const UNKNOWN_WORKERS =
 /**
  * @typedef {object} Task
  * @property {"workflow" | "activity"} type
- * @property {import('./phrase.js').Part[]} subject Begins the sentence, such as "Activity charge".
+ * @property {Part[]} subject Begins the sentence, such as "Activity charge".
  * @property {string} queue
  * @property {number} since When it became ready, in milliseconds.
  * @property {string} [fairnessKey]
@@ -26,18 +28,30 @@ export const UNKNOWN_WORKERS =
  * @property {boolean} [mayLeaveVersion] Whether it may also run on the queue's own target version.
  */
 
-/** Returns the key of a queue in `Facts.queues`. */
+/**
+ * Returns the key of a queue in `Facts.queues`.
+ * @param {Task} task
+ */
 export function queueKey(task) {
   return `${task.type}:${task.queue}`;
 }
 
-/** Returns a deployment version as text, or "" for none. */
+/**
+ * Returns a deployment version as text, or "" for none.
+ * @param {Message|undefined} version
+ */
 export function versionText(version) {
   return version?.buildId ? `${version.deploymentName}:${version.buildId}` : '';
 }
 
-/** Returns whether no worker polls for one of these tasks, given their queue's description, if there is one. */
+/**
+ * Returns whether no worker polls for one of these tasks, given their queue's description, if there is one.
+ * @param {Task[]} tasks
+ * @param {Message} queue
+ * @param {number} now
+ */
 export function lacksPoller(tasks, queue, now) {
+  /** @param {Task} task */
   const hasPoller = (task) => targetVersions(task, queue).some((version) => isPolled(queue, version, now));
   return Boolean(queue) && !tasks.every(hasPoller);
 }
@@ -45,8 +59,8 @@ export function lacksPoller(tasks, queue, now) {
 /**
  * Returns the reason why `task` waits.
  * @param {Task} task
- * @param {import('./waiting.js').Facts} facts
- * @returns {import('./waiting.js').Reason}
+ * @param {Facts} facts
+ * @returns {Reason}
  */
 export function explainDispatch(task, { queues, listed, limits, now, skipped = 0 }) {
   const queue = queues?.[queueKey(task)];
@@ -60,6 +74,12 @@ export function explainDispatch(task, { queues, listed, limits, now, skipped = 0
   return { link: { queue: task.queue }, ...(reason ?? { kind: 'dispatch', text }) };
 }
 
+/**
+ * @param {Task} task
+ * @param {Message} queue
+ * @param {Message|undefined} listed
+ * @param {number} now
+ */
 function missingWorker(task, queue, listed, now) {
   if (!lacksPoller([task], queue, now)) return undefined;
   const versions = targetVersions(task, queue);
@@ -85,7 +105,7 @@ function missingWorker(task, queue, listed, now) {
       link: { deployment: version.slice(0, version.indexOf(':')) },
     };
   }
-  if ((queue.pollers ?? []).some((poller) => isPolled(queue, versionOf(poller), now))) {
+  if ((queue.pollers ?? []).some((/** @type {Message} */ poller) => isPolled(queue, versionOf(poller), now))) {
     return {
       kind: 'no-worker',
       text: say`${task.subject} cannot start, because ${where} has only versioned workers and no current version.`,
@@ -102,8 +122,12 @@ function missingWorker(task, queue, listed, now) {
   };
 }
 
+/**
+ * @param {Task} task
+ * @param {Message} limited
+ */
 function concurrencyLimit(task, { limit, status }) {
-  const key = status?.keys?.find((entry) => (entry.fairnessKey ?? '') === task.fairnessKey);
+  const key = status?.keys?.find((/** @type {Message} */ entry) => (entry.fairnessKey ?? '') === task.fairnessKey);
   const throttle = [key?.throttle, status?.throttle].find((value) => value && value !== 'THROTTLE_NONE');
   if (!throttle) return undefined;
   const where = say`task queue ${name(task.queue)}`;
@@ -147,6 +171,11 @@ function rateLimit(task, { stats, effectiveRateLimit, config }) {
   };
 }
 
+/**
+ * @param {Task} task
+ * @param {Message} queue
+ * @param {number} now
+ */
 function slowWorkers(task, queue, now) {
   const where = say`task queue ${name(task.queue)}`;
   const versions = targetVersions(task, queue);
@@ -175,7 +204,11 @@ function slowWorkers(task, queue, now) {
   };
 }
 
-/** Returns the versions that may get the task, most likely first. "" stands for unversioned workers. */
+/**
+ * Returns the versions that may get the task, most likely first. "" stands for unversioned workers.
+ * @param {Task} task
+ * @param {Message} queue
+ */
 function targetVersions(task, { versioningInfo: routing }) {
   const share = routing?.rampingVersionPercentage ?? 0;
   const targets = [versionText(routing?.currentDeploymentVersion)];
@@ -185,15 +218,25 @@ function targetVersions(task, { versioningInfo: routing }) {
   return [versionText(task.pinned), ...(task.mayLeaveVersion ? targets : [])];
 }
 
+/** @param {Message} poller */
 function versionOf({ deploymentOptions: options }) {
   return options?.workerVersioningMode === 'WORKER_VERSIONING_MODE_VERSIONED' ? versionText(options) : '';
 }
 
+/**
+ * @param {Message} queue
+ * @param {string} version
+ */
 function lastPoll(queue, version) {
-  const pollers = (queue.pollers ?? []).filter((poller) => versionOf(poller) === version);
-  return Math.max(0, ...pollers.map((poller) => timeMs(poller.lastAccessTime)));
+  const pollers = (queue.pollers ?? []).filter((/** @type {Message} */ poller) => versionOf(poller) === version);
+  return Math.max(0, ...pollers.map((/** @type {Message} */ poller) => timeMs(poller.lastAccessTime)));
 }
 
+/**
+ * @param {Message} queue
+ * @param {string} version
+ * @param {number} now
+ */
 function isPolled(queue, version, now) {
   return now - lastPoll(queue, version) < POLLER_GONE_MS;
 }

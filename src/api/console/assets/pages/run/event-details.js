@@ -9,7 +9,14 @@ import { attributesOf } from './events.js';
 import { endsTask } from './history.js';
 import { eventHref, fieldsView } from './values.js';
 
-/** Returns an element that fills with an event's fields once the event has been read. */
+/** @import { Message } from '../../lib/api.js' */
+/** @import { LoadedRun } from './run.js' */
+
+/**
+ * Returns an element that fills with an event's fields once the event has been read.
+ * @param {LoadedRun} run
+ * @param {number} id
+ */
 export function eventDetails(run, id) {
   const element = h('div', { class: 'run-event', key: id, keep: true });
   const load = async () => {
@@ -25,6 +32,10 @@ export function eventDetails(run, id) {
   return element;
 }
 
+/**
+ * @param {LoadedRun} run
+ * @param {Message} event
+ */
 function eventView(run, event) {
   const entry = run.history.entries[event.eventId];
   const { userMetadata, links, principal } = event;

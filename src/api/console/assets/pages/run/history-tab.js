@@ -10,6 +10,12 @@ import { EVENTS_MAX } from './history.js';
 import { PayloadSearch } from './payload-search.js';
 import { VirtualList } from './virtual-list.js';
 
+/** @import { ControlEvent } from '../../lib/dialogs.js' */
+/** @import { Props } from '../../lib/dom.js' */
+/** @import { Entry } from './events.js' */
+/** @import { History } from './history.js' */
+/** @import { LoadedRun } from './run.js' */
+
 const FILTERS = [
   ['', 'All events'],
   ['failed', 'Failures'],
@@ -21,6 +27,7 @@ const typeNames = new Map();
 
 /**
  * Returns the tab's element, and a function that brings it up to date.
+ * @param {LoadedRun} run
  * @param {URLSearchParams} query `type`, `search`, `payloads` and `order` choose the rows, and `event` names one to
  *   expand
  */
@@ -28,6 +35,7 @@ export function historyTab(run, query) {
   const choice = Object.fromEntries(CHOICES.map((name) => [name, query.get(name) ?? '']));
   const deep = new PayloadSearch(run, () => update());
   let linked = Number(query.get('event'));
+  /** @type {string|undefined} */
   let shown;
   const status = h('span');
   const empty = h('p', { class: 'table-empty', hidden: true }, 'No events match.');
@@ -49,6 +57,7 @@ export function historyTab(run, query) {
     empty.hidden = ids.length > 0 || !history.isComplete || Boolean(deep.progress);
     patch(status, progress(history) ?? deep.progress ?? countText(ids.length, history.length));
   };
+  /** @param {ControlEvent} event */
   const oninput = ({ target }) => {
     choice[target.name] = target.type === 'checkbox' && !target.checked ? '' : target.value;
     setQuery({ ...choice, event: '' });
@@ -72,43 +81,63 @@ export function historyTab(run, query) {
   return { element: card({ title: 'Event history', subtitle: status, actions, flush: true }, body), update };
 }
 
-/** Returns how much of the history has been read, or `undefined` if all has. */
+/**
+ * Returns how much of the history has been read, or `undefined` if all has.
+ * @param {History} history
+ */
 export function progress({ isComplete, loaded, length }) {
   if (loaded >= EVENTS_MAX) return `Only the first ${formatCount(loaded)} events are shown. Download the rest.`;
   if (isComplete) return undefined;
   return loaded < length ? `Loading: ${formatCount(loaded)} of ${plural(length, 'event')}` : 'Loading…';
 }
 
-/** Returns a `<select>` of `[value, label]` pairs. */
+/**
+ * Returns a `<select>` of `[value, label]` pairs.
+ * @param {Props} props
+ * @param {string[][]} options
+ */
 export function select(props, options) {
   return h('select', props, options.map(([value, label]) => h('option', { value }, label)));
 }
 
+/**
+ * @param {number} matching
+ * @param {number} all
+ */
 function countText(matching, all) {
   return matching === all ? plural(all, 'event') : `${formatCount(matching)} of ${plural(all, 'event')}`;
 }
 
-/** Splits the text of a search into words in lower case. */
+/**
+ * Splits the text of a search into words in lower case.
+ * @param {string} text
+ */
 export function wordsOf(text) {
   return text.toLowerCase().split(/\s+/).filter(Boolean);
 }
 
 /**
- * @param {import('./history.js').History} history
+ * @param {History} history
  * @param {Record<string, string>} choice
  * @param {PayloadSearch} deep
  */
 function matchingIds(history, { type, search }, deep) {
   const words = wordsOf(search);
+  /** @param {Entry} entry */
   const hasWords = (entry) => {
     const text = `${typeName(entry)} ${nameOf(history, entry)} ${entry.note}`.toLowerCase();
     return words.every((word) => word === String(entry.id) || text.includes(word) || deep.has(entry.id, word));
   };
+  /** @param {Entry} entry */
   const hasType = (entry) => !type || (type === 'failed' ? entry.failed : entry.category === type);
   const entries = history.entries.filter((entry) => hasType(entry) && (words.length === 0 || hasWords(entry)));
   return entries.map(({ id }) => id);
 }
 
+/**
+ * @param {History} history
+ * @param {Entry} entry
+ */
 function cells(history, entry) {
   const name = nameOf(history, entry);
   return [
@@ -122,10 +151,15 @@ function cells(history, entry) {
   ];
 }
 
+/**
+ * @param {History} history
+ * @param {Entry} entry
+ */
 function nameOf(history, entry) {
   return entry.name || (history.entries[entry.opener]?.name ?? '');
 }
 
+/** @param {Entry} entry */
 function typeName({ type }) {
   if (!typeNames.has(type)) typeNames.set(type, enumName(type));
   return typeNames.get(type);

@@ -10,6 +10,11 @@ import { poll } from '../../lib/ui.js';
 import { CLOSING, attributesOf, summarize } from './events.js';
 import { Spans } from './spans.js';
 
+/** @import { CallOptions, Failure, Json, Message } from '../../lib/api.js' */
+/** @import { Entry } from './events.js' */
+
+/** @typedef {{firstId: number, token: string|undefined}} PageStart */
+
 /** Reading stops here. By default, the server ends a run at 51,200 events. */
 export const EVENTS_MAX = 250_000;
 
@@ -20,11 +25,12 @@ const PAGE_TIMEOUT_MS = 70_000;
 /** The pause between long polls, which batches the events of a busy run. */
 const FOLLOW_PAUSE_MS = 250;
 const RETRY_PAUSE_MS = 1000;
+/** @type {(number|undefined)[]} */
 const FINAL_CODES = [Code.INVALID_ARGUMENT, Code.NOT_FOUND, Code.PERMISSION_DENIED, Code.DATA_LOSS];
 
 /** The history of one run. Its public fields are for reading. */
 export class History {
-  /** @type {import('./events.js').Entry[]} By event id. It has a gap until `isComplete`. */
+  /** @type {Entry[]} By event id. It has a gap until `isComplete`. */
   entries = [];
   /** The id of the last event before the gap. */
   loaded = 0;
@@ -33,30 +39,49 @@ export class History {
   /** Increases whenever events arrive. */
   revision = 0;
   spans = new Spans();
-  /** The first event, and the one that closed the run. */
+  /**
+   * The first event, and the one that closed the run.
+   * @type {Message|undefined}
+   */
   first;
+  /** @type {Message|undefined} */
   closing;
   /** The id of the event that ended the last workflow task, or 0. */
   lastTaskId = 0;
-  /** That event's attributes, unless the task completed. */
+  /**
+   * That event's attributes, unless the task completed.
+   * @type {Message|undefined}
+   */
   taskFailure;
-  /** The attributes of the event that began this run as a reset of another. */
+  /**
+   * The attributes of the event that began this run as a reset of another.
+   * @type {Message|undefined}
+   */
   reset;
   /** The memo and search attributes as of `loaded`, as payloads by name. */
   memo = {};
   searchAttributes = {};
   isArchived = false;
-  /** The error of the last read, if it failed. */
+  /**
+   * The error of the last read, if it failed.
+   * @type {Failure|undefined}
+   */
   error;
 
+  /** @type {(method: string, request: Message, options: CallOptions) => Promise<Message>} */
   #call;
   #request;
   #signal;
   #changed;
   #hasTail = false;
+  /** @type {{name?: string, version?: string}} */
   #sdk = {};
+  /** @type {string|undefined} */
   #token;
-  /** The first event id and the token of each page. */
+  /**
+   * The first event id and the token of each page.
+   * @type {PageStart[]}
+   */
   #pages = [];
   #cache = new Map();
   #cacheChars = 0;
@@ -64,8 +89,9 @@ export class History {
   /**
    * Starts reading, until `signal` aborts.
    * @param {{namespace: string, execution: object}} request
+   * @param {AbortSignal} signal
    * @param {() => void} changed called after each read
-   * @param {object[]} [imported] events to read in place of the node's
+   * @param {Message[]} [imported] events to read in place of the node's
    */
   constructor(request, signal, changed, imported) {
     this.#call = imported ? (method, { nextPageToken }) => importedPage(imported, method, nextPageToken) : rpc;
@@ -86,16 +112,22 @@ export class History {
     return [this.#sdk.name, this.#sdk.version].filter(Boolean).join(' ');
   }
 
-  /** Reads the rest of the page that has the event `id`, which is at most `loaded`. Throws an `ApiError`. */
+  /**
+   * Reads the rest of the page that has the event `id`, which is at most `loaded`. Throws an `ApiError`.
+   * @param {number} id
+   */
   async eventsFrom(id) {
-    const { token } = this.#pages.findLast(({ firstId }) => firstId <= id);
+    const { token } = /** @type {PageStart} */ (this.#pages.findLast(({ firstId }) => firstId <= id));
     return eventsOf(await this.#page(token, { waitNewEvent: true })).filter(({ eventId }) => Number(eventId) >= id);
   }
 
-  /** Returns the whole event of an entry. Throws an `ApiError` if it cannot be read. */
+  /**
+   * Returns the whole event of an entry. Throws an `ApiError` if it cannot be read.
+   * @param {number} id
+   */
   async event(id) {
     if (this.#cache.has(id)) return this.#cache.get(id).event;
-    const page = this.#pages.findLast(({ firstId }) => firstId <= id);
+    const page = /** @type {PageStart} */ (this.#pages.findLast(({ firstId }) => firstId <= id));
     const response = id > this.loaded ? await this.#tail() : await this.#shownPage(page.token);
     const event = eventsOf(response).find(({ eventId }) => Number(eventId) === id);
     if (!event) throw new Error('The event has not been read yet. Try again when the history has loaded.');
@@ -103,7 +135,7 @@ export class History {
     return event;
   }
 
-  /** Reads the history anew, and yields the events of each page, exactly as stored. Throws an `ApiError`. */
+  /** Reads the history again, and yields the events of each page, exactly as stored. Throws an `ApiError`. */
   async *pages() {
     let token;
     do {
@@ -113,13 +145,16 @@ export class History {
     } while (token);
   }
 
-  /** Runs a read, and returns whether to run it again. */
+  /**
+   * Runs a read, and returns whether to run it again.
+   * @param {() => Promise<boolean>} read
+   */
   async #attempt(read) {
     try {
       return await read();
     } catch (error) {
       if (isAbort(error)) return true;
-      this.error = error;
+      this.error = /** @type {Failure} */ (error);
       this.#changed();
       // Tokens are valid on every node, so reading continues after a failover.
       return !isFinal(error);
@@ -160,11 +195,19 @@ export class History {
     }
   }
 
+  /**
+   * @param {string|undefined} nextPageToken
+   * @param {Message} [options]
+   */
   #page(nextPageToken, options, signal = this.#signal) {
     const request = { ...this.#request, ...options, nextPageToken };
     return this.#call('GetWorkflowExecutionHistory', request, { signal, timeoutMs: PAGE_TIMEOUT_MS });
   }
 
+  /**
+   * @param {string|undefined} token
+   * @param {AbortSignal} [signal]
+   */
   async #shownPage(token, signal) {
     return this.#decode(await this.#page(token, { waitNewEvent: true }, signal));
   }
@@ -174,6 +217,7 @@ export class History {
     return this.#decode(await this.#call('GetWorkflowExecutionHistoryReverse', this.#request, options));
   }
 
+  /** @param {Message} response */
   #decode(response) {
     return decodeLabels(response, { namespace: this.#request.namespace, signal: this.#signal });
   }
@@ -183,7 +227,10 @@ export class History {
     this.#changed();
   }
 
-  /** Applies the next event in order. */
+  /**
+   * Applies the next event in order.
+   * @param {Message} event
+   */
   #append(event) {
     const entry = this.#note(event);
     const attributes = attributesOf(event);
@@ -199,7 +246,10 @@ export class History {
     }
   }
 
-  /** Records an event, in any order, and returns its entry. */
+  /**
+   * Records an event, in any order, and returns its entry.
+   * @param {Message} event
+   */
   #note(event) {
     const entry = summarize(event);
     this.entries[entry.id] = entry;
@@ -215,6 +265,7 @@ export class History {
     return entry;
   }
 
+  /** @param {Message} event */
   #remember(event) {
     const id = Number(event.eventId);
     if (this.#cache.has(id)) return;
@@ -231,22 +282,35 @@ export class History {
   }
 }
 
-/** Returns whether an entry ends a workflow task. A run can be reset to such an event. */
+/**
+ * Returns whether an entry ends a workflow task. A run can be reset to such an event.
+ * @param {Entry} entry
+ */
 export function endsTask(entry) {
   return entry.category === 'task' && (entry.failed || entry.type === 'WORKFLOW_TASK_COMPLETED');
 }
 
-/** Returns whether repeating the call that failed with `error` is pointless. */
+/**
+ * Returns whether repeating the call that failed with `error` is pointless.
+ * @param {unknown} error
+ */
 export function isFinal(error) {
-  return FINAL_CODES.includes(error?.code);
+  return FINAL_CODES.includes(/** @type {Failure|undefined} */ (error)?.code);
 }
 
-/** Returns why the workflow is quarantined, if `error` says that it is. */
+/**
+ * Returns why the workflow is quarantined, if `error` says that it is.
+ * @param {Failure|undefined} error
+ */
 export function quarantineOf(error) {
   return error?.kind === 'CAUSE_QUARANTINED' ? error.message.slice(error.message.indexOf(':') + 1).trim() : undefined;
 }
 
-/** Responds as the node would. The events are copied, because `decodeLabels` changes them. */
+/**
+ * Responds as the node would. The events are copied, because `decodeLabels` changes them.
+ * @param {Message[]} events
+ * @param {string} method
+ */
 async function importedPage(events, method, start = 0) {
   // Lets the browser paint and take input between pages.
   await new Promise((resolve) => setTimeout(resolve));
@@ -255,11 +319,19 @@ async function importedPage(events, method, start = 0) {
   return { history: { events: structuredClone(events.slice(start, end)) }, nextPageToken: end < events.length && end };
 }
 
+/**
+ * @param {Message} response
+ * @returns {Message[]}
+ */
 function eventsOf(response) {
   return response.history?.events ?? [];
 }
 
-/** Estimates the memory of a JSON value. */
+/**
+ * Estimates the memory of a JSON value.
+ * @param {Json} value
+ * @returns {number}
+ */
 function weigh(value) {
   if (typeof value === 'string') return value.length + 16;
   return Object.values(value ?? {}).reduce((sum, field) => sum + weigh(field), 32);

@@ -16,6 +16,9 @@ import { Run } from './run.js';
 import { statusBanner } from './status.js';
 import { summary } from './summary.js';
 
+/** @import { PageContext } from '../../lib/router.js' */
+/** @import { LoadedRun, RunParams } from './run.js' */
+
 const TABS = new Map([
   ['overview', { label: 'Overview', create: overviewTab }],
   ['history', { label: 'History', create: historyTab }],
@@ -27,7 +30,11 @@ const UPDATE_PAUSE_MS = 100;
 /** Durations and the timeline advance this often. */
 const TICK_MS = 1000;
 
-/** Shows the run `params.runId` of `params.workflowId`, its latest run, or the imported history `params.events`. */
+/**
+ * Shows the run `params.runId` of `params.workflowId`, its latest run, or the imported history `params.events`.
+ * @param {HTMLElement} root
+ * @param {Omit<PageContext, 'params'> & {params: RunParams & {tab: string}}} context
+ */
 export function render(root, { params, query, signal }) {
   const changed = throttle(() => signal.aborted || update());
   const run = new Run(params, signal, changed);
@@ -38,7 +45,7 @@ export function render(root, { params, query, signal }) {
     const isShown = Boolean(run.description) && run.error?.code !== Code.NOT_FOUND;
     patch(header, heading(run, isShown));
     patch(placeholder, !isShown && !run.quarantine && absence(run));
-    patch(facts, isShown && summary(run));
+    patch(facts, isShown && summary(/** @type {LoadedRun} */ (run)));
     banner.element.hidden = !isShown && !run.quarantine;
     panel.element.hidden = !isShown;
     if (!banner.element.hidden) banner.update();
@@ -50,6 +57,10 @@ export function render(root, { params, query, signal }) {
   signal.addEventListener('abort', () => clearInterval(ticker));
 }
 
+/**
+ * @param {Run} run
+ * @param {boolean} isShown
+ */
 function heading(run, isShown) {
   const { namespace, workflowId } = run;
   return pageHeader({
@@ -63,13 +74,14 @@ function heading(run, isShown) {
     badges: [
       copyButton(workflowId, 'Copy the workflow ID'),
       isShown && statusBadge(run.info.status),
-      isShown && run.history.isArchived && badge('Archived'),
+      isShown && run.history?.isArchived && badge('Archived'),
       run.isImported && badge('Imported'),
     ],
-    actions: isShown && actionButtons(run),
+    actions: isShown && actionButtons(/** @type {LoadedRun} */ (run)),
   });
 }
 
+/** @param {Run} run */
 function absence(run) {
   const { error } = run;
   if (!error) return loadingState();
@@ -80,29 +92,37 @@ function absence(run) {
     h('a', { href: allRunsHref(run) }, 'Search for runs with this workflow ID'));
 }
 
+/** @param {Run} run */
 function allRunsHref({ namespace, workflowId, history }) {
   const list = history?.isArchived ? 'archival' : 'workflows';
   return href('namespaces', namespace, list, { query: `WorkflowId = ${quote(workflowId)}` });
 }
 
-/** Switches tabs without navigating, because that would read the history again. A tab is created at its first use. */
+/**
+ * Switches tabs without navigating, because that would read the history again. A tab is created at its first use.
+ * @param {Run} run
+ * @param {string} initial
+ * @param {URLSearchParams} query
+ */
 function tabPanel(run, initial, query) {
   const offered = new Map([...TABS].filter(([, tab]) => !(run.isImported && tab.needsCluster)));
   let current = offered.has(initial) ? initial : query.has('event') ? 'history' : 'overview';
   const created = new Map();
   const bar = h('div');
   const element = h('div', { class: 'stack' }, bar);
+  /** @param {string} id */
   const onselect = (id) => {
     current = id;
     history.replaceState(history.state, '', run.tabHref(id));
     update();
   };
   const update = () => {
+    /** @param {string} id */
     const count = (id) => (id === 'history' ? formatCount(run.info.historyLength) : undefined);
     const items = [...offered].map(([id, { label }]) => ({ id, label, count: count(id) }));
     patch(bar, tabs({ label: 'Run', current, items, onselect }));
     if (!created.has(current)) {
-      // @ts-expect-error: `current` is always a key of `TABS`.
+      // @ts-expect-error: `current` is always a key of `TABS`, and tabs are shown only for a loaded run.
       created.set(current, TABS.get(current).create(run, query));
       element.append(created.get(current).element);
     }
@@ -112,8 +132,12 @@ function tabPanel(run, initial, query) {
   return { element, update };
 }
 
-/** Returns a function that makes `fn` run soon, but not within `UPDATE_PAUSE_MS` of its last run. */
+/**
+ * Returns a function that makes `fn` run soon, but not within `UPDATE_PAUSE_MS` of its last run.
+ * @param {() => void} fn
+ */
 function throttle(fn) {
+  /** @type {number|undefined} */
   let timer;
   let next = 0;
   return () => {

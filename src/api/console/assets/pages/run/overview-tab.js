@@ -10,9 +10,16 @@ import {
   failureView, fieldsView, mapView, patchIfChanged, payloads, queueLink, shortPayload, userMetadataView,
 } from './values.js';
 
+/** @import { Json, Message } from '../../lib/api.js' */
+/** @import { Duration, Time } from '../../lib/format.js' */
+/** @import { LoadedRun } from './run.js' */
+
 const PENDING_MAX = 20;
 
-/** Returns the tab's element, and a function that brings it up to date. */
+/**
+ * Returns the tab's element, and a function that brings it up to date.
+ * @param {LoadedRun} run
+ */
 export function overviewTab(run) {
   const chart = timeline(run);
   const [pending, data, metadata, callbacks] = ['', 'columns', 'columns', ''].map((name) => h('div', { class: name }));
@@ -26,7 +33,8 @@ export function overviewTab(run) {
     const { description, history, info, isOpen } = run;
     // A closed run still lists the activities that were pending, but they never run again.
     const activities = isOpen ? description.pendingActivities ?? [] : [];
-    const shown = activities.toSorted((a, b) => b.attempt - a.attempt).slice(0, limit);
+    const shown = activities.toSorted((/** @type {Message} */ a, /** @type {Message} */ b) => b.attempt - a.attempt)
+      .slice(0, limit);
     const maps = [info.memo?.fields, info.searchAttributes?.indexedFields];
     const { userMetadata = {} } = description.executionConfig ?? {};
     patchIfChanged(about, userMetadata, () => (userMetadata.summary || userMetadata.details) &&
@@ -40,6 +48,12 @@ export function overviewTab(run) {
   return { element: h('div', { class: 'stack' }, about, chart.element, pending, data, metadata, callbacks), update };
 }
 
+/**
+ * @param {LoadedRun} run
+ * @param {Message[]} shown
+ * @param {number} count
+ * @param {() => void} showMore
+ */
 function pendingCard(run, shown, count, showMore) {
   const subtitle = count > shown.length && `${shown.length} of ${formatCount(count)}, those with most attempts first`;
   const actions = subtitle && button('Show more', { small: true, onclick: showMore });
@@ -47,9 +61,15 @@ function pendingCard(run, shown, count, showMore) {
     shown.map((activity) => pendingActivity(run, activity)));
 }
 
+/**
+ * @param {LoadedRun} run
+ * @param {Message} activity
+ */
 function pendingActivity(run, activity) {
   const { activityOptions: options = {}, attempt, maximumAttempts, heartbeatDetails, lastFailure } = activity;
+  /** @param {Time} value */
   const when = (value) => value && time(value);
+  /** @param {Duration} value */
   const timeout = (value) => value && value !== '0s' && formatDuration(value);
   return h('div', { class: 'run-pending', key: activity.activityId },
     h('div', { class: 'row' }, h('h3', null, idText(activity.activityType?.name)), statusBadge(activity.state),
@@ -71,10 +91,13 @@ function pendingActivity(run, activity) {
       lastFailure && failureView(run, lastFailure, { open: false })));
 }
 
+/** @param {LoadedRun} run */
 function dataCards(run) {
   const { first, closing } = run.history;
   const { result, details, input } = attributesOf(closing);
+  /** @param {string} text */
   const absent = (text) => h('p', { class: 'muted' }, text);
+  /** @param {Json} value @param {string} text */
   const view = (value, text) => (value?.payloads ? payloads(run, value) : absent(text));
   const title = (input && 'Input of the next run') || (details && 'Details') || 'Result';
   return [
@@ -85,14 +108,23 @@ function dataCards(run) {
   ];
 }
 
+/**
+ * @param {LoadedRun} run
+ * @param {Message[]} maps
+ */
 function metadataCards(run, maps) {
   return ['Memo', 'Search attributes'].map((title, index) =>
     Object.keys(maps[index] ?? {}).length > 0 &&
     card({ title }, mapView(maps[index], (payload) => shortPayload(run, payload))));
 }
 
+/**
+ * @param {LoadedRun} run
+ * @param {Message[]} callbacks
+ */
 function callbacksCard(run, callbacks) {
   // A callback's headers are left out, because they hold its credentials.
+  /** @param {Message} callback */
   const view = ({ callback, trigger, ...rest }) => fieldsView(run, { url: callback?.nexus?.url, ...rest });
   return callbacks && card({ title: 'Callbacks', flush: true },
     callbacks.slice(0, PENDING_MAX).map((callback) => h('div', { class: 'run-pending' }, view(callback))));

@@ -2,11 +2,13 @@
 
 /**
  * A part of a sentence: our own words, a name that a user chose, or a time in milliseconds since the Unix epoch.
- * @typedef {string | {name: string} | {time: number}} Part
+ * @typedef {string | {name: string} | {time: number|null}} Part
  */
 
 /**
  * A template tag that builds a sentence. A value may be a part, a number or another sentence.
+ * @param {TemplateStringsArray} words
+ * @param {...(Part|Part[]|number|undefined)} values
  * @returns {Part[]}
  */
 export function say(words, ...values) {
@@ -14,17 +16,27 @@ export function say(words, ...values) {
   return parts.map((part) => (typeof part === 'number' ? part.toLocaleString('en-US') : part)).filter(Boolean);
 }
 
-/** Marks text that a user chose, such as a task queue's name. Long text is cut. */
+/**
+ * Marks text that a user chose, such as a task queue's name. Long text is cut.
+ * @param {string|undefined} text
+ */
 export function name(text) {
   return { name: clip(text, 120) };
 }
 
-/** Marks a time, given in milliseconds. */
+/**
+ * Marks a time, given in milliseconds.
+ * @param {number|null} time
+ */
 export function at(time) {
   return { time };
 }
 
-/** Returns at most `length` characters of the first line of `text`, with an ellipsis if that line is longer. */
+/**
+ * Returns at most `length` characters of the first line of `text`, with an ellipsis if that line is longer.
+ * @param {string|undefined} text
+ * @param {number} length
+ */
 export function clip(text, length) {
   const [line] = String(text ?? '').slice(0, length + 1).split('\n', 1);
   // A substring keeps its whole source in memory, so the characters are copied.

@@ -11,8 +11,10 @@ import {
 import { attributesOfFailure } from './events.js';
 import { payloads } from './values.js';
 
-/** @import { Failure } from '../../lib/api.js' */
+/** @import { CallOptions, Failure, Json, Message } from '../../lib/api.js' */
 /** @import { Field } from '../../lib/dialogs.js' */
+/** @import { Format } from '../../lib/payloads.js' */
+/** @import { Run } from './run.js' */
 
 const STACK_TRACE = '__stack_trace';
 const METADATA = '__temporal_workflow_metadata';
@@ -28,8 +30,10 @@ export const INPUT_FIELDS = [{ name: 'input', label: 'Input', type: 'textarea', 
 
 /**
  * Asks a worker about the workflow. Everything is empty if no worker responds, or its SDK is too old.
+ * @param {Run} run
+ * @param {CallOptions} [options]
  * @returns {Promise<{signals: string[], queries: string[], updates: string[], mayRetry: boolean,
- *   details: {text: string, isPrivate: boolean}|null}>}
+ *   details: {text: string, isPrivate?: boolean}|null}>}
  */
 export async function loadMetadata(run, options) {
   let metadata, isPrivate;
@@ -39,6 +43,7 @@ export async function loadMetadata(run, options) {
   } catch (error) {
     mayRetry = Boolean(/** @type {Failure} */ (error).transient);
   }
+  /** @param {unknown} definitions */
   const names = (definitions) => (Array.isArray(definitions) ? definitions : [])
     .map((definition) => definition?.name)
     .filter((name) => typeof name === 'string' && name !== '' && !name.startsWith('__'))
@@ -55,20 +60,24 @@ export async function loadMetadata(run, options) {
 
 /**
  * Returns the tab's element.
- * @param {URLSearchParams} query with `stack`, the stack trace is fetched at once
+ * @param {Run} run
+ * @param {URLSearchParams} query with `stack`, the stack trace is fetched immediately
  */
 export function queryTab(run, query) {
   if (run.isGone) return { element: emptyState('Not available', 'Only a run in the cluster can be queried.') };
   const result = h('div', { 'aria-live': 'polite' }, h('p', { class: 'muted' }, 'No query has run yet.'));
   const [handlers, details] = [h('div', { class: 'row' }), h('div')];
   let latest = 0;
+  /** @param {string} type @param {Format} [format] */
   const ask = async (type, input = '', format = {}) => {
     const turn = ++latest;
     replace(result, loadingState('Waiting for a worker…'));
     const view = await resultView(run, type, input, format);
     if (turn === latest) replace(result, view);
   };
+  /** @param {string} name */
   const control = (name) => /** @type {HTMLInputElement|HTMLTextAreaElement} */ (form.elements.namedItem(name));
+  /** @param {SubmitEvent} event */
   const onsubmit = (event) => {
     event.preventDefault();
     const format = { encoding: control('encoding').value, messageType: control('messageType').value };
@@ -79,6 +88,7 @@ export function queryTab(run, query) {
     h('div', { class: 'row' }, button('Run query', { type: 'submit', kind: 'primary' }),
       button('Stack trace', { onclick: () => ask(STACK_TRACE) })));
   showApplicable(form, INPUT_FIELDS);
+  /** @param {string} name */
   const choose = (name) => {
     control('type').value = name;
     form.requestSubmit();
@@ -95,6 +105,12 @@ export function queryTab(run, query) {
   return { element: h('div', { class: 'stack' }, columns, details) };
 }
 
+/**
+ * @param {Run} run
+ * @param {string} type
+ * @param {string} input
+ * @param {Format} format
+ */
 async function resultView(run, type, input, format) {
   try {
     const result = await runQuery(run, type, await encodeInput(input, run, format));
@@ -113,6 +129,12 @@ async function resultView(run, type, input, format) {
   }
 }
 
+/**
+ * @param {Run} run
+ * @param {string} queryType
+ * @param {Message|undefined} queryArgs
+ * @param {CallOptions} [options]
+ */
 async function runQuery(run, queryType, queryArgs, options) {
   const request = { execution: run.execution, query: { queryType, queryArgs } };
   const response = await run.call('QueryWorkflow', request, options);
@@ -120,6 +142,11 @@ async function runQuery(run, queryType, queryArgs, options) {
   return response.queryResult;
 }
 
+/**
+ * @param {Run} run
+ * @param {Message|undefined} result
+ * @returns {Promise<{value?: Json, isPrivate?: boolean}>}
+ */
 async function valueOf(run, result) {
   return result?.payloads ? decodeValue(result.payloads[0], run) : {};
 }

@@ -14,7 +14,13 @@ import { History, isFinal, quarantineOf } from './history.js';
 import { loadMetadata } from './query-tab.js';
 import { TONES, explain, isOpen, readyTasks } from './waiting.js';
 
-/** @import { Failure, Message } from '../../lib/api.js' */
+/** @import { CallOptions, Failure, Json, Message } from '../../lib/api.js' */
+/** @import { QueryChanges } from '../../lib/router.js' */
+/** @import { Task } from './dispatch.js' */
+/** @import { Facts, Reason } from './waiting.js' */
+
+/** @typedef {{namespace: string, workflowId: string, runId?: string, events?: Message[]}} RunParams */
+/** @typedef {Run & {history: History}} LoadedRun A run that has a description, and therefore a history. */
 
 const REFRESH_MS = 2000;
 /** Bounds the calls of one refresh. A task on a further queue gets a general explanation. */
@@ -35,20 +41,28 @@ export class Run {
   isGone = false;
   /** Whether the history comes from a file. The run then counts as gone. */
   isImported = false;
-  /** What a worker last said about the open run; see `loadMetadata`. */
+  /**
+   * What a worker last said about the open run; see `loadMetadata`.
+   * @type {Awaited<ReturnType<typeof loadMetadata>>|undefined}
+   */
   metadata;
 
   #runId;
   #changed;
+  /** @type {Json} */
   #description;
+  /** @type {Failure|undefined} */
   #error;
   /**
    * The `queues`, `listed` and `limits` of the run's ready tasks, and its `workflowLimits`.
-   * @type {Pick<import('./waiting.js').Facts, 'queues'|'listed'|'limits'|'workflowLimits'>}
+   * @type {Pick<Facts, 'queues'|'listed'|'limits'|'workflowLimits'>}
    */
   #dispatch = { queues: {}, limits: {}, workflowLimits: [] };
   #children = {};
-  /** The run's `RunProblems`. */
+  /**
+   * The run's `RunProblems`.
+   * @type {Message|undefined}
+   */
   #problems;
   #childrenDue = 0;
   /** The id of the workflow task that `metadata` reflects, and when a worker may be asked again. */
@@ -59,7 +73,7 @@ export class Run {
   /**
    * Loads the run, or the workflow's latest if there is no run id, until `signal` aborts. With `events`, it shows
    * that history instead.
-   * @param {{namespace: string, workflowId: string, runId?: string, events?: Message[]}} params
+   * @param {RunParams} params
    * @param {AbortSignal} signal
    * @param {() => void} changed called whenever something has been read
    */
@@ -122,7 +136,7 @@ export class Run {
 
   /** The current time on the run's clock, in milliseconds. */
   get now() {
-    if (this.isImported) return this.history?.entries.at(-1)?.time;
+    if (this.isImported) return /** @type {number} */ (this.history?.entries.at(-1)?.time);
     return serverNow() + this.#skipped;
   }
 
@@ -145,14 +159,23 @@ export class Run {
     });
   }
 
-  /** Returns the path of one of the page's tabs, with the parameters in `query`. */
+  /**
+   * Returns the path of one of the page's tabs, with the parameters in `query`.
+   * @param {string} tab
+   * @param {QueryChanges} [query]
+   */
   tabHref(tab, query = {}) {
     if (this.isImported) return href('namespaces', this.namespace, 'import', tab, query);
     const rest = this.runId ? [this.runId, tab === 'overview' ? undefined : tab] : [];
     return href('namespaces', this.namespace, 'workflows', this.workflowId, ...rest, query);
   }
 
-  /** Calls a method in the run's namespace, with the options of `rpc`. */
+  /**
+   * Calls a method in the run's namespace, with the options of `rpc`.
+   * @param {string} method
+   * @param {Message} request
+   * @param {CallOptions} [options]
+   */
   call(method, request, options) {
     return rpc(method, { namespace: this.namespace, ...request }, { signal: this.signal, ...options });
   }
@@ -165,7 +188,7 @@ export class Run {
     } catch (error) {
       if (isAbort(error)) return false;
       this.isGone = /** @type {Failure} */ (error).code === Code.NOT_FOUND;
-      this.#error = this.isGone ? undefined : error;
+      this.#error = this.isGone ? undefined : /** @type {Failure} */ (error);
       if (this.isGone) this.#readHistory();
       this.#changed();
       return !isFinal(error);
@@ -182,6 +205,7 @@ export class Run {
     return this.reasons().length > 0;
   }
 
+  /** @param {Message} description */
   #accept(description) {
     const virtualTime = timeMs(description.workflowExtendedInfo?.timeSkippingInfo?.currentTime);
     this.#skipped = virtualTime ? virtualTime - serverNow() : 0;
@@ -191,6 +215,7 @@ export class Run {
     this.#readHistory();
   }
 
+  /** @param {Message[]} [events] */
   #readHistory(events) {
     this.history ??= new History({ namespace: this.namespace, execution: this.execution }, this.signal, () => {
       const { length } = /** @type {History} */ (this.history);
@@ -219,12 +244,18 @@ export class Run {
     this.#changed();
   }
 
-  /** Returns the most urgent problem of each child that has one, by its run id in `parent`. */
+  /**
+   * Returns the most urgent problem of each child that has one, by its run id in `parent`.
+   * @param {Message} parent
+   * @param {{left: number}} budget
+   * @returns {Promise<Record<string, Reason>>}
+   */
   async #inspectChildren(parent, budget) {
-    const started = (parent.pendingChildren ?? []).filter((child) => child.runId);
-    const chosen = started.sort((a, b) => a.initiatedId - b.initiatedId).slice(0, budget.left);
+    const started = (parent.pendingChildren ?? []).filter((/** @type {Message} */ child) => child.runId);
+    const chosen = started.sort((/** @type {Message} */ a, /** @type {Message} */ b) => a.initiatedId - b.initiatedId)
+      .slice(0, budget.left);
     budget.left -= chosen.length;
-    const problems = await Promise.all(chosen.map(async ({ workflowId, runId }) => {
+    const problems = await Promise.all(chosen.map(async (/** @type {Message} */ { workflowId, runId }) => {
       // The latest run, because the child may have been retried or have continued as new.
       const description = await this.#ask('DescribeWorkflowExecution', { execution: { workflowId } });
       const parentId = description?.workflowExecutionInfo.parentExecution?.workflowId;
@@ -239,19 +270,31 @@ export class Run {
     return Object.fromEntries(problems.flat());
   }
 
-  /** A call that fails only makes the explanation less specific. */
+  /**
+   * A call that fails only makes the explanation less specific.
+   * @param {string} method
+   * @param {Message} request
+   * @returns {Promise<Json>}
+   */
   #ask(method, request) {
     return this.call(method, request, { timeoutMs: QUEUE_TIMEOUT_MS }).catch(() => undefined);
   }
 
+  /** @param {Message} #description */
   async #inspectProblems({ workflowExecutionInfo: { execution } }) {
     return (await this.#ask('DescribeWorkflowProblems', { execution }))?.problems;
   }
 
-  /** Asks why the ready tasks of a run wait. */
+  /**
+   * Asks why the ready tasks of a run wait.
+   * @param {Message} description
+   */
   async #inspectQueues(description) {
+    /** @type {Message[]} */
     const [queues, limits, listed] = [{}, {}, {}];
+    /** @param {string} method @param {Message} request */
     const ask = (method, request) => this.#ask(method, request);
+    /** @param {[string, Task[]]} entry */
     const inspect = async ([key, tasks]) => {
       const [{ type, queue }] = tasks;
       const taskQueueType = `TASK_QUEUE_TYPE_${type.toUpperCase()}`;
@@ -264,11 +307,13 @@ export class Run {
       if (!lacksPoller(tasks, queues[key], serverNow())) return;
       const page = await ask('ListTaskQueues', { namePrefix: queue, pageSize: 2 });
       const kind = `TASK_KIND_${type.toUpperCase()}`;
-      listed[key] = page ? page.queues?.find((each) => each.name === queue && each.kind === kind)
+      listed[key] = page ? page.queues?.find((/** @type {Message} */ each) => each.name === queue && each.kind === kind)
         : { state: 'STATE_UNKNOWN' };
     };
+    /** @param {Message} workflowExecutionInfo */
     const inspectLimits = async ({ type, priority }) => {
       const fairnessKeys = [priority?.fairnessKey ?? ''];
+      /** @param {string} workflowType */
       const describe = (workflowType) => ask('DescribeConcurrencyLimit', { workflowType, fairnessKeys });
       const described = await Promise.all([type.name, ''].map(describe));
       return described.map((response) => response?.queue).filter(Boolean);

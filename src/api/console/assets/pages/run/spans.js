@@ -3,10 +3,13 @@
 import { durationMs } from '../../lib/format.js';
 import { attributesOf, markerOf } from './events.js';
 
+/** @import { Message } from '../../lib/api.js' */
+/** @import { Entry } from './events.js' */
+
 /**
  * Times are milliseconds since the Unix epoch.
  * @typedef {object} Span
- * @property {import('./events.js').Entry} entry The event that opened it.
+ * @property {Entry} entry The event that opened it.
  * @property {number[]} eventIds
  * @property {number} [started] When a worker or handler took it. Before that, it was queued or being retried.
  * @property {number} [ended] Unset while it is open.
@@ -32,7 +35,7 @@ const OUTCOME = /(?<!CANCEL_REQUEST)_(COMPLETED|FAILED|TIMED_OUT|CANCELED|TERMIN
 
 /**
  * Returns the span of a single event. A local activity's marker is written after the activity has ended.
- * @param {import('./events.js').Entry} entry
+ * @param {Entry} entry
  * @param {Partial<ReturnType<typeof markerOf>>} [marker]
  */
 function finished(entry, { kind, attempt, from, to } = {}) {
@@ -50,7 +53,11 @@ export class Spans {
   /** @type {Set<Span>} */
   open = new Set();
 
-  /** Applies the next event of the history, given with its entry. */
+  /**
+   * Applies the next event of the history, given with its entry.
+   * @param {Entry} entry
+   * @param {Message} event
+   */
   add(entry, event) {
     const attributes = attributesOf(event);
     if (INSTANTS.has(entry.type)) {
@@ -58,18 +65,28 @@ export class Spans {
     } else if (OPENERS.has(entry.type)) {
       this.#begin(entry, attributes);
     } else if (this.all.has(entry.opener)) {
-      this.#advance(this.all.get(entry.opener), entry, attributes);
+      this.#advance(/** @type {Span} */ (this.all.get(entry.opener)), entry, attributes);
     }
   }
 
+  /**
+   * @param {Entry} entry
+   * @param {Message} attributes
+   */
   #begin(entry, { activityId, startToFireTimeout }) {
+    /** @type {Span} */
     const span = { entry, eventIds: [entry.id], activityId };
     if (!OPENERS.get(entry.type)) span.started = entry.time;
-    if (entry.category === 'timer') span.due = entry.time + durationMs(startToFireTimeout);
+    if (entry.category === 'timer') span.due = entry.time + /** @type {number} */ (durationMs(startToFireTimeout));
     this.all.set(entry.id, span);
     this.open.add(span);
   }
 
+  /**
+   * @param {Span} span
+   * @param {Entry} entry
+   * @param {Message} attributes
+   */
   #advance(span, entry, { attempt }) {
     span.eventIds.push(entry.id);
     if (entry.type.endsWith('_STARTED')) {

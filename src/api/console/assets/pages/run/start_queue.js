@@ -4,19 +4,24 @@ import { timeMs } from '../../lib/format.js';
 import { at, name, say } from './phrase.js';
 
 /** @import { Message } from '../../lib/api.js' */
+/** @import { Count } from '../../lib/format.js' */
+/** @import { Facts, Reason } from './waiting.js' */
 
-/** Returns whether the described run waits for a workflow limit. */
+/**
+ * Returns whether the described run waits for a workflow limit.
+ * @param {Message|undefined} description
+ */
 export function waitsForLimit(description) {
   return Boolean(description?.workflowExecutionInfo?.searchAttributes?.indexedFields?.TemporalWaitsForLimit);
 }
 
 /**
- * @param {import('./waiting.js').Facts} facts
- * @returns {import('./waiting.js').Reason}
+ * @param {Facts} facts
+ * @returns {Reason}
  */
 export function explainStartQueue({ description, workflowLimits = [] }) {
   const since = at(timeMs(description?.pendingWorkflowTask?.scheduledTime));
-  const which = workflowLimits.map(fullLimit).find(Boolean) ?? 'a workflow limit';
+  const which = workflowLimits.map(fullLimit).find(Boolean) || 'a workflow limit';
   return {
     kind: 'workflow-limit',
     text: say`The workflow has been waiting since ${since} for ${which}.`,
@@ -32,6 +37,7 @@ export function explainStartQueue({ description, workflowLimits = [] }) {
 function fullLimit({ workflowType, limit, status }) {
   const [key] = status?.keys ?? [];
   const types = workflowType ? say`type ${name(workflowType)}` : 'all types';
+  /** @param {Count} running @param {Count} max */
   const use = (running, max) => say`${Number(running ?? 0)} running, ${Number(max ?? running ?? 0)} allowed`;
   if (key?.throttle === 'THROTTLE_KEY') {
     const whose = key.fairnessKey ? say`key ${name(key.fairnessKey)}` : 'workflows without a key';

@@ -11,14 +11,19 @@ import { queueLink } from './values.js';
 import { requiredVersion } from './waiting.js';
 
 /** @import { Message } from '../../lib/api.js' */
+/** @import { LoadedRun } from './run.js' */
 
-/** Returns the summary. Facts that do not apply to the run are left out. */
+/**
+ * Returns the summary. Facts that do not apply to the run are left out.
+ * @param {LoadedRun} run
+ */
 export function summary(run) {
   const facts = [...basics(run), ...limits(run), ...relatives(run)].filter(([, value]) => value);
   return h('dl', { class: 'card run-summary', 'aria-label': 'Summary' },
     facts.map(([label, value]) => h('div', { key: label }, h('dt', null, label), h('dd', null, value))));
 }
 
+/** @param {LoadedRun} run */
 function basics(run) {
   const { info, namespace, runId, start } = run;
   const type = info.type?.name ?? '';
@@ -38,6 +43,7 @@ function basics(run) {
   ];
 }
 
+/** @param {LoadedRun} run */
 function limits({ description, info, isOpen, start }) {
   const { runExpirationTime, executionExpirationTime } = description.workflowExtendedInfo ?? {};
   // A run without a timeout has a time in the year 1.
@@ -50,8 +56,10 @@ function limits({ description, info, isOpen, start }) {
   ];
 }
 
+/** @param {LoadedRun} run */
 function relatives(run) {
   const { description, history, info, namespace, start, workflowId } = run;
+  /** @param {string} runId */
   const sibling = (runId) => runId && runId !== run.runId && idText(runId, runHref(namespace, workflowId, runId));
   /** @param {Message} [execution] */
   const other = ({ workflowId: id, runId } = {}) =>
@@ -71,10 +79,12 @@ function relatives(run) {
   ];
 }
 
+/** @param {Message} start */
 function attemptText({ attempt = 1, retryPolicy }) {
   return retryPolicy?.maximumAttempts ? `${attempt} of ${retryPolicy.maximumAttempts}` : String(attempt);
 }
 
+/** @param {LoadedRun} run */
 function version({ info, namespace }) {
   const { behavior, deploymentVersion, versionTransition } = info.versioningInfo ?? {};
   const pinned = requiredVersion(info);

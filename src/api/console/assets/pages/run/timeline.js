@@ -8,11 +8,22 @@ import { progress, select, wordsOf } from './history-tab.js';
 import { clip } from './phrase.js';
 import { VirtualList } from './virtual-list.js';
 
+/** @import { Message } from '../../lib/api.js' */
+/** @import { Absent, Tone } from '../../lib/widgets.js' */
+/** @import { LoadedRun } from './run.js' */
+/** @import { Span } from './spans.js' */
+
+/** @typedef {Map<string|undefined, Message>} Pending The pending activities, by id. */
+/** @typedef {{span: Span, from: number, started?: number, to: number, attempt?: number, state: string}} TimelineRow */
+/** @typedef {{ticks: {time: number, label: string}[], percent: (time: number) => string}} TimeScale */
+
 const FILTERS = [['', 'All'], ['open', 'Pending'], ['failed', 'Failed or retried']];
+/** @type {Record<string, string>} */
 const KINDS = {
   activity: 'Activity', timer: 'Timer', child: 'Child', nexus: 'Nexus', signal: 'Signal', update: 'Update',
   marker: 'Marker', workflow: 'Cancel',
 };
+/** @type {Record<string, Tone>} */
 const TONES = {
   Completed: 'success', Fired: 'neutral', Failed: 'danger', 'Timed out': 'danger', Terminated: 'danger',
   Canceled: 'neutral', Unfinished: 'neutral', Retrying: 'warning', Paused: 'warning', '': 'accent',
@@ -25,7 +36,10 @@ const TICK_STEPS = [
 ].sort((a, b) => a - b);
 const TICKS_MAX = 7;
 
-/** Returns the timeline's element, and a function that brings it up to date. */
+/**
+ * Returns the timeline's element, and a function that brings it up to date.
+ * @param {LoadedRun} run
+ */
 export function timeline(run) {
   const status = h('span');
   const axis = h('span', { class: 'run-track' });
@@ -35,8 +49,12 @@ export function timeline(run) {
     type: 'search', placeholder: 'Name, ID or input', 'aria-label': 'Search rows', oninput: () => update(),
   });
   const zoom = h('input', { type: 'checkbox', oninput: () => update() });
-  let pending, scale;
-  const rowOf = (id) => describeRow(run, run.history.spans.all.get(id), pending);
+  /** @type {Pending} */
+  let pending;
+  /** @type {TimeScale} */
+  let scale;
+  /** @param {number} id */
+  const rowOf = (id) => describeRow(run, /** @type {Span} */ (run.history.spans.all.get(id)), pending);
   const list = new VirtualList({
     label: 'Timeline',
     signal: run.signal,
@@ -54,7 +72,8 @@ export function timeline(run) {
   });
   const update = () => {
     const { history } = run;
-    pending = new Map(run.description.pendingActivities?.map((activity) => [activity.activityId, activity]));
+    pending = new Map(run.description.pendingActivities?.map((/** @type {Message} */ activity) =>
+      [activity.activityId, activity]));
     const ids = withWords(run, matchingIds(run, filter.value, pending), search.value);
     list.update(ids);
     empty.hidden = ids.length > 0 || !history.isComplete;
@@ -74,40 +93,64 @@ function legend() {
     h('i', { class: 'run-bar queued' }), 'Queued or retrying', h('i', { class: 'run-bar' }), 'Running');
 }
 
+/**
+ * @param {LoadedRun} run
+ * @param {number} id
+ */
 function detailsOf(run, id) {
-  return run.history.spans.all.get(id).eventIds.map((eventId) => eventDetails(run, eventId));
+  return /** @type {Span} */ (run.history.spans.all.get(id)).eventIds.map((eventId) => eventDetails(run, eventId));
 }
 
+/**
+ * @param {LoadedRun} run
+ * @param {string} filter
+ * @param {Pending} pending
+ */
 function matchingIds(run, filter, pending) {
   const { all, open } = run.history.spans;
   if (!filter) return [...all.keys()];
+  /** @param {Span} span */
   const isTroubled = (span) => {
     const { state, attempt } = describeRow(run, span, pending);
-    return TONES[state] === 'danger' || attempt > 1;
+    return TONES[state] === 'danger' || (attempt ?? 0) > 1;
   };
   const spans = filter === 'open' ? [...open].filter(() => run.isOpen) : [...all.values()].filter(isTroubled);
   return spans.map((span) => span.entry.id);
 }
 
+/**
+ * @param {LoadedRun} run
+ * @param {number[]} ids
+ * @param {string} text
+ */
 function withWords(run, ids, text) {
   const words = wordsOf(text);
   return words.length === 0 ? ids : ids.filter((id) => {
-    const span = run.history.spans.all.get(id);
+    const span = /** @type {Span} */ (run.history.spans.all.get(id));
     const label = `${span.entry.name} ${noteOf(span)} ${span.entry.input}`.toLowerCase();
     return words.every((word) => label.includes(word));
   });
 }
 
-/** Returns what tells a row from the others with its name. */
+/**
+ * Returns what tells a row from the others with its name.
+ * @param {Span} span
+ */
 function noteOf({ entry, activityId }) {
   if (entry.hasSummary || entry.category === 'timer' || entry.category === 'child') return entry.note;
   return [activityId && `#${clip(activityId, 40)}`, entry.input].filter(Boolean).join(' ');
 }
 
-/** Completes a span with the description, because an activity's start is an event only once the activity has ended. */
+/**
+ * Completes a span with the description, because an activity's start is an event only once the activity has ended.
+ * @param {LoadedRun} run
+ * @param {Span} span
+ * @param {Pending} pending
+ * @returns {TimelineRow}
+ */
 function describeRow(run, span, pending) {
-  const from = span.kind ? span.started : span.entry.time;
-  const row = { span, from, started: span.started, to: span.ended, attempt: span.attempt };
+  const from = span.kind ? /** @type {number} */ (span.started) : span.entry.time;
+  const row = { span, from, started: span.started, to: /** @type {number} */ (span.ended), attempt: span.attempt };
   if (span.ended !== undefined) return { ...row, state: span.outcome ? enumName(span.outcome) : '' };
   if (!run.history.isComplete) return { ...row, to: row.started ?? row.from, state: 'Loading' };
   if (!run.isOpen) return { ...row, to: endOf(run), state: 'Unfinished' };
@@ -117,6 +160,11 @@ function describeRow(run, span, pending) {
   return { ...row, started, attempt, to: Math.max(run.now, row.from), state: openState(span, activity, started) };
 }
 
+/**
+ * @param {Span} span
+ * @param {Message|undefined} activity
+ * @param {number|undefined} started
+ */
 function openState(span, activity, started) {
   if (span.due) return 'Waiting';
   if (activity?.state.endsWith('_CANCEL_REQUESTED')) return 'Canceling';
@@ -125,11 +173,17 @@ function openState(span, activity, started) {
   return activity?.attempt > 1 ? 'Retrying' : 'Queued';
 }
 
+/** @param {LoadedRun} run */
 function endOf(run) {
   return timeMs(run.info.closeTime) ?? run.now;
 }
 
-/** Returns the time axis for `rows`, or for the whole run if there are none. Ticks count from the run's start. */
+/**
+ * Returns the time axis for `rows`, or for the whole run if there are none. Ticks count from the run's start.
+ * @param {LoadedRun} run
+ * @param {TimelineRow[]} rows
+ * @returns {TimeScale}
+ */
 function scaleOf(run, rows) {
   const origin = run.history.entries[1]?.time ?? timeMs(run.info.startTime);
   const from = rows.length > 0 ? Math.min(...rows.map((row) => row.from)) : origin;
@@ -140,20 +194,31 @@ function scaleOf(run, rows) {
   for (let offset = Math.ceil((from - origin) / step) * step; origin + offset < from + length * 0.94; offset += step) {
     ticks.push({ time: origin + offset, label: tickLabel(origin, offset, step) });
   }
+  /** @param {number} time */
   const fraction = (time) => Math.min(Math.max((time - from) / length, 0), 1);
   return { ticks, percent: (time) => `${(fraction(time) * 100).toFixed(2)}%` };
 }
 
+/**
+ * @param {number} origin
+ * @param {number} offset
+ * @param {number} step
+ */
 function tickLabel(origin, offset, step) {
   // Far from the start, a rounded duration would be the same for neighboring ticks.
   if (offset <= step * 2 * TICKS_MAX) return formatDuration(offset);
   return formatTime(origin + offset, { date: step >= 3_600_000, millis: step < 1000 });
 }
 
+/**
+ * @param {TimelineRow} row
+ * @param {TimeScale} scale
+ */
 function cells({ span, from, started, to, attempt, state }, scale) {
   const { entry } = span;
   const isInstant = span.eventIds.length === 1 && span.ended === from;
   const note = noteOf(span);
+  /** @param {string|Absent} kind @param {number} begin @param {number} end */
   const bar = (kind, begin, end) => h('i', {
     class: ['run-bar', kind], style: { left: scale.percent(begin), right: `calc(100% - ${scale.percent(end)})` },
   });
@@ -168,13 +233,18 @@ function cells({ span, from, started, to, attempt, state }, scale) {
       started !== from && bar('queued', from, started ?? to),
       started !== undefined && bar(isInstant ? 'instant' : span.due && 'timer', started, to)),
     h('span', { class: ['run-state', tone] }, state,
-      attempt > 1 && h('span', { class: 'muted' }, ` · attempt ${attempt}`)),
+      (attempt ?? 0) > 1 && h('span', { class: 'muted' }, ` · attempt ${attempt}`)),
     h('span', { class: 'numeric muted' }, !isInstant && [span.kind && '≈', formatDuration(to - from)]),
   ];
 }
 
+/**
+ * @param {number} from
+ * @param {number|undefined} started
+ * @param {number} to
+ */
 function timesText(from, started, to) {
   const queued = started === from ? '' : `, queued for ${formatDuration((started ?? to) - from)}`;
-  const ran = started < to ? `, ran for ${formatDuration(to - started)}` : '';
+  const ran = started !== undefined && started < to ? `, ran for ${formatDuration(to - started)}` : '';
   return formatTime(from, { millis: true }) + queued + ran;
 }

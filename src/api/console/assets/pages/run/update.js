@@ -8,18 +8,24 @@ import { failureText } from './events.js';
 import { INPUT_FIELDS, loadMetadata } from './query-tab.js';
 import { failureView, payloads } from './values.js';
 
-/** @import { Failure } from '../../lib/api.js' */
+/** @import { Failure, Message } from '../../lib/api.js' */
+/** @import { FormValues } from '../../lib/dialogs.js' */
+/** @import { Run } from './run.js' */
 
 const STAGE = 'UPDATE_WORKFLOW_EXECUTION_LIFECYCLE_STAGE';
 /** The server ends a long poll after 20 s, unless it is configured otherwise. */
 const TIMEOUT_MS = 70_000;
 const RETRY_PAUSE_MS = 1000;
 
-/** Opens the form, which stays open until the workflow has accepted the update. */
+/**
+ * Opens the form, which stays open until the workflow has accepted the update.
+ * @param {Run} run
+ */
 export async function sendUpdate(run) {
   let updateId = requestIds();
   const names = h('datalist', { id: `updates-${uuid()}` });
   loadMetadata(run).then(({ updates }) => replace(names, updates.map((value) => h('option', { value }))));
+  /** @param {FormValues} values */
   const submit = async ({ name, input, ...format }) => {
     const meta = { updateId: updateId({ name, input, format }), identity: identity() };
     const response = await run.call('UpdateWorkflowExecution', {
@@ -41,10 +47,14 @@ export async function sendUpdate(run) {
     message: ['A worker must accept the update. It is then recorded in the history, and cannot be taken back.', names],
     fields: [{ name: 'name', label: 'Update name', required: true, list: names.id }, ...INPUT_FIELDS],
   });
-  run.refresh();
+  run.refresh?.();
   if (response && !run.signal.aborted) showResult(run, response);
 }
 
+/**
+ * @param {Run} run
+ * @param {Message} response
+ */
 function showResult(run, { updateRef, outcome: known }) {
   const body = h('div', { class: 'stack', 'aria-live': 'polite' },
     loadingState('Accepted. Waiting for the result, which will also be in the history…'));

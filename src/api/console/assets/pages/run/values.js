@@ -8,6 +8,10 @@ import { href, runHref } from '../../lib/router.js';
 import { idText, keyValues, time } from '../../lib/ui.js';
 import { attributesOfFailure, causesOf, plainJson } from './events.js';
 
+/** @import { Json, Message } from '../../lib/api.js' */
+/** @import { Child } from '../../lib/dom.js' */
+/** @import { Run } from './run.js' */
+
 /** Most items of a list or map that are shown. */
 const ITEMS_MAX = 100;
 /** Longer text gets a block of its own, which can scroll. */
@@ -18,7 +22,12 @@ const ENUM = /^(?:[A-Z]+_)*?(?:TYPE|KIND|STATE|POLICY|CAUSE|INITIATOR|BEHAVIOR|O
 const ENUM_FIELD = /(?:^k|K)ind$|timeoutType|[sS]tate$|Policy$|cause|initiator|[bB]ehavior$|origin|category/;
 const signatures = new WeakMap();
 
-/** Patches `target` with `view()`, unless `data` is the same as last time. Decoding large payloads is slow. */
+/**
+ * Patches `target` with `view()`, unless `data` is the same as last time. Decoding large payloads is slow.
+ * @param {HTMLElement} target
+ * @param {unknown} data
+ * @param {() => Child} view
+ */
 export function patchIfChanged(target, data, view) {
   const signature = JSON.stringify(data);
   if (signatures.get(target) === signature) return;
@@ -26,43 +35,72 @@ export function patchIfChanged(target, data, view) {
   patch(target, view());
 }
 
-/** Returns the path of an event of a run. */
+/**
+ * Returns the path of an event of a run.
+ * @param {Run} run
+ * @param {number|string} id
+ */
 export function eventHref(run, id) {
   return run.tabHref('history', { event: id });
 }
 
-/** Returns a link to a task queue's page. */
+/**
+ * Returns a link to a task queue's page.
+ * @param {Run} run
+ * @param {string} queue
+ */
 export function queueLink(run, queue) {
   return idText(queue, href('namespaces', run.namespace, 'task-queues', queue ?? ''));
 }
 
-/** Returns a view of a `Payloads` message or one payload. */
+/**
+ * Returns a view of a `Payloads` message or one payload.
+ * @param {Run} run
+ * @param {Message} value
+ */
 export function payloads(run, value) {
   if (!(value?.payloads?.length > ITEMS_MAX)) return payloadsView(value, run);
   return [payloadsView(value.payloads.slice(0, ITEMS_MAX), run), omitted(value.payloads.length)];
 }
 
-/** Returns a payload as plain text if it is short JSON, and otherwise like `payloads`. */
+/**
+ * Returns a payload as plain text if it is short JSON, and otherwise like `payloads`.
+ * @param {Run} run
+ * @param {Message} payload
+ */
 export function shortPayload(run, payload) {
   const isShort = payload.data?.length < INLINE_CHARS_MAX && plainJson(payload) !== undefined;
   return isShort ? h('span', { class: 'run-text' }, payloadSummary(payload, INLINE_CHARS_MAX)) : payloads(run, payload);
 }
 
-/** Returns a map of the API as a list, with `view(value)` for each value. */
+/**
+ * Returns a map of the API as a list, with `view(value)` for each value.
+ * @param {Message} map
+ * @param {(value: Json) => Child} view
+ */
 export function mapView(map, view) {
   const entries = Object.entries(map).sort(([a], [b]) => a.localeCompare(b));
   const shown = entries.slice(0, ITEMS_MAX).map(([key, value]) => [truncate(key, INLINE_CHARS_MAX), view(value)]);
   return [keyValues(shown), omitted(entries.length)];
 }
 
-/** Returns the summary and the details of a `UserMetadata`, which are Markdown. */
+/**
+ * Returns the summary and the details of a `UserMetadata`, which are Markdown.
+ * @param {Run} run
+ * @param {Message} userMetadata
+ */
 export function userMetadataView(run, { summary, details }) {
   const options = { namespace: run.namespace, signal: run.signal, isPrivate: run.isImported };
   return h('div', { class: 'run-metadata' }, [summary, details].map((part) => part && markdownPayload(part, options)));
 }
 
-/** Returns a failure and its causes. With `open`, the innermost stack trace is expanded. */
+/**
+ * Returns a failure and its causes. With `open`, the innermost stack trace is expanded.
+ * @param {Run} run
+ * @param {Message} failure
+ */
 export function failureView(run, failure, { open = true } = {}) {
+  /** @type {Message[]} */
   const chain = causesOf(failure).map((link) => ({ link, ...attributesOfFailure(link) }));
   const innermost = chain.findLast(({ stackTrace }) => stackTrace);
   return h('ol', { class: 'run-failure', 'aria-label': 'Failure and its causes' }, chain.map((cause, index) => {
@@ -79,13 +117,26 @@ export function failureView(run, failure, { open = true } = {}) {
   }));
 }
 
-/** Returns the fields of a message in proto JSON, with payloads decoded and references as links. */
+/**
+ * Returns the fields of a message in proto JSON, with payloads decoded and references as links.
+ * @param {Run} run
+ * @param {Message} message
+ * @returns {Child}
+ */
 export function fieldsView(run, message) {
+  /** @param {string} field */
   const label = (field) => enumName(field).replace(/\bid\b/i, 'ID');
   const present = Object.entries(message).filter(([, value]) => value != null);
   return keyValues(present.map(([field, value]) => [label(field), fieldView(run, field, value, message)]));
 }
 
+/**
+ * @param {Run} run
+ * @param {string} field
+ * @param {Json} value
+ * @param {Message} message
+ * @returns {Child}
+ */
 function fieldView(run, field, value, message) {
   if (Array.isArray(value)) {
     const items = value.slice(0, ITEMS_MAX).map((item) => h('div', null, fieldView(run, field, item, message)));
@@ -94,6 +145,13 @@ function fieldView(run, field, value, message) {
   return value instanceof Object ? messageView(run, field, value, message) : scalarView(run, field, value, message);
 }
 
+/**
+ * @param {Run} run
+ * @param {string} field
+ * @param {Message} value
+ * @param {Message} parent
+ * @returns {Child}
+ */
 function messageView(run, field, value, parent) {
   const fields = Object.keys(value);
   if (fields.length === 0) return null;
@@ -111,6 +169,12 @@ function messageView(run, field, value, parent) {
   return isWrapper ? fieldView(run, fields[0], value[fields[0]], value) : fieldsView(run, value);
 }
 
+/**
+ * @param {Run} run
+ * @param {string} field
+ * @param {Json} value
+ * @param {Message} parent
+ */
 function scalarView(run, field, value, parent) {
   if (/^(scheduled|started|initiated|accepted|workflowTaskCompleted)EventId$/.test(field)) {
     return h('a', { href: eventHref(run, value) }, value);
@@ -125,14 +189,17 @@ function scalarView(run, field, value, parent) {
   return text(String(value));
 }
 
+/** @param {Json} value */
 function isPayload(value) {
   return typeof value.data === 'string' || typeof value.metadata?.encoding === 'string';
 }
 
+/** @param {string} content */
 function text(content) {
   return content.length > INLINE_CHARS_MAX ? codeBlock(content) : h('span', { class: 'run-text' }, content);
 }
 
+/** @param {number} count */
 function omitted(count) {
   return count > ITEMS_MAX && h('p', { class: 'hint' }, `${formatCount(count - ITEMS_MAX)} more are in the download.`);
 }

@@ -2,6 +2,10 @@
 
 import { h } from '../../lib/dom.js';
 
+/** @import { Child } from '../../lib/dom.js' */
+
+/** @typedef {{item: HTMLElement, button: HTMLElement, details?: HTMLElement}} ListRow */
+
 /** The height of a collapsed row in pixels, as in run.css. */
 const ROW_HEIGHT = 30;
 /** Rows kept above and below the view, so that scrolling and the Tab key always find a neighbor. */
@@ -17,10 +21,14 @@ export class VirtualList {
   element;
   #options;
   #content;
+  /** @type {number[]} */
   #keys = [];
   /** The height of each expanded row's details, by key. */
   #expanded = new Map();
-  /** The positions and extra heights of the expanded rows, in order. */
+  /**
+   * The positions and extra heights of the expanded rows, in order.
+   * @type {{index: number, height: number}[]}
+   */
   #extras = [];
   /** The rows that have elements, by key. */
   #rows = new Map();
@@ -30,7 +38,7 @@ export class VirtualList {
    * @param {object} options
    * @param {string} options.label The list's accessible name.
    * @param {(key: number, row: HTMLElement) => void} options.paint Fills or updates a row. Called at every update.
-   * @param {(key: number) => Node} options.details Creates the content of an expanded row.
+   * @param {(key: number) => Child} options.details Creates the content of an expanded row.
    * @param {(keys: number[]) => boolean} [options.beforePaint] Gets the keys of the rows in view, and returns whether
    *   scrolling changes how the existing rows look.
    * @param {AbortSignal} options.signal Ends the list's use.
@@ -45,7 +53,10 @@ export class VirtualList {
     options.signal.addEventListener('abort', () => this.#resizes.disconnect());
   }
 
-  /** Replaces the rows. A list that is scrolled stays at the same row if that still exists. */
+  /**
+   * Replaces the rows. A list that is scrolled stays at the same row if that still exists.
+   * @param {number[]} keys
+   */
   update(keys) {
     const top = this.element.scrollTop;
     const before = this.#indexAt(top);
@@ -57,7 +68,10 @@ export class VirtualList {
     this.#render();
   }
 
-  /** Expands a row, scrolls to it and focuses it. Returns false if the list does not have it. */
+  /**
+   * Expands a row, scrolls to it and focuses it. Returns false if the list does not have it.
+   * @param {number} key
+   */
   reveal(key) {
     const index = this.#keys.indexOf(key);
     if (index < 0) return false;
@@ -76,10 +90,12 @@ export class VirtualList {
     this.#content.style.height = `${this.#offsetOf(this.#keys.length)}px`;
   }
 
+  /** @param {number} index */
   #offsetOf(index) {
     return this.#extras.reduce((sum, extra) => sum + (extra.index < index ? extra.height : 0), index * ROW_HEIGHT);
   }
 
+  /** @param {number} offset */
   #indexAt(offset) {
     let rest = offset;
     for (const { index, height } of this.#extras) {
@@ -105,7 +121,7 @@ export class VirtualList {
     wanted.forEach((key, position) => {
       const isNew = !this.#rows.has(key);
       const { item, button } = this.#rows.get(key) ?? this.#create(key);
-      if (item === next) next = next.nextSibling;
+      if (item === next) next = item.nextSibling;
       else this.#content.insertBefore(item, next);
       if (!isNew && !isStale) return;
       item.style.top = `${this.#offsetOf(from + position)}px`;
@@ -115,6 +131,7 @@ export class VirtualList {
     });
   }
 
+  /** @param {number} key */
   #create(key) {
     const button = h('button', { type: 'button', class: 'vlist-row', onclick: () => this.#toggle(key) });
     const row = { button, item: h('div', { class: 'vlist-item', role: 'listitem' }, button) };
@@ -123,12 +140,17 @@ export class VirtualList {
     return row;
   }
 
+  /**
+   * @param {number} key
+   * @param {ListRow} row
+   */
   #remove(key, row) {
     if (row.details) this.#resizes.unobserve(row.details);
     row.item.remove();
     this.#rows.delete(key);
   }
 
+  /** @param {number} key */
   #toggle(key) {
     if (!this.#expanded.delete(key)) this.#expanded.set(key, 0);
     this.#syncDetails(key);
@@ -136,6 +158,7 @@ export class VirtualList {
     this.#measure();
   }
 
+  /** @param {number} key */
   #syncDetails(key) {
     const row = this.#rows.get(key);
     if (!row) return;
@@ -164,21 +187,29 @@ export class VirtualList {
     });
   }
 
+  /** @param {KeyboardEvent} event */
   #moveFocus(event) {
     const sibling = { ArrowDown: 'nextElementSibling', ArrowUp: 'previousElementSibling' }[event.key];
-    if (!sibling || !event.target.matches('.vlist-row')) return;
+    const row = /** @type {Element & {parentElement: Record<string, {firstElementChild: HTMLElement}|null>}} */ (
+      event.target);
+    if (!sibling || !row.matches('.vlist-row')) return;
     event.preventDefault();
-    event.target.parentElement[sibling]?.firstElementChild.focus();
+    row.parentElement[sibling]?.firstElementChild.focus();
   }
 }
 
-/** Scrolls the window to an element, again whenever the page above it or its own content grows, until the user acts. */
+/**
+ * Scrolls the window to an element, again whenever the page above it or its own content grows, until the user acts.
+ * @param {HTMLElement} element
+ * @param {AbortSignal} signal
+ */
 function keepInView(element, signal) {
   const observer = new ResizeObserver(() => requestAnimationFrame(() => {
     // If the element is taller than the window, its top matters most.
-    for (const part of [element, element.firstChild]) part.scrollIntoView({ block: 'nearest' });
+    for (const part of [element,
+      /** @type {Element} */ (element.firstChild)]) part.scrollIntoView({ block: 'nearest' });
   }));
-  for (const target of [element, document.querySelector('main')]) observer.observe(target);
+  for (const target of [element, /** @type {Element} */ (document.querySelector('main'))]) observer.observe(target);
   const stop = () => observer.disconnect();
   for (const type of ['wheel', 'keydown', 'pointerdown', 'input']) addEventListener(type, stop, { once: true, signal });
   signal.addEventListener('abort', stop);

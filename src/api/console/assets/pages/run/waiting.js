@@ -8,6 +8,13 @@ import { failureText } from './events.js';
 import { at, name, say } from './phrase.js';
 
 /** @import { Message } from '../../lib/api.js' */
+/** @import { Tone } from '../../lib/widgets.js' */
+/** @import { Task } from './dispatch.js' */
+/** @import { Part } from './phrase.js' */
+/** @import { Span } from './spans.js' */
+
+/** @typedef {Facts & {description: Message}} OpenFacts The facts about an open run, which always has a description. */
+/** @typedef {Span & {due: number}} TimerSpan */
 
 /**
  * Messages of the API are in proto JSON, and other times are milliseconds since the Unix epoch.
@@ -19,9 +26,9 @@ import { at, name, say } from './phrase.js';
  * @property {boolean} [held] Whether the cluster is held.
  * @property {Message} [start] The attributes of the first event.
  * @property {Message} [taskFailure] The attributes of the event that ended the last workflow task, if that failed.
- * @property {import('./spans.js').Span[]} [open] The open spans. Unset until the whole history has been read.
+ * @property {Span[]} [open] The open spans. Unset until the whole history has been read.
  * @property {Object<string, Message>} [queues] Responses of `DescribeTaskQueue`, by `queueKey`.
- * @property {Object<string, Message>} [listed] The entries in `ListTaskQueues` of those that lack a poller.
+ * @property {Object<string, Message>} [listed] The entries in `ListTaskQueues` of the queues without a poller.
  * @property {Object<string, Message>} [limits] Responses of `DescribeConcurrencyLimit`, by `queueKey`.
  * @property {Message[]} [workflowLimits] The workflow limits that may apply to a waiting run, each a `LimitedQueue`.
  * @property {Message} [problems] The `RunProblems` from `DescribeWorkflowProblems`.
@@ -31,7 +38,7 @@ import { at, name, say } from './phrase.js';
 /**
  * @typedef {object} Reason
  * @property {string} kind A key of `TONES`.
- * @property {import('./phrase.js').Part[]} text One sentence.
+ * @property {Part[]} text One sentence.
  * @property {string} [remedy] Commands are in backticks.
  * @property {Message} [failure]
  * @property {Message} [activity] The pending activity that it concerns.
@@ -39,7 +46,10 @@ import { at, name, say } from './phrase.js';
  *   {failure: string}} [link] `failure` is the id of an event.
  */
 
-/** The kinds of reason with their tones, most urgent first. */
+/**
+ * The kinds of reason with their tones, most urgent first.
+ * @type {Record<string, Tone>}
+ */
 export const TONES = {
   quarantine: 'danger',
   held: 'danger',
@@ -79,30 +89,38 @@ const URGENCY = Object.keys(TONES);
 export function explain(facts) {
   if (facts.quarantine) return [quarantined(facts.quarantine)];
   const { description } = facts;
-  const reasons = isOpen(description) ? openReasons(facts) : [];
+  const reasons = isOpen(description) ? openReasons(/** @type {OpenFacts} */ (facts)) : [];
   reasons.push(...(description?.callbacks ?? []).flatMap(callback));
   reasons.push(...(facts.problems?.reasons ?? []).flatMap(blocked));
   if (facts.held && reasons.length > 0) reasons.push(HELD);
   return reasons.sort((a, b) => URGENCY.indexOf(a.kind) - URGENCY.indexOf(b.kind));
 }
 
-/** Returns whether the described run is running or paused. */
+/**
+ * Returns whether the described run is running or paused.
+ * @param {Message|undefined} description
+ */
 export function isOpen(description) {
   return /_(RUNNING|PAUSED)$/.test(description?.workflowExecutionInfo?.status);
 }
 
 /**
  * Returns the run's tasks that are ready for a worker. `explain` wants to know about their queues.
- * @returns {import('./dispatch.js').Task[]}
+ * @param {Message} description
+ * @returns {Task[]}
  */
 export function readyTasks(description) {
   if (!isOpen(description) || waitsForLimit(description)) return [];
   const { workflowExecutionInfo: info, pendingWorkflowTask: task, pendingActivities = [] } = description;
-  const tasks = pendingActivities.filter(isReady).map((activity) => activityTask(activity, info));
+  const tasks = pendingActivities.filter(isReady)
+    .map((/** @type {Message} */ activity) => activityTask(activity, info));
   return task && !task.startedTime ? [workflowTask(task, info), ...tasks] : tasks;
 }
 
-/** Returns the deployment version that a run must stay on or is moving to, if any. */
+/**
+ * Returns the deployment version that a run must stay on or is moving to, if any.
+ * @param {Message} info
+ */
 export function requiredVersion({ versioningInfo: versioning }) {
   const override = versioning?.versioningOverride;
   const isPinned = versioning?.behavior === 'VERSIONING_BEHAVIOR_PINNED' && !override?.autoUpgrade;
@@ -119,6 +137,7 @@ const HELD = {
   remedy: 'Ask the person who held or restored it to run `bristlecone cluster resume`.',
 };
 
+/** @param {string} cause */
 function quarantined(cause) {
   return {
     kind: 'quarantine',
@@ -127,6 +146,10 @@ function quarantined(cause) {
   };
 }
 
+/**
+ * @param {OpenFacts} facts
+ * @returns {Reason[]}
+ */
 function openReasons(facts) {
   const { description, open } = facts;
   const { workflowExecutionInfo: info, workflowExtendedInfo: extended } = description;
@@ -140,10 +163,12 @@ function openReasons(facts) {
     ...pendingTask(facts),
     ...failingRuns(facts),
     ...(hasCause(facts, 'LocalActivityRetrying') ? [LOCAL_RETRIES] : []),
-    ...(description.pendingActivities ?? []).map((activity) => ({ ...pendingActivity(activity, facts), activity })),
-    ...(description.pendingChildren ?? []).map((pending) => child(pending, facts.children?.[pending.runId])),
+    ...(description.pendingActivities ?? [])
+      .map((/** @type {Message} */ activity) => ({ ...pendingActivity(activity, facts), activity })),
+    ...(description.pendingChildren ?? [])
+      .map((/** @type {Message} */ pending) => child(pending, facts.children?.[pending.runId])),
     ...(description.pendingNexusOperations ?? []).map(nexusOperation),
-    ...(open ?? []).filter((span) => span.due).sort((a, b) => a.due - b.due)
+    .../** @type {TimerSpan[]} */ ((open ?? []).filter((span) => span.due)).sort((a, b) => a.due - b.due)
       .map((span) => localBackoff(span, facts.problems) ?? timer(span)),
     ...(open ?? []).filter((span) => span.entry.type.includes('_EXTERNAL_')).map(external),
   ];
@@ -170,6 +195,7 @@ const LOCAL_RETRIES = {
 const NEXUS_REMEDY = "Check the endpoint's handler. After a timeout, check that a worker polls its task queue.";
 const UNKNOWN = { kind: 'unknown', text: say`The workflow is waiting for a timer, a signal or an update.` };
 
+/** @param {OpenFacts} facts */
 function startDelay({ description, start, now, skipped = 0 }) {
   const due = timeMs(description.workflowExecutionInfo.executionTime);
   // A signal can wake a run before its delay ends.
@@ -184,25 +210,36 @@ function startDelay({ description, start, now, skipped = 0 }) {
   return [{ kind: 'start-delay', text: say`The workflow begins ${why}, at ${at(due)}.` }];
 }
 
+/**
+ * @param {OpenFacts} facts
+ * @param {string} cause
+ */
 function hasCause({ problems }, cause) {
-  return problems?.reasons?.some((reason) => reason.split(':')[0] === cause);
+  return problems?.reasons?.some((/** @type {string} */ reason) => reason.split(':')[0] === cause);
 }
 
+/** @param {OpenFacts} facts */
 function failingRuns(facts) {
   if (!hasCause(facts, 'WorkflowRunsFailing')) return [];
   const failure = facts.start?.continuedFailure;
   const latest = failure ? say`, the latest with ${name(failureText(failure))}` : '';
-  const text = say`The last ${facts.problems.failedRuns} runs of this workflow have failed${latest}.`;
+  const text = say`The last ${facts.problems?.failedRuns} runs of this workflow have failed${latest}.`;
   return [{ kind: 'runs-failing', failure, text, remedy: 'Deploy a fix, and the next run uses it.' }];
 }
 
+/** @param {string} reason */
 function blocked(reason) {
-  const known = blockedMessage(...reason.split(':'));
+  const known = blockedMessage(.../** @type {[string, string]} */ (reason.split(':')));
   return known ? [{ kind: 'blocked', text: [known.sentence], remedy: known.remedy }] : [];
 }
 
+/**
+ * @param {TimerSpan} span
+ * @param {Message|undefined} problems
+ */
 function localBackoff({ entry, due }, problems) {
-  const backoff = problems?.localBackoffs?.find(({ timerEventId }) => Number(timerEventId) === entry.id);
+  const backoff = problems?.localBackoffs?.find((/** @type {Message} */ { timerEventId }) =>
+    Number(timerEventId) === entry.id);
   return backoff && {
     kind: 'retry',
     text: say`Local activity ${name(backoff.activityType)} starts attempt ${backoff.attempt + 1} at ${at(due)}.`,
@@ -210,6 +247,7 @@ function localBackoff({ entry, due }, problems) {
   };
 }
 
+/** @param {OpenFacts} facts */
 function pendingTask(facts) {
   const { pendingWorkflowTask: task, workflowExecutionInfo: info } = facts.description;
   if (!task) return [];
@@ -227,6 +265,10 @@ function pendingTask(facts) {
   return [failing, ...(TONES[reason.kind] === 'info' ? [] : [reason])];
 }
 
+/**
+ * @param {Message} task
+ * @param {Message|undefined} ended
+ */
 function failingTask({ attempt }, ended) {
   const kind = 'task-failing';
   if (ended?.timeoutType) {
@@ -247,6 +289,10 @@ function failingTask({ attempt }, ended) {
   };
 }
 
+/**
+ * @param {Message} activity
+ * @param {OpenFacts} facts
+ */
 function pendingActivity(activity, facts) {
   const task = activityTask(activity, facts.description.workflowExecutionInfo);
   const { subject } = task;
@@ -283,10 +329,14 @@ function pendingActivity(activity, facts) {
  */
 function lostWorkerNote({ heartbeatTimeout, startToCloseTimeout } = {}) {
   const [kind, timeout] = [['heartbeat', heartbeatTimeout], ['start-to-close', startToCloseTimeout]]
-    .find(([, value]) => durationMs(value) > 0) ?? [];
+    .find(([, value]) => (durationMs(value) ?? 0) > 0) ?? [];
   return kind && `If the worker has stopped, the attempt fails at its ${kind} timeout of ${formatDuration(timeout)}.`;
 }
 
+/**
+ * @param {Message} pending
+ * @param {Reason|undefined} problem
+ */
 function child(pending, problem) {
   const subject = say`child workflow ${name(pending.workflowId)}`;
   // The descendant that has the problem matters, not those in between.
@@ -300,6 +350,7 @@ function child(pending, problem) {
   return { kind: 'child', text: say`The workflow is waiting for ${subject} to finish.`, link: { child: pending } };
 }
 
+/** @param {Message} pending */
 function nexusOperation(pending) {
   const operation = name(`${pending.service}/${pending.operation}`);
   const subject = say`Nexus operation ${operation} on endpoint ${name(pending.endpoint)}`;
@@ -310,12 +361,18 @@ function nexusOperation(pending) {
   return reason.failure ? { ...reason, remedy: NEXUS_REMEDY } : reason;
 }
 
+/** @param {Message} pending */
 function callback(pending) {
   if (!/_(SCHEDULED|BACKING_OFF|BLOCKED)$/.test(pending.state)) return [];
   const subject = say`The callback to ${name(pending.callback?.nexus?.url ?? 'the server')}`;
   return [outboundCall('callback', subject, pending)];
 }
 
+/**
+ * @param {string} kind
+ * @param {Part[]} subject
+ * @param {Message} pending
+ */
 function outboundCall(kind, subject, { lastAttemptFailure: failure, nextAttemptScheduleTime: next, blockedReason }) {
   if (blockedReason) return { kind: 'retry', failure, text: say`${subject} is blocked: ${name(blockedReason)}.` };
   if (!failure) return { kind, text: say`${subject} is being sent.` };
@@ -323,6 +380,7 @@ function outboundCall(kind, subject, { lastAttemptFailure: failure, nextAttemptS
   return { kind: 'retry', failure, text: say`${subject} ${when}${after(failure)}.` };
 }
 
+/** @param {TimerSpan} span */
 function timer({ entry, due }) {
   const label = entry.hasSummary ? entry.note : entry.name;
   // The history does not tell a sleep from the timeout of a wait for a message.
@@ -331,16 +389,22 @@ function timer({ entry, due }) {
   return { kind: 'timer', text, link: { stack: true } };
 }
 
+/** @param {Span} span */
 function external({ entry }) {
   const message = entry.category === 'signal' ? say`Signal ${name(entry.name)}` : 'A cancellation request';
   return { kind: 'external', text: say`${message} is being delivered to workflow ${name(entry.note)}.` };
 }
 
+/** @param {Message} activity */
 function isReady(activity) {
   return activity.state === 'PENDING_ACTIVITY_STATE_SCHEDULED' && !activity.nextAttemptScheduleTime;
 }
 
-/** @returns {import('./dispatch.js').Task} */
+/**
+ * @param {Message} task
+ * @param {Message} info
+ * @returns {Task}
+ */
 function workflowTask(task, info) {
   return {
     type: 'workflow',
@@ -351,7 +415,11 @@ function workflowTask(task, info) {
   };
 }
 
-/** @returns {import('./dispatch.js').Task} */
+/**
+ * @param {Message} activity
+ * @param {Message} info
+ * @returns {Task}
+ */
 function activityTask(activity, info) {
   const queue = activity.activityOptions?.taskQueue?.name ?? info.taskQueue;
   return {
@@ -366,6 +434,7 @@ function activityTask(activity, info) {
   };
 }
 
+/** @param {Message} failure */
 function after(failure) {
   return failure ? say`, after failing with ${name(failureText(failure))}` : '';
 }

@@ -7,6 +7,9 @@ import { formDialog } from '../../lib/ui.js';
 import { isPredefined } from '../list/attributes.js';
 import { MORE, workflowForm } from './form.js';
 
+/** @import { Message } from '../../lib/api.js' */
+/** @import { FormValues } from '../../lib/dialogs.js' */
+
 /** What a copy takes from a run. The rest ties the run to its parent, its earlier runs or its callers. */
 const COPIED = [
   'workflowType', 'input', 'workflowExecutionTimeout', 'workflowRunTimeout', 'workflowTaskTimeout', 'retryPolicy',
@@ -16,9 +19,9 @@ const COPIED = [
 /**
  * Opens the dialog, and then the new run.
  * @param {{namespace: string, signal: AbortSignal}} page
- * @param {Object} model the attributes of a run's first event, or some of them, with payloads as the node stores them
- * @param {{isCopy?: boolean, workflowId?: string, examples?: Object[]}} [options] `examples` are runs whose types and
- *   task queues the form suggests
+ * @param {Message} model the attributes of a run's first event, or some of them, with payloads as the node stores them
+ * @param {{isCopy?: boolean, workflowId?: string|null, examples?: Message[]}} [options] `examples` are runs whose types
+ *   and task queues the form suggests
  */
 export async function startWorkflow(page, model, { isCopy = false, workflowId, examples } = {}) {
   const { namespace, signal } = page;
@@ -39,6 +42,7 @@ export async function startWorkflow(page, model, { isCopy = false, workflowId, e
     model.header?.fields && { name: 'hasHeader', label: 'Copy the headers', type: 'checkbox', value: true },
   ].filter(Boolean);
   const requestId = requestIds();
+  /** @param {FormValues} values */
   const submit = async (values) => {
     const { header, ...request } = await form.read(values);
     const { runId } = await rpc('StartWorkflowExecution', {

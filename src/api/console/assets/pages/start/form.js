@@ -9,7 +9,11 @@ import {
 } from '../../lib/payloads.js';
 import { changesOf } from '../../lib/ui.js';
 
-/** @import { Field } from '../../lib/dialogs.js' */
+/** @import { Message } from '../../lib/api.js' */
+/** @import { Field, FormValues } from '../../lib/dialogs.js' */
+
+/** @typedef {ReturnType<typeof editable>} Editable */
+/** @typedef {(direction: 'encode'|'decode', payloads: Message[]) => Promise<Message[]>} Codec */
 
 /** The title of the fields that are rarely needed. */
 export const MORE = 'More options';
@@ -25,11 +29,13 @@ const UNCHANGED = '(unchanged)';
 /**
  * Returns the `fields`, and `read(values)`, which resolves to `base` with the user's changes or throws an `Error`.
  * @param {{namespace: string, signal?: AbortSignal}} page
- * @param {Object} base the fields that `StartWorkflowExecutionRequest` and `NewWorkflowExecutionInfo` share
- * @param {Object[]} [examples] `WorkflowExecutionInfo` messages to take suggestions from
+ * @param {Message} base the fields that `StartWorkflowExecutionRequest` and `NewWorkflowExecutionInfo` share
+ * @param {Message[]} [examples] `WorkflowExecutionInfo` messages to take suggestions from
  */
 export async function workflowForm({ namespace, signal }, base, examples = []) {
+  /** @type {Codec} */
   const codec = (direction, payloads) => applyCodec(direction, payloads, { namespace });
+  /** @param {Message[]} [payloads] */
   const open = async (payloads = []) => {
     const decoded = await applyCodec('decode', payloads, { namespace, signal }).catch(() => payloads);
     return payloads.map((stored, index) => editable(stored, decoded[index]));
@@ -40,9 +46,17 @@ export async function workflowForm({ namespace, signal }, base, examples = []) {
     .map(([name, payload]) => [name, editable(payload, payload)]));
   const isEditable = inputs.every(({ text }) => text !== UNCHANGED);
   const texts = inputs.map(({ text }) => text);
+  /** @param {(run: Message) => string} value */
   const distinct = (value) => [...new Set(examples.map(value).filter(Boolean))].sort();
+  /** @param {string} name @param {string} label @param {string|undefined} value @param {string[]} options */
   const required = (name, label, value, options) => ({ name, label, value, options, required: true, half: true });
-  /** @returns {Field} */
+  /**
+   * @param {string} name
+   * @param {string} label
+   * @param {Map<string, Editable>} map
+   * @param {string} placeholder
+   * @returns {Field}
+   */
   const pairs = (name, label, map, placeholder) =>
     ({ name, label, type: 'textarea', rows: 3, value: pairsText(map), placeholder, half: true, section: MORE });
   /** @type {Field[]} */
@@ -61,6 +75,7 @@ export async function workflowForm({ namespace, signal }, base, examples = []) {
     ...TIMEOUTS.map(([name, label, placeholder]) =>
       ({ name, label, placeholder, value: exactDuration(base[name]), half: true, section: MORE })),
   ];
+  /** @param {FormValues} values */
   const read = async (values) => {
     const isChanged = changesOf(fields, values);
     const next = { ...base };
@@ -70,6 +85,7 @@ export async function workflowForm({ namespace, signal }, base, examples = []) {
     for (const [name] of TIMEOUTS) if (isChanged(name)) next[name] = parseDuration(values[name]);
     if (isChanged('input') || (isEditable && isChanged('encoding', 'messageType'))) {
       const typed = values.input.trim() === '' ? [] : withFormat(parseArguments(values.input), values);
+      /** @param {Message} payload @param {number} index */
       const original = (payload, index) =>
         (inputs[index]?.messageType === decodePayload(payload).messageType ? inputs[index] : undefined);
       const payloads = await Promise.all(typed.map((each, index) => store(each, original(each, index), codec)));
@@ -85,7 +101,11 @@ export async function workflowForm({ namespace, signal }, base, examples = []) {
   return { fields, read };
 }
 
-/** Returns a stored payload with its text on one line, and the metadata that a changed value should have. */
+/**
+ * Returns a stored payload with its text on one line, and the metadata that a changed value should have.
+ * @param {Message} stored
+ * @param {Message} decoded
+ */
 function editable(stored, decoded) {
   const { kind, text, messageType } = decodePayload(decoded);
   if (kind !== 'json' && kind !== 'null') return { stored, text: UNCHANGED, messageType };
@@ -94,18 +114,30 @@ function editable(stored, decoded) {
   return { stored, text: line, messageType, metadata: kind === 'json' && decoded.metadata };
 }
 
-/** Returns the payload to send for a typed one. A changed protobuf message keeps its type. */
+/**
+ * Returns the payload to send for a typed one. A changed protobuf message keeps its type.
+ * @param {Message} typed
+ * @param {Editable|undefined} original
+ * @param {Codec} [codec]
+ */
 async function store(typed, original, codec) {
   if (original?.text === decodePayload(typed).text) return original.stored;
   const payload = { ...typed, metadata: original?.metadata || typed.metadata };
   return codec ? (await codec('encode', [payload]))[0] : payload;
 }
 
+/** @param {Map<string, Editable>} map */
 function pairsText(map) {
+  /** @param {string} name */
   const written = (name) => (/^[^\s="]+$/.test(name) ? name : JSON.stringify(name));
   return [...map].map(([name, { text }]) => `${written(name)} = ${text}`).join('\n');
 }
 
+/**
+ * @param {string} text
+ * @param {Map<string, Editable>} originals
+ * @param {Codec} [codec]
+ */
 async function readPairs(text, originals, codec) {
   const lines = text.split('\n').map((line) => line.trim()).filter(Boolean);
   return Object.fromEntries(await Promise.all(lines.map(async (line) => {
