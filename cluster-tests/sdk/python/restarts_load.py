@@ -11,10 +11,17 @@ import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
+from uuid import uuid4
 
 from temporalio import activity, workflow
+from temporalio.api.common.v1 import WorkflowExecution
+from temporalio.api.enums.v1 import TaskQueueType
 from temporalio.api.taskqueue.v1 import TaskQueue
-from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest, PollActivityTaskQueueRequest
+from temporalio.api.workflowservice.v1 import (
+    DescribeTaskQueueRequest,
+    PollActivityTaskQueueRequest,
+    SignalWorkflowExecutionRequest,
+)
 from temporalio.client import Client
 from temporalio.common import RetryPolicy
 from temporalio.runtime import MetricBuffer, Runtime, TelemetryConfig
@@ -27,6 +34,15 @@ WORKERS = 3
 STEPS = 3
 # A workflow that takes longer has stalled. A lost task is not retried within this time.
 STALL_TIMEOUT = timedelta(minutes=1)
+PLAIN_CALL_INTERVAL = 0.1
+SIGNALS_PER_INBOX = 1000
+# How the SDK's HTTP/2 client fails a call that races with a GOAWAY. The node must not have executed such a call.
+GOAWAY_RACES = {
+    # The client had not yet opened a stream for the call.
+    (RPCStatusCode.CANCELLED, "operation was canceled"),
+    # It had, but it acknowledges the GOAWAY's ping before it sends queued requests. The stream then arrives too late.
+    (RPCStatusCode.INTERNAL, "h2 protocol error: http2 error"),
+}
 
 counts: Counter[str] = Counter()
 
@@ -59,7 +75,7 @@ def count_attempts(metrics: MetricBuffer) -> None:
         if update.metric.name in ("temporal_request", "temporal_long_request"):
             counts["gRPC attempts"] += int(update.value)
         elif update.metric.name in ("temporal_request_failure", "temporal_long_request_failure"):
-            # The metrics cannot distinguish an interrupted call from one that was never sent. run_plain_calls can.
+            # The metrics cannot distinguish an interrupted call from one that was never sent. The plain calls can.
             if update.attributes["status_code"] == "TRANSPORT_ERROR":
                 counts["attempts without a response"] += int(update.value)
             else:
@@ -77,25 +93,56 @@ async def run_workflows(client: Client, name: str, finishing: asyncio.Future[str
             fail(f"workflow {workflow_id} failed: {error!r}")
 
 
-async def run_plain_calls(client: Client, name: str) -> None:
-    """Keeps a long poll and a series of short calls on the connection, without the SDK's retries."""
+async def call_once(rpc: Callable[..., Awaitable[object]], request: object) -> bool:
+    """Makes a call without the SDK's retries. Returns False if it failed, which only a race with a GOAWAY excuses."""
+    try:
+        await rpc(request, retry=False, timeout=STALL_TIMEOUT)
+    except RPCError as error:
+        if (error.status, error.message) in GOAWAY_RACES:
+            counts["plain calls that raced with a GOAWAY"] += 1
+        else:
+            fail(f"{type(request).__name__} failed: {error.status.name}: {error.message}")
+        return False
+    return True
 
-    async def repeat(rpc: Callable[..., Awaitable[object]], request: object) -> None:
-        while True:
-            try:
-                await rpc(request, retry=False, timeout=STALL_TIMEOUT)
-            except RPCError as error:
-                # The SDK's HTTP/2 client notices a GOAWAY only with its next calls, which it fails without sending.
-                if error.status == RPCStatusCode.CANCELLED and "operation was canceled" in error.message:
-                    counts["plain calls not sent"] += 1
-                else:
-                    fail(f"{type(request).__name__} failed: {error.status.name}: {error.message}")
-            await asyncio.sleep(0.05)
 
+async def run_plain_polls(client: Client, name: str) -> None:
+    """Keeps a long poll on the connection, and checks that a poll that failed had not reached its queue."""
     service = client.workflow_service
-    poll = PollActivityTaskQueueRequest(namespace=client.namespace, task_queue=TaskQueue(name="empty"), identity=name)
-    describe = DescribeNamespaceRequest(namespace=client.namespace)
-    await asyncio.gather(repeat(service.poll_activity_task_queue, poll), repeat(service.describe_namespace, describe))
+    queue = {"namespace": client.namespace, "task_queue": TaskQueue(name="empty")}
+    describe = DescribeTaskQueueRequest(**queue, task_queue_type=TaskQueueType.TASK_QUEUE_TYPE_ACTIVITY)
+    for number in itertools.count():
+        poll = PollActivityTaskQueueRequest(**queue, identity=f"{name}-{number}")
+        if not await call_once(service.poll_activity_task_queue, poll):
+            description = await service.describe_task_queue(describe, retry=True)
+            if any(poller.identity == poll.identity for poller in description.pollers):
+                fail(f"the poll {poll.identity} was interrupted")
+        await asyncio.sleep(PLAIN_CALL_INTERVAL)
+
+
+async def run_plain_signals(client: Client, name: str, finishing: asyncio.Future[str]) -> None:
+    """Keeps short calls on the connection, and checks that exactly the successful ones were executed."""
+    while not finishing.done():
+        inbox = await client.start_workflow("Inbox", id=f"{name}-{uuid4()}", task_queue="empty")
+        acknowledged = []
+        for number in range(SIGNALS_PER_INBOX):
+            if finishing.done():
+                break
+            signal = SignalWorkflowExecutionRequest(
+                namespace=client.namespace,
+                workflow_execution=WorkflowExecution(workflow_id=inbox.id),
+                signal_name=str(number),
+                request_id=str(uuid4()),
+            )
+            if await call_once(client.workflow_service.signal_workflow_execution, signal):
+                acknowledged.append(signal.signal_name)
+            await asyncio.sleep(PLAIN_CALL_INTERVAL)
+
+        history = await inbox.fetch_history()
+        names = [event.workflow_execution_signaled_event_attributes.signal_name for event in history.events]
+        executed = list(filter(None, names))
+        if executed != acknowledged:
+            fail(f"the signals {acknowledged} succeeded, but {executed} were executed")
 
 
 async def main(address: str) -> None:
@@ -117,10 +164,14 @@ async def main(address: str) -> None:
         )
         workers.append(asyncio.create_task(worker.run()))
         loads.append(asyncio.create_task(run_workflows(client, name, finishing)))
-        workers.append(asyncio.create_task(run_plain_calls(client, name)))
+        workers.append(asyncio.create_task(run_plain_polls(client, name)))
+        loads.append(asyncio.create_task(run_plain_signals(client, name, finishing)))
     while not all(load.done() for load in loads):
         await asyncio.wait(loads, timeout=0.2)
         count_attempts(metrics)
+    for load in loads:
+        if error := load.exception():
+            fail(repr(error))
     if any(worker.done() for worker in workers) or not counts["gRPC attempts"]:
         fail("a worker has ended, or the SDK reports no attempts")
     print("Python:", ", ".join(f"{count} {name}" for name, count in counts.items()), flush=True)
